@@ -8,20 +8,19 @@ use std::sync::Arc;
 
 use cluster::{Problem, Severity};
 use http::StatusCode;
+use model::output::xds::{ResourceType, describe};
 use ops::admin::{AdminRequest, AdminResponse, Routes, json, text};
 use ops::health::Readiness;
 use ops::metrics::Metrics;
 use serde_json::{Value, json as object};
 
-use crate::ca_reconciler::CaContext;
-use crate::controller::SharedState;
-use crate::describe;
-use crate::xds_cache::ResourceType;
-use crate::xds_server::connections::Connections;
-use crate::xds_server::{istioctl, pilot_metrics};
+use crate::certificates::reconciler::CaContext;
+use crate::clusters::SharedState;
+use crate::xds::connections::Connections;
+use crate::xds::{istioctl, pilot_metrics};
 
 /// The monitoring routes, which expose no cluster data.
-pub fn monitoring(state: &SharedState, readiness: Readiness, metrics: Metrics) -> Routes {
+pub(crate) fn monitoring(state: &SharedState, readiness: Readiness, metrics: Metrics) -> Routes {
     let ready = readiness.clone();
     let (index, cache) = (Arc::clone(&state.index), Arc::clone(&state.xds_cache));
     pilot_metrics::register(&metrics, Arc::clone(&cache));
@@ -42,7 +41,7 @@ pub fn monitoring(state: &SharedState, readiness: Readiness, metrics: Metrics) -
 }
 
 /// The monitoring routes plus the debug routes, which expose workloads and policies.
-pub fn debug(
+pub(crate) fn debug(
     monitoring: Routes,
     state: SharedState,
     ca: CaContext,

@@ -6,6 +6,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context as _;
+use ca::authenticate::claims::ExpectedClaims;
+use ca::authenticate::review::TokenReviewer;
+use ca::authenticate::{JwksAuthenticator, NodeAuthorizer, TokenSource};
+use ca::signing::CaMaterial;
+use ca::{CaSource, ReloadableCa, SecretPoller, signing};
+use model::index::{Index, Startup};
+use model::output::deployment::WaypointSettings;
 use ops::health::Readiness;
 use ops::metrics::Metrics;
 use ops::shutdown::DrainSignal;
@@ -17,22 +24,19 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tonic::transport::Server;
 
-use crate::authenticate::claims::ExpectedClaims;
-use crate::authenticate::review::TokenReviewer;
-use crate::authenticate::{JwksAuthenticator, NodeAuthorizer, TokenSource};
-use crate::ca::{self, CaMaterial, CaSource, ReloadableCa, SecretPoller};
-use crate::ca_reconciler::{CaContext, CaReconciler};
-use crate::ca_service::CaService;
+use crate::certificates::reconciler::{CaContext, CaReconciler};
+use crate::certificates::replica_sync;
+use crate::certificates::service::CaService;
+use crate::clusters::source::ClusterBackend;
+use crate::clusters::{Controller, SharedState, StatusSink};
 use crate::config::{CaConfig, Config, TokenConfig, TokenVerifier};
-use crate::controller::{Controller, SharedState, StatusSink};
-use crate::index::{Index, Startup};
-use crate::istiod_detector::IstiodDetector;
-use crate::jwks::JwksFetcher;
-use crate::serving::{self, ListenerLimits, ServingCertResolver};
-use crate::source::ClusterBackend;
-use crate::xds_cache::XdsCache;
-use crate::xds_server::XdsService;
-use crate::{admin, replica_sync, root_configmaps, waypoints};
+use crate::controllers::istiod_detector::IstiodDetector;
+use crate::controllers::jwks::JwksFetcher;
+use crate::controllers::{gateways, root_configmaps};
+use crate::serving::{ListenerLimits, ServingCertResolver};
+use crate::xds::cache::XdsCache;
+use crate::xds::server::XdsService;
+use crate::{admin, api_reads, serving};
 
 /// Large, because a reconnecting client lists all its resources in `initial_resource_versions`.
 const MAX_REQUEST_BYTES: usize = 32 << 20;
@@ -97,7 +101,7 @@ pub async fn start(
     let (deployed, istiod) = match cluster.client() {
         None => (config.installation.clone(), None),
         Some(client) => {
-            let deployed = config.installation.as_deployed(&client).await;
+            let deployed = api_reads::as_deployed(&config.installation, &client).await;
             let timers = (config.poll_interval, config.takeover_delay);
             let istiod = IstiodDetector::start(client, namespace, timers, drain.clone()).await;
             (deployed, Some(istiod))
@@ -186,11 +190,10 @@ pub async fn start(
         );
         task::spawn("root ConfigMaps", controller);
     }
-    if let Some(((source, client), istiod)) = cluster
-        .watch(waypoints::watch_specs(namespace))?
-        .zip(istiod)
+    if let Some(((source, client), istiod)) =
+        cluster.watch(gateways::watch_specs(namespace))?.zip(istiod)
     {
-        let settings = waypoints::WaypointSettings {
+        let settings = WaypointSettings {
             pods: config.waypoint_pods.clone(),
             cluster_id: config.mesh.cluster_id.clone(),
             cluster_domain: config.mesh.cluster_domain.clone(),
@@ -200,7 +203,7 @@ pub async fn start(
             root_namespace: namespace.clone(),
         };
         let (writers, index) = ((leadership, istiod), Arc::clone(&state.index));
-        let controller = waypoints::run(source, client, settings, writers, index, drain.clone());
+        let controller = gateways::run(source, client, settings, writers, index, drain.clone());
         task::spawn("waypoint deployments", controller);
     }
     let incoming = serving::incoming(
@@ -310,7 +313,7 @@ async fn open_ca_source(
         }
         (None, None) => {
             let now = SystemTime::now();
-            CaSource::directory(ca::open_or_create(state, trust_domain, now)?)?
+            CaSource::directory(signing::open_or_create(state, trust_domain, now)?)?
         }
     })
 }

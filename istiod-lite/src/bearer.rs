@@ -4,7 +4,7 @@
 use tonic::metadata::MetadataMap;
 
 /// The bearer token, if there is one.
-pub fn token(metadata: &MetadataMap) -> Option<&str> {
+pub(crate) fn token(metadata: &MetadataMap) -> Option<&str> {
     let value = metadata.get("authorization")?.to_str().ok()?;
     let (scheme, token) = value.split_once(' ')?;
     let token = token.trim();

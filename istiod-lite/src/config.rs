@@ -10,17 +10,17 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use ca::authenticate::NodeAccount;
+use ca::signing::{CertLifetimes, ServingName};
+use model::Mesh;
+use model::installation::Installation;
+use model::output::deployment::PodSettings;
 use ops::logging::LogConfig;
 use spiffe::TrustDomain;
 
 pub use self::arguments::Arguments;
 use self::reader::SettingsReader;
-use crate::authenticate::NodeAccount;
-use crate::ca::{CertLifetimes, ServingName};
-use crate::installation::Installation;
-use crate::leader::LeaseTimes;
-use crate::translate::Mesh;
-use crate::waypoints::PodSettings;
+use crate::controllers::leader::LeaseTimes;
 
 /// Environment variables by name.
 pub type Environment = BTreeMap<String, String>;
@@ -257,7 +257,7 @@ impl Config {
                 root_settle_time,
             },
             tokens: TokenConfig {
-                verifier: verifier,
+                verifier,
                 audiences,
                 node_accounts,
             },

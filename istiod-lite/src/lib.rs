@@ -1,50 +1,32 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The mesh control plane: xDS server, CA and Kubernetes controllers.
+//! The mesh control plane: connects the crates `model` and `ca` to the cluster and to the proxies.
 //!
 //! ```text
-//!  cluster events ─► index (model ─► translate) ─► xDS cache ─► xds_server ─► every ztunnel
-//!                      │                                                        │
-//!                      └─► status: conditions on objects      ca_service ◄──────┘ CSRs
+//!  cluster events ─► clusters: model::index ─► xds: cache, server ─► every proxy
+//!                      │                                                  │
+//!                      └─► controllers: status, Gateways    certificates ◄┘ CSRs
 //! ```
 //!
-//! The object model, `translate`, `index` and the xDS session logic are pure. The modules that do I/O make no
-//! decisions.
+//! | module | content |
+//! |---|---|
+//! | [`app`], [`config`] | Startup and settings. |
+//! | [`clusters`] | The event source, and the debounce loop that feeds the index. |
+//! | [`xds`] | The resource cache, the ADS server and its sessions. |
+//! | `certificates` | The certificate signing service, and the loops that keep the CA current. |
+//! | `controllers` | Leader election, and the loops that write to the API server or poll other objects. |
+//! | `admin` | Monitoring and debug endpoints. |
+//! | `serving`, `bearer`, `api_reads`, `clock` | The TLS listener, bearer tokens, single API reads and timestamps. |
 
-pub mod wellknown;
-
-pub mod model;
-pub mod translate;
-
-pub mod index;
-
-pub mod analysis;
-pub mod describe;
-pub mod xds_cache;
-
-pub mod status;
-
-pub mod authenticate;
-pub mod bearer;
-pub mod ca;
-
-pub mod ca_service;
-pub mod xds_server;
-
-pub mod ca_bundles;
-pub mod jwks;
-
-pub mod controller;
-pub mod installation;
-pub mod istiod_detector;
-pub mod leader;
-pub mod serving;
-
-pub mod ca_reconciler;
-pub mod replica_sync;
-pub mod root_configmaps;
-pub mod waypoints;
-
-pub mod admin;
+mod admin;
+mod api_reads;
 pub mod app;
+mod bearer;
+mod certificates;
+mod clock;
+pub mod clusters;
 pub mod config;
-pub mod source;
+mod controllers;
+mod serving;
+pub mod xds;
+
+pub use model::output::deployment as waypoints;

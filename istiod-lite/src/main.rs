@@ -11,6 +11,10 @@ use istiod_lite::config::{Arguments, Config};
 use ops::metrics::{Exposition, Limits, Metrics};
 use ops::{logging, shutdown};
 
+/// A log directive for the first crate also selects the others.
+const LOG_ALIASES: logging::TargetAliases =
+    &[("istiod_lite", &["model", "ca"]), ("cluster", &["kinds"])];
+
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let config = match Config::read(&arguments, &std::env::vars().collect()) {
@@ -20,7 +24,7 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    let logs = match logging::init(&config.log) {
+    let logs = match logging::init_with_aliases(&config.log, LOG_ALIASES) {
         Ok(logs) => logs,
         Err(error) => {
             eprintln!("istiod-lite: {error}");

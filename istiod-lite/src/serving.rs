@@ -26,7 +26,7 @@ use tonic::transport::server::Connected;
 
 /// Concurrency limits. See [`HandshakeLimiter`] for what is evicted at the limit.
 #[derive(Debug, Clone, Copy)]
-pub struct ListenerLimits {
+pub(crate) struct ListenerLimits {
     pub handshakes: usize,
     pub connections: usize,
 }
@@ -44,16 +44,16 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The current serving certificate, replaceable at any time. Handshakes fail while there is none.
 #[derive(Debug)]
-pub struct ServingCertResolver(ArcSwapOption<CertifiedKey>);
+pub(crate) struct ServingCertResolver(ArcSwapOption<CertifiedKey>);
 
 impl ServingCertResolver {
     /// Starts without a certificate.
-    pub fn empty() -> Arc<Self> {
+    pub(crate) fn empty() -> Arc<Self> {
         Arc::new(Self(ArcSwapOption::empty()))
     }
 
     /// Sets or clears the certificate for new handshakes.
-    pub fn replace(&self, certificate: Option<Arc<CertifiedKey>>) {
+    pub(crate) fn replace(&self, certificate: Option<Arc<CertifiedKey>>) {
         self.0.store(certificate);
     }
 }
@@ -68,7 +68,9 @@ impl ResolvesServerCert for ServingCertResolver {
 ///
 /// # Errors
 /// The crypto provider does not support these versions.
-pub fn tls_config(resolver: Arc<ServingCertResolver>) -> Result<Arc<ServerConfig>, rustls::Error> {
+pub(crate) fn tls_config(
+    resolver: Arc<ServingCertResolver>,
+) -> Result<Arc<ServerConfig>, rustls::Error> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?
@@ -79,7 +81,7 @@ pub fn tls_config(resolver: Arc<ServingCertResolver>) -> Result<Arc<ServerConfig
 }
 
 /// Accepts connections and runs their TLS handshakes until the drain. The yielded connections are ready for HTTP/2.
-pub fn incoming(
+pub(crate) fn incoming(
     listener: TcpListener,
     tls: Arc<ServerConfig>,
     drain: DrainSignal,
@@ -177,7 +179,7 @@ async fn handshake(
 pub struct PeerAddr(pub SocketAddr);
 
 /// An established TLS connection. Reads fail once the connection limiter evicts it.
-pub struct TlsConnection {
+pub(crate) struct TlsConnection {
     stream: Box<TlsStream<TcpStream>>,
     peer: PeerAddr,
     evicted: Pin<Box<dyn Future<Output = ()> + Send>>,

@@ -671,7 +671,7 @@ async fn the_stream_limit_is_per_pod() {
     let server = TestServer::start(&waypoint_manifests()).await;
     let open = async |caller| XdsStream::open(server.channel(Some(caller)).await).await;
     let mut streams = Vec::new();
-    for _ in 0..istiod_lite::xds_server::connections::MAX_STREAMS_PER_POD {
+    for _ in 0..istiod_lite::xds::connections::MAX_STREAMS_PER_POD {
         streams.push(open(WAYPOINT).await.expect("within the limit"));
     }
     let error = open(WAYPOINT).await.err().expect("over the limit");

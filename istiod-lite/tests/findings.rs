@@ -12,8 +12,8 @@ mod support;
 use std::time::Duration;
 
 use cluster::{Document, Documents};
-use istiod_lite::analysis;
-use istiod_lite::installation::Installation;
+use model::analysis;
+use model::installation::Installation;
 use serde_json::{Value, json};
 use support::{HANG_TIMEOUT, TestServer};
 

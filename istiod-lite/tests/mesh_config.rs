@@ -4,15 +4,15 @@
 use std::collections::BTreeMap;
 
 use cluster::{Directory, Event, Kind, ObjectKey};
+use istiod_lite::clusters::source::ClusterBackend;
 use istiod_lite::config::SourceConfig;
-use istiod_lite::index::{Index, Startup};
-use istiod_lite::installation::Installation;
-use istiod_lite::source::ClusterBackend;
-use istiod_lite::translate::Mesh;
-use istiod_lite::xds_cache::ResourceType;
+use model::Mesh;
+use model::index::{Index, Startup};
+use model::installation::Installation;
+use model::output::xds::ResourceType;
 use prost::Message as _;
+use proto::waypoint as wire;
 use proto::waypoint::access_log::Format;
-use proto::waypoint::{self as wire};
 use serde_json::json;
 
 /// A waypoint with three services: `web` has a route, `db` outlier detection, `near` that and a traffic distribution.

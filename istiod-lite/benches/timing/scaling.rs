@@ -2,7 +2,7 @@
 //! Checks that the index scales about linearly, for the initial load and for one further change.
 
 #[allow(unreachable_pub, reason = "shared with the tests")]
-#[path = "../../tests/support/scale.rs"]
+#[path = "../../../crates/model/tests/support/scale.rs"]
 mod scale;
 
 use std::time::{Duration, Instant};

@@ -7,13 +7,14 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use cluster::{Kind, Object};
 use http::StatusCode;
+use model::index::Index;
+use model::input::istio::authorization_policy;
+use model::input::istio::target_refs::TargetKey;
 use ops::admin::{AdminRequest, AdminResponse, json, text};
 use prost::Message as _;
 use serde_json::{Value, json as object};
 
-use crate::controller::SharedState;
-use crate::index::Index;
-use crate::translate::policy::{self, TargetKey};
+use crate::clusters::SharedState;
 
 pub(super) fn handle(state: &SharedState, request: &AdminRequest) -> AdminResponse {
     match translate(&state.index.read(), &request.body) {
@@ -43,7 +44,7 @@ fn translate(index: &Index, body: &[u8]) -> Result<Value, String> {
     else {
         unreachable!("broken invariant: read_object returns the requested kind");
     };
-    let translated = policy::translate(&parsed, index.root_namespace());
+    let translated = authorization_policy::translate(&parsed, index.root_namespace());
     let model = &translated.value;
     let problems: Vec<String> = translated
         .problems

@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
+use model::VipRanges;
+use model::output::deployment::PodSettings;
 use ops::logging::{Format, LogConfig};
 
 use super::{Arguments, Environment, SourceConfig, TokenVerifier};
-use crate::leader::LeaseTimes;
-use crate::replica_sync;
-use crate::translate::VipRanges;
-use crate::waypoints::PodSettings;
+use crate::certificates::replica_sync;
+use crate::controllers::leader::LeaseTimes;
 
 pub(super) struct SettingsReader<'a> {
     pub(super) environment: &'a Environment,

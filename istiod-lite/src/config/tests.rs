@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
 
 use clap::Parser as _;
+use model::VipRanges;
 
 use super::reader::parse_duration;
 use super::*;
-use crate::translate::VipRanges;
 
 fn read(arguments: &[&str], environment: &[(&str, &str)]) -> Result<Config, ConfigErrors> {
     let arguments =

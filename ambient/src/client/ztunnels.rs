@@ -1,0 +1,332 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Discovers and queries ztunnels: those of a cluster, through its API server and port-forwards, or those at given
+//! addresses. The control plane, node agents and waypoints are reached in the same way.
+
+use std::sync::OnceLock;
+
+use clap::Args;
+use serde_json::Value;
+
+use crate::client::admin;
+use crate::client::admin::{AdminRequest, Error};
+use crate::client::kubectl::{Cluster, name};
+use crate::json::{items, text};
+
+const ADMIN_PORT: u16 = 15000;
+pub(crate) const ISTIOD_ADMIN_PORT: u16 = 8080;
+const GATEWAY_NAME: &str = "gateway.networking.k8s.io/gateway-name";
+/// The revision of an install beside Istio.
+pub(crate) const SIDE_BY_SIDE_REVISION: &str = "culvert";
+const MAX_CONCURRENT_QUERIES: usize = 16;
+
+#[derive(Debug, Args)]
+pub(crate) struct Ztunnels {
+    /// Admin address of a ztunnel to query instead of a cluster's; may be repeated
+    #[arg(long, value_name = "HOST:PORT")]
+    ztunnel: Vec<String>,
+    /// Only query the ztunnel on this node
+    #[arg(long, value_parser = name)]
+    node: Option<String>,
+    /// The namespace of the mesh's components
+    #[arg(long, value_parser = name, default_value = "istio-system")]
+    pub(crate) system_namespace: String,
+    /// The revision of the install. Default: culvert if the Deployment istiod-culvert exists, else default
+    #[arg(long, value_parser = name)]
+    revision: Option<String>,
+    #[arg(skip)]
+    is_side_by_side: OnceLock<bool>,
+    #[command(flatten)]
+    pub(crate) cluster: Cluster,
+}
+
+/// The result of a query to one pod or address.
+pub(crate) struct QueryResult {
+    pub(crate) target: String,
+    pub(crate) result: Result<Value, Error>,
+}
+
+impl Ztunnels {
+    /// Whether the ztunnels are discovered in a cluster, rather than given by address.
+    pub(crate) fn uses_cluster(&self) -> bool {
+        self.ztunnel.is_empty()
+    }
+
+    /// None for the default revision.
+    fn revision(&self) -> Option<&str> {
+        let is_side_by_side = || {
+            let namespace = &self.system_namespace;
+            let deployments = format!("/apis/apps/v1/namespaces/{namespace}/deployments");
+            let path = format!("{deployments}/istiod-{SIDE_BY_SIDE_REVISION}");
+            self.cluster.get(&path).is_ok()
+        };
+        match self.revision.as_deref() {
+            Some(revision) => Some(revision).filter(|revision| *revision != "default"),
+            None => (*self.is_side_by_side.get_or_init(is_side_by_side))
+                .then_some(SIDE_BY_SIDE_REVISION),
+        }
+    }
+
+    /// The object name of a component in this revision.
+    pub(crate) fn name_of(&self, component: &str) -> String {
+        match self.revision() {
+            Some(revision) => format!("{component}-{revision}"),
+            None => component.to_owned(),
+        }
+    }
+
+    /// The API path that lists a component's pods. The control planes of all revisions have the same `app` label.
+    fn pods_path(&self, key: &str, component: &str) -> String {
+        let namespace = &self.system_namespace;
+        match self.revision() {
+            Some(revision) if component == "istiod" => {
+                format!(
+                    "{},istio.io/rev%3D{revision}",
+                    selector_path(namespace, (key, component))
+                )
+            }
+            _ => selector_path(namespace, (key, &self.name_of(component))),
+        }
+    }
+
+    /// Queries each ztunnel's admin port. The results are ordered by node.
+    ///
+    /// # Errors
+    /// The ztunnel pods cannot be listed, or there are none.
+    pub(crate) fn query(&self, request: AdminRequest<'_>) -> Result<Vec<QueryResult>, Error> {
+        if !self.uses_cluster() {
+            return Ok(concurrently(&self.ztunnel, |address| QueryResult {
+                target: address.clone(),
+                result: admin::query(address, request),
+            }));
+        }
+        let pods = self.running("ztunnel", self.node.as_deref())?;
+        Ok(self.query_each(&pods, ADMIN_PORT, request))
+    }
+
+    /// Queries a waypoint: the one at HOST:PORT, or each pod of the cluster's NAMESPACE/NAME.
+    ///
+    /// # Errors
+    /// No pod of the waypoint is found.
+    pub(crate) fn query_waypoint(
+        &self,
+        waypoint: &str,
+        request: AdminRequest<'_>,
+    ) -> Result<Vec<QueryResult>, Error> {
+        let Some((namespace, gateway)) = waypoint.split_once('/') else {
+            return Ok(vec![QueryResult {
+                target: waypoint.to_owned(),
+                result: admin::query(waypoint, request),
+            }]);
+        };
+        let failed = |cause| Error {
+            target: format!("waypoint {waypoint}"),
+            cause,
+        };
+        name(namespace).and(name(gateway)).map_err(failed)?;
+        let list = self
+            .cluster
+            .get(&selector_path(namespace, (GATEWAY_NAME, gateway)))?;
+        let pods = pods(&list, None);
+        if pods.is_empty() {
+            return Err(failed("it has no pod".to_owned()));
+        }
+        Ok(self.query_each(&pods, ADMIN_PORT, request))
+    }
+
+    /// The mesh's own pods that are not terminating. `--node` filters the agents and ztunnels.
+    pub(crate) fn mesh_pods(&self) -> Result<MeshPods, Error> {
+        let active = |(key, component), node| -> Result<Vec<Pod>, Error> {
+            let mut pods = pods(&self.cluster.get(&self.pods_path(key, component))?, node);
+            pods.retain(|pod| !pod.is_terminating);
+            Ok(pods)
+        };
+        Ok(MeshPods {
+            replicas: active(("app", "istiod"), None)?,
+            agents: active(("k8s-app", "istio-cni-node"), self.node.as_deref())?,
+            ztunnels: active(("app", "ztunnel"), self.node.as_deref())?,
+        })
+    }
+
+    /// A component's pods that no Deployment or DaemonSet owns, as in the lab.
+    pub(crate) fn bare_pods(&self, (key, component): (&str, &str)) -> Vec<Pod> {
+        let listed = self.cluster.get(&self.pods_path(key, component));
+        let mut pods = pods(&listed.unwrap_or_default(), None);
+        pods.retain(|pod| pod.is_bare && !pod.is_terminating);
+        pods
+    }
+
+    pub(crate) fn query_each(
+        &self,
+        pods: &[Pod],
+        port: u16,
+        request: AdminRequest<'_>,
+    ) -> Vec<QueryResult> {
+        concurrently(pods, |pod| {
+            pod.query_result(self.query_pod(pod, port, request))
+        })
+    }
+
+    /// Runs a command in each pod and parses its JSON output.
+    pub(crate) fn exec_each(&self, pods: &[Pod], command: &[&str]) -> Vec<QueryResult> {
+        concurrently(pods, |pod| {
+            pod.query_result(self.cluster.exec(&pod.namespace, &pod.name, command))
+        })
+    }
+
+    /// Queries the cluster's control plane. Replicas are equivalent, so the first response is returned.
+    ///
+    /// # Errors
+    /// There is no replica, or all fail; then the last error is returned.
+    pub(crate) fn query_istiod(&self, request: AdminRequest<'_>) -> Result<Value, Error> {
+        let pods = self.running("istiod", None)?;
+        let mut last_error = None;
+        for pod in &pods {
+            match self.query_pod(pod, ISTIOD_ADMIN_PORT, request) {
+                Ok(response) => return Ok(response),
+                Err(error) => last_error = Some(error),
+            }
+        }
+        Err(last_error.expect("there is at least one pod"))
+    }
+
+    /// Lists the pods of a mesh component. Fails if there are none.
+    fn running(&self, app: &str, node: Option<&str>) -> Result<Vec<Pod>, Error> {
+        let path = self.pods_path("app", app);
+        let list = self.cluster.get(&path)?;
+        let pods = pods(&list, node);
+        if pods.is_empty() {
+            let location = node.map(|node| format!(" on node {node}"));
+            return Err(Error {
+                target: path,
+                cause: format!("no {app} runs{}", location.unwrap_or_default()),
+            });
+        }
+        Ok(pods)
+    }
+
+    fn query_pod(&self, pod: &Pod, port: u16, request: AdminRequest<'_>) -> Result<Value, Error> {
+        if pod.phase != "Running" {
+            return Err(Error {
+                target: format!("pod {}", pod.name),
+                cause: format!("it is {}", pod.phase),
+            });
+        }
+        let forward = self.cluster.port_forward(&pod.namespace, &pod.name, port)?;
+        admin::query(&forward.address, request)
+    }
+}
+
+pub(crate) struct MeshPods {
+    /// Control plane replicas.
+    pub(crate) replicas: Vec<Pod>,
+    pub(crate) agents: Vec<Pod>,
+    pub(crate) ztunnels: Vec<Pod>,
+}
+
+#[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Pod {
+    pub(crate) node: String,
+    pub(crate) namespace: String,
+    pub(crate) name: String,
+    pub(crate) phase: String,
+    pub(crate) image: String,
+    pub(crate) is_terminating: bool,
+    pub(crate) is_ready: bool,
+    /// No Deployment or DaemonSet owns it.
+    pub(crate) is_bare: bool,
+}
+
+impl Pod {
+    fn query_result(&self, result: Result<Value, Error>) -> QueryResult {
+        QueryResult {
+            target: format!("{} ({})", self.node, self.name),
+            result,
+        }
+    }
+}
+
+pub(crate) const CONFIG_DUMP: AdminRequest<'_> = AdminRequest::Get("/config_dump");
+
+/// The API path that lists the pods with a label.
+fn selector_path(namespace: &str, (key, value): (&str, &str)) -> String {
+    format!("/api/v1/namespaces/{namespace}/pods?labelSelector={key}%3D{value}")
+}
+
+/// Parses a pod list, optionally filtered by node, and sorts it by node.
+fn pods(list: &Value, node: Option<&str>) -> Vec<Pod> {
+    let pods = items(list, "items");
+    let found = pods.into_iter().map(|pod| Pod {
+        node: text(&pod["spec"]["nodeName"]),
+        namespace: text(&pod["metadata"]["namespace"]),
+        name: text(&pod["metadata"]["name"]),
+        phase: text(&pod["status"]["phase"]),
+        image: text(&pod["spec"]["containers"][0]["image"]),
+        is_terminating: !pod["metadata"]["deletionTimestamp"].is_null(),
+        is_ready: items(&pod["status"], "conditions")
+            .iter()
+            .any(|condition| condition["type"] == "Ready" && condition["status"] == "True"),
+        is_bare: pod["metadata"]["ownerReferences"][0].is_null(),
+    });
+    let mut pods: Vec<Pod> = found
+        .filter(|pod| node.is_none_or(|node| pod.node == node))
+        .collect();
+    pods.sort();
+    pods
+}
+
+fn concurrently<T: Sync>(
+    targets: &[T],
+    query: impl Fn(&T) -> QueryResult + Sync,
+) -> Vec<QueryResult> {
+    let query = &query;
+    let mut results = Vec::new();
+    for chunk in targets.chunks(MAX_CONCURRENT_QUERIES) {
+        std::thread::scope(|scope| {
+            let threads: Vec<_> = chunk
+                .iter()
+                .map(|target| scope.spawn(move || query(target)))
+                .collect();
+            let joined = threads.into_iter().map(|thread| thread.join());
+            results.extend(joined.map(|result| result.expect("a query thread does not panic")));
+        });
+    }
+    results
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn pods_are_sorted_and_optionally_filtered_by_node() {
+        let pod = |node: &str, name: &str| {
+            json!({
+                "metadata": {"name": name}, "spec": {"nodeName": node}, "status": {"phase": "Running"},
+            })
+        };
+        let list = json!({"items": [pod("b", "z-1"), pod("a", "z-2"), pod("b", "z-0")]});
+        let names = |node| -> Vec<String> {
+            let pods = pods(&list, node).into_iter();
+            pods.map(|pod| pod.name).collect()
+        };
+        assert_eq!(names(None), ["z-2", "z-0", "z-1"]);
+        assert_eq!(names(Some("b")), ["z-0", "z-1"]);
+        assert_eq!(names(Some("c")), [""; 0]);
+    }
+
+    #[test]
+    fn concurrent_results_keep_the_order_of_their_targets() {
+        let targets: Vec<usize> = (0..MAX_CONCURRENT_QUERIES * 2 + 1).collect();
+        let results = concurrently(&targets, |number| QueryResult {
+            target: number.to_string(),
+            result: Ok(json!(number)),
+        });
+        let numbers: Vec<Value> = results
+            .into_iter()
+            .map(|entry| entry.result.unwrap())
+            .collect();
+        assert_eq!(json!(numbers), json!(targets));
+    }
+}

@@ -1,0 +1,212 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Control plane checks: CA status, configuration errors and xDS sync status, from the replicas' debug pages. Pure.
+
+use serde_json::Value;
+
+use super::{Finding, Level};
+use crate::client::ztunnels::QueryResult;
+use crate::json::{items, text};
+
+/// Checks each replica's `/debug/ca`.
+pub(crate) fn ca_status(replicas: &[QueryResult]) -> Vec<Finding> {
+    let check = |QueryResult { target, result }: &QueryResult| {
+        let (level, message) = match result {
+            Err(error) => (Level::Warning, format!("can't be queried: {error}")),
+            Ok(ca) => match (ca["signs"] == true, ca["problem"].as_str()) {
+                (true, None) => (
+                    Level::Ok,
+                    format!("signs until {}", text(&ca["signer"]["notAfter"])),
+                ),
+                (true, Some(problem)) => (Level::Warning, format!("signs, but: {problem}")),
+                (false, _) => (
+                    Level::Failure,
+                    format!("cannot sign: {}", text(&ca["problem"])),
+                ),
+            },
+        };
+        Finding::new("authority", level, format!("{target} {message}"))
+    };
+    replicas.iter().map(check).collect()
+}
+
+/// Reports `/debug/problems` of the first replica that responds, since all replicas watch the same objects.
+pub(crate) fn configuration(replicas: &[QueryResult]) -> Vec<Finding> {
+    let finding = |level, message| Finding::new("configuration", level, message);
+    let Some(problems) = replicas
+        .iter()
+        .find_map(|replica| replica.result.as_ref().ok())
+    else {
+        return Vec::new();
+    };
+    let mut messages: Vec<String> = items(problems, "source").into_iter().map(text).collect();
+    for (object, list) in problems["objects"].as_object().into_iter().flatten() {
+        let list = list.as_array().into_iter().flatten();
+        messages.extend(list.map(|problem| format!("{object}: {}", text(problem))));
+    }
+    // Each replica only knows its own xDS clients.
+    let pages = replicas
+        .iter()
+        .filter_map(|replica| replica.result.as_ref().ok());
+    let clients = pages
+        .filter_map(|page| page["clients"].as_object())
+        .flatten();
+    let clients: std::collections::BTreeMap<_, _> = clients.collect();
+    messages.extend(
+        clients
+            .iter()
+            .map(|(client, reason)| format!("client {client}: {}", text(reason))),
+    );
+    if messages.is_empty() {
+        return vec![finding(Level::Ok, "no configuration errors".to_owned())];
+    }
+    messages
+        .into_iter()
+        .map(|message| finding(Level::Warning, message))
+        .collect()
+}
+
+/// Checks each replica's `/debug/connections`. A ztunnel that has lost the control plane still looks healthy on its
+/// own, so each pod in `ztunnels` must have an xDS stream.
+pub(crate) fn sync(replicas: &[QueryResult], ztunnels: &[String]) -> Vec<Finding> {
+    let finding = |level, message| Finding::new("sync", level, message);
+    let mut findings = Vec::new();
+    let mut streams: Vec<&Value> = Vec::new();
+    let mut missing_level = Level::Failure;
+    for QueryResult { target, result } in replicas {
+        match result {
+            Ok(open) => streams.extend(open.as_object().into_iter().flat_map(|open| open.values())),
+            Err(error) => {
+                // A missing ztunnel may be connected to this replica.
+                missing_level = Level::Warning;
+                findings.push(finding(
+                    Level::Warning,
+                    format!("{target} can't be queried: {error}"),
+                ));
+            }
+        }
+    }
+    for pod in ztunnels {
+        if !streams
+            .iter()
+            .any(|stream| client(stream).starts_with(&format!("{pod}.")))
+        {
+            findings.push(finding(
+                missing_level,
+                format!(
+                    "{pod} is connected to no replica that responds: check its log for xds errors"
+                ),
+            ));
+        }
+    }
+    for stream in &streams {
+        let client = client(stream);
+        for (kind, state) in stream["types"].as_object().into_iter().flatten() {
+            if let Some(reason) = state["rejected"].as_str() {
+                findings.push(finding(
+                    Level::Failure,
+                    format!("{client} rejects {kind}: {reason}"),
+                ));
+            }
+        }
+        if let Some(kind) = items(stream, "unanswered").first() {
+            findings.push(finding(
+                Level::Warning,
+                format!("{client} has not yet acknowledged {}", text(kind)),
+            ));
+        }
+    }
+    if findings.is_empty() && !streams.is_empty() {
+        findings.push(finding(
+            Level::Ok,
+            format!(
+                "{} proxies have accepted their configuration",
+                streams.len()
+            ),
+        ));
+    }
+    findings
+}
+
+/// Extracts POD.NAMESPACE from a node ID `KIND~ADDRESS~POD.NAMESPACE~DOMAIN`.
+fn client(stream: &Value) -> &str {
+    let id = stream["node"].as_str().unwrap_or_default();
+    id.split('~').nth(2).unwrap_or(id)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::commands::check::table;
+    use crate::commands::check::tests::{no_response, response};
+
+    #[test]
+    fn a_disconnected_stale_or_nacking_proxy_is_reported() {
+        let replica = |rejected: Option<&str>, unacked: &[&str]| {
+            response(json!({"1": {
+                "node": "ztunnel~10.0.0.1~z-10.system~system.svc.cluster.local",
+                "types": {"address": {"rejected": rejected}}, "unanswered": unacked,
+            }}))
+        };
+        for (replicas, pod, line) in [
+            (
+                vec![response(json!({})), replica(None, &[])],
+                "z-10",
+                "ok    1 proxies have accepted",
+            ),
+            (
+                vec![replica(None, &[])],
+                "z-1",
+                "FAIL  z-1 is connected to no",
+            ),
+            (vec![], "z-1", "FAIL  z-1 is connected to no"),
+            (vec![no_response()], "z-1", "warn  z-1 is connected to no"),
+            (
+                vec![replica(Some("why"), &[])],
+                "z-10",
+                "FAIL  z-10.system rejects address: why",
+            ),
+            (
+                vec![replica(None, &["address"])],
+                "z-10",
+                "warn  z-10.system has not yet",
+            ),
+        ] {
+            let output = table(&sync(&replicas, &[pod.to_owned()]));
+            assert!(output.contains(line), "{line} is not in {output}");
+        }
+    }
+
+    #[test]
+    fn a_ca_that_cannot_sign_fails_the_check() {
+        let ca = |signs: bool, problem: Option<&str>| {
+            response(json!({"signs": signs, "problem": problem}))
+        };
+        let findings = ca_status(&[
+            ca(true, None),
+            ca(true, Some("p")),
+            ca(false, Some("p")),
+            no_response(),
+        ]);
+        let levels: Vec<_> = findings.iter().map(|finding| finding.level).collect();
+        assert_eq!(
+            levels,
+            [Level::Ok, Level::Warning, Level::Failure, Level::Warning]
+        );
+    }
+
+    #[test]
+    fn problems_are_reported_once_with_their_objects() {
+        let replica = || {
+            response(
+                json!({"source": ["s"], "objects": {"Service a/b": ["p"]}, "clients": {"c": "r"}}),
+            )
+        };
+        let output = table(&configuration(&[no_response(), replica(), replica()]));
+        assert_eq!(
+            output,
+            "configuration\n  warn  s\n  warn  Service a/b: p\n  warn  client c: r\n"
+        );
+    }
+}

@@ -1,0 +1,68 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Runs `ambient explain`: queries the ztunnels, then the waypoints and the control plane.
+
+use std::process::ExitCode;
+
+use crate::client::admin::AdminRequest;
+use crate::commands::{QueryArgs, dry_run, explain};
+use crate::output::{CommandResult, Output, pretty_json};
+
+pub(crate) fn run(
+    (source, destination): (&str, &str),
+    (request, dry_run): (&explain::RequestArgs, &dry_run::DryRunArgs),
+    args: &QueryArgs,
+) -> CommandResult {
+    let waypoints = &dry_run.waypoint;
+    let path = explain::path(source, destination);
+    let responses = args.ztunnels.query(AdminRequest::Get(&path))?;
+    let mut explanation =
+        explain::best_response(responses.into_iter().map(|response| response.result))?;
+    let mut text = explain::table(&explanation);
+    let mut is_allowed = explain::allowed(&explanation);
+    let request_path = request.query_path(&explanation, destination);
+    let mut requests = Vec::new();
+    for waypoint in waypoints {
+        let Some(request_path) = &request_path else {
+            text += &format!("note         the path has no waypoint: {waypoint} was not queried\n");
+            continue;
+        };
+        let instances = args
+            .ztunnels
+            .query_waypoint(waypoint, AdminRequest::Get(request_path))?;
+        let verdict =
+            explain::best_response(instances.into_iter().map(|response| response.result))?;
+        text += &request.table(waypoint, &verdict);
+        is_allowed &= explain::allowed(&verdict);
+        requests.push(verdict);
+    }
+    let is_unchecked = request_path.is_some() && waypoints.is_empty();
+    let unchecked = is_unchecked.then_some("the waypoint's routes and policies");
+    let result = explain::result(&explanation, &requests, unchecked);
+    if !requests.is_empty() {
+        explanation["requests"] = requests.into();
+    } else if is_unchecked {
+        text += "note         --waypoint NAMESPACE/NAME also evaluates a request at the waypoint\n";
+    }
+    if dry_run.has_istiod(&args.ztunnels) {
+        match dry_run.query_istiod(&args.ztunnels, AdminRequest::Get("/debug/problems")) {
+            Ok(problems) => {
+                let findings = explain::findings::on_path(&explanation, &problems);
+                for finding in &findings {
+                    text += &format!("finding      {finding}\n");
+                }
+                explanation["findings"] = findings.into();
+            }
+            Err(error) => {
+                text += &format!("note         misconfigurations were not checked: {error}\n")
+            }
+        }
+    }
+    let text = match args.output {
+        Output::Table => text + &result,
+        Output::Json => pretty_json(&explanation),
+    };
+    Ok(match is_allowed {
+        true => (text, ExitCode::SUCCESS),
+        false => (text, ExitCode::FAILURE),
+    })
+}

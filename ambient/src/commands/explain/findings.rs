@@ -1,0 +1,91 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Picks the control plane's findings that concern the path of one connection.
+
+use serde_json::Value;
+
+use crate::json::{items, text};
+
+/// Selects the `/debug/problems` findings about the pods, service, waypoint and policies in a ztunnel's explanation,
+/// and about objects that target that service or its namespace.
+pub(crate) fn on_path(explanation: &Value, problems: &Value) -> Vec<String> {
+    let hops = items(explanation, "hops");
+    let servers = || hops.iter().map(|hop| text(&hop["server"]["workload"]));
+    let source = text(&explanation["source"]["workload"]);
+    let service = text(&explanation["service"]);
+    let namespace_of = |name: &str| name.split('/').next().unwrap_or_default().to_owned();
+    let namespaces: Vec<_> = servers()
+        .chain([service.clone()])
+        .map(|name| namespace_of(&name))
+        .collect();
+    let host = service.split_once('/').map(|(_, host)| host);
+
+    let mut named = vec![format!("Namespace {}", namespace_of(&source))];
+    named.extend(servers().chain([source]).map(|pod| format!("Pod {pod}")));
+    let policies = hops
+        .iter()
+        .flat_map(|hop| items(&hop["verdict"], "policies"));
+    named.extend(policies.map(|policy| format!("AuthorizationPolicy {}", text(policy))));
+
+    let mut found = Vec::new();
+    for (object, findings) in problems["objects"].as_object().into_iter().flatten() {
+        let affected = &problems["affects"][object];
+        let namespace = namespace_of(object.split_once(' ').unwrap_or_default().1);
+        let matches_host = |pattern: &Value| {
+            let pattern = text(pattern);
+            host.is_some_and(|host| {
+                pattern
+                    .strip_prefix('*')
+                    .map_or(host == pattern, |end| host.ends_with(end))
+            })
+        };
+        if named.contains(object)
+            || items(affected, "hosts").into_iter().any(matches_host)
+            || (affected["namespace"] == true && namespaces.contains(&namespace))
+        {
+            let findings = findings.as_array().into_iter().flatten();
+            found.extend(findings.map(|finding| format!("{object}: {}", text(finding))));
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_findings_on_the_path_are_picked() {
+        let explanation = json!({
+            "source": {"workload": "front/web"},
+            "service": "shop/db.shop.svc.cluster.local",
+            "hops": [{"server": {"workload": "shop/db-1"}, "verdict": {"policies": ["shop/no"]}}],
+        });
+        let host = |host: &str| json!({"hosts": [host]});
+        let namespace_wide = json!({"namespace": true});
+        for (object, affected, is_on_path) in [
+            ("Pod front/web", json!({}), true),
+            ("Pod shop/db-1", json!({}), true),
+            ("Pod shop/cart", json!({}), false),
+            ("Namespace front", namespace_wide.clone(), true),
+            ("Namespace shop", namespace_wide.clone(), true),
+            ("AuthorizationPolicy shop/no", json!({}), true),
+            ("AuthorizationPolicy shop/other", json!({}), false),
+            ("HTTPRoute shop/a", host("db.shop.svc.cluster.local"), true),
+            (
+                "HTTPRoute shop/b",
+                host("cart.shop.svc.cluster.local"),
+                false,
+            ),
+            ("DestinationRule shop/all", host("*.local"), true),
+            ("NetworkPolicy shop/a", namespace_wide.clone(), true),
+            ("NetworkPolicy bank/a", namespace_wide.clone(), false),
+        ] {
+            let problems =
+                json!({"objects": {object: ["spec: odd"]}, "affects": {object: affected}});
+            let expected = Vec::from_iter(is_on_path.then(|| format!("{object}: spec: odd")));
+            assert_eq!(on_path(&explanation, &problems), expected, "{object}");
+        }
+    }
+}

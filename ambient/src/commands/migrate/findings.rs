@@ -1,0 +1,195 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Finds the objects that work under Istio but fail or behave differently under Culvert. Pure.
+
+use std::collections::BTreeSet;
+
+use cluster::{Document, Documents, Kind};
+use model::analysis::Analysis;
+use model::input::lints;
+use model::input::lints::NO_INGRESS as INGRESS;
+use model::installation::Installation;
+use serde_json::Value;
+
+use super::{items, policies, settings, text};
+use crate::client::ztunnels::SIDE_BY_SIDE_REVISION as REVISION;
+use crate::commands::finding::object_name;
+
+pub(super) const REMOTE_CLUSTER_LABEL: &str = "istio/multiCluster";
+const REVISION_LABEL: &str = "istio.io/rev";
+const AMBIENT: &str = "move it to ambient mode under Istio first: Culvert has no sidecars";
+
+/// The order is that of the report. The names are those of the JSON output.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Effect {
+    NotChecked,
+    StopsWorking,
+    DecidesDifferently,
+    Unsupported,
+}
+
+pub(super) type Finding = crate::commands::finding::Finding<Effect>;
+
+/// All findings, sorted by effect and object.
+pub(super) fn collect(documents: &Documents, system_namespace: &str) -> Vec<Finding> {
+    let parse_errors = documents.problems.iter();
+    let mut findings: BTreeSet<_> = parse_errors
+        .map(|problem| Finding::from_problem(Effect::NotChecked, problem))
+        .collect();
+    for document in &documents.objects {
+        findings.extend(stops_working(document, system_namespace));
+        findings.extend(workload_proxy(document));
+        if document.kind() == "DestinationRule" {
+            add_tls_settings(document, "spec", &document.value["spec"], &mut findings);
+        }
+    }
+    findings.extend(policies::differences(&documents.objects));
+    findings.extend(settings::differences(&documents.objects, system_namespace));
+    let installation = Installation::new(system_namespace.to_owned(), &[REVISION.to_owned()]);
+    let analysis = Analysis::new(&documents.objects, installation);
+    for problem in analysis.caller_dependent_policies() {
+        findings.insert(Finding::from_problem(Effect::DecidesDifferently, &problem));
+    }
+    let location = |finding: &Finding| {
+        (
+            finding.file.clone(),
+            finding.line,
+            finding.object.clone(),
+            finding.field.clone(),
+        )
+    };
+    let explained: BTreeSet<_> = findings.iter().map(location).collect();
+    let unsupported = analysis.problems().into_iter();
+    let unsupported =
+        unsupported.map(|problem| Finding::from_problem(Effect::Unsupported, &problem));
+    findings.extend(unsupported.filter(|finding| !explained.contains(&location(finding))));
+    findings.into_iter().collect()
+}
+
+fn stops_working(document: &Document, system_namespace: &str) -> Option<Finding> {
+    let finding = |field: &str, message: &str| {
+        Some(Finding::new(Effect::StopsWorking, document, field, message))
+    };
+    let metadata = &document.value["metadata"];
+    let label = |name: &str| metadata["labels"][name].as_str();
+    let label_field = |name: &str| match name.contains('.') {
+        true => format!("metadata.labels[{name:?}]"),
+        false => format!("metadata.labels.{name}"),
+    };
+    let (group, kind) = (document.group(), document.kind());
+    if let Some(message) = Kind::find(group, kind).and_then(lints::unsupported_kind) {
+        return finding("", message);
+    }
+    match (group, kind) {
+        ("", "Namespace") => {
+            let name = match (label("istio-injection"), label(REVISION_LABEL)) {
+                (Some("enabled"), _) => "istio-injection",
+                (None, Some(_)) if label("istio.io/dataplane-mode") != Some("ambient") => {
+                    REVISION_LABEL
+                }
+                _ => return None,
+            };
+            finding(
+                &label_field(name),
+                &format!("enables sidecar injection; {AMBIENT}"),
+            )
+        }
+        ("", "Secret") if label(REMOTE_CLUSTER_LABEL) == Some("true") => finding(
+            "",
+            "names a remote cluster; Culvert's control plane reads one cluster",
+        ),
+        ("", "ConfigMap") if document.namespace() == system_namespace => {
+            let revision = document.name().strip_prefix("istio-")?;
+            document.value["data"]
+                .get("mesh")
+                .filter(|_| revision != REVISION)?;
+            let message = format!(
+                "is the MeshConfig of revision {revision}, which Culvert does not read; copy it to istio-{REVISION}"
+            );
+            finding("data.mesh", &message)
+        }
+        ("extensions.istio.io", "WasmPlugin") => finding(
+            "",
+            "Culvert runs no plugins: the requests that it covers fail, or pass unfiltered with failStrategy FAIL_OPEN",
+        ),
+        ("networking.k8s.io", "Ingress") => {
+            let annotated = text(&metadata["annotations"]["kubernetes.io/ingress.class"]);
+            let classes = [annotated, document.text("/spec/ingressClassName")];
+            classes.contains(&"istio").then(|| finding("", INGRESS))?
+        }
+        ("gateway.networking.k8s.io", "Gateway") => match document.text("/spec/gatewayClassName") {
+            "istio-waypoint" | "istio-remote" => None,
+            class if class.starts_with("istio") => finding("spec.gatewayClassName", INGRESS),
+            _ => None,
+        },
+        _ if group.ends_with(".istio.io") => {
+            let revision = label(REVISION_LABEL)
+                .filter(|revision| ![REVISION, "default"].contains(revision))?;
+            let message = format!(
+                "limits it to revision {revision}, so Culvert ignores it; remove the label"
+            );
+            finding(&label_field(REVISION_LABEL), &message)
+        }
+        _ => None,
+    }
+}
+
+/// Reports the TLS settings, at any depth of a DestinationRule, that make a waypoint reject the host.
+fn add_tls_settings(rule: &Document, field: &str, value: &Value, findings: &mut BTreeSet<Finding>) {
+    let message = match (field.rsplit_once(".tls."), value) {
+        (Some((_, "insecureSkipVerify")), Value::Bool(true)) => {
+            "Culvert always verifies the server, so it refuses this host; set caCertificates instead"
+        }
+        (Some((_, "credentialName")), Value::String(_)) => {
+            "Culvert does not send Secrets to waypoints; mount this one in the waypoint first (deploy/README.md)"
+        }
+        (_, Value::Object(fields)) => {
+            return fields.iter().for_each(|(key, value)| {
+                add_tls_settings(rule, &format!("{field}.{key}"), value, findings)
+            });
+        }
+        (_, Value::Array(list)) => {
+            return (0..).zip(list).for_each(|(index, value)| {
+                add_tls_settings(rule, &format!("{field}[{index}]"), value, findings)
+            });
+        }
+        _ => return,
+    };
+    findings.insert(Finding::new(Effect::StopsWorking, rule, field, message));
+}
+
+/// A pod or pod template with a sidecar, or that is a gateway. The pods of one owner give the same finding.
+fn workload_proxy(document: &Document) -> Option<Finding> {
+    let pod = match document.kind() {
+        "Pod" => &document.value,
+        "CronJob" => document.value.pointer("/spec/jobTemplate/spec/template")?,
+        _ => document.value.pointer("/spec/template")?,
+    };
+    let setting = |name: &str| {
+        let values = ["labels", "annotations"].map(|section| &pod["metadata"][section][name]);
+        values.into_iter().find_map(Value::as_str)
+    };
+    let containers = ["containers", "initContainers"].into_iter();
+    let mut containers = containers.flat_map(|list| items(&pod["spec"][list]));
+    let proxy = containers.find(|container| container["name"] == "istio-proxy");
+    let role = proxy.map_or("", |proxy| text(&proxy["args"][1]));
+    let message = if role == "router" || setting("inject.istio.io/templates") == Some("gateway") {
+        INGRESS.to_owned()
+    } else if role == "sidecar"
+        || setting("sidecar.istio.io/status").is_some()
+        || setting("sidecar.istio.io/inject") == Some("true")
+    {
+        format!("has a sidecar; {AMBIENT}")
+    } else {
+        return None;
+    };
+    let mut finding = Finding::new(Effect::StopsWorking, document, "", &message);
+    if let Some(owner) = document.value.pointer("/metadata/ownerReferences/0") {
+        let (kind, name) = (text(&owner["kind"]), text(&owner["name"]));
+        let hash = format!("-{}", setting("pod-template-hash").unwrap_or_default());
+        let (kind, name) = name
+            .strip_suffix(&hash)
+            .map_or((kind, name), |name| ("Deployment", name));
+        finding.object = Some(object_name(kind, document.namespace(), name));
+    }
+    Some(finding)
+}

@@ -1,0 +1,231 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Builds a waypoint's Gateway (class `istio-waypoint`) and reads its status. Pure.
+
+use clap::ValueEnum;
+use serde_json::{Value, json};
+
+use crate::json::{items, text};
+
+pub(crate) const CLASS: &str = "istio-waypoint";
+const WAYPOINT_FOR: &str = "istio.io/waypoint-for";
+const REVISION: &str = "istio.io/rev";
+pub(crate) const USE_WAYPOINT: &str = "istio.io/use-waypoint";
+pub(crate) const DATAPLANE_MODE: &str = "istio.io/dataplane-mode";
+
+/// The type of traffic that a waypoint handles: the value of `istio.io/waypoint-for`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Traffic {
+    /// Traffic to services
+    Service,
+    /// Traffic to pod IPs
+    Workload,
+    /// Both
+    All,
+    /// Neither: for testing the waypoint without affecting traffic
+    None,
+}
+
+/// Builds the Gateway for a waypoint.
+pub(crate) fn object(
+    namespace: &str,
+    name: &str,
+    traffic: Option<Traffic>,
+    revision: Option<&str>,
+) -> Value {
+    let mut metadata = json!({"name": name, "namespace": namespace});
+    let traffic = traffic.and_then(|traffic| traffic.to_possible_value());
+    if let Some(traffic) = traffic {
+        metadata["labels"][WAYPOINT_FOR] = json!(traffic.get_name());
+    }
+    if let Some(revision) = revision {
+        metadata["labels"][REVISION] = json!(revision);
+    }
+    json!({
+        "apiVersion": "gateway.networking.k8s.io/v1", "kind": "Gateway", "metadata": metadata,
+        "spec": {
+            "gatewayClassName": CLASS,
+            "listeners": [{"name": "mesh", "port": 15008, "protocol": "HBONE"}],
+        },
+    })
+}
+
+pub(crate) fn is_waypoint(gateway: &Value) -> bool {
+    gateway["spec"]["gatewayClassName"] == CLASS
+}
+
+/// The waypoints in a Gateway list, sorted by namespace and name, and optionally filtered by revision.
+pub(crate) fn waypoints(list: &Value, filter: Option<&str>) -> Vec<Value> {
+    let is_wanted = |gateway: &&Value| {
+        is_waypoint(gateway) && filter.is_none_or(|wanted| revision(gateway) == wanted)
+    };
+    let mut found: Vec<Value> = items(list, "items")
+        .into_iter()
+        .filter(is_wanted)
+        .cloned()
+        .collect();
+    found.sort_by_key(|gateway| (namespace(gateway), name(gateway)));
+    found
+}
+
+pub(crate) fn name(gateway: &Value) -> String {
+    text(&gateway["metadata"]["name"])
+}
+
+pub(crate) fn namespace(gateway: &Value) -> String {
+    text(&gateway["metadata"]["namespace"])
+}
+
+fn revision(gateway: &Value) -> String {
+    label(gateway, REVISION, "default")
+}
+
+fn label(gateway: &Value, key: &str, default: &str) -> String {
+    match &gateway["metadata"]["labels"][key] {
+        Value::String(value) => value.clone(),
+        _ => default.to_owned(),
+    }
+}
+
+/// A Gateway's condition as the cells STATUS, TYPE, REASON and MESSAGE. A missing or stale condition is `Unknown`.
+fn condition(gateway: &Value, kind: &str) -> [String; 4] {
+    let conditions = items(&gateway["status"], "conditions");
+    let found = conditions.into_iter().find(|entry| entry["type"] == kind);
+    let cells = |status: &str, reason: &str, message: &str| {
+        [status, kind, reason, message].map(str::to_owned)
+    };
+    let Some(found) = found else {
+        return cells(
+            "Unknown",
+            "Pending",
+            "no control plane has set this condition yet",
+        );
+    };
+    let observed = found["observedGeneration"].as_u64();
+    if observed.is_some() && observed < gateway["metadata"]["generation"].as_u64() {
+        return cells(
+            "Unknown",
+            "Pending",
+            "the control plane has not observed the latest generation",
+        );
+    }
+    [
+        text(&found["status"]),
+        kind.to_owned(),
+        text(&found["reason"]),
+        text(&found["message"]),
+    ]
+}
+
+/// Whether the Gateway's current generation is programmed.
+pub(crate) fn is_programmed(gateway: &Value) -> bool {
+    condition(gateway, "Programmed")[0] == "True"
+}
+
+pub(crate) const LIST_HEADINGS: [&str; 4] = ["NAME", "REVISION", "TRAFFIC TYPE", "PROGRAMMED"];
+
+pub(crate) fn list_rows(gateway: &Value) -> Vec<Vec<String>> {
+    let [programmed, ..] = condition(gateway, "Programmed");
+    let traffic = label(gateway, WAYPOINT_FOR, "service");
+    vec![vec![name(gateway), revision(gateway), traffic, programmed]]
+}
+
+pub(crate) const STATUS_HEADINGS: [&str; 6] =
+    ["NAME", "STATUS", "TYPE", "REASON", "MESSAGE", "ADDRESSES"];
+
+/// One row per condition. The addresses are shown in the `Programmed` row.
+pub(crate) fn status_rows(gateway: &Value) -> Vec<Vec<String>> {
+    let addresses = items(&gateway["status"], "addresses");
+    let addresses: Vec<String> = addresses
+        .iter()
+        .map(|entry| text(&entry["value"]))
+        .collect();
+    ["Accepted", "Programmed"]
+        .map(|kind| {
+            let mut row = vec![name(gateway)];
+            row.extend(condition(gateway, kind));
+            row.push(match kind {
+                "Programmed" => addresses.join(","),
+                _ => String::new(),
+            });
+            row
+        })
+        .to_vec()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_gateway_has_only_the_requested_labels() {
+        let plain = object("shop", "waypoint", None, None);
+        assert_eq!(
+            plain["metadata"],
+            json!({"name": "waypoint", "namespace": "shop"})
+        );
+        assert!(is_waypoint(&plain));
+        let full = object("shop", "w", Some(Traffic::All), Some("next"));
+        assert_eq!(
+            full["metadata"]["labels"],
+            json!({"istio.io/waypoint-for": "all", "istio.io/rev": "next"})
+        );
+        assert_eq!(list_rows(&full), [["w", "next", "all", "Unknown"]]);
+    }
+
+    fn with_status(status: &str, observed: u64) -> Value {
+        let mut gateway = object("shop", "w", None, None);
+        gateway["metadata"]["generation"] = json!(2);
+        gateway["status"] = json!({
+            "addresses": [{"type": "IPAddress", "value": "10.96.0.9"}, {"value": "w.shop.svc"}],
+            "conditions": [{
+                "type": "Programmed", "status": status, "observedGeneration": observed,
+                "reason": "Why", "message": "since",
+            }],
+        });
+        gateway
+    }
+
+    #[test]
+    fn a_waypoint_is_programmed_only_at_its_current_generation() {
+        assert!(is_programmed(&with_status("True", 2)));
+        assert!(!is_programmed(&with_status("True", 1)));
+        assert!(!is_programmed(&with_status("False", 2)));
+        assert_eq!(
+            status_rows(&with_status("False", 2)),
+            [
+                [
+                    "w",
+                    "Unknown",
+                    "Accepted",
+                    "Pending",
+                    "no control plane has set this condition yet",
+                    ""
+                ],
+                [
+                    "w",
+                    "False",
+                    "Programmed",
+                    "Why",
+                    "since",
+                    "10.96.0.9,w.shop.svc"
+                ],
+            ]
+        );
+        let stale = &status_rows(&with_status("True", 1))[1];
+        assert_eq!(stale[1..4], ["Unknown", "Programmed", "Pending"]);
+    }
+
+    #[test]
+    fn other_gateway_classes_and_revisions_are_filtered_out() {
+        let mut ingress = object("shop", "ingress", None, None);
+        ingress["spec"]["gatewayClassName"] = json!("istio");
+        let list = json!({"items": [
+            object("shop", "b", None, None), ingress, object("shop", "a", None, Some("next")),
+            object("infra", "z", None, None),
+        ]});
+        let names = |filter| -> Vec<String> { waypoints(&list, filter).iter().map(name).collect() };
+        assert_eq!(names(None), ["z", "a", "b"]);
+        assert_eq!(names(Some("next")), ["a"]);
+        assert_eq!(names(Some("default")), ["z", "b"]);
+    }
+}

@@ -1,0 +1,22 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The mesh's certificate authority (CA).
+//!
+//! | module | content |
+//! |---|---|
+//! | [`authenticate`] | Authenticates a caller by its service account token, and authorizes the identity that it requests. |
+//! | [`signing`] | Validates the CA's certificates and key, creates a self-managed root, and signs CSRs. |
+//! | `rotation` | Decides which step of a root rotation is safe, from the certificates that all replicas have issued. |
+//! | `source` | Loads the CA's certificates and key from files or Secrets. |
+//! | `reload` | Keeps the active CA while its source changes. |
+
+pub mod authenticate;
+#[cfg(test)]
+mod format_v1;
+mod reload;
+mod rotation;
+pub mod signing;
+mod source;
+
+pub use reload::{CaChanges, CaReport, ReloadableCa};
+pub use rotation::ReplicaRecord;
+pub use source::{CaSource, SecretPoller};

@@ -1,0 +1,335 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Hot reload of the CA: tracks the active CA while its files or Secret change and its certificates expire.
+//!
+//! A new CA is activated as far as the certificates in use allow (see `rotation`). One that is invalid, or not yet
+//! valid, changes nothing and is reported. An expired CA signs nothing until it is replaced.
+
+mod report;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use parking_lot::{Mutex, RwLock};
+use spiffe::SpiffeId;
+use time::OffsetDateTime;
+
+pub use self::report::CaReport;
+use crate::authenticate::Caller;
+use crate::rotation;
+use crate::rotation::issued::{Issuance, IssuedCertificates};
+use crate::rotation::replicas::{ReplicaCache, ReplicaRecord};
+use crate::rotation::{BlockedStep, SignerChoice};
+use crate::signing::material::CaMaterial;
+use crate::signing::serving::{ServingCertificate, ServingName};
+use crate::signing::{Ca, CaError, CertLifetimes, EXPIRY_WARNING_PERIOD, SignError};
+
+/// The active CA, and the desired one that it moves towards.
+#[derive(Debug)]
+pub struct ReloadableCa {
+    lifetimes: CertLifetimes,
+    active: RwLock<Ca>,
+    desired: Mutex<DesiredCa>,
+    issued: IssuedCertificates,
+    replicas: Mutex<ReplicaCache>,
+}
+
+/// The desired state, from the files or the Secret.
+#[derive(Debug)]
+struct DesiredCa {
+    /// The CA last loaded, or the active one if loading failed.
+    target: Ca,
+    /// Why the last load failed.
+    load_error: Option<String>,
+    /// The problem last logged.
+    problem: Option<String>,
+    blocked: Vec<BlockedStep>,
+}
+
+/// What changed in the active CA.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct CaChanges {
+    /// The root bundle changed.
+    pub roots: bool,
+    /// The signing certificate changed.
+    pub signer: bool,
+}
+
+impl ReloadableCa {
+    /// Loads the CA, even if it has expired or is not valid yet.
+    ///
+    /// # Errors
+    /// The material is incomplete or invalid.
+    pub fn open(
+        material: &CaMaterial,
+        lifetimes: CertLifetimes,
+        settle_time: Duration,
+        now: SystemTime,
+    ) -> Result<Self, CaError> {
+        let ca = Ca::load(material, lifetimes)?;
+        if ca.check_validity(now).is_ok() {
+            ca.log_activation(now);
+        }
+        Ok(Self {
+            lifetimes,
+            active: RwLock::new(ca.clone()),
+            desired: Mutex::new(DesiredCa {
+                target: ca,
+                load_error: None,
+                problem: None,
+                blocked: Vec::new(),
+            }),
+            issued: IssuedCertificates::new(settle_time),
+            replicas: Mutex::new(ReplicaCache::single_replica()),
+        })
+    }
+
+    /// Declares that other replicas may exist. Rotation steps that could affect them wait until their records are read.
+    pub fn expect_replicas(&self) {
+        *self.replicas.lock() = ReplicaCache::default();
+    }
+
+    /// Stores the records of all other replicas, by name. Returns the names of those that can be deleted.
+    pub fn update_replicas(
+        &self,
+        records: BTreeMap<String, ReplicaRecord>,
+        now: SystemTime,
+    ) -> Vec<String> {
+        let mut replicas = self.replicas.lock();
+        replicas.update(records, Instant::now());
+        replicas.obsolete(now, Instant::now())
+    }
+
+    /// This replica's record, to share with the others.
+    pub fn record(
+        &self,
+        now: SystemTime,
+        is_authorized: impl FnMut(&Caller, &SpiffeId) -> bool,
+    ) -> ReplicaRecord {
+        // The order matters: a certificate issued between these two reads is signed by this CA or a later one.
+        let active = self.active();
+        let certs = self.issued.in_use(now, is_authorized);
+        let (signing_root, roots) = (&active.signing.chain.root, &active.bundle.anchors);
+        ReplicaRecord::new(signing_root, roots, &certs, Instant::now())
+    }
+
+    /// The active CA.
+    pub fn active(&self) -> Ca {
+        self.active.read().clone()
+    }
+
+    /// As [`Ca::sign`], and records the issued certificate.
+    ///
+    /// # Errors
+    /// See [`Ca::sign`].
+    pub fn sign(
+        &self,
+        csr_pem: &str,
+        identity: &SpiffeId,
+        caller: &Caller,
+        validity_seconds: i64,
+        now: SystemTime,
+    ) -> Result<Vec<String>, SignError> {
+        let ca = self.active();
+        let (chain, not_after) = ca.sign_with_expiry(csr_pem, identity, validity_seconds, now)?;
+        let issuance = Issuance {
+            roots: Arc::clone(&ca.bundle.anchors),
+            signing_root: ca.signing.chain.root.clone(),
+            not_after,
+        };
+        self.issued
+            .record(caller, identity, issuance, Instant::now());
+        Ok(chain)
+    }
+
+    /// As [`Ca::issue_serving`].
+    ///
+    /// # Errors
+    /// See [`Ca::issue_serving`].
+    pub fn issue_serving(
+        &self,
+        names: &[ServingName],
+        now: SystemTime,
+    ) -> Result<ServingCertificate, SignError> {
+        self.active().issue_serving(names, now)
+    }
+
+    /// Sets the desired CA, or records why it failed to load. [`Self::advance`] decides when it becomes active.
+    pub fn set_desired(&self, material: Result<CaMaterial, CaError>) {
+        let loaded = material.and_then(|material| Ca::load(&material, self.lifetimes));
+        let mut desired = self.desired.lock();
+        match loaded {
+            Ok(ca) => {
+                tracing::info!(place = %ca.signing.chain.location, ?ca, "loaded the CA");
+                desired.target = ca;
+                desired.load_error = None;
+            }
+            Err(error) => {
+                desired.target = self.active();
+                desired.load_error = Some(error.to_string());
+            }
+        }
+    }
+
+    /// Activates as much of the desired CA as is safe now. `is_authorized` returns whether a caller may still request
+    /// an identity.
+    pub fn advance(
+        &self,
+        now: SystemTime,
+        is_authorized: impl FnMut(&Caller, &SpiffeId) -> bool,
+    ) -> CaChanges {
+        let mut desired = self.desired.lock();
+        let active = self.active();
+        let expired = active.check_validity(now).err();
+        let (next, blocked, problem) = match self.plan(&desired, &active, now, is_authorized) {
+            Ok((next, blocked)) => (next, blocked, None),
+            Err(problem) => (active.clone(), Vec::new(), Some(problem)),
+        };
+        let problem = problem
+            .or_else(|| desired.load_error.clone())
+            .or_else(|| Some(expired.filter(|_| next.same_as(&active))?.to_string()));
+        desired.set_problem(problem);
+        desired.set_blocked(blocked);
+        let changes = CaChanges {
+            roots: !next.bundle.same_roots(&active.bundle),
+            signer: !next.same_signer(&active),
+        };
+        if changes != CaChanges::default() {
+            next.log_activation(now);
+            *self.active.write() = next;
+        }
+        changes
+    }
+
+    /// The CA to activate and the blocked steps, or why the desired CA cannot be used.
+    fn plan(
+        &self,
+        desired: &DesiredCa,
+        active: &Ca,
+        now: SystemTime,
+        is_authorized: impl FnMut(&Caller, &SpiffeId) -> bool,
+    ) -> Result<(Ca, Vec<BlockedStep>), String> {
+        let target = &desired.target;
+        if target.same_as(active) {
+            return Ok((active.clone(), Vec::new()));
+        }
+        target
+            .check_validity(now)
+            .map_err(|error| error.to_string())?;
+        if active.check_validity(now).is_err() {
+            // Certificates of an expired CA are unusable anyway, so a gradual rotation would protect nothing.
+            return Ok((target.clone(), Vec::new()));
+        }
+        let certs = self.issued.in_use(now, is_authorized);
+        let replicas = self.replicas.lock().peers(now, Instant::now());
+        let (before, after) = (active.trust(), target.trust());
+        let step = rotation::step(before, after, &certs, &replicas, Instant::now())
+            .map_err(|swapped| format!("{}: {swapped}", target.signing.chain.location))?;
+        let signer = match step.signer {
+            SignerChoice::Desired => target,
+            SignerChoice::Active => active,
+        };
+        Ok((signer.with_roots(step.roots), step.blocked))
+    }
+
+    /// The progress of the root rotation, and the clients that block it.
+    pub fn report(
+        &self,
+        now: SystemTime,
+        is_authorized: impl FnMut(&Caller, &SpiffeId) -> bool,
+    ) -> CaReport {
+        let certs = self.issued.in_use(now, is_authorized);
+        let desired = self.desired.lock();
+        let blocked = desired.blocked.iter().map(ToString::to_string).collect();
+        let replicas = self.replicas.lock().peers(now, Instant::now());
+        CaReport::new(&self.active(), &certs, now)
+            .with_rotation(desired.problem.clone(), blocked)
+            .with_replicas(&replicas)
+    }
+}
+
+impl DesiredCa {
+    fn set_problem(&mut self, problem: Option<String>) {
+        if self.problem == problem {
+            return;
+        }
+        match &problem {
+            Some(problem) => {
+                tracing::error!(
+                    problem,
+                    "the configured CA is unusable or cannot be activated"
+                );
+            }
+            None => tracing::info!("the configured CA is usable again"),
+        }
+        self.problem = problem;
+    }
+
+    fn set_blocked(&mut self, blocked: Vec<BlockedStep>) {
+        let kinds = |blocked: &[BlockedStep]| -> Vec<_> {
+            let kind = |step: &BlockedStep| (step.kind, step.root.clone());
+            blocked.iter().map(kind).collect()
+        };
+        // Log when the blocked steps change, not for each client: there may be thousands.
+        if kinds(&self.blocked) != kinds(&blocked) {
+            for step in &blocked {
+                tracing::info!("root rotation: {step}");
+            }
+        }
+        let blocking: usize = blocked.iter().map(|step| step.count).sum();
+        metrics::gauge!("culvert_ca_waits_for_certificates").set(blocking as f64);
+        self.blocked = blocked;
+    }
+}
+
+impl Ca {
+    fn same_signer(&self, other: &Self) -> bool {
+        let (own, other) = (&self.signing.chain, &other.signing.chain);
+        own.signer == other.signer && own.intermediates == other.intermediates
+    }
+
+    /// Whether both have the same signer and the same roots.
+    fn same_as(&self, other: &Self) -> bool {
+        self.same_signer(other) && self.bundle.same_roots(&other.bundle)
+    }
+
+    /// Logs that this CA is now active, and updates the metrics.
+    fn log_activation(&self, now: SystemTime) {
+        let chain = &self.signing.chain;
+        let roots: Vec<_> = self
+            .bundle
+            .roots
+            .iter()
+            .map(rotation::RootCert::label)
+            .collect();
+        tracing::info!(subject = chain.subject, not_after = %chain.not_after(), ?roots, "activated the CA");
+        if chain.not_after() < OffsetDateTime::from(now + EXPIRY_WARNING_PERIOD) {
+            tracing::warn!(
+                place = chain.path,
+                subject = chain.subject,
+                not_after = %chain.not_after(),
+                "the CA expires soon, and no certificate outlives it"
+            );
+        }
+        self.update_metrics();
+    }
+
+    /// Sets Istio's expiry gauges.
+    fn update_metrics(&self) {
+        let chain = &self.signing.chain;
+        let root = self
+            .bundle
+            .roots
+            .iter()
+            .find(|root| root.anchor == chain.root);
+        if let Some(root) = root {
+            metrics::gauge!("citadel_server_root_cert_expiry_timestamp")
+                .set(root.not_after.unix_timestamp() as f64);
+        }
+        metrics::gauge!("citadel_server_cert_chain_expiry_timestamp")
+            .set(chain.not_after().unix_timestamp() as f64);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,489 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The certificate authority (CA). It takes only the public key from a CSR and sets all other fields itself.
+//!
+//! ```text
+//!  directory ─┐                                    ┌─► sign: CSR + identity → leaf, intermediates, roots
+//!             ├─► material ─► chain (validated) ─► Ca
+//!  Secret ────┘                                    └─► issue_serving: our own TLS certificate
+//!
+//!  source changes ─► ReloadableCa: the active Ca ◄─ rotation: the next safe step ◄─ issued: certificates in use
+//!                                                                                ▲─ replicas: those of other replicas
+//! ```
+//!
+//! Requests are authorized beforehand, in `authenticate`; this module signs for any identity that it is given.
+
+pub(crate) mod chain;
+mod csr;
+#[doc(hidden)]
+pub mod fuzzing;
+pub(crate) mod material;
+pub(crate) mod serving;
+pub(crate) mod store;
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use rcgen::{
+    CertificateParams, DistinguishedName, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose, PublicKeyData, SanType, SerialNumber, SignatureAlgorithm, SigningKey,
+};
+use rustls_pki_types::PrivatePkcs8KeyDer;
+use spiffe::{SpiffeId, TrustDomain};
+use time::OffsetDateTime;
+use tonic::Code;
+use zeroize::Zeroize;
+
+use self::chain::CertChain;
+pub use self::material::{CaLocation, CaMaterial};
+pub use self::serving::{ServingCertificate, ServingName};
+pub use self::store::open_or_create;
+use crate::rotation::{RootCert, TrustAnchor, TrustConfig};
+
+/// Certificates are backdated by this much, for clients whose clock is behind.
+const CLOCK_SKEW: Duration = Duration::from_secs(120);
+
+pub(crate) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// How long our own TLS certificate is valid.
+const SERVING_TTL: Duration = Duration::from_secs(90 * 24 * 60 * 60);
+
+/// A warning is logged if the CA expires within this time.
+pub(crate) const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+
+/// How long workload certificates are valid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CertLifetimes {
+    /// Used when the client requests no TTL (`DEFAULT_WORKLOAD_CERT_TTL`).
+    pub default: Duration,
+    /// The longest TTL that a client may request (`MAX_WORKLOAD_CERT_TTL`).
+    pub max: Duration,
+}
+
+impl Default for CertLifetimes {
+    fn default() -> Self {
+        Self {
+            default: DAY,
+            max: 90 * DAY,
+        }
+    }
+}
+
+/// Why the CA could not be loaded or created.
+#[derive(Debug, thiserror::Error)]
+pub enum CaError {
+    #[error("the CA's {location}: {error}")]
+    Io {
+        location: String,
+        error: std::io::Error,
+    },
+    #[error("the CA in {location} is incomplete: {missing} is missing")]
+    Incomplete {
+        location: CaLocation,
+        missing: &'static str,
+    },
+    #[error("the CA's {location}: {reason}")]
+    InvalidFile { location: String, reason: String },
+    #[error("the CA's key in {key} does not belong to the certificate in {certificate}")]
+    KeyMismatch { key: String, certificate: String },
+    #[error("the CA's certificate {subject:?} in {location} expired on {not_after}")]
+    Expired {
+        location: String,
+        subject: String,
+        not_after: OffsetDateTime,
+    },
+    #[error("the CA's certificate {subject:?} in {location} is not valid before {not_before}")]
+    NotYetValid {
+        location: String,
+        subject: String,
+        not_before: OffsetDateTime,
+    },
+    #[error("failed to create a self-signed root: {0}")]
+    Create(rcgen::Error),
+    #[error("the CA's certificate in {location} failed the signing self-test: {reason}")]
+    SelfTest { location: String, reason: String },
+    #[error("Secret {namespace}/{name}: {error}")]
+    Secret {
+        namespace: String,
+        name: String,
+        error: cluster::RequestError,
+    },
+    #[error(
+        "Secrets cacerts and istio-ca-secret of namespace {namespace} are gone: a restart will create a new root"
+    )]
+    SecretsDeleted { namespace: String },
+}
+
+impl CaError {
+    /// Whether the API server rejected the request with a 4xx status.
+    pub(crate) fn is_rejection(&self) -> bool {
+        let Self::Secret { error, .. } = self else {
+            return false;
+        };
+        // 429 is transient.
+        error
+            .code()
+            .is_some_and(|code| (400..500).contains(&code) && code != 429)
+    }
+}
+
+/// Why a certificate was not issued.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SignError {
+    #[error("certificate request: {0}")]
+    Request(String),
+    #[error("certificate request: the signature does not match the key")]
+    Signature,
+    #[error(
+        "certificate request: {0}; accepted are ECDSA P-256, ECDSA P-384 and RSA of 2048 to 8192 bits"
+    )]
+    Key(String),
+    #[error("requested validity of {requested} s exceeds the maximum of {max} s")]
+    TooLong { requested: i64, max: u64 },
+    #[error("the CA itself expired on {0}")]
+    SignerExpired(OffsetDateTime),
+    #[error("the CA itself is not valid before {0}")]
+    SignerNotYetValid(OffsetDateTime),
+    #[error("name {name:?} of the serving certificate: {reason}")]
+    Name { name: String, reason: &'static str },
+    #[error("signing: {0}")]
+    Signing(String),
+}
+
+impl SignError {
+    /// The gRPC status code, which distinguishes client errors from server errors.
+    pub fn code(&self) -> Code {
+        match self {
+            Self::Request(_) | Self::Signature | Self::Key(_) | Self::TooLong { .. } => {
+                Code::InvalidArgument
+            }
+            Self::SignerExpired(_)
+            | Self::SignerNotYetValid(_)
+            | Self::Name { .. }
+            | Self::Signing(_) => Code::Internal,
+        }
+    }
+
+    /// Whether the CA itself is outside its validity period.
+    pub fn is_signer_validity(&self) -> bool {
+        matches!(self, Self::SignerExpired(_) | Self::SignerNotYetValid(_))
+    }
+}
+
+/// A private key that is zeroized on drop.
+struct SecretKey(KeyPair);
+
+impl Drop for SecretKey {
+    fn drop(&mut self) {
+        self.0.zeroize();
+    }
+}
+
+impl PublicKeyData for SecretKey {
+    fn der_bytes(&self) -> &[u8] {
+        self.0.der_bytes()
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        PublicKeyData::algorithm(&self.0)
+    }
+}
+
+impl SigningKey for SecretKey {
+    fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
+        self.0.sign(message)
+    }
+}
+
+/// Signs certificates. Clones share the key.
+#[derive(Clone)]
+pub struct Ca {
+    pub(crate) signing: Arc<SigningChain>,
+    pub(crate) bundle: Arc<RootBundle>,
+    lifetimes: CertLifetimes,
+}
+
+/// The signing key, and the chain from its certificate to a root.
+pub(crate) struct SigningChain {
+    issuer: Issuer<'static, SecretKey>,
+    pub(crate) chain: CertChain,
+}
+
+/// The roots that are distributed to clients.
+pub(crate) struct RootBundle {
+    pub(crate) roots: Vec<RootCert>,
+    pub(crate) anchors: Arc<BTreeSet<TrustAnchor>>,
+    pem: String,
+}
+
+impl RootBundle {
+    fn new(roots: Vec<RootCert>) -> Arc<Self> {
+        Arc::new(Self {
+            anchors: Arc::new(roots.iter().map(|root| root.anchor.clone()).collect()),
+            pem: roots.iter().map(|root| root.pem.as_str()).collect(),
+            roots,
+        })
+    }
+
+    /// Whether both have the same certificates, in any order.
+    pub(crate) fn same_roots(&self, other: &Self) -> bool {
+        let has = |bundle: &Self, pem: &str| bundle.roots.iter().any(|root| root.pem == pem);
+        self.roots.iter().all(|root| has(other, &root.pem))
+            && other.roots.iter().all(|root| has(self, &root.pem))
+    }
+}
+
+impl std::fmt::Debug for Ca {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Ca")
+            .field("subject", &self.signing.chain.subject)
+            .field("not_after", &self.signing.chain.not_after())
+            .finish_non_exhaustive()
+    }
+}
+
+impl Ca {
+    /// Opens the self-managed CA under `state`, creating it on the first start.
+    pub fn self_managed(
+        state: &Path,
+        trust_domain: &TrustDomain,
+        lifetimes: CertLifetimes,
+        now: SystemTime,
+    ) -> Result<Self, CaError> {
+        let directory = open_or_create(state, trust_domain, now)?;
+        Self::plugged_in(&directory, lifetimes, now)
+    }
+
+    /// Opens a plugged-in CA: `ca-cert.pem`, `ca-key.pem`, `root-cert.pem`, `cert-chain.pem`, or `tls.crt`, `tls.key`,
+    /// `ca.crt` (Istio page "Plug in CA Certificates").
+    pub fn plugged_in(
+        directory: &Path,
+        lifetimes: CertLifetimes,
+        now: SystemTime,
+    ) -> Result<Self, CaError> {
+        let ca = Self::load(&CaMaterial::from_directory(directory)?, lifetimes)?;
+        ca.check_validity(now)?;
+        Ok(ca)
+    }
+
+    /// As [`Self::plugged_in`], without checking the validity period.
+    pub(crate) fn load(material: &CaMaterial, lifetimes: CertLifetimes) -> Result<Self, CaError> {
+        let (chain, key) = chain::load(material)?;
+        let location = chain.path.clone();
+        let invalid = |error: rcgen::Error| CaError::InvalidFile {
+            location: location.clone(),
+            reason: error.to_string(),
+        };
+        let issuer = Issuer::from_ca_cert_der(&chain.signer, SecretKey(key)).map_err(invalid)?;
+        let bundle = RootBundle::new(chain.roots.clone());
+        let ca = Self {
+            signing: Arc::new(SigningChain { issuer, chain }),
+            bundle,
+            lifetimes,
+        };
+        ca.self_test()?;
+        Ok(ca)
+    }
+
+    /// The same signer with another root bundle.
+    pub(crate) fn with_roots(&self, roots: Vec<RootCert>) -> Self {
+        Self {
+            bundle: RootBundle::new(roots),
+            ..self.clone()
+        }
+    }
+
+    /// Checks that the whole chain is within its validity period. The error names the file, the certificate and the
+    /// date.
+    pub fn check_validity(&self, now: SystemTime) -> Result<(), CaError> {
+        self.signing.chain.check_validity(now)
+    }
+
+    pub(crate) fn trust(&self) -> TrustConfig<'_> {
+        TrustConfig {
+            signer: &self.signing.chain.root,
+            roots: &self.bundle.roots,
+        }
+    }
+
+    /// The roots to trust, as PEM.
+    pub fn root_bundle_pem(&self) -> &str {
+        &self.bundle.pem
+    }
+
+    /// The earliest expiry in the CA's chain.
+    pub fn not_after(&self) -> SystemTime {
+        self.signing.chain.not_after().into()
+    }
+
+    /// Issues a certificate for `identity` with the CSR's key. `validity_seconds` of 0 or less selects the default.
+    /// Returns the leaf, then each intermediate, then the root bundle.
+    pub fn sign(
+        &self,
+        csr_pem: &str,
+        identity: &SpiffeId,
+        validity_seconds: i64,
+        now: SystemTime,
+    ) -> Result<Vec<String>, SignError> {
+        self.sign_with_expiry(csr_pem, identity, validity_seconds, now)
+            .map(|(pems, _)| pems)
+    }
+
+    /// As [`Self::sign`], and also returns the leaf's expiry.
+    pub(crate) fn sign_with_expiry(
+        &self,
+        csr_pem: &str,
+        identity: &SpiffeId,
+        validity_seconds: i64,
+        now: SystemTime,
+    ) -> Result<(Vec<String>, SystemTime), SignError> {
+        let ttl = self.ttl(validity_seconds)?;
+        let key = csr::public_key(csr_pem)?;
+        let uri = identity
+            .as_str()
+            .try_into()
+            .map_err(|error: rcgen::Error| SignError::Signing(error.to_string()))?;
+        let usages = vec![
+            ExtendedKeyUsagePurpose::ServerAuth,
+            ExtendedKeyUsagePurpose::ClientAuth,
+        ];
+        let leaf = self.issue(&key, vec![SanType::URI(uri)], usages, Validity { ttl, now })?;
+        let mut pems = vec![leaf.pem()];
+        pems.extend(self.signing.chain.intermediates_pem.iter().cloned());
+        pems.push(self.bundle.pem.clone());
+        Ok((pems, self.not_after().min(now + ttl)))
+    }
+
+    /// Issues our own TLS serving certificate, with a new key.
+    pub fn issue_serving(
+        &self,
+        names: &[ServingName],
+        now: SystemTime,
+    ) -> Result<ServingCertificate, SignError> {
+        if names.is_empty() {
+            return Err(SignError::Name {
+                name: String::new(),
+                reason: "at least one is needed",
+            });
+        }
+        let signing_error = |error: rcgen::Error| SignError::Signing(error.to_string());
+        let names = names
+            .iter()
+            .map(|name| match name {
+                ServingName::Dns(name) => Ok(SanType::DnsName(
+                    name.as_str().try_into().map_err(signing_error)?,
+                )),
+                ServingName::Ip(ip) => Ok(SanType::IpAddress(*ip)),
+            })
+            .collect::<Result<_, SignError>>()?;
+        let key = SecretKey(KeyPair::generate().map_err(signing_error)?);
+        let validity = Validity {
+            ttl: SERVING_TTL,
+            now,
+        };
+        let leaf = self.issue(
+            &key,
+            names,
+            vec![ExtendedKeyUsagePurpose::ServerAuth],
+            validity,
+        )?;
+        let mut chain = vec![leaf.der().clone()];
+        chain.extend(self.signing.chain.intermediates.iter().cloned());
+        let lifetime = SERVING_TTL.min(self.not_after().duration_since(now).unwrap_or_default());
+        Ok(ServingCertificate {
+            chain,
+            key: PrivatePkcs8KeyDer::from(key.0.serialized_der().to_vec()).into(),
+            renew_at: now + lifetime / 2,
+        })
+    }
+
+    fn ttl(&self, validity_seconds: i64) -> Result<Duration, SignError> {
+        match u64::try_from(validity_seconds) {
+            Err(_) | Ok(0) => Ok(self.lifetimes.default),
+            Ok(seconds) if seconds > self.lifetimes.max.as_secs() => Err(SignError::TooLong {
+                requested: validity_seconds,
+                max: self.lifetimes.max.as_secs(),
+            }),
+            Ok(seconds) => Ok(Duration::from_secs(seconds)),
+        }
+    }
+
+    fn issue(
+        &self,
+        key: &impl PublicKeyData,
+        names: Vec<SanType>,
+        usages: Vec<ExtendedKeyUsagePurpose>,
+        validity: Validity,
+    ) -> Result<rcgen::Certificate, SignError> {
+        match self.check_validity(validity.now) {
+            Ok(()) => {}
+            Err(CaError::NotYetValid { not_before, .. }) => {
+                return Err(SignError::SignerNotYetValid(not_before));
+            }
+            Err(_) => return Err(SignError::SignerExpired(self.signing.chain.not_after())),
+        }
+        let Validity { ttl, now } = validity;
+        let not_after = OffsetDateTime::from(now + ttl).min(self.signing.chain.not_after());
+        self.leaf(key, names, usages, ((now - CLOCK_SKEW).into(), not_after))
+            .map_err(|error| SignError::Signing(error.to_string()))
+    }
+
+    fn leaf(
+        &self,
+        key: &impl PublicKeyData,
+        names: Vec<SanType>,
+        usages: Vec<ExtendedKeyUsagePurpose>,
+        (not_before, not_after): (OffsetDateTime, OffsetDateTime),
+    ) -> Result<rcgen::Certificate, rcgen::Error> {
+        let mut params = CertificateParams::default();
+        params.not_before = not_before;
+        params.not_after = not_after;
+        params.serial_number = Some(serial());
+        params.subject_alt_names = names;
+        // With an empty subject the SAN is the only name, and is marked critical (RFC 5280 §4.2.1.6).
+        params.distinguished_name = DistinguishedName::new();
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.key_usages = vec![
+            KeyUsagePurpose::DigitalSignature,
+            KeyUsagePurpose::KeyEncipherment,
+        ];
+        params.extended_key_usages = usages;
+        params.use_authority_key_identifier_extension = true;
+        params.signed_by(key, &self.signing.issuer)
+    }
+
+    /// Issues one certificate and verifies it against the CA's, to fail at load time rather than in every handshake.
+    fn self_test(&self) -> Result<(), CaError> {
+        let SigningChain { issuer, chain } = &*self.signing;
+        let fail = |reason: String| CaError::SelfTest {
+            location: chain.path.clone(),
+            reason,
+        };
+        let probe = vec![SanType::IpAddress(IpAddr::from([127, 0, 0, 1]))];
+        let not_after = chain.not_after();
+        let leaf = self
+            .leaf(
+                issuer.key(),
+                probe,
+                Vec::new(),
+                (not_after - DAY, not_after),
+            )
+            .map_err(|error| fail(error.to_string()))?;
+        chain::check_issued(leaf.der(), &chain.signer).map_err(fail)
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Validity {
+    ttl: Duration,
+    now: SystemTime,
+}
+
+fn serial() -> SerialNumber {
+    SerialNumber::from_slice(&rand::random::<[u8; 16]>())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,349 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Parses the CA's material into its signing key and a validated certificate chain up to a root.
+
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use rcgen::{KeyPair, PublicKeyData};
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use time::OffsetDateTime;
+use x509_parser::certificate::X509Certificate;
+use x509_parser::prelude::FromDer;
+
+use super::CaError;
+use super::material::{CaLocation, CaMaterial};
+use crate::rotation::{RootCert, TrustAnchor};
+
+/// The certificate chain from the signing certificate to a root.
+#[derive(Clone, Debug)]
+pub(crate) struct CertChain {
+    /// Where the CA was loaded from.
+    pub(crate) location: CaLocation,
+    /// The file or Secret key of the signing certificate.
+    pub(crate) path: String,
+    pub(crate) signer: CertificateDer<'static>,
+    pub(crate) subject: String,
+    /// The signer, its issuer and so on, excluding the root. Empty when the root itself signs.
+    pub(crate) intermediates: Vec<CertificateDer<'static>>,
+    pub(crate) intermediates_pem: Vec<String>,
+    /// The root that the chain ends at.
+    pub(crate) root: TrustAnchor,
+    /// All trusted roots, including `root`.
+    pub(crate) roots: Vec<RootCert>,
+    /// The validity periods of the chain's certificates, from the signer to the root.
+    pub(crate) validity: Vec<CertValidity>,
+}
+
+impl CertChain {
+    /// The earliest expiry in the chain.
+    pub(crate) fn not_after(&self) -> OffsetDateTime {
+        let expiries = self
+            .validity
+            .iter()
+            .map(|certificate| certificate.not_after);
+        expiries
+            .min()
+            .expect("broken invariant: the chain contains the signer")
+    }
+
+    /// Checks that every certificate is within its validity period.
+    pub(crate) fn check_validity(&self, now: SystemTime) -> Result<(), CaError> {
+        let now = OffsetDateTime::from(now);
+        self.validity
+            .iter()
+            .try_for_each(|validity| validity.check(now))
+    }
+}
+
+/// The validity period of one certificate of the chain.
+#[derive(Clone, Debug)]
+pub(crate) struct CertValidity {
+    location: String,
+    subject: String,
+    not_before: OffsetDateTime,
+    not_after: OffsetDateTime,
+}
+
+impl CertValidity {
+    fn check(&self, now: OffsetDateTime) -> Result<(), CaError> {
+        let (location, subject) = (self.location.clone(), self.subject.clone());
+        if self.not_after <= now {
+            return Err(CaError::Expired {
+                location,
+                subject,
+                not_after: self.not_after,
+            });
+        }
+        if self.not_before > now {
+            return Err(CaError::NotYetValid {
+                location,
+                subject,
+                not_before: self.not_before,
+            });
+        }
+        Ok(())
+    }
+}
+
+/// A file naming convention for CA material: Istio's or cert-manager's.
+pub(crate) struct FileNames {
+    pub(crate) certificate: &'static str,
+    key: &'static str,
+    pub(crate) roots: &'static str,
+    /// The file of the intermediates, unless they are in the certificate's file.
+    pub(crate) chain: Option<&'static str>,
+}
+
+pub(crate) const ISTIO: FileNames = FileNames {
+    certificate: "ca-cert.pem",
+    key: "ca-key.pem",
+    roots: "root-cert.pem",
+    chain: Some("cert-chain.pem"),
+};
+const CERT_MANAGER: FileNames = FileNames {
+    certificate: "tls.crt",
+    key: "tls.key",
+    roots: "ca.crt",
+    chain: None,
+};
+
+impl FileNames {
+    fn all(&self) -> impl Iterator<Item = &'static str> {
+        [
+            Some(self.certificate),
+            Some(self.key),
+            Some(self.roots),
+            self.chain,
+        ]
+        .into_iter()
+        .flatten()
+    }
+}
+
+/// Certificates and the location that they were read from.
+struct PemCertificates {
+    location: String,
+    certificates: Vec<CertificateDer<'static>>,
+}
+
+/// All files that a CA may consist of, whether or not they exist.
+pub(crate) fn files(directory: &Path) -> Vec<PathBuf> {
+    let names = ISTIO.all().chain(CERT_MANAGER.all());
+    names.map(|name| directory.join(name)).collect()
+}
+
+/// Parses and validates everything except the validity periods.
+pub(crate) fn load(material: &CaMaterial) -> Result<(CertChain, KeyPair), CaError> {
+    let present = |name: &str| material.file(name).is_some();
+    let names = if CERT_MANAGER.all().any(present) && !ISTIO.all().any(present) {
+        &CERT_MANAGER
+    } else {
+        &ISTIO
+    };
+    if let Some(missing) = names.all().find(|name| !present(name)) {
+        return Err(CaError::Incomplete {
+            location: material.location.clone(),
+            missing,
+        });
+    }
+    let signing = read_certificates(material, names.certificate)?;
+    let roots = read_certificates(material, names.roots)?;
+    let candidates = match names.chain {
+        Some(name) => read_certificates(material, name)?,
+        None => PemCertificates {
+            location: signing.location.clone(),
+            certificates: signing.certificates.clone(),
+        },
+    };
+    let key = read_key(material, names.key)?;
+    let chain = build(&material.location, &signing, &candidates, &roots)?;
+    let signer = parse(&signing.location, &chain.signer)?;
+    if signer.public_key().raw != key.subject_public_key_info() {
+        return Err(CaError::KeyMismatch {
+            key: material.location.describe(names.key),
+            certificate: signing.location,
+        });
+    }
+    Ok((chain, key))
+}
+
+fn read_certificates(material: &CaMaterial, name: &str) -> Result<PemCertificates, CaError> {
+    let location = material.location.describe(name);
+    let invalid = |reason: String| CaError::InvalidFile {
+        location: location.clone(),
+        reason,
+    };
+    let certificates: Vec<_> =
+        CertificateDer::pem_slice_iter(material.file(name).unwrap_or_default())
+            .collect::<Result<_, _>>()
+            .map_err(|error| invalid(format!("not valid PEM: {error}")))?;
+    if certificates.is_empty() {
+        return Err(invalid("contains no certificate".to_owned()));
+    }
+    Ok(PemCertificates {
+        location,
+        certificates,
+    })
+}
+
+fn read_key(material: &CaMaterial, name: &str) -> Result<KeyPair, CaError> {
+    let invalid = |reason: String| CaError::InvalidFile {
+        location: material.location.describe(name),
+        reason,
+    };
+    let key = PrivateKeyDer::from_pem_slice(material.file(name).unwrap_or_default())
+        .map_err(|error| invalid(format!("not a private key in PEM: {error}")))?;
+    KeyPair::try_from(&key)
+        .map_err(|error| invalid(format!("not a supported signing key: {error}")))
+}
+
+fn parse<'c>(
+    location: &str,
+    certificate: &'c CertificateDer<'_>,
+) -> Result<X509Certificate<'c>, CaError> {
+    match X509Certificate::from_der(certificate) {
+        Ok(([], certificate)) => Ok(certificate),
+        Ok(_) => Err(CaError::InvalidFile {
+            location: location.to_owned(),
+            reason: "trailing bytes after a certificate".to_owned(),
+        }),
+        Err(error) => Err(CaError::InvalidFile {
+            location: location.to_owned(),
+            reason: format!("not a certificate: {error}"),
+        }),
+    }
+}
+
+/// Builds the chain from the signer to a root, verifying each signature.
+fn build(
+    ca_location: &CaLocation,
+    signing: &PemCertificates,
+    candidates: &PemCertificates,
+    roots: &PemCertificates,
+) -> Result<CertChain, CaError> {
+    let signer = signing.certificates[0].clone();
+    let subject = parse(&signing.location, &signer)?.subject().to_string();
+    let mut intermediates: Vec<CertificateDer<'static>> = Vec::new();
+    let mut validity = Vec::new();
+    let mut current = signer.clone();
+    let mut location = signing.location.clone();
+    loop {
+        let certificate = parse(&location, &current)?;
+        validity.push(check_ca(&location, &certificate)?);
+        if roots.certificates.contains(&current) {
+            break;
+        }
+        intermediates.push(current.clone());
+        let issuers = || {
+            let roots = roots
+                .certificates
+                .iter()
+                .map(|root| (root, &roots.location));
+            roots.chain(
+                candidates
+                    .certificates
+                    .iter()
+                    .map(|certificate| (certificate, &candidates.location)),
+            )
+        };
+        // Skip certificates that are already in the chain, to avoid a cycle.
+        let next = issuers()
+            .filter(|(issuer, _)| !intermediates.contains(issuer))
+            .find(|(issuer, location)| {
+                parse(location, issuer).is_ok_and(|issuer| {
+                    issuer.subject().as_raw() == certificate.issuer().as_raw()
+                        && certificate
+                            .verify_signature(Some(issuer.public_key()))
+                            .is_ok()
+                })
+            });
+        let Some((issuer, issuer_location)) = next else {
+            return Err(CaError::InvalidFile {
+                reason: format!(
+                    "{:?} is signed by {:?}, which is neither a root in {} nor an intermediate in {}",
+                    certificate.subject().to_string(),
+                    certificate.issuer().to_string(),
+                    roots.location,
+                    candidates.location
+                ),
+                location,
+            });
+        };
+        (current, location) = (issuer.clone(), issuer_location.clone());
+    }
+    Ok(CertChain {
+        location: ca_location.clone(),
+        path: signing.location.clone(),
+        signer,
+        subject,
+        intermediates_pem: intermediates
+            .iter()
+            .map(|certificate| pem(certificate))
+            .collect(),
+        intermediates,
+        root: TrustAnchor::from_certificate(&parse(&location, &current)?),
+        roots: roots
+            .certificates
+            .iter()
+            .map(|certificate| {
+                Ok(RootCert::from_certificate(
+                    &parse(&roots.location, certificate)?,
+                    pem(certificate),
+                ))
+            })
+            .collect::<Result<_, CaError>>()?,
+        validity,
+    })
+}
+
+/// Checks that the certificate may sign certificates, and returns its validity period.
+fn check_ca(location: &str, certificate: &X509Certificate<'_>) -> Result<CertValidity, CaError> {
+    let subject = || certificate.subject().to_string();
+    let invalid = |reason: &str| CaError::InvalidFile {
+        location: location.to_owned(),
+        reason: format!("{:?} {reason}", subject()),
+    };
+    if !certificate.is_ca() {
+        return Err(invalid("is not a CA certificate"));
+    }
+    let usage = certificate
+        .key_usage()
+        .map_err(|error| invalid(&format!("has a bad key usage: {error}")))?;
+    if usage.is_some_and(|usage| !usage.value.key_cert_sign()) {
+        return Err(invalid(
+            "may not sign certificates: its key usage lacks keyCertSign",
+        ));
+    }
+    Ok(CertValidity {
+        location: location.to_owned(),
+        subject: subject(),
+        not_before: certificate.validity().not_before.to_datetime(),
+        not_after: certificate.validity().not_after.to_datetime(),
+    })
+}
+
+/// Checks that a verifier would accept `signer` as the issuer of `leaf`.
+pub(crate) fn check_issued(
+    leaf: &CertificateDer<'_>,
+    signer: &CertificateDer<'_>,
+) -> Result<(), String> {
+    let parse = |certificate| parse("", certificate).map_err(|error| error.to_string());
+    let (leaf, signer) = (parse(leaf)?, parse(signer)?);
+    if leaf.issuer().as_raw() != signer.subject().as_raw() {
+        return Err(format!(
+            "its subject {:?} cannot be re-encoded byte for byte as the issuer name",
+            signer.subject().to_string()
+        ));
+    }
+    leaf.verify_signature(Some(signer.public_key()))
+        .map_err(|error| error.to_string())
+}
+
+/// Encodes a certificate as PEM (RFC 7468).
+pub(crate) fn pem(certificate: &CertificateDer<'_>) -> String {
+    pem::encode_config(
+        &pem::Pem::new("CERTIFICATE", certificate.to_vec()),
+        pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF),
+    )
+}

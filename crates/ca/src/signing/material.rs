@@ -1,0 +1,171 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The CA's certificates and key before validation, read from a directory or a Secret.
+//!
+//! Holds the bytes by file name, with their location, so that validation errors can name the file or key to fix.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::{fmt, fs, io};
+
+use cluster::k8s_openapi::api::core::v1::Secret;
+use zeroize::Zeroizing;
+
+use super::{CaError, chain};
+
+const MAX_FILE_BYTES: u64 = 1 << 20;
+
+/// Where a CA's material is stored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CaLocation {
+    Directory(PathBuf),
+    Secret { namespace: String, name: String },
+}
+
+impl CaLocation {
+    /// Describes the location of one file or Secret key, for error messages.
+    pub(crate) fn describe(&self, file: &str) -> String {
+        match self {
+            Self::Directory(directory) => directory.join(file).display().to_string(),
+            Self::Secret { .. } => format!("{self}, key {file}"),
+        }
+    }
+}
+
+impl fmt::Display for CaLocation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Directory(directory) => directory.display().fmt(f),
+            Self::Secret { namespace, name } => write!(f, "Secret {namespace}/{name}"),
+        }
+    }
+}
+
+/// The unvalidated files of a CA.
+pub struct CaMaterial {
+    pub(crate) location: CaLocation,
+    files: BTreeMap<String, Zeroizing<Vec<u8>>>,
+}
+
+/// Omits the contents, which are secret.
+impl fmt::Debug for CaMaterial {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "CaMaterial({})", self.location)
+    }
+}
+
+impl CaMaterial {
+    /// Reads those CA files that exist in a directory.
+    ///
+    /// # Errors
+    /// A file is unreadable or too large.
+    pub fn from_directory(directory: &Path) -> Result<Self, CaError> {
+        let mut files = BTreeMap::new();
+        for path in chain::files(directory) {
+            let io_error = |error| CaError::Io {
+                location: path.display().to_string(),
+                error,
+            };
+            match fs::metadata(&path) {
+                Ok(metadata) if metadata.len() > MAX_FILE_BYTES => {
+                    return Err(io_error(io::Error::other("larger than 1 MiB")));
+                }
+                Ok(_) => {}
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                Err(error) => return Err(io_error(error)),
+            }
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            let bytes = fs::read(&path).map_err(io_error)?;
+            files.insert(name.into_owned(), Zeroizing::new(bytes));
+        }
+        Ok(Self {
+            location: CaLocation::Directory(directory.to_owned()),
+            files,
+        })
+    }
+
+    /// Takes a Secret's data. Empty values, which Istio writes, count as absent. The API server limits the size.
+    pub fn from_secret(namespace: &str, name: &str, secret: Secret) -> Self {
+        let data = secret.data.unwrap_or_default().into_iter();
+        let files = data.map(|(name, bytes)| (name, Zeroizing::new(bytes.0)));
+        Self {
+            location: CaLocation::Secret {
+                namespace: namespace.to_owned(),
+                name: name.to_owned(),
+            },
+            files: files.filter(|(_, bytes)| !bytes.is_empty()).collect(),
+        }
+    }
+
+    /// Defaults missing roots and chain to the signing certificate itself.
+    #[must_use]
+    pub fn or_self_signed(mut self) -> Self {
+        if let Some(cert) = self.files.get(chain::ISTIO.certificate).cloned() {
+            let optional = [Some(chain::ISTIO.roots), chain::ISTIO.chain];
+            for file in optional.into_iter().flatten() {
+                self.files
+                    .entry(file.to_owned())
+                    .or_insert_with(|| cert.clone());
+            }
+        }
+        self
+    }
+
+    pub(crate) fn file(&self, name: &str) -> Option<&[u8]> {
+        self.files.get(name).map(|bytes| bytes.as_slice())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::SystemTime;
+
+    use cluster::k8s_openapi::ByteString;
+    use spiffe::TrustDomain;
+
+    use super::super::{Ca, CertLifetimes, store};
+    use super::*;
+
+    /// The Secret of a self-signed root, without the given keys.
+    fn stored(without: &[&str]) -> CaMaterial {
+        let files = store::self_signed(&TrustDomain::default(), SystemTime::now()).unwrap();
+        let files = files.iter().filter(|(name, _)| !without.contains(name));
+        let data = files.map(|(name, text)| {
+            let bytes = ByteString(text.as_bytes().to_vec());
+            ((*name).to_owned(), bytes)
+        });
+        let secret = Secret {
+            data: Some(data.collect()),
+            ..Secret::default()
+        };
+        CaMaterial::from_secret("istio-system", "istio-ca-secret", secret)
+    }
+
+    #[test]
+    fn a_self_signed_root_needs_no_more_than_its_certificate_and_key() {
+        for without in [&[][..], &["root-cert.pem", "cert-chain.pem", "key.pem"]] {
+            let material = stored(without).or_self_signed();
+            let ca = Ca::load(&material, CertLifetimes::default()).unwrap();
+            let cert = material.file("ca-cert.pem").unwrap();
+            let roots = ca.root_bundle_pem().replace("\r\n", "\n");
+            assert_eq!(roots.as_bytes(), cert);
+        }
+    }
+
+    #[test]
+    fn errors_name_the_secret_and_the_missing_key() {
+        let check = |material: CaMaterial, expected: &str| {
+            let error = Ca::load(&material, CertLifetimes::default()).unwrap_err();
+            assert_eq!(error.to_string(), expected);
+        };
+        let secret = "the CA in Secret istio-system/istio-ca-secret is incomplete";
+        check(stored(&[]), &format!("{secret}: cert-chain.pem is missing"));
+        check(
+            stored(&["ca-key.pem"]).or_self_signed(),
+            &format!("{secret}: ca-key.pem is missing"),
+        );
+        check(
+            stored(&["ca-cert.pem"]).or_self_signed(),
+            &format!("{secret}: ca-cert.pem is missing"),
+        );
+    }
+}

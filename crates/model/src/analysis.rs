@@ -1,0 +1,191 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Offline analysis: the problems that the control plane would report for a set of manifests.
+
+mod simulate;
+
+use std::collections::BTreeMap;
+
+use kinds::{Document, Event, Kind, Object, ObjectKey, Problem, Severity};
+
+pub use self::simulate::set_default_namespace;
+use crate::index::{Index, Startup};
+use crate::input::istio::mesh_config;
+use crate::input::istio::mesh_config::MeshConfig;
+use crate::installation::Installation;
+use crate::mesh::{Mesh, VipRanges};
+use crate::status::{Condition, Verdict};
+
+/// An index built from manifests, as the control plane would build it at startup.
+#[derive(Debug)]
+pub struct Analysis<'d> {
+    index: Index,
+    documents: BTreeMap<ObjectKey, &'d Document>,
+    parse_problems: Vec<Problem>,
+}
+
+/// A misconfiguration and the manifest that contains it.
+#[derive(Debug)]
+pub struct ManifestFinding<'d> {
+    pub manifest: &'d Document,
+    /// Empty for the whole object.
+    pub field: String,
+    pub reason: String,
+}
+
+/// What `/debug/problems` would list once the manifests are applied to an empty cluster and their workloads run.
+pub fn findings(manifests: &[Document], installation: Installation) -> Vec<ManifestFinding<'_>> {
+    let mut findings = Vec::new();
+    let (mut objects, mut origins) = (Vec::new(), BTreeMap::new());
+    for deployed in manifests.iter().flat_map(simulate::deploy) {
+        let (object, problems) = parse(&deployed.object);
+        if let Some(prefix) = deployed.prefix {
+            findings.extend(problems.into_iter().map(|problem| {
+                ManifestFinding {
+                    manifest: deployed.origin,
+                    field: problem
+                        .field
+                        .map(|field| format!("{prefix}{field}"))
+                        .unwrap_or_default(),
+                    reason: problem.reason,
+                }
+            }));
+            origins.extend(
+                object
+                    .as_ref()
+                    .map(|object| (object.key(), (deployed.origin, prefix))),
+            );
+        }
+        objects.extend(object);
+    }
+    let mut index = empty_index(manifests, installation);
+    index.apply(objects.into_iter().map(Event::Applied));
+    for (object, problems) in index.findings() {
+        if let Some((manifest, prefix)) = origins.get(&object) {
+            findings.extend(problems.into_iter().map(|problem| ManifestFinding {
+                manifest,
+                field: format!("{prefix}{}", problem.field),
+                reason: problem.reason,
+            }));
+        }
+    }
+    findings
+}
+
+/// Parses a manifest into its object and any parse problems.
+fn parse(document: &Document) -> (Option<Object>, Vec<Problem>) {
+    let (object, mut problems) = document.object();
+    let mut kinds = Kind::ALL.iter().filter(|kind| kind.is_istio());
+    let group = document.group();
+    let is_mesh_group = group == Kind::Gateway.group() || kinds.any(|kind| kind.group() == group);
+    let min_severity = match document.text("/metadata/resourceVersion") {
+        // An unknown kind in one of the mesh's groups is misspelt.
+        "" if is_mesh_group => Severity::Info,
+        "" => Severity::Warning,
+        // Unknown fields of an object that an API server has stored are fields of a later version.
+        _ => Severity::Error,
+    };
+    problems.retain(|problem| problem.severity >= min_severity);
+    (object, problems)
+}
+
+/// The installation's mesh configuration among the manifests, if there is a valid one.
+fn mesh_config(manifests: &[Document], installation: &Installation) -> Option<MeshConfig> {
+    installation.mesh_config_maps().iter().find_map(|name| {
+        let is_named = |document: &&Document| {
+            document.name() == name && document.namespace() == installation.namespace
+        };
+        let mut named = manifests.iter().rev().filter(is_named);
+        named.find_map(|document| match document.object().0? {
+            Object::ConfigMap(config) => mesh_config::parse(&config).ok(),
+            _ => None,
+        })
+    })
+}
+
+/// An empty index with the startup settings that the manifests imply.
+fn empty_index(manifests: &[Document], installation: Installation) -> Index {
+    let config = mesh_config(manifests, &installation).unwrap_or_default();
+    let index = Index::new(Mesh {
+        cluster_id: "Kubernetes".to_owned(),
+        cluster_domain: "cluster.local".to_owned(),
+        trust_domain: config.settings.trust_domain.clone().unwrap_or_default(),
+        root_namespace: installation.namespace.clone(),
+        auto_allocate: Some(VipRanges::default()),
+        dry_run_at_ztunnels: false,
+    });
+    index.with_startup(Startup {
+        installation,
+        config,
+        multi_root: false,
+    })
+}
+
+impl<'d> Analysis<'d> {
+    /// If an object is defined twice, the later definition wins, as with `kubectl apply`.
+    pub fn new(manifests: &'d [Document], installation: Installation) -> Self {
+        let mut index = empty_index(manifests, installation);
+        let (mut documents, mut parse_problems) = (BTreeMap::new(), Vec::new());
+        index.apply(manifests.iter().filter_map(|document| {
+            let (object, mut problems) = parse(document);
+            parse_problems.append(&mut problems);
+            documents.insert(object.as_ref()?.key(), document);
+            object.map(Event::Applied)
+        }));
+        Self {
+            index,
+            documents,
+            parse_problems,
+        }
+    }
+
+    /// The fields that are invalid or not supported.
+    pub fn problems(&self) -> Vec<Problem> {
+        let field_problems = self.index.problems();
+        let field_problems = field_problems
+            .map(|(object, problem)| self.locate(object, &problem.field, &problem.reason));
+        let mut problems: Vec<_> = field_problems
+            .chain(self.parse_problems.iter().cloned())
+            .collect();
+        for object in self.documents.keys() {
+            let conditions = self.index.parents(object).iter();
+            let conditions = conditions.flat_map(|parent| &parent.conditions);
+            let unsupported = conditions.filter(|condition| is_unsupported(condition));
+            problems
+                .extend(unsupported.map(|condition| self.locate(object, "", &condition.message)));
+        }
+        problems
+    }
+
+    /// The L4 policies that Istio's ztunnel evaluates differently, because their pods are behind a waypoint.
+    pub fn caller_dependent_policies(&self) -> Vec<Problem> {
+        let policies = self.index.caller_dependent_policies().into_iter();
+        let located = policies.map(|(name, reason)| {
+            let policy =
+                ObjectKey::namespaced(Kind::AuthorizationPolicy, &*name.namespace, &*name.name);
+            self.locate(&policy, "spec.rules", &reason)
+        });
+        located.collect()
+    }
+
+    fn locate(&self, object: &ObjectKey, field: &str, reason: &str) -> Problem {
+        let document = self.documents.get(object);
+        Problem {
+            severity: Severity::Warning,
+            file: document
+                .map(|document| document.file.clone())
+                .unwrap_or_default(),
+            line: document.and_then(|document| document.line(field)),
+            object: Some(object.clone()),
+            field: (!field.is_empty()).then(|| field.to_owned()),
+            reason: reason.to_owned(),
+        }
+    }
+}
+
+fn is_unsupported(condition: &Condition) -> bool {
+    condition.verdict == Verdict::False
+        && matches!(
+            condition.reason,
+            "UnsupportedValue" | "IncompatibleFilters" | "InvalidKind"
+        )
+}

@@ -1,0 +1,226 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Applies one event to the store and marks the dependent keys dirty.
+
+use kinds::{Event, Kind, Object, ObjectKey};
+
+use super::Index;
+use super::store::{ObservedStatus, StatusTarget};
+use crate::input::gateway_api::{backend_tls, gateway, routes};
+use crate::input::istio::selector::WorkloadScope;
+use crate::input::istio::{
+    authorization_policy, destination_rule, mesh_config, peer_authentication,
+    request_authentication, service_entry, telemetry, wasm_plugin, workload_entry,
+};
+use crate::input::kubernetes::{namespace, network_policy, pod, service, slice};
+use crate::input::lints;
+use crate::input::route::RouteId;
+use crate::object::{NamespacedName, Parsed, Problem};
+use crate::wellknown;
+
+impl Index {
+    /// Applies one event. Returns the object's key if its status may need an update.
+    pub(super) fn apply_event(&mut self, event: Event) -> Option<ObjectKey> {
+        match event {
+            Event::Applied(object) => match self.other_revision(&object) {
+                Some(revision) => self.apply_other_revision(revision, &object),
+                None => self.apply_object(&object),
+            },
+            Event::Deleted(key) => self.apply_deletion(key),
+        }
+    }
+
+    /// The object's revision, if it belongs to another control plane.
+    fn other_revision<'a>(&self, object: &'a Object) -> Option<&'a str> {
+        let revision = object.labels().get(wellknown::REVISION)?.as_str();
+        let is_revisioned =
+            !self.revisions.is_empty() && object.kind().group().ends_with(".istio.io");
+        let is_ours =
+            revision.is_empty() || self.revisions.iter().any(|handled| handled == revision);
+        (is_revisioned && !is_ours).then_some(revision)
+    }
+
+    /// Treats an object of another revision as deleted, but tracks its status so that our old conditions can be
+    /// removed.
+    fn apply_other_revision(&mut self, revision: &str, object: &Object) -> Option<ObjectKey> {
+        let key = object.key();
+        let before = self.store.status_targets.get(&key).cloned();
+        self.apply_deletion(key.clone());
+        if key.kind.is_advisory() {
+            return None;
+        }
+        let reason = format!(
+            "{revision:?} is the revision of another control plane: this one ignores the object"
+        );
+        let field = format!("metadata.labels[{}]", wellknown::REVISION);
+        self.set_problems(&key, vec![Problem::new(field, reason)]);
+        let target = StatusTarget::for_other_revision(object, ObservedStatus::from_object(object)?);
+        let changed = before.as_ref() != Some(&target);
+        self.store.status_targets.insert(key.clone(), target);
+        changed.then_some(key)
+    }
+
+    fn apply_object(&mut self, object: &Object) -> Option<ObjectKey> {
+        let key = object.key();
+        let name = NamespacedName::new(self.interner.intern_str(object.namespace()), object.name());
+        let mut problems = Vec::new();
+        match object {
+            Object::Namespace(o) => self.set_namespace(&name.name, namespace::parse(o)),
+            Object::Node(o) => self.set_node(&name.name, namespace::parse_node(o)),
+            Object::Pod(o) => self.set_pod(&name, Some(take_value(pod::parse(o), &mut problems))),
+            Object::Service(o) => {
+                let value = service::parse(o).map(|parsed| take_value(parsed, &mut problems));
+                self.set_service(&name, value);
+                let spec = o.spec.as_ref();
+                let alias = spec.filter(|spec| spec.type_.as_deref() == Some("ExternalName"));
+                self.set_alias(&name, alias.and_then(|spec| spec.external_name.as_deref()));
+            }
+            Object::EndpointSlice(o) => {
+                let value = slice::parse(o).map(|parsed| take_value(parsed, &mut problems));
+                self.set_slice(&name, value);
+            }
+            Object::ServiceEntry(o) => {
+                self.set_entry(&name, take_value(service_entry::parse(o), &mut problems));
+            }
+            Object::WorkloadEntry(o) => {
+                self.set_workload_entry(&name, take_value(workload_entry::parse(o), &mut problems));
+            }
+            Object::ConfigMap(o) if self.is_mesh_config(&name) => match mesh_config::parse(o) {
+                Ok(config) => self.apply_mesh_config(&name.name, Some(config)),
+                Err(problem) => problems.push(problem),
+            },
+            Object::ConfigMap(o) => {
+                let bundle = backend_tls::certificates(o);
+                self.apply_bundle(&name, Some(bundle));
+            }
+            Object::Gateway(o) => {
+                self.set_gateway(&name, Some(take_value(gateway::parse(o), &mut problems)));
+            }
+            Object::GatewayClass(o) => {
+                self.set_class(
+                    &name.name,
+                    Some(take_value(gateway::parse_class(o), &mut problems)),
+                );
+            }
+            Object::AuthorizationPolicy(o) => {
+                let mut parsed = authorization_policy::translate(o, &self.mesh.root_namespace);
+                if !self.mesh.dry_run_at_ztunnels {
+                    parsed.value.reject_dry_run();
+                }
+                self.set_policy(&name, Some(take_value(parsed, &mut problems)));
+            }
+            Object::RequestAuthentication(o) => {
+                let parsed = request_authentication::translate(o, &self.mesh.root_namespace);
+                self.set_authentication(&name, Some(take_value(parsed, &mut problems)));
+            }
+            Object::Telemetry(o) => {
+                let parsed = telemetry::parse(o, &self.mesh.root_namespace);
+                self.set_telemetry(&name, Some(take_value(parsed, &mut problems)));
+            }
+            Object::PeerAuthentication(o) => {
+                let value = take_value(peer_authentication::parse(o), &mut problems);
+                if *name.namespace == *self.mesh.root_namespace && value.scope != WorkloadScope::All
+                {
+                    problems.push(Problem::new(
+                        "spec.selector",
+                        "has no effect in the root namespace: the policy is ignored",
+                    ));
+                }
+                self.set_peer_authentication(&name, Some(value));
+            }
+            Object::HTTPRoute(o) => {
+                self.apply_route(&key, name, routes::http(o), &mut problems);
+            }
+            Object::GRPCRoute(o) => {
+                self.apply_route(&key, name, routes::grpc(o), &mut problems);
+            }
+            Object::TLSRoute(o) => {
+                self.apply_route(&key, name, routes::tls(o), &mut problems);
+            }
+            Object::TCPRoute(o) => {
+                self.apply_route(&key, name, routes::tcp(o), &mut problems);
+            }
+            Object::BackendTLSPolicy(o) => {
+                let parsed = backend_tls::parse(o);
+                self.set_tls_policy(&name, Some(take_value(parsed, &mut problems)));
+            }
+            Object::VirtualService(o) => {
+                self.set_virtual_service(&name, Some(o), &mut problems);
+            }
+            Object::DestinationRule(o) => {
+                let parsed = destination_rule::parse(o, &self.mesh);
+                self.set_destination_rule(&name, Some(take_value(parsed, &mut problems)));
+            }
+            Object::WasmPlugin(o) => {
+                let parsed = wasm_plugin::parse(o, &self.mesh.root_namespace);
+                self.set_plugin(&name, Some(take_value(parsed, &mut problems)));
+            }
+            Object::NetworkPolicy(o) => self.set_network_policy(name, network_policy::parse(o)),
+            _ => {}
+        }
+        super::replace_values(&mut self.lints, &key, lints::check(object));
+        // Security kinds report their defects themselves, together with the effect.
+        if !key.kind.is_security() {
+            let defects = object.defects().iter();
+            problems.extend(defects.map(|defect| Problem::new(&defect.field, &defect.reason)));
+        }
+        self.set_problems(&key, problems);
+        let target = StatusTarget::new(object, ObservedStatus::from_object(object)?);
+        let before = self
+            .store
+            .status_targets
+            .insert(key.clone(), target.clone());
+        (before.as_ref() != Some(&target)).then_some(key)
+    }
+
+    fn apply_deletion(&mut self, key: ObjectKey) -> Option<ObjectKey> {
+        let namespace = key.namespace.as_deref().unwrap_or_default();
+        let name = NamespacedName::new(self.interner.intern_str(namespace), key.name.as_str());
+        match key.kind {
+            Kind::Namespace => self.set_namespace(&name.name, namespace::Namespace::default()),
+            Kind::Node => self.set_node(&name.name, None),
+            Kind::Pod => self.set_pod(&name, None),
+            Kind::Service => {
+                self.set_service(&name, None);
+                self.set_alias(&name, None);
+            }
+            Kind::EndpointSlice => self.set_slice(&name, None),
+            Kind::ServiceEntry => self.set_entry(&name, None),
+            Kind::WorkloadEntry => self.set_workload_entry(&name, None),
+            Kind::ConfigMap if self.is_mesh_config(&name) => {
+                self.apply_mesh_config(&name.name, None);
+            }
+            Kind::ConfigMap => self.apply_bundle(&name, None),
+            Kind::Gateway => self.set_gateway(&name, None),
+            Kind::GatewayClass => self.set_class(&name.name, None),
+            Kind::AuthorizationPolicy => self.set_policy(&name, None),
+            Kind::RequestAuthentication => self.set_authentication(&name, None),
+            Kind::Telemetry => self.set_telemetry(&name, None),
+            Kind::PeerAuthentication => self.set_peer_authentication(&name, None),
+            kind @ (Kind::HTTPRoute | Kind::GRPCRoute | Kind::TLSRoute | Kind::TCPRoute) => {
+                self.set_route(&RouteId { kind, name }, None);
+            }
+            Kind::BackendTLSPolicy => self.set_tls_policy(&name, None),
+            Kind::VirtualService => self.set_virtual_service(&name, None, &mut Vec::new()),
+            Kind::DestinationRule => self.set_destination_rule(&name, None),
+            Kind::WasmPlugin => self.set_plugin(&name, None),
+            Kind::NetworkPolicy => self.set_network_policy(name, None),
+            _ => {}
+        }
+        self.lints.remove(&key);
+        self.set_problems(&key, Vec::new());
+        self.store.status_targets.remove(&key).map(|_| key)
+    }
+
+    pub(super) fn set_problems(&mut self, key: &ObjectKey, problems: Vec<Problem>) {
+        if problems.is_empty() {
+            self.problems.remove(key);
+        } else {
+            self.problems.insert(key.clone(), problems);
+        }
+    }
+}
+
+fn take_value<T>(parsed: Parsed<T>, problems: &mut Vec<Problem>) -> T {
+    problems.extend(parsed.problems);
+    parsed.value
+}

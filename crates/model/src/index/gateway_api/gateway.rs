@@ -1,0 +1,133 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Gateways and GatewayClasses in the index: what a change marks dirty, and the waypoint-wide configuration of a
+//! Gateway.
+
+use std::sync::Arc;
+
+use prost::Message as _;
+use proto::waypoint as wire;
+
+use crate::index::{Derived, DirtyKey, Index};
+use crate::input::gateway_api::gateway;
+use crate::input::istio::target_refs::TargetKey;
+use crate::input::route::tables::TrafficBlock;
+use crate::object::NamespacedName;
+use crate::output::xds::ResourceType;
+
+impl Index {
+    pub(in crate::index) fn set_gateway(
+        &mut self,
+        name: &NamespacedName,
+        after: Option<gateway::Gateway>,
+    ) {
+        let ns = self.store.objects_in(&name.namespace);
+        let before = ns.and_then(|ns| ns.gateways.get(&name.name)).cloned();
+        if before == after {
+            return;
+        }
+        self.dirty.extend(
+            self.gateway_dependents
+                .get(name)
+                .into_iter()
+                .flatten()
+                .cloned(),
+        );
+        self.dirty.insert(DirtyKey::Waypoint(name.clone()));
+        if let Some(before) = &before
+            && let Some(gateways) = self.store.gateways_by_class.get_mut(&before.class)
+        {
+            gateways.remove(name);
+            if gateways.is_empty() {
+                self.store.gateways_by_class.remove(&before.class);
+            }
+        }
+        if let Some(after) = &after {
+            self.store
+                .gateways_by_class
+                .entry(after.class.clone())
+                .or_default()
+                .insert(name.clone());
+        }
+        // The status of a class's policies depends on whether it has any Gateway.
+        for class in before
+            .iter()
+            .chain(&after)
+            .map(|gateway| gateway.class.clone())
+        {
+            self.mark_policies_for(&TargetKey::GatewayClass(class));
+        }
+        let network = |gateway: Option<&gateway::Gateway>| {
+            let gateway = gateway.and_then(|gateway| gateway.network_gateway.as_ref());
+            gateway.map(|gateway| gateway.network.clone())
+        };
+        let (old, new) = (network(before.as_ref()), network(after.as_ref()));
+        self.change_network_gateway(name, old.as_deref(), new.as_deref(), |index| {
+            let ns = index.store.namespaces.entry(name.namespace.clone());
+            let gateways = &mut ns.or_default().gateways;
+            match after {
+                Some(after) => gateways.insert(name.name.clone(), after),
+                None => gateways.remove(&name.name),
+            };
+        });
+        self.prune_namespace(&name.namespace);
+    }
+
+    pub(in crate::index) fn set_class(&mut self, name: &Arc<str>, after: Option<gateway::Class>) {
+        let before = match &after {
+            Some(class) => self.store.classes.insert(name.to_string(), class.clone()),
+            None => self.store.classes.remove(&**name),
+        };
+        if before != after {
+            let gateways = self
+                .store
+                .gateways_by_class
+                .get(&**name)
+                .into_iter()
+                .flatten();
+            let dependents = gateways
+                .filter_map(|gateway| self.gateway_dependents.get(gateway))
+                .flatten();
+            self.dirty.extend(dependents.cloned());
+            self.mark_policies_for(&TargetKey::GatewayClass(name.to_string()));
+        }
+    }
+
+    /// Derives the configuration that applies to all traffic of a waypoint.
+    pub(in crate::index) fn derive_waypoint(&self, name: &NamespacedName) -> Option<Derived> {
+        let (gateway, _) = self.store.gateway(name)?;
+        let mut policies = self.policies_for(&TargetKey::Gateway(name.clone()));
+        policies.extend(self.policies_for(&TargetKey::GatewayClass(gateway.class.clone())));
+        // A policy that targets both the Gateway and its class applies once.
+        policies.sort_by(|a, b| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
+        policies.dedup();
+        let mut jwt_rules = self.jwt_rules_for(&TargetKey::Gateway(name.clone()));
+        jwt_rules.extend(self.jwt_rules_for(&TargetKey::GatewayClass(gateway.class.clone())));
+        let blocks = self.blocked_by_plugins(None, name).into_iter();
+        let config = &self.store.mesh_config;
+        let trust_domain = std::iter::once(self.mesh.trust_domain.as_str());
+        let aliases = config.trust_domain_aliases.iter().map(String::as_str);
+        let message = wire::Waypoint {
+            namespace: name.namespace.to_string(),
+            name: name.name.to_string(),
+            policies,
+            path_normalization: config.path_normalization.into(),
+            trusted_hops: config.trusted_hops,
+            trusted_gateways: gateway.trusted_gateways.clone(),
+            trust_domains: trust_domain.chain(aliases).map(str::to_owned).collect(),
+            authorizers: config.authorizers().collect(),
+            explain: gateway.explain_policies,
+            token_rules: jwt_rules,
+            closures: blocks.map(TrafficBlock::into_proto).collect(),
+            telemetry: self.telemetry_for(name, None),
+        };
+        Some(Derived {
+            waypoint_resources: vec![(
+                ResourceType::Waypoint,
+                name.clone(),
+                name.to_string(),
+                message.encode_to_vec().into(),
+            )],
+            ..Derived::default()
+        })
+    }
+}

@@ -1,0 +1,129 @@
+// SPDX-License-Identifier: Apache-2.0
+//! RequestAuthentications and their JWKS in the index: the JWT rules of a waypoint or service, and their conditions.
+
+use std::collections::BTreeSet;
+
+use proto::waypoint as wire;
+
+use crate::index::links::relink;
+use crate::index::{Derived, DirtyKey, Index};
+use crate::input::istio::authorization_policy::status as policies;
+use crate::input::istio::request_authentication::{Authentication, JwksSource};
+use crate::input::istio::target_refs::TargetKey;
+use crate::object::{NamespacedName, Problem};
+use crate::status;
+use crate::status::Verdict;
+
+impl Index {
+    pub(in crate::index) fn set_authentication(
+        &mut self,
+        name: &NamespacedName,
+        policy: Option<Authentication>,
+    ) {
+        let ns = self.store.namespaces.entry(name.namespace.clone());
+        let policies = &mut ns.or_default().authentications;
+        let before = match &policy {
+            Some(policy) => policies.insert(name.name.clone(), policy.clone()),
+            None => policies.remove(&name.name),
+        };
+        if before != policy {
+            let keys = |policy: Option<&Authentication>| -> BTreeSet<TargetKey> {
+                let targets = policy.into_iter().flat_map(|policy| &policy.targets);
+                targets
+                    .filter_map(|target| target.key.clone().ok())
+                    .collect()
+            };
+            let (before, after) = (keys(before.as_ref()), keys(policy.as_ref()));
+            relink(
+                &mut self.store.authentications_by_target,
+                name,
+                &before,
+                &after,
+            );
+            self.mark_targets(before.union(&after));
+            self.dirty.insert(DirtyKey::Authentication(name.clone()));
+        }
+        self.prune_namespace(&name.namespace);
+    }
+
+    pub(in crate::index) fn apply_jwks(
+        &mut self,
+        source: JwksSource,
+        jwks: Result<String, String>,
+    ) {
+        if self.store.jwks.get(&source) == Some(&jwks) {
+            return;
+        }
+        let policies = self.store.namespaces.values();
+        let policies = policies.flat_map(|ns| ns.authentications.values());
+        let dependents = policies.filter(|authentication| {
+            let mut rules = authentication.rules.iter();
+            rules.any(|rule| rule.jwks_source.as_ref() == Some(&source))
+        });
+        let targets = dependents.flat_map(|authentication| &authentication.targets);
+        let targets: BTreeSet<TargetKey> = targets
+            .filter_map(|target| target.key.clone().ok())
+            .collect();
+        if !targets.is_empty() {
+            self.store.jwks.insert(source, jwks);
+            self.mark_targets(targets.iter());
+        }
+    }
+
+    /// Returns the JWKS sources in use, and evicts the cached JWKS of all others.
+    pub fn jwks_sources(&mut self) -> BTreeSet<JwksSource> {
+        let policies = self.store.namespaces.values();
+        let policies = policies.flat_map(|ns| ns.authentications.values());
+        let rules = policies.flat_map(|authentication| &authentication.rules);
+        let sources = rules.filter_map(|rule| rule.jwks_source.clone());
+        let sources: BTreeSet<JwksSource> = sources.collect();
+        self.store.jwks.retain(|source, _| sources.contains(source));
+        sources
+    }
+
+    /// The JWT rules that apply to a target, with their fetched JWKS.
+    pub(in crate::index) fn jwt_rules_for(&self, target: &TargetKey) -> Vec<wire::TokenRule> {
+        let names = self.store.authentications_by_target.get(target);
+        let rules = names.into_iter().flatten().filter_map(|name| {
+            let ns = self.store.objects_in(&name.namespace)?;
+            Some(&ns.authentications.get(&name.name)?.rules)
+        });
+        let resolved = rules.flatten().map(|rule| {
+            let mut message = rule.message.clone();
+            if let (Some(source), true) = (&rule.jwks_source, message.no_keys.is_empty()) {
+                match self.store.jwks.get(source) {
+                    Some(Ok(jwks)) => message.keys.clone_from(jwks),
+                    Some(Err(reason)) => message.no_keys.clone_from(reason),
+                    None => message.no_keys = format!("{source}: not fetched yet"),
+                }
+            }
+            message
+        });
+        resolved.collect()
+    }
+
+    /// Derives the status of a RequestAuthentication.
+    pub(in crate::index) fn derive_authentication(&self, name: &NamespacedName) -> Option<Derived> {
+        let ns = self.store.objects_in(&name.namespace)?;
+        let config = ns.authentications.get(&name.name)?;
+        let mut gateways = Vec::new();
+        let targets = self.resolve_targets(&config.targets, &mut gateways);
+        let errors: Vec<String> = config.problems.iter().map(Problem::to_string).collect();
+        let message = Some(errors.join("; ")).filter(|message| !message.is_empty());
+        let condition = match targets.as_slice() {
+            [] => Some(status::waypoint_accepted(
+                Verdict::False,
+                "UnsupportedValue",
+                message.unwrap_or_default(),
+            )),
+            targets => policies::waypoint_accepted(targets, message.as_deref(), None),
+        };
+        let invalid = config.invalid.as_deref();
+        let condition = condition.map(|condition| policies::unless_invalid(condition, invalid));
+        Some(Derived {
+            conditions: condition.into_iter().collect(),
+            gateways,
+            ..Derived::default()
+        })
+    }
+}

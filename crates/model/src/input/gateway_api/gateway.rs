@@ -1,0 +1,283 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Model of a Gateway and a GatewayClass, as needed for waypoints and network gateways.
+
+use std::net::IpAddr;
+
+use proto::workload::ApplicationTunnel;
+use proto::workload::application_tunnel::Protocol;
+
+use crate::input::gateway_api::network_gateway;
+use crate::input::gateway_api::network_gateway::NetworkGateway;
+use crate::input::istio::endpoint::is_hostname;
+use crate::object::{Labels, Parsed, Problem, annotation, label, selects};
+use crate::wellknown;
+
+/// A Gateway. Objects may use it as their waypoint regardless of its class.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Gateway {
+    /// The name of its GatewayClass.
+    pub class: String,
+    /// Whether its status has an address.
+    pub readiness: Readiness,
+    /// The address that clients connect to.
+    pub address: Option<Address>,
+    /// The traffic type from its `istio.io/waypoint-for` label.
+    pub waypoint_for: Option<WaypointFor>,
+    /// How ztunnel forwards traffic to its pods, if they are captured.
+    pub binding: Option<ApplicationTunnel>,
+    /// Its listeners.
+    pub listeners: Vec<Listener>,
+    /// Set if it is a gateway to another network.
+    pub network_gateway: Option<NetworkGateway>,
+    /// Whether its waypoints name the deciding policy rule in their responses.
+    pub explain_policies: bool,
+    /// The service accounts whose `X-Forwarded-For` its waypoints trust, as `namespace/name`.
+    pub trusted_gateways: Vec<String>,
+}
+
+/// Whether a Gateway can be used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Readiness {
+    /// It has an address.
+    Ready,
+    /// Its status has no address yet.
+    NoAddress,
+}
+
+/// The address of a Gateway.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Address {
+    /// The hostname of a service in its namespace.
+    Hostname(String),
+    /// An IP address on the cluster's network.
+    Ip(IpAddr),
+}
+
+/// The traffic type that a waypoint handles (`istio.io/waypoint-for`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WaypointFor {
+    /// Traffic addressed to services.
+    Services,
+    /// Traffic addressed to pods.
+    Workloads,
+    /// Both.
+    All,
+    /// Neither.
+    Nothing,
+}
+
+/// One listener of a Gateway.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Listener {
+    /// `HBONE` for waypoints.
+    pub protocol: String,
+    /// Its port.
+    pub port: i32,
+    /// Which namespaces may attach.
+    pub allowed_namespaces: AllowedNamespaces,
+}
+
+/// Which namespaces may attach to a listener.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum AllowedNamespaces {
+    /// The Gateway's own.
+    Same,
+    /// All.
+    All,
+    /// Those with matching labels.
+    Selected(kinds::LabelSelector),
+}
+
+/// The defaults that a GatewayClass sets for its Gateways.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub(crate) struct Class {
+    /// The traffic type that they handle.
+    pub waypoint_for: Option<WaypointFor>,
+    /// How ztunnel forwards traffic to their pods.
+    pub binding: Option<ApplicationTunnel>,
+}
+
+/// Parses a Gateway.
+pub(crate) fn parse(gateway: &kinds::Gateway) -> Parsed<Gateway> {
+    let meta = &gateway.metadata;
+    let mut problems = Vec::new();
+    let status = gateway.status.as_ref();
+    let addresses = status.map(|s| s.addresses.as_slice()).unwrap_or_default();
+    let value = Gateway {
+        class: gateway.spec.gateway_class_name.clone(),
+        readiness: if addresses.is_empty() {
+            Readiness::NoAddress
+        } else {
+            Readiness::Ready
+        },
+        address: address(addresses),
+        waypoint_for: label(meta, wellknown::WAYPOINT_FOR)
+            .and_then(|text| parse_waypoint_for(text, &mut problems)),
+        binding: annotation(meta, wellknown::INBOUND_BINDING)
+            .and_then(|text| parse_binding(text, &mut problems)),
+        listeners: gateway.spec.listeners.iter().map(listener).collect(),
+        network_gateway: network_gateway::parse(gateway, &mut problems),
+        explain_policies: annotation(meta, wellknown::EXPLAIN_POLICIES) == Some("true"),
+        trusted_gateways: annotation(meta, wellknown::TRUSTED_GATEWAYS)
+            .map(|text| trusted_gateways(text, &mut problems))
+            .unwrap_or_default(),
+    };
+    Parsed { value, problems }
+}
+
+/// An invalid entry stays in the list, where it matches no client: an empty list would restrict nothing.
+fn trusted_gateways(text: &str, problems: &mut Vec<Problem>) -> Vec<String> {
+    let is_name = |name: &str| {
+        let is_allowed = |c| matches!(c, 'a'..='z' | '0'..='9' | '-' | '.');
+        !name.is_empty() && name.chars().all(is_allowed)
+    };
+    let accounts: Vec<_> = text.split(',').map(|item| item.trim().to_owned()).collect();
+    for account in &accounts {
+        let parts = account.split_once('/');
+        if !parts.is_some_and(|(namespace, name)| is_name(namespace) && is_name(name)) {
+            problems.push(Problem::new(
+                format!("metadata.annotations[{}]", wellknown::TRUSTED_GATEWAYS),
+                format!("{account:?} is not namespace/service-account, and matches no client"),
+            ));
+        }
+    }
+    accounts
+}
+
+/// Parses a GatewayClass.
+pub(crate) fn parse_class(class: &kinds::GatewayClass) -> Parsed<Class> {
+    let meta = &class.metadata;
+    let mut problems = Vec::new();
+    let value = Class {
+        waypoint_for: label(meta, wellknown::WAYPOINT_FOR)
+            .and_then(|text| parse_waypoint_for(text, &mut problems)),
+        binding: annotation(meta, wellknown::INBOUND_BINDING)
+            .and_then(|text| parse_binding(text, &mut problems)),
+    };
+    Parsed { value, problems }
+}
+
+/// Prefers a hostname, which stays valid when the IP address changes.
+fn address(addresses: &[kinds::GatewayAddress]) -> Option<Address> {
+    let of_type = |kind: &'static str| {
+        addresses
+            .iter()
+            .filter(move |a| a.address_type.as_deref() == Some(kind))
+            .map(|a| &a.value)
+    };
+    of_type("Hostname")
+        .find(|host| is_hostname(host))
+        .map(|host| Address::Hostname(host.clone()))
+        .or_else(|| {
+            of_type("IPAddress")
+                .find_map(|text| text.parse().ok())
+                .map(Address::Ip)
+        })
+}
+
+fn parse_waypoint_for(text: &str, problems: &mut Vec<Problem>) -> Option<WaypointFor> {
+    match text {
+        "service" => Some(WaypointFor::Services),
+        "workload" => Some(WaypointFor::Workloads),
+        "all" => Some(WaypointFor::All),
+        "none" => Some(WaypointFor::Nothing),
+        other => {
+            problems.push(Problem::new(
+                format!("metadata.labels[{}]", wellknown::WAYPOINT_FOR),
+                format!("{other:?} is none of service, workload, all, none; it is ignored"),
+            ));
+            None
+        }
+    }
+}
+
+fn parse_binding(text: &str, problems: &mut Vec<Problem>) -> Option<ApplicationTunnel> {
+    let (protocol, port) = text
+        .split_once('/')
+        .map_or((text, None), |(p, n)| (p, Some(n)));
+    let protocol = match protocol {
+        "PROXY" => Some(Protocol::Proxy),
+        "NONE" => Some(Protocol::None),
+        _ => None,
+    };
+    let port = port.map_or(Some(0), |number| number.parse::<u16>().ok());
+    if let (Some(protocol), Some(port)) = (protocol, port) {
+        return Some(ApplicationTunnel {
+            protocol: protocol.into(),
+            port: port.into(),
+        });
+    }
+    problems.push(Problem::new(
+        format!("metadata.annotations[{}]", wellknown::INBOUND_BINDING),
+        format!("{text:?} is not PROXY, PROXY/<port> or NONE/<port>; it is ignored"),
+    ));
+    None
+}
+
+fn listener(listener: &kinds::Listener) -> Listener {
+    let rule = listener
+        .allowed_routes
+        .as_ref()
+        .and_then(|routes| routes.namespaces.as_ref());
+    let allowed_namespaces = match rule.and_then(|rule| rule.from.as_deref()) {
+        Some("All") => AllowedNamespaces::All,
+        // A missing selector allows only the Gateway's own namespace.
+        Some("Selector") => match rule.and_then(|rule| rule.selector.clone()) {
+            Some(selector) => AllowedNamespaces::Selected(selector),
+            None => AllowedNamespaces::Same,
+        },
+        _ => AllowedNamespaces::Same,
+    };
+    Listener {
+        protocol: listener.protocol.clone(),
+        port: listener.port,
+        allowed_namespaces,
+    }
+}
+
+impl AllowedNamespaces {
+    /// Whether objects in a namespace with these labels may attach.
+    pub(crate) fn allows(&self, same_namespace: SameNamespace, labels: &Labels) -> bool {
+        match self {
+            Self::Same => same_namespace == SameNamespace::Yes,
+            Self::All => true,
+            Self::Selected(selector) => selector_matches(selector, labels),
+        }
+    }
+}
+
+/// Whether the attaching object is in the Gateway's namespace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SameNamespace {
+    /// In the same namespace.
+    Yes,
+    /// In another namespace.
+    No,
+}
+
+/// Whether a label selector matches `labels`. An unknown operator matches nothing.
+pub(crate) fn selector_matches(selector: &kinds::LabelSelector, labels: &Labels) -> bool {
+    let by_labels = selector
+        .match_labels
+        .as_ref()
+        .is_none_or(|required| selects(required, labels));
+    by_labels
+        && selector
+            .match_expressions
+            .iter()
+            .flatten()
+            .all(|requirement| {
+                let value = labels.get(&requirement.key);
+                let listed = || {
+                    let values = requirement.values.as_deref().unwrap_or_default();
+                    value.is_some_and(|value| values.contains(value))
+                };
+                match requirement.operator.as_str() {
+                    "In" => listed(),
+                    "NotIn" => !listed(),
+                    "Exists" => value.is_some(),
+                    "DoesNotExist" => value.is_none(),
+                    _ => false,
+                }
+            })
+}

@@ -1,0 +1,109 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Translates a TLSRoute or TCPRoute. Each has one rule, which routes whole connections.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use kinds::{Kind, L4RouteSpec, ObjectMeta, check_subdomain};
+
+use super::filters::{FilterContext, PrefixMatch};
+use super::http::backends;
+use crate::input::route::{Backend, Route, RouteErrors, Rules, reference};
+use crate::object::created;
+
+/// The maximum number of hostnames of a TLSRoute.
+const MAX_HOSTNAMES: usize = 1024;
+
+/// Parses a TLSRoute.
+pub(crate) fn parse_tls(route: &kinds::TLSRoute) -> Route {
+    let mut errors = RouteErrors::default();
+    let hostnames = hostnames(&route.spec.hostnames, &mut errors);
+    parse(
+        Kind::TLSRoute,
+        &route.metadata,
+        &route.spec,
+        errors,
+        |backends| Rules::Tls {
+            hostnames,
+            backends,
+        },
+    )
+}
+
+/// Parses a TCPRoute.
+pub(crate) fn parse_tcp(route: &kinds::TCPRoute) -> Route {
+    let errors = RouteErrors::default();
+    parse(
+        Kind::TCPRoute,
+        &route.metadata,
+        &route.spec,
+        errors,
+        Rules::Tcp,
+    )
+}
+
+fn parse(
+    kind: Kind,
+    meta: &ObjectMeta,
+    spec: &L4RouteSpec,
+    mut errors: RouteErrors,
+    rules: impl FnOnce(Vec<Backend>) -> Rules,
+) -> Route {
+    let namespace: Arc<str> = meta.namespace.as_deref().unwrap_or_default().into();
+    let context = FilterContext {
+        namespace: &namespace,
+        kind,
+        prefix: PrefixMatch::None,
+    };
+    let backends = match spec.rules.as_slice() {
+        [rule] => {
+            let at = "spec.rules[0]";
+            errors.add_unknown(at, &rule.unknown_fields);
+            for (position, backend) in rule.backend_refs.iter().enumerate() {
+                if !backend.filters.is_empty() {
+                    let field = format!("{at}.backendRefs[{position}].filters");
+                    errors.add(field, "filters are not supported for connections");
+                }
+            }
+            if rule.backend_refs.is_empty() {
+                errors.add(format!("{at}.backendRefs"), "must not be empty");
+            }
+            backends(&rule.backend_refs, at, context, &mut errors)
+        }
+        rules => {
+            let message = format!("has {} entries, exactly one is required", rules.len());
+            errors.add("spec.rules", message);
+            Vec::new()
+        }
+    };
+    Route {
+        rate_limit: None,
+        created: created(meta).unwrap_or_default(),
+        parents: reference::parents(&spec.parent_refs, &namespace),
+        hosts: Vec::new(),
+        rules: rules(backends),
+        errors: errors.0,
+    }
+}
+
+fn hostnames(texts: &[String], errors: &mut RouteErrors) -> Vec<String> {
+    const FIELD: &str = "spec.hostnames";
+    errors.check_len(MAX_HOSTNAMES, texts.len(), FIELD);
+    if texts.is_empty() {
+        errors.add(FIELD, "must not be empty");
+    }
+    let mut parsed = Vec::new();
+    for (position, text) in texts.iter().take(MAX_HOSTNAMES).enumerate() {
+        let host = text.to_ascii_lowercase();
+        let name = host.strip_prefix("*.").unwrap_or(&host);
+        if name.parse::<IpAddr>().is_ok() || check_subdomain(name).is_err() {
+            errors.add(
+                format!("{FIELD}[{position}]"),
+                format!("{text:?} is not a valid server name"),
+            );
+        } else if !parsed.contains(&host) {
+            parsed.push(host);
+        }
+    }
+    parsed
+}

@@ -1,0 +1,378 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Translates an AuthorizationPolicy for ztunnel or, if it has targetRefs, for waypoints ([`waypoint`]).
+//!
+//! ztunnel sees connections, not requests, and a value may be invalid. Anything that cannot be evaluated fails closed:
+//!
+//! | the part that can't be evaluated | in an ALLOW rule | in a DENY rule |
+//! |---|---|---|
+//! | an HTTP attribute, an unknown field or `when` key | the rule is dropped | matches: the rest of the rule decides |
+//! | an invalid value in a positive list (`ipBlocks`) | the rule is dropped | the whole list matches |
+//! | an invalid value in a negative list (`notIpBlocks`) | the rule is dropped | that value excludes nothing |
+//!
+//! So a DENY rule with only HTTP attributes denies every connection in its scope, as a sidecar does for non-HTTP
+//! traffic. The policy's status condition reports this. [`fail_closed`] handles errors that affect the whole policy.
+
+mod accounts;
+pub(crate) mod callers;
+mod fail_closed;
+mod lint;
+mod matching;
+pub(crate) mod status;
+mod values;
+mod waypoint;
+
+use proto::{security as wire, waypoint as wp};
+
+pub use self::accounts::NamedAccount;
+use self::matching::ClauseEntry;
+use crate::input::istio::defects::summary;
+use crate::input::istio::selector::{WorkloadScope, parse_scope};
+use crate::input::istio::target_refs::{
+    Target, TargetRefs, parse_targets, target_warnings, targets_may_be_lost,
+};
+use crate::object::{Parsed, Problem, annotation};
+use crate::wellknown;
+
+/// A translated AuthorizationPolicy.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Policy {
+    /// The workloads that it selects.
+    pub scope: WorkloadScope,
+    /// The message for ztunnel; None if ztunnel does not enforce the policy.
+    pub authorization: Option<wire::Authorization>,
+    /// The ztunnel status to report.
+    pub acceptance: Acceptance,
+    /// The targets of a waypoint policy.
+    pub targets: Vec<Target>,
+    /// The message for waypoints.
+    pub for_waypoints: Option<wp::Policy>,
+    /// Why waypoints enforce it more strictly than written.
+    pub stricter: Option<String>,
+    /// Why a fail-closed substitute is enforced in its place.
+    pub invalid: Option<String>,
+    /// The service accounts that its sources name without wildcards.
+    pub accounts: Vec<NamedAccount>,
+}
+
+/// How far ztunnel enforces a policy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Acceptance {
+    /// A waypoint policy, which has no ztunnel status.
+    NotForZtunnel,
+    /// As written.
+    Accepted,
+    /// More strictly than written, for these reasons.
+    Stricter(String),
+    /// Not at all, for this reason.
+    Rejected(String),
+}
+
+impl Policy {
+    /// Withholds the policy from ztunnels if it is in dry-run mode.
+    pub fn reject_dry_run(&mut self) {
+        if self.authorization.take_if(|sent| sent.dry_run).is_some() {
+            let reason = "sending dry-run policies to ztunnel is disabled";
+            self.acceptance = Acceptance::Rejected(reason.to_owned());
+        }
+    }
+}
+
+/// Translates a policy.
+pub fn translate(policy: &kinds::AuthorizationPolicy, root_namespace: &str) -> Parsed<Policy> {
+    let defects = fail_closed::find_defects(policy);
+    if !defects.is_serious() {
+        return translate_intact(policy, root_namespace, defects.harmless());
+    }
+    let (substitute, effect) = fail_closed::substitute(policy, &defects);
+    let Parsed {
+        mut value,
+        mut problems,
+    } = translate_intact(&substitute, root_namespace, defects.harmless());
+    let mut extent = "where it applies";
+    let namespace = policy.metadata.namespace.as_deref().unwrap_or_default();
+    if policy.spec.selector.is_some() && has_references(&policy.spec) {
+        value.targets = parse_targets(
+            references(&policy.spec),
+            namespace,
+            root_namespace,
+            &mut problems,
+        );
+        value.for_waypoints = Some(waypoint::policy(&substitute).0);
+    }
+    if targets_may_be_lost(&value.targets, policy.spec.selector.as_ref(), &defects) {
+        value.targets = vec![Target::namespace(namespace)];
+        value.for_waypoints = Some(waypoint::policy(&substitute).0);
+        extent = match namespace == root_namespace {
+            true => "in the whole mesh",
+            false => "in its whole namespace",
+        };
+    }
+    value.invalid = Some(defects.report(&format!("{effect} {extent}"), &mut problems));
+    Parsed { value, problems }
+}
+
+fn references(spec: &kinds::AuthorizationPolicySpec) -> TargetRefs<'_> {
+    (spec.target_ref.as_ref(), &spec.target_refs)
+}
+
+fn has_references(spec: &kinds::AuthorizationPolicySpec) -> bool {
+    spec.target_ref.is_some() || !spec.target_refs.is_empty()
+}
+
+/// Translates a policy whose action and scope are unambiguous. `warnings` are added to its problems and its status.
+fn translate_intact(
+    policy: &kinds::AuthorizationPolicy,
+    root_namespace: &str,
+    warnings: &[Problem],
+) -> Parsed<Policy> {
+    let spec = &policy.spec;
+    let namespace = policy.metadata.namespace.as_deref().unwrap_or_default();
+    let mut problems = target_warnings(references(spec), namespace);
+    problems.extend(lint::check(spec));
+    problems.extend_from_slice(warnings);
+    let warnings = (!problems.is_empty()).then(|| summary(&problems));
+    if has_references(spec) && spec.selector.is_none() {
+        let targets = parse_targets(references(spec), namespace, root_namespace, &mut problems);
+        let (message, invalid_values) = waypoint::policy(policy);
+        let stricter = (!invalid_values.is_empty()).then(|| {
+            let fields: Vec<&str> = invalid_values
+                .iter()
+                .map(|problem| problem.field.as_str())
+                .collect();
+            let effect = consequence(match message.action() {
+                wp::PolicyAction::Allow => wire::Action::Allow,
+                _ => wire::Action::Deny,
+            });
+            format!(
+                "invalid fields ({}) make it stricter: {effect}",
+                fields.join(", ")
+            )
+        });
+        let stricter = stricter.into_iter().chain(warnings);
+        let stricter = stricter.reduce(|first, second| format!("{first}; {second}"));
+        problems.extend(invalid_values);
+        let value = Policy {
+            scope: WorkloadScope::All,
+            authorization: None,
+            acceptance: Acceptance::NotForZtunnel,
+            targets,
+            for_waypoints: Some(message),
+            stricter,
+            invalid: None,
+            accounts: accounts::collect(spec, namespace),
+        };
+        return Parsed { value, problems };
+    }
+    let scope = parse_scope(spec.selector.as_ref(), &mut problems);
+    let rejection = rejection_reason(policy);
+    if let Some(reason) = rejection {
+        let value = Policy {
+            scope,
+            authorization: None,
+            acceptance: Acceptance::Rejected(reason),
+            targets: Vec::new(),
+            for_waypoints: None,
+            stricter: None,
+            invalid: None,
+            accounts: accounts::collect(spec, namespace),
+        };
+        return Parsed { value, problems };
+    }
+    let action = match &spec.action {
+        Some(kinds::Action::Deny) => wire::Action::Deny,
+        _ => wire::Action::Allow,
+    };
+    let compiled = compile(&spec.rules, action, namespace);
+    let acceptance = acceptance(action, &compiled, warnings);
+    let authorization = wire::Authorization {
+        name: policy.metadata.name.clone().unwrap_or_default(),
+        namespace: namespace.to_owned(),
+        scope: match &scope {
+            WorkloadScope::Selected(_) => wire::Scope::WorkloadSelector,
+            WorkloadScope::All if namespace == root_namespace => wire::Scope::Global,
+            WorkloadScope::All => wire::Scope::Namespace,
+        }
+        .into(),
+        action: action.into(),
+        rules: compiled.rules,
+        dry_run: is_true(annotation(&policy.metadata, wellknown::DRY_RUN)),
+        ..wire::Authorization::default()
+    };
+    problems.extend(compiled.problems);
+    Parsed {
+        value: Policy {
+            scope,
+            authorization: Some(authorization),
+            acceptance,
+            targets: Vec::new(),
+            for_waypoints: None,
+            stricter: None,
+            invalid: None,
+            accounts: accounts::collect(spec, namespace),
+        },
+        problems,
+    }
+}
+
+/// Why ztunnel does not enforce a policy at all.
+fn rejection_reason(policy: &kinds::AuthorizationPolicy) -> Option<String> {
+    match &policy.spec.action {
+        Some(action @ (kinds::Action::Audit | kinds::Action::Custom)) => {
+            Some(format!("ztunnel does not support the {action} action"))
+        }
+        Some(kinds::Action::Allow | kinds::Action::Deny | kinds::Action::Unknown(_)) | None => None,
+    }
+}
+
+fn is_true(text: Option<&str>) -> bool {
+    matches!(text, Some("true" | "True" | "TRUE" | "t" | "T" | "1"))
+}
+
+fn acceptance(action: wire::Action, compiled: &Compiled, warnings: Option<String>) -> Acceptance {
+    let unsupported = &compiled.unsupported;
+    let effect = match action {
+        wire::Action::Allow => "rules that use them allow nothing",
+        wire::Action::Deny => "rules that use them deny whatever their other conditions match",
+    };
+    let mut reasons = Vec::new();
+    if !unsupported.is_empty() {
+        reasons.push(format!(
+            "ztunnel does not support some attributes ({}): {effect}",
+            unsupported.join(", ")
+        ));
+    }
+    if !compiled.problems.is_empty() {
+        reasons.push(summary(&compiled.problems));
+    }
+    reasons.extend(warnings);
+    if reasons.is_empty() {
+        Acceptance::Accepted
+    } else {
+        Acceptance::Stricter(reasons.join("; "))
+    }
+}
+
+fn consequence(action: wire::Action) -> &'static str {
+    match action {
+        wire::Action::Allow => "the rule allows nothing",
+        wire::Action::Deny => "the rule denies whatever its other conditions match",
+    }
+}
+
+struct Compiled {
+    rules: Vec<wire::Rule>,
+    unsupported: Vec<String>,
+    problems: Vec<Problem>,
+}
+
+fn compile(rules: &[kinds::Rule], action: wire::Action, namespace: &str) -> Compiled {
+    let mut compiled = Compiled {
+        rules: Vec::new(),
+        unsupported: Vec::new(),
+        problems: Vec::new(),
+    };
+    for (position, rule) in rules.iter().enumerate() {
+        let clauses = clauses(rule, &format!("spec.rules[{position}]"), namespace);
+        let entries = || clauses.iter().flatten();
+        let is_complete = entries().all(|entry| entry.is_complete());
+        for entry in entries() {
+            for attribute in &entry.unsupported {
+                if !compiled.unsupported.contains(attribute) {
+                    compiled.unsupported.push(attribute.clone());
+                }
+            }
+            compiled
+                .problems
+                .extend(entry.problems.iter().map(|problem| Problem {
+                    field: problem.field.clone(),
+                    reason: format!("{}; {}", problem.reason, consequence(action)),
+                }));
+        }
+        if is_complete || action == wire::Action::Deny {
+            compiled.rules.extend(wire_rules(clauses, action));
+        }
+    }
+    compiled
+}
+
+/// The clauses of a rule, all of which must match: `to`, `from`, then each `when`. A clause matches if any entry does.
+fn clauses(rule: &kinds::Rule, path: &str, namespace: &str) -> Vec<Vec<ClauseEntry>> {
+    let mut clauses = Vec::new();
+    if !rule.unknown_fields.is_empty() {
+        clauses.push(vec![ClauseEntry::unknown(&rule.unknown_fields, path)]);
+    }
+    if !rule.to.is_empty() {
+        let entries = rule.to.iter().enumerate();
+        clauses.push(
+            entries
+                .map(|(i, to)| matching::operation(to, &format!("{path}.to[{i}]")))
+                .collect(),
+        );
+    }
+    if !rule.from.is_empty() {
+        let entries = rule.from.iter().enumerate();
+        clauses.push(
+            entries
+                .map(|(i, from)| matching::source(from, &format!("{path}.from[{i}]"), namespace))
+                .collect(),
+        );
+    }
+    for (i, when) in rule.when.iter().enumerate() {
+        clauses.push(vec![matching::condition(
+            when,
+            &format!("{path}.when[{i}]"),
+        )]);
+    }
+    clauses
+}
+
+/// Builds the xDS rules. Each source with both principals and trust domains becomes a separate rule, with one clause
+/// for each of the two.
+fn wire_rules(clauses: Vec<Vec<ClauseEntry>>, action: wire::Action) -> Vec<wire::Rule> {
+    let has_both = |entry: &ClauseEntry| !entry.trust_domains.is_empty();
+    let (sources, others): (Vec<_>, Vec<_>) = clauses
+        .into_iter()
+        .partition(|entries| entries.iter().any(has_both));
+    let common: Vec<_> = others
+        .into_iter()
+        .filter_map(|entries| clause(entries, action))
+        .collect();
+    if sources.is_empty() {
+        return vec![wire::Rule { clauses: common }];
+    }
+    let rule = |extra: Vec<wire::Clause>| wire::Rule {
+        clauses: [common.clone(), extra].concat(),
+    };
+    let (split, rest): (Vec<_>, Vec<_>) = sources.into_iter().flatten().partition(has_both);
+    let split = split.into_iter().map(|entry| {
+        let domains = wire::Match {
+            principals: entry.trust_domains,
+            ..wire::Match::default()
+        };
+        rule(
+            [entry.conditions, domains]
+                .map(|matcher| wire::Clause {
+                    matches: vec![matcher],
+                })
+                .into(),
+        )
+    });
+    let rest = (!rest.is_empty()).then(|| rule(clause(rest, action).into_iter().collect()));
+    split.chain(rest).collect()
+}
+
+/// Builds an xDS clause. In a DENY rule, an entry with no remaining conditions might match anything, so its clause is
+/// omitted: an empty match would never match.
+fn clause(entries: Vec<ClauseEntry>, action: wire::Action) -> Option<wire::Clause> {
+    let is_empty = |entry: &ClauseEntry| entry.conditions == wire::Match::default();
+    if action == wire::Action::Deny && entries.iter().any(is_empty) {
+        return None;
+    }
+    let matches = entries.into_iter().map(|entry| entry.conditions).collect();
+    Some(wire::Clause { matches })
+}
+
+#[cfg(test)]
+mod property_tests;
+#[cfg(test)]
+mod tests;

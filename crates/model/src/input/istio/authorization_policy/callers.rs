@@ -1,0 +1,150 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Whether a policy decides differently behind a waypoint, depending on the node's ztunnel.
+//!
+//! Istio's ztunnel sees only the waypoint as the source. Culvert's also sees the caller that the waypoint reports: a source
+//! condition holds if either of them meets it, and an exclusion applies to both.
+
+use proto::security::string_match::MatchType;
+use proto::security::{Authorization, Match, ServiceAccountMatch, StringMatch};
+use spiffe::SpiffeId;
+
+/// Whether the caller's identity can change if the policy matches a connection from this waypoint.
+pub(crate) fn depends_on_caller(policy: &Authorization, waypoint: &SpiffeId) -> bool {
+    let mut clauses = policy.rules.iter().flat_map(|rule| &rule.clauses);
+    clauses.any(|clause| {
+        let effects: Vec<_> = clause
+            .matches
+            .iter()
+            .map(|matcher| effect(matcher, waypoint))
+            .collect();
+        effects.contains(&Effect::ByCaller) && !effects.contains(&Effect::Always)
+    })
+}
+
+/// When a match holds for a connection from the waypoint.
+#[derive(Debug, PartialEq)]
+enum Effect {
+    Always,
+    ByCaller,
+    /// Never, or by address or port.
+    Otherwise,
+}
+
+fn effect(matcher: &Match, waypoint: &SpiffeId) -> Effect {
+    // For each field, whether it lists the waypoint; None if it is not set.
+    let listed = |namespaces: &[StringMatch],
+                  principals: &[StringMatch],
+                  accounts: &[ServiceAccountMatch]| {
+        let texts = |values: &[StringMatch], text| {
+            (!values.is_empty()).then(|| values.iter().any(|value| matches(value, text)))
+        };
+        let is_account = |value: &ServiceAccountMatch| {
+            value.namespace == waypoint.namespace()
+                && value.service_account == waypoint.service_account()
+        };
+        [
+            texts(namespaces, waypoint.namespace()),
+            texts(principals, waypoint.principal()),
+            (!accounts.is_empty()).then(|| accounts.iter().any(is_account)),
+        ]
+    };
+    let included = listed(
+        &matcher.namespaces,
+        &matcher.principals,
+        &matcher.service_accounts,
+    );
+    let excluded = listed(
+        &matcher.not_namespaces,
+        &matcher.not_principals,
+        &matcher.not_service_accounts,
+    );
+    let addresses = [
+        &matcher.source_ips,
+        &matcher.not_source_ips,
+        &matcher.destination_ips,
+        &matcher.not_destination_ips,
+    ];
+    let ports = [&matcher.destination_ports, &matcher.not_destination_ports];
+    if excluded.contains(&Some(true)) {
+        Effect::Otherwise
+    } else if included.contains(&Some(false)) || excluded.contains(&Some(false)) {
+        Effect::ByCaller
+    } else if included.contains(&Some(true))
+        && addresses.iter().all(|list| list.is_empty())
+        && ports.iter().all(|list| list.is_empty())
+    {
+        Effect::Always
+    } else {
+        Effect::Otherwise
+    }
+}
+
+fn matches(value: &StringMatch, text: &str) -> bool {
+    match &value.match_type {
+        Some(MatchType::Exact(exact)) => text == exact,
+        Some(MatchType::Prefix(prefix)) => text.starts_with(prefix),
+        Some(MatchType::Suffix(suffix)) => text.ends_with(suffix),
+        Some(MatchType::Presence(())) => true,
+        None => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kinds::{Kind, Object};
+    use serde_json::json;
+
+    use super::*;
+    use crate::input::istio::authorization_policy;
+
+    #[test]
+    fn a_policy_depends_on_the_caller_unless_the_waypoints_identity_settles_it() {
+        let waypoint = "spiffe://cluster.local/ns/shop/sa/wp".parse().unwrap();
+        let (wp, client) = (
+            "cluster.local/ns/shop/sa/wp",
+            "cluster.local/ns/shop/sa/client",
+        );
+        for (sources, expected) in [
+            (json!([{"principals": [client]}]), true),
+            (json!([{"namespaces": ["front"]}]), true),
+            (json!([{"serviceAccounts": ["shop/client"]}]), true),
+            (json!([{"notPrincipals": [client]}]), true),
+            (
+                json!([{"namespaces": ["shop"], "notPrincipals": [client]}]),
+                true,
+            ),
+            (
+                json!([{"principals": [client]}, {"principals": [wp], "ipBlocks": ["10.0.0.0/8"]}]),
+                true,
+            ),
+            (json!([{"principals": [wp, client]}]), false),
+            (
+                json!([{"principals": [client]}, {"principals": [wp]}]),
+                false,
+            ),
+            (json!([{"principals": ["*"]}]), false),
+            (json!([{"namespaces": ["sh*"]}]), false),
+            (json!([{"notPrincipals": [wp]}]), false),
+            (json!([{"ipBlocks": ["10.0.0.0/8"]}]), false),
+        ] {
+            let from = sources.as_array().unwrap().iter();
+            let from: Vec<_> = from.map(|source| json!({"source": source})).collect();
+            let object = json!({
+                "apiVersion": "security.istio.io/v1", "kind": "AuthorizationPolicy",
+                "metadata": {"name": "p", "namespace": "shop"}, "spec": {"rules": [{"from": from}]},
+            });
+            let parsed = kinds::read_object(Kind::AuthorizationPolicy, &object.to_string());
+            let Ok(Object::AuthorizationPolicy(object)) = parsed else {
+                panic!("{object} is not a policy");
+            };
+            let sent = authorization_policy::translate(&object, "istio-system")
+                .value
+                .authorization;
+            assert_eq!(
+                depends_on_caller(&sent.unwrap(), &waypoint),
+                expected,
+                "{sources}"
+            );
+        }
+    }
+}

@@ -1,0 +1,354 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Translates a DestinationRule: load balancing, connection pools, outlier detection, TLS origination and subsets.
+//!
+//! An unsupported setting that only tunes traffic is reported and ignored. One that would change what is sent on the
+//! wire blocks all traffic to the host until the rule is fixed.
+
+mod locality;
+mod tls;
+mod traffic_policy;
+
+use std::collections::BTreeMap;
+
+use kinds::destination_rule as dr;
+use proto::waypoint as wire;
+
+use self::traffic_policy::PolicySpec;
+use crate::input::istio::endpoint::is_hostname;
+use crate::input::kubernetes::service::port_number;
+use crate::input::route::{Host, istio_duration, parse_wildcard};
+use crate::mesh::Mesh;
+use crate::object::{Labels, Parsed, Problem, created};
+
+const MAX_SUBSETS: usize = 256;
+const MAX_PORTS: usize = 256;
+
+/// A validated DestinationRule.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct DestinationRule {
+    /// The creation time. The oldest rule of a namespace wins.
+    pub created: i64,
+    /// The host or wildcard that the rule applies to; None if it is invalid.
+    pub host: Option<Host>,
+    /// The namespaces in `exportTo`; empty for all.
+    pub export_to: Vec<String>,
+    /// The top-level traffic policy.
+    policy: TrafficPolicy,
+    subsets: BTreeMap<String, Subset>,
+    /// Why traffic to the host is blocked; empty if it is not.
+    pub block_reason: String,
+    /// The problems to report in its status.
+    pub problems: Vec<Problem>,
+}
+
+/// The traffic policy of a host or subset.
+#[derive(Debug, Clone, Default, PartialEq)]
+struct TrafficPolicy {
+    default: Option<PortSettings>,
+    /// Port-level settings, which replace the default.
+    ports: BTreeMap<u16, PortSettings>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq)]
+struct PortSettings {
+    /// All settings except TLS.
+    message: wire::TrafficPolicy,
+    tls: tls::TlsSettings,
+}
+
+/// A subset of a host's endpoints.
+#[derive(Debug, Clone, PartialEq)]
+struct Subset {
+    labels: Labels,
+    policy: TrafficPolicy,
+}
+
+impl TrafficPolicy {
+    fn for_port(&self, port: u16) -> Option<&PortSettings> {
+        self.ports.get(&port).or(self.default.as_ref())
+    }
+}
+
+impl PortSettings {
+    /// Merges the settings: unset fields are inherited from `parent`.
+    fn inherit(&self, parent: &Self) -> wire::TrafficPolicy {
+        let (own, inherited) = (self.message.clone(), parent.message.clone());
+        wire::TrafficPolicy {
+            load_balancer: own.load_balancer.or(inherited.load_balancer),
+            outlier_detection: own.outlier_detection.or(inherited.outlier_detection),
+            limits: own.limits.or(inherited.limits),
+            retry_budget: own.retry_budget.or(inherited.retry_budget),
+            members: own.members,
+            tls: self.tls.or(&parent.tls).cloned(),
+        }
+    }
+}
+
+impl DestinationRule {
+    /// The traffic policy for a port of the host.
+    pub(crate) fn policy(&self, port: u16) -> Option<wire::TrafficPolicy> {
+        let settings = self.policy.for_port(port)?;
+        Some(settings.inherit(&PortSettings::default()))
+    }
+
+    /// The labels of a subset, and its traffic policy for a port.
+    pub(crate) fn subset(&self, name: &str, port: u16) -> Option<(&Labels, wire::TrafficPolicy)> {
+        let subset = self.subsets.get(name)?;
+        let unset = PortSettings::default();
+        let inherited = self.policy.for_port(port).unwrap_or(&unset);
+        let own = subset.policy.for_port(port).unwrap_or(&unset);
+        Some((&subset.labels, own.inherit(inherited)))
+    }
+
+    /// Whether the rule defines subsets.
+    pub(crate) fn has_subsets(&self) -> bool {
+        !self.subsets.is_empty()
+    }
+}
+
+/// Collects warnings, and errors that block traffic to the host.
+#[derive(Default)]
+struct Diagnostics {
+    problems: Vec<Problem>,
+    block_reasons: Vec<String>,
+}
+
+impl Diagnostics {
+    fn warn(&mut self, field: impl Into<String>, reason: &str) {
+        self.problems.push(Problem::new(field, reason));
+    }
+
+    fn block(&mut self, field: impl Into<String>, reason: &str) {
+        let problem = Problem::new(field, reason);
+        self.block_reasons.push(problem.to_string());
+        self.problems.push(problem);
+    }
+
+    fn warn_unused(&mut self, at: &str, fields: &[(bool, &str)]) {
+        for (is_set, field) in fields {
+            if *is_set {
+                self.warn(format!("{at}.{field}"), "is not used by waypoints");
+            }
+        }
+    }
+
+    fn warn_unknown(&mut self, at: &str, fields: &kinds::UnknownFields) {
+        for field in fields.keys() {
+            self.warn(
+                format!("{at}.{field}"),
+                "is an unknown field and is ignored",
+            );
+        }
+    }
+
+    /// Converts a value to `u32`; 0 if it is unset or out of range.
+    fn number(&mut self, at: &str, field: &str, value: Option<i64>) -> u32 {
+        let Some(value) = value else { return 0 };
+        u32::try_from(value).unwrap_or_else(|_| {
+            self.warn(format!("{at}.{field}"), &format!("{value} is out of range"));
+            0
+        })
+    }
+
+    fn percent(&mut self, at: &str, field: &str, value: Option<i64>) -> u32 {
+        match self.number(at, field, value) {
+            percent @ 0..=100 => percent,
+            other => {
+                self.warn(
+                    format!("{at}.{field}"),
+                    &format!("{other} is more than 100"),
+                );
+                100
+            }
+        }
+    }
+
+    fn duration(
+        &mut self,
+        at: &str,
+        field: &str,
+        value: Option<&str>,
+    ) -> Option<prost_types::Duration> {
+        match istio_duration(value?) {
+            Ok(duration) => prost_types::Duration::try_from(duration).ok(),
+            Err(reason) => {
+                self.warn(format!("{at}.{field}"), &reason);
+                None
+            }
+        }
+    }
+}
+
+/// Parses the mesh-wide locality setting at the field `at`, and adds unsupported settings to `problems`.
+pub(crate) fn default_locality(
+    spec: &dr::LocalitySetting,
+    at: &str,
+    problems: &mut Vec<Problem>,
+) -> wire::LocalityPreference {
+    let mut diag = Diagnostics::default();
+    let preference = locality::parse(spec, at, &mut diag);
+    problems.append(&mut diag.problems);
+    preference
+}
+
+/// Parses and validates a DestinationRule.
+pub(crate) fn parse(rule: &kinds::DestinationRule, mesh: &Mesh) -> Parsed<DestinationRule> {
+    let spec = &rule.spec;
+    let mut diag = Diagnostics::default();
+    diag.warn_unknown("spec", &spec.unknown_fields);
+    if spec.workload_selector.is_some() {
+        diag.warn(
+            "spec.workloadSelector",
+            "selects client workloads, which waypoints do not support: the rule is ignored",
+        );
+    }
+    let namespace = rule.metadata.namespace.as_deref().unwrap_or_default();
+    let host = spec.host.to_ascii_lowercase();
+    let host: Option<Host> = match is_hostname(&host) {
+        _ if spec.workload_selector.is_some() => None,
+        _ if host.starts_with('*') => {
+            let wildcard = parse_wildcard(&host);
+            if wildcard.is_none() {
+                diag.warn(
+                    "spec.host",
+                    &format!("{host:?} is not a supported wildcard"),
+                );
+            }
+            wildcard
+        }
+        true if host.contains('.') => Some(host.into()),
+        true => Some(mesh.hostname(namespace, &host).into()),
+        false => {
+            diag.warn("spec.host", &format!("{host:?} is not a valid hostname"));
+            None
+        }
+    };
+    // The waypoints of any namespace may use the client certificate of a rule in the root namespace.
+    let cert_namespace = match namespace == mesh.root_namespace {
+        true => "",
+        false => namespace,
+    };
+    let policy = parse_policy(
+        spec.traffic_policy.as_ref(),
+        "spec.trafficPolicy",
+        cert_namespace,
+        &mut diag,
+    );
+    if spec.subsets.len() > MAX_SUBSETS {
+        let reason = format!(
+            "has {} entries, at most {MAX_SUBSETS} are allowed",
+            spec.subsets.len()
+        );
+        diag.warn("spec.subsets", &reason);
+    }
+    let mut subsets = BTreeMap::new();
+    for (position, subset) in spec.subsets.iter().take(MAX_SUBSETS).enumerate() {
+        let at = format!("spec.subsets[{position}]");
+        diag.warn_unknown(&at, &subset.unknown_fields);
+        let parsed = Subset {
+            labels: subset.labels.clone(),
+            policy: parse_policy(
+                subset.traffic_policy.as_ref(),
+                &format!("{at}.trafficPolicy"),
+                cert_namespace,
+                &mut diag,
+            ),
+        };
+        if subsets.insert(subset.name.clone(), parsed).is_some() {
+            diag.warn(
+                format!("{at}.name"),
+                &format!("{:?} is duplicated: the last entry is used", subset.name),
+            );
+        }
+    }
+    Parsed {
+        value: DestinationRule {
+            created: created(&rule.metadata).unwrap_or_default(),
+            host,
+            export_to: spec.export_to.clone(),
+            policy,
+            subsets,
+            block_reason: diag.block_reasons.join("; "),
+            problems: diag.problems.clone(),
+        },
+        problems: diag.problems,
+    }
+}
+
+fn parse_policy(
+    spec: Option<&dr::TrafficPolicy>,
+    at: &str,
+    cert_namespace: &str,
+    diag: &mut Diagnostics,
+) -> TrafficPolicy {
+    let Some(spec) = spec else {
+        return TrafficPolicy::default();
+    };
+    diag.warn_unknown(at, &spec.unknown_fields);
+    for (is_set, field) in [
+        (spec.proxy_protocol.is_some(), "proxyProtocol"),
+        (spec.tunnel.is_some(), "tunnel"),
+    ] {
+        if is_set {
+            diag.block(
+                format!("{at}.{field}"),
+                "is not supported: nothing is sent to the host",
+            );
+        }
+    }
+    let parts = PolicySpec {
+        balancer: spec.load_balancer.as_ref(),
+        pool: spec.connection_pool.as_ref(),
+        outliers: spec.outlier_detection.as_ref(),
+        budget: spec.retry_budget.as_ref(),
+    };
+    if spec.port_level_settings.len() > MAX_PORTS {
+        let length = spec.port_level_settings.len();
+        let reason = format!(
+            "has {length} entries, at most {MAX_PORTS} are allowed: the others are ignored"
+        );
+        diag.block(format!("{at}.portLevelSettings"), &reason);
+    }
+    let mut ports = BTreeMap::new();
+    for (position, entry) in spec.port_level_settings.iter().take(MAX_PORTS).enumerate() {
+        let at = format!("{at}.portLevelSettings[{position}]");
+        diag.warn_unknown(&at, &entry.unknown_fields);
+        let number = entry.port.as_ref().and_then(|port| port.number);
+        let port = number
+            .and_then(|number| i32::try_from(number).ok())
+            .and_then(port_number);
+        let Some(port) = port else {
+            diag.warn(format!("{at}.port"), "is not a valid port");
+            continue;
+        };
+        let parts = PolicySpec {
+            balancer: entry.load_balancer.as_ref(),
+            pool: entry.connection_pool.as_ref(),
+            outliers: entry.outlier_detection.as_ref(),
+            budget: None,
+        };
+        let settings = PortSettings {
+            message: parts.to_proto(&at, diag),
+            tls: tls::parse(entry.tls.as_ref(), &at, cert_namespace, diag),
+        };
+        if ports.insert(port, settings).is_some() {
+            let reason = format!("{port} is duplicated: the last entry is used");
+            diag.warn(format!("{at}.port"), &reason);
+        }
+    }
+    let message = parts.to_proto(at, diag);
+    // Port-level settings have no retry budget to replace it with.
+    for settings in ports.values_mut() {
+        settings.message.retry_budget = message.retry_budget;
+    }
+    TrafficPolicy {
+        default: Some(PortSettings {
+            message,
+            tls: tls::parse(spec.tls.as_ref(), at, cert_namespace, diag),
+        }),
+        ports,
+    }
+}
+
+#[cfg(test)]
+mod tests;

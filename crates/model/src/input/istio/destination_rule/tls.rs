@@ -1,0 +1,177 @@
+// SPDX-License-Identifier: Apache-2.0
+//! TLS origination from waypoints to servers outside the mesh. An unsupported setting blocks traffic to the host,
+//! because requests would otherwise be sent in plaintext or to an unverified server.
+
+use kinds::destination_rule as dr;
+use proto::waypoint as wire;
+
+use super::Diagnostics;
+use crate::input::istio::endpoint::{is_hostname, is_server_name};
+
+/// Where a waypoint mounts the Secrets that `credentialName` refers to, so that private keys never travel over xDS or
+/// reach other proxies.
+const CREDENTIALS_DIR: &str = "/var/run/secrets/credentials";
+
+/// The maximum number of `subjectAltNames`.
+const MAX_SANS: usize = 64;
+const MAX_PATH_LEN: usize = 1024;
+
+/// The TLS settings of a traffic policy.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) enum TlsSettings {
+    /// No `tls` field.
+    #[default]
+    Unset,
+    /// No TLS origination. Inside the mesh, HBONE encrypts the traffic.
+    Disabled,
+    Originate(wire::Tls),
+}
+
+impl TlsSettings {
+    /// The TLS to originate. Unset settings are inherited from `parent`.
+    pub(super) fn or<'a>(&'a self, parent: &'a Self) -> Option<&'a wire::Tls> {
+        match (self, parent) {
+            (Self::Originate(tls), _) | (Self::Unset, Self::Originate(tls)) => Some(tls),
+            (Self::Disabled, _) | (Self::Unset, Self::Unset | Self::Disabled) => None,
+        }
+    }
+}
+
+/// Parses the `tls` field. Only waypoints in `namespace` may present the client certificate; empty allows all.
+pub(super) fn parse(
+    spec: Option<&dr::ClientTls>,
+    at: &str,
+    namespace: &str,
+    diag: &mut Diagnostics,
+) -> TlsSettings {
+    use dr::TlsMode;
+    let at = &format!("{at}.tls");
+    let Some(spec) = spec else {
+        return TlsSettings::Unset;
+    };
+    diag.warn_unknown(at, &spec.unknown_fields);
+    let mutual = match &spec.mode {
+        None | Some(TlsMode::Disable | TlsMode::IstioMutual) => return TlsSettings::Disabled,
+        Some(TlsMode::Simple) => false,
+        Some(TlsMode::Mutual) => true,
+        Some(mode @ TlsMode::Unknown(_)) => {
+            let reason = format!("{mode} is not supported: nothing is sent to the host");
+            diag.block(format!("{at}.mode"), &reason);
+            return TlsSettings::Disabled;
+        }
+    };
+    if spec.insecure_skip_verify == Some(true) {
+        let reason =
+            "is not supported, because it would accept any server: set caCertificates instead";
+        diag.block(format!("{at}.insecureSkipVerify"), reason);
+    }
+    if !spec.ca_crl.is_empty() {
+        diag.block(
+            format!("{at}.caCrl"),
+            "is not supported: nothing is sent to the host",
+        );
+    }
+    let sni = spec.sni.to_ascii_lowercase();
+    if !sni.is_empty() && !is_server_name(&sni) {
+        diag.block(
+            format!("{at}.sni"),
+            &format!("{sni:?} is not a valid server name"),
+        );
+    }
+    let names = parse_sans(&spec.subject_alt_names, at, diag);
+    let files = cert_files(spec, at, mutual, diag);
+    TlsSettings::Originate(wire::Tls {
+        server_name: sni,
+        subject_alt_names: names,
+        authorities: files.ca_certs,
+        certificate: files
+            .client_cert
+            .map(|(chain, key)| wire::ClientCertificate {
+                chain,
+                key,
+                namespace: namespace.to_owned(),
+            }),
+        given_authorities: String::new(),
+        server_name_from_request: false,
+    })
+}
+
+fn parse_sans(sans: &[String], at: &str, diag: &mut Diagnostics) -> Vec<String> {
+    if sans.len() > MAX_SANS {
+        let reason = format!("has {} entries, at most {MAX_SANS} are allowed", sans.len());
+        diag.block(format!("{at}.subjectAltNames"), &reason);
+    }
+    let mut names = Vec::new();
+    for (position, name) in sans.iter().take(MAX_SANS).enumerate() {
+        if name.parse::<spiffe::SpiffeId>().is_ok() {
+            names.push(name.clone());
+        } else if is_server_name(&name.to_ascii_lowercase()) {
+            names.push(name.to_ascii_lowercase());
+        } else {
+            let reason = format!("{name:?} is neither a DNS name nor a SPIFFE id");
+            diag.block(format!("{at}.subjectAltNames[{position}]"), &reason);
+        }
+    }
+    names
+}
+
+#[derive(Default)]
+struct CertFiles {
+    /// The CA bundle; empty for the system trust store.
+    ca_certs: String,
+    /// The certificate chain and the private key.
+    client_cert: Option<(String, String)>,
+}
+
+fn cert_files(spec: &dr::ClientTls, at: &str, mutual: bool, diag: &mut Diagnostics) -> CertFiles {
+    let credential = spec.credential_name.as_str();
+    if !credential.is_empty() {
+        for (field, value) in [
+            ("clientCertificate", &spec.client_certificate),
+            ("privateKey", &spec.private_key),
+            ("caCertificates", &spec.ca_certificates),
+        ] {
+            if !value.is_empty() {
+                let reason = "cannot be combined with credentialName";
+                diag.block(format!("{at}.{field}"), reason);
+            }
+        }
+        // Must be a valid Secret name that cannot escape the directory.
+        if !is_hostname(credential) || credential.contains("..") {
+            let reason = format!("{credential:?} is not a valid Secret name");
+            diag.block(format!("{at}.credentialName"), &reason);
+            return CertFiles::default();
+        }
+        let file = |name: &str| format!("{CREDENTIALS_DIR}/{credential}/{name}");
+        return CertFiles {
+            ca_certs: file("ca.crt"),
+            client_cert: mutual.then(|| (file("tls.crt"), file("tls.key"))),
+        };
+    }
+    let mut path = |field: &str, value: &str| {
+        let parts = || value.split('/').skip(1);
+        let is_file = value.starts_with('/')
+            && value.len() <= MAX_PATH_LEN
+            && !value.contains('\0')
+            && parts().all(|part| !matches!(part, "" | "." | ".."));
+        if !is_file {
+            let reason = format!("{value:?} is not a normalized absolute file path");
+            diag.block(format!("{at}.{field}"), &reason);
+        }
+        value.to_owned()
+    };
+    let ca_certs = match spec.ca_certificates.as_str() {
+        "" | "system" => String::new(),
+        file => path("caCertificates", file),
+    };
+    let client_cert = mutual.then(|| {
+        (
+            path("clientCertificate", &spec.client_certificate),
+            path("privateKey", &spec.private_key),
+        )
+    });
+    CertFiles {
+        ca_certs,
+        client_cert,
+    }
+}

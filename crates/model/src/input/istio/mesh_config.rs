@@ -1,0 +1,471 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Model of MeshConfig: the YAML under the key `mesh` of the ConfigMap `istio` or `istio-<revision>`.
+
+pub(crate) mod defaults;
+mod providers;
+mod settings;
+
+use k8s_openapi::api::core::v1 as core;
+use proto::waypoint as wire;
+use proto::waypoint::PathNormalization;
+use serde::Deserialize;
+
+pub use self::providers::{Backend, Provider, ProviderKind};
+use self::settings::Keys;
+pub use self::settings::{DefaultProviders, Encoding, Settings, SourceBehindWaypoint, field};
+use crate::input::gateway_api::gateway::selector_matches;
+use crate::object::{Labels, Problem};
+use crate::wellknown;
+
+/// The mesh's configuration.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub struct MeshConfig {
+    /// `serviceEntryVisibility`. If unset, all ServiceEntries are public.
+    pub visibility: Option<VisibilityRules>,
+    /// How waypoints normalize request paths.
+    pub path_normalization: PathNormalization,
+    /// Trust domains that are treated as the mesh's own.
+    pub trust_domain_aliases: Vec<String>,
+    /// `numTrustedProxies`: how many proxies in front of a waypoint are trusted to report the client address.
+    pub trusted_hops: u32,
+    /// The extension providers that policies and telemetry refer to.
+    pub providers: Vec<Provider>,
+    /// Only namespaces that match one of these are indexed. Empty means all.
+    pub discovery_selectors: Vec<kinds::LabelSelector>,
+    /// The other keys.
+    pub settings: Settings,
+}
+
+/// Which clients can see the ServiceEntries of a namespace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Visibility {
+    /// All clients.
+    Public,
+    /// Clients in the same namespace.
+    Namespace,
+    /// No clients.
+    None,
+}
+
+/// Rules that derive ServiceEntry visibility from namespace labels.
+#[derive(Debug, Clone, PartialEq)]
+pub struct VisibilityRules {
+    policies: Vec<VisibilityPolicy>,
+    default: Visibility,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+struct VisibilityPolicy {
+    /// All must match the namespace. `None` is a rule of an unknown kind, which never matches.
+    rules: Vec<Option<kinds::LabelSelector>>,
+    visibility: Visibility,
+}
+
+impl MeshConfig {
+    /// The visibility of ServiceEntries in a namespace with these labels.
+    pub fn visibility(&self, namespace_labels: &Labels) -> Visibility {
+        let Some(rules) = &self.visibility else {
+            return Visibility::Public;
+        };
+        let matched = rules.policies.iter().find(|policy| {
+            let matches = |rule: &Option<kinds::LabelSelector>| {
+                rule.as_ref()
+                    .is_some_and(|selector| selector_matches(selector, namespace_labels))
+            };
+            policy.rules.iter().all(matches)
+        });
+        matched.map_or(rules.default, |policy| policy.visibility)
+    }
+
+    /// All providers as ext_authz servers for CUSTOM policies. Unusable ones have the reason in `invalid`.
+    pub fn authorizers(&self) -> impl Iterator<Item = wire::Authorizer> {
+        self.providers.iter().map(|provider| match &provider.kind {
+            Ok(ProviderKind::Authorizer(authorizer)) => (**authorizer).clone(),
+            Ok(ProviderKind::Other { key, .. }) => invalid(
+                &provider.name,
+                format!("is of kind {key}, which is not an ext_authz provider"),
+            ),
+            Err(reason) => invalid(&provider.name, reason.clone()),
+        })
+    }
+
+    /// Why a CUSTOM policy cannot use the provider `name`, or `None` if it can.
+    pub fn authorizer_error(&self, name: &str) -> Option<String> {
+        match self
+            .authorizers()
+            .find(|authorizer| authorizer.name == name)
+        {
+            None => Some("is not among the mesh's extensionProviders".to_owned()),
+            Some(authorizer) => Some(authorizer.invalid).filter(|reason| !reason.is_empty()),
+        }
+    }
+}
+
+fn invalid(name: &str, reason: String) -> wire::Authorizer {
+    wire::Authorizer {
+        name: name.to_owned(),
+        invalid: reason,
+        ..wire::Authorizer::default()
+    }
+}
+
+/// Parses the mesh configuration.
+///
+/// # Errors
+/// If a part of it is invalid. The previous configuration then stays active.
+pub fn parse(config: &core::ConfigMap) -> Result<MeshConfig, Problem> {
+    let problem = |field: &str, reason: String| {
+        Problem::new(
+            format!("data.{}{field}", wellknown::MESH_KEY),
+            format!("{reason}; the previous configuration stays active"),
+        )
+    };
+    let data = config.data.as_ref();
+    let Some(text) = data.and_then(|data| data.get(wellknown::MESH_KEY)) else {
+        return Ok(MeshConfig::default());
+    };
+    kinds::check_yaml(text).map_err(|reason| problem("", reason))?;
+    let raw: Option<RawMeshConfig> = serde_saphyr::from_str(text)
+        .map_err(|error| problem("", first_line(&error.to_string())))?;
+    let raw = raw.unwrap_or_default();
+    let visibility = raw
+        .service_entry_visibility
+        .map(parse_visibility_rules)
+        .transpose();
+    let visibility = visibility
+        .map_err(|(field, reason)| problem(&format!(".serviceEntryVisibility{field}"), reason))?;
+    let normalization = raw.path_normalization.and_then(|raw| raw.normalization);
+    let normalization = path_normalization(normalization.as_deref())
+        .map_err(|reason| problem(".pathNormalization.normalization", reason))?;
+    let discovery_selectors = raw.discovery_selectors.unwrap_or_default();
+    if let Some(reason) = discovery_selectors.iter().find_map(selector_error) {
+        return Err(problem(".discoverySelectors", reason));
+    }
+    let mut proxy = raw.default_config.unwrap_or_default();
+    let mut topology = proxy.gateway_topology;
+    let others = topology
+        .iter_mut()
+        .flat_map(|topology| std::mem::take(&mut topology.other));
+    proxy
+        .other
+        .extend(others.map(|(key, value)| (format!("gatewayTopology.{key}"), value)));
+    Ok(MeshConfig {
+        visibility,
+        path_normalization: normalization,
+        trust_domain_aliases: raw.trust_domain_aliases,
+        trusted_hops: topology.map_or(0, |topology| topology.num_trusted_proxies),
+        providers: providers::parse(raw.extension_providers),
+        discovery_selectors,
+        settings: settings::parse(raw.other, proxy.other),
+    })
+}
+
+/// Parses only the keys that take effect at startup, so that an error in another key cannot change the trust domain or
+/// the scope of policies on restart. Returns `None` if the YAML is invalid.
+pub fn parse_startup_keys(config: &core::ConfigMap) -> Option<MeshConfig> {
+    let Some(text) = config
+        .data
+        .as_ref()
+        .and_then(|data| data.get(wellknown::MESH_KEY))
+    else {
+        return Some(MeshConfig::default());
+    };
+    kinds::check_yaml(text).ok()?;
+    let mut keys = serde_saphyr::from_str::<Option<Keys>>(text)
+        .ok()?
+        .unwrap_or_default();
+    let selectors = keys.remove("discoverySelectors").unwrap_or_default();
+    let selectors: Vec<kinds::LabelSelector> =
+        serde_json::from_value(selectors).unwrap_or_default();
+    let is_valid = selectors
+        .iter()
+        .all(|selector| selector_error(selector).is_none());
+    Some(MeshConfig {
+        discovery_selectors: if is_valid { selectors } else { Vec::new() },
+        settings: settings::parse(keys, Keys::new()),
+        ..MeshConfig::default()
+    })
+}
+
+fn path_normalization(text: Option<&str>) -> Result<PathNormalization, String> {
+    Ok(match text {
+        None | Some("DEFAULT" | "BASE") => PathNormalization::Base,
+        Some("NONE") => PathNormalization::None,
+        Some("MERGE_SLASHES") => PathNormalization::MergeSlashes,
+        Some("DECODE_AND_MERGE_SLASHES") => PathNormalization::DecodeAndMergeSlashes,
+        Some(other) => {
+            return Err(format!(
+                "{other:?} is not one of DEFAULT, NONE, BASE, MERGE_SLASHES, DECODE_AND_MERGE_SLASHES"
+            ));
+        }
+    })
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "camelCase", default)]
+struct RawMeshConfig {
+    service_entry_visibility: Option<RawVisibility>,
+    path_normalization: Option<RawNormalization>,
+    trust_domain_aliases: Vec<String>,
+    default_config: Option<RawProxyConfig>,
+    extension_providers: Vec<serde_json::Value>,
+    discovery_selectors: Option<Vec<kinds::LabelSelector>>,
+    #[serde(flatten)]
+    other: Keys,
+}
+
+#[derive(Deserialize)]
+struct RawNormalization {
+    normalization: Option<String>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "camelCase", default)]
+struct RawProxyConfig {
+    gateway_topology: Option<RawTopology>,
+    #[serde(flatten)]
+    other: Keys,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "camelCase", default)]
+struct RawTopology {
+    num_trusted_proxies: u32,
+    #[serde(flatten)]
+    other: Keys,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+#[derive(Default)]
+struct RawVisibility {
+    default_visibility: Option<String>,
+    policies: Vec<RawPolicy>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct RawPolicy {
+    visibility: Option<String>,
+    #[serde(default)]
+    matching_rules: Vec<RawRule>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct RawRule {
+    namespace_selector: Option<kinds::LabelSelector>,
+}
+
+fn parse_visibility_rules(raw: RawVisibility) -> Result<VisibilityRules, (String, String)> {
+    let default = parse_visibility(raw.default_visibility.as_deref())
+        .map_err(|reason| (".defaultVisibility".to_owned(), reason))?;
+    let mut policies = Vec::with_capacity(raw.policies.len());
+    for (position, policy) in raw.policies.into_iter().enumerate() {
+        let path = |field: String| format!(".policies[{position}]{field}");
+        let visibility = parse_visibility(policy.visibility.as_deref())
+            .map_err(|reason| (path(".visibility".to_owned()), reason))?;
+        let mut rules = Vec::with_capacity(policy.matching_rules.len());
+        for (rule_index, rule) in policy.matching_rules.into_iter().enumerate() {
+            let selector = rule.namespace_selector;
+            if let Some(reason) = selector.as_ref().and_then(selector_error) {
+                return Err((
+                    path(format!(".matchingRules[{rule_index}].namespaceSelector")),
+                    reason,
+                ));
+            }
+            rules.push(selector);
+        }
+        policies.push(VisibilityPolicy { rules, visibility });
+    }
+    Ok(VisibilityRules { policies, default })
+}
+
+fn parse_visibility(text: Option<&str>) -> Result<Visibility, String> {
+    match text {
+        None | Some("VISIBILITY_UNSPECIFIED" | "UNSPECIFIED" | "PUBLIC") => Ok(Visibility::Public),
+        Some("NAMESPACE") => Ok(Visibility::Namespace),
+        Some("NONE") => Ok(Visibility::None),
+        Some(other) => Err(format!("{other:?} is not one of PUBLIC, NAMESPACE, NONE")),
+    }
+}
+
+/// Returns why a label selector is invalid.
+fn selector_error(selector: &kinds::LabelSelector) -> Option<String> {
+    selector
+        .match_expressions
+        .iter()
+        .flatten()
+        .find_map(|requirement| {
+            let values = requirement.values.as_deref().unwrap_or_default();
+            match (requirement.operator.as_str(), values.is_empty()) {
+                ("In" | "NotIn", false) | ("Exists" | "DoesNotExist", true) => None,
+                ("In" | "NotIn", true) => Some(format!("{} lists no values", requirement.operator)),
+                ("Exists" | "DoesNotExist", false) => {
+                    Some(format!("{} takes no values", requirement.operator))
+                }
+                (other, _) => Some(format!("{other:?} is not a valid operator")),
+            }
+        })
+}
+
+fn first_line(text: &str) -> String {
+    text.lines().next().unwrap_or_default().to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn config(mesh: &str) -> Result<MeshConfig, Problem> {
+        parse(&core::ConfigMap {
+            data: Some([("mesh".to_owned(), mesh.to_owned())].into()),
+            ..core::ConfigMap::default()
+        })
+    }
+
+    fn labels(pairs: &[(&str, &str)]) -> Labels {
+        let owned = pairs.iter().map(|(k, v)| ((*k).into(), (*v).into()));
+        owned.collect()
+    }
+
+    #[test]
+    fn first_policy_with_all_rules_matching_decides() {
+        let config = config(
+            "trustDomain: elsewhere
+serviceEntryVisibility:
+  defaultVisibility: NAMESPACE
+  policies:
+  - visibility: NONE
+    matchingRules:
+    - {namespaceSelector: {matchLabels: {team: a}}}
+    - {namespaceSelector: {matchLabels: {banned: 'yes'}}}
+  - visibility: PUBLIC
+    matchingRules: [{futureRule: {}}]
+  - visibility: PUBLIC
+    matchingRules: [{namespaceSelector: {matchExpressions: [{key: team, operator: In, values: [a, b]}]}}]
+",
+        )
+        .expect("valid");
+        for (pairs, expected) in [
+            (&[("team", "a"), ("banned", "yes")][..], Visibility::None),
+            (&[("team", "a")], Visibility::Public),
+            (&[("banned", "yes")], Visibility::Namespace),
+            (&[], Visibility::Namespace),
+        ] {
+            assert_eq!(config.visibility(&labels(pairs)), expected, "{pairs:?}");
+        }
+    }
+
+    #[test]
+    fn a_policy_without_rules_and_an_empty_selector_match_all() {
+        for rules in ["[]", "[{namespaceSelector: {}}]"] {
+            let text = format!(
+                "serviceEntryVisibility: {{policies: [{{visibility: NONE, matchingRules: {rules}}}]}}"
+            );
+            let config = config(&text).expect("valid");
+            assert_eq!(
+                config.visibility(&Labels::new()),
+                Visibility::None,
+                "{rules}"
+            );
+        }
+    }
+
+    #[test]
+    fn waypoint_settings_are_parsed() {
+        let config = config(
+            "pathNormalization: {normalization: MERGE_SLASHES}
+trustDomainAliases: [old, older]
+defaultConfig: {gatewayTopology: {numTrustedProxies: 2}, discoveryAddress: x}
+",
+        )
+        .expect("valid");
+        assert_eq!(config.path_normalization, PathNormalization::MergeSlashes);
+        assert_eq!(config.trust_domain_aliases, ["old", "older"]);
+        assert_eq!(config.trusted_hops, 2);
+    }
+
+    #[test]
+    fn ext_authz_providers_are_looked_up_by_name() {
+        let config = config(
+            "extensionProviders:
+- name: grpc
+  envoyExtAuthzGrpc: {service: authz.auth.svc.cluster.local, port: 9000}
+- name: logs
+  envoyOtelAls: {service: otel.obs.svc.cluster.local, port: 4317}
+- name: bad
+  envoyExtAuthzHttp: {port: 9000}
+",
+        )
+        .expect("valid");
+        for (name, expected) in [
+            ("grpc", None),
+            ("logs", Some("is of kind envoyOtelAls")),
+            ("bad", Some("envoyExtAuthzHttp.service")),
+            ("", Some("is not among")),
+            ("other", Some("is not among")),
+        ] {
+            let error = config.authorizer_error(name);
+            assert_eq!(error.is_some(), expected.is_some(), "{name}: {error:?}");
+            assert!(
+                error
+                    .unwrap_or_default()
+                    .contains(expected.unwrap_or_default())
+            );
+        }
+        let usable: Vec<bool> = config
+            .authorizers()
+            .map(|authorizer| authorizer.invalid.is_empty())
+            .collect();
+        assert_eq!(usable, [true, false, false]);
+    }
+
+    #[test]
+    fn visibility_defaults_to_public() {
+        for text in [
+            "",
+            "{}",
+            "serviceEntryVisibility: {}",
+            "defaultConfig: {a: [1]}",
+        ] {
+            let config = config(text).expect("valid");
+            assert_eq!(
+                config.visibility(&Labels::new()),
+                Visibility::Public,
+                "{text:?}"
+            );
+        }
+        assert_eq!(
+            parse(&core::ConfigMap::default()),
+            Ok(MeshConfig::default())
+        );
+    }
+
+    #[test]
+    fn invalid_config_error_names_the_field() {
+        for (text, field) in [
+            ("[", "data.mesh"),
+            ("serviceEntryVisibility: 3", "data.mesh"),
+            (
+                "pathNormalization: {normalization: SOME}",
+                "data.mesh.pathNormalization.normalization",
+            ),
+            (
+                "serviceEntryVisibility: {defaultVisibility: SOME}",
+                "data.mesh.serviceEntryVisibility.defaultVisibility",
+            ),
+            (
+                "serviceEntryVisibility: {policies: [{visibility: x}]}",
+                "data.mesh.serviceEntryVisibility.policies[0].visibility",
+            ),
+            (
+                "serviceEntryVisibility: {policies: [{matchingRules: [{namespaceSelector: \
+                 {matchExpressions: [{key: a, operator: Near}]}}]}]}",
+                "data.mesh.serviceEntryVisibility.policies[0].matchingRules[0].namespaceSelector",
+            ),
+        ] {
+            assert_eq!(config(text).expect_err(text).field, field);
+        }
+    }
+}

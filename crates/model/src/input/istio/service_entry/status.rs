@@ -1,0 +1,48 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The conditions that only a ServiceEntry has.
+
+use super::{ConnectStrategy, ServiceEntry, is_wildcard};
+use crate::input::istio::mesh_config::Visibility;
+use crate::input::waypoint::binding::Binding;
+use crate::status::{Condition, VISIBILITY_APPLIED, Verdict, WAYPOINT_MISSING};
+
+/// The `WaypointMissing` condition: set if a ServiceEntry uses a feature that needs a waypoint and has none.
+pub(crate) fn waypoint_missing(entry: &ServiceEntry, binding: &Binding) -> Option<Condition> {
+    if matches!(binding, Binding::Bound { .. }) {
+        return None;
+    }
+    let (reason, message) = if entry.hosts.iter().any(|host| is_wildcard(host)) {
+        (
+            "NoWaypointForWildcardService",
+            "a wildcard host has no effect until the entry is bound to a waypoint",
+        )
+    } else if entry.connect_strategy == ConnectStrategy::Race {
+        (
+            "NoWaypointForRacingConnectStrategy",
+            "the connect strategy has no effect until the entry is bound to a waypoint",
+        )
+    } else {
+        return None;
+    };
+    Some(Condition {
+        kind: WAYPOINT_MISSING,
+        verdict: Verdict::True,
+        reason,
+        message: message.to_owned(),
+    })
+}
+
+/// The `VisibilityApplied` condition of a ServiceEntry, if the mesh configuration has visibility rules.
+pub(crate) fn visibility_applied(visibility: Visibility) -> Option<Condition> {
+    let (reason, message) = match visibility {
+        Visibility::Public => ("Public", "visible to clients of all namespaces"),
+        Visibility::Namespace => ("Namespace", "visible to clients of this namespace only"),
+        Visibility::None => return None,
+    };
+    Some(Condition {
+        kind: VISIBILITY_APPLIED,
+        verdict: Verdict::True,
+        reason,
+        message: message.to_owned(),
+    })
+}

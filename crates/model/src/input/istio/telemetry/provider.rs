@@ -1,0 +1,144 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Telemetry providers: the mesh's `extensionProviders` other than ext_authz.
+
+use std::collections::BTreeMap;
+
+use proto::waypoint as wire;
+use proto::waypoint::access_log::Format;
+use serde_json::{Map, Value};
+
+use super::{ProviderRef, Signal};
+
+/// Istio's built-in provider for access logs on standard output, in Envoy's format.
+pub(super) const ENVOY: &str = "envoy";
+/// Istio's built-in provider for metrics.
+const PROMETHEUS: &str = "prometheus";
+
+/// The default text format of Envoy's access log.
+const DEFAULT_TEXT: &str = "[%START_TIME%] \"%REQ(:METHOD)% %REQ(X-ENVOY-ORIGINAL-PATH?:PATH)% %PROTOCOL%\" \
+%RESPONSE_CODE% %RESPONSE_FLAGS% %RESPONSE_CODE_DETAILS% %CONNECTION_TERMINATION_DETAILS% \
+\"%UPSTREAM_TRANSPORT_FAILURE_REASON%\" %BYTES_RECEIVED% %BYTES_SENT% %DURATION% \
+%RESP(X-ENVOY-UPSTREAM-SERVICE-TIME)% \"%REQ(X-FORWARDED-FOR)%\" \"%REQ(USER-AGENT)%\" \"%REQ(X-REQUEST-ID)%\" \
+\"%REQ(:AUTHORITY)%\" \"%UPSTREAM_HOST%\" %UPSTREAM_CLUSTER_RAW% %UPSTREAM_LOCAL_ADDRESS% %DOWNSTREAM_LOCAL_ADDRESS% \
+%DOWNSTREAM_REMOTE_ADDRESS% %REQUESTED_SERVER_NAME% %ROUTE_NAME%";
+
+/// The destination that a provider stands for.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Sink {
+    /// Lines on standard output, or records and spans for a collector.
+    Log(wire::AccessLog),
+    /// B3 header propagation, without span reporting.
+    Zipkin,
+}
+
+/// Looks up a provider by name. `envoy` is built in, and logs in `format` if that is set.
+///
+/// # Errors
+/// The provider is missing or unusable.
+pub(crate) fn lookup_sink(
+    name: &str,
+    format: Option<&Format>,
+    configured: impl FnOnce(&str) -> Option<Result<Sink, String>>,
+) -> Result<Sink, String> {
+    match configured(name) {
+        Some(found) => found,
+        None if name == ENVOY => Ok(Sink::Log(wire::AccessLog {
+            format: Some(
+                format
+                    .cloned()
+                    .unwrap_or_else(|| Format::Text(DEFAULT_TEXT.to_owned())),
+            ),
+            ..wire::AccessLog::default()
+        })),
+        None => Err("is not among the mesh's extensionProviders".to_owned()),
+    }
+}
+
+/// Why a provider cannot handle the signal that it is referenced for.
+pub(super) fn unsupported_reason(
+    reference: &ProviderRef,
+    provider: impl Fn(&str) -> Result<Sink, String>,
+) -> Option<String> {
+    let message = match (reference.signal, provider(&reference.name)) {
+        (Signal::Metrics, _) if reference.name == PROMETHEUS => return None,
+        (Signal::Metrics, _) => {
+            "cannot receive waypoint metrics: they are only exposed for Prometheus to scrape"
+        }
+        (Signal::Logs, Ok(Sink::Log(_))) => return None,
+        (Signal::Traces, Ok(Sink::Log(log))) if log.collector.is_some() => return None,
+        (Signal::Traces, Ok(Sink::Log(_))) => "does not accept spans",
+        (Signal::Traces, Ok(Sink::Zipkin)) => {
+            "receives no spans: the trace context is propagated in its format (B3), but spans are only exported over OTLP"
+        }
+        (Signal::Logs, Ok(Sink::Zipkin)) => "does not accept logs; the native log format is used",
+        (Signal::Logs, Err(reason)) => {
+            return Some(format!("{reason}; the native log format is used"));
+        }
+        (Signal::Traces, Err(reason)) => {
+            return Some(format!(
+                "{reason}; the trace context is propagated, but spans are not reported"
+            ));
+        }
+    };
+    Some(message.to_owned())
+}
+
+/// Parses a telemetry provider.
+///
+/// # Errors
+/// The provider is invalid or not supported.
+pub(crate) fn parse_provider(
+    key: &str,
+    collector: Option<wire::Collector>,
+    settings: &Map<String, Value>,
+) -> Result<Sink, String> {
+    let text = |field: &str| settings.get(field).and_then(Value::as_str);
+    match key {
+        "opentelemetry" if settings.contains_key("http") => {
+            Err("opentelemetry.http: waypoints support only OTLP over gRPC".to_owned())
+        }
+        "opentelemetry" | "envoyOtelAls" => {
+            let collector = collector.ok_or_else(|| format!("{key}.service: is missing"))?;
+            let (format, mut attributes) = format(settings);
+            if let Some(name) = text("logName") {
+                attributes.insert("log_name".to_owned(), name.replace('%', "%%"));
+            }
+            Ok(Sink::Log(wire::AccessLog {
+                format: Some(format),
+                collector: Some(collector),
+                attributes,
+                filter: None,
+            }))
+        }
+        "zipkin" => Ok(Sink::Zipkin),
+        "envoyFileAccessLog" => {
+            if text("path").is_some_and(|path| path != "/dev/stdout") {
+                return Err(format!("{key}.path: waypoints log to /dev/stdout"));
+            }
+            let has_text = settings
+                .get("logFormat")
+                .is_some_and(|format| format.get("text").is_some());
+            let (format, fields) = format(settings);
+            let format = match fields.is_empty() || has_text {
+                true => format,
+                false => Format::Json(wire::JsonFormat { fields }),
+            };
+            Ok(Sink::Log(wire::AccessLog {
+                format: Some(format),
+                ..wire::AccessLog::default()
+            }))
+        }
+        _ => Err(format!("is of kind {key}, which waypoints can't send to")),
+    }
+}
+
+/// The text format and the labels of `logFormat`.
+fn format(settings: &Map<String, Value>) -> (Format, BTreeMap<String, String>) {
+    let format = settings.get("logFormat");
+    let text = format.and_then(|format| format.get("text")?.as_str());
+    let text = text.map_or(DEFAULT_TEXT, |text| text.trim_end_matches('\n'));
+    let labels = format.and_then(|format| format.get("labels")?.as_object());
+    let labels = labels.into_iter().flatten();
+    let labels = labels.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())));
+    (Format::Text(text.to_owned()), labels.collect())
+}

@@ -1,0 +1,451 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Translates a VirtualService. The first matching rule wins, even if a later one is more specific.
+//!
+//! Fields mean the same as in Istio's waypoint. An unsupported field is either ignored with a warning, or makes its
+//! rule return an error.
+
+mod actions;
+mod cors;
+mod delegation;
+mod headers;
+mod l4;
+mod matching;
+mod redirect_rewrite;
+mod retry;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use kinds::virtual_service as vs;
+use proto::waypoint as wire;
+use proto::waypoint::http_filter::Kind;
+
+pub(crate) use self::delegation::delegates;
+pub(crate) use self::retry::default_retry;
+use crate::input::gateway_api::routes::http::RuleDraft;
+use crate::input::istio::endpoint::is_hostname;
+use crate::input::kubernetes::service::port_number;
+use crate::input::route::hosts::parse_wildcard;
+use crate::input::route::{
+    Backend, BackendRef, Filter, Host, HttpRule, Reachability, Reference, ResolveError, Route,
+    RouteErrors, Rules, rate_limit,
+};
+use crate::mesh::Mesh;
+use crate::object::{NamespacedName, created};
+
+/// The maximum number of rules of each kind.
+const MAX_RULES: usize = 512;
+const MAX_MATCHES: usize = 64;
+const MAX_BACKENDS: usize = 64;
+const MAX_HOSTS: usize = 64;
+const MAX_WEIGHT: i64 = 1_000_000;
+/// The reserved gateway name for in-mesh traffic, and the default for `gateways`.
+const MESH_GATEWAY: &str = "mesh";
+
+/// The rules of a VirtualService, in order.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct VirtualServiceRules {
+    /// The `http` rules.
+    pub http: Vec<VirtualHttpRule>,
+    /// The `tls` rules.
+    pub tls: Vec<VirtualL4Rule>,
+    /// The `tcp` rules.
+    pub tcp: Vec<VirtualL4Rule>,
+    /// The namespaces in `exportTo`, whose waypoints apply it; empty for all.
+    pub export_to: Vec<String>,
+}
+
+/// An HTTP rule of a VirtualService.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct VirtualHttpRule {
+    /// The rule without its matches.
+    pub rule: HttpRule,
+    /// Any one must match. An empty list matches everything.
+    pub matches: Vec<ScopedMatch<wire::HttpMatch>>,
+}
+
+/// A match that may be limited to one port and one client namespace.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct ScopedMatch<T> {
+    /// The service port.
+    pub port: Option<u16>,
+    /// The client namespace (`sourceNamespace`).
+    pub client_namespace: Option<String>,
+    /// The remaining conditions.
+    pub condition: T,
+}
+
+/// A TLS or TCP rule of a VirtualService.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct VirtualL4Rule {
+    /// Any one must match. An empty list matches everything. The matches of a TLS rule hold its SNI hosts.
+    pub matches: Vec<ScopedMatch<Vec<String>>>,
+    /// Its backends.
+    pub backends: Vec<Backend>,
+    /// Why the rule is invalid; empty if it is valid.
+    pub invalid: String,
+}
+
+impl<T> ScopedMatch<T> {
+    /// Whether it applies to this port and client namespace. `""` stands for all namespaces that no match names.
+    pub(crate) fn applies_to(&self, port: u16, clients: &str) -> bool {
+        self.port.is_none_or(|value| value == port)
+            && self
+                .client_namespace
+                .as_deref()
+                .is_none_or(|value| value == clients)
+    }
+}
+
+impl VirtualServiceRules {
+    /// The client namespaces that any match names.
+    pub(crate) fn client_namespaces(&self) -> BTreeSet<&str> {
+        let http = self.http.iter().flat_map(|rule| &rule.matches);
+        let http = http.filter_map(|scoped| scoped.client_namespace.as_deref());
+        let l4 = self
+            .tls
+            .iter()
+            .chain(&self.tcp)
+            .flat_map(|rule| &rule.matches);
+        http.chain(l4.filter_map(|scoped| scoped.client_namespace.as_deref()))
+            .collect()
+    }
+
+    /// The backends of its TLS and TCP rules.
+    pub(crate) fn l4_backends(&self) -> impl Iterator<Item = &Backend> {
+        self.tls
+            .iter()
+            .chain(&self.tcp)
+            .flat_map(|rule| &rule.backends)
+    }
+}
+
+/// The context in which short hostnames are expanded.
+#[derive(Clone, Copy)]
+struct HostContext<'a> {
+    namespace: &'a Arc<str>,
+    mesh: &'a Mesh,
+}
+
+/// Translates a VirtualService. `lookup` finds its delegates.
+pub(crate) fn translate<'a>(
+    service: &kinds::VirtualService,
+    lookup: impl Fn(&NamespacedName) -> Option<&'a kinds::VirtualService>,
+    mesh: &Mesh,
+) -> Route {
+    let route = parse(service, lookup, mesh);
+    rate_limit::apply(route, &service.metadata)
+}
+
+/// Parses a VirtualService. `lookup` finds its delegates.
+pub(crate) fn parse<'a>(
+    service: &kinds::VirtualService,
+    lookup: impl Fn(&NamespacedName) -> Option<&'a kinds::VirtualService>,
+    mesh: &Mesh,
+) -> Route {
+    let namespace: Arc<str> = service
+        .metadata
+        .namespace
+        .as_deref()
+        .unwrap_or_default()
+        .into();
+    let spec = &service.spec;
+    let context = HostContext {
+        namespace: &namespace,
+        mesh,
+    };
+    let mut errors = RouteErrors::default();
+    errors.add_unknown("spec", &spec.unknown_fields);
+    let invalid = !errors.0.is_empty();
+    // A VirtualService that is bound only to gateways belongs to other controllers.
+    let for_mesh =
+        spec.gateways.is_empty() || spec.gateways.iter().any(|name| name == MESH_GATEWAY);
+    let hosts = if for_mesh {
+        hosts(spec, context, &mut errors)
+    } else {
+        Vec::new()
+    };
+    let mut rules = VirtualServiceRules {
+        export_to: spec.export_to.clone(),
+        ..VirtualServiceRules::default()
+    };
+    let lengths = [spec.http.len(), spec.tls.len(), spec.tcp.len()];
+    let within_limits = ["spec.http", "spec.tls", "spec.tcp"]
+        .iter()
+        .zip(lengths)
+        .all(|(field, length)| errors.check_len(MAX_RULES, length, field));
+    if within_limits && !invalid {
+        for (position, rule) in spec.http.iter().enumerate() {
+            if rules.http.len() > MAX_RULES {
+                break;
+            }
+            let at = format!("spec.http[{position}]");
+            let delegated = match &rule.delegate {
+                Some(delegate) => {
+                    delegation::expand(rule, delegate, &at, context, &lookup, &mut errors)
+                }
+                None => Ok(Vec::new()),
+            };
+            match delegated {
+                Ok(delegated) if rule.delegate.is_some() => {
+                    for leaf in &delegated {
+                        let delegate_context = HostContext {
+                            namespace: &leaf.namespace,
+                            mesh,
+                        };
+                        let parsed = http_rule(
+                            &leaf.rule,
+                            &leaf.at,
+                            delegate_context,
+                            RouteErrors::default(),
+                            &mut errors,
+                        );
+                        rules.http.extend(parsed);
+                    }
+                }
+                delegated => {
+                    let mut rule_errors = RouteErrors::default();
+                    if let Err(reason) = delegated {
+                        rule_errors.add(format!("{at}.delegate"), reason);
+                    }
+                    rules
+                        .http
+                        .extend(http_rule(rule, &at, context, rule_errors, &mut errors));
+                }
+            }
+        }
+        let field = "spec.http, including delegated rules";
+        if !errors.check_len(MAX_RULES, rules.http.len(), field) {
+            rules.http = vec![VirtualHttpRule {
+                rule: HttpRule::reject_all(&errors.0),
+                matches: Vec::new(),
+            }];
+        }
+        for (position, rule) in spec.tls.iter().enumerate() {
+            let at = format!("spec.tls[{position}]");
+            rules.tls.extend(l4::tls(rule, &at, context, &mut errors));
+        }
+        for (position, rule) in spec.tcp.iter().enumerate() {
+            let at = format!("spec.tcp[{position}]");
+            rules.tcp.extend(l4::tcp(rule, &at, context, &mut errors));
+        }
+    } else {
+        rules.http.push(VirtualHttpRule {
+            rule: HttpRule::reject_all(&errors.0),
+            matches: Vec::new(),
+        });
+    }
+    Route {
+        rate_limit: None,
+        created: created(&service.metadata).unwrap_or_default(),
+        parents: Vec::new(),
+        hosts,
+        rules: Rules::VirtualService(rules),
+        errors: errors.0,
+    }
+}
+
+fn hosts(
+    spec: &vs::VirtualServiceSpec,
+    context: HostContext<'_>,
+    errors: &mut RouteErrors,
+) -> Vec<Host> {
+    errors.check_len(MAX_HOSTS, spec.hosts.len(), "spec.hosts");
+    let mut hosts = Vec::new();
+    for (position, text) in spec.hosts.iter().take(MAX_HOSTS).enumerate() {
+        let at = format!("spec.hosts[{position}]");
+        match parse_wildcard(text).map_or_else(|| context.host(text), Ok) {
+            Ok(host) => hosts.push(host),
+            Err(reason) => errors.add(at, reason),
+        }
+    }
+    hosts
+}
+
+impl HostContext<'_> {
+    /// Returns the FQDN. A short name is relative to this namespace.
+    fn host(self, text: &str) -> Result<Host, String> {
+        let host = text.to_ascii_lowercase();
+        if !is_hostname(&host) {
+            return Err(format!("{text:?} is not a hostname"));
+        }
+        Ok(match host.contains('.') {
+            true => host.into(),
+            false => self.mesh.hostname(self.namespace, &host).into(),
+        })
+    }
+
+    fn target(
+        self,
+        destination: &vs::Destination,
+        at: &str,
+        errors: &mut RouteErrors,
+    ) -> BackendRef {
+        let at = format!("{at}.destination");
+        errors.add_unknown(&at, &destination.unknown_fields);
+        let invalid = |reason: String| {
+            Reference::Invalid(ResolveError::new(ResolveError::DESTINATION, reason))
+        };
+        let port = match destination.port.as_ref().and_then(|port| port.number) {
+            None | Some(0) => Ok(None),
+            Some(number) => i32::try_from(number)
+                .ok()
+                .and_then(port_number)
+                .map(Some)
+                .ok_or_else(|| format!("{number} is not a port number")),
+        };
+        let reference = match (self.host(&destination.host), port) {
+            (Err(reason), _) | (_, Err(reason)) => invalid(reason),
+            (Ok(host), Ok(port)) => Reference::Destination {
+                host,
+                port,
+                subset: destination.subset.clone().filter(|name| !name.is_empty()),
+            },
+        };
+        BackendRef {
+            field: at,
+            reference,
+        }
+    }
+}
+
+/// Parses the port of a match. An invalid port matches nothing.
+fn port(number: Option<i64>, at: &str, errors: &mut RouteErrors) -> Result<Option<u16>, ()> {
+    let Some(number) = number.filter(|number| *number != 0) else {
+        return Ok(None);
+    };
+    let port = i32::try_from(number).ok().and_then(port_number);
+    port.map(Some).ok_or_else(|| {
+        errors.add(
+            format!("{at}.port"),
+            format!("{number} is not a port number"),
+        );
+    })
+}
+
+/// Whether `gateways` includes in-mesh traffic.
+fn in_mesh(gateways: &[String]) -> bool {
+    gateways.is_empty() || gateways.iter().any(|name| name == MESH_GATEWAY)
+}
+
+/// Parses an HTTP rule. Returns None if all its matches are invalid or never apply in the mesh. `rule_errors` holds the
+/// errors found so far.
+fn http_rule(
+    spec: &vs::HttpRoute,
+    at: &str,
+    context: HostContext<'_>,
+    mut rule_errors: RouteErrors,
+    errors: &mut RouteErrors,
+) -> Option<VirtualHttpRule> {
+    let mut unknown = spec.unknown_fields.clone();
+    unknown.retain(|field, value| field != actions::MIRROR_PERCENT || !value.is_i64());
+    rule_errors.add_unknown(at, &unknown);
+    rule_errors.check_len(MAX_MATCHES, spec.r#match.len(), &format!("{at}.match"));
+    let matches = matching::parse(&spec.r#match, at, &mut rule_errors, errors);
+    if matches.is_empty() && !spec.r#match.is_empty() {
+        // An empty list of matches would match everything.
+        errors.0.extend(rule_errors.0);
+        return None;
+    }
+    let changes = headers::parse(spec.headers.as_ref(), at, &mut rule_errors, errors);
+    let mut filters = changes.filters;
+    let rewrite = redirect_rewrite::rewrite(spec, changes.host, &matches, at, &mut rule_errors);
+    let host_is_rewritten = rewrite
+        .as_ref()
+        .is_some_and(|rewrite| !rewrite.hostname.is_empty());
+    filters.extend(redirect_rewrite::redirect(
+        spec,
+        &matches,
+        at,
+        &mut rule_errors,
+    ));
+    filters.extend(rewrite.map(|rewrite| Filter::resolved(Kind::Rewrite(rewrite))));
+    filters.extend(cors::parse(spec.cors_policy.as_ref(), at, &mut rule_errors));
+    filters.extend(actions::mirrors(spec, at, context, &mut rule_errors));
+    if spec.redirect.is_some() && !spec.route.is_empty() {
+        rule_errors.add(
+            format!("{at}.redirect"),
+            "a rule that redirects must not have destinations",
+        );
+    }
+    let message = wire::HttpRule {
+        name: spec.name.clone().unwrap_or_default(),
+        timeouts: retry::timeouts(spec, at, &mut rule_errors),
+        retry: retry::parse(spec.retries.as_ref(), at, &mut rule_errors, errors),
+        dialect: wire::Dialect::Istio.into(),
+        fault: actions::fault(spec, at, &mut rule_errors, errors),
+        direct_response: actions::direct_response(spec, at, &mut rule_errors),
+        ..wire::HttpRule::default()
+    };
+    let mut backends = backends(spec, at, context, &mut rule_errors, errors);
+    // Istio lets the host of a weighted destination override the rule's, but not that of the only destination.
+    if host_is_rewritten && spec.route.len() == 1 {
+        for backend in &mut backends {
+            backend.filters.retain(|filter| {
+                !matches!(
+                    filter,
+                    Filter::Resolved(wire::HttpFilter {
+                        kind: Some(Kind::Rewrite(_))
+                    })
+                )
+            });
+        }
+    }
+    let draft = RuleDraft {
+        message,
+        match_count: 0,
+        filters,
+        backends,
+    };
+    let mut rule = draft.finish(rule_errors, errors);
+    rule.reachability = Reachability::Reachable;
+    Some(VirtualHttpRule { rule, matches })
+}
+
+/// The effective weight. A single destination gets all traffic; among several, one without a weight gets none.
+fn weight(value: Option<i64>, is_only: bool, at: &str, rule_errors: &mut RouteErrors) -> u32 {
+    match value {
+        _ if is_only => 1,
+        None => 0,
+        Some(weight @ 0..=MAX_WEIGHT) => u32::try_from(weight).unwrap_or_default(),
+        Some(other) => {
+            rule_errors.add(
+                format!("{at}.weight"),
+                format!("{other} is not a weight from 0 to {MAX_WEIGHT}"),
+            );
+            0
+        }
+    }
+}
+
+fn backends(
+    spec: &vs::HttpRoute,
+    at: &str,
+    context: HostContext<'_>,
+    rule_errors: &mut RouteErrors,
+    warnings: &mut RouteErrors,
+) -> Vec<Backend> {
+    rule_errors.check_len(MAX_BACKENDS, spec.route.len(), &format!("{at}.route"));
+    let is_only = spec.route.len() == 1;
+    let mut backends = Vec::new();
+    for (position, entry) in spec.route.iter().take(MAX_BACKENDS).enumerate() {
+        let at = format!("{at}.route[{position}]");
+        rule_errors.add_unknown(&at, &entry.unknown_fields);
+        let weight = weight(entry.weight, is_only, &at, rule_errors);
+        let changes = headers::parse(entry.headers.as_ref(), &at, rule_errors, warnings);
+        let mut filters = changes.filters;
+        let rewrite = changes.host.map(|hostname| wire::Rewrite {
+            hostname,
+            path: None,
+        });
+        filters.extend(rewrite.map(|rewrite| Filter::resolved(Kind::Rewrite(rewrite))));
+        if weight > 0 {
+            backends.push(Backend {
+                weight,
+                target: context.target(&entry.destination, &at, rule_errors),
+                filters,
+            });
+        }
+    }
+    backends
+}

@@ -1,0 +1,84 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Model of a WorkloadEntry.
+
+use crate::input::istio::endpoint;
+use crate::input::istio::endpoint::Endpoint;
+use crate::input::kubernetes::pod::{Tunnel, tunnel};
+use crate::object::{Labels, Parsed, annotation, created, first_label};
+use crate::wellknown;
+
+/// A WorkloadEntry: a workload outside Kubernetes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct WorkloadEntry {
+    /// Its spec, with the metadata labels merged in.
+    pub endpoint: Endpoint,
+    /// The creation time. If two objects claim an address, the older one owns it.
+    pub created: Option<i64>,
+    /// Its workload name: the registration group, the workload name label or the object's name.
+    pub workload_name: String,
+    /// Whether it uses HBONE.
+    pub tunnel: Tunnel,
+}
+
+/// Parses a WorkloadEntry. Metadata labels override spec labels with the same key.
+pub(crate) fn parse(entry: &kinds::WorkloadEntry) -> Parsed<Option<WorkloadEntry>> {
+    let meta = &entry.metadata;
+    let mut problems = Vec::new();
+    let endpoint = endpoint::parse(&entry.spec, "spec", &mut problems);
+    let value = endpoint.map(|mut endpoint| {
+        let meta_labels: Labels = meta.labels.clone().unwrap_or_default();
+        endpoint.labels.extend(meta_labels);
+        let name = annotation(meta, wellknown::REGISTRATION_GROUP)
+            .filter(|group| !group.is_empty())
+            .or_else(|| first_label(&endpoint.labels, &wellknown::WORKLOAD_NAME))
+            .or(meta.name.as_deref());
+        WorkloadEntry {
+            created: created(meta),
+            workload_name: name.unwrap_or_default().to_owned(),
+            tunnel: tunnel(&endpoint.labels, meta),
+            endpoint,
+        }
+    });
+    Parsed { value, problems }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(json: serde_json::Value) -> WorkloadEntry {
+        let entry: kinds::WorkloadEntry = serde_json::from_value(json).expect("an entry");
+        parse(&entry).value.expect("a valid entry")
+    }
+
+    #[test]
+    fn labels_of_metadata_and_spec_are_merged() {
+        let entry = entry(serde_json::json!({
+            "metadata": {"name": "vm", "labels": {"app": "db", "tier": "back"}},
+            "spec": {"address": "192.0.2.1",
+                     "labels": {"app": "other", "networking.istio.io/tunnel": "http"}},
+        }));
+        assert_eq!(entry.endpoint.labels["app"], "db");
+        assert_eq!(entry.endpoint.labels["tier"], "back");
+        assert_eq!(entry.tunnel, Tunnel::Native);
+    }
+
+    #[test]
+    fn workload_name_comes_from_group_then_label_then_name() {
+        let workload_name = |meta: serde_json::Value| {
+            let object = serde_json::json!({"metadata": meta, "spec": {"address": "192.0.2.1"}});
+            entry(object).workload_name
+        };
+        assert_eq!(workload_name(serde_json::json!({"name": "vm"})), "vm");
+        let label = serde_json::json!({"service.istio.io/workload-name": "chosen"});
+        assert_eq!(
+            workload_name(serde_json::json!({"name": "vm", "labels": label})),
+            "chosen"
+        );
+        let group = serde_json::json!({"istio.io/autoRegistrationGroup": "group"});
+        assert_eq!(
+            workload_name(serde_json::json!({"name": "vm", "labels": label, "annotations": group})),
+            "group"
+        );
+    }
+}

@@ -1,0 +1,8 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The Kubernetes kinds.
+
+pub(crate) mod namespace;
+pub(crate) mod network_policy;
+pub mod pod;
+pub(crate) mod service;
+pub(crate) mod slice;

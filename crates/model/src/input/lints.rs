@@ -1,0 +1,128 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Lints for a single object: a label used as an annotation or the reverse, a misspelt dataplane mode, an unsupported
+//! kind. They are only reported and do not affect the mesh.
+
+use kinds::{Kind, Object};
+
+use crate::object::Problem;
+use crate::wellknown;
+
+const LABELS: [&str; 11] = [
+    wellknown::DATAPLANE_MODE,
+    wellknown::USE_WAYPOINT,
+    wellknown::USE_WAYPOINT_NAMESPACE,
+    wellknown::CANARY_WAYPOINT,
+    wellknown::CANARY_WAYPOINT_NAMESPACE,
+    wellknown::INGRESS_USE_WAYPOINT,
+    wellknown::WAYPOINT_FOR,
+    wellknown::TUNNEL,
+    wellknown::NETWORK,
+    wellknown::AUTO_ALLOCATE,
+    wellknown::WORKLOAD_NAME[0],
+];
+
+const ANNOTATIONS: [&str; 13] = [
+    wellknown::CANARY_WEIGHT,
+    wellknown::INBOUND_BINDING,
+    wellknown::GATEWAY_SERVICE_ACCOUNT,
+    wellknown::GATEWAY_NAME_OVERRIDE,
+    wellknown::SERVICE_TYPE,
+    wellknown::TRAFFIC_DISTRIBUTION,
+    wellknown::CONNECT_STRATEGY,
+    wellknown::EXPLAIN_POLICIES,
+    wellknown::TRUSTED_GATEWAYS,
+    wellknown::RATE_LIMIT,
+    wellknown::DRY_RUN,
+    "ambient.istio.io/bypass-inbound-capture",
+    "ambient.istio.io/dns-capture",
+];
+
+/// The message for an object of an unsupported kind, or `None` if the kind is supported.
+pub fn unsupported_kind(kind: Kind) -> Option<&'static str> {
+    Some(match kind {
+        Kind::EnvoyFilter => "has no effect: Culvert's proxies are not Envoy",
+        Kind::IstioGateway => NO_INGRESS,
+        Kind::Sidecar => "has no effect: Culvert has no sidecars",
+        Kind::ProxyConfig => {
+            "has no effect; configure a waypoint with its Gateway's infrastructure.parametersRef"
+        }
+        Kind::WorkloadGroup => "has no effect: Culvert does not register virtual machines",
+        Kind::TrafficExtension => "has no effect: Culvert's waypoint runs no extensions",
+        _ => return None,
+    })
+}
+
+/// The message for an Istio ingress or egress gateway.
+pub const NO_INGRESS: &str = "Culvert has no ingress or egress gateway; this one needs istiod";
+
+/// The field path of a label, in the form used to look up manifest lines.
+pub fn label_field(key: &str) -> String {
+    format!("metadata.labels[{key:?}]")
+}
+
+/// Runs all lints on an object.
+pub fn check(object: &Object) -> Vec<Problem> {
+    if let Some(reason) = unsupported_kind(object.kind()) {
+        return vec![Problem::new("kind", reason)];
+    }
+    // These kinds hold copies of other objects' metadata, which the mesh does not read.
+    if matches!(
+        object.kind(),
+        Kind::ServiceAccount
+            | Kind::ConfigMap
+            | Kind::Deployment
+            | Kind::HorizontalPodAutoscaler
+            | Kind::PodDisruptionBudget
+            | Kind::EndpointSlice
+    ) {
+        return Vec::new();
+    }
+    let (labels, annotations) = (object.labels(), object.annotations());
+    let mut problems = Vec::new();
+    for key in labels.keys() {
+        if ANNOTATIONS.contains(&key.as_str()) && !annotations.contains_key(key) {
+            let reason = "has no effect as a label: move it to metadata.annotations";
+            problems.push(Problem::new(label_field(key), reason));
+        }
+    }
+    for key in annotations.keys() {
+        if LABELS.contains(&key.as_str()) && !labels.contains_key(key) {
+            let reason = "has no effect as an annotation: move it to metadata.labels";
+            problems.push(Problem::new(
+                format!("metadata.annotations[{key:?}]"),
+                reason,
+            ));
+        }
+    }
+    if let Some(mode) = labels.get(wellknown::DATAPLANE_MODE)
+        && !["ambient", "none"].contains(&mode.as_str())
+    {
+        let reason = format!("{mode:?} is neither ambient nor none, and has no effect");
+        problems.push(Problem::new(label_field(wellknown::DATAPLANE_MODE), reason));
+    }
+    problems.extend(parents_without_group(object));
+    problems
+}
+
+/// The group of a route's parent defaults to the Gateway API's, which has no Service or ServiceEntry.
+fn parents_without_group(object: &Object) -> impl Iterator<Item = Problem> {
+    let parents = match object {
+        Object::HTTPRoute(route) => &route.spec.parent_refs[..],
+        Object::GRPCRoute(route) => &route.spec.parent_refs,
+        Object::TCPRoute(route) => &route.spec.parent_refs,
+        Object::TLSRoute(route) => &route.spec.parent_refs,
+        _ => &[],
+    };
+    parents.iter().enumerate().filter_map(|(index, parent)| {
+        let mut kinds = [Kind::Service, Kind::ServiceEntry].into_iter();
+        let kind = kinds.find(|kind| parent.kind.as_deref() == Some(kind.as_str()))?;
+        let group = parent.group.as_deref();
+        let is_default =
+            group.is_none_or(|group| group == Kind::Gateway.group() || group == "core");
+        let reason = format!(
+            "must be {:?} for a {kind}; this parent is ignored",
+            kind.group()
+        );
+        is_default.then(|| Problem::new(format!("spec.parentRefs[{index}].group"), reason))
+    })
+}

@@ -1,0 +1,190 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Rewrites RE2 syntax that the `regex` crate rejects.
+//!
+//! The result matches the same strings and has the same capture groups, in the syntax that a waypoint compiles.
+//! Anything invalid in RE2 is copied, so that the parser reports it.
+
+use super::values;
+
+/// The longest expression that a waypoint accepts, in bytes.
+const MAX_LENGTH: usize = 4096;
+
+/// The expression to send to a waypoint. One that compiles as written is not changed.
+pub(crate) fn translate(text: &str) -> Result<String, String> {
+    if values::compile(text).is_ok() {
+        return Ok(text.to_owned());
+    }
+    let rewritten = rewrite(text);
+    values::compile(&rewritten).map_err(|error| values::regex_error(text, &error))?;
+    if rewritten.len() > MAX_LENGTH {
+        return Err(format!(
+            "the expression {text:?} is longer than {MAX_LENGTH} bytes once its literals are escaped"
+        ));
+    }
+    Ok(rewritten)
+}
+
+fn rewrite(mut rest: &str) -> String {
+    let mut out = String::new();
+    while !rest.is_empty() {
+        if let Some(quoted) = rest.strip_prefix(r"\Q") {
+            let (literal, after) = quoted.split_once(r"\E").unwrap_or((quoted, ""));
+            out.push_str(&regex::escape(literal));
+            rest = after;
+            continue;
+        }
+        let (token, after) = split_token(rest);
+        rest = after;
+        match token {
+            "[" => rest = class(rest, &mut out),
+            "{" if !is_repetition(rest) => out.push_str(r"\{"),
+            r"\C" => out.push_str("(?s:.)"),
+            _ => push_token(token, &mut out),
+        }
+    }
+    out
+}
+
+/// Rewrites a character class from after its `[`, and returns the text after its `]`.
+fn class<'a>(mut rest: &'a str, out: &mut String) -> &'a str {
+    out.push('[');
+    if let Some(after) = rest.strip_prefix('^') {
+        out.push('^');
+        rest = after;
+    }
+    // The first member may be `]`.
+    while !rest.is_empty() {
+        let named = rest.strip_prefix("[:").and_then(|name| name.find(":]"));
+        if let Some(length) = named {
+            let (name, after) = rest.split_at(length + "[::]".len());
+            out.push_str(name);
+            rest = after;
+        } else {
+            let (low, after) = split_token(rest);
+            push_member(low, out);
+            rest = after;
+            // A `-` after a set such as `\w`, or before the closing `]`, is a literal.
+            if !matches!(low, r"\d" | r"\D" | r"\s" | r"\S" | r"\w" | r"\W")
+                && let Some(range) = rest.strip_prefix('-')
+                && !range.starts_with(']')
+            {
+                let (high, after) = split_token(range);
+                out.push('-');
+                push_member(high, out);
+                rest = after;
+            }
+        }
+        if let Some(after) = rest.strip_prefix(']') {
+            out.push(']');
+            return after;
+        }
+    }
+    rest
+}
+
+/// RE2 has no nested classes and no set operators, so their characters are literals.
+fn push_member(token: &str, out: &mut String) {
+    if matches!(token, "[" | "]" | "-" | "&" | "~" | "^") {
+        out.push('\\');
+    }
+    push_token(token, out);
+}
+
+fn push_token(token: &str, out: &mut String) {
+    // A single digit other than 0 would be a backreference.
+    let octal = token
+        .strip_prefix('\\')
+        .filter(|digits| digits.len() > 1 || *digits == "0")
+        .and_then(|digits| u8::from_str_radix(digits, 8).ok())
+        .filter(u8::is_ascii);
+    match (token, octal) {
+        (_, Some(byte)) => out.push_str(&format!(r"\x{byte:02X}")),
+        (r"\<", _) => out.push_str(r"\x3C"),
+        (r"\>", _) => out.push_str(r"\x3E"),
+        _ => out.push_str(token),
+    }
+}
+
+/// Splits off one character or one escape sequence.
+fn split_token(text: &str) -> (&str, &str) {
+    let is_octal = |byte: &&u8| matches!(byte, b'0'..=b'7');
+    let characters = |count| text.chars().take(count).map(char::len_utf8).sum::<usize>();
+    let length = match text.as_bytes() {
+        [b'\\', b'x' | b'p' | b'P', b'{', ..] => text.find('}').map_or(text.len(), |end| end + 1),
+        [b'\\', b'x', ..] => characters(4),
+        [b'\\', b'0'..=b'7', more @ ..] => 2 + more.iter().take(2).take_while(is_octal).count(),
+        [b'\\', ..] => characters(2),
+        _ => characters(1),
+    };
+    text.split_at(length)
+}
+
+/// Whether the text after a `{` starts with `n}`, `n,}` or `n,m}`. Any other `{` is a literal in RE2.
+fn is_repetition(text: &str) -> bool {
+    let is_count = |count: &str| {
+        count == "0"
+            || (count.starts_with(|first| first != '0')
+                && count.bytes().all(|byte| byte.is_ascii_digit()))
+    };
+    text.split_once('}').is_some_and(|(counts, _)| {
+        let (min, max) = counts.split_once(',').unwrap_or((counts, ""));
+        is_count(min) && (max.is_empty() || is_count(max))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn re2_forms_match_what_they_match_in_re2() {
+        for (expression, matching, other) in [
+            (r"/a/[\w-.]+", "/a/b-c.d", "/a/b,c"),
+            (r"[^\d-x]", "a", "-"),
+            (r"[\w-.]{2,3}", "a-.", "a-.b"),
+            (r"[]\d-a-c-]+", "]1-b", "d"),
+            (r"[[:alpha:]\d-.]+", "a-1", ":"),
+            (r"[\d-.&&~~]+", "1&~", "a"),
+            (r"[[a]", "[", "]"),
+            (r"[\x41-\x43\d-.]+", "B-", "D"),
+            (r"/c/\Qa.b\E", "/c/a.b", "/c/axb"),
+            (r"\Qab\E+\Q[{\", r"abb[{\", r"abab[{\"),
+            (r"\\Q{", r"\Q{", "{"),
+            ("/u/{id}", "/u/{id}", "/u/7"),
+            ("{é}a{,2}b{2}c{1,}", "{é}a{,2}bbc", "{é}aabbc"),
+            (r"\x{41}{x}\<\>", "A{x}<>", "A{x}"),
+            (r"\101\0\C", "A\0\n", "A0\n"),
+        ] {
+            let rewritten = translate(expression).unwrap();
+            assert!(values::matches(&rewritten, matching), "{rewritten}");
+            assert!(!values::matches(&rewritten, other), "{rewritten}");
+        }
+    }
+
+    #[test]
+    fn an_expression_that_compiles_is_not_changed() {
+        for expression in ["", "/v[0-9]{1,2}/.*", "[a-z&&[^x]]"] {
+            assert_eq!(translate(expression).as_deref(), Ok(expression));
+        }
+    }
+
+    #[test]
+    fn an_invalid_expression_is_reported_as_written_with_the_cause() {
+        for (expression, cause) in [
+            ("/{id}/(", "unclosed group"),
+            ("a)|(b", "unopened group"),
+            ("[a-", "unclosed character class"),
+            ("[z-a]", "invalid character class range"),
+            ("(?=a)", "look-around"),
+            (r"(a)\1", "backreferences"),
+            ("a\\", "incomplete escape"),
+            (r"\xé", "hexadecimal"),
+            (r"(\w{500}){500}", "too large"),
+            (&"{".repeat(2049), "longer than 4096 bytes"),
+        ] {
+            let message = translate(expression).unwrap_err();
+            assert!(message.contains(&format!("{expression:?}")), "{message}");
+            assert!(message.contains(cause), "{message}");
+        }
+    }
+}

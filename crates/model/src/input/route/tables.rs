@@ -1,0 +1,391 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Builds the waypoint config of a service: its ports and, for each port, one route table per client namespace.
+
+mod virtual_services;
+
+use std::collections::BTreeMap;
+
+use proto::waypoint as wire;
+
+use super::{
+    Backend, BackendRef, Filter, HttpRule, Parent, Reachability, Reference, ResolveError, Route,
+    RouteId, Rules, TrafficKind, tcp_ports, weighted,
+};
+use crate::input::kubernetes::service::ServicePort;
+use crate::object::NamespacedName;
+use crate::status::summarize;
+
+/// A service that a waypoint serves.
+#[derive(Debug, Clone)]
+pub(crate) struct ServedService<'a> {
+    /// Its namespace.
+    pub namespace: &'a str,
+    /// Its waypoint; the first one, if there are several.
+    pub waypoint: &'a NamespacedName,
+    /// Its host name.
+    pub hostname: &'a str,
+    /// Its ports.
+    pub ports: &'a [ServicePort],
+    /// The routes that are attached to it.
+    pub routes: &'a [AttachedRoute<'a>],
+    /// The policies that target only this service.
+    pub policies: Vec<wire::Policy>,
+    /// The VirtualServices that match its host.
+    pub virtual_services: &'a [AttachedRoute<'a>],
+    /// The JWT rules that target only this service.
+    pub token_rules: Vec<wire::TokenRule>,
+}
+
+/// A route that is attached to a service.
+#[derive(Debug, Clone)]
+pub(crate) struct AttachedRoute<'a> {
+    /// The route's id.
+    pub id: &'a RouteId,
+    /// The route.
+    pub route: &'a Route,
+    /// Its references to this service.
+    pub parents: Vec<&'a Parent>,
+}
+
+/// Resolves the references of routes.
+pub(crate) trait Resolver {
+    /// Resolves a backend reference, given the port that the client connected to and the kind of traffic.
+    ///
+    /// # Errors
+    /// The backend does not exist, or this kind of route cannot use it.
+    fn resolve(
+        &self,
+        route: &RouteId,
+        reference: &Reference,
+        traffic: (Option<u16>, TrafficKind),
+    ) -> Result<wire::Destination, ResolveError>;
+
+    /// The traffic policy for a port of the service itself.
+    ///
+    /// # Errors
+    /// Traffic to the port is blocked.
+    fn policy(
+        &self,
+        service: &ServedService<'_>,
+        port: u16,
+    ) -> Result<Option<Box<wire::TrafficPolicy>>, ResolveError>;
+}
+
+/// Blocks traffic because of a resource that cannot be enforced.
+#[derive(Debug, Clone)]
+pub(crate) struct TrafficBlock {
+    /// The kind of that resource.
+    pub kind: &'static str,
+    /// Its name.
+    pub name: NamespacedName,
+    /// Why traffic is blocked.
+    pub reason: String,
+    /// The blocked ports; empty for all.
+    pub ports: Vec<u16>,
+    /// Whether only HTTP requests are blocked, and other connections are not.
+    pub requests_only: bool,
+}
+
+impl TrafficBlock {
+    /// The message that blocks traffic addressed to a workload.
+    pub(crate) fn into_proto(self) -> wire::Closure {
+        wire::Closure {
+            why: self.reason,
+            ports: self.ports.into_iter().map(u32::from).collect(),
+            requests_only: self.requests_only,
+        }
+    }
+
+    /// Replaces the routes of the blocked ports with one that returns an error.
+    pub(crate) fn apply(&self, service: &mut wire::Service) {
+        for port in &mut service.ports {
+            let is_blocked = self.ports.is_empty()
+                || u16::try_from(port.number).is_ok_and(|number| self.ports.contains(&number));
+            if is_blocked {
+                self.apply_to_port(port);
+            }
+        }
+    }
+
+    fn apply_to_port(&self, port: &mut wire::Port) {
+        let mut table = wire::RouteTable::default();
+        let (namespace, name) = (self.name.namespace.to_string(), self.name.name.to_string());
+        let is_http = match port.protocol() {
+            wire::Protocol::Tcp | wire::Protocol::Tls => false,
+            // The protocol is only known at runtime. A TCP route blocks every protocol.
+            wire::Protocol::Detect => self.requests_only,
+            _ => true,
+        };
+        if is_http {
+            table.http.push(wire::HttpRoute {
+                rate_limit: None,
+                kind: self.kind.to_owned(),
+                namespace,
+                name,
+                created: 0,
+                rules: vec![wire::HttpRule {
+                    invalid: self.reason.clone(),
+                    ..wire::HttpRule::default()
+                }],
+            });
+        } else if self.requests_only {
+            return;
+        } else {
+            table.tcp.push(wire::TcpRoute {
+                namespace,
+                name,
+                created: 0,
+                backends: vec![wire::TcpBackend {
+                    weight: 1,
+                    target: Some(wire::tcp_backend::Target::Invalid(self.reason.clone())),
+                }],
+            });
+        }
+        port.tables = vec![table];
+    }
+}
+
+/// Builds the waypoint config of a service.
+pub(crate) fn service_config(
+    service: ServedService<'_>,
+    resolver: &impl Resolver,
+) -> wire::Service {
+    let ports = tcp_ports(service.ports).map(|(port, protocol)| {
+        let mut message = wire::Port {
+            number: port.port.into(),
+            protocol: protocol.into(),
+            tables: port_tables(&service, port, protocol, resolver),
+            traffic_policy: None,
+        };
+        match resolver.policy(&service, port.port) {
+            Ok(policy) => message.traffic_policy = policy,
+            Err(error) => {
+                let block = TrafficBlock {
+                    kind: "TrafficPolicy",
+                    name: NamespacedName::new(service.namespace, service.hostname),
+                    reason: error.message,
+                    ports: Vec::new(),
+                    requests_only: false,
+                };
+                block.apply_to_port(&mut message);
+            }
+        }
+        message
+    });
+    wire::Service {
+        namespace: service.namespace.to_owned(),
+        hostname: service.hostname.to_owned(),
+        ports: ports.collect(),
+        policies: service.policies.clone(),
+        token_rules: service.token_rules.clone(),
+        telemetry: None,
+        default_retry: None,
+        backends: Vec::new(),
+    }
+}
+
+fn port_tables(
+    service: &ServedService<'_>,
+    port: &ServicePort,
+    protocol: wire::Protocol,
+    resolver: &impl Resolver,
+) -> Vec<wire::RouteTable> {
+    let mut groups: BTreeMap<&str, Vec<&AttachedRoute<'_>>> = BTreeMap::new();
+    for attached in service.routes {
+        if attached.applies_to(port, protocol) {
+            let clients = client_namespace(attached.id, service.namespace);
+            groups.entry(clients).or_default().push(attached);
+        }
+    }
+    let mut tables: Vec<_> = groups
+        .into_iter()
+        .map(|(clients, routes)| table(clients, routes, port.port, resolver))
+        .collect();
+    let vs_tables = virtual_services::tables(service, port.port, protocol, &tables, resolver);
+    tables.extend(vs_tables);
+    // The table for all clients comes last.
+    tables.sort_by_key(|table| table.client_namespace.is_empty());
+    tables
+}
+
+impl AttachedRoute<'_> {
+    /// Whether the route applies to a port, regardless of other routes.
+    pub(crate) fn applies_to(&self, port: &ServicePort, protocol: wire::Protocol) -> bool {
+        self.id.precedence().supports(protocol)
+            && self.parents.iter().any(|parent| parent.selects(port))
+    }
+}
+
+/// The client namespace that a route applies to: its own for a consumer route, or empty (all clients) for a producer
+/// route.
+pub(crate) fn client_namespace<'a>(route: &'a RouteId, service_namespace: &str) -> &'a str {
+    match &*route.name.namespace {
+        own if own == service_namespace => "",
+        other => other,
+    }
+}
+
+fn table(
+    clients: &str,
+    mut routes: Vec<&AttachedRoute<'_>>,
+    port: u16,
+    resolver: &impl Resolver,
+) -> wire::RouteTable {
+    let highest = routes.iter().map(|attached| attached.id.precedence()).max();
+    routes.retain(|attached| Some(attached.id.precedence()) == highest);
+    routes.sort_by_key(|attached| (attached.route.created, &attached.id.name));
+    let mut table = wire::RouteTable {
+        client_namespace: clients.to_owned(),
+        ..wire::RouteTable::default()
+    };
+    for attached in routes {
+        let route_resolver = RouteResolver {
+            id: attached.id,
+            port,
+            resolver,
+        };
+        let (namespace, name) = (
+            attached.id.name.namespace.to_string(),
+            attached.id.name.name.to_string(),
+        );
+        let created = attached.route.created;
+        match &attached.route.rules {
+            Rules::Http(rules) => table.http.push(wire::HttpRoute {
+                rate_limit: attached.route.rate_limit.clone(),
+                kind: attached.id.kind.as_str().to_owned(),
+                namespace,
+                name,
+                created,
+                rules: rules
+                    .iter()
+                    .filter(|rule| rule.reachability == Reachability::Reachable)
+                    .map(|rule| route_resolver.rule(rule))
+                    .collect(),
+            }),
+            Rules::Tls {
+                hostnames,
+                backends,
+            } => table.tls.push(wire::TlsRoute {
+                namespace,
+                name,
+                created,
+                hostnames: hostnames.clone(),
+                backends: route_resolver.l4_route_backends(attached.route, backends),
+            }),
+            Rules::Tcp(backends) => table.tcp.push(wire::TcpRoute {
+                namespace,
+                name,
+                created,
+                backends: route_resolver.l4_route_backends(attached.route, backends),
+            }),
+            // VirtualServices attach by host, and get their own tables.
+            Rules::VirtualService(_) => {}
+        }
+    }
+    table
+}
+
+/// Resolves the references of one route for one service port.
+struct RouteResolver<'a, R> {
+    id: &'a RouteId,
+    port: u16,
+    resolver: &'a R,
+}
+
+impl<R: Resolver> RouteResolver<'_, R> {
+    fn resolve(
+        &self,
+        target: &BackendRef,
+        traffic: TrafficKind,
+    ) -> Result<wire::Destination, ResolveError> {
+        self.resolver
+            .resolve(self.id, &target.reference, (Some(self.port), traffic))
+    }
+
+    fn rule(&self, rule: &HttpRule) -> wire::HttpRule {
+        if !rule.message.invalid.is_empty() {
+            return rule.message.clone();
+        }
+        wire::HttpRule {
+            filters: self.filters(&rule.filters),
+            backends: weighted(&rule.backends)
+                .map(|backend| self.backend(backend))
+                .collect(),
+            ..rule.message.clone()
+        }
+    }
+
+    fn filters(&self, filters: &[Filter]) -> Vec<wire::HttpFilter> {
+        use wire::http_filter::Kind;
+        let filter = |filter: &Filter| {
+            let kind = match filter {
+                Filter::Resolved(resolved) => return resolved.clone(),
+                Filter::RedirectToRequestPort(redirect) => Kind::Redirect(wire::Redirect {
+                    port: self.port.into(),
+                    ..redirect.clone()
+                }),
+                Filter::Mirror {
+                    target,
+                    numerator,
+                    denominator,
+                } => Kind::Mirror(wire::Mirror {
+                    destination: self.resolve(target, TrafficKind::Http).ok(),
+                    numerator: *numerator,
+                    denominator: *denominator,
+                }),
+                Filter::Extension { field, name } => Kind::Unknown(format!("{field}: {name}")),
+            };
+            wire::HttpFilter { kind: Some(kind) }
+        };
+        filters.iter().map(filter).collect()
+    }
+
+    fn backend(&self, backend: &Backend) -> wire::HttpBackend {
+        use wire::http_backend::Target;
+        let target = match self.resolve(&backend.target, TrafficKind::Http) {
+            Ok(destination) => Target::Destination(destination),
+            Err(error) => Target::Invalid(format!("{}: {}", backend.target.field, error.message)),
+        };
+        wire::HttpBackend {
+            weight: backend.weight,
+            target: Some(target),
+            filters: self.filters(&backend.filters),
+        }
+    }
+
+    /// The TCP backends. An invalid route, or one without backends, gets a single backend that rejects all connections.
+    fn l4_route_backends(&self, route: &Route, backends: &[Backend]) -> Vec<wire::TcpBackend> {
+        let invalid = match route.errors.as_slice() {
+            [] => String::new(),
+            errors => summarize(errors),
+        };
+        self.tcp_backends(invalid, backends)
+    }
+
+    fn tcp_backends(&self, invalid: String, backends: &[Backend]) -> Vec<wire::TcpBackend> {
+        use wire::tcp_backend::Target;
+        let error = if !invalid.is_empty() {
+            Some(invalid)
+        } else if weighted(backends).next().is_none() {
+            Some("has no backend with a non-zero weight".to_owned())
+        } else {
+            None
+        };
+        if let Some(reason) = error {
+            return vec![wire::TcpBackend {
+                weight: 1,
+                target: Some(Target::Invalid(reason)),
+            }];
+        }
+        let backend = |backend: &Backend| wire::TcpBackend {
+            weight: backend.weight,
+            target: Some(match self.resolve(&backend.target, TrafficKind::Tcp) {
+                Ok(destination) => Target::Destination(destination),
+                Err(error) => {
+                    Target::Invalid(format!("{}: {}", backend.target.field, error.message))
+                }
+            }),
+        };
+        weighted(backends).map(backend).collect()
+    }
+}

@@ -1,0 +1,212 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The labels and annotations that configure an object's use of a waypoint.
+
+pub(crate) mod binding;
+pub(crate) mod status;
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
+use crate::object::{Labels, NamespacedName, annotation};
+use crate::wellknown;
+
+/// The value of an object's `istio.io/use-waypoint` label.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) enum WaypointChoice {
+    /// No label: the namespace's waypoint applies.
+    #[default]
+    Unset,
+    /// `none`: no waypoint, even if the namespace has one.
+    None,
+    /// A specific waypoint.
+    Named {
+        /// The Gateway's name.
+        name: String,
+        /// The Gateway's namespace. Defaults to the object's.
+        namespace: Option<String>,
+    },
+}
+
+impl WaypointChoice {
+    /// Parses the labels of a Service, Pod or Namespace. As in Istio, an empty name matches no Gateway and does not
+    /// fall back to the namespace's waypoint.
+    pub(crate) fn parse(labels: &Labels) -> Self {
+        match labels.get(wellknown::USE_WAYPOINT).map(String::as_str) {
+            None => Self::Unset,
+            Some("none") => Self::None,
+            Some(name) => Self::Named {
+                name: name.to_owned(),
+                namespace: labels
+                    .get(wellknown::USE_WAYPOINT_NAMESPACE)
+                    .filter(|namespace| !namespace.is_empty())
+                    .cloned(),
+            },
+        }
+    }
+
+    /// The Gateway that this refers to for an object in `namespace`, if any.
+    pub(crate) fn gateway(&self, namespace: &str) -> Option<NamespacedName> {
+        match self {
+            Self::Unset | Self::None => None,
+            Self::Named {
+                name,
+                namespace: other,
+            } => Some(NamespacedName::new(
+                other.as_deref().unwrap_or(namespace),
+                name.as_str(),
+            )),
+        }
+    }
+}
+
+/// A canary waypoint, which gets a percentage of the connections. The primary waypoint gets the rest.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Canary {
+    /// The Gateway's name.
+    pub name: String,
+    /// The Gateway's namespace. Defaults to the object's.
+    pub namespace: Option<String>,
+    /// Its weight in percent, or the invalid text.
+    pub weight: Result<u32, String>,
+}
+
+impl Canary {
+    /// Parses the labels and the annotation of a Service, ServiceEntry or Namespace.
+    pub(crate) fn parse(meta: &ObjectMeta) -> Option<Self> {
+        let labels = meta.labels.as_ref()?;
+        let non_empty = |key| labels.get(key).filter(|value| !value.is_empty()).cloned();
+        let name = non_empty(wellknown::CANARY_WAYPOINT).filter(|name| name != "none")?;
+        let weight = annotation(meta, wellknown::CANARY_WEIGHT).unwrap_or("0");
+        let percent = weight.parse().ok().filter(|percent| *percent <= 100);
+        Some(Self {
+            name,
+            namespace: non_empty(wellknown::CANARY_WAYPOINT_NAMESPACE),
+            weight: percent.ok_or_else(|| weight.to_owned()),
+        })
+    }
+
+    /// The Gateway that this refers to for an object in `namespace`.
+    pub(crate) fn gateway(&self, namespace: &str) -> NamespacedName {
+        let namespace = self.namespace.as_deref().unwrap_or(namespace);
+        NamespacedName::new(namespace, self.name.as_str())
+    }
+}
+
+/// Whether a pod accepts traffic that bypasses its waypoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Bypass {
+    /// It accepts such traffic.
+    Allowed,
+    /// It denies such traffic.
+    Denied,
+}
+
+impl Bypass {
+    /// Parses the annotation, or else the label, of a Pod, Service or Namespace. Any value other than false requires
+    /// the waypoint.
+    pub fn parse(meta: &ObjectMeta) -> Option<Self> {
+        let key = wellknown::REQUIRE_WAYPOINT;
+        let value = annotation(meta, key).or_else(|| crate::object::label(meta, key))?;
+        Some(match value {
+            "0" | "f" | "F" | "false" | "FALSE" | "False" => Self::Allowed,
+            _ => Self::Denied,
+        })
+    }
+
+    /// The effective setting of a pod. Precedence: the pod, its services, its namespace, the mesh. Among the services,
+    /// one `Denied` wins.
+    pub fn for_pod(
+        own: Option<Self>,
+        services: impl IntoIterator<Item = Option<Self>>,
+        namespace: Option<Self>,
+        mesh: Option<Self>,
+    ) -> Self {
+        let services = services.into_iter().flatten();
+        own.or_else(|| services.max_by_key(|bypass| *bypass == Self::Denied))
+            .or(namespace)
+            .or(mesh)
+            .unwrap_or(Self::Allowed)
+    }
+}
+
+/// Parses the label that sends ingress traffic through the waypoint. An invalid value means false.
+pub(crate) fn parse_ingress_use(labels: &Labels) -> Option<IngressUse> {
+    let value = labels.get(wellknown::INGRESS_USE_WAYPOINT)?;
+    Some(match value.as_str() {
+        "1" | "t" | "T" | "true" | "TRUE" | "True" => IngressUse::Waypoint,
+        _ => IngressUse::Direct,
+    })
+}
+
+/// How ingress gateways reach a service that has a waypoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IngressUse {
+    /// Through the waypoint.
+    Waypoint,
+    /// Straight to its endpoints.
+    Direct,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn most_specific_setting_wins_and_one_service_can_deny() {
+        use Bypass::{Allowed, Denied};
+        let check = |own, services: &[_], namespace, mesh, expected| {
+            let actual = Bypass::for_pod(own, services.iter().copied(), namespace, mesh);
+            assert_eq!(
+                actual, expected,
+                "{own:?} {services:?} {namespace:?} {mesh:?}"
+            );
+        };
+        check(None, &[], None, None, Allowed);
+        check(None, &[], None, Some(Denied), Denied);
+        check(None, &[None], Some(Allowed), Some(Denied), Allowed);
+        check(None, &[Some(Allowed)], Some(Denied), None, Allowed);
+        check(
+            None,
+            &[Some(Allowed), Some(Denied), None],
+            Some(Allowed),
+            None,
+            Denied,
+        );
+        check(None, &[Some(Denied), Some(Allowed)], None, None, Denied);
+        check(
+            Some(Allowed),
+            &[Some(Denied)],
+            Some(Denied),
+            Some(Denied),
+            Allowed,
+        );
+        check(
+            Some(Denied),
+            &[Some(Allowed)],
+            Some(Allowed),
+            Some(Allowed),
+            Denied,
+        );
+    }
+
+    #[test]
+    fn only_explicit_false_allows_bypass() {
+        let parse = |value: &str| {
+            let annotations = [(wellknown::REQUIRE_WAYPOINT.to_owned(), value.to_owned())];
+            Bypass::parse(&ObjectMeta {
+                annotations: Some(annotations.into()),
+                ..ObjectMeta::default()
+            })
+        };
+        for (value, expected) in [
+            ("true", Bypass::Denied),
+            ("yes", Bypass::Denied),
+            ("", Bypass::Denied),
+            ("no", Bypass::Denied),
+            ("false", Bypass::Allowed),
+            ("0", Bypass::Allowed),
+        ] {
+            assert_eq!(parse(value), Some(expected), "{value:?}");
+        }
+        assert_eq!(Bypass::parse(&ObjectMeta::default()), None);
+    }
+}

@@ -1,0 +1,54 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The control plane's namespace and revision, and the object names derived from them.
+
+use crate::wellknown;
+
+/// The revision used when none is set.
+pub const DEFAULT_REVISION: &str = "default";
+/// The name of the control plane's Service in the default revision.
+pub const SERVICE: &str = "istiod";
+/// The namespace and revision of this control plane.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Installation {
+    /// Holds the CA's Secrets, the Leases and the mesh configuration.
+    pub namespace: String,
+    /// None for the default revision.
+    pub revision: Option<String>,
+}
+
+impl Installation {
+    /// `revisions` is the control plane's revision, followed by its tags.
+    pub fn new(namespace: String, revisions: &[String]) -> Self {
+        let revision = revisions.first().filter(|name| *name != DEFAULT_REVISION);
+        Self {
+            namespace,
+            revision: revision.cloned(),
+        }
+    }
+
+    /// `base`, with the revision as suffix unless it is the default one.
+    pub fn name(&self, base: &str) -> String {
+        match &self.revision {
+            Some(revision) => format!("{base}-{revision}"),
+            None => base.to_owned(),
+        }
+    }
+
+    /// The revision's name for `base`, then `base` itself if that differs.
+    pub fn names(&self, base: &str) -> Vec<String> {
+        let mut names = vec![self.name(base), base.to_owned()];
+        names.dedup();
+        names
+    }
+
+    /// The host names of the control plane's Service, the revision's own first.
+    pub fn hosts(&self) -> Vec<String> {
+        let host = |name| format!("{name}.{}.svc", self.namespace);
+        self.names(SERVICE).into_iter().map(host).collect()
+    }
+
+    /// The ConfigMaps that may hold the mesh configuration; the first that exists is used.
+    pub fn mesh_config_maps(&self) -> Vec<String> {
+        self.names(wellknown::MESH_CONFIG)
+    }
+}

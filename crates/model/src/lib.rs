@@ -1,0 +1,41 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The control plane without I/O: turns cluster objects into xDS resources, status conditions and waypoint Deployments.
+//!
+//! ```text
+//!  events ─► input: parse and translate one object ─► index: join objects, track dependencies ─► output::xds
+//!                                                       └─► status conditions, findings
+//! ```
+//!
+//! | module | content |
+//! |---|---|
+//! | [`input`] | One module per resource kind, under its API: parsing, translation and conditions. No lookups. |
+//! | [`index`] | The store of parsed objects. One module per kind, under its API: what a change marks dirty, and what is derived. |
+//! | [`output`] | The xDS resources that combine several kinds, and the objects that deploy a waypoint. |
+//! | [`analysis`] | Runs the index offline, over manifests. |
+//! | `object`, `mesh`, `status`, [`installation`], [`wellknown`] | The types and names that all of these use. |
+//!
+//! `index` calls `output`, and both call `input`; never the reverse.
+//!
+//! To add an input kind:
+//! 1. Define its API type in the crate `kinds`.
+//! 2. Parse it in `input/<api>/<kind>.rs`, into a value and a [`Problem`] for each invalid field.
+//! 3. Store it in `index/store.rs`. In `index/<api>/<kind>.rs`, mark the keys that a change affects and derive its resources
+//!    and conditions. Call these from `index/apply.rs` and, with a new `DirtyKey`, from `index/derive.rs`.
+//! 4. Add it to the generator in `tests/incremental.rs`, which checks that updates equal a full rebuild.
+//!
+//! To add an output, build its messages from the parsed inputs in `output/<name>.rs`, call that where the index derives the
+//! keys that they depend on, and return the results in [`index::Changes`].
+
+pub mod analysis;
+pub mod index;
+pub mod input;
+pub mod installation;
+mod mesh;
+mod object;
+pub mod output;
+mod status;
+pub mod wellknown;
+
+pub use mesh::{Mesh, VipRanges};
+pub use object::{Labels, NamespacedName, Parsed, Problem};
+pub use status::{Condition, Verdict};

@@ -1,0 +1,216 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Customization of a waypoint's objects by the ConfigMaps of its GatewayClass and Gateway. Each entry is a YAML patch,
+//! applied like a Kubernetes strategic merge patch: maps merge by key, lists of named items by name, other lists are
+//! replaced, and `null` deletes. Pure.
+
+use std::collections::BTreeMap;
+
+use kinds::Kind;
+use serde_json::{Map, Value};
+
+/// The ConfigMap keys and the kinds that they patch.
+const ENTRY_KINDS: [(&str, Kind); 5] = [
+    ("deployment", Kind::Deployment),
+    ("service", Kind::Service),
+    ("serviceAccount", Kind::ServiceAccount),
+    ("horizontalPodAutoscaler", Kind::HorizontalPodAutoscaler),
+    ("podDisruptionBudget", Kind::PodDisruptionBudget),
+];
+/// Maximum size of one entry. Merging a list is quadratic in its length.
+const MAX_ENTRY_BYTES: usize = 64 << 10;
+/// List merge keys. The first one that every element has is used.
+const MERGE_KEYS: [&str; 4] = ["name", "containerPort", "port", "mountPath"];
+
+/// Patches by kind, in the order in which they are applied.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) struct Overlay(BTreeMap<Kind, Vec<Value>>);
+
+impl Overlay {
+    /// Parses the data of a ConfigMap.
+    ///
+    /// # Errors
+    /// Names the invalid entry and the cause.
+    pub(super) fn parse(data: &Map<String, Value>) -> Result<Self, String> {
+        let mut patches = BTreeMap::new();
+        for (name, text) in data {
+            let known = ENTRY_KINDS.iter().find(|(key, _)| key == name);
+            let Some((_, kind)) = known else {
+                let keys = ENTRY_KINDS.map(|(key, _)| key).join(", ");
+                return Err(format!("data.{name}: is not one of {keys}"));
+            };
+            let text = text.as_str().unwrap_or_default();
+            if text.len() > MAX_ENTRY_BYTES {
+                return Err(format!(
+                    "data.{name}: is longer than {MAX_ENTRY_BYTES} bytes"
+                ));
+            }
+            kinds::check_yaml(text).map_err(|error| format!("data.{name}: {error}"))?;
+            let patch: Value =
+                serde_saphyr::from_str(text).map_err(|error| format!("data.{name}: {error}"))?;
+            if !patch.is_object() {
+                return Err(format!("data.{name}: is not an object"));
+            }
+            for identity in [
+                "/apiVersion",
+                "/kind",
+                "/metadata/name",
+                "/metadata/namespace",
+            ] {
+                if patch.pointer(identity).is_some() {
+                    let field = identity.trim_start_matches('/').replace('/', ".");
+                    return Err(format!("data.{name}: {field} is not allowed in an overlay"));
+                }
+            }
+            for path in [
+                "/metadata",
+                "/metadata/labels",
+                "/metadata/annotations",
+                "/spec",
+            ] {
+                let value = patch.pointer(path);
+                if value.is_some_and(|value| !value.is_object() && !value.is_null()) {
+                    let field = path.trim_start_matches('/').replace('/', ".");
+                    return Err(format!("data.{name}: {field} must be a map"));
+                }
+            }
+            patches.insert(*kind, vec![patch]);
+        }
+        Ok(Self(patches))
+    }
+
+    /// Appends the patches of `other`, which take precedence.
+    pub(super) fn chain(mut self, other: Self) -> Self {
+        for (kind, patches) in other.0 {
+            self.0.entry(kind).or_default().extend(patches);
+        }
+        self
+    }
+
+    pub(super) fn patches(&self, kind: Kind) -> &[Value] {
+        self.0.get(&kind).map_or(&[], Vec::as_slice)
+    }
+}
+
+/// Applies a patch to a value.
+pub(super) fn merge(value: &mut Value, patch: &Value) {
+    match (value, patch) {
+        (Value::Object(fields), Value::Object(patch)) => {
+            for (name, change) in patch {
+                if change.is_null() {
+                    fields.remove(name);
+                } else {
+                    merge(fields.entry(name).or_insert(Value::Null), change);
+                }
+            }
+        }
+        (Value::Array(items), Value::Array(patch)) => match merge_key(items, patch) {
+            Some(key) => {
+                for change in patch {
+                    let existing = items.iter_mut().find(|item| item[key] == change[key]);
+                    match existing {
+                        Some(item) => merge(item, change),
+                        None => items.push(change.clone()),
+                    }
+                }
+            }
+            None => *items = patch.clone(),
+        },
+        (value, patch) => *value = without_nulls(patch),
+    }
+}
+
+fn merge_key(items: &[Value], patch: &[Value]) -> Option<&'static str> {
+    let all = || items.iter().chain(patch);
+    let has = |key: &&str| all().all(|item| item.get(key).is_some());
+    MERGE_KEYS.into_iter().find(has)
+}
+
+fn without_nulls(value: &Value) -> Value {
+    match value {
+        Value::Object(fields) => {
+            let kept = fields.iter().filter(|(_, field)| !field.is_null());
+            kept.map(|(name, field)| (name.clone(), without_nulls(field)))
+                .collect()
+        }
+        other => other.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn maps_merge_by_key_named_items_by_name_and_null_deletes() {
+        let mut value = json!({"spec": {
+            "replicas": 1, "paused": true,
+            "containers": [{"name": "a", "image": "x", "args": ["1", "2"], "ports": [{"containerPort": 1}]}],
+        }});
+        let patch = json!({"spec": {
+            "replicas": 3, "paused": null,
+            "containers": [
+                {"name": "a", "args": ["3"], "ports": [{"containerPort": 2}]}, {"name": "b", "image": "y"},
+            ],
+            "affinity": {"zone": "z", "none": null},
+        }});
+        merge(&mut value, &patch);
+        let expected = json!({"spec": {
+            "replicas": 3,
+            "containers": [
+                {"name": "a", "image": "x", "args": ["3"], "ports": [{"containerPort": 1}, {"containerPort": 2}]},
+                {"name": "b", "image": "y"},
+            ],
+            "affinity": {"zone": "z"},
+        }});
+        assert_eq!(value, expected);
+    }
+
+    #[test]
+    fn the_error_names_the_invalid_entry() {
+        let parse = |key: &str, text: &str| {
+            let data = Map::from_iter([(key.to_owned(), json!(text))]);
+            Overlay::parse(&data).map(drop)
+        };
+        assert_eq!(parse("deployment", "spec: {replicas: 2}"), Ok(()));
+        let aliases = format!(
+            "a: &a {}\nb: [{}]",
+            "x".repeat(20_000),
+            "*a,".repeat(10_000)
+        );
+        for (key, text, expected) in [
+            ("pod", "{}", "data.pod: is not one of deployment, "),
+            ("service", "[1", "data.service: "),
+            (
+                "service",
+                "metadata: 1",
+                "data.service: metadata must be a map",
+            ),
+            (
+                "deployment",
+                "metadata: {labels: [team]}",
+                "data.deployment: metadata.labels must be a map",
+            ),
+            (
+                "service",
+                &"#".repeat(MAX_ENTRY_BYTES + 1),
+                "data.service: is longer than",
+            ),
+            (
+                "service",
+                &aliases,
+                "data.service: its aliases expand to more than",
+            ),
+            ("service", "text", "data.service: is not an object"),
+            (
+                "deployment",
+                "metadata: {name: other}",
+                "data.deployment: metadata.name is not",
+            ),
+        ] {
+            let error = parse(key, text).expect_err(text);
+            assert!(error.starts_with(expected), "{error}");
+        }
+    }
+}

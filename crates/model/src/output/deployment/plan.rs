@@ -1,0 +1,423 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Renders the Kubernetes objects of a waypoint from its Gateway and the controller's settings. Pure.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use kinds::{Kind, ObjectKey};
+use serde_json::{Value, json};
+
+use super::overlay::{Overlay, merge};
+use super::state::WriteTask;
+use crate::object::annotation;
+use crate::wellknown;
+
+/// The label of managed objects. The controller never changes an object without it.
+pub const MANAGED_LABEL: (&str, &str) =
+    (wellknown::GATEWAY_MANAGED, wellknown::MESH_CONTROLLERS[0]);
+const CLASS_NAME: &str = "gateway.networking.k8s.io/gateway-class-name";
+/// Prefixes of the labels and annotations that are not copied from the Gateway.
+const NOT_COPIED: [&str; 4] = [
+    "gateway.networking.k8s.io/",
+    "gateway.istio.io/",
+    "kubectl.kubernetes.io/",
+    "networking.istio.io/service-type",
+];
+const HBONE_PORT: i32 = 15008;
+const STATUS_PORT: i32 = 15021;
+const METRICS_PORT: i32 = 15020;
+const ROOTS_DIR: &str = "/var/run/secrets/istio";
+const TOKENS_DIR: &str = "/var/run/secrets/tokens";
+const GRACE_PERIOD_SECS: u32 = 30;
+
+/// Settings common to all waypoints.
+#[derive(Debug, Clone)]
+pub struct WaypointSettings {
+    /// Pod settings.
+    pub pods: PodSettings,
+    /// The cluster ID.
+    pub cluster_id: String,
+    /// The cluster's DNS domain.
+    pub cluster_domain: String,
+    /// The SPIFFE trust domain.
+    pub trust_domain: String,
+    /// The address of the xDS and CA server.
+    pub control_plane: String,
+    /// The control plane's revision, then its tags. Pods are annotated with the first.
+    pub revisions: Vec<String>,
+    /// The namespace that has the cluster's network label and the class defaults ConfigMap.
+    pub root_namespace: String,
+}
+
+/// Pod settings common to all waypoints.
+#[derive(Debug, Clone)]
+pub struct PodSettings {
+    /// The container image.
+    pub image: String,
+    /// `None` uses the Kubernetes default.
+    pub pull_policy: Option<String>,
+    /// Names of Secrets in each Gateway's namespace.
+    pub pull_secrets: Vec<String>,
+    /// The user and group ID; None where the platform assigns them, as OpenShift does.
+    pub user: Option<u32>,
+}
+
+impl PodSettings {
+    /// Istio's ID for proxies.
+    pub const DEFAULT_USER: u32 = 1337;
+
+    fn apply(&self, pod: &mut Value) {
+        if let Some(user) = self.user {
+            for field in ["runAsUser", "runAsGroup"] {
+                pod["securityContext"][field] = json!(user);
+                pod["containers"][0]["securityContext"][field] = json!(user);
+            }
+        }
+        if let Some(policy) = &self.pull_policy {
+            pod["containers"][0]["imagePullPolicy"] = json!(policy);
+        }
+        if !self.pull_secrets.is_empty() {
+            let secrets = self.pull_secrets.iter();
+            pod["imagePullSecrets"] = secrets.map(|name| json!({"name": name})).collect();
+        }
+    }
+}
+
+/// The names of a Gateway's objects.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct ObjectNames {
+    namespace: String,
+    common: String,
+    account: String,
+}
+
+impl ObjectNames {
+    pub(super) fn new(gateway: &kinds::Gateway) -> Self {
+        let meta = &gateway.metadata;
+        let name = meta.name.clone().unwrap_or_default();
+        let annotated = |key| annotation(meta, key).filter(|name| !name.is_empty());
+        let common = annotated(wellknown::GATEWAY_NAME_OVERRIDE).map_or(name, str::to_owned);
+        Self {
+            namespace: meta.namespace.clone().unwrap_or_default(),
+            account: annotated(wellknown::GATEWAY_SERVICE_ACCOUNT)
+                .unwrap_or(&common)
+                .to_owned(),
+            common,
+        }
+    }
+
+    pub(super) fn key(&self, kind: Kind) -> ObjectKey {
+        let name = match kind {
+            Kind::ServiceAccount => &self.account,
+            _ => &self.common,
+        };
+        ObjectKey::namespaced(kind, self.namespace.as_str(), name.as_str())
+    }
+}
+
+/// Renders a Gateway's objects, dependencies first.
+///
+/// # Errors
+/// A message, if the Gateway or its overlay is invalid.
+pub(super) fn objects(
+    gateway: &kinds::Gateway,
+    settings: &WaypointSettings,
+    network: &str,
+    overlay: &Overlay,
+) -> Result<Vec<(ObjectKey, Value)>, String> {
+    let names = ObjectNames::new(gateway);
+    let common = CommonMetadata::new(gateway, network);
+    let mut workload = deployment(gateway, &common, settings, &names);
+    settings
+        .pods
+        .apply(&mut workload["spec"]["template"]["spec"]);
+    let mut objects = vec![
+        (Kind::ServiceAccount, "v1", account(&common)),
+        (Kind::Deployment, "apps/v1", workload),
+        (Kind::Service, "v1", service(gateway, &common)?),
+    ];
+    for kind in optional_kinds(overlay) {
+        objects.push(match kind {
+            Kind::HorizontalPodAutoscaler => (kind, "autoscaling/v2", autoscaler(&common, &names)),
+            _ => (kind, "policy/v1", disruption_budget(&common)),
+        });
+    }
+    let owner = json!([{
+        "apiVersion": "gateway.networking.k8s.io/v1", "kind": "Gateway",
+        "name": gateway.metadata.name, "uid": gateway.metadata.uid,
+    }]);
+    let finish = |(kind, version, mut object): (Kind, &str, Value)| {
+        let key = names.key(kind);
+        object["apiVersion"] = json!(version);
+        object["kind"] = json!(kind.as_str());
+        for patch in overlay.patches(kind) {
+            merge(&mut object, patch);
+        }
+        // An overlay may not change the object's identity or ownership.
+        let meta = &mut object["metadata"];
+        meta["name"] = json!(key.name);
+        meta["namespace"] = json!(key.namespace);
+        meta["ownerReferences"] = owner.clone();
+        meta["labels"][MANAGED_LABEL.0] = json!(MANAGED_LABEL.1);
+        (key, object)
+    };
+    Ok(objects.into_iter().map(finish).collect())
+}
+
+/// The task that creates the waypoint GatewayClass.
+pub(super) fn class(object: ObjectKey) -> WriteTask {
+    let body = json!({
+        "apiVersion": "gateway.networking.k8s.io/v1", "kind": "GatewayClass",
+        "metadata": {"name": object.name},
+        "spec": {
+            "controllerName": wellknown::MESH_CONTROLLER,
+            "description": "Proxies for the services and workloads that ask for a waypoint",
+        },
+    });
+    WriteTask::Apply { object, body }
+}
+
+/// The kinds that are created only if the overlay has a patch for them.
+pub(super) const OPTIONAL_KINDS: [Kind; 2] =
+    [Kind::HorizontalPodAutoscaler, Kind::PodDisruptionBudget];
+
+/// The kinds of [`OPTIONAL_KINDS`] that an overlay enables.
+pub(super) fn optional_kinds(overlay: &Overlay) -> impl Iterator<Item = Kind> {
+    OPTIONAL_KINDS
+        .into_iter()
+        .filter(|kind| !overlay.patches(*kind).is_empty())
+}
+
+/// The metadata shared by all objects of a Gateway.
+struct CommonMetadata {
+    gateway: String,
+    network: String,
+    labels: BTreeMap<String, String>,
+    annotations: BTreeMap<String, String>,
+}
+
+impl CommonMetadata {
+    fn new(gateway: &kinds::Gateway, network: &str) -> Self {
+        let meta = &gateway.metadata;
+        let (labels, annotations) = match &gateway.spec.infrastructure {
+            Some(infra) if !(infra.labels.is_empty() && infra.annotations.is_empty()) => {
+                (infra.labels.clone(), infra.annotations.clone())
+            }
+            _ => (
+                meta.labels.clone().unwrap_or_default(),
+                meta.annotations.clone().unwrap_or_default(),
+            ),
+        };
+        let copied = |mut map: BTreeMap<String, String>| {
+            map.retain(|key, _| !NOT_COPIED.iter().any(|prefix| key.starts_with(prefix)));
+            map
+        };
+        let (mut labels, annotations) = (copied(labels), copied(annotations));
+        let name = meta.name.clone().unwrap_or_default();
+        let own_network = meta
+            .labels
+            .as_ref()
+            .and_then(|labels| labels.get(wellknown::NETWORK));
+        let network = own_network.map_or(network, String::as_str).to_owned();
+        labels.insert(MANAGED_LABEL.0.to_owned(), MANAGED_LABEL.1.to_owned());
+        labels.insert(wellknown::GATEWAY_NAME.to_owned(), name.clone());
+        labels.insert(
+            CLASS_NAME.to_owned(),
+            gateway.spec.gateway_class_name.clone(),
+        );
+        if !network.is_empty() {
+            labels.insert(wellknown::NETWORK.to_owned(), network.clone());
+        }
+        Self {
+            gateway: name,
+            network,
+            labels,
+            annotations,
+        }
+    }
+
+    fn metadata(&self) -> Value {
+        json!({"labels": self.labels, "annotations": self.annotations})
+    }
+}
+
+fn account(common: &CommonMetadata) -> Value {
+    json!({ "metadata": common.metadata() })
+}
+
+fn autoscaler(common: &CommonMetadata, names: &ObjectNames) -> Value {
+    json!({
+        "metadata": common.metadata(),
+        "spec": {"scaleTargetRef": {
+            "apiVersion": "apps/v1", "kind": "Deployment", "name": names.common,
+        }},
+    })
+}
+
+fn disruption_budget(common: &CommonMetadata) -> Value {
+    json!({
+        "metadata": common.metadata(),
+        "spec": {"selector": {"matchLabels": { wellknown::GATEWAY_NAME: common.gateway }}},
+    })
+}
+
+fn service(gateway: &kinds::Gateway, common: &CommonMetadata) -> Result<Value, String> {
+    let requested = annotation(&gateway.metadata, wellknown::SERVICE_TYPE);
+    let kind = match requested.unwrap_or("ClusterIP") {
+        kind @ ("ClusterIP" | "NodePort" | "LoadBalancer") => kind,
+        other => {
+            return Err(format!(
+                "annotation {}: {other:?} is not one of ClusterIP, NodePort, LoadBalancer",
+                wellknown::SERVICE_TYPE
+            ));
+        }
+    };
+    let mut ports = vec![json!({
+        "name": "status-port", "port": STATUS_PORT, "targetPort": STATUS_PORT, "protocol": "TCP",
+        "appProtocol": "tcp",
+    })];
+    let listener = gateway
+        .spec
+        .listeners
+        .iter()
+        .find(|listener| is_hbone(listener));
+    ports.push(json!({
+        "name": listener.map_or("mesh", |listener| listener.name.as_str()), "port": HBONE_PORT,
+        "targetPort": HBONE_PORT, "protocol": "TCP", "appProtocol": "all",
+    }));
+    let mut metadata = common.metadata();
+    metadata["annotations"][wellknown::TRAFFIC_DISTRIBUTION] = json!("PreferClose");
+    let mut service = json!({
+        "metadata": metadata,
+        "spec": {
+            "type": kind, "ipFamilyPolicy": "PreferDualStack", "ports": ports,
+            "selector": { wellknown::GATEWAY_NAME: common.gateway },
+        },
+    });
+    if let Some(ip) = requested_ip(gateway).filter(|_| kind == "LoadBalancer") {
+        service["spec"]["loadBalancerIP"] = json!(ip);
+    }
+    Ok(service)
+}
+
+/// The one IP address in `spec.addresses`. As in Istio, only a Service of type LoadBalancer uses it.
+pub(super) fn requested_ip(gateway: &kinds::Gateway) -> Option<IpAddr> {
+    let [address] = &gateway.spec.addresses[..] else {
+        return None;
+    };
+    let is_ip = matches!(address.address_type.as_deref(), None | Some("IPAddress"));
+    address.value.parse().ok().filter(|_| is_ip)
+}
+
+/// Whether this is the HBONE listener, the only one that a waypoint serves.
+pub(super) fn is_hbone(listener: &kinds::Listener) -> bool {
+    listener.protocol == "HBONE" && listener.port == HBONE_PORT
+}
+
+fn deployment(
+    gateway: &kinds::Gateway,
+    common: &CommonMetadata,
+    settings: &WaypointSettings,
+    names: &ObjectNames,
+) -> Value {
+    let mut labels = common.labels.clone();
+    // A waypoint is neither captured by ztunnel nor injected with a sidecar.
+    for (key, value) in [
+        ("istio.io/dataplane-mode", "none"),
+        ("sidecar.istio.io/inject", "false"),
+        (wellknown::CANONICAL_NAME[0], common.gateway.as_str()),
+        (wellknown::CANONICAL_REVISION[0], "latest"),
+    ] {
+        labels.insert(key.to_owned(), value.to_owned());
+    }
+    let mut annotations = common.annotations.clone();
+    for (key, value) in [
+        ("prometheus.io/scrape", "true"),
+        ("prometheus.io/port", "15020"),
+        ("prometheus.io/path", "/stats/prometheus"),
+        (
+            wellknown::REVISION,
+            settings.revisions.first().map_or("", String::as_str),
+        ),
+    ] {
+        annotations.insert(key.to_owned(), value.to_owned());
+    }
+    json!({
+        "metadata": common.metadata(),
+        "spec": {
+            "selector": {"matchLabels": { wellknown::GATEWAY_NAME: gateway.metadata.name }},
+            "template": {
+                "metadata": {"labels": labels, "annotations": annotations},
+                "spec": {
+                    "serviceAccountName": names.account,
+                    // It uses only the projected token below, for the control plane.
+                    "automountServiceAccountToken": false,
+                    "terminationGracePeriodSeconds": GRACE_PERIOD_SECS,
+                    "securityContext": {
+                        "runAsNonRoot": true, "seccompProfile": {"type": "RuntimeDefault"},
+                    },
+                    "containers": [container(common, settings)],
+                    "volumes": [
+                        {"name": "roots", "configMap": {"name": "istio-ca-root-cert"}},
+                        {"name": "token", "projected": {"sources": [{"serviceAccountToken": {
+                            "audience": "istio-ca", "expirationSeconds": 43200, "path": "istio-token",
+                        }}]}},
+                    ],
+                },
+            },
+        },
+    })
+}
+
+fn container(common: &CommonMetadata, settings: &WaypointSettings) -> Value {
+    let literal = [
+        ("GATEWAY_NAME", common.gateway.as_str()),
+        ("CA_ADDRESS", &settings.control_plane),
+        ("XDS_ADDRESS", &settings.control_plane),
+        ("CA_ROOT_CA", &format!("{ROOTS_DIR}/root-cert.pem")),
+        ("XDS_ROOT_CA", &format!("{ROOTS_DIR}/root-cert.pem")),
+        ("AUTH_TOKEN", &format!("{TOKENS_DIR}/istio-token")),
+        ("TRUST_DOMAIN", &settings.trust_domain),
+        ("NETWORK", &common.network),
+        ("ISTIO_META_CLUSTER_ID", &settings.cluster_id),
+        (
+            "TERMINATION_GRACE_PERIOD_SECONDS",
+            &GRACE_PERIOD_SECS.to_string(),
+        ),
+        ("RUST_LOG", "info"),
+        ("RUST_BACKTRACE", "1"),
+        ("LOG_FORMAT", "json"),
+    ]
+    .map(|(name, value)| json!({"name": name, "value": value}));
+    let downward_api = [
+        ("POD_NAME", "metadata.name"),
+        ("POD_NAMESPACE", "metadata.namespace"),
+        ("NODE_NAME", "spec.nodeName"),
+        ("INSTANCE_IP", "status.podIP"),
+        ("SERVICE_ACCOUNT", "spec.serviceAccountName"),
+    ]
+    .map(|(name, path)| json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}}));
+    let env: Vec<Value> = literal.into_iter().chain(downward_api).collect();
+    let ready = json!({"path": "/healthz/ready", "port": STATUS_PORT});
+    json!({
+        "name": "istio-proxy", "image": settings.pods.image, "args": ["proxy", "waypoint"], "env": env,
+        "ports": [
+            {"name": "metrics", "containerPort": METRICS_PORT, "protocol": "TCP"},
+            {"name": "status-port", "containerPort": STATUS_PORT, "protocol": "TCP"},
+        ],
+        "startupProbe": {"httpGet": ready, "periodSeconds": 1, "timeoutSeconds": 1, "failureThreshold": 30},
+        "readinessProbe": {"httpGet": ready, "periodSeconds": 15, "timeoutSeconds": 1, "failureThreshold": 4},
+        "resources": {
+            "requests": {"cpu": "100m", "memory": "128Mi"}, "limits": {"cpu": "2", "memory": "1Gi"},
+        },
+        "securityContext": {
+            "runAsNonRoot": true, "privileged": false,
+            "allowPrivilegeEscalation": false, "readOnlyRootFilesystem": true,
+            "capabilities": {"drop": ["ALL"]},
+        },
+        "volumeMounts": [
+            {"name": "roots", "mountPath": ROOTS_DIR, "readOnly": true},
+            {"name": "token", "mountPath": TOKENS_DIR, "readOnly": true},
+        ],
+    })
+}

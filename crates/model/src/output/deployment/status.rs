@@ -1,0 +1,304 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Computes the status of Gateways and GatewayClasses. An unchanged status is not written again. Pure.
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
+use kinds::ObjectKey;
+use serde_json::{Value, json};
+
+use super::plan::is_hbone;
+use super::state::WriteTask;
+use crate::status::{Condition, Verdict};
+
+const ACCEPTED: &str = "Accepted";
+const PROGRAMMED: &str = "Programmed";
+const RESOLVED_REFS: &str = "ResolvedRefs";
+const CONFLICTED: &str = "Conflicted";
+const INVALID_LISTENER: &str = "a waypoint has a single listener: port 15008, protocol HBONE";
+
+/// The features that the mesh conformance tests select by, in the ascending order that GEP-2162 requires.
+const SUPPORTED_FEATURES: [&str; 16] = [
+    "GRPCRoute",
+    "HTTPRoute",
+    "HTTPRoute303RedirectStatusCode",
+    "HTTPRoute307RedirectStatusCode",
+    "HTTPRoute308RedirectStatusCode",
+    "HTTPRouteResponseHeaderModification",
+    "Mesh",
+    "MeshClusterIPMatching",
+    "MeshConsumerRoute",
+    "MeshHTTPRouteBackendRequestHeaderModification",
+    "MeshHTTPRouteNamedRouteRule",
+    "MeshHTTPRouteQueryParamMatching",
+    "MeshHTTPRouteRedirectPath",
+    "MeshHTTPRouteRedirectPort",
+    "MeshHTTPRouteRewritePath",
+    "MeshHTTPRouteSchemeRedirect",
+];
+
+/// The result of reconciling a Gateway.
+#[derive(Debug)]
+pub(super) enum GatewayState<'a> {
+    /// Its spec or parameters are invalid.
+    Invalid {
+        reason: &'static str,
+        message: String,
+    },
+    /// An unmanaged object has the name that one of its objects needs.
+    NameConflict(ObjectKey),
+    Valid(GatewayResources<'a>),
+}
+
+/// A Gateway's Service and Deployment.
+#[derive(Debug)]
+pub(super) struct GatewayResources<'a> {
+    pub(super) service: Option<&'a Value>,
+    /// `None` for a manual deployment; `Some(None)` if the Deployment does not exist yet.
+    pub(super) deployment: Option<Option<&'a Value>>,
+    /// The name of the Service.
+    pub(super) name: String,
+    pub(super) namespace: String,
+}
+
+impl GatewayResources<'_> {
+    /// Whether a replica is ready or, for a manual deployment, the Service exists.
+    fn is_ready(&self) -> bool {
+        match &self.deployment {
+            None => self.service.is_some(),
+            Some(deployment) => deployment.is_some_and(|deployment| {
+                deployment["status"]["readyReplicas"]
+                    .as_i64()
+                    .unwrap_or_default()
+                    > 0
+            }),
+        }
+    }
+
+    /// The Service's cluster IPs, then its hostname. Empty while the Service has no address.
+    fn addresses(&self, domain: &str) -> Vec<Value> {
+        let Some(service) = self.service else {
+            return Vec::new();
+        };
+        let spec = &service["spec"];
+        let listed = spec["clusterIPs"].as_array().into_iter().flatten();
+        let mut cluster_ips: Vec<&str> = listed.filter_map(Value::as_str).collect();
+        if cluster_ips.is_empty() {
+            cluster_ips.extend(spec["clusterIP"].as_str().filter(|ip| !ip.is_empty()));
+        }
+        if cluster_ips.is_empty() {
+            return Vec::new();
+        }
+        let host = format!("{}.{}.svc.{domain}", self.name, self.namespace);
+        let ips = cluster_ips.into_iter().filter(|ip| *ip != "None");
+        ips.map(|ip| json!({"type": "IPAddress", "value": ip}))
+            .chain([json!({"type": "Hostname", "value": host})])
+            .collect()
+    }
+}
+
+fn condition(
+    kind: &'static str,
+    verdict: Verdict,
+    reason: &'static str,
+    message: impl Into<String>,
+) -> Condition {
+    Condition {
+        kind,
+        verdict,
+        reason,
+        message: message.into(),
+    }
+}
+
+fn satisfied(kind: &'static str) -> Condition {
+    condition(kind, Verdict::True, kind, "")
+}
+
+pub(super) fn gateway_status(
+    key: &ObjectKey,
+    gateway: &kinds::Gateway,
+    state: &GatewayState<'_>,
+    domain: &str,
+    now: Timestamp,
+) -> Option<WriteTask> {
+    let empty = kinds::GatewayStatus::default();
+    let current = gateway.status.as_ref().unwrap_or(&empty);
+    // Assigned addresses are kept, so that services stay bound to a waypoint that is temporarily down.
+    let assigned: Vec<Value> = current
+        .addresses
+        .iter()
+        .map(|address| json!(address))
+        .collect();
+    let (accepted, programmed, addresses) = match state {
+        GatewayState::Invalid { reason, message } => (
+            condition(ACCEPTED, Verdict::False, reason, message),
+            condition(
+                PROGRAMMED,
+                Verdict::False,
+                "Invalid",
+                "the Gateway is not accepted",
+            ),
+            assigned,
+        ),
+        GatewayState::NameConflict(object) => {
+            let message = format!("{object} already exists and is not managed by this Gateway");
+            (
+                satisfied(ACCEPTED),
+                condition(PROGRAMMED, Verdict::False, "Invalid", message),
+                assigned,
+            )
+        }
+        GatewayState::Valid(resources) => {
+            let addresses = if resources.is_ready() || !assigned.is_empty() {
+                resources.addresses(domain)
+            } else {
+                Vec::new()
+            };
+            let addresses = if addresses.is_empty() {
+                assigned
+            } else {
+                addresses
+            };
+            let programmed = match (resources.service, addresses.is_empty()) {
+                (Some(_), false) => satisfied(PROGRAMMED),
+                (None, _) if resources.deployment.is_none() => {
+                    let message = format!(
+                        "Service {}/{} not found",
+                        resources.namespace, resources.name
+                    );
+                    condition(PROGRAMMED, Verdict::False, "AddressNotUsable", message)
+                }
+                _ => {
+                    let message = "no waypoint replica is ready yet";
+                    condition(PROGRAMMED, Verdict::False, "AddressNotAssigned", message)
+                }
+            };
+            (satisfied(ACCEPTED), programmed, addresses)
+        }
+    };
+    let valid_listeners = matches!(&gateway.spec.listeners[..], [only] if is_hbone(only));
+    let accepted = if accepted.verdict == Verdict::True && !valid_listeners {
+        condition(
+            ACCEPTED,
+            Verdict::True,
+            "ListenersNotValid",
+            INVALID_LISTENER,
+        )
+    } else {
+        accepted
+    };
+    let is_programmed = programmed.verdict == Verdict::True;
+    let generation = gateway.metadata.generation;
+    let listeners = gateway.spec.listeners.iter().map(|spec| {
+        let desired = listener(is_hbone(spec), is_programmed);
+        let before = current
+            .listeners
+            .iter()
+            .find(|before| before["name"] == spec.name.as_str());
+        let before = before.map_or(&Value::Null, |before| &before["conditions"]);
+        let before: Vec<kinds::Condition> =
+            serde_json::from_value(before.clone()).unwrap_or_default();
+        json!({
+            "name": spec.name, "attachedRoutes": 0, "supportedKinds": [],
+            "conditions": to_api(&desired, &before, generation, now),
+        })
+    });
+    let conditions = [accepted, programmed, satisfied(RESOLVED_REFS)];
+    let conditions = to_api(&conditions, &current.conditions, generation, now);
+    let listeners: Vec<Value> = listeners.collect();
+    let unchanged = contains_all(&current.conditions, &conditions)
+        && current.listeners == listeners
+        && current
+            .addresses
+            .iter()
+            .map(|address| json!(address))
+            .eq(addresses.iter().cloned());
+    (!unchanged).then(|| WriteTask::ApplyStatus {
+        object: key.clone(),
+        body: json!({
+            "apiVersion": "gateway.networking.k8s.io/v1", "kind": "Gateway",
+            "metadata": {"name": key.name, "namespace": key.namespace, "uid": gateway.metadata.uid},
+            "status": {"addresses": addresses, "conditions": conditions, "listeners": listeners},
+        }),
+    })
+}
+
+/// The conditions of a listener.
+fn listener(is_hbone: bool, is_programmed: bool) -> [Condition; 4] {
+    let (accepted, programmed) = match (is_hbone, is_programmed) {
+        (true, true) => (satisfied(ACCEPTED), satisfied(PROGRAMMED)),
+        (true, false) => (
+            satisfied(ACCEPTED),
+            condition(
+                PROGRAMMED,
+                Verdict::False,
+                "Pending",
+                "the Gateway is not programmed",
+            ),
+        ),
+        (false, _) => (
+            condition(
+                ACCEPTED,
+                Verdict::False,
+                "UnsupportedProtocol",
+                INVALID_LISTENER,
+            ),
+            condition(
+                PROGRAMMED,
+                Verdict::False,
+                "Invalid",
+                "the listener is not accepted",
+            ),
+        ),
+    };
+    [
+        accepted,
+        programmed,
+        condition(CONFLICTED, Verdict::False, "NoConflicts", ""),
+        satisfied(RESOLVED_REFS),
+    ]
+}
+
+pub(super) fn class_status(
+    key: &ObjectKey,
+    class: &kinds::GatewayClass,
+    now: Timestamp,
+) -> Option<WriteTask> {
+    let current = class.status.as_ref().map(|status| &status.conditions[..]);
+    let current = current.unwrap_or_default();
+    let message = "waypoints of this class are managed by this control plane";
+    let desired = [condition(ACCEPTED, Verdict::True, ACCEPTED, message)];
+    let conditions = to_api(&desired, current, class.metadata.generation, now);
+    let features = SUPPORTED_FEATURES.map(|name| json!({"name": name}));
+    let status = class.status.as_ref();
+    let has_features = status.is_some_and(|status| status.supported_features == features);
+    (!contains_all(current, &conditions) || !has_features).then(|| WriteTask::ApplyStatus {
+        object: key.clone(),
+        body: json!({
+            "apiVersion": "gateway.networking.k8s.io/v1", "kind": "GatewayClass",
+            "metadata": {"name": key.name, "uid": class.metadata.uid},
+            "status": {"conditions": conditions, "supportedFeatures": features},
+        }),
+    })
+}
+
+/// Converts the desired conditions to the Kubernetes form, keeping the transition times from `current`.
+fn to_api(
+    desired: &[Condition],
+    current: &[kinds::Condition],
+    generation: Option<i64>,
+    now: Timestamp,
+) -> Vec<kinds::Condition> {
+    let convert = |desired: &Condition| {
+        let before = current
+            .iter()
+            .find(|condition| condition.type_ == desired.kind);
+        desired.to_api(before, generation, Time(now))
+    };
+    desired.iter().map(convert).collect()
+}
+
+/// Whether `current` contains all the desired conditions. Other conditions are ignored.
+fn contains_all(current: &[kinds::Condition], desired: &[kinds::Condition]) -> bool {
+    desired.iter().all(|condition| current.contains(condition))
+}

@@ -1,0 +1,130 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The xDS output: the types, keys and versions of resources, and the messages that are built from several input kinds.
+
+pub(crate) mod bypass;
+pub mod describe;
+pub(crate) mod network_gateway;
+pub(crate) mod ports;
+pub(crate) mod service;
+pub(crate) mod workload;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use proto::{
+    ADDRESS_TYPE_URL, AUTHORIZATION_TYPE_URL, CONNECTION_LOGS_TYPE_URL, WAYPOINT_SERVICE_TYPE_URL,
+    WAYPOINT_TYPE_URL,
+};
+use xxhash_rust::xxh64::xxh64;
+
+use crate::object::NamespacedName;
+
+/// The types that are served.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum ResourceType {
+    /// Workloads and services.
+    Address,
+    /// Policies.
+    Authorization,
+    /// Configuration of a whole waypoint. Sent only to that waypoint.
+    Waypoint,
+    /// A waypoint's configuration for one service. Sent only to that waypoint.
+    WaypointService,
+    /// Access log configuration for node proxies.
+    ConnectionLogs,
+}
+
+impl ResourceType {
+    /// All served types.
+    pub const ALL: [Self; 5] = [
+        Self::Address,
+        Self::Authorization,
+        Self::Waypoint,
+        Self::WaypointService,
+        Self::ConnectionLogs,
+    ];
+
+    /// The type that a URL names.
+    pub fn from_url(url: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|kind| kind.url() == url)
+    }
+
+    /// Its URL.
+    pub fn url(self) -> &'static str {
+        match self {
+            Self::Address => ADDRESS_TYPE_URL,
+            Self::Authorization => AUTHORIZATION_TYPE_URL,
+            Self::Waypoint => WAYPOINT_TYPE_URL,
+            Self::WaypointService => WAYPOINT_SERVICE_TYPE_URL,
+            Self::ConnectionLogs => CONNECTION_LOGS_TYPE_URL,
+        }
+    }
+
+    /// Its name in logs and metrics.
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Address => "address",
+            Self::Authorization => "authorization",
+            Self::Waypoint => "waypoint",
+            Self::WaypointService => "waypoint_service",
+            Self::ConnectionLogs => "connection_logs",
+        }
+    }
+}
+
+/// The version of a resource: a hash of its bytes, so that versions survive a restart of the control plane.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ResourceVersion(u64);
+
+impl ResourceVersion {
+    /// The version of these bytes.
+    pub fn from_body(body: &[u8]) -> Self {
+        Self(xxh64(body, 0))
+    }
+}
+
+impl fmt::Display for ResourceVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:x}", self.0)
+    }
+}
+
+/// Uniquely identifies a resource.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ResourceKey {
+    /// Its type.
+    pub kind: ResourceType,
+    /// The waypoint that receives it, or `None` if all clients do.
+    pub waypoint: Option<NamespacedName>,
+    /// Its name.
+    pub name: Arc<str>,
+}
+
+impl ResourceKey {
+    /// Creates a key.
+    pub fn new(
+        kind: ResourceType,
+        waypoint: Option<NamespacedName>,
+        name: impl Into<Arc<str>>,
+    ) -> Self {
+        Self {
+            kind,
+            waypoint,
+            name: name.into(),
+        }
+    }
+}
+
+/// An update or removal of one resource.
+#[derive(Debug, Clone)]
+pub struct ResourceChange {
+    /// The resource that changed.
+    pub key: ResourceKey,
+    /// The serialized resource, or `None` for a removal.
+    pub body: Option<Bytes>,
+}
+
+/// The reason for each rejected resource.
+pub type Rejections = BTreeMap<(ResourceType, String), String>;

@@ -1,0 +1,415 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The main controller loop: applies cluster events to the index, publishes the result to the xDS cache and queues
+//! status updates.
+//!
+//! Events are debounced into batches. Resources are published before status is written, and status writes never delay a
+//! push.
+
+pub mod source;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::{Batch, Client, Event, ObjectKey, Source, StatusWriter};
+use model::NamespacedName;
+use model::index::status::{StatusUpdate, compute_updates};
+use model::index::{Changes, Index};
+use model::input::istio::request_authentication::JwksSource;
+use model::output::xds::ResourceType;
+use ops::health::ReadyHandle;
+use ops::shutdown::DrainSignal;
+use ops::task;
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::Instant;
+
+use crate::clock::now;
+use crate::controllers::ca_bundles::CaBundle;
+use crate::controllers::jwks::{JwksFetcher, JwksUpdate};
+use crate::controllers::leader::Leadership;
+use crate::controllers::status::write_all;
+use crate::controllers::{ca_bundles, jwks};
+use crate::xds::cache::XdsCache;
+use crate::xds::connections::Connections;
+
+/// Debounce: a batch ends after this long without a new event.
+const DEBOUNCE_AFTER: Duration = Duration::from_millis(15);
+/// The longest that an event is debounced. After an idle period of this length, an API server event is applied at once,
+/// because it is atomic and usually comes alone. Directory events are always debounced, because files are written one
+/// by one.
+const DEBOUNCE_MAX: Duration = Duration::from_millis(50);
+/// How long startup waits for JWKS, and again for the CA bundles that policies reference, so that waypoints are not
+/// first sent a configuration without them.
+const INITIAL_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Retry interval for status updates that could not be written, for example on a full disk or while another replica is
+/// the leader.
+const STATUS_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// How often policies are checked for different decisions while an Istio ztunnel is connected.
+const MIXED_ZTUNNELS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The state shared by all components of the control plane.
+#[derive(Debug, Clone)]
+pub struct SharedState {
+    /// The model of the cluster.
+    pub index: Arc<RwLock<Index>>,
+    /// The resources served over xDS.
+    pub xds_cache: Arc<XdsCache>,
+    /// The current problems of the event source, such as invalid manifests.
+    pub source_problems: Arc<RwLock<Vec<cluster::Problem>>>,
+    /// The open xDS streams.
+    pub connections: Arc<Connections>,
+}
+
+/// Applies cluster events to the index until shutdown.
+#[derive(Debug)]
+pub struct Controller {
+    source: Source,
+    state: SharedState,
+    queue: Arc<StatusQueue>,
+    reported: BTreeSet<String>,
+    jwks_sources: watch::Sender<BTreeSet<JwksSource>>,
+    jwks_rx: mpsc::Receiver<JwksUpdate>,
+    /// The CA bundle ConfigMaps to poll from the API server.
+    bundle_names: watch::Sender<BTreeSet<NamespacedName>>,
+    bundles: mpsc::Receiver<(NamespacedName, CaBundle)>,
+}
+
+/// The status writer, and the leadership that decides whether this replica may use it.
+#[derive(Debug, Clone)]
+pub struct StatusSink {
+    pub writer: StatusWriter,
+    pub leadership: Leadership,
+}
+
+/// Work queue of objects whose status may need an update.
+#[derive(Debug, Default)]
+struct StatusQueue {
+    pending: Mutex<BTreeSet<ObjectKey>>,
+    notify: Notify,
+}
+
+impl Controller {
+    /// Spawns the controller loop, the JWKS and CA bundle fetchers, and the status writer.
+    pub fn start(
+        source: Source,
+        state: SharedState,
+        (sink, fetcher): (StatusSink, JwksFetcher),
+        client: Option<Client>,
+        poll_interval: Duration,
+        ready: ReadyHandle,
+        drain: DrainSignal,
+    ) {
+        let queue = Arc::new(StatusQueue::default());
+        let (jwks_sources, sources_rx) = watch::channel(BTreeSet::new());
+        // The controller drains this quickly, and a fetcher can wait.
+        let (jwks_tx, jwks_rx) = mpsc::channel(16);
+        let fetch = jwks::run(sources_rx, jwks_tx, fetcher, drain.clone());
+        task::spawn("JWKS fetcher", fetch);
+        let (bundle_names, names) = watch::channel(BTreeSet::new());
+        let (bundle_tx, bundles) = mpsc::channel(16);
+        if let Some(client) = client {
+            let fetch = ca_bundles::run(names, bundle_tx, client, poll_interval, drain.clone());
+            task::spawn("CA bundles", fetch);
+        }
+        let controller = Self {
+            source,
+            state: state.clone(),
+            queue: Arc::clone(&queue),
+            reported: BTreeSet::new(),
+            jwks_sources,
+            jwks_rx,
+            bundle_names,
+            bundles,
+        };
+        let synced = Arc::new(Notify::new());
+        let running = controller.run(ready, Arc::clone(&synced), drain.clone());
+        task::spawn("controller", running);
+        let writing = write_conditions(state, queue, sink, synced, drain);
+        task::spawn("status writer", writing);
+    }
+
+    async fn run(mut self, ready: ReadyHandle, synced: Arc<Notify>, drain: DrainSignal) {
+        let Some(batch) = self.initial_batch(&drain).await else {
+            return;
+        };
+        let changes = self.state.index.write().apply(batch.events);
+        let jwks_changes = self.initial_jwks().await;
+        let bundle_changes = self.initial_bundles().await;
+        let changes = changes.merge(jwks_changes).merge(bundle_changes);
+        self.publish(changes, batch.problems);
+        let counts = {
+            let tables = self.state.xds_cache.read();
+            let served = tables
+                .waypoints(ResourceType::WaypointService)
+                .map(|(_, table)| table.len())
+                .sum();
+            [
+                tables.table(ResourceType::Address).len(),
+                tables.table(ResourceType::Authorization).len(),
+                served,
+            ]
+        };
+        tracing::info!(
+            addresses = counts[0],
+            authorizations = counts[1],
+            waypoint_services = counts[2],
+            "initial cluster sync complete"
+        );
+        ready.ready();
+        synced.notify_one();
+        let mut published = Instant::now();
+        let mut mixed_check = tokio::time::interval(MIXED_ZTUNNELS_INTERVAL);
+        mixed_check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut mixed_checked = None;
+        loop {
+            let batch = tokio::select! {
+                batch = self.source.next() => batch,
+                Some((source, keys)) = self.jwks_rx.recv() => {
+                    let changes = self.state.index.write().set_jwks(source, keys);
+                    let problems = self.state.source_problems.read().clone();
+                    self.publish(changes, problems);
+                    continue;
+                }
+                Some((name, bundle)) = self.bundles.recv() => {
+                    let changes = self.state.index.write().set_bundle(&name, bundle);
+                    let problems = self.state.source_problems.read().clone();
+                    self.publish(changes, problems);
+                    continue;
+                }
+                rejections = self.state.connections.changed_rejections() => {
+                    let changes = self.state.index.write().set_rejections(&rejections);
+                    let problems = self.state.source_problems.read().clone();
+                    self.publish(changes, problems);
+                    continue;
+                }
+                _ = mixed_check.tick() => {
+                    self.check_mixed_ztunnels(&mut mixed_checked);
+                    continue;
+                }
+                () = drain.requested() => return,
+            };
+            let skip_debounce =
+                self.source.has_atomic_changes() && published.elapsed() >= DEBOUNCE_MAX;
+            let batch = match skip_debounce {
+                true => batch,
+                false => self.debounce(batch).await,
+            };
+            let changes = self.state.index.write().apply(batch.events);
+            self.request_jwks();
+            self.request_bundles();
+            self.publish(changes, batch.problems);
+            published = Instant::now();
+        }
+    }
+
+    /// Collects batches until no security resource of unknown scope can be missing. Until then nothing is published, so
+    /// that proxies keep their configuration. Returns None on shutdown.
+    async fn initial_batch(&mut self, drain: &DrainSignal) -> Option<Batch> {
+        let mut batch = self.source.next().await;
+        if !batch.incomplete {
+            return Some(batch);
+        }
+        tracing::error!(
+            "not ready: a manifest that cannot be read may hold a policy; fix or remove it"
+        );
+        // Only the latest event of each object is kept, however long this takes.
+        let mut objects = BTreeMap::new();
+        loop {
+            for event in mem::take(&mut batch.events) {
+                match event {
+                    Event::Applied(object) => objects.insert(object.key(), object),
+                    Event::Deleted(key) => objects.remove(&key),
+                };
+            }
+            if !batch.incomplete {
+                batch.events = objects.into_values().collect();
+                return Some(batch);
+            }
+            self.report(BTreeSet::new(), &batch.problems);
+            *self.state.source_problems.write() = batch.problems;
+            batch = tokio::select! {
+                batch = self.source.next() => batch,
+                () = drain.requested() => return None,
+            };
+        }
+    }
+
+    /// Marks the policies that a connected Istio ztunnel evaluates differently. `checked` is the generation of the last
+    /// check that found such a ztunnel.
+    fn check_mixed_ztunnels(&mut self, checked: &mut Option<u64>) {
+        let generation = self.state.xds_cache.read().generation();
+        let current = self
+            .state
+            .connections
+            .has_istio_ztunnel()
+            .then_some(generation);
+        if mem::replace(checked, current) == current {
+            return;
+        }
+        let policies = current.map(|_| self.state.index.read().caller_dependent_policies());
+        let changes = self
+            .state
+            .index
+            .write()
+            .set_caller_dependent(policies.unwrap_or_default());
+        let problems = self.state.source_problems.read().clone();
+        self.publish(changes, problems);
+    }
+
+    /// Updates and returns the set of JWKS to fetch.
+    fn request_jwks(&self) -> BTreeSet<JwksSource> {
+        let sources = self.state.index.write().jwks_sources();
+        self.jwks_sources.send_if_modified(|current| {
+            let changed = *current != sources;
+            if changed {
+                current.clone_from(&sources);
+            }
+            changed
+        });
+        sources
+    }
+
+    /// Waits until each JWKS fetch has succeeded or failed, for at most [`INITIAL_FETCH_TIMEOUT`].
+    async fn initial_jwks(&mut self) -> Changes {
+        let mut missing = self.request_jwks();
+        let mut changes = Changes::default();
+        let deadline = Instant::now() + INITIAL_FETCH_TIMEOUT;
+        while !missing.is_empty() {
+            match tokio::time::timeout_at(deadline, self.jwks_rx.recv()).await {
+                Ok(Some((source, keys))) => {
+                    missing.remove(&source);
+                    let update = self.state.index.write().set_jwks(source, keys);
+                    changes = changes.merge(update);
+                }
+                Ok(None) | Err(_) => break,
+            }
+        }
+        changes
+    }
+
+    /// Updates and returns the set of CA bundle ConfigMaps to poll.
+    fn request_bundles(&self) -> BTreeSet<NamespacedName> {
+        let names = self.state.index.read().referenced_bundles();
+        self.bundle_names.send_if_modified(|current| {
+            let changed = *current != names;
+            if changed {
+                current.clone_from(&names);
+            }
+            changed
+        });
+        names
+    }
+
+    /// Waits until each CA bundle has been read from the API server, for at most [`INITIAL_FETCH_TIMEOUT`].
+    async fn initial_bundles(&mut self) -> Changes {
+        let mut missing = self.request_bundles();
+        let mut changes = Changes::default();
+        let deadline = Instant::now() + INITIAL_FETCH_TIMEOUT;
+        while !missing.is_empty() {
+            match tokio::time::timeout_at(deadline, self.bundles.recv()).await {
+                Ok(Some((name, bundle))) => {
+                    missing.remove(&name);
+                    let update = self.state.index.write().set_bundle(&name, bundle);
+                    changes = changes.merge(update);
+                }
+                Ok(None) | Err(_) => break,
+            }
+        }
+        changes
+    }
+
+    /// Extends `batch` with the events that arrive within the debounce window.
+    async fn debounce(&mut self, mut batch: Batch) -> Batch {
+        let max_deadline = Instant::now() + DEBOUNCE_MAX;
+        loop {
+            let deadline = max_deadline.min(Instant::now() + DEBOUNCE_AFTER);
+            match tokio::time::timeout_at(deadline, self.source.next()).await {
+                Ok(next) => {
+                    batch.events.append(next.events);
+                    batch.problems = next.problems;
+                }
+                Err(_) => return batch,
+            }
+        }
+    }
+
+    fn publish(&mut self, changes: Changes, source_problems: Vec<cluster::Problem>) {
+        tracing::debug!(
+            resources = changes.resources.len(),
+            "applied cluster changes"
+        );
+        self.state.xds_cache.publish(changes.resources);
+        let problems = {
+            let index = self.state.index.read();
+            let problems = index
+                .problems()
+                .map(|(object, problem)| format!("{object}: {problem}"));
+            problems.collect::<BTreeSet<String>>()
+        };
+        self.report(problems, &source_problems);
+        *self.state.source_problems.write() = source_problems;
+        if !changes.conditions.is_empty() {
+            self.queue.pending.lock().extend(changes.conditions);
+            self.queue.notify.notify_one();
+        }
+    }
+
+    /// Logs each problem once, when it appears, and updates the gauge.
+    fn report(&mut self, mut problems: BTreeSet<String>, source_problems: &[cluster::Problem]) {
+        let serious = source_problems
+            .iter()
+            .filter(|p| p.severity != cluster::Severity::Info);
+        problems.extend(serious.map(ToString::to_string));
+        for problem in problems.difference(&self.reported) {
+            tracing::warn!(problem, "invalid object");
+        }
+        let count = u32::try_from(problems.len()).unwrap_or(u32::MAX);
+        metrics::gauge!("culvert_config_problems").set(f64::from(count));
+        self.reported = problems;
+    }
+}
+
+async fn write_conditions(
+    state: SharedState,
+    queue: Arc<StatusQueue>,
+    sink: StatusSink,
+    synced: Arc<Notify>,
+    drain: DrainSignal,
+) {
+    synced.notified().await;
+    let StatusSink { writer, leadership } = sink;
+    let (index, cleaner) = (Arc::clone(&state.index), writer.clone());
+    let retained = tokio::task::spawn_blocking(move || {
+        cleaner.retain(|object| index.read().status_target(object).is_some())
+    });
+    if let Ok(Err(error)) = retained.await {
+        tracing::warn!(%error, "failed to remove stale status conditions");
+    }
+    let mut failed = BTreeSet::new();
+    loop {
+        tokio::select! {
+            () = queue.notify.notified() => {}
+            () = tokio::time::sleep(STATUS_RETRY_INTERVAL), if !failed.is_empty() => {}
+            () = drain.requested() => return,
+        }
+        queue.pending.lock().append(&mut failed);
+        let objects = mem::take(&mut *queue.pending.lock());
+        if !leadership.is_held() {
+            // A deleted object took its status with it. Dropping it bounds the queue on a non-leader.
+            let index = state.index.read();
+            failed = objects;
+            failed.retain(|object| index.status_target(object).is_some());
+            continue;
+        }
+        let updates: Vec<StatusUpdate> = compute_updates(&state.index.read(), &objects, now());
+        if updates.is_empty() {
+            continue;
+        }
+        let (writer, leadership) = (writer.clone(), leadership.clone());
+        // The runtime reports a panic in there; the next change retries.
+        let result = tokio::task::spawn_blocking(move || write_all(&writer, &leadership, &updates));
+        failed.append(&mut result.await.unwrap_or_default());
+    }
+}

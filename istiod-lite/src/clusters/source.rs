@@ -1,0 +1,189 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The cluster backend, an API server or a manifest directory: the source of events and the destination of status
+//! writes.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use cluster::{
+    Api, Client, Connection, Directory, Event, Kind, Object, Source, StatusWriter, WatchSpec,
+};
+use model::input::istio::mesh_config;
+use model::input::istio::mesh_config::MeshConfig;
+use model::installation::Installation;
+use model::wellknown;
+use ops::shutdown::DrainSignal;
+use tokio::task::JoinHandle;
+
+use crate::api_reads;
+use crate::config::SourceConfig;
+use crate::controllers::leader;
+use crate::controllers::leader::Leadership;
+use crate::controllers::status::field_manager;
+
+/// The subdirectory of the state directory that keeps the last valid version of each manifest file.
+const SAVED_MANIFESTS: &str = "last-valid-manifests";
+
+/// The backend that stores the cluster's objects.
+#[derive(Debug)]
+pub enum ClusterBackend {
+    /// A directory of manifests.
+    Directory(PathBuf),
+    /// An API server, which may not be reachable yet.
+    ApiServer {
+        /// Used for watches.
+        connection: Connection,
+        /// Used for single reads and writes.
+        client: Client,
+    },
+}
+
+impl ClusterBackend {
+    /// Loads the connection settings.
+    ///
+    /// # Errors
+    /// If the kubeconfig is invalid, or if there is none and the process is not in a pod.
+    pub async fn open(config: &SourceConfig) -> anyhow::Result<Self> {
+        let kubeconfig = match config {
+            SourceConfig::Directory(path) => return Ok(Self::Directory(path.clone())),
+            SourceConfig::Kubernetes(kubeconfig) => kubeconfig,
+        };
+        let connection = Connection::open(kubeconfig.as_deref()).await?;
+        let client = connection.client()?;
+        Ok(Self::ApiServer { connection, client })
+    }
+
+    /// Starts watching the objects that the index needs. The last valid version of each manifest file is kept under
+    /// `state`.
+    ///
+    /// # Errors
+    /// If the directory cannot be read.
+    pub fn source(&self, installation: &Installation, state: &Path) -> anyhow::Result<Source> {
+        Ok(match self {
+            Self::Directory(path) => Directory::open_persistent(path, state.join(SAVED_MANIFESTS))?,
+            Self::ApiServer { connection, .. } => Api::open(connection, watch_specs(installation))?,
+        })
+    }
+
+    /// Reads the mesh configuration once, for the keys that take effect at startup. Waits for the API server. Invalid
+    /// YAML counts as absent; the index reports it.
+    ///
+    /// # Errors
+    /// If the directory cannot be read.
+    pub async fn mesh_config(
+        &self,
+        installation: &Installation,
+        state: &Path,
+    ) -> anyhow::Result<MeshConfig> {
+        let names = installation.mesh_config_maps();
+        let mut configs = BTreeMap::new();
+        if let Some(client) = self.client() {
+            for name in &names {
+                if let Some(object) =
+                    api_reads::read(installation, &client, "configmaps", name).await
+                {
+                    configs.insert(
+                        name.clone(),
+                        mesh_config::parse_startup_keys(&serde_json::from_value(object)?),
+                    );
+                }
+            }
+        } else {
+            for event in self.source(installation, state)?.next().await.events {
+                if let Event::Applied(object) = &event
+                    && let Object::ConfigMap(config) = object
+                    && object.namespace() == installation.namespace
+                    && names.iter().any(|name| name == object.name())
+                {
+                    configs.insert(
+                        object.name().to_owned(),
+                        mesh_config::parse_startup_keys(config),
+                    );
+                }
+            }
+        }
+        let first = names.iter().find_map(|name| configs.remove(name)?);
+        Ok(first.unwrap_or_default())
+    }
+
+    /// Creates the status writer for these revisions. Call it within the runtime that will do the writes.
+    ///
+    /// # Errors
+    /// If the revision does not give a valid field manager name.
+    pub fn status_writer(&self, revisions: &[String]) -> anyhow::Result<StatusWriter> {
+        let manager = field_manager(revisions);
+        let writer = match self {
+            Self::Directory(path) => StatusWriter::new(path, &manager),
+            Self::ApiServer { client, .. } => StatusWriter::to_server(client.clone(), &manager),
+        };
+        writer.with_context(|| format!("revision {revisions:?}"))
+    }
+
+    /// Starts additional watches. Returns `None` without an API server.
+    ///
+    /// # Errors
+    /// If the watch thread cannot be spawned.
+    pub fn watch(
+        &self,
+        specs: impl IntoIterator<Item = WatchSpec>,
+    ) -> anyhow::Result<Option<(Source, Client)>> {
+        Ok(match self {
+            Self::Directory(_) => None,
+            Self::ApiServer { connection, client } => {
+                Some((Api::open(connection, specs)?, client.clone()))
+            }
+        })
+    }
+
+    /// Starts leader election. With a manifest directory this replica is always the leader.
+    pub fn leadership(
+        &self,
+        installation: &Installation,
+        replica: &str,
+        times: leader::LeaseTimes,
+        drain: DrainSignal,
+    ) -> (Leadership, Option<JoinHandle<()>>) {
+        match self.client() {
+            None => (Leadership::single_replica(), None),
+            Some(client) => {
+                let (leadership, election) =
+                    leader::campaign(client, installation, replica, times, drain);
+                (leadership, Some(election))
+            }
+        }
+    }
+
+    /// The API server client, if there is an API server.
+    pub fn client(&self) -> Option<Client> {
+        match self {
+            Self::Directory(_) => None,
+            Self::ApiServer { client, .. } => Some(client.clone()),
+        }
+    }
+}
+
+/// The watches that the index needs, metadata-only where that is enough.
+fn watch_specs(installation: &Installation) -> impl Iterator<Item = WatchSpec> {
+    let kinds = Kind::ALL.iter().chain(Kind::ADVISORY);
+    kinds.filter_map(move |kind| match kind {
+        kind if kind.is_advisory() && kind.is_istio() => Some(WatchSpec::metadata(*kind)),
+        Kind::Namespace | Kind::Node => Some(WatchSpec::metadata(*kind)),
+        // A mesh route may reference a Service in any namespace; only Gateways would need ReferenceGrants.
+        Kind::ServiceAccount
+        | Kind::Deployment
+        | Kind::HorizontalPodAutoscaler
+        | Kind::PodDisruptionBudget
+        | Kind::ReferenceGrant => None,
+        // A field selector cannot name two objects.
+        Kind::ConfigMap if installation.revision.is_some() => {
+            Some(WatchSpec::all(*kind).in_namespace(&installation.namespace))
+        }
+        Kind::ConfigMap => {
+            let (namespace, name) = (&installation.namespace, wellknown::MESH_CONFIG);
+            let fields = format!("metadata.namespace={namespace},metadata.name={name}");
+            Some(WatchSpec::all(*kind).with_fields(fields))
+        }
+        kind => Some(WatchSpec::all(*kind)),
+    })
+}

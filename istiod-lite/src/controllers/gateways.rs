@@ -1,0 +1,183 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Waypoint deployment controller. For each Gateway of class `istio-waypoint` it maintains, by server-side apply, a
+//! Deployment, a Service, a ServiceAccount, an optional HorizontalPodAutoscaler and PodDisruptionBudget, and the
+//! Gateway's status. It creates the GatewayClass if it is missing. Modified or deleted objects are restored; the
+//! Gateway owns them, so they are garbage-collected with it. Only the leader writes. While an istiod is live, only
+//! Gateways labelled with our revision are managed.
+//!
+//! [`model::output::deployment`] decides what to write.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::{Client, Kind, ObjectKey, RequestError, Source, WatchSpec};
+use http::{Request, header};
+use model::index::Index;
+use model::output::deployment::{CLASS, MANAGED_LABEL, Reconciler, WaypointSettings, WriteTask};
+use model::wellknown;
+use ops::shutdown::DrainSignal;
+use parking_lot::RwLock;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use crate::api_reads::get;
+use crate::clock::now;
+use crate::controllers::istiod_detector::IstiodDetector;
+use crate::controllers::leader::Leadership;
+
+/// Istio's field manager for these objects, so that field ownership survives a migration in either direction.
+const FIELD_MANAGER: &str = "istio.io/gateway-controller";
+/// How often to reconcile without an event, which retries failed writes.
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(2);
+/// How often to poll the objects that are not watched: ConfigMaps and Services that Gateways reference.
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The watches that the controller needs.
+pub(crate) fn watch_specs(root_namespace: &str) -> [WatchSpec; 9] {
+    let selector = format!("{}={}", MANAGED_LABEL.0, MANAGED_LABEL.1);
+    let managed = |spec: WatchSpec| spec.with_labels(selector.clone());
+    [
+        WatchSpec::metadata(Kind::Namespace),
+        WatchSpec::all(Kind::ConfigMap)
+            .in_namespace(root_namespace)
+            .with_labels(format!("{}={}", wellknown::CLASS_DEFAULTS, CLASS)),
+        WatchSpec::all(Kind::GatewayClass),
+        WatchSpec::all(Kind::Gateway),
+        managed(WatchSpec::all(Kind::Service)),
+        managed(WatchSpec::all(Kind::Deployment)),
+        managed(WatchSpec::all(Kind::HorizontalPodAutoscaler)),
+        managed(WatchSpec::all(Kind::PodDisruptionBudget)),
+        managed(WatchSpec::metadata(Kind::ServiceAccount)),
+    ]
+}
+
+/// Runs the reconcile loop until the drain. `source` yields the events of [`watch_specs`].
+pub(crate) async fn run(
+    mut source: Source,
+    client: Client,
+    settings: WaypointSettings,
+    (leadership, istiod): (Leadership, IstiodDetector),
+    index: Arc<RwLock<Index>>,
+    drain: DrainSignal,
+) {
+    let mut state = Reconciler::new(settings);
+    state.apply_batch(source.next().await);
+    let mut failing = BTreeSet::new();
+    let mut reported = Vec::new();
+    let mut last_poll: Option<Instant> = None;
+    loop {
+        if state.set_istiod(istiod.presence()) {
+            last_poll = None;
+        }
+        state.discover(|namespace| index.read().discovers(namespace));
+        let unmanaged = state.unmanaged();
+        if unmanaged != reported {
+            index.write().set_unmanaged(unmanaged.clone());
+            reported = unmanaged;
+        }
+        if leadership.is_held() {
+            let poll = last_poll.is_none_or(|at| at.elapsed() > POLL_INTERVAL);
+            if poll {
+                last_poll = Some(Instant::now());
+            }
+            for object in state.lookups(poll) {
+                let found = get(&client, &path(&object)).await;
+                record_result(&mut failing, &object, found.as_ref().err());
+                if let Ok(found) = found {
+                    state.cache_lookup(object, found);
+                }
+            }
+            let tasks = state.reconcile(now(), poll);
+            if !tasks.is_empty() {
+                // The drift may have been caused by an istiod that has just started.
+                istiod.refresh().await;
+                if state.set_istiod(istiod.presence()) {
+                    last_poll = None;
+                    continue;
+                }
+            }
+            for task in tasks {
+                if !leadership.is_held() {
+                    break;
+                }
+                let result = execute(&client, &task).await;
+                record_result(&mut failing, task.object(), result.as_ref().err());
+                if let Ok(Some(updated)) = result {
+                    state.cache_write(task, updated);
+                }
+            }
+        }
+        tokio::select! {
+            batch = source.next() => state.apply_batch(batch),
+            () = tokio::time::sleep(RECONCILE_INTERVAL) => {}
+            () = drain.requested() => return,
+        }
+    }
+}
+
+/// Counts each failure, and logs it once per object until a request succeeds.
+fn record_result(
+    failing: &mut BTreeSet<ObjectKey>,
+    object: &ObjectKey,
+    error: Option<&RequestError>,
+) {
+    let Some(error) = error else {
+        failing.remove(object);
+        return;
+    };
+    metrics::counter!("culvert_waypoint_write_failures_total").increment(1);
+    if failing.insert(object.clone()) {
+        tracing::warn!(%object, %error, "failed to read or write waypoint resource");
+    }
+}
+
+/// Executes a task and returns the resulting object. `None` if the object was deleted or replaced; the next reconcile
+/// handles that.
+async fn execute(client: &Client, task: &WriteTask) -> Result<Option<Value>, RequestError> {
+    let (path, body) = match task {
+        WriteTask::Apply { object, body } => (path(object), body),
+        WriteTask::ApplyStatus { object, body } => (format!("{}/status", path(object)), body),
+        WriteTask::Delete { object, uid } => return remove(client, object, uid).await.map(Some),
+    };
+    match (client.apply(&path, FIELD_MANAGER, body).await, task) {
+        (Ok(updated), WriteTask::Apply { object, .. }) => {
+            tracing::info!(%object, "applied waypoint resource");
+            Ok(Some(updated))
+        }
+        (Ok(updated), _) => Ok(Some(updated)),
+        // An API server without the GatewayClass CRD has no Gateways either.
+        (Err(error), WriteTask::Apply { object, .. })
+            if object.kind == Kind::GatewayClass && error.code() == Some(404) =>
+        {
+            Ok(None)
+        }
+        (Err(error), WriteTask::ApplyStatus { .. }) if matches!(error.code(), Some(404 | 409)) => {
+            Ok(None)
+        }
+        (Err(error), _) => Err(error),
+    }
+}
+
+/// Deletes the object with this UID. Succeeds if it is already deleted or was replaced.
+async fn remove(client: &Client, object: &ObjectKey, uid: &str) -> Result<Value, RequestError> {
+    let path = path(object);
+    let options = json!({"preconditions": {"uid": uid}});
+    let request = Request::delete(&path)
+        .header(header::CONTENT_TYPE, "application/json")
+        .body(options.to_string().into_bytes());
+    let request = request.map_err(|error| RequestError::Transport(format!("{path}: {error}")))?;
+    match client.call(request).await {
+        Ok(_) => {
+            tracing::info!(%object, "deleted waypoint resource that its Gateway no longer configures")
+        }
+        Err(error) if matches!(error.code(), Some(404 | 409)) => {}
+        Err(error) => return Err(error),
+    }
+    Ok(Value::Null)
+}
+
+/// The object's API path in the first version of its group. The name must be a valid object name.
+fn path(object: &ObjectKey) -> String {
+    WatchSpec::all(object.kind).path_of(object)
+}

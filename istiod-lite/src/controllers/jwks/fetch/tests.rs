@@ -1,0 +1,331 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Tests against loopback servers, which only the tests' own address filter allows.
+
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+use std::net::Ipv4Addr;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use parking_lot::Mutex;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpListener;
+use tokio_rustls::TlsAcceptor;
+
+use super::*;
+
+const KEYS: &str = r#"{"keys": []}"#;
+
+fn only_localhost(address: IpAddr) -> Option<&'static str> {
+    (address != IpAddr::V4(Ipv4Addr::LOCALHOST)).then_some("is not the test server")
+}
+
+fn fetcher() -> JwksFetcher {
+    JwksFetcher::with_roots(RootCertStore::empty(), only_localhost).unwrap()
+}
+
+fn ok(body: &str) -> String {
+    format!(
+        "HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}",
+        body.len()
+    )
+}
+
+fn redirect(location: &str) -> String {
+    format!("HTTP/1.1 302 Found\r\nlocation: {location}\r\ncontent-length: 0\r\n\r\n")
+}
+
+struct Server {
+    address: SocketAddr,
+    /// The requested paths.
+    requests: Arc<Mutex<Vec<String>>>,
+}
+
+impl Server {
+    /// Serves the response that `respond` returns for each path. If it is empty, the server never responds.
+    async fn start(
+        tls: Option<TlsAcceptor>,
+        respond: impl Fn(SocketAddr, &str) -> String + Send + Sync + 'static,
+    ) -> Self {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let requests = Arc::<Mutex<Vec<String>>>::default();
+        let (recorded, respond) = (Arc::clone(&requests), Arc::new(respond));
+        tokio::spawn(async move {
+            while let Ok((socket, _)) = listener.accept().await {
+                let (recorded, respond, tls) =
+                    (Arc::clone(&recorded), Arc::clone(&respond), tls.clone());
+                let respond = move |path: &str| {
+                    recorded.lock().push(path.to_owned());
+                    respond(address, path)
+                };
+                tokio::spawn(async move {
+                    match tls {
+                        None => serve_connection(socket, respond).await,
+                        // A client that does not trust the certificate is expected here.
+                        Some(tls) => {
+                            if let Ok(stream) = tls.accept(socket).await {
+                                serve_connection(stream, respond).await;
+                            }
+                        }
+                    }
+                });
+            }
+        });
+        Self { address, requests }
+    }
+
+    fn uri(&self, path: &str) -> String {
+        format!("http://{}{path}", self.address)
+    }
+}
+
+async fn serve_connection(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    respond: impl Fn(&str) -> String,
+) {
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        match stream.read_u8().await {
+            Ok(byte) => head.push(byte),
+            Err(_) => return,
+        }
+    }
+    let head = String::from_utf8(head).unwrap();
+    let response = respond(head.split(' ').nth(1).unwrap_or_default());
+    if response.is_empty() {
+        return std::future::pending().await;
+    }
+    // The client may close the connection early.
+    let _ = stream.write_all(response.as_bytes()).await;
+    let _ = stream.shutdown().await;
+}
+
+async fn fetch(fetcher: &JwksFetcher, uri: &str) -> Result<FetchedJwks, String> {
+    let source = JwksSource::uri(uri, Duration::from_secs(60));
+    fetcher.fetch(&source).await
+}
+
+#[tokio::test]
+async fn each_fetch_returns_the_current_jwks() {
+    let attempt = AtomicUsize::new(0);
+    let server = Server::start(None, move |_, _| {
+        let attempt = attempt.fetch_add(1, Ordering::Relaxed);
+        let body = format!(r#"{{"keys": [{{"kid": "{attempt}"}}]}}"#);
+        ok(&body).replace("\r\n\r\n", "\r\nCache-Control: public, max-age=90\r\n\r\n")
+    })
+    .await;
+    for attempt in 0..2 {
+        let jwks = fetch(&fetcher(), &server.uri("/keys?a=b")).await.unwrap();
+        assert_eq!(
+            jwks.keys,
+            format!(r#"{{"keys": [{{"kid": "{attempt}"}}]}}"#)
+        );
+        assert_eq!(jwks.max_age, Some(Duration::from_secs(90)));
+    }
+    assert_eq!(*server.requests.lock(), ["/keys?a=b", "/keys?a=b"]);
+}
+
+#[tokio::test]
+async fn https_requires_a_trusted_ca() {
+    let key = rcgen::KeyPair::generate().unwrap();
+    let names = vec!["127.0.0.1".to_owned()];
+    let certificate = rcgen::CertificateParams::new(names)
+        .unwrap()
+        .self_signed(&key)
+        .unwrap();
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let config = rustls::ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth()
+        .with_single_cert(
+            vec![certificate.der().clone()],
+            rustls_pki_types::PrivatePkcs8KeyDer::from(key.serialize_der()).into(),
+        )
+        .unwrap();
+    let server = Server::start(
+        Some(TlsAcceptor::from(Arc::new(config))),
+        |_, path| match path {
+            "/down" => redirect("http://127.0.0.1:1/keys"),
+            "/on" => redirect("/keys"),
+            _ => ok(KEYS),
+        },
+    )
+    .await;
+    let uri = |path: &str| format!("https://{}{path}", server.address);
+    let error = fetch(&fetcher(), &uri("/keys")).await.unwrap_err();
+    assert!(error.starts_with("TLS with 127.0.0.1"), "{error}");
+    let mut roots = RootCertStore::empty();
+    roots.add(certificate.der().clone()).unwrap();
+    let trusting = JwksFetcher::with_roots(roots, only_localhost).unwrap();
+    for path in ["/keys", "/on"] {
+        assert_eq!(fetch(&trusting, &uri(path)).await.unwrap().keys, KEYS);
+    }
+    let error = fetch(&trusting, &uri("/down")).await.unwrap_err();
+    assert!(error.contains("downgrade from https"), "{error}");
+
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), certificate.pem()).unwrap();
+    assert!(JwksFetcher::new(file.path()).is_ok());
+    std::fs::write(file.path(), certificate.pem().replace('A', "!")).unwrap();
+    assert!(JwksFetcher::new(file.path()).is_err());
+    assert!(JwksFetcher::new(Path::new("/nothing/there")).is_ok());
+}
+
+#[tokio::test]
+async fn redirects_are_limited_and_never_reach_a_forbidden_address() {
+    let server = Server::start(None, |address, path| match path {
+        "/one" => redirect("/two?x=y"),
+        "/two?x=y" => redirect(&format!("http://{address}/three")),
+        "/three" => redirect("/keys"),
+        "/round" => redirect("/round"),
+        "/elsewhere" => redirect("http://127.0.0.2:1/keys"),
+        "/metadata" => redirect("http://169.254.169.254/latest"),
+        "/nowhere" => redirect("keys"),
+        "/protocol" => redirect("//127.0.0.1/keys"),
+        _ => ok(KEYS),
+    })
+    .await;
+    let jwks = fetch(&fetcher(), &server.uri("/one")).await;
+    assert_eq!(jwks.unwrap().keys, KEYS);
+    for (path, expected) in [
+        ("/round", "more than 3 redirects"),
+        (
+            "/elsewhere",
+            "127.0.0.2 is 127.0.0.2, which is not the test server",
+        ),
+        ("/metadata", "169.254.169.254, which"),
+        ("/nowhere", "redirected to \"keys\""),
+        ("/protocol", "redirected to \"//127.0.0.1/keys\""),
+    ] {
+        let error = fetch(&fetcher(), &server.uri(path)).await.unwrap_err();
+        assert!(error.contains(expected), "{path}: {error}");
+    }
+}
+
+#[tokio::test]
+async fn the_local_host_is_forbidden_under_every_name() {
+    let server = Server::start(None, |_, _| ok(KEYS)).await;
+    let strict = JwksFetcher::with_roots(RootCertStore::empty(), address::forbidden).unwrap();
+    let port = server.address.port();
+    for host in [
+        "127.0.0.1",
+        "localhost",
+        "[::1]",
+        "[::ffff:127.0.0.1]",
+        "0.0.0.0",
+        "127.1",
+    ] {
+        let error = fetch(&strict, &format!("http://{host}:{port}/keys"))
+            .await
+            .unwrap_err();
+        // Not every resolver accepts the short form as an address.
+        assert!(
+            error.contains("fetching from it is forbidden") || host == "127.1",
+            "{host}: {error}"
+        );
+    }
+    assert_eq!(server.requests.lock().len(), 0);
+}
+
+#[tokio::test]
+async fn failed_fetches_report_their_cause() {
+    let server = Server::start(None, |_, path| match path {
+        "/missing" => "HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n".into(),
+        "/text" => ok("keys"),
+        "/other" => ok(r#"{"keys": "none"}"#),
+        "/large" => ok(&" ".repeat(MAX_BODY_BYTES + 1)),
+        "/short" => "HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\n{".into(),
+        "/noise" => "220 ready\r\n".into(),
+        _ => String::new(),
+    })
+    .await;
+    for (path, expected) in [
+        ("/missing", "127.0.0.1 returned 404"),
+        ("/text", "not valid JSON"),
+        ("/other", "has no list of keys"),
+        ("/large", "longer than"),
+        ("/short", "is truncated"),
+        ("/noise", "127.0.0.1: "),
+    ] {
+        let error = fetch(&fetcher(), &server.uri(path)).await.unwrap_err();
+        assert!(error.contains(expected), "{path}: {error}");
+    }
+    let silent = JwksSource::uri(server.uri("/silence"), Duration::from_millis(200));
+    let error = fetcher().fetch(&silent).await.unwrap_err();
+    assert_eq!(error, "timed out after 200ms");
+    for uri in [
+        "",
+        "keys",
+        "ftp://127.0.0.1/",
+        "http://",
+        "http://user@127.0.0.1/",
+        "http:///x",
+    ] {
+        let error = fetch(&fetcher(), uri).await.unwrap_err();
+        assert!(
+            error.contains("is not an http or https URI"),
+            "{uri}: {error}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn the_jwks_uri_is_discovered_from_the_issuer() {
+    let server = Server::start(None, |address, path| match path {
+        "/good/.well-known/openid-configuration" => ok(&format!(
+            r#"{{"issuer": "http://{address}/good/", "jwks_uri": "http://{address}/keys"}}"#
+        )),
+        "/bad/.well-known/openid-configuration" => ok(&format!(
+            r#"{{"issuer": "http://{address}/good", "jwks_uri": "http://{address}/keys"}}"#
+        )),
+        "/none/.well-known/openid-configuration" => ok(r#"{}"#),
+        "/local/.well-known/openid-configuration" => ok(r#"{"jwks_uri": "http://127.0.0.9/"}"#),
+        _ => ok(KEYS),
+    })
+    .await;
+    let issuer = |path: &str| JwksSource {
+        location: JwksLocation::Issuer(server.uri(path)),
+        timeout: Duration::from_secs(60),
+    };
+    let fetcher = fetcher();
+    assert_eq!(fetcher.fetch(&issuer("/good")).await.unwrap().keys, KEYS);
+    for (path, expected) in [
+        ("/bad", "is for another issuer"),
+        ("/none", "has no jwks_uri"),
+        ("/local", "127.0.0.9, which"),
+    ] {
+        let error = fetcher.fetch(&issuer(path)).await.unwrap_err();
+        assert!(error.contains(expected), "{path}: {error}");
+    }
+}
+
+#[tokio::test]
+async fn a_failed_fetch_is_retried_until_it_succeeds() {
+    let attempt = AtomicUsize::new(0);
+    let server = Server::start(None, move |_, _| {
+        match attempt.fetch_add(1, Ordering::Relaxed) {
+            0 => "HTTP/1.1 503 Busy\r\ncontent-length: 0\r\n\r\n".into(),
+            _ => ok(KEYS),
+        }
+    })
+    .await;
+    let source = JwksSource::uri(server.uri("/"), Duration::from_secs(60));
+    let (wanted, wanted_rx) = tokio::sync::watch::channel([source.clone()].into());
+    let (sender, mut updates) = tokio::sync::mpsc::channel(1);
+    let (_shutdown, drain) = ops::shutdown::channel();
+    let task = tokio::spawn(super::super::run(wanted_rx, sender, fetcher(), drain));
+    let first = updates.recv().await.unwrap();
+    assert_eq!(
+        first,
+        (
+            source.clone(),
+            Err("127.0.0.1 returned 503 Service Unavailable".into())
+        )
+    );
+    let second = timeout(Duration::from_secs(60), updates.recv()).await;
+    assert_eq!(second.unwrap().unwrap(), (source, Ok(KEYS.into())));
+    drop(wanted);
+    let joined = timeout(Duration::from_secs(60), task).await;
+    joined.unwrap().unwrap();
+}

@@ -1,0 +1,484 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The xDS cache: resources are serialized once and shared by all clients.
+//!
+//! The index publishes changes, and each client reads the delta since the generation that it last saw. There is no
+//! per-client state here: each resource records the generation of its last change, and the last [`MAX_TOMBSTONES`]
+//! removals are kept as tombstones. A client that has missed more must reconnect with the versions that it has.
+
+pub(crate) mod lookup;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use model::NamespacedName;
+use model::output::xds::{ResourceChange, ResourceKey, ResourceType, ResourceVersion};
+use parking_lot::{RwLock, RwLockReadGuard};
+use tokio::sync::watch;
+
+use self::lookup::AddressIndex;
+
+/// How many removals are kept per table.
+const MAX_TOMBSTONES: usize = 65_536;
+/// The memory that sending a resource takes in addition to its name and body.
+const RESOURCE_OVERHEAD_BYTES: usize = 256;
+
+/// How many waypoints without resources keep their tombstones.
+const MAX_IDLE_WAYPOINTS: usize = 1024;
+
+/// The current state of a resource.
+#[derive(Debug, Clone)]
+pub struct CachedResource {
+    /// Its version.
+    pub version: ResourceVersion,
+    /// The serialized resource.
+    pub body: Bytes,
+    changed_at: u64,
+}
+
+impl CachedResource {
+    /// Estimates the memory needed to send it: name and body, both raw and encoded, plus the enclosing message.
+    pub fn send_size(&self, name: &str) -> usize {
+        2 * (name.len() + self.body.len()) + RESOURCE_OVERHEAD_BYTES
+    }
+}
+
+/// All resources of one type.
+#[derive(Debug, Default)]
+pub struct ResourceTable {
+    live: BTreeMap<Arc<str>, CachedResource>,
+    by_generation: BTreeSet<(u64, Arc<str>)>,
+    tombstones: BTreeSet<(u64, Arc<str>)>,
+    removed_at: BTreeMap<Arc<str>, u64>,
+    send_size: usize,
+    /// Tombstones up to this generation may have been evicted.
+    horizon: u64,
+}
+
+/// The changes since a generation.
+#[derive(Debug, Default)]
+pub struct TableDelta<'a> {
+    /// New or changed.
+    pub updated: Vec<(&'a Arc<str>, &'a CachedResource)>,
+    /// Removed.
+    pub removed: Vec<&'a Arc<str>>,
+}
+
+/// Tombstones that a client has not seen have been evicted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TooFarBehind;
+
+impl ResourceTable {
+    /// The resource of this name.
+    pub fn get(&self, name: &str) -> Option<(&Arc<str>, &CachedResource)> {
+        self.live.get_key_value(name)
+    }
+
+    /// All resources, by name.
+    pub fn iter(&self) -> impl Iterator<Item = (&Arc<str>, &CachedResource)> {
+        self.live.iter()
+    }
+
+    /// The number of resources.
+    pub fn len(&self) -> usize {
+        self.live.len()
+    }
+
+    /// Whether there are none.
+    pub fn is_empty(&self) -> bool {
+        self.live.is_empty()
+    }
+
+    /// Estimates the memory needed to send all resources, in bytes.
+    pub fn send_size(&self) -> usize {
+        self.send_size
+    }
+
+    /// Estimates the memory needed to send the changes after this generation, in bytes.
+    pub fn send_size_since(&self, generation: u64) -> usize {
+        let after = (generation.saturating_add(1), Arc::from(""));
+        let names = self.by_generation.range(after..).map(|(_, name)| name);
+        names
+            .filter_map(|name| Some(self.live.get(name)?.send_size(name)))
+            .sum()
+    }
+
+    /// The changes after this generation.
+    ///
+    /// # Errors
+    /// Tombstones after it may have been evicted.
+    pub fn since(&self, generation: u64) -> Result<TableDelta<'_>, TooFarBehind> {
+        if generation < self.horizon {
+            return Err(TooFarBehind);
+        }
+        let after = (generation.saturating_add(1), Arc::from(""));
+        let updated = self
+            .by_generation
+            .range(after.clone()..)
+            .filter_map(|(_, name)| self.live.get_key_value(name))
+            .collect();
+        let removed = self
+            .tombstones
+            .range(after..)
+            .map(|(_, name)| name)
+            .collect();
+        Ok(TableDelta { updated, removed })
+    }
+
+    fn apply(&mut self, generation: u64, name: Arc<str>, body: Option<Bytes>) {
+        let before = self.live.remove(&name);
+        if let Some(before) = &before {
+            self.by_generation
+                .remove(&(before.changed_at, name.clone()));
+            self.send_size -= before.send_size(&name);
+        }
+        if let Some(body) = body {
+            if let Some(removed_at) = self.removed_at.remove(&name) {
+                self.tombstones.remove(&(removed_at, name.clone()));
+            }
+            let entry = CachedResource {
+                version: ResourceVersion::from_body(&body),
+                body,
+                changed_at: generation,
+            };
+            self.by_generation.insert((generation, name.clone()));
+            self.send_size += entry.send_size(&name);
+            self.live.insert(name, entry);
+        } else if before.is_some() {
+            self.removed_at.insert(name.clone(), generation);
+            self.tombstones.insert((generation, name));
+            while self.tombstones.len() > MAX_TOMBSTONES {
+                let Some((removed_at, name)) = self.tombstones.pop_first() else {
+                    break;
+                };
+                self.removed_at.remove(&name);
+                self.horizon = removed_at;
+            }
+        }
+    }
+}
+
+/// The tables of a per-waypoint type.
+#[derive(Debug, Default)]
+struct WaypointTables {
+    tables: BTreeMap<NamespacedName, ResourceTable>,
+    /// Used for waypoints without a table. Its horizon is the generation at which a table was last evicted.
+    empty: ResourceTable,
+}
+
+impl WaypointTables {
+    fn apply(
+        &mut self,
+        generation: u64,
+        waypoint: NamespacedName,
+        name: Arc<str>,
+        body: Option<Bytes>,
+    ) {
+        let horizon = self.empty.horizon;
+        let table = self
+            .tables
+            .entry(waypoint)
+            .or_insert_with(|| ResourceTable {
+                horizon,
+                ..ResourceTable::default()
+            });
+        table.apply(generation, name, body);
+        if !table.is_empty() {
+            return;
+        }
+        let idle = self.tables.iter().filter(|(_, table)| table.is_empty());
+        if idle.clone().count() > MAX_IDLE_WAYPOINTS {
+            let oldest = idle.min_by_key(|(_, table)| {
+                table.tombstones.last().map(|(removed_at, _)| *removed_at)
+            });
+            if let Some(waypoint) = oldest.map(|(waypoint, _)| waypoint.clone()) {
+                self.tables.remove(&waypoint);
+                self.empty.horizon = generation;
+            }
+        }
+    }
+}
+
+/// All tables at one generation.
+#[derive(Debug, Default)]
+pub struct ResourceTables {
+    generation: u64,
+    addresses: ResourceTable,
+    authorizations: ResourceTable,
+    connection_logs: ResourceTable,
+    waypoints: WaypointTables,
+    waypoint_services: WaypointTables,
+    /// Built when the first on-demand client connects, and maintained from then on.
+    lookup: Option<AddressIndex>,
+}
+
+impl ResourceTables {
+    /// The number of publications; 0 until the initial sync.
+    pub fn generation(&self) -> u64 {
+        self.generation
+    }
+
+    /// The on-demand index of workloads and services. `None` before [`XdsCache::enable_lookup`].
+    pub fn lookup(&self) -> Option<&AddressIndex> {
+        self.lookup.as_ref()
+    }
+
+    /// The resources of a type that all clients receive.
+    pub fn table(&self, kind: ResourceType) -> &ResourceTable {
+        match kind {
+            ResourceType::Address => &self.addresses,
+            ResourceType::Authorization => &self.authorizations,
+            ResourceType::Waypoint => &self.waypoints.empty,
+            ResourceType::WaypointService => &self.waypoint_services.empty,
+            ResourceType::ConnectionLogs => &self.connection_logs,
+        }
+    }
+
+    /// The resources of a type that an instance of this waypoint receives.
+    pub fn for_waypoint(&self, kind: ResourceType, waypoint: &NamespacedName) -> &ResourceTable {
+        let own = self
+            .waypoint_tables(kind)
+            .and_then(|all| all.tables.get(waypoint));
+        own.unwrap_or_else(|| self.table(kind))
+    }
+
+    /// Each waypoint that has or had resources of a type, with its table.
+    pub fn waypoints(
+        &self,
+        kind: ResourceType,
+    ) -> impl Iterator<Item = (&NamespacedName, &ResourceTable)> {
+        self.waypoint_tables(kind)
+            .into_iter()
+            .flat_map(|all| &all.tables)
+    }
+
+    fn waypoint_tables(&self, kind: ResourceType) -> Option<&WaypointTables> {
+        match kind {
+            ResourceType::Address | ResourceType::Authorization | ResourceType::ConnectionLogs => {
+                None
+            }
+            ResourceType::Waypoint => Some(&self.waypoints),
+            ResourceType::WaypointService => Some(&self.waypoint_services),
+        }
+    }
+}
+
+/// The published resources, with change notification.
+#[derive(Debug)]
+pub struct XdsCache {
+    tables: RwLock<ResourceTables>,
+    generation: watch::Sender<u64>,
+}
+
+impl Default for XdsCache {
+    fn default() -> Self {
+        Self {
+            tables: RwLock::default(),
+            generation: watch::Sender::new(0),
+        }
+    }
+}
+
+impl XdsCache {
+    /// Publishes changes atomically. The first call, even without changes, marks the initial sync as complete, so that
+    /// clients can be served.
+    pub fn publish(&self, changes: Vec<ResourceChange>) {
+        let generation = {
+            let mut tables = self.tables.write();
+            if changes.is_empty() && tables.generation > 0 {
+                return;
+            }
+            tables.generation += 1;
+            let generation = tables.generation;
+            for ResourceChange { key, body } in changes {
+                let ResourceKey {
+                    kind,
+                    waypoint,
+                    name,
+                } = key;
+                if kind == ResourceType::Address
+                    && let Some(lookup) = &mut tables.lookup
+                {
+                    match &body {
+                        Some(body) => lookup.insert(&name, body),
+                        None => lookup.remove(&name),
+                    }
+                }
+                match (kind, waypoint) {
+                    (ResourceType::Address, _) => tables.addresses.apply(generation, name, body),
+                    (ResourceType::Authorization, _) => {
+                        tables.authorizations.apply(generation, name, body);
+                    }
+                    (ResourceType::ConnectionLogs, _) => {
+                        tables.connection_logs.apply(generation, name, body);
+                    }
+                    (ResourceType::Waypoint, Some(waypoint)) => {
+                        tables.waypoints.apply(generation, waypoint, name, body);
+                    }
+                    (ResourceType::WaypointService, Some(waypoint)) => {
+                        tables
+                            .waypoint_services
+                            .apply(generation, waypoint, name, body);
+                    }
+                    // A per-waypoint resource without a waypoint has no recipient.
+                    (ResourceType::Waypoint | ResourceType::WaypointService, None) => {}
+                }
+            }
+            generation
+        };
+        self.generation.send_replace(generation);
+    }
+
+    /// Locks the resources for reading, which blocks publishing.
+    pub fn read(&self) -> RwLockReadGuard<'_, ResourceTables> {
+        self.tables.read()
+    }
+
+    /// Builds the on-demand index if it does not exist, and maintains it from now on.
+    pub fn enable_lookup(&self) {
+        if self.tables.read().lookup.is_some() {
+            return;
+        }
+        let mut tables = self.tables.write();
+        if tables.lookup.is_none() {
+            let mut lookup = AddressIndex::default();
+            for (name, entry) in tables.addresses.iter() {
+                lookup.insert(name, &entry.body);
+            }
+            tables.lookup = Some(lookup);
+        }
+    }
+
+    /// Watches the generation, starting with the current one.
+    pub fn watch(&self) -> watch::Receiver<u64> {
+        self.generation.subscribe()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn change(name: &str, body: Option<&'static str>) -> ResourceChange {
+        let body = body.map(|text| Bytes::from_static(text.as_bytes()));
+        ResourceChange {
+            key: ResourceKey::new(ResourceType::Address, None, name),
+            body,
+        }
+    }
+
+    fn for_waypoint(waypoint: &str, name: &str, body: Option<&'static str>) -> ResourceChange {
+        let waypoint = NamespacedName::new("x", waypoint);
+        ResourceChange {
+            key: ResourceKey::new(ResourceType::WaypointService, Some(waypoint), name),
+            ..change(name, body)
+        }
+    }
+
+    #[test]
+    fn a_waypoints_resources_are_only_in_its_own_table() {
+        let cache = XdsCache::default();
+        cache.publish(vec![
+            for_waypoint("a", "s", Some("1")),
+            for_waypoint("b", "t", Some("1")),
+        ]);
+        cache.publish(vec![for_waypoint("a", "s", None)]);
+        let tables = cache.read();
+        let counts = |waypoint: &str| {
+            let waypoint = NamespacedName::new("x", waypoint);
+            let table = tables.for_waypoint(ResourceType::WaypointService, &waypoint);
+            let delta = table.since(1).expect("within the horizon");
+            (table.len(), delta.removed.len())
+        };
+        assert_eq!(counts("a"), (0, 1));
+        assert_eq!(counts("b"), (1, 0));
+        assert_eq!(counts("c"), (0, 0));
+        assert!(tables.table(ResourceType::WaypointService).is_empty());
+    }
+
+    #[test]
+    fn idle_waypoint_tables_are_evicted_and_their_clients_must_resync() {
+        let cache = XdsCache::default();
+        let named = |n: usize| format!("w{n}");
+        for n in 0..=MAX_IDLE_WAYPOINTS {
+            cache.publish(vec![for_waypoint(&named(n), "s", Some("1"))]);
+            cache.publish(vec![for_waypoint(&named(n), "s", None)]);
+        }
+        let tables = cache.read();
+        let kind = ResourceType::WaypointService;
+        assert_eq!(tables.waypoints(kind).count(), MAX_IDLE_WAYPOINTS);
+        let since = |n: usize| {
+            let table = tables.for_waypoint(kind, &NamespacedName::new("x", named(n)));
+            table.since(1).err()
+        };
+        assert_eq!(since(0), Some(TooFarBehind));
+        assert_eq!(since(1), None);
+    }
+
+    fn names(cache: &XdsCache, since: u64) -> (Vec<String>, Vec<String>) {
+        let tables = cache.read();
+        let delta = tables
+            .table(ResourceType::Address)
+            .since(since)
+            .expect("within the horizon");
+        (
+            delta
+                .updated
+                .iter()
+                .map(|(name, _)| name.to_string())
+                .collect(),
+            delta.removed.iter().map(|name| name.to_string()).collect(),
+        )
+    }
+
+    #[test]
+    fn a_delta_has_each_name_once_however_often_it_changed() {
+        let cache = XdsCache::default();
+        cache.publish(vec![change("a", Some("1")), change("b", Some("1"))]);
+        cache.publish(vec![change("a", Some("2"))]);
+        cache.publish(vec![change("a", Some("3")), change("b", None)]);
+        assert_eq!(names(&cache, 1), (vec!["a".into()], vec!["b".into()]));
+        assert_eq!(names(&cache, 3), (vec![], vec![]));
+    }
+
+    #[test]
+    fn re_adding_a_resource_clears_its_tombstone() {
+        let cache = XdsCache::default();
+        cache.publish(vec![change("a", Some("1"))]);
+        cache.publish(vec![change("a", None)]);
+        cache.publish(vec![change("a", Some("1"))]);
+        assert_eq!(names(&cache, 1), (vec!["a".into()], vec![]));
+    }
+
+    #[test]
+    fn a_client_that_missed_evicted_tombstones_is_too_far_behind() {
+        let cache = XdsCache::default();
+        let all = |body: Option<&'static str>| {
+            (0..MAX_TOMBSTONES + 1)
+                .map(|i| change(&i.to_string(), body))
+                .collect::<Vec<_>>()
+        };
+        cache.publish(all(Some("1")));
+        cache.publish(all(None));
+        let tables = cache.read();
+        let table = tables.table(ResourceType::Address);
+        assert_eq!(table.since(1).err(), Some(TooFarBehind));
+        assert!(table.since(2).is_ok());
+    }
+
+    #[test]
+    fn the_first_publication_counts_even_if_it_is_empty() {
+        let cache = XdsCache::default();
+        cache.publish(vec![]);
+        cache.publish(vec![]);
+        assert_eq!(cache.read().generation(), 1);
+    }
+
+    #[test]
+    fn a_version_is_the_hash_of_the_bytes_in_lowercase_hex_without_padding() {
+        assert_eq!(
+            ResourceVersion::from_body(b"").to_string(),
+            "ef46db3751d8e999"
+        );
+    }
+}

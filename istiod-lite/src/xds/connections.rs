@@ -1,0 +1,210 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The registry of open xDS streams: their clients, their ACK and NACK state, and the per-pod stream limit.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::SystemTime;
+
+use ca::authenticate::Caller;
+use model::output::xds::{Rejections, ResourceType};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::node::NodeMetadata;
+use super::session::{Session, TypeReport};
+use super::unserved::UnservedClients;
+use crate::serving::PeerAddr;
+
+/// Streams that the tokens of one pod may have open. A proxy needs one.
+pub const MAX_STREAMS_PER_POD: usize = 128;
+
+/// All open streams.
+#[derive(Debug, Default)]
+pub struct Connections {
+    open: Mutex<BTreeMap<u64, StreamReport>>,
+    last_id: AtomicU64,
+    /// Open streams by the uid of the caller's pod.
+    per_pod: Mutex<HashMap<String, usize>>,
+    /// By stream.
+    rejections: Mutex<BTreeMap<u64, Rejections>>,
+    rejections_changed: Notify,
+    /// Clients that requested a type that is not served.
+    pub unserved: UnservedClients,
+}
+
+/// One of a pod's streams; dropping it frees the slot.
+#[derive(Debug)]
+pub struct StreamSlot {
+    connections: Arc<Connections>,
+    pod: String,
+}
+
+impl Drop for StreamSlot {
+    fn drop(&mut self) {
+        let mut per_pod = self.connections.per_pod.lock();
+        match per_pod.get_mut(&self.pod) {
+            Some(open @ 2..) => *open -= 1,
+            _ => drop(per_pod.remove(&self.pod)),
+        }
+    }
+}
+
+/// One stream, as the debug page shows it.
+#[derive(Debug, Clone, serde::Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct StreamReport {
+    /// The client's node id.
+    pub node: String,
+    /// Its Kubernetes node.
+    pub node_name: Option<String>,
+    /// Its address.
+    pub peer: Option<String>,
+    /// Seconds since the epoch.
+    pub opened: u64,
+    /// The sent and ACKed state of each type.
+    pub types: BTreeMap<&'static str, TypeReport>,
+    /// The types of the responses that it has not ACKed or NACKed yet.
+    #[serde(rename = "unanswered")]
+    pub in_flight: Vec<&'static str>,
+    /// The namespace of its token.
+    pub namespace: String,
+    /// Its self-reported node metadata.
+    #[serde(skip)]
+    pub client: Arc<NodeMetadata>,
+    #[serde(skip)]
+    role: ClientRole,
+}
+
+/// A client's role, derived from its service account.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClientRole {
+    /// It is one of the trusted node accounts.
+    NodeProxy,
+    /// Any other.
+    Other,
+}
+
+/// An open stream. Dropping it removes the stream from the registry.
+#[derive(Debug)]
+pub struct Connection {
+    connections: Arc<Connections>,
+    id: u64,
+    node: String,
+}
+
+impl Connections {
+    /// Takes a slot for a stream, unless its owner is at [`MAX_STREAMS_PER_POD`]. The owner is the UID of the caller's
+    /// pod, or its namespace if the token need not name a pod.
+    pub fn reserve(self: &Arc<Self>, owner: &str) -> Option<StreamSlot> {
+        let mut per_pod = self.per_pod.lock();
+        let open = per_pod.entry(owner.to_owned()).or_default();
+        (*open < MAX_STREAMS_PER_POD).then(|| {
+            *open += 1;
+            StreamSlot {
+                connections: Arc::clone(self),
+                pod: owner.to_owned(),
+            }
+        })
+    }
+
+    /// Waits until the rejections of any stream change, and returns those of all streams.
+    pub async fn changed_rejections(&self) -> Rejections {
+        self.rejections_changed.notified().await;
+        self.rejections
+            .lock()
+            .values()
+            .flat_map(Rejections::clone)
+            .collect()
+    }
+
+    /// Registers a stream.
+    pub fn open(
+        self: &Arc<Self>,
+        node: &NodeMetadata,
+        caller: &Caller,
+        role: ClientRole,
+        peer: Option<PeerAddr>,
+    ) -> Connection {
+        let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
+        let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+        let report = StreamReport {
+            node: node.id.clone(),
+            node_name: node.node_name.clone(),
+            peer: peer.map(|peer| peer.0.to_string()),
+            opened: since_epoch.map(|since| since.as_secs()).unwrap_or_default(),
+            types: BTreeMap::new(),
+            in_flight: Vec::new(),
+            namespace: caller.namespace.clone(),
+            client: Arc::new(node.clone()),
+            role,
+        };
+        self.open.lock().insert(id, report);
+        metrics::gauge!("pilot_xds").increment(1.0);
+        Connection {
+            connections: Arc::clone(self),
+            id,
+            node: node.id.clone(),
+        }
+    }
+
+    /// Whether a node's ztunnel is connected that is not Culvert's. The first release sends no version, but like all later
+    /// ones subscribes to connection logs before it accepts a response.
+    pub fn has_istio_ztunnel(&self) -> bool {
+        self.open.lock().values().any(|stream| {
+            let type_report = |kind: ResourceType| stream.types.get(kind.label());
+            stream.role == ClientRole::NodeProxy
+                && stream.client.culvert_version.is_none()
+                && type_report(ResourceType::Authorization)
+                    .is_some_and(|report| report.acked_generation > 0)
+                && type_report(ResourceType::ConnectionLogs)
+                    .is_some_and(|report| report.subscribed.is_empty())
+        })
+    }
+
+    /// All streams, by id.
+    pub fn reports(&self) -> BTreeMap<u64, StreamReport> {
+        self.open.lock().clone()
+    }
+}
+
+impl Connection {
+    /// The stream's sequence number in this process.
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// The client's node id.
+    pub fn node(&self) -> &str {
+        &self.node
+    }
+
+    /// Replaces the resources that this stream rejects.
+    pub fn set_rejections(&self, rejections: &Rejections) {
+        let mut all = self.connections.rejections.lock();
+        let previous = if rejections.is_empty() {
+            all.remove(&self.id)
+        } else {
+            all.insert(self.id, rejections.clone())
+        };
+        if previous.unwrap_or_default() != *rejections {
+            self.connections.rejections_changed.notify_one();
+        }
+    }
+
+    /// Updates the stream's report from the session.
+    pub fn update(&self, session: &Session) {
+        if let Some(report) = self.connections.open.lock().get_mut(&self.id) {
+            report.types = session.report();
+            report.in_flight = session.in_flight_types();
+        }
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.connections.open.lock().remove(&self.id);
+        self.set_rejections(&Rejections::new());
+        metrics::gauge!("pilot_xds").decrement(1.0);
+    }
+}

@@ -1,0 +1,45 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Which resources a client has rejected (NACK), until it is sent a newer version. Pure.
+//!
+//! The protocol has one error message for a whole response. Proxies write it as `name: reason; name: reason`.
+
+use model::output::xds::{Rejections, ResourceType};
+use proto::ads::DeltaDiscoveryResponse;
+
+/// Limits on the rejections stored for one stream.
+const MAX_RESOURCES: usize = 256;
+const MAX_REASON_CHARS: usize = 500;
+
+/// Adds the resources that an error message names. `is_served` returns whether the client receives the resource of that
+/// name.
+pub(super) fn add(
+    rejections: &mut Rejections,
+    kind: ResourceType,
+    message: &str,
+    is_served: impl Fn(&str) -> bool,
+) {
+    for part in message.split("; ").take(MAX_RESOURCES) {
+        if let Some((name, reason)) = part.split_once(": ")
+            && is_served(name)
+            && rejections.len() < MAX_RESOURCES
+        {
+            let reason = reason.chars().take(MAX_REASON_CHARS).collect();
+            rejections.insert((kind, name.to_owned()), reason);
+        }
+    }
+}
+
+/// Clears the rejections of the resources that a response replaces or removes.
+pub(super) fn clear(
+    rejections: &mut Rejections,
+    kind: ResourceType,
+    response: &DeltaDiscoveryResponse,
+) {
+    if rejections.is_empty() {
+        return;
+    }
+    let replaced = response.resources.iter().map(|resource| &resource.name);
+    for name in replaced.chain(&response.removed_resources) {
+        rejections.remove(&(kind, name.clone()));
+    }
+}

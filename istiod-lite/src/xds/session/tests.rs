@@ -1,0 +1,474 @@
+// SPDX-License-Identifier: Apache-2.0
+//! A scripted client against the session and a real xDS cache.
+
+mod on_demand;
+
+use model::output::xds::{ResourceChange, ResourceKey};
+use proto::ads;
+
+use super::*;
+use crate::xds::cache::XdsCache;
+
+const ADDRESS: ResourceType = ResourceType::Address;
+const POLICY: ResourceType = ResourceType::Authorization;
+
+struct Client {
+    session: Session,
+    cache: XdsCache,
+}
+
+/// A response's type, updated names and removed names.
+type Summary = (&'static str, Vec<String>, Vec<String>);
+
+impl Client {
+    fn new(resources: &[(ResourceType, &str)]) -> Self {
+        let client = Self {
+            session: Session::default(),
+            cache: XdsCache::default(),
+        };
+        let all: Vec<_> = resources
+            .iter()
+            .map(|(kind, name)| (*kind, *name, Some("1")))
+            .collect();
+        client.publish(&all);
+        client
+    }
+
+    fn publish(&self, changes: &[(ResourceType, &str, Option<&'static str>)]) {
+        let change =
+            |(kind, name, body): &(ResourceType, &str, Option<&'static str>)| ResourceChange {
+                key: ResourceKey::new(*kind, None, *name),
+                body: body.map(|text| bytes::Bytes::from_static(text.as_bytes())),
+            };
+        self.cache.publish(changes.iter().map(change).collect());
+    }
+
+    fn request(&mut self, request: DeltaDiscoveryRequest) -> RequestOutcome {
+        self.session
+            .handle_request(request)
+            .expect("a valid request")
+    }
+
+    fn subscribe(&mut self, kind: ResourceType) {
+        self.request(wildcard(kind));
+    }
+
+    fn push(&mut self) -> Vec<DeltaDiscoveryResponse> {
+        self.session
+            .push(&self.cache.read())
+            .expect("within the horizon")
+            .responses
+    }
+
+    fn pushed(&mut self) -> Vec<Summary> {
+        self.push().iter().map(summarize).collect()
+    }
+
+    fn acknowledge(&mut self, responses: &[DeltaDiscoveryResponse]) {
+        for response in responses {
+            let outcome = self.request(reply(response, None));
+            assert!(matches!(outcome, RequestOutcome::Ack(_)), "{outcome:?}");
+        }
+    }
+
+    /// Pushes and acknowledges.
+    fn settle(&mut self) -> Vec<Summary> {
+        let responses = self.push();
+        self.acknowledge(&responses);
+        responses.iter().map(summarize).collect()
+    }
+}
+
+fn summarize(response: &DeltaDiscoveryResponse) -> Summary {
+    let label = match ResourceType::from_url(&response.type_url) {
+        Some(ResourceType::Address) => "address",
+        Some(
+            kind @ (ResourceType::Waypoint
+            | ResourceType::WaypointService
+            | ResourceType::ConnectionLogs),
+        ) => kind.label(),
+        Some(ResourceType::Authorization) | None => "policy",
+    };
+    let names = response.resources.iter().map(|r| r.name.clone()).collect();
+    (label, names, response.removed_resources.clone())
+}
+
+fn wildcard(kind: ResourceType) -> DeltaDiscoveryRequest {
+    DeltaDiscoveryRequest {
+        type_url: kind.url().into(),
+        ..Default::default()
+    }
+}
+
+fn reply(response: &DeltaDiscoveryResponse, error: Option<&str>) -> DeltaDiscoveryRequest {
+    let status = |message: &str| ads::Status {
+        message: message.into(),
+        ..Default::default()
+    };
+    DeltaDiscoveryRequest {
+        type_url: response.type_url.clone(),
+        response_nonce: response.nonce.clone(),
+        error_detail: error.map(status),
+        ..Default::default()
+    }
+}
+
+fn names(list: &[&str]) -> Vec<String> {
+    list.iter().map(|name| (*name).to_owned()).collect()
+}
+
+#[test]
+fn policies_are_sent_before_workloads_even_if_subscribed_later() {
+    let mut client = Client::new(&[(ADDRESS, "w"), (POLICY, "p")]);
+    client.subscribe(ADDRESS);
+    assert!(client.session.waits_for_policies());
+    assert_eq!(client.pushed(), []);
+    client.subscribe(POLICY);
+    let order = client.settle();
+    assert_eq!(
+        order,
+        [
+            ("policy", names(&["p"]), vec![]),
+            ("address", names(&["w"]), vec![])
+        ]
+    );
+    client.publish(&[
+        (ADDRESS, "w", Some("2")),
+        (POLICY, "q", Some("1")),
+        (POLICY, "p", None),
+    ]);
+    let order = client.settle();
+    assert_eq!(
+        order,
+        [
+            ("policy", names(&["q"]), vec![]),
+            ("address", names(&["w"]), vec![]),
+            ("policy", vec![], names(&["p"])),
+        ]
+    );
+}
+
+#[test]
+fn a_client_without_a_policy_subscription_is_served_after_the_timeout() {
+    let mut client = Client::new(&[(ADDRESS, "w")]);
+    client.subscribe(ADDRESS);
+    assert_eq!(client.pushed(), []);
+    client.session.stop_waiting();
+    assert_eq!(client.settle(), [("address", names(&["w"]), vec![])]);
+}
+
+#[test]
+fn the_first_request_gets_a_response_even_without_resources() {
+    let mut client = Client::new(&[]);
+    client.subscribe(POLICY);
+    assert_eq!(client.settle(), [("policy", vec![], vec![])]);
+    assert_eq!(client.settle(), []);
+}
+
+#[test]
+fn nothing_is_sent_before_the_initial_sync() {
+    let mut client = Client {
+        session: Session::default(),
+        cache: XdsCache::default(),
+    };
+    client.subscribe(POLICY);
+    assert_eq!(client.pushed(), []);
+}
+
+#[test]
+fn changes_during_a_push_are_merged_into_the_next() {
+    let mut client = Client::new(&[(POLICY, "p")]);
+    client.subscribe(POLICY);
+    let first = client.push();
+    client.publish(&[(POLICY, "p", Some("2")), (POLICY, "q", Some("1"))]);
+    client.publish(&[(POLICY, "p", Some("3")), (POLICY, "q", None)]);
+    assert_eq!(client.pushed(), [], "one push at a time");
+    client.acknowledge(&first);
+    assert_eq!(client.settle(), [("policy", names(&["p"]), names(&["q"]))]);
+}
+
+#[test]
+fn a_reconnecting_client_gets_only_the_differences() {
+    let mut client = Client::new(&[(POLICY, "same"), (POLICY, "changed"), (POLICY, "new")]);
+    let version = {
+        let tables = client.cache.read();
+        tables
+            .table(POLICY)
+            .get("same")
+            .expect("the resource exists")
+            .1
+            .version
+            .to_string()
+    };
+    let versions = [
+        ("same".to_owned(), version),
+        ("changed".to_owned(), "0".to_owned()),
+        ("gone".to_owned(), "1".to_owned()),
+    ];
+    client.request(DeltaDiscoveryRequest {
+        initial_resource_versions: versions.into(),
+        ..wildcard(POLICY)
+    });
+    assert_eq!(
+        client.settle(),
+        [("policy", names(&["changed", "new"]), names(&["gone"]))]
+    );
+}
+
+#[test]
+fn after_a_nack_nothing_is_resent_until_the_next_change() {
+    let mut client = Client::new(&[(POLICY, "p")]);
+    client.subscribe(POLICY);
+    let first = client.push();
+    let outcome = client.request(reply(&first[0], Some("p: bad")));
+    assert_eq!(outcome, RequestOutcome::Nack(POLICY, "p: bad".into()));
+    assert_eq!(
+        client.session.report()["authorization"].rejected.as_deref(),
+        Some("p: bad")
+    );
+    assert_eq!(client.settle(), []);
+    client.publish(&[(POLICY, "p", Some("2"))]);
+    assert_eq!(client.settle(), [("policy", names(&["p"]), vec![])]);
+    assert_eq!(client.session.report()["authorization"].rejected, None);
+}
+
+#[test]
+fn acks_with_a_stale_nonce_are_ignored() {
+    let mut client = Client::new(&[(POLICY, "p")]);
+    client.subscribe(POLICY);
+    let first = client.push();
+    client.acknowledge(&first);
+    assert_eq!(
+        client.request(reply(&first[0], None)),
+        RequestOutcome::StaleNonce(POLICY)
+    );
+    assert!(client.session.is_idle());
+}
+
+#[test]
+fn a_subscription_by_name_gets_those_resources_and_removals_for_missing_ones() {
+    let mut client = Client::new(&[(POLICY, "a"), (POLICY, "b")]);
+    // Subscribing to and unsubscribing from the wildcard at once starts an empty subscription.
+    client.request(DeltaDiscoveryRequest {
+        resource_names_subscribe: names(&["*"]),
+        resource_names_unsubscribe: names(&["*"]),
+        ..wildcard(POLICY)
+    });
+    assert_eq!(client.settle(), [("policy", vec![], vec![])]);
+    let subscribe = names(&["a", "x"]);
+    client.request(DeltaDiscoveryRequest {
+        resource_names_subscribe: subscribe,
+        ..wildcard(POLICY)
+    });
+    assert_eq!(client.settle(), [("policy", names(&["a"]), names(&["x"]))]);
+    client.publish(&[
+        (POLICY, "a", Some("2")),
+        (POLICY, "b", Some("2")),
+        (POLICY, "x", Some("1")),
+    ]);
+    assert_eq!(client.settle(), [("policy", names(&["a", "x"]), vec![])]);
+    let unsubscribe = names(&["a"]);
+    client.request(DeltaDiscoveryRequest {
+        resource_names_unsubscribe: unsubscribe,
+        ..wildcard(POLICY)
+    });
+    assert_eq!(client.settle(), [("policy", vec![], vec![])]);
+    client.publish(&[(POLICY, "a", None), (POLICY, "x", None)]);
+    assert_eq!(client.settle(), [("policy", vec![], names(&["x"]))]);
+}
+
+#[test]
+fn a_name_subscribed_on_a_wildcard_stream_is_resent() {
+    let mut client = Client::new(&[(POLICY, "p"), (POLICY, "q")]);
+    client.subscribe(POLICY);
+    client.settle();
+    let again = names(&["p"]);
+    client.request(DeltaDiscoveryRequest {
+        resource_names_subscribe: again,
+        ..wildcard(POLICY)
+    });
+    assert_eq!(client.settle(), [("policy", names(&["p"]), vec![])]);
+    client.publish(&[(POLICY, "q", Some("2"))]);
+    assert_eq!(
+        client.settle(),
+        [("policy", names(&["q"]), vec![])],
+        "still a wildcard subscription"
+    );
+}
+
+#[test]
+fn an_unknown_type_gets_one_empty_response() {
+    let mut client = Client::new(&[]);
+    let request = DeltaDiscoveryRequest {
+        type_url: "type/of.Tomorrow".into(),
+        ..Default::default()
+    };
+    let RequestOutcome::UnknownType(response) = client.request(request) else {
+        panic!("expected a response")
+    };
+    assert_eq!(response.type_url, "type/of.Tomorrow");
+    assert_eq!(
+        client.request(reply(&response, None)),
+        RequestOutcome::Ignored
+    );
+}
+
+#[test]
+fn the_number_of_names_is_bounded() {
+    let mut session = Session::default();
+    let many = (0..=MAX_NAMES).map(|i| i.to_string()).collect();
+    let request = DeltaDiscoveryRequest {
+        resource_names_subscribe: many,
+        ..wildcard(ADDRESS)
+    };
+    assert_eq!(
+        session.handle_request(request),
+        Err(SessionError::TooManyNames)
+    );
+}
+
+#[test]
+fn a_push_never_exceeds_its_size_estimate() {
+    let mut client = Client::new(&[(ADDRESS, "a"), (ADDRESS, "b"), (POLICY, "p")]);
+    let estimate = |client: &Client| client.session.max_push_size(&client.cache.read());
+    let pushed = |client: &mut Client| {
+        let push = client.session.push(&client.cache.read());
+        let Push { responses, bytes } = push.expect("within the horizon");
+        client.acknowledge(&responses);
+        bytes
+    };
+    assert_eq!(estimate(&client), 0, "no subscriptions yet");
+    client.subscribe(POLICY);
+    client.subscribe(ADDRESS);
+    let all = estimate(&client);
+    assert!(all > 0);
+    assert_eq!(pushed(&mut client), all);
+    assert_eq!((estimate(&client), pushed(&mut client)), (0, 0));
+    client.publish(&[(ADDRESS, "a", Some("2")), (ADDRESS, "b", None)]);
+    let delta = estimate(&client);
+    assert!(0 < delta && delta < all, "{delta} of {all}");
+    assert_eq!(pushed(&mut client), delta);
+    // The estimate includes resources that the client already has.
+    let tables = client.cache.read();
+    let version = tables
+        .table(ADDRESS)
+        .get("a")
+        .expect("the resource exists")
+        .1
+        .version;
+    drop(tables);
+    let mut reconnected = Client {
+        session: Session::default(),
+        cache: client.cache,
+    };
+    reconnected.request(DeltaDiscoveryRequest {
+        initial_resource_versions: [("a".to_owned(), version.to_string())].into(),
+        ..wildcard(ADDRESS)
+    });
+    reconnected.session.stop_waiting();
+    assert!(estimate(&reconnected) > 0);
+    assert_eq!(pushed(&mut reconnected), 0);
+}
+
+const SERVICE: ResourceType = ResourceType::WaypointService;
+
+fn waypoint_change(waypoint: &str, name: &str, body: Option<&'static str>) -> ResourceChange {
+    let waypoint = NamespacedName::new("x", waypoint);
+    ResourceChange {
+        key: ResourceKey::new(SERVICE, Some(waypoint), name),
+        body: body.map(|text| bytes::Bytes::from_static(text.as_bytes())),
+    }
+}
+
+/// A client that is an instance of this waypoint, or of none.
+fn instance(waypoint: Option<&str>) -> Client {
+    let mut client = Client::new(&[]);
+    let waypoint = waypoint.map(|name| NamespacedName::new("x", name));
+    client.session = Session::new(None, waypoint);
+    let published = vec![
+        waypoint_change("a", "x/s", Some("1")),
+        waypoint_change("b", "x/t", Some("1")),
+    ];
+    client.cache.publish(published);
+    client.subscribe(SERVICE);
+    client
+}
+
+#[test]
+fn a_waypoint_receives_only_the_services_that_it_serves() {
+    let mut client = instance(Some("a"));
+    assert_eq!(
+        client.settle(),
+        [("waypoint_service", names(&["x/s"]), names(&[]))]
+    );
+    client
+        .cache
+        .publish(vec![waypoint_change("b", "x/t", Some("2"))]);
+    assert_eq!(client.settle(), []);
+    // A service that moves to another waypoint is removed from the first and added to the second.
+    client.cache.publish(vec![
+        waypoint_change("a", "x/s", None),
+        waypoint_change("b", "x/s", Some("1")),
+    ]);
+    assert_eq!(
+        client.settle(),
+        [("waypoint_service", names(&[]), names(&["x/s"]))]
+    );
+}
+
+#[test]
+fn other_clients_get_no_waypoint_resources_even_by_name() {
+    let mut client = instance(None);
+    assert_eq!(
+        client.settle(),
+        [("waypoint_service", names(&[]), names(&[]))]
+    );
+    let mut request = wildcard(SERVICE);
+    request.resource_names_subscribe = names(&["x/s"]);
+    client.request(request);
+    assert_eq!(
+        client.settle(),
+        [("waypoint_service", names(&[]), names(&["x/s"]))]
+    );
+    client
+        .cache
+        .publish(vec![waypoint_change("a", "x/s", Some("3"))]);
+    assert_eq!(client.settle(), []);
+    let mut other = instance(Some("b"));
+    let mut request = wildcard(SERVICE);
+    request.resource_names_subscribe = names(&["x/s"]);
+    other.settle();
+    other.request(request);
+    assert_eq!(
+        other.settle(),
+        [("waypoint_service", names(&[]), names(&["x/s"]))]
+    );
+}
+
+#[test]
+fn a_reconnecting_waypoint_gets_only_the_differences() {
+    let mut client = Client::new(&[]);
+    client.session = Session::new(None, Some(NamespacedName::new("x", "a")));
+    let published = vec![
+        waypoint_change("a", "x/s", Some("1")),
+        waypoint_change("a", "x/t", Some("2")),
+    ];
+    client.cache.publish(published);
+    let versions = [
+        (
+            "x/s",
+            model::output::xds::ResourceVersion::from_body(b"1").to_string(),
+        ),
+        ("x/u", "old".to_owned()),
+    ];
+    client.request(DeltaDiscoveryRequest {
+        initial_resource_versions: versions
+            .map(|(name, version)| (name.to_owned(), version))
+            .into(),
+        ..wildcard(SERVICE)
+    });
+    assert_eq!(
+        client.settle(),
+        [("waypoint_service", names(&["x/t"]), names(&["x/u"]))]
+    );
+}
