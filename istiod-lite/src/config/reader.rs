@@ -160,7 +160,7 @@ impl SettingsReader<'_> {
         default: &str,
     ) -> Duration {
         let text = self.text(flag, variable, default);
-        let parsed = parse_duration(&text).filter(|duration| !duration.is_zero());
+        let parsed = ops::duration::parse(&text).filter(|duration| !duration.is_zero());
         parsed.unwrap_or_else(|| {
             self.errors.push(format!(
                 "--{name} ({variable}): {text:?} is not a positive duration such as 90m or 24h"
@@ -259,28 +259,4 @@ impl SettingsReader<'_> {
             base_directives: "",
         }
     }
-}
-
-/// Parses a duration in Go's format: `1h30m`, `45s`, `500ms`.
-pub(super) fn parse_duration(text: &str) -> Option<Duration> {
-    let mut rest = text;
-    let mut total = Duration::ZERO;
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit())?;
-        let number: u64 = rest[..digits].parse().ok()?;
-        rest = &rest[digits..];
-        let unit = rest
-            .find(|c: char| c.is_ascii_digit())
-            .unwrap_or(rest.len());
-        let millis = match &rest[..unit] {
-            "ms" => 1,
-            "s" => 1_000,
-            "m" => 60_000,
-            "h" => 3_600_000,
-            _ => return None,
-        };
-        total = total.checked_add(Duration::from_millis(number.checked_mul(millis)?))?;
-        rest = &rest[unit..];
-    }
-    Some(total)
 }

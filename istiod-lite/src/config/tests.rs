@@ -3,7 +3,6 @@
 use clap::Parser as _;
 use model::VipRanges;
 
-use super::reader::parse_duration;
 use super::*;
 
 fn read(arguments: &[&str], environment: &[(&str, &str)]) -> Result<Config, ConfigErrors> {
@@ -157,15 +156,6 @@ fn all_errors_are_reported_at_once() {
 }
 
 #[test]
-fn durations_are_parsed_in_go_format() {
-    assert_eq!(parse_duration("1h30m"), Some(Duration::from_secs(5400)));
-    assert_eq!(parse_duration("500ms"), Some(Duration::from_millis(500)));
-    for bad in ["h", "9", "1d", "1h ", "-1h"] {
-        assert_eq!(parse_duration(bad), None, "{bad:?}");
-    }
-}
-
-#[test]
 fn a_revision_adds_its_own_serving_name_and_node_account() {
     let config = read(&["--revision=culvert,default"], &MIN_ENV).expect("valid");
     let names = ["istiod-culvert.istio-system.svc", "istiod.istio-system.svc"];
@@ -200,4 +190,19 @@ fn waypoint_pods_follow_the_platform_and_the_pull_settings() {
         (None, "a+b".to_owned())
     );
     assert!(read(&["--waypoint-image-pull-policy=always"], &MIN_ENV).is_err());
+}
+
+#[test]
+fn durations_are_parsed_in_go_format() {
+    let settle_time = |text| {
+        let config = read(&[&format!("--root-settle-time={text}")], &MIN_ENV);
+        config
+            .ok()
+            .map(|config| config.ca.root_settle_time.as_millis())
+    };
+    assert_eq!(settle_time("1h30m"), Some(5_400_000));
+    assert_eq!(settle_time("1.5s"), Some(1500));
+    for bad in ["h", "0s", "-1h"] {
+        assert_eq!(settle_time(bad), None, "{bad:?}");
+    }
 }

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use model::input::istio::request_authentication::JwksSource;
 use tokio::time::Instant;
 
@@ -12,9 +13,11 @@ const DEFAULT_TTL: Duration = Duration::from_secs(5 * 60);
 const MIN_TTL: Duration = Duration::from_secs(60);
 const MAX_TTL: Duration = Duration::from_secs(20 * 60);
 
-/// The backoff delay after the first failure, and its maximum.
-const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
+const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_secs(1))
+    .with_max_delay(MAX_BACKOFF)
+    .without_max_times();
 
 #[derive(Debug, Default)]
 pub(super) struct FetchSchedule(BTreeMap<JwksSource, SourceState>);
@@ -23,7 +26,7 @@ pub(super) struct FetchSchedule(BTreeMap<JwksSource, SourceState>);
 struct SourceState {
     /// None while it is being fetched.
     next_fetch: Option<Instant>,
-    failures: u32,
+    backoff: ExponentialBackoff,
     fetched: bool,
 }
 
@@ -35,7 +38,7 @@ impl FetchSchedule {
             if !self.0.contains_key(source) {
                 let entry = SourceState {
                     next_fetch: Some(now),
-                    failures: 0,
+                    backoff: BACKOFF.build(),
                     fetched: false,
                 };
                 self.0.insert(source.clone(), entry);
@@ -73,14 +76,10 @@ impl FetchSchedule {
         };
         let delay = match result {
             Ok(max_age) => {
-                entry.failures = 0;
+                entry.backoff = BACKOFF.build();
                 max_age.map_or(DEFAULT_TTL, |max_age| max_age.clamp(MIN_TTL, MAX_TTL))
             }
-            Err(()) => {
-                let doubled = INITIAL_BACKOFF.saturating_mul(1 << entry.failures.min(6));
-                entry.failures = entry.failures.saturating_add(1);
-                doubled.min(MAX_BACKOFF)
-            }
+            Err(()) => entry.backoff.next().unwrap_or(MAX_BACKOFF),
         };
         entry.next_fetch = Some(now + delay.mul_f64(0.75 + jitter / 4.0));
         let was_fetched = entry.fetched;
