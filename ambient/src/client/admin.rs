@@ -87,17 +87,20 @@ fn fetch(address: &str, request: &str) -> io::Result<Vec<u8>> {
 }
 
 fn parse(response: &[u8]) -> Result<Value, String> {
-    let end = response.windows(4).position(|window| window == b"\r\n\r\n");
-    let end = end.ok_or("the response is not HTTP")?;
-    let head = String::from_utf8_lossy(&response[..end]);
-    let status = head.lines().next().unwrap_or_default();
-    let body = &response[end + 4..];
-    match status.split(' ').nth(1) {
-        Some("200") => {
+    let mut headers = [httparse::EMPTY_HEADER; 64];
+    let mut head = httparse::Response::new(&mut headers);
+    let Ok(httparse::Status::Complete(length)) = head.parse(response) else {
+        return Err("the response is not HTTP".to_owned());
+    };
+    let body = &response[length..];
+    match head.code.unwrap_or_default() {
+        200 => {
             serde_json::from_slice(body).map_err(|error| format!("invalid JSON response: {error}"))
         }
-        _ => Err(format!(
-            "{status}: {}",
+        code => Err(format!(
+            "HTTP/1.{} {code} {}: {}",
+            head.version.unwrap_or_default(),
+            head.reason.unwrap_or_default(),
             String::from_utf8_lossy(body).trim()
         )),
     }

@@ -175,9 +175,11 @@ pub(crate) fn json(findings: &[Finding]) -> Value {
             Level::Warning => "warning",
             Level::Failure => "failure",
         };
-        json!({"category": finding.category, "level": level, "says": finding.message})
+        json!({"category": finding.category, "level": level, "message": finding.message, "says": finding.message})
     };
-    json!({"works": is_healthy(findings), "findings": findings.iter().map(to_json).collect::<Vec<_>>()})
+    // `says` and `works` are the released names of `message` and `ok`.
+    let ok = is_healthy(findings);
+    json!({"ok": ok, "works": ok, "findings": findings.iter().map(to_json).collect::<Vec<_>>()})
 }
 
 #[cfg(test)]
@@ -287,7 +289,10 @@ mod tests {
         };
         let findings = check_ztunnel("a:1", Err(error), NOW);
         assert!(!is_healthy(&findings));
-        assert_eq!(json(&findings)["works"], false);
+        let report = json(&findings);
+        assert_eq!([&report["ok"], &report["works"]], [false, false]);
+        assert_eq!(report["findings"][0]["message"], findings[0].message);
+        assert_eq!(report["findings"][0]["says"], findings[0].message);
         assert!(
             table(&findings).contains("FAIL  can't be queried: http://a:1/config_dump: refused")
         );
