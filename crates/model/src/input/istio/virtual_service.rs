@@ -230,8 +230,17 @@ pub(crate) fn parse<'a>(
             rules.tcp.extend(l4::tcp(rule, &at, context, &mut errors));
         }
     } else {
+        let rule = HttpRule::reject_all(&errors.0);
+        // Without a rule, connections would take the default route.
+        if !spec.tls.is_empty() || !spec.tcp.is_empty() {
+            rules.tcp.push(VirtualL4Rule {
+                matches: Vec::new(),
+                backends: Vec::new(),
+                invalid: rule.message.invalid.clone(),
+            });
+        }
         rules.http.push(VirtualHttpRule {
-            rule: HttpRule::reject_all(&errors.0),
+            rule,
             matches: Vec::new(),
         });
     }
@@ -448,4 +457,30 @@ fn backends(
         }
     }
     backends
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_top_level_field_rejects_connections_too() {
+        let mesh = Mesh {
+            cluster_id: String::new(),
+            cluster_domain: "cluster.local".into(),
+            trust_domain: Default::default(),
+            root_namespace: "istio-system".into(),
+            auto_allocate: None,
+            dry_run_at_ztunnels: true,
+        };
+        let spec = serde_json::json!({"hosts": ["db"], "tpc": [], "tcp": [{"route": [{"destination": {"host": "db"}}]}]});
+        let object =
+            serde_json::json!({"metadata": {"name": "db", "namespace": "shop"}, "spec": spec});
+        let route = parse(&serde_json::from_value(object).unwrap(), |_| None, &mesh);
+        let Rules::VirtualService(rules) = route.rules else {
+            panic!("{route:?}");
+        };
+        assert!(rules.tcp[0].matches.is_empty() && rules.tcp[0].backends.is_empty());
+        assert!(rules.tcp[0].invalid.contains("spec.tpc"), "{rules:?}");
+    }
 }
