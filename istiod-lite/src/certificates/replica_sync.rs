@@ -23,7 +23,7 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Syncs until the drain, and then once more, because certificates outlive the replica that issued them. `replica`
 /// names this replica; a random suffix makes it unique.
-pub async fn run(
+pub(crate) async fn run(
     client: Client,
     namespace: &str,
     replica: &str,
@@ -154,11 +154,12 @@ impl ReplicaSync {
     }
 }
 
-/// An unparsable entry becomes an empty record, which blocks rotation steps until the heartbeat timeout.
+/// An unparsable entry becomes an empty record, which blocks rotation steps for as long as the entry keeps changing.
 fn parse_records(data: Map<String, Value>) -> BTreeMap<String, ReplicaRecord> {
     let entry = |(name, text): (String, Value)| {
         let text = text.as_str().unwrap_or_default();
-        (name, serde_json::from_str(text).unwrap_or_default())
+        let record = serde_json::from_str(text).unwrap_or_else(|_| ReplicaRecord::unparsable(text));
+        (name, record)
     };
     data.into_iter().map(entry).collect()
 }
@@ -174,5 +175,12 @@ mod tests {
         let records = parse_records(data.as_object().cloned().unwrap_or_default());
         let names: Vec<_> = records.keys().map(String::as_str).collect();
         assert_eq!(names, ["a", "b", "c"]);
+    }
+
+    #[test]
+    fn a_change_of_an_unparsable_entry_counts_as_a_heartbeat() {
+        let parse = |text: &str| parse_records(Map::from_iter([("a".to_owned(), json!(text))]));
+        assert_eq!(parse("v2 beat 1"), parse("v2 beat 1"));
+        assert_ne!(parse("v2 beat 1"), parse("v2 beat 2"));
     }
 }

@@ -80,6 +80,14 @@ impl ReplicaRecord {
         }
     }
 
+    /// An empty record that stands for `text`. Its heartbeat changes whenever the text does.
+    pub fn unparsable(text: &str) -> Self {
+        Self {
+            heartbeat: xxhash_rust::xxh64::xxh64(text.as_bytes(), 0),
+            ..Self::default()
+        }
+    }
+
     /// Whether both are equal apart from the heartbeat.
     pub fn same_state(&self, other: &Self) -> bool {
         let Self {
