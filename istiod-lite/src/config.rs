@@ -198,7 +198,8 @@ impl Config {
             "MAX_WORKLOAD_CERT_TTL",
             "2160h",
         );
-        if default_ttl > max_ttl {
+        // Zero stands for an invalid value, which is already reported.
+        if default_ttl > max_ttl && !max_ttl.is_zero() {
             reader
                 .errors
                 .push("default-cert-ttl: is longer than max-cert-ttl".to_owned());

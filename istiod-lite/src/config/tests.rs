@@ -206,3 +206,9 @@ fn durations_are_parsed_in_go_format() {
         assert_eq!(settle_time(bad), None, "{bad:?}");
     }
 }
+
+#[test]
+fn an_invalid_maximum_ttl_is_reported_once() {
+    let errors = read(&["--max-cert-ttl=soon"], &MIN_ENV).expect_err("invalid");
+    assert!(!errors.to_string().contains("default-cert-ttl"), "{errors}");
+}

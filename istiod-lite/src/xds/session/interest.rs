@@ -75,7 +75,7 @@ impl Interest {
         let mut new_wildcard = false;
         for name in subscribe {
             if name == WILDCARD {
-                new_wildcard = self.wildcard == Wildcard::Unsubscribed;
+                new_wildcard |= self.wildcard == Wildcard::Unsubscribed;
                 self.wildcard = Wildcard::Subscribed;
             } else {
                 self.names.insert(name.clone());
@@ -138,5 +138,19 @@ impl Interest {
         let removed = changes.removed.into_iter().filter(|name| self.covers(name));
         delta.removed.extend(removed.map(ToString::to_string));
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wildcard_that_is_named_twice_still_gets_every_resource() {
+        let pending = Interest::default().update(vec![WILDCARD.to_owned(); 2], &[]);
+        assert!(
+            matches!(pending, PendingResponse::Initial(_)),
+            "{pending:?}"
+        );
     }
 }
