@@ -32,7 +32,8 @@ fn sections(command: &str) -> Result<String> {
         .arg("--help")
         .output()?;
     ensure!(output.status.success(), "{command} --help: {output:?}");
-    let help = String::from_utf8(output.stdout)?;
+    // A default may be a path in this checkout.
+    let help = String::from_utf8(output.stdout)?.replace(env!("CARGO_MANIFEST_DIR"), "e2e");
     let lines = || help.trim_end().lines().map(str::trim_end);
 
     let heading = "#".repeat(words.len() + 1);

@@ -50,7 +50,7 @@ pub(crate) fn check_generated(page: &str, expected: &str) -> Result<()> {
     if actual == expected {
         return Ok(());
     }
-    if std::env::var_os("BLESS").is_some() {
+    if std::env::vars().any(|(name, _)| name == "BLESS") {
         let updated = [head, BEGIN, expected, END, tail].concat();
         return Ok(fs::write(path(page), updated)?);
     }
