@@ -6,7 +6,6 @@ mod explain;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use http::StatusCode;
 use identity::CertificateState;
@@ -15,9 +14,10 @@ use l7_proxy::proxy::Proxy;
 use l7_proxy::telemetry::{FailureEntry, TapParams};
 use l7_rules::authz::jwt::JwtRule;
 use l7_rules::route::Service;
-use ops::admin::{AdminRequest, AdminResponse, Routes, build_response, json, stream_lines, text};
+use ops::admin::{AdminRequest, AdminResponse, Routes, json, stream_lines, text};
 use ops::logging::Logs;
 use ops::shutdown::Shutdown;
+use proxy_core::admin::OpenConnections;
 use serde::Serialize;
 
 use crate::config::Config;
@@ -34,39 +34,27 @@ POST evaluates a submitted policy\
 <li>POST /logging?level=...: log level\
 <li>POST /quitquitquit: graceful shutdown</ul>\n";
 
-const LOGGING_USAGE: &str = "usage: POST /logging                              (shows the filter)\n\
-usage: POST /logging?level=<level or target=level>,... (adds to the filter)\n\
-usage: POST /logging?reset                        (restores the initial filter)\n";
-
-/// State that the admin handlers read.
-#[derive(Clone)]
-pub(crate) struct AdminState {
-    proxy: Arc<Proxy>,
-    config: Arc<BTreeMap<String, String>>,
-    drain_deadline: Duration,
-}
-
-impl AdminState {
-    pub(crate) fn new(proxy: &Arc<Proxy>, config: &Config) -> Self {
-        Self {
-            proxy: Arc::clone(proxy),
-            config: Arc::new(config.effective.clone()),
-            drain_deadline: config.drain_deadline,
-        }
-    }
-}
-
-pub(crate) fn routes(admin: AdminState, logs: Logs, shutdown: Shutdown) -> Routes {
-    let quit = shutdown.clone();
-    let proxy = Arc::clone(&admin.proxy);
-    let (for_rules, for_requests) = (Arc::clone(&proxy), Arc::clone(&proxy));
-    let (for_dry_run, for_explain) = (Arc::clone(&proxy), Arc::clone(&proxy));
-    let limit = admin.drain_deadline;
-    Routes::new()
-        .any("/", |_| {
-            build_response(StatusCode::OK, "text/html; charset=utf-8", INDEX)
-        })
-        .any("/config_dump", move |_| config_dump(&admin))
+pub(crate) fn routes(
+    proxy: &Arc<Proxy>,
+    config: &Config,
+    logs: Logs,
+    shutdown: Shutdown,
+) -> Routes {
+    let [
+        for_drain,
+        for_dump,
+        for_rules,
+        for_requests,
+        for_dry_run,
+        for_explain,
+    ] = [proxy; 6].map(Arc::clone);
+    let open = move || OpenConnections {
+        total: for_drain.connections.count(),
+        by_pod: None,
+    };
+    let effective = config.effective.clone();
+    proxy_core::admin::routes(INDEX, logs, shutdown, config.drain_deadline, open)
+        .any("/config_dump", move |_| config_dump(&for_dump, &effective))
         .get("/debug/rules", move |_| {
             json(&BTreeMap::from(for_rules.recorder.rule_counters()))
         })
@@ -79,36 +67,6 @@ pub(crate) fn routes(admin: AdminState, logs: Logs, shutdown: Shutdown) -> Route
         .get("/debug/explain", move |request| {
             explain::handle(&for_explain, &request)
         })
-        .post("/logging", move |request| logging(&logs, &request))
-        .any("/logging", |_| {
-            text(StatusCode::METHOD_NOT_ALLOWED, LOGGING_USAGE)
-        })
-        .post("/quitquitquit", move |_| {
-            quit.start();
-            text(StatusCode::OK, "shutdown now\n")
-        })
-        .any("/quitquitquit", |_| {
-            text(StatusCode::METHOD_NOT_ALLOWED, "use POST\n")
-        })
-        .any("/debug/drain", move |request| {
-            if request.method == http::Method::POST {
-                shutdown.start();
-            }
-            json(&DrainStatus {
-                draining: shutdown.subscribe().is_draining(),
-                limit_seconds: limit.as_secs_f64(),
-                open_connections: proxy.connections.count(),
-            })
-        })
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct DrainStatus {
-    draining: bool,
-    /// How long connections may stay open after the drain starts.
-    limit_seconds: f64,
-    open_connections: usize,
 }
 
 #[derive(Serialize)]
@@ -141,8 +99,7 @@ struct ConnectionStats {
     upstream_streams: usize,
 }
 
-fn config_dump(admin: &AdminState) -> AdminResponse {
-    let proxy = &admin.proxy;
+fn config_dump(proxy: &Proxy, config: &BTreeMap<String, String>) -> AdminResponse {
     let certificates = proxy.certificates.states();
     let certificates = certificates.iter().map(|status| {
         let state = match &status.state {
@@ -188,7 +145,7 @@ fn config_dump(admin: &AdminState) -> AdminResponse {
         mesh: mesh::dump::Dump::new(&state.mesh),
         served,
         problems,
-        config: &admin.config,
+        config,
         certificates,
         connections: ConnectionStats {
             open: proxy.connections.count(),
@@ -219,16 +176,4 @@ fn port_protocols(served: &Service) -> BTreeMap<u16, String> {
     ports
         .map(|(number, port)| (number, format!("{:?}", port.protocol)))
         .collect()
-}
-
-fn logging(logs: &Logs, request: &AdminRequest) -> AdminResponse {
-    let changed = match (request.query_value("reset"), request.query_value("level")) {
-        (None, None) => Ok(logs.filter()),
-        (None, Some(level)) => logs.add(level),
-        (Some(_), level) => logs.reset(level.unwrap_or_default()),
-    };
-    match changed {
-        Ok(filter) => text(StatusCode::OK, format!("current log level is {filter}\n")),
-        Err(error) => text(StatusCode::BAD_REQUEST, format!("{error}\n{LOGGING_USAGE}")),
-    }
 }

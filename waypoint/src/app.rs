@@ -13,11 +13,8 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, anyhow};
-use identity::{
-    AuthenticatedChannel, Certificates, ControlPlane, ControlPlaneConfig, ControlPlaneError,
-    IstioCa, RevocationChecker, RootSource, TokenSource,
-};
+use anyhow::Context as _;
+use identity::IstioCa;
 use l7_proxy::otlp;
 use l7_proxy::proxy::{Proxy, ProxyParts};
 use l7_proxy::state::SharedState;
@@ -26,32 +23,27 @@ use ops::admin::Routes;
 use ops::health::{Readiness, ReadyHandle};
 use ops::logging::Logs;
 use ops::metrics::Metrics;
-use ops::shutdown::DrainSignal;
 use ops::task;
 use ops::workers::Workers;
-use proxy_core::crl::CrlWatcher;
-use proxy_core::roots;
+use proxy_core::admin::spawn_server;
+use proxy_core::bootstrap;
+use proxy_core::config::AdminPorts;
 use tokio::net::TcpListener;
-use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
 use crate::admin;
-use crate::config::{Config, ControlPlaneEndpoint};
+use crate::config::Config;
 use crate::listener::hbone;
+use crate::xds::handlers;
 use crate::xds::node::node;
-use crate::xds::{AddressHandler, AuthorizationHandler, ServiceHandler, SettingsHandler};
 
 /// How often unused metric series and idle connections are expired.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Runs the waypoint until a signal or the admin port requests shutdown.
 pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
-    let metrics = Metrics::default();
-    metrics
-        .install()
-        .map_err(|error| anyhow!("cannot install the metrics recorder: {error}"))?;
-    register_build_info(&metrics, &config.local.istio_version);
+    let metrics = bootstrap::install_metrics("waypoint", &config.local.istio_version)?;
     let readiness = Readiness::default();
     let xds_ready = readiness.register("control plane");
     let cert_ready = readiness.register("certificate");
@@ -59,16 +51,9 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     // The admin servers have their own shutdown signal, so that they stay available during the drain.
     let (admin_shutdown, admin_drain) = ops::shutdown::channel();
 
-    let crl = config.crl.clone();
-    let crl = crl.map(|path| CrlWatcher::open(path, &metrics, &readiness));
-    let certificates = certificates(&config, crl.as_ref().map(CrlWatcher::revocation))?;
-    if let Some(crl) = crl {
-        task::spawn("revocation list", crl.run(certificates.clone()));
-    }
-    if let RootSource::File(path) = &config.ca.root {
-        let root_watcher = roots::watch(path.clone(), certificates.clone());
-        task::spawn("root certificates", root_watcher);
-    }
+    let ca_client = IstioCa::for_own_identity;
+    let certificates =
+        bootstrap::start_certificates(&config.certificates, ca_client, &metrics, &readiness)?;
     certificates.prefetch(config.local.identity.clone());
     let state = Arc::new(SharedState::new());
     let workers = Workers::start(config.workers)?;
@@ -87,23 +72,19 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         draining: draining.clone(),
     }));
 
-    let debug = admin::routes(
-        admin::AdminState::new(&proxy, &config),
-        logs,
-        shutdown.clone(),
-    );
-    let ports = config.ports;
+    let debug = admin::routes(&proxy, &config, logs, shutdown.clone());
+    let ports = AdminPorts::DEFAULT;
     let admin_addr = SocketAddr::from((Ipv4Addr::LOCALHOST, ports.admin));
     let admin_listener = TcpListener::bind(admin_addr)
         .await
         .with_context(|| format!("cannot listen on {admin_addr}"))?;
-    spawn_admin_server(debug, admin_listener, "admin", &admin_drain);
+    spawn_server(debug, admin_listener, "admin", admin_drain.clone());
     let stats = Routes::new().metrics(metrics.clone());
-    spawn_admin_server(stats, listen(ports.stats)?, "stats", &admin_drain);
+    spawn_server(stats, listen(ports.stats)?, "stats", admin_drain.clone());
     let ready = Routes::new().readiness(readiness.clone());
-    spawn_admin_server(ready, listen(ports.readiness)?, "readiness", &admin_drain);
+    spawn_server(ready, listen(ports.readiness)?, "readiness", admin_drain);
 
-    let synced = start_xds_client(&config, &state)?;
+    let synced = bootstrap::start_xds_client(&config.xds, node(&config.local), handlers(&state))?;
     let worker = proxy.workers.assign_home();
     let exporter = otlp::run(&proxy, worker);
     proxy
@@ -114,12 +95,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         "policy enforcement",
         enforce_policy_changes(Arc::clone(&proxy)),
     );
-    let mut serving = tokio::spawn(serve(
-        Arc::clone(&proxy),
-        synced,
-        (xds_ready, cert_ready),
-        ports.hbone,
-    ));
+    let mut serving = tokio::spawn(serve(Arc::clone(&proxy), synced, (xds_ready, cert_ready)));
     tokio::select! {
         signal = ops::shutdown::terminated() => {
             info!(signal = signal.context("cannot listen for signals")?, "shutdown requested by a signal");
@@ -151,7 +127,6 @@ async fn serve(
     proxy: Arc<Proxy>,
     mut synced: watch::Receiver<bool>,
     (xds_ready, cert_ready): (ReadyHandle, ReadyHandle),
-    port: u16,
 ) -> anyhow::Result<()> {
     let draining = proxy.draining.clone();
     let identity = &proxy.local.identity;
@@ -167,6 +142,7 @@ async fn serve(
         () = prepared => {}
         () = draining.requested() => return Ok(()),
     }
+    let port = ::hbone::wire::PORT;
     let listener = listen(port)?;
     cert_ready.ready();
     info!(port, %identity, "serving");
@@ -192,30 +168,10 @@ async fn enforce_policy_changes(proxy: Arc<Proxy>) {
     }
 }
 
-fn spawn_admin_server(
-    routes: Routes,
-    listener: TcpListener,
-    name: &'static str,
-    drain: &DrainSignal,
-) {
-    let serving = routes.serve(listener, name, drain.clone());
-    task::spawn("admin server", async move {
-        if let Err(error) = serving.await {
-            warn!(server = name, %error, "admin server failed");
-        }
-    });
-}
-
 /// Listens on the wildcard address, dual-stack where available.
 fn listen(port: u16) -> anyhow::Result<TcpListener> {
     ops::listen::bind((Ipv6Addr::UNSPECIFIED, port).into())
         .with_context(|| format!("cannot listen on port {port}"))
-}
-
-fn register_build_info(metrics: &Metrics, version: &str) {
-    metrics.describe("istio_build", "Istio component build info");
-    let build = [("component", "waypoint"), ("tag", version)];
-    metrics.gauge("istio_build", &build).set(1.0);
 }
 
 async fn run_expiry(proxy: Arc<Proxy>, metrics: Metrics) {
@@ -225,58 +181,4 @@ async fn run_expiry(proxy: Arc<Proxy>, metrics: Metrics) {
         metrics.expire(Instant::now());
         proxy.expire();
     }
-}
-
-fn certificates(
-    config: &Config,
-    revocation: Option<RevocationChecker>,
-) -> anyhow::Result<Certificates> {
-    let ca = control_plane(config, &config.ca).context("CA_ADDRESS")?;
-    let settings = identity::Config {
-        ttl: config.secret_ttl,
-        revocation,
-        ..identity::Config::default()
-    };
-    Ok(Certificates::new(
-        Arc::new(IstioCa::for_own_identity(ca)),
-        settings,
-        Handle::current(),
-    ))
-}
-
-fn control_plane(
-    config: &Config,
-    endpoint: &ControlPlaneEndpoint,
-) -> Result<ControlPlane, ControlPlaneError> {
-    ControlPlane::new(ControlPlaneConfig {
-        address: endpoint.address.clone(),
-        root: endpoint.root.clone(),
-        token: TokenSource::File(config.token.clone()),
-        cluster_id: config.local.cluster_id.to_string(),
-        alt_hostname: None,
-        headers: Vec::new(),
-    })
-}
-
-fn start_xds_client(
-    config: &Config,
-    state: &Arc<SharedState>,
-) -> anyhow::Result<watch::Receiver<bool>> {
-    let plane = control_plane(config, &config.xds).context("XDS_ADDRESS")?;
-    let connect =
-        move || -> xds::BoxFuture<'static, Result<AuthenticatedChannel, ControlPlaneError>> {
-            let plane = plane.clone();
-            Box::pin(async move { plane.channel().await })
-        };
-    let handlers: Vec<Box<dyn xds::Handler>> = vec![
-        Box::new(AddressHandler(Arc::clone(state))),
-        Box::new(AuthorizationHandler(Arc::clone(state))),
-        Box::new(SettingsHandler(Arc::clone(state))),
-        Box::new(ServiceHandler::new(Arc::clone(state))),
-    ];
-    let observer = xds::ClientMetrics::new();
-    let client = xds::Client::new(connect, node(&config.local), handlers, observer);
-    let synced = client.synced();
-    task::spawn("xDS client", client.run());
-    Ok(synced)
 }

@@ -8,16 +8,16 @@ mod variables;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use http::HeaderValue;
-use identity::RootSource;
+use identity::{ControlPlaneConfig, TokenSource};
 use l7_proxy::dial_guard::DialGuard;
 use l7_proxy::local::{HeaderLimits, Limits, LocalInfo};
 use ops::env_vars::{ConfigError, Reader};
 use ops::logging::{Format, LogConfig, TargetAliases};
 use ops::program;
+use proxy_core::config::{CertificateConfig, Credentials, drain_deadline, hbone_engine, non_empty};
 use spiffe::{SpiffeId, TrustDomain};
 
 pub use self::variables::VARIABLES;
@@ -32,13 +32,8 @@ pub struct Sources {
 #[derive(Debug)]
 pub struct Config {
     pub local: LocalInfo,
-    pub xds: ControlPlaneEndpoint,
-    pub ca: ControlPlaneEndpoint,
-    /// File with the waypoint's service account token.
-    pub token: PathBuf,
-    /// File of certificate revocation lists.
-    pub crl: Option<PathBuf>,
-    pub secret_ttl: Duration,
+    pub xds: ControlPlaneConfig,
+    pub certificates: CertificateConfig,
     pub hbone: hbone::Config,
     pub limits: Limits,
     pub drain_deadline: Duration,
@@ -48,37 +43,25 @@ pub struct Config {
     pub dial_guard: DialGuard,
     pub workers: usize,
     pub log: LogConfig,
-    pub ports: Ports,
     /// The effective value of each variable, for the startup log and the config dump.
     pub effective: BTreeMap<String, String>,
-}
-
-/// The address and trust root of a control plane service (xDS or CA).
-#[derive(Debug, Clone)]
-pub struct ControlPlaneEndpoint {
-    pub address: String,
-    pub root: RootSource,
-}
-
-#[derive(Debug, Clone, Copy)]
-pub struct Ports {
-    pub hbone: u16,
-    pub admin: u16,
-    pub stats: u16,
-    pub readiness: u16,
 }
 
 impl Config {
     pub fn from_sources(sources: &Sources) -> Result<Self, ConfigError> {
         let mut reader = Reader::new(VARIABLES, &sources.variables);
         let local = local_info(&mut reader);
-        let xds = endpoint(&mut reader, "XDS_ADDRESS", "XDS_ROOT_CA");
-        let ca = endpoint(&mut reader, "CA_ADDRESS", "CA_ROOT_CA");
-        let token = reader.text_with_default("AUTH_TOKEN").into();
-        let crl = reader.text("CRL_PATH").filter(|path| !path.is_empty());
-        let crl = crl.map(PathBuf::from);
-        let secret_ttl = reader.duration("SECRET_TTL");
-        let hbone = hbone(&mut reader);
+        let credentials = Credentials {
+            token: TokenSource::File(reader.text_with_default("AUTH_TOKEN").into()),
+            cluster_id: local.as_ref().map_or("", |local| &local.cluster_id),
+        };
+        let xds = server(&mut reader, &credentials, "XDS_ADDRESS", "XDS_ROOT_CA");
+        let ca = server(&mut reader, &credentials, "CA_ADDRESS", "CA_ROOT_CA");
+        let certificates = CertificateConfig::read(&mut reader, ca);
+        let hbone = hbone::Config {
+            engine: hbone_engine(&mut reader),
+            ..hbone::Config::default()
+        };
         let limits = Limits {
             tunnels: positive_number(&mut reader, "MAX_TUNNELS", 1_000_000),
             connections: positive_number(&mut reader, "MAX_CONNECTIONS", 10_000_000),
@@ -109,10 +92,7 @@ impl Config {
             local: local
                 .expect("broken invariant: missing local info is reported as a config error"),
             xds,
-            ca,
-            token,
-            crl,
-            secret_ttl,
+            certificates,
             hbone,
             limits,
             drain_deadline,
@@ -121,12 +101,6 @@ impl Config {
             dial_guard,
             workers,
             log,
-            ports: Ports {
-                hbone: ::hbone::wire::PORT,
-                admin: 15000,
-                stats: 15020,
-                readiness: 15021,
-            },
             effective,
         })
     }
@@ -156,9 +130,7 @@ fn local_info(reader: &mut Reader<'_>) -> Option<LocalInfo> {
         }
         None => None,
     };
-    let cluster_id = reader
-        .text("ISTIO_META_CLUSTER_ID")
-        .filter(|id| !id.is_empty())
+    let cluster_id = non_empty(reader, "ISTIO_META_CLUSTER_ID")
         .unwrap_or_else(|| reader.text_with_default("CLUSTER_ID"));
     let node = reader.text("NODE_NAME").unwrap_or_default();
     let network = reader.text("NETWORK").unwrap_or_default();
@@ -188,7 +160,7 @@ fn local_info(reader: &mut Reader<'_>) -> Option<LocalInfo> {
 }
 
 fn required(reader: &mut Reader<'_>, name: &str) -> Option<String> {
-    let value = reader.text(name).filter(|value| !value.is_empty());
+    let value = non_empty(reader, name);
     if value.is_none() {
         reader.add_error(name, "must be set");
     }
@@ -199,41 +171,18 @@ fn positive_number(reader: &mut Reader<'_>, name: &str, max: u32) -> usize {
     usize::try_from(reader.number_within(name, 1..=max)).unwrap_or(usize::MAX)
 }
 
-fn endpoint(reader: &mut Reader<'_>, address: &str, root: &str) -> ControlPlaneEndpoint {
+fn server(
+    reader: &mut Reader<'_>,
+    credentials: &Credentials<'_>,
+    address: &str,
+    root: &str,
+) -> ControlPlaneConfig {
     let text = reader.text_with_default(address);
     if text.is_empty() {
         reader.add_error(address, "must not be empty");
     }
-    let source = reader.text_with_default(root).into();
-    if matches!(source, RootSource::Inline(_)) {
-        reader.set_effective(root, "inline PEM");
-    }
-    ControlPlaneEndpoint {
-        address: reader.https(address, &text),
-        root: source,
-    }
-}
-
-fn hbone(reader: &mut Reader<'_>) -> hbone::Config {
-    let engine = match &*reader.text_with_default("HBONE_ENGINE") {
-        "library" => hbone::Engine::H2,
-        "own" => hbone::Engine::Native,
-        _ => {
-            reader.add_error("HBONE_ENGINE", "is neither own nor library");
-            hbone::Engine::Native
-        }
-    };
-    hbone::Config {
-        engine,
-        ..hbone::Config::default()
-    }
-}
-
-/// Shorter than the grace period, so that the process ends by itself before it is killed.
-fn drain_deadline(reader: &mut Reader<'_>) -> Duration {
-    let explicit = reader.optional_duration("CONNECTION_TERMINATION_DEADLINE");
-    let grace: Option<u64> = reader.optional_number("TERMINATION_GRACE_PERIOD_SECONDS");
-    ops::shutdown::drain_deadline(explicit, grace.map(Duration::from_secs))
+    let address = reader.https(address, &text);
+    credentials.for_server(reader, address, root)
 }
 
 /// `websocket` is returned in lower case, other names as they are written.

@@ -13,24 +13,27 @@ use l7_proxy::state::SharedState;
 use l7_rules::authz::jwt::JwtRule;
 use l7_rules::route::Service;
 use l7_rules::settings::Settings;
-use mesh::{AddressBatch, NamespacedHostname, PolicyBatch, Update};
-use proto::{
-    ADDRESS_TYPE_URL, AUTHORIZATION_TYPE_URL, WAYPOINT_SERVICE_TYPE_URL, WAYPOINT_TYPE_URL,
-};
+use mesh::NamespacedHostname;
+use proto::{WAYPOINT_SERVICE_TYPE_URL, WAYPOINT_TYPE_URL};
+use proxy_core::xds_handlers::{AddressHandler, AuthorizationHandler, log_rejections};
 use tracing::warn;
 use xds::{Handler, Rejection, Resource};
 
-/// Resources that are decoded and applied per write lock, so that connections can read the state in between.
-const BATCH_SIZE: usize = 1024;
-
-/// How many rejections of one response are logged individually.
-const MAX_LOGGED_REJECTIONS: usize = 20;
-
-/// Handles the workloads and services of the mesh.
-pub struct AddressHandler(pub Arc<SharedState>);
-
-/// Handles L4 authorization policies.
-pub struct AuthorizationHandler(pub Arc<SharedState>);
+/// The handlers of all resource types.
+pub(crate) fn handlers(state: &Arc<SharedState>) -> Vec<Box<dyn Handler>> {
+    let (addresses, policies) = (Arc::clone(state), Arc::clone(state));
+    vec![
+        Box::new(AddressHandler {
+            apply: move |batch| addresses.update_mesh(|mesh| mesh.apply_addresses(batch)),
+            demand: None,
+        }),
+        Box::new(AuthorizationHandler(move |batch| {
+            policies.update_mesh(|mesh| mesh.apply_policies(batch));
+        })),
+        Box::new(SettingsHandler(Arc::clone(state))),
+        Box::new(ServiceHandler::new(Arc::clone(state))),
+    ]
+}
 
 /// Handles the configuration of the services that this waypoint serves.
 pub struct ServiceHandler {
@@ -96,42 +99,6 @@ fn log_unused_keys(rules: &[JwtRule]) {
     }
 }
 
-impl Handler for AddressHandler {
-    fn type_url(&self) -> &'static str {
-        ADDRESS_TYPE_URL
-    }
-
-    fn accepts_chunks(&self) -> bool {
-        true
-    }
-
-    fn apply(&mut self, resources: Vec<Resource>, removed: Vec<String>) -> Vec<Rejection> {
-        let mut rejections = Vec::new();
-        for chunk in resources.chunks(BATCH_SIZE) {
-            let (batch, rejected) = AddressBatch::decode(updates(chunk), Vec::new());
-            self.0.update_mesh(|mesh| mesh.apply_addresses(batch));
-            rejections.extend(rejected);
-        }
-        if !removed.is_empty() {
-            let (batch, _) = AddressBatch::decode([], removed);
-            self.0.update_mesh(|mesh| mesh.apply_addresses(batch));
-        }
-        log_rejections(rejections.into_iter().map(to_xds_rejection).collect())
-    }
-}
-
-impl Handler for AuthorizationHandler {
-    fn type_url(&self) -> &'static str {
-        AUTHORIZATION_TYPE_URL
-    }
-
-    fn apply(&mut self, resources: Vec<Resource>, removed: Vec<String>) -> Vec<Rejection> {
-        let (batch, rejected) = PolicyBatch::decode(updates(&resources), removed);
-        self.0.update_mesh(|mesh| mesh.apply_policies(batch));
-        log_rejections(rejected.into_iter().map(to_xds_rejection).collect())
-    }
-}
-
 impl Handler for ServiceHandler {
     fn type_url(&self) -> &'static str {
         WAYPOINT_SERVICE_TYPE_URL
@@ -186,28 +153,4 @@ fn compile_service(resource: &Resource) -> Result<Service, String> {
     }
     log_unused_keys(service.jwt_rules());
     Ok(service)
-}
-
-fn updates(resources: &[Resource]) -> impl Iterator<Item = Update<'_>> {
-    resources.iter().map(|resource| Update {
-        name: &resource.name,
-        body: &resource.body,
-    })
-}
-
-fn to_xds_rejection(rejection: mesh::Rejection) -> Rejection {
-    Rejection {
-        name: rejection.name,
-        reason: rejection.reason,
-    }
-}
-
-fn log_rejections(rejections: Vec<Rejection>) -> Vec<Rejection> {
-    for Rejection { name, reason } in rejections.iter().take(MAX_LOGGED_REJECTIONS) {
-        warn!(resource = name, reason, "xDS resource rejected");
-    }
-    if let Some(more @ 1..) = rejections.len().checked_sub(MAX_LOGGED_REJECTIONS) {
-        warn!(more, "more xDS resources rejected");
-    }
-    rejections
 }

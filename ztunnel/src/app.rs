@@ -16,11 +16,8 @@ mod node;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, anyhow};
-use identity::{
-    AuthenticatedChannel, Certificates, ControlPlane, ControlPlaneConfig, ControlPlaneError,
-    IstioCa, RevocationChecker, RootSource, TokenSource,
-};
+use anyhow::Context as _;
+use identity::{Certificates, IstioCa};
 use mesh::{LocalConfig, Store};
 use ops::admin::Routes;
 use ops::health::Readiness;
@@ -28,24 +25,23 @@ use ops::logging::Logs;
 use ops::metrics::Metrics;
 use ops::task;
 use ops::workers::Workers;
-use proxy_core::crl::CrlWatcher;
-use proxy_core::roots;
-use tokio::runtime::Handle;
+use proxy_core::bootstrap;
+use proxy_core::xds_handlers::{AddressHandler, AuthorizationHandler};
 use tracing::{info, warn};
+use xds::{Handler, OnDemandKeys};
 
 use self::lifecycle::{DrainState, HotRestart};
 use self::node::node;
 use crate::admin::servers::AdminRoutes;
 use crate::admin::{self, AdminState};
-use crate::config::{AuthToken, Config, ControlPlaneEndpoint, LocalXds, XdsMode};
+use crate::config::{Config, LocalXds, XdsMode};
 use crate::dns::Resolver;
 use crate::dns::hostnames::HostResolver;
 use crate::dns::upstreams::Upstreams;
 use crate::endpoints::EndpointTracker;
 use crate::hot_restart::Predecessors;
 use crate::limits::PodLimits;
-use crate::mesh_state::MeshState;
-use crate::mesh_state::xds_handlers::{AddressHandler, AuthorizationHandler, sync_certificates};
+use crate::mesh_state::{MeshState, sync_certificates};
 use crate::pods::Proxies;
 use crate::pods::zds::{StopSignals, ZdsClient};
 use crate::proxy::context::{LocalPods, LocalTunnels, ProxySettings, SharedState};
@@ -64,11 +60,8 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     config.key_exchange.install()?;
     let own_netns = capture::Netns::current().context("cannot open ztunnel's network namespace")?;
     check_kernel(&own_netns, &config)?;
-    let metrics = Metrics::default();
-    metrics
-        .install()
-        .map_err(|error| anyhow!("cannot install the metrics recorder: {error}"))?;
-    describe_metrics(&metrics, &config.node.istio_version);
+    let metrics = bootstrap::install_metrics("ztunnel", &config.node.istio_version)?;
+    describe_metrics(&metrics);
     let readiness = Readiness::default();
     let state_ready = readiness.register("state manager");
     let pods_ready = readiness.register("workload proxy manager");
@@ -76,20 +69,8 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     // The admin servers keep running until the drain is over.
     let (admin_shutdown, admin_drain) = ops::shutdown::channel();
 
-    let crl = config
-        .crl
-        .clone()
-        .map(|path| CrlWatcher::open(path, &metrics, &readiness));
-    let certificates = certificates(&config, crl.as_ref().map(CrlWatcher::revocation))?;
-    if let Some(crl) = crl {
-        task::spawn("revocation list", crl.run(certificates.clone()));
-    }
-    if let RootSource::File(path) = &config.ca.root {
-        task::spawn(
-            "root certificates",
-            roots::watch(path.clone(), certificates.clone()),
-        );
-    }
+    let certificates =
+        bootstrap::start_certificates(&config.certificates, IstioCa::new, &metrics, &readiness)?;
     let mesh = Arc::new(MeshState::new(Store::new(config.node.name.as_deref())));
     if let Some(local) = &config.local {
         let loaded = load_local(local)?;
@@ -172,13 +153,9 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     };
     let hot_restart = HotRestart::start(&config, routes, predecessors, &admin_drain).await?;
 
-    let addresses = AddressHandler {
-        mesh: Arc::clone(&mesh),
-        certificates: certificates.clone(),
-        demand,
-    };
-    let access_logs = AccessLogHandler(Arc::clone(recorder.log_config()));
-    let synced = start_xds_client(&config, addresses, access_logs)?;
+    let handlers = xds_handlers(&mesh, &certificates, &recorder, demand);
+    let start_xds = |server| bootstrap::start_xds_client(server, node(&config.node), handlers);
+    let synced = config.xds.as_ref().map(start_xds).transpose()?;
     if let Some(dispatcher) = recorder.exporter().take_dispatcher() {
         let node = config.node.clone();
         task::spawn("OTLP export", async move {
@@ -284,9 +261,8 @@ fn pod_limits(config: &Config) -> anyhow::Result<PodLimits> {
     ))
 }
 
-fn describe_metrics(metrics: &Metrics, version: &str) {
+fn describe_metrics(metrics: &Metrics) {
     for (name, help) in [
-        ("istio_build", "Istio component build info"),
         (
             "workload_manager_active_proxy_count",
             "The number of pods that are served (unstable)",
@@ -314,7 +290,6 @@ fn describe_metrics(metrics: &Metrics, version: &str) {
     ] {
         metrics.describe(name, help);
     }
-    metrics::gauge!("istio_build", "component" => "ztunnel", "tag" => version.to_owned()).set(1.0);
 }
 
 async fn expire_series(metrics: Metrics, recorder: Arc<Recorder>) {
@@ -323,41 +298,6 @@ async fn expire_series(metrics: Metrics, recorder: Arc<Recorder>) {
         recorder.expire_idle();
         metrics.expire(Instant::now());
     }
-}
-
-fn certificates(
-    config: &Config,
-    revocation: Option<RevocationChecker>,
-) -> anyhow::Result<Certificates> {
-    let ca = control_plane(config, &config.ca).context("CA_ADDRESS")?;
-    let settings = identity::Config {
-        ttl: config.secret_ttl,
-        revocation,
-        ..identity::Config::default()
-    };
-    Ok(Certificates::new(
-        Arc::new(IstioCa::new(ca)),
-        settings,
-        Handle::current(),
-    ))
-}
-
-fn control_plane(
-    config: &Config,
-    endpoint: &ControlPlaneEndpoint,
-) -> Result<ControlPlane, ControlPlaneError> {
-    ControlPlane::new(ControlPlaneConfig {
-        address: endpoint.address.clone(),
-        root: endpoint.root.clone(),
-        token: match &config.token {
-            AuthToken::File(path) => TokenSource::File(path.clone()),
-            AuthToken::Literal(token) => TokenSource::Literal(token.clone().into()),
-            AuthToken::None => TokenSource::None,
-        },
-        cluster_id: config.node.cluster_id.to_string(),
-        alt_hostname: endpoint.alt_hostname.clone(),
-        headers: endpoint.headers.clone(),
-    })
 }
 
 fn load_local(local: &LocalXds) -> anyhow::Result<LocalConfig> {
@@ -382,36 +322,20 @@ fn load_local(local: &LocalXds) -> anyhow::Result<LocalConfig> {
     Ok(parsed)
 }
 
-/// Starts the xDS client and returns its sync signal, or `None` if no control plane is configured.
-fn start_xds_client(
-    config: &Config,
-    addresses: AddressHandler,
-    access_logs: AccessLogHandler,
-) -> anyhow::Result<Option<tokio::sync::watch::Receiver<bool>>> {
-    let Some(endpoint) = &config.xds else {
-        return Ok(None);
-    };
-    let plane = control_plane(config, endpoint).context("XDS_ADDRESS")?;
-    let connect =
-        move || -> xds::BoxFuture<'static, Result<AuthenticatedChannel, ControlPlaneError>> {
-            let plane = plane.clone();
-            Box::pin(async move { plane.channel().await })
-        };
-    let policies = AuthorizationHandler {
-        mesh: Arc::clone(&addresses.mesh),
-    };
-    let handlers: Vec<Box<dyn xds::Handler>> = vec![
-        Box::new(addresses),
-        Box::new(policies),
-        Box::new(access_logs),
-    ];
-    let client = xds::Client::new(
-        connect,
-        node(&config.node),
-        handlers,
-        xds::ClientMetrics::new(),
-    );
-    let synced = client.synced();
-    task::spawn("xDS client", client.run());
-    Ok(Some(synced))
+fn xds_handlers(
+    mesh: &Arc<MeshState>,
+    certificates: &Certificates,
+    recorder: &Recorder,
+    demand: Option<OnDemandKeys>,
+) -> Vec<Box<dyn Handler>> {
+    let (addresses, policies) = (Arc::clone(mesh), Arc::clone(mesh));
+    let certificates = certificates.clone();
+    let apply = move |batch| sync_certificates(&certificates, addresses.apply_addresses(batch));
+    vec![
+        Box::new(AddressHandler { apply, demand }),
+        Box::new(AuthorizationHandler(move |batch| {
+            policies.update(|store| store.apply_policies(batch));
+        })),
+        Box::new(AccessLogHandler(Arc::clone(recorder.log_config()))),
+    ]
 }

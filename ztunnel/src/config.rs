@@ -11,17 +11,17 @@ mod variables;
 mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use identity::RootSource;
+use identity::ControlPlaneConfig;
 use identity::tls::KeyExchange;
 use ops::env_vars::Reader;
 pub use ops::env_vars::{ConfigError, VariableError};
 use ops::logging::{LogConfig, TargetAliases};
 use ops::program;
+use proxy_core::config::{AdminPorts, CertificateConfig, Credentials, drain_deadline};
 
 pub use self::dns::{DnsConfig, DnsListen};
 use self::proxy_config::ProxyConfig;
@@ -41,14 +41,10 @@ pub struct ConfigSources {
 pub struct Config {
     pub node: NodeConfig,
     /// `None`: no control plane; the local config is the whole mesh.
-    pub xds: Option<ControlPlaneEndpoint>,
+    pub xds: Option<ControlPlaneConfig>,
     pub xds_mode: XdsMode,
     pub config_wait: ConfigWait,
-    pub ca: ControlPlaneEndpoint,
-    pub token: AuthToken,
-    pub secret_ttl: Duration,
-    /// `None`: no revocation checks.
-    pub crl: Option<PathBuf>,
+    pub certificates: CertificateConfig,
     pub local: Option<LocalXds>,
     pub inpod: InPodConfig,
     pub socks5: Socks5,
@@ -90,15 +86,6 @@ pub struct NodeConfig {
     pub metadata: BTreeMap<String, serde_json::Value>,
 }
 
-/// The address and TLS settings of the xDS server or the CA.
-#[derive(Debug, Clone)]
-pub struct ControlPlaneEndpoint {
-    pub address: String,
-    pub root: RootSource,
-    pub alt_hostname: Option<String>,
-    pub headers: Vec<(String, String)>,
-}
-
 /// Which workloads and services this node subscribes to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum XdsMode {
@@ -106,23 +93,6 @@ pub enum XdsMode {
     Wildcard,
     /// This node's workloads, and the destinations that its connections use.
     OnDemand,
-}
-
-#[derive(Clone, PartialEq, Eq)]
-pub enum AuthToken {
-    File(PathBuf),
-    Literal(String),
-    None,
-}
-
-impl fmt::Debug for AuthToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::File(path) => write!(f, "File({})", path.display()),
-            Self::Literal(_) => f.write_str("Literal"),
-            Self::None => f.write_str("None"),
-        }
-    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -256,13 +226,6 @@ pub enum DecisionLog {
     Debug,
 }
 
-#[derive(Debug, Clone, Copy)]
-pub struct AdminPorts {
-    pub admin: u16,
-    pub stats: u16,
-    pub readiness: u16,
-}
-
 impl Config {
     pub fn from_sources(sources: &ConfigSources) -> Result<Self, ConfigError> {
         let mut reader = Reader::new(VARIABLES, &sources.variables);
@@ -270,8 +233,12 @@ impl Config {
         let proxy_config = ProxyConfig::read(&mut reader, sources.mesh_config.as_deref());
         let local = read::local(&mut reader);
         let node = read::node(&mut reader, &proxy_config);
-        let xds = read::xds(&mut reader, &proxy_config);
-        let ca = read::ca(&mut reader);
+        let credentials = Credentials {
+            token: read::token(&mut reader),
+            cluster_id: &node.cluster_id,
+        };
+        let xds = read::xds(&mut reader, &proxy_config, &credentials);
+        let ca = read::ca(&mut reader, &credentials);
         let inpod = read::inpod(&mut reader);
         let dns = dns::dns(&mut reader, &node.metadata);
         let xds_mode = read::xds_mode(&mut reader, xds.as_ref(), dns.as_ref());
@@ -286,10 +253,7 @@ impl Config {
                 on_demand: reader.duration("XDS_ON_DEMAND_TIMEOUT"),
                 policy: reader.duration("POLICY_WAIT_TIMEOUT"),
             },
-            ca,
-            token: read::token(&mut reader),
-            secret_ttl: reader.duration("SECRET_TTL"),
-            crl: read::crl(&mut reader),
+            certificates: CertificateConfig::read(&mut reader, ca),
             local,
             handover: read::handover(&mut reader, &inpod),
             inpod,
@@ -311,14 +275,10 @@ impl Config {
                 .filter(|max| *max > 0),
             half_open_tunnels_per_pod: reader
                 .number_within("MAX_HALF_OPEN_TUNNELS_PER_POD", 1..=1_000_000),
-            drain_deadline: read::drain_deadline(&mut reader),
+            drain_deadline: drain_deadline(&mut reader),
             workers: read::workers(&mut reader, &proxy_config, sources.cpus),
             log: read::log(&mut reader, &mut warnings),
-            ports: AdminPorts {
-                admin: proxy_config.admin_port,
-                stats: proxy_config.stats_port,
-                readiness: 15021,
-            },
+            ports: proxy_config.ports,
             effective: BTreeMap::new(),
             warnings,
         };

@@ -4,10 +4,9 @@
 //! It is updated from xDS or the local config, and gives consistent reads. One watch channel signals every change; the
 //! other signals only changes that may revoke the authorization of an open connection.
 
-pub(crate) mod xds_handlers;
-
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use identity::Certificates;
 use mesh::{AddressBatch, Changes, Store, Workload};
 use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::watch;
@@ -61,14 +60,15 @@ impl MeshState {
         self.store.write().retain_workloads(keep);
     }
 
-    /// After [`Self::reduce_to`], removes all services and unknown workloads from a batch.
-    pub(crate) fn filter_batch(&self, batch: &mut AddressBatch) {
+    /// Applies a batch from xDS. After [`Self::reduce_to`], skips its services and unknown workloads.
+    pub(crate) fn apply_addresses(&self, mut batch: AddressBatch) -> Changes {
         if self.reduced.load(Ordering::Relaxed) {
             let store = self.store.read();
             let known = |workload: &Workload| store.workload(&workload.uid).is_some();
             batch.workloads.retain(known);
             batch.services.clear();
         }
+        self.update(|store| store.apply_addresses(batch))
     }
 
     /// Watches all changes.
@@ -79,5 +79,15 @@ impl MeshState {
     /// Watches changes of policies and of this node's workloads.
     pub(crate) fn authorization_changes(&self) -> watch::Receiver<u64> {
         self.authorization.subscribe()
+    }
+}
+
+/// Prefetches certificates for new local identities, and evicts those of identities that left this node.
+pub(crate) fn sync_certificates(certificates: &Certificates, changes: Changes) {
+    for identity in changes.identities_added {
+        certificates.prefetch(identity);
+    }
+    for identity in &changes.identities_removed {
+        certificates.evict(identity);
     }
 }

@@ -11,26 +11,28 @@
 mod access_log;
 pub(crate) mod access_log_config;
 mod error_text;
+mod failure_entry;
 mod labels;
 pub(crate) mod otlp;
-mod recent_failures;
 
 use std::hash::{Hash, Hasher};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
+use hbone::Meter;
 use hbone::wire::Authority;
-use hbone::{ByteCounter, Meter};
+use mesh::Collector;
 use metrics::{Counter, Gauge};
 use ops::export::Exporter;
 use ops::metrics::{HandleCache, Metrics};
 use ops::workers::WorkerId;
 use proto::opentelemetry::proto::logs::v1::LogRecord;
+use proxy_core::telemetry::{NearSide, RecentFailures, TcpCounters};
 
-use self::access_log_config::{AccessLogConfig, Collector};
+use self::access_log_config::AccessLogConfig;
+pub(crate) use self::failure_entry::FailureEntry;
 pub(crate) use self::labels::{ConnectionLabels, PeerLabels, Reporter, Security};
-pub(crate) use self::recent_failures::{FailureEntry, RecentFailures};
 use crate::failure::{Failure, ResponseFlag};
 use crate::intern::Interner;
 
@@ -38,22 +40,6 @@ use crate::intern::Interner;
 const CACHED_LABEL_SETS: usize = 4096;
 
 const FAMILIES: &[(&str, &str)] = &[
-    (
-        "istio_tcp_connections_opened_total",
-        "The total number of TCP connections opened",
-    ),
-    (
-        "istio_tcp_connections_closed_total",
-        "The total number of TCP connections closed",
-    ),
-    (
-        "istio_tcp_received_bytes_total",
-        "The total number of bytes received from clients",
-    ),
-    (
-        "istio_tcp_sent_bytes_total",
-        "The total number of bytes sent to clients",
-    ),
     (
         "istio_tcp_connections_failed_total",
         "The total number of TCP connections that failed (unstable)",
@@ -67,16 +53,24 @@ const FAMILIES: &[(&str, &str)] = &[
 /// The counters of one label set.
 struct Counters {
     labels: Arc<ConnectionLabels>,
-    opened: Counter,
+    tcp: TcpCounters,
     closed: Counter,
-    /// The template for each connection's meter.
-    meter: Meter,
+}
+
+impl Counters {
+    /// A connection's meter. The near side of its relay is the pod.
+    fn meter(&self) -> Arc<Meter> {
+        self.tcp.meter(match self.labels.reporter {
+            Reporter::Source => NearSide::Client,
+            Reporter::Destination => NearSide::Endpoint,
+        })
+    }
 }
 
 pub(crate) struct Recorder {
     metrics: Metrics,
     cached: HandleCache<Arc<ConnectionLabels>, Counters>,
-    recent_failures: RecentFailures,
+    recent_failures: RecentFailures<FailureEntry>,
     sockets: [Gauge; 2],
     log_config: Arc<AccessLogConfig>,
     exporter: Exporter<Arc<Collector>, LogRecord>,
@@ -92,15 +86,6 @@ pub(crate) struct ConnectionInfo {
     pub authority: Option<Authority>,
 }
 
-/// Adapts a metrics counter to the relay's byte counting.
-struct MetricCounter(Counter);
-
-impl ByteCounter for MetricCounter {
-    fn add(&self, bytes: u64) {
-        self.0.increment(bytes);
-    }
-}
-
 /// An open connection's record. Dropping it without a result closes it as drained.
 pub(crate) struct ConnectionRecord {
     flow: Arc<Flow>,
@@ -109,7 +94,7 @@ pub(crate) struct ConnectionRecord {
     /// Endpoints tried.
     attempts: u32,
     opened_at: Instant,
-    closed: Closed,
+    closed: bool,
 }
 
 /// The interned part of a record, shared by all connections with the same source IP, destination and labels.
@@ -159,12 +144,6 @@ impl Hash for Flow {
     }
 }
 
-#[derive(PartialEq, Eq)]
-enum Closed {
-    No,
-    Yes,
-}
-
 /// An accepted socket that is counted as open until this is dropped.
 pub(crate) struct SocketGuard(Gauge);
 
@@ -176,6 +155,7 @@ impl Drop for SocketGuard {
 
 impl Recorder {
     pub(crate) fn new(metrics: Metrics, workers: usize) -> Arc<Self> {
+        TcpCounters::describe(&metrics);
         for (name, help) in FAMILIES {
             metrics.describe(name, help);
         }
@@ -185,7 +165,7 @@ impl Recorder {
         Arc::new(Self {
             sockets: [sockets(Reporter::Source), sockets(Reporter::Destination)],
             cached: HandleCache::new(workers, CACHED_LABEL_SETS),
-            recent_failures: RecentFailures::new(),
+            recent_failures: RecentFailures::default(),
             log_config: Arc::default(),
             exporter: Exporter::new("logs", metrics.clone()),
             metrics,
@@ -202,7 +182,7 @@ impl Recorder {
         &self.exporter
     }
 
-    pub(crate) fn recent_failures(&self) -> &RecentFailures {
+    pub(crate) fn recent_failures(&self) -> &RecentFailures<FailureEntry> {
         &self.recent_failures
     }
 
@@ -222,14 +202,14 @@ impl Recorder {
     ) -> ConnectionRecord {
         let source_port = info.source.port();
         let flow = self.flow(worker, info);
-        flow.counters.opened.increment(1);
+        flow.counters.tcp.opened.increment(1);
         let record = ConnectionRecord {
-            meter: Arc::new(flow.counters.meter.fork()),
+            meter: flow.counters.meter(),
             flow,
             source_port,
             attempts: 1,
             opened_at: Instant::now(),
-            closed: Closed::No,
+            closed: false,
         };
         record.log_opened();
         record
@@ -243,31 +223,28 @@ impl Recorder {
         destination: SocketAddr,
         failure: &Failure,
     ) {
-        self.count_rejection(labels, failure);
         let fields = access_log::LogFields {
             labels,
             source,
             destination,
             authority: None,
         };
+        self.record_failure(&fields, failure);
         access_log::log_failed(&fields, failure);
-        self.push_recent(labels, source, destination, failure);
     }
 
     /// Only counts a rejection, for use when its log message is throttled.
     pub(crate) fn count_rejection(&self, labels: &ConnectionLabels, failure: &Failure) {
-        self.failed_counter(labels, failure.flag()).increment(1);
+        let name = "istio_tcp_connections_failed_total";
+        let failed = labels.with_flag(failure.flag(), |labels| self.metrics.counter(name, labels));
+        failed.increment(1);
     }
 
-    fn push_recent(
-        &self,
-        labels: &ConnectionLabels,
-        source: SocketAddr,
-        destination: SocketAddr,
-        failure: &Failure,
-    ) {
-        self.recent_failures
-            .push(FailureEntry::new(labels, source, destination, failure));
+    /// Counts a failure and adds it to the recent ones.
+    fn record_failure(&self, fields: &access_log::LogFields<'_>, failure: &Failure) {
+        self.count_rejection(fields.labels, failure);
+        let entry = FailureEntry::new(fields.labels, fields.source, fields.destination, failure);
+        self.recent_failures.push(entry);
     }
 
     /// Adds a pod's failed DNS query to the recent failures.
@@ -282,13 +259,6 @@ impl Recorder {
         recent_failures.push(FailureEntry::anonymous(
             reporter, source, listener, flag, reason,
         ));
-    }
-
-    fn failed_counter(&self, labels: &ConnectionLabels, flag: ResponseFlag) -> Counter {
-        labels.with_flag(flag, |labels| {
-            self.metrics
-                .counter("istio_tcp_connections_failed_total", labels)
-        })
     }
 
     /// Releases the counters of idle label sets, so that their series can expire. Call periodically.
@@ -312,17 +282,10 @@ impl Recorder {
             let shared = Arc::new(labels.clone());
             let counters = labels.with_flag(ResponseFlag::None, |labels| {
                 let counter = |name: &str| self.metrics.counter(name, labels);
-                let from_client =
-                    Arc::new(MetricCounter(counter("istio_tcp_received_bytes_total")));
-                let to_client = Arc::new(MetricCounter(counter("istio_tcp_sent_bytes_total")));
                 Counters {
                     labels: Arc::clone(&shared),
-                    opened: counter("istio_tcp_connections_opened_total"),
+                    tcp: TcpCounters::new(counter),
                     closed: counter("istio_tcp_connections_closed_total"),
-                    meter: match shared.reporter {
-                        Reporter::Source => Meter::with_counters(from_client, to_client),
-                        Reporter::Destination => Meter::with_counters(to_client, from_client),
-                    },
                 }
             });
             (shared, counters)
@@ -343,9 +306,9 @@ impl ConnectionRecord {
         let flow = self.flow.recorder.flow(worker, info);
         if !flow.counters.labels.same_series(self.log_fields().labels) {
             self.count_closed(flag);
-            flow.counters.opened.increment(1);
+            flow.counters.tcp.opened.increment(1);
         }
-        self.meter = Arc::new(flow.counters.meter.fork());
+        self.meter = flow.counters.meter();
         self.flow = flow;
         self.log_opened();
     }
@@ -377,7 +340,7 @@ impl ConnectionRecord {
     }
 
     fn finish(&mut self, result: &Result<(), Failure>) {
-        if std::mem::replace(&mut self.closed, Closed::Yes) == Closed::Yes {
+        if std::mem::replace(&mut self.closed, true) {
             return;
         }
         let flag = result
@@ -386,20 +349,10 @@ impl ConnectionRecord {
             .map_or(ResponseFlag::None, Failure::flag);
         let recorder = &self.flow.recorder;
         self.count_closed(flag);
-        if flag != ResponseFlag::None {
-            recorder
-                .failed_counter(self.log_fields().labels, flag)
-                .increment(1);
-        }
         if let Err(failure) = result
             && flag != ResponseFlag::None
         {
-            recorder.push_recent(
-                self.log_fields().labels,
-                self.log_fields().source,
-                self.flow.destination,
-                failure,
-            );
+            recorder.record_failure(&self.log_fields(), failure);
         }
         self.emit_access_log(result.as_ref().err(), flag);
     }
@@ -415,7 +368,7 @@ impl ConnectionRecord {
             .flow
             .recorder
             .log_config
-            .sinks(labels.reporter, &local.namespace)
+            .sinks(labels.reporter, &local.standard.namespace)
         else {
             return self.log_complete(failure);
         };

@@ -10,6 +10,7 @@ use std::sync::{Arc, OnceLock};
 use hbone::wire::{Authority, Baggage, TraceParent};
 use http::HeaderValue;
 use ops::workers::WorkerId;
+use proxy_core::telemetry::WorkloadLabels;
 use spiffe::SpiffeId;
 use tokio::sync::Notify;
 
@@ -17,7 +18,6 @@ pub use self::transport::Transport;
 use crate::destination::Destination;
 use crate::endpoints::ClientTarget;
 use crate::failure::Failure;
-use crate::labels::PeerLabels;
 use crate::policy::ConnectionAttrs;
 use crate::policy::tracker::TrackedConnection;
 use crate::proxy::Proxy;
@@ -44,7 +44,7 @@ pub struct DownstreamPeer {
     /// The address or hostname that the client dialled.
     pub authority: Authority,
     /// The client's telemetry labels.
-    pub source: PeerLabels,
+    pub source: WorkloadLabels,
     pub propagated: PropagatedMetadata,
 }
 

@@ -52,7 +52,6 @@ use self::upgrade::UpgradeRequest;
 use self::uri::{NormalizedUri, normalize_uri};
 use crate::body::{AnyBody, RequestBody};
 use crate::downstream::DownstreamConnection;
-use crate::labels::MetricLabels;
 use crate::policy::{ConnectionAttrs, EffectivePolicies};
 use crate::request::response_body::ResponseBody;
 use crate::telemetry::request_record::RequestRecord;
@@ -77,7 +76,7 @@ pub(crate) async fn respond(
         peer.connection_info(),
         (
             peer.source.clone(),
-            service.map(|service| MetricLabels::service_names(service)),
+            service.map(|service| service.as_ref().into()),
         ),
         &head,
     );

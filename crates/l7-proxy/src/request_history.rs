@@ -9,13 +9,13 @@ pub mod dry_run;
 
 use std::collections::HashMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, LazyLock};
-use std::time::Instant;
 
 use l7_rules::authz::rbac::{AccessContext, ServerName};
 use mesh::{AccessHistory, NamespacedHostname, Store};
 use parking_lot::Mutex;
+use proxy_core::dry_run::current_minute;
 use spiffe::SpiffeId;
 
 /// Maximum number of services with a history.
@@ -55,11 +55,6 @@ enum ProtocolAttrs {
     },
     /// The SNI. The outer `None` means that it was not inspected.
     Tcp(Option<Option<Box<str>>>),
-}
-
-fn current_minute() -> u64 {
-    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
-    START.elapsed().as_secs() / 60
 }
 
 impl RequestHistory {

@@ -15,6 +15,7 @@ use hbone::{PeekedBytes, RelayEnd, RelayOutcome, Side, StopToken};
 use l7_rules::detect::sni;
 use l7_rules::detect::sni::{ClientHelloInfo, SniParser};
 use l7_rules::route::{Protocol, Table};
+use proxy_core::telemetry::NearSide;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -28,7 +29,7 @@ use crate::failure::{Failure, Flag};
 use crate::labels::MetricLabels;
 use crate::policy::EffectivePolicies;
 use crate::policy::cross_namespace::{CrossNamespaceBackend, CrossNamespaceTcpRoute};
-use crate::telemetry::{DecisionLog, NearSide, TcpRecord, TcpRecordParams};
+use crate::telemetry::{DecisionLog, TcpRecord, TcpRecordParams};
 use crate::upstream::UpstreamStream;
 
 /// How long a client may take to send its ClientHello.
@@ -327,7 +328,7 @@ pub(crate) async fn relay<T: Transport>(
         let labels = MetricLabels {
             source: peer.source.clone(),
             destination: peer_labels,
-            service: service.map(|service| MetricLabels::service_names(service)),
+            service: service.map(|service| service.as_ref().into()),
             security,
         };
         let attrs = tracked.attrs();

@@ -1,12 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Telemetry recorder. Each TCP connection has a record that is closed exactly once, which writes the access log, the
 //! `istio_tcp_*` metrics and the list of recent failures.
-//!
-//! As in all of Istio's metrics, `received` counts the bytes from the client.
 
 mod access_log;
 mod decisions;
-mod recent_failures;
+mod failure_entry;
 pub(crate) mod records;
 pub(crate) mod request_record;
 mod tap;
@@ -18,19 +16,20 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use hbone::{ByteCounter, Meter};
+use hbone::Meter;
 use l7_rules::authz::jwt::JwtError;
 use l7_rules::authz::rbac::Decision;
 use l7_rules::telemetry::{EvaluatedOverrides, MetricOverrides, Telemetry};
 use metrics::Counter;
 use ops::metrics::{HandleCache, Metrics};
 use ops::workers::WorkerId;
+use proxy_core::telemetry::{NearSide, RecentFailures, TcpCounters};
 use spiffe::SpiffeId;
 use tracing::Level;
 
 pub use self::decisions::DecisionLog;
 use self::decisions::DecisionMetrics;
-pub use self::recent_failures::{FailureEntry, RecentFailures};
+pub use self::failure_entry::FailureEntry;
 pub use self::tap::{RequestTaps, TapEvent, TapFilter, TapParams};
 use crate::failure::{Failure, Flag};
 use crate::labels::MetricLabels;
@@ -40,23 +39,7 @@ use crate::telemetry::request_record::RequestMetrics;
 /// Label sets whose counter handles are cached per worker.
 const CACHED_LABEL_SETS: usize = 4096;
 
-const FAMILIES: [(&str, &str); 7] = [
-    (
-        "istio_tcp_connections_opened_total",
-        "The total number of TCP connections opened",
-    ),
-    (
-        "istio_tcp_connections_closed_total",
-        "The total number of TCP connections closed",
-    ),
-    (
-        "istio_tcp_received_bytes_total",
-        "The total number of bytes received from clients",
-    ),
-    (
-        "istio_tcp_sent_bytes_total",
-        "The total number of bytes sent to clients",
-    ),
+const FAMILIES: [(&str, &str); 3] = [
     (
         "culvert_connections_refused_total",
         "Rejected connections and tunnels, by response flag",
@@ -91,7 +74,7 @@ pub struct Recorder {
     cached: HandleCache<TcpMetricKey, TcpCounters>,
     requests: RequestMetrics,
     decisions: DecisionMetrics,
-    recent_failures: RecentFailures,
+    recent_failures: RecentFailures<FailureEntry>,
     taps: RequestTaps,
     exporters: Exporters,
 }
@@ -174,28 +157,6 @@ pub struct TcpRecordParams {
     pub telemetry: Option<Arc<Telemetry>>,
 }
 
-/// The counters of one label set.
-struct TcpCounters {
-    opened: Counter,
-    received: Arc<dyn ByteCounter>,
-    sent: Arc<dyn ByteCounter>,
-}
-
-struct ByteTotal(Counter);
-
-impl ByteCounter for ByteTotal {
-    fn add(&self, bytes: u64) {
-        self.0.increment(bytes);
-    }
-}
-
-/// The near side of the relay: the peer whose bytes its meter counts as sent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NearSide {
-    Client,
-    Endpoint,
-}
-
 /// The record of an open TCP connection. Dropping it without a result closes it as drained.
 pub struct TcpRecord {
     recorder: Arc<Recorder>,
@@ -213,6 +174,7 @@ pub struct TcpRecord {
 
 impl Recorder {
     pub fn new(metrics: Metrics, workers: usize) -> Arc<Self> {
+        TcpCounters::describe(&metrics);
         for (name, help) in
             FAMILIES
                 .into_iter()
@@ -247,7 +209,7 @@ impl Recorder {
             .map(|name| (name, self.metrics.counters(name)))
     }
 
-    pub fn recent_failures(&self) -> &RecentFailures {
+    pub fn recent_failures(&self) -> &RecentFailures<FailureEntry> {
         &self.recent_failures
     }
 
@@ -275,11 +237,6 @@ impl Recorder {
         let key = TcpMetricKey { labels, overrides };
         let counters = self.counters(worker, &key);
         counters.opened.increment(1);
-        let (received, sent) = (Arc::clone(&counters.received), Arc::clone(&counters.sent));
-        let meter = match near {
-            NearSide::Client => Meter::with_counters(received, sent),
-            NearSide::Endpoint => Meter::with_counters(sent, received),
-        };
         TcpRecord {
             recorder: Arc::clone(self),
             conn,
@@ -287,7 +244,7 @@ impl Recorder {
             key,
             telemetry,
             near,
-            meter: Arc::new(meter),
+            meter: counters.meter(near),
             decision: DecisionLog::default(),
             opened_at: Instant::now(),
             closed: false,
@@ -311,7 +268,7 @@ impl Recorder {
     pub(crate) fn record_jwt_error(&self, conn: &ConnectionInfo, error: JwtError) {
         let labels = [("reason", &*error.to_string())];
         self.metrics.counter(JWT_REJECTIONS.0, &labels).increment(1);
-        self.record_denial(conn, &Failure::Jwt(error));
+        self.push_recent_failure(conn, &Failure::Jwt(error));
     }
 
     /// Counts a rate-limited request and adds it to the recent failures.
@@ -323,14 +280,14 @@ impl Recorder {
     ) {
         let counter = self.metrics.counter(RATE_LIMITED.0, &[("route", route)]);
         counter.increment(1);
-        self.record_denial(conn, failure);
+        self.push_recent_failure(conn, failure);
     }
 
-    /// Adds a denied request to the recent failures. Its own record writes the access log and metrics.
-    pub(crate) fn record_denial(&self, conn: &ConnectionInfo, failure: &Failure) {
+    /// Adds a denied request or a failed connection to the recent failures. Its own record writes the access log and metrics.
+    pub(crate) fn push_recent_failure(&self, conn: &ConnectionInfo, failure: &Failure) {
         let (identity, authority) = (conn.principal(), &*conn.authority);
-        self.recent_failures
-            .push(conn.source, identity, Some(authority), failure);
+        let entry = FailureEntry::new(conn.source, identity, Some(authority), failure);
+        self.recent_failures.push(entry);
     }
 
     /// Records a connection that failed before it reached an endpoint.
@@ -393,19 +350,14 @@ impl Recorder {
         self.metrics
             .counter("culvert_connections_refused_total", &[("flag", flag)])
             .increment(1);
-        self.recent_failures
-            .push(source, identity, destination, failure);
+        let entry = FailureEntry::new(source, identity, destination, failure);
+        self.recent_failures.push(entry);
     }
 
     fn counters(&self, worker: WorkerId, key: &TcpMetricKey) -> Arc<TcpCounters> {
         self.cached.get_or_insert(worker, key, || {
             let counter = |name: &str| key.counter(&self.metrics, name, Flag::None);
-            let counters = TcpCounters {
-                opened: counter("istio_tcp_connections_opened_total"),
-                received: Arc::new(ByteTotal(counter("istio_tcp_received_bytes_total"))),
-                sent: Arc::new(ByteTotal(counter("istio_tcp_sent_bytes_total"))),
-            };
-            (key.clone(), counters)
+            (key.clone(), TcpCounters::new(counter))
         })
     }
 }
@@ -435,11 +387,7 @@ impl TcpRecord {
         self.key.counter(metrics, closed, flag).increment(1);
         let failure = result.as_ref().err();
         if let Some(failure) = failure.filter(|_| flag != Flag::None) {
-            let conn = &self.conn;
-            let (identity, authority) = (conn.principal(), &*conn.authority);
-            self.recorder
-                .recent_failures
-                .push(conn.source, identity, Some(authority), failure);
+            self.recorder.push_recent_failure(&self.conn, failure);
         }
         self.report(flag, failure);
     }

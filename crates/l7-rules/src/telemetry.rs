@@ -7,10 +7,10 @@ pub mod expression;
 pub mod format;
 mod metrics;
 
-use std::fmt;
 use std::sync::Arc;
 
 use http::{HeaderMap, HeaderName};
+use mesh::Collector;
 use proto::waypoint::{self as wire, access_log, custom_tag};
 use tracing::warn;
 
@@ -68,39 +68,8 @@ pub enum Tag {
     Header(HeaderName, String),
 }
 
-/// An OTLP collector service.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Collector {
-    /// If empty, any namespace that has the hostname.
-    pub namespace: Box<str>,
-    pub hostname: Box<str>,
-    pub port: u16,
-}
-
-impl fmt::Display for Collector {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            namespace,
-            hostname,
-            port,
-        } = self;
-        match &**namespace {
-            "" => write!(f, "{hostname}:{port}"),
-            namespace => write!(f, "{namespace}/{hostname}:{port}"),
-        }
-    }
-}
-
-impl Collector {
-    fn from_proto(wire: &wire::Collector) -> Result<Arc<Self>, String> {
-        let port = u16::try_from(wire.port).ok().filter(|port| *port > 0);
-        let port = port.ok_or_else(|| format!("invalid collector port {}", wire.port))?;
-        Ok(Arc::new(Self {
-            namespace: wire.namespace.as_str().into(),
-            hostname: wire.hostname.as_str().into(),
-            port,
-        }))
-    }
+fn parse_collector(wire: &wire::Collector) -> Result<Arc<Collector>, String> {
+    Collector::from_proto(wire).ok_or_else(|| format!("invalid collector port {}", wire.port))
 }
 
 /// One access log.
@@ -218,7 +187,7 @@ impl AccessLog {
             Some(access_log::Format::Own(())) | None => None,
         };
         let format = parsed.and_then(|parsed| ok_or_report(parsed, "access log format", problems));
-        let collector = log.collector.as_ref().map(Collector::from_proto);
+        let collector = log.collector.as_ref().map(parse_collector);
         let collector = collector.and_then(|parsed| ok_or_report(parsed, "access log", problems));
         let attributes = log.attributes.iter().filter_map(|(key, text)| {
             let parsed = ok_or_report(LogFormat::text(text), key, problems)?;
@@ -258,7 +227,7 @@ impl Tracing {
         let tags = tracing.tags.iter().filter_map(tag).collect();
         let collector = tracing.collector.as_ref();
         let collector = collector.filter(|_| !tracing.disable_reporting);
-        let collector = collector.map(Collector::from_proto);
+        let collector = collector.map(parse_collector);
         Self {
             tags,
             collector: collector.and_then(|parsed| ok_or_report(parsed, "traces", problems)),

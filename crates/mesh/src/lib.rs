@@ -19,6 +19,7 @@ pub mod address;
 pub mod authorize;
 pub mod balance;
 mod batch;
+mod collector;
 pub mod dump;
 mod endpoint_health;
 mod from_proto;
@@ -42,6 +43,7 @@ pub use address::{
 pub use authorize::{Connection, Decision, DenyReason, DryRun, PolicySet, RuleName, authorize};
 pub use balance::{NoEndpoint, PortRule, Upstream};
 pub use batch::{AddressBatch, PolicyBatch, Rejection, Update};
+pub use collector::Collector;
 pub use endpoint_health::{Endpoint, EndpointHealth, PickContext};
 pub use from_proto::ConvertError;
 pub use local::{LocalConfig, LocalConfigError};

@@ -44,7 +44,7 @@ const METRIC_HELP: &[(&str, &str)] = &[
 ];
 
 /// The CRL file watcher, with its metrics and readiness handles.
-pub struct CrlWatcher {
+pub(crate) struct CrlWatcher {
     path: PathBuf,
     file: FileWatcher,
     revocation: RevocationChecker,
@@ -69,7 +69,7 @@ enum LoadError {
 impl CrlWatcher {
     /// Loads the file for the first time. If it exists but is invalid, the proxy is not ready until it is fixed, since
     /// it would otherwise accept revoked peers.
-    pub fn open(path: PathBuf, metrics: &Metrics, readiness: &Readiness) -> Self {
+    pub(crate) fn open(path: PathBuf, metrics: &Metrics, readiness: &Readiness) -> Self {
         for (name, help) in METRIC_HELP {
             metrics.describe(name, help);
         }
@@ -90,12 +90,12 @@ impl CrlWatcher {
     }
 
     /// The checker that enforces the loaded CRLs.
-    pub fn revocation(&self) -> RevocationChecker {
+    pub(crate) fn revocation(&self) -> RevocationChecker {
         self.revocation.clone()
     }
 
     /// Watches the file and the proxy's own certificates. Never returns.
-    pub async fn run(mut self, certificates: Certificates) {
+    pub(crate) async fn run(mut self, certificates: Certificates) {
         loop {
             if self.file.poll_once().await {
                 self.load();

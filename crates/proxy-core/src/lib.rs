@@ -1,7 +1,23 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Code shared by ztunnel and the waypoint above the protocol crates: watchers for the CRL and root certificate files,
-//! and the OTLP client.
+//! What ztunnel and the waypoint share above the protocol crates.
+//!
+//! | module | job |
+//! |---|---|
+//! | [`config`] | the settings that both proxies read |
+//! | [`bootstrap`] | starts metrics, certificates and the xDS client |
+//! | `crl`, `roots` | watch the CRL and root certificate files |
+//! | [`xds_handlers`] | decode addresses and L4 policies, and report rejections |
+//! | [`admin`] | the index, log level and shutdown routes |
+//! | [`dry_run`] | the clock, ranking and admin page of policy dry runs |
+//! | [`host_cache`] | DNS cache for endpoints that have only a host name |
+//! | [`telemetry`] | Istio's labels and TCP metrics, recent failures, OTLP export |
 
-pub mod crl;
-pub mod otlp;
-pub mod roots;
+pub mod admin;
+pub mod bootstrap;
+pub mod config;
+mod crl;
+pub mod dry_run;
+pub mod host_cache;
+mod roots;
+pub mod telemetry;
+pub mod xds_handlers;

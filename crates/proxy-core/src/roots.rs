@@ -15,7 +15,7 @@ use tracing::info;
 const MAX_RENEWAL_WINDOW: Duration = Duration::from_secs(5);
 
 /// Watches the file. Never returns.
-pub async fn watch(path: PathBuf, certificates: Certificates) {
+pub(crate) async fn watch(path: PathBuf, certificates: Certificates) {
     let mut file = FileWatcher::new([path.clone()]);
     let spread = certificates.renewal_window(MAX_RENEWAL_WINDOW);
     loop {

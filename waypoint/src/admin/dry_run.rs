@@ -4,13 +4,12 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use http::{Method, StatusCode};
 use l7_proxy::proxy::Proxy;
-use l7_proxy::request_history::dry_run::{DryRunPolicies, DryRunReport, evaluate};
+use l7_proxy::request_history::dry_run::{DryRunPolicies, evaluate};
 use l7_rules::authz::rbac::Policy;
-use ops::admin::{AdminRequest, AdminResponse, json, text};
+use ops::admin::{AdminRequest, AdminResponse};
 use prost::Message as _;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 /// The POST body: a policy to evaluate without enforcing it.
 #[derive(Deserialize)]
@@ -26,24 +25,9 @@ struct DryRunRequest {
     services: Vec<String>,
 }
 
-#[derive(Serialize)]
-struct DryRunResponse {
-    minutes: u64,
-    policies: DryRunReport,
-}
-
 pub(super) fn handle(proxy: &Proxy, request: &AdminRequest) -> AdminResponse {
-    let candidates = match request.method {
-        Method::POST => match parse_body(&request.body) {
-            Ok(candidates) => candidates,
-            Err(error) => return text(StatusCode::BAD_REQUEST, format!("{error}\n")),
-        },
-        _ => DryRunPolicies::Marked,
-    };
-    json(&DryRunResponse {
-        minutes: mesh::access_history::WINDOW_MINUTES,
-        policies: evaluate(&proxy.history, &proxy.state, &candidates),
-    })
+    let evaluate = |candidates: &_| evaluate(&proxy.history, &proxy.state, candidates);
+    proxy_core::dry_run::page(request, DryRunPolicies::Marked, parse_body, evaluate)
 }
 
 fn parse_body(body: &[u8]) -> Result<DryRunPolicies, String> {

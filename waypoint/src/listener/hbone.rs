@@ -20,13 +20,13 @@ use identity::tls;
 use l7_proxy::destination::Destination;
 use l7_proxy::downstream::{Downstream, DownstreamPeer, PropagatedMetadata, Transport};
 use l7_proxy::failure::Failure;
-use l7_proxy::labels::PeerLabels;
 use l7_proxy::policy::ConnectionVerdict;
 use l7_proxy::proxy::Proxy;
 use l7_proxy::state::own_workload;
 use l7_proxy::telemetry::ConnectionInfo;
 use l7_proxy::{connection, policy};
 use ops::workers::{Throughput, WorkerId};
+use proxy_core::telemetry::WorkloadLabels;
 use spiffe::SpiffeId;
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
@@ -166,11 +166,13 @@ impl StreamHandler {
         // Prefer the workload found by source IP to the client's unverified baggage.
         let source = match xds.mesh.workload_by_ip(network, self.peer_addr.ip()) {
             Some(workload) if workload.identity == incoming.peer => {
-                PeerLabels::from_workload(workload)
+                WorkloadLabels::from_workload(workload)
             }
             _ => {
                 let baggage = incoming.request.baggage.as_ref();
-                baggage.map(PeerLabels::from_baggage).unwrap_or_default()
+                baggage
+                    .map(WorkloadLabels::from_baggage)
+                    .unwrap_or_default()
             }
         };
         let request = &incoming.request;

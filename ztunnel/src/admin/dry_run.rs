@@ -6,13 +6,12 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use http::{Method, StatusCode};
 use mesh::{PolicyBatch, Update};
-use ops::admin::{AdminRequest, AdminResponse, json, text};
-use serde::{Deserialize, Serialize};
+use ops::admin::{AdminRequest, AdminResponse};
+use serde::Deserialize;
 
 use crate::pods::Proxies;
-use crate::proxy::dry_run::{DryRunCandidates, DryRunReport};
+use crate::proxy::dry_run::DryRunCandidates;
 
 /// A policy to evaluate without enforcing it.
 #[derive(Deserialize)]
@@ -25,24 +24,9 @@ struct DryRunRequest {
     workloads: Vec<String>,
 }
 
-#[derive(Serialize)]
-struct DryRunResponse {
-    minutes: u64,
-    policies: DryRunReport,
-}
-
 pub(super) fn page(proxies: &Proxies, request: &AdminRequest) -> AdminResponse {
-    let candidates = match request.method {
-        Method::POST => match parse_body(&request.body) {
-            Ok(candidates) => candidates,
-            Err(error) => return text(StatusCode::BAD_REQUEST, format!("{error}\n")),
-        },
-        _ => DryRunCandidates::Marked,
-    };
-    json(&DryRunResponse {
-        minutes: mesh::access_history::WINDOW_MINUTES,
-        policies: proxies.dry_run(&candidates).finish(),
-    })
+    let evaluate = |candidates: &_| proxies.dry_run(candidates).finish();
+    proxy_core::dry_run::page(request, DryRunCandidates::Marked, parse_body, evaluate)
 }
 
 fn parse_body(body: &[u8]) -> Result<DryRunCandidates, String> {

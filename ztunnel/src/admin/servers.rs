@@ -11,10 +11,10 @@ use anyhow::Context as _;
 use ops::admin::Routes;
 use ops::shutdown::{DrainSignal, Shutdown};
 use parking_lot::Mutex;
+use proxy_core::admin::spawn_server;
+use proxy_core::config::AdminPorts;
 use tokio::net::TcpListener;
-use tracing::warn;
 
-use crate::config::AdminPorts;
 use crate::hot_restart::NamedSockets;
 
 /// The routes of each server.
@@ -95,13 +95,8 @@ impl AdminServers {
         let (shutdown, paused) = ops::shutdown::channel();
         for server in &self.servers {
             let listener = TcpListener::from_std(server.listener.try_clone()?)?;
-            let (routes, name) = (server.routes.clone(), server.name);
             let drain = either(&paused, end);
-            ops::task::spawn("admin server", async move {
-                if let Err(error) = routes.serve(listener, name, drain).await {
-                    warn!(server = name, %error, "server ended");
-                }
-            });
+            spawn_server(server.routes.clone(), listener, server.name, drain);
         }
         *self.running.lock() = Some(shutdown);
         Ok(())

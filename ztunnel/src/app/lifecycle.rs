@@ -17,11 +17,12 @@ use ops::health::Readiness;
 use ops::shutdown::{DrainSignal, Shutdown};
 use parking_lot::Mutex;
 use proto::handover::Hello;
+use proxy_core::config::AdminPorts;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::admin::servers::{AdminRoutes, AdminServers};
-use crate::config::{AdminPorts, Config, HandoverConfig};
+use crate::config::{Config, HandoverConfig};
 use crate::hot_restart::{
     HandoverServer, NamedSockets, Predecessor, Predecessors, Successor, hello, report_drain,
 };

@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 
 use ops::env_vars::Reader;
+use proxy_core::config::AdminPorts;
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 
 /// The ProxyConfig fields that ztunnel uses. The others are for other proxies and are ignored.
 #[derive(Debug, Default, Deserialize)]
@@ -25,8 +27,7 @@ struct MeshConfig {
 
 pub(super) struct ProxyConfig {
     pub(super) discovery_address: Option<String>,
-    pub(super) admin_port: u16,
-    pub(super) stats_port: u16,
+    pub(super) ports: AdminPorts,
     pub(super) concurrency: Option<usize>,
     /// Keys without their `ISTIO_META_` prefix.
     pub(super) metadata: BTreeMap<String, String>,
@@ -34,45 +35,25 @@ pub(super) struct ProxyConfig {
 
 impl ProxyConfig {
     pub(super) fn read(reader: &mut Reader<'_>, mesh_config: Option<&str>) -> Self {
-        let mesh = mesh_config
-            .filter(|text| !text.trim().is_empty())
-            .map(serde_saphyr::from_str::<MeshConfig>);
-        let base = match mesh {
-            Some(Ok(mesh)) => mesh.default_config.unwrap_or_default(),
-            Some(Err(error)) => {
-                reader.add_error(
-                    "./etc/istio/config/mesh",
-                    &format!("is not a mesh configuration: {error}"),
-                );
-                RawProxyConfig::default()
-            }
-            None => RawProxyConfig::default(),
-        };
-        let from_env = reader
-            .text("PROXY_CONFIG")
-            .filter(|text| !text.trim().is_empty());
-        let overrides = match from_env
-            .as_deref()
-            .map(serde_saphyr::from_str::<RawProxyConfig>)
-        {
-            Some(Ok(document)) => document,
-            Some(Err(error)) => {
-                reader.add_error("PROXY_CONFIG", &format!("is not a ProxyConfig: {error}"));
-                RawProxyConfig::default()
-            }
-            None => RawProxyConfig::default(),
-        };
+        let file = "./etc/istio/config/mesh";
+        let mesh: MeshConfig = parse(reader, file, mesh_config, "a mesh configuration");
+        let base = mesh.default_config.unwrap_or_default();
+        let text = reader.text("PROXY_CONFIG");
+        let overrides: RawProxyConfig =
+            parse(reader, "PROXY_CONFIG", text.as_deref(), "a ProxyConfig");
+        let admin_port = overrides.proxy_admin_port.or(base.proxy_admin_port);
+        let stats_port = overrides.stats_port.or(base.stats_port);
         let metadata = base
             .proxy_metadata
             .into_iter()
             .chain(overrides.proxy_metadata);
         Self {
             discovery_address: overrides.discovery_address.or(base.discovery_address),
-            admin_port: overrides
-                .proxy_admin_port
-                .or(base.proxy_admin_port)
-                .unwrap_or(15000),
-            stats_port: overrides.stats_port.or(base.stats_port).unwrap_or(15020),
+            ports: AdminPorts {
+                admin: admin_port.unwrap_or(AdminPorts::DEFAULT.admin),
+                stats: stats_port.unwrap_or(AdminPorts::DEFAULT.stats),
+                ..AdminPorts::DEFAULT
+            },
             concurrency: overrides.concurrency.or(base.concurrency),
             metadata: metadata
                 .map(|(key, value)| {
@@ -84,4 +65,20 @@ impl ProxyConfig {
                 .collect(),
         }
     }
+}
+
+/// Parses the YAML document from `source`. One that is absent, blank or invalid yields the default.
+fn parse<T: DeserializeOwned + Default>(
+    reader: &mut Reader<'_>,
+    source: &str,
+    text: Option<&str>,
+    expected: &str,
+) -> T {
+    let Some(text) = text.filter(|text| !text.trim().is_empty()) else {
+        return T::default();
+    };
+    serde_saphyr::from_str(text).unwrap_or_else(|error| {
+        reader.add_error(source, &format!("is not {expected}: {error}"));
+        T::default()
+    })
 }

@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use identity::RootSource;
 use identity::tls::KeyExchange;
+use identity::{ControlPlaneConfig, TokenSource};
 use ops::env_vars::Reader;
 use ops::logging::{Format, LogConfig};
+use proxy_core::config::{Credentials, hbone_engine, non_empty};
 
 use super::proxy_config::ProxyConfig;
 use super::{
-    AppTunnel, AuthToken, ConfigWarnings, ControlPlaneEndpoint, DecisionLog, DnsConfig,
-    HandoverConfig, InPodConfig, Ipv6, Keepalive, LocalXds, NodeConfig, OriginalSource, PortReuse,
-    SameNode, TcpConfig, XdsMode,
+    AppTunnel, ConfigWarnings, DecisionLog, DnsConfig, HandoverConfig, InPodConfig, Ipv6,
+    Keepalive, LocalXds, NodeConfig, OriginalSource, PortReuse, SameNode, TcpConfig, XdsMode,
 };
 
 /// Rejects settings that this build does not support. Ignoring them would mislead the user about what the mesh does.
@@ -79,9 +79,7 @@ fn is_true(reader: &mut Reader<'_>, name: &'static str, warnings: &mut ConfigWar
 }
 
 pub(super) fn local(reader: &mut Reader<'_>) -> Option<LocalXds> {
-    let path = reader
-        .text("LOCAL_XDS_PATH")
-        .filter(|path| !path.is_empty());
+    let path = non_empty(reader, "LOCAL_XDS_PATH");
     let inline = reader.secret("LOCAL_XDS").filter(|text| !text.is_empty());
     match (path, inline) {
         (Some(_), Some(_)) => {
@@ -105,13 +103,10 @@ pub(super) fn node(reader: &mut Reader<'_>, proxy_config: &ProxyConfig) -> NodeC
         .filter(|id| !id.is_empty())
         .unwrap_or_else(|| "Kubernetes".to_owned());
     NodeConfig {
-        name: reader
-            .text("NODE_NAME")
-            .filter(|name| !name.is_empty())
-            .map(Arc::from),
+        name: non_empty(reader, "NODE_NAME").map(Arc::from),
         network: reader.text("NETWORK").unwrap_or_default().into(),
         cluster_id: cluster_id.into(),
-        instance_ip: reader.text("INSTANCE_IP").filter(|ip| !ip.is_empty()),
+        instance_ip: non_empty(reader, "INSTANCE_IP"),
         pod_name: reader.text("POD_NAME").unwrap_or_default(),
         pod_namespace: reader.text("POD_NAMESPACE").unwrap_or_default(),
         istio_version: reader
@@ -136,34 +131,25 @@ fn metadata(
 pub(super) fn xds(
     reader: &mut Reader<'_>,
     proxy_config: &ProxyConfig,
-) -> Option<ControlPlaneEndpoint> {
-    let default = proxy_config
-        .discovery_address
-        .clone()
-        .unwrap_or_else(|| default_control_plane(reader));
-    let address = reader.text_or("XDS_ADDRESS", &default);
-    let root = root(reader, "XDS_ROOT_CA");
-    let alt_hostname = reader
-        .text("ALT_XDS_HOSTNAME")
-        .filter(|name| !name.is_empty());
-    let headers = reader.secrets_with_prefix("XDS_HEADER_");
-    if address.is_empty() {
-        return None;
-    }
-    let address = reader.https("XDS_ADDRESS", &address);
-    Some(ControlPlaneEndpoint {
-        address,
-        root,
-        alt_hostname,
-        headers,
-    })
+    credentials: &Credentials<'_>,
+) -> Option<ControlPlaneConfig> {
+    let default = proxy_config.discovery_address.clone();
+    let default = default.unwrap_or_else(|| default_control_plane(reader));
+    let text = reader.text_or("XDS_ADDRESS", &default);
+    let address = reader.https("XDS_ADDRESS", &text);
+    let config = ControlPlaneConfig {
+        alt_hostname: non_empty(reader, "ALT_XDS_HOSTNAME"),
+        headers: reader.secrets_with_prefix("XDS_HEADER_"),
+        ..credentials.for_server(reader, address, "XDS_ROOT_CA")
+    };
+    (!text.is_empty()).then_some(config)
 }
 
 /// On-demand mode excludes the DNS proxy, which cannot distinguish a name that was not requested from one that does not
 /// exist.
 pub(super) fn xds_mode(
     reader: &mut Reader<'_>,
-    control_plane: Option<&ControlPlaneEndpoint>,
+    control_plane: Option<&ControlPlaneConfig>,
     dns: Option<&DnsConfig>,
 ) -> XdsMode {
     let mode = reader.select_by_bool("XDS_ON_DEMAND", XdsMode::OnDemand, XdsMode::Wildcard);
@@ -183,7 +169,7 @@ pub(super) fn xds_mode(
     mode
 }
 
-pub(super) fn ca(reader: &mut Reader<'_>) -> ControlPlaneEndpoint {
+pub(super) fn ca(reader: &mut Reader<'_>, credentials: &Credentials<'_>) -> ControlPlaneConfig {
     let default = default_control_plane(reader);
     let address = reader.text_or("CA_ADDRESS", &default);
     if address.is_empty() {
@@ -192,13 +178,11 @@ pub(super) fn ca(reader: &mut Reader<'_>) -> ControlPlaneEndpoint {
             "is empty; workloads need a certificate authority",
         );
     }
-    ControlPlaneEndpoint {
-        address: reader.https("CA_ADDRESS", &address),
-        root: root(reader, "CA_ROOT_CA"),
-        alt_hostname: reader
-            .text("ALT_CA_HOSTNAME")
-            .filter(|name| !name.is_empty()),
+    let address = reader.https("CA_ADDRESS", &address);
+    ControlPlaneConfig {
+        alt_hostname: non_empty(reader, "ALT_CA_HOSTNAME"),
         headers: reader.secrets_with_prefix("CA_HEADER_"),
+        ..credentials.for_server(reader, address, "CA_ROOT_CA")
     }
 }
 
@@ -212,22 +196,7 @@ fn default_control_plane(reader: &mut Reader<'_>) -> String {
     .to_owned()
 }
 
-fn root(reader: &mut Reader<'_>, name: &str) -> RootSource {
-    let root = reader
-        .text_or(name, "./var/run/secrets/istio/root-cert.pem")
-        .into();
-    if matches!(root, RootSource::Inline(_)) {
-        reader.set_effective(name, "inline PEM");
-    }
-    root
-}
-
-pub(super) fn crl(reader: &mut Reader<'_>) -> Option<std::path::PathBuf> {
-    let path = reader.text("CRL_PATH").filter(|path| !path.is_empty())?;
-    Some(path.into())
-}
-
-pub(super) fn token(reader: &mut Reader<'_>) -> AuthToken {
+pub(super) fn token(reader: &mut Reader<'_>) -> TokenSource {
     const DEFAULT: &str = "./var/run/secrets/tokens/istio-token";
     match reader
         .secret("AUTH_TOKEN")
@@ -235,14 +204,14 @@ pub(super) fn token(reader: &mut Reader<'_>) -> AuthToken {
     {
         Some(token) if is_token_path(&token) => {
             reader.set_effective("AUTH_TOKEN", &token);
-            AuthToken::File(token.into())
+            TokenSource::File(token.into())
         }
-        Some(token) => AuthToken::Literal(token),
+        Some(token) => TokenSource::Literal(token.into()),
         None if std::path::Path::new(DEFAULT).exists() => {
             reader.set_effective("AUTH_TOKEN", DEFAULT);
-            AuthToken::File(DEFAULT.into())
+            TokenSource::File(DEFAULT.into())
         }
-        None => AuthToken::None,
+        None => TokenSource::None,
     }
 }
 
@@ -369,16 +338,8 @@ pub(super) fn hbone(reader: &mut Reader<'_>, warnings: &mut ConfigWarnings) -> h
     let max_frame = within("HTTP2_FRAME_SIZE", 16_384..=16_777_215);
     let pool_max_streams = within("POOL_MAX_STREAMS_PER_CONNECTION", 1..=1_000_000);
     let pool_unused_release = reader.duration("POOL_UNUSED_RELEASE_TIMEOUT");
-    let engine = match &*reader.text_or("HBONE_ENGINE", "own") {
-        "library" | "h2" => hbone::Engine::H2,
-        "own" | "native" => hbone::Engine::Native,
-        _ => {
-            reader.add_error("HBONE_ENGINE", "is neither own nor library");
-            hbone::Engine::Native
-        }
-    };
     hbone::Config {
-        engine,
+        engine: hbone_engine(reader),
         stream_window,
         connection_window,
         max_frame,
@@ -386,13 +347,6 @@ pub(super) fn hbone(reader: &mut Reader<'_>, warnings: &mut ConfigWarnings) -> h
         pool_unused_release,
         ..hbone::Config::default()
     }
-}
-
-/// Shorter than the grace period, so that the process exits before it is killed.
-pub(super) fn drain_deadline(reader: &mut Reader<'_>) -> Duration {
-    let explicit = reader.optional_duration("CONNECTION_TERMINATION_DEADLINE");
-    let grace: Option<u64> = reader.optional_number("TERMINATION_GRACE_PERIOD_SECONDS");
-    ops::shutdown::drain_deadline(explicit, grace.map(Duration::from_secs))
 }
 
 pub(super) fn workers(

@@ -1,5 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 
+use identity::{RootSource, TokenSource};
+
 use super::*;
 
 fn sources(variables: &[(&str, &str)]) -> ConfigSources {
@@ -79,14 +81,14 @@ fn an_empty_environment_yields_the_defaults() {
         config.xds.map(|xds| xds.address).as_deref(),
         Some("https://localhost:15012")
     );
-    assert_eq!(config.ca.address, "https://localhost:15012");
+    assert_eq!(config.certificates.ca.address, "https://localhost:15012");
     assert_eq!(
         config.inpod.socket.to_str(),
         Some("/var/run/ztunnel/ztunnel.sock")
     );
     assert_eq!(config.inpod.mark, 1337);
     assert_eq!(config.inpod.app_tunnel, AppTunnel::Loopback);
-    assert_eq!(config.secret_ttl, Duration::from_secs(24 * 3600));
+    assert_eq!(config.certificates.ttl, Duration::from_secs(24 * 3600));
     assert_eq!(config.drain_deadline, Duration::from_secs(5));
     assert_eq!(config.handover.probation, Duration::from_secs(10));
     assert_eq!(config.handover.trim_delay, Duration::from_secs(20));
@@ -248,7 +250,7 @@ fn addresses_without_a_scheme_mean_https() {
         config.xds.map(|xds| xds.address).as_deref(),
         Some("https://istiod:15012")
     );
-    assert_eq!(config.ca.address, "https://10.0.0.1:15012");
+    assert_eq!(config.certificates.ca.address, "https://10.0.0.1:15012");
 }
 
 #[test]
@@ -340,8 +342,11 @@ fn secrets_do_not_reach_the_effective_values() {
         ("XDS_HEADER_x-key", "hush"),
         ("LOCAL_XDS", "hush"),
     ]);
-    assert!(matches!(config.token, AuthToken::Literal(_)));
-    let shown = format!("{:?} {:?}", config.effective, config.token);
+    assert!(matches!(
+        config.certificates.ca.token,
+        TokenSource::Literal(_)
+    ));
+    let shown = format!("{:?} {:?}", config.effective, config.certificates.ca.token);
     assert!(!shown.contains("hush"), "{shown}");
     assert_eq!(config.effective["AUTH_TOKEN"], "(set)");
 }
@@ -350,7 +355,10 @@ fn secrets_do_not_reach_the_effective_values() {
 fn a_literal_token_with_slashes_is_not_taken_for_a_path() {
     for token in ["hush/hush==", "/hush+hush", "/hush/hush"] {
         let config = config(&[("AUTH_TOKEN", token)]);
-        assert!(matches!(config.token, AuthToken::Literal(_)), "{token}");
+        assert!(
+            matches!(config.certificates.ca.token, TokenSource::Literal(_)),
+            "{token}"
+        );
         assert_eq!(config.effective["AUTH_TOKEN"], "(set)");
     }
 }
@@ -361,7 +369,10 @@ fn a_token_file_may_be_mounted_later() {
     let absolute = directory.path().join("tokens/token");
     for path in [absolute.to_str().unwrap(), "./tokens/token"] {
         let config = config(&[("AUTH_TOKEN", path)]);
-        assert!(matches!(config.token, AuthToken::File(_)), "{path}");
+        assert!(
+            matches!(config.certificates.ca.token, TokenSource::File(_)),
+            "{path}"
+        );
         assert_eq!(config.effective["AUTH_TOKEN"], path);
     }
 }
@@ -375,7 +386,7 @@ fn each_hbone_engine_has_two_names() {
 
 #[test]
 fn roots_are_a_file_pem_text_or_the_systems() {
-    let root = |value: &str| config(&[("CA_ROOT_CA", value)]).ca.root;
+    let root = |value: &str| config(&[("CA_ROOT_CA", value)]).certificates.ca.root;
     assert_eq!(root("SYSTEM"), RootSource::System);
     assert_eq!(root("/x/root.pem"), RootSource::File("/x/root.pem".into()));
     let pem = "-----BEGIN CERTIFICATE-----\n";
@@ -393,7 +404,7 @@ fn settings_that_istio_accepts_are_applied_or_warned_about() {
     assert!(applied.warnings.0.is_empty());
     assert_eq!(applied.key_exchange, KeyExchange::PostQuantum);
     assert_eq!(applied.tcp.keepalive.unwrap().idle, Duration::from_secs(60));
-    assert_eq!(applied.secret_ttl, Duration::from_secs(7 * 24 * 3600));
+    assert_eq!(applied.certificates.ttl, Duration::from_secs(7 * 24 * 3600));
     assert_eq!(applied.log.filter, "warn,ztunnel::proxy=trace");
     for (name, value, warning) in [
         ("TLS12_ENABLED", "true", "only TLS 1.3"),

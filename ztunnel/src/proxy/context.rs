@@ -27,6 +27,7 @@ use mesh::{AccessHistory, PodUid, Workload};
 use ops::shutdown::{DrainSignal, Shutdown};
 use ops::workers::{WorkerId, Workers};
 use parking_lot::Mutex;
+use proxy_core::telemetry::WorkloadLabels;
 use spiffe::SpiffeId;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
@@ -302,7 +303,10 @@ impl PodContext {
             .map(|workload| PeerLabels::from_workload(&workload))
             .unwrap_or_else(|_| PeerLabels {
                 pod: self.info.name.clone(),
-                namespace: self.info.namespace.clone(),
+                standard: WorkloadLabels {
+                    namespace: self.info.namespace.clone(),
+                    ..WorkloadLabels::default()
+                },
                 ..PeerLabels::default()
             });
         let (source, destination) = match reporter {

@@ -1,6 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Policy dry run: reports how a policy would have affected the connections of the last few minutes. Pure, except for
-//! the minute clock.
+//! Policy dry run: reports how a policy would have affected the connections of the last few minutes. Pure.
 //!
 //! Each pod keeps the policy-relevant attributes of its recent connections: peer identity, original client, source
 //! address and port. They are evaluated twice, with the current policies and with the candidate enforced. The report
@@ -8,21 +7,12 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, LazyLock};
-use std::time::Instant;
+use std::sync::Arc;
 
 use mesh::policy::PolicyScope;
 use mesh::{Policy, PolicySet, Workload};
+use proxy_core::dry_run::keep_most_frequent;
 use serde::Serialize;
-
-/// Maximum number of changes reported per policy; the most frequent are kept.
-const MAX_REPORTED_CHANGES: usize = 100;
-
-/// Minutes since the first call.
-pub(crate) fn current_minute() -> u64 {
-    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
-    START.elapsed().as_secs() / 60
-}
 
 /// The policies to evaluate in a dry run.
 #[derive(Debug)]
@@ -133,12 +123,10 @@ impl DryRunReport {
     #[must_use]
     pub(crate) fn finish(mut self) -> Self {
         for policy_report in self.0.values_mut() {
-            policy_report.changes.sort_by(|a, b| {
-                let order =
-                    |group: &TrafficGroup| (group.pod.clone(), group.source.clone(), group.port);
-                b.count.cmp(&a.count).then_with(|| order(a).cmp(&order(b)))
+            keep_most_frequent(&mut policy_report.changes, |group| {
+                let tie_breaker = (group.pod.clone(), group.source.clone(), group.port);
+                (group.count, tie_breaker)
             });
-            policy_report.changes.truncate(MAX_REPORTED_CHANGES);
         }
         self
     }

@@ -68,8 +68,7 @@ async fn handle(
             labels: ConnectionLabels {
                 reporter: Reporter::Destination,
                 source,
-                destination: PeerLabels::from_workload(&workload)
-                    .with_principal(Some(workload.identity.clone())),
+                destination: PeerLabels::with_identity_of(&workload),
                 service,
                 security: Security::Unknown,
             },

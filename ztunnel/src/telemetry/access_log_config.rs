@@ -5,10 +5,10 @@
 //! and which OTLP collectors receive it. Without any such resource, the lookup is skipped.
 
 use std::collections::HashMap;
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use mesh::Collector;
 use parking_lot::RwLock;
 use prost::Message as _;
 use proto::telemetry::{ConnectionLogs, Logs};
@@ -17,29 +17,6 @@ use tracing::warn;
 use xds::{Handler, Rejection, Resource};
 
 use super::Reporter;
-
-/// An OTLP/gRPC collector service.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Collector {
-    /// If empty, any namespace that has this host name.
-    pub namespace: Box<str>,
-    pub hostname: Box<str>,
-    pub port: u16,
-}
-
-impl fmt::Display for Collector {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            namespace,
-            hostname,
-            port,
-        } = self;
-        match &**namespace {
-            "" => write!(f, "{hostname}:{port}"),
-            namespace => write!(f, "{namespace}/{hostname}:{port}"),
-        }
-    }
-}
 
 /// Where the access logs of one direction go.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -121,18 +98,9 @@ fn parse_resource(logs: ConnectionLogs) -> Result<(bool, Arc<str>, SinksByDirect
 
 fn parse_sinks(logs: &Logs) -> Result<Arc<LogSinks>, String> {
     let collector = |collector: &wire::Collector| {
-        let port = u16::try_from(collector.port).ok().filter(|port| *port > 0);
-        let port = port.ok_or_else(|| {
-            format!(
-                "collector {} has invalid port {}",
-                collector.hostname, collector.port
-            )
-        })?;
-        Ok::<_, String>(Arc::new(Collector {
-            namespace: collector.namespace.as_str().into(),
-            hostname: collector.hostname.as_str().into(),
-            port,
-        }))
+        let wire::Collector { hostname, port, .. } = collector;
+        Collector::from_proto(collector)
+            .ok_or_else(|| format!("collector {hostname} has invalid port {port}"))
     };
     Ok(Arc::new(LogSinks {
         local_log: logs.own_line,

@@ -1,13 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The source, destination and service labels of the `istio_tcp_*` metrics.
-//!
-//! A label set is a hashable value, so that its counters are looked up once. The label strings are built only when the
-//! counters are registered.
+//! The labels of ztunnel's `istio_tcp_*` metrics: the standard ones, the transport security and the locality.
 
 use std::sync::Arc;
 
 use hbone::wire::Baggage;
-use mesh::{Service, Workload};
+use mesh::Workload;
+use proxy_core::telemetry::{ServiceName, WorkloadLabels, or_unknown, standard_labels};
 use spiffe::SpiffeId;
 
 use crate::failure::ResponseFlag;
@@ -76,33 +74,24 @@ impl Security {
 pub(crate) struct PeerLabels {
     /// The pod, for the access log only.
     pub pod: Arc<str>,
-    pub workload: Arc<str>,
-    pub namespace: Arc<str>,
-    pub canonical_service: Arc<str>,
-    pub canonical_revision: Arc<str>,
-    pub app: Arc<str>,
-    pub version: Arc<str>,
-    pub cluster: Arc<str>,
+    pub standard: WorkloadLabels,
     pub region: Arc<str>,
     pub zone: Arc<str>,
-    pub principal: Option<SpiffeId>,
 }
 
 impl PeerLabels {
+    /// The labels of a workload, with the identity that the control plane gives it.
+    pub(crate) fn with_identity_of(workload: &Workload) -> Self {
+        Self::from_workload(workload).with_principal(Some(workload.identity.clone()))
+    }
+
     /// The labels of a workload. The caller sets the principal, which must come from TLS or be a deliberate choice.
     pub(crate) fn from_workload(workload: &Workload) -> Self {
         Self {
             pod: workload.name.clone(),
-            workload: workload.workload_name.clone(),
-            namespace: workload.namespace.clone(),
-            canonical_service: workload.canonical_name.clone(),
-            canonical_revision: workload.canonical_revision.clone(),
-            app: workload.canonical_name.clone(),
-            version: workload.canonical_revision.clone(),
-            cluster: workload.cluster_id.clone(),
+            standard: WorkloadLabels::from_workload(workload),
             region: workload.locality.region.clone(),
             zone: workload.locality.zone.clone(),
-            principal: None,
         }
     }
 
@@ -110,55 +99,25 @@ impl PeerLabels {
     pub(crate) fn from_baggage(baggage: &Baggage) -> Self {
         let text =
             |value: &Option<String>| -> Arc<str> { value.as_deref().unwrap_or_default().into() };
-        let workload: Arc<str> = baggage
-            .workload
-            .as_ref()
-            .map_or("", |(_, name)| name)
-            .into();
-        let revision = text(&baggage.revision);
         Self {
             pod: Arc::default(),
-            app: workload.clone(),
-            workload,
-            namespace: text(&baggage.namespace),
-            canonical_service: text(&baggage.service),
-            version: revision.clone(),
-            canonical_revision: revision,
-            cluster: text(&baggage.cluster),
+            standard: WorkloadLabels::from_baggage(baggage),
             region: text(&baggage.region),
             zone: text(&baggage.zone),
-            principal: None,
         }
     }
 
-    pub(crate) fn with_principal(self, principal: Option<SpiffeId>) -> Self {
-        Self { principal, ..self }
+    pub(crate) fn with_principal(mut self, principal: Option<SpiffeId>) -> Self {
+        self.standard.principal = principal;
+        self
     }
 
     /// The name in the access log: the pod, or else the canonical service.
     pub(crate) fn log_name(&self) -> Option<&str> {
-        [&self.pod, &self.canonical_service]
+        [&self.pod, &self.standard.canonical_service]
             .into_iter()
             .map(|name| &**name)
             .find(|name| !name.is_empty())
-    }
-}
-
-/// The service that a connection was addressed to.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub(crate) struct ServiceName {
-    pub hostname: Arc<str>,
-    pub namespace: Arc<str>,
-    pub name: Arc<str>,
-}
-
-impl From<&Service> for ServiceName {
-    fn from(service: &Service) -> Self {
-        Self {
-            hostname: service.hostname.clone(),
-            namespace: service.namespace.clone(),
-            name: service.name.clone(),
-        }
     }
 }
 
@@ -182,7 +141,7 @@ impl ConnectionLabels {
     }
 
     fn authenticated_identity<'a>(&self, peer: &'a PeerLabels) -> Option<&'a SpiffeId> {
-        let principal = peer.principal.as_ref();
+        let principal = peer.standard.principal.as_ref();
         principal.filter(|_| self.security.is_authenticated())
     }
 
@@ -204,48 +163,10 @@ impl ConnectionLabels {
         flag: ResponseFlag,
         f: impl FnOnce(&[(&str, &str)]) -> T,
     ) -> T {
-        let none = ServiceName::default();
-        let service = self.service.as_ref().unwrap_or(&none);
         let (source, destination) = (&self.source, &self.destination);
-        f(&[
-            ("reporter", self.reporter.as_str()),
-            ("source_workload", or_unknown(&source.workload)),
-            (
-                "source_canonical_service",
-                or_unknown(&source.canonical_service),
-            ),
-            (
-                "source_canonical_revision",
-                or_unknown(&source.canonical_revision),
-            ),
-            ("source_workload_namespace", or_unknown(&source.namespace)),
-            ("source_principal", principal(source)),
-            ("source_app", or_unknown(&source.app)),
-            ("source_version", or_unknown(&source.version)),
-            ("source_cluster", or_unknown(&source.cluster)),
-            ("destination_service", or_unknown(&service.hostname)),
-            (
-                "destination_service_namespace",
-                or_unknown(&service.namespace),
-            ),
-            ("destination_service_name", or_unknown(&service.name)),
-            ("destination_workload", or_unknown(&destination.workload)),
-            (
-                "destination_canonical_service",
-                or_unknown(&destination.canonical_service),
-            ),
-            (
-                "destination_canonical_revision",
-                or_unknown(&destination.canonical_revision),
-            ),
-            (
-                "destination_workload_namespace",
-                or_unknown(&destination.namespace),
-            ),
-            ("destination_principal", principal(destination)),
-            ("destination_app", or_unknown(&destination.app)),
-            ("destination_version", or_unknown(&destination.version)),
-            ("destination_cluster", or_unknown(&destination.cluster)),
+        let (reporter, service) = (self.reporter.as_str(), self.service.as_ref());
+        let standard = standard_labels(reporter, &source.standard, service, &destination.standard);
+        let mut labels = standard.chain([
             ("request_protocol", "tcp"),
             ("response_flags", flag.as_str()),
             ("connection_security_policy", self.security.as_str()),
@@ -253,14 +174,8 @@ impl ConnectionLabels {
             ("source_zone", or_unknown(&source.zone)),
             ("destination_region", or_unknown(&destination.region)),
             ("destination_zone", or_unknown(&destination.zone)),
-        ])
+        ]);
+        // An array, because every failed connection gets here.
+        f(&[(); 27].map(|()| labels.next().unwrap_or_default()))
     }
-}
-
-fn or_unknown(text: &str) -> &str {
-    if text.is_empty() { "unknown" } else { text }
-}
-
-fn principal(peer: &PeerLabels) -> &str {
-    peer.principal.as_ref().map_or("unknown", SpiffeId::as_str)
 }

@@ -7,31 +7,21 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime};
 
-use http::Uri;
-use hyper_util::rt::TokioIo;
 use mesh::balance::{EndpointAddress, choose_address, eligible_endpoints, pick_p2c, preferred};
-use mesh::{NoEndpoint, PickContext, PortRule, Workload};
+use mesh::{Collector, NoEndpoint, PickContext, PortRule, Workload};
 use ops::export::ExportDispatcher;
-use otlp::common::v1::any_value::Value;
-use otlp::common::v1::{AnyValue, KeyValue};
-use otlp::logs::v1::LogRecord;
-use otlp::resource::v1::Resource;
-use proto::opentelemetry::proto as otlp;
-use proxy_core::otlp::Client;
+use proto::opentelemetry::proto::common::v1::KeyValue;
+use proto::opentelemetry::proto::logs::v1::LogRecord;
+use proxy_core::telemetry::otlp::{Client, int_attr, string_attr, string_value, unix_nanos};
 use spiffe::{SpiffeId, TrustDomain};
 use tokio::net::TcpStream;
-use tonic::transport::{Channel, Endpoint};
 
 use super::ConnectionLabels;
-use super::access_log_config::Collector;
 use crate::config::NodeConfig;
 use crate::endpoints::EndpointTracker;
 use crate::mesh_state::MeshState;
-
-/// Connect and request timeout for a collector.
-const COLLECTOR_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Resolves a collector's service to an endpoint address.
 #[derive(Clone)]
@@ -49,36 +39,22 @@ pub(crate) async fn run(
     node: &NodeConfig,
 ) {
     let resource = build_resource(node);
-    let open = |collector: &Arc<Collector>| Client {
-        channel: channel_to(resolver.clone(), Arc::clone(collector)),
-        resource: resource.clone(),
+    let open = |collector: &Arc<Collector>| {
+        let (resolver, collector) = (resolver.clone(), Arc::clone(collector));
+        Client::new(resource.clone(), move || {
+            let address = resolver.resolve(&collector).map_err(io::Error::other);
+            async move { TcpStream::connect(address?).await }
+        })
     };
     dispatcher.run(open).await;
-}
-
-fn channel_to(resolver: CollectorResolver, collector: Arc<Collector>) -> Channel {
-    let connector = tower::service_fn(move |_: Uri| {
-        let found = resolver.resolve(&collector);
-        async move {
-            let address = found.map_err(io::Error::other)?;
-            Ok::<_, io::Error>(TokioIo::new(TcpStream::connect(address).await?))
-        }
-    });
-    Endpoint::from_static("http://collector")
-        .timeout(COLLECTOR_TIMEOUT)
-        .connect_timeout(COLLECTOR_TIMEOUT)
-        .connect_with_connector_lazy(connector)
 }
 
 impl CollectorResolver {
     /// Picks an endpoint of a collector.
     fn resolve(&self, collector: &Collector) -> Result<SocketAddr, String> {
         let store = self.mesh.read();
-        let service = match &*collector.namespace {
-            "" => store.services_by_host(&collector.hostname).next(),
-            namespace => store.service(namespace, &collector.hostname),
-        };
-        let service = service
+        let service = collector
+            .service(&store)
             .ok_or_else(|| format!("{} is not a service of the mesh", collector.hostname))?;
         let health = self.endpoints.health();
         let context = PickContext {
@@ -127,8 +103,8 @@ impl CollectorResolver {
     }
 }
 
-/// The OTLP resource that describes this ztunnel.
-fn build_resource(node: &NodeConfig) -> Resource {
+/// The OTLP resource attributes that describe this ztunnel.
+fn build_resource(node: &NodeConfig) -> Vec<KeyValue> {
     let attributes = [
         ("service.name", "ztunnel"),
         ("k8s.cluster.name", &*node.cluster_id),
@@ -138,9 +114,7 @@ fn build_resource(node: &NodeConfig) -> Resource {
     ];
     let attributes = attributes.into_iter();
     let known = attributes.filter(|(_, value)| !value.is_empty());
-    Resource {
-        attributes: known.map(|(key, value)| text(key, value)).collect(),
-    }
+    known.map(|(key, value)| string_attr(key, value)).collect()
 }
 
 /// A closed connection, as input for its log record.
@@ -165,7 +139,7 @@ pub(crate) fn record(closed: &ClosedConnection<'_>) -> LogRecord {
     let texts = [
         ("src.addr", Some(closed.source.to_string())),
         ("src.workload", from.log_name().map(str::to_owned)),
-        ("src.namespace", Some(from.namespace.to_string())),
+        ("src.namespace", Some(from.standard.namespace.to_string())),
         ("src.identity", identity(labels.source_identity())),
         ("dst.addr", Some(closed.destination.to_string())),
         ("dst.hbone_addr", closed.authority.map(str::to_owned)),
@@ -174,7 +148,7 @@ pub(crate) fn record(closed: &ClosedConnection<'_>) -> LogRecord {
             service.map(|service| service.hostname.to_string()),
         ),
         ("dst.workload", to.log_name().map(str::to_owned)),
-        ("dst.namespace", Some(to.namespace.to_string())),
+        ("dst.namespace", Some(to.standard.namespace.to_string())),
         ("dst.identity", identity(labels.destination_identity())),
         ("direction", Some(labels.reporter.direction().to_owned())),
         (
@@ -188,38 +162,21 @@ pub(crate) fn record(closed: &ClosedConnection<'_>) -> LogRecord {
         .into_iter()
         .filter_map(|(key, value)| Some((key, value?)));
     let texts = texts.filter(|(_, value)| !value.is_empty());
-    let mut attributes: Vec<KeyValue> = texts.map(|(key, value)| text(key, &value)).collect();
+    let mut attributes: Vec<KeyValue> =
+        texts.map(|(key, value)| string_attr(key, &value)).collect();
     let milliseconds = u64::try_from(closed.duration.as_millis()).unwrap_or(u64::MAX);
     let [sent, received] = closed.bytes;
-    for (key, value) in [
-        ("bytes_sent", sent),
-        ("bytes_recv", received),
-        ("duration_ms", milliseconds),
-    ] {
-        let value = i64::try_from(value).unwrap_or(i64::MAX);
-        attributes.push(attribute(key, Value::IntValue(value)));
-    }
+    attributes.extend([
+        int_attr("bytes_sent", sent),
+        int_attr("bytes_recv", received),
+        int_attr("duration_ms", milliseconds),
+    ]);
     let start = SystemTime::now().checked_sub(closed.duration);
-    let start = start.and_then(|start| start.duration_since(UNIX_EPOCH).ok());
-    let nanoseconds = start.map_or(0, |start| start.as_nanos());
     LogRecord {
-        time_unix_nano: u64::try_from(nanoseconds).unwrap_or_default(),
-        body: Some(AnyValue {
-            value: Some(Value::StringValue("connection complete".to_owned())),
-        }),
+        time_unix_nano: start.map_or(0, unix_nanos),
+        body: Some(string_value("connection complete")),
         attributes,
         ..LogRecord::default()
-    }
-}
-
-fn text(key: &str, value: &str) -> KeyValue {
-    attribute(key, Value::StringValue(value.to_owned()))
-}
-
-fn attribute(key: &str, value: Value) -> KeyValue {
-    KeyValue {
-        key: key.to_owned(),
-        value: Some(AnyValue { value: Some(value) }),
     }
 }
 
@@ -228,10 +185,14 @@ mod tests {
     use mesh::{Service, Store};
     use ops::export::Exporter;
     use ops::metrics::Metrics;
-    use otlp::collector::logs::v1::logs_service_server::{LogsService, LogsServiceServer};
-    use otlp::collector::logs::v1::{
+    use proto::opentelemetry::proto::collector::logs::v1::logs_service_server::{
+        LogsService, LogsServiceServer,
+    };
+    use proto::opentelemetry::proto::collector::logs::v1::{
         ExportLogsPartialSuccess, ExportLogsServiceRequest, ExportLogsServiceResponse,
     };
+    use proto::opentelemetry::proto::common::v1::any_value::Value;
+    use proxy_core::telemetry::WorkloadLabels;
     use tokio::net::TcpListener;
     use tokio::sync::mpsc;
     use tonic::{Request, Response, Status};
@@ -261,8 +222,11 @@ mod tests {
     fn labels() -> ConnectionLabels {
         let peer = |name: &str| PeerLabels {
             pod: format!("{name}-0").into(),
-            namespace: "shop".into(),
-            principal: SpiffeId::new(&TrustDomain::default(), "shop", name).ok(),
+            standard: WorkloadLabels {
+                namespace: "shop".into(),
+                principal: SpiffeId::new(&TrustDomain::default(), "shop", name).ok(),
+                ..WorkloadLabels::default()
+            },
             ..PeerLabels::default()
         };
         ConnectionLabels {

@@ -3,6 +3,7 @@
 use std::io;
 
 use ops::workers::Workers;
+use proxy_core::telemetry::WorkloadLabels;
 use spiffe::{SpiffeId, TrustDomain};
 
 use super::*;
@@ -14,11 +15,13 @@ fn identity(account: &str) -> SpiffeId {
 fn peer(name: &str) -> PeerLabels {
     PeerLabels {
         pod: format!("{name}-0").into(),
-        workload: name.into(),
-        namespace: "shop".into(),
-        canonical_service: name.into(),
-        app: name.into(),
-        principal: Some(identity(name)),
+        standard: WorkloadLabels {
+            workload: name.into(),
+            namespace: "shop".into(),
+            canonical_service: name.into(),
+            principal: Some(identity(name)),
+            ..WorkloadLabels::default()
+        },
         ..PeerLabels::default()
     }
 }
@@ -194,7 +197,7 @@ fn cached_label_sets_stay_bounded() {
     let fixture = fixture();
     for number in 0..CACHED_LABEL_SETS + 10 {
         let mut info = connection_info(Reporter::Source);
-        info.labels.destination.workload = format!("w{number}").into();
+        info.labels.destination.standard.workload = format!("w{number}").into();
         fixture.recorder.open(fixture.worker, info).close(Ok(()));
     }
     assert!(fixture.recorder.cached.count() <= CACHED_LABEL_SETS);

@@ -11,11 +11,12 @@ use l7_rules::traffic::tls::TlsSettings;
 use mesh::balance::{self, EndpointAddress, NoNextHop, PortRule, Upstream};
 use mesh::workload::TunnelProtocol;
 use mesh::{Endpoint, GatewayDestination, PickContext, Service, Workload};
+use proxy_core::telemetry::WorkloadLabels;
 use rand::Rng;
 use spiffe::SpiffeId;
 
 use crate::failure::Failure;
-use crate::labels::{ConnectionSecurity, PeerLabels};
+use crate::labels::ConnectionSecurity;
 use crate::local::LocalInfo;
 use crate::state::XdsState;
 
@@ -139,8 +140,8 @@ impl ResolvedEndpoint {
     }
 
     /// The endpoint's telemetry labels and connection security.
-    pub(crate) fn peer_labels(&self) -> (PeerLabels, ConnectionSecurity) {
-        let labels = PeerLabels::from_workload(&self.workload);
+    pub(crate) fn peer_labels(&self) -> (WorkloadLabels, ConnectionSecurity) {
+        let labels = WorkloadLabels::from_workload(&self.workload);
         match &self.transport {
             UpstreamTransport::Plain => (labels, ConnectionSecurity::None),
             UpstreamTransport::Tunnel { .. } => (

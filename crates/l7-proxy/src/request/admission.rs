@@ -70,7 +70,9 @@ impl RequestContext<'_> {
         }
         let reason = decision.verdict.to_string();
         let failure = Failure::Denied(reason.as_str().into());
-        proxy.recorder.record_denial(self.record.conn(), &failure);
+        proxy
+            .recorder
+            .push_recent_failure(self.record.conn(), &failure);
         Err(LocalReply::denied(reason))
     }
 }

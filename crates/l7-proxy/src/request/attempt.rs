@@ -29,7 +29,6 @@ use crate::connect;
 use crate::downstream::{DownstreamConnection, DownstreamPeer};
 use crate::endpoints::{ClientTarget, EndpointGuard, PickInput, PickedEndpoint, ResolvedEndpoint};
 use crate::failure::{Failure, Flag};
-use crate::labels::MetricLabels;
 use crate::telemetry::request_record::RequestRecord;
 use crate::upstream::pool::{Lease, SendError};
 
@@ -139,7 +138,7 @@ impl Forwarder<'_> {
                 self.downstream
                     .proxy
                     .recorder
-                    .record_denial(record.conn(), failure);
+                    .push_recent_failure(record.conn(), failure);
             }
             let outcome = match &result {
                 Ok((response, _)) => AttemptOutcome::Status(response.status().as_u16()),
@@ -257,10 +256,7 @@ impl Forwarder<'_> {
             }
         };
         let service = self.target.destination.service();
-        record.record_attempt(
-            &chosen,
-            service.map(|service| MetricLabels::service_names(service)),
-        );
+        record.record_attempt(&chosen, service.map(|service| service.as_ref().into()));
         // If a pooled connection closes before the request is sent, take another one. That does not count as an
         // attempt.
         loop {

@@ -101,8 +101,8 @@ impl RequestContext<'_> {
     ) -> Result<(Parts, UpstreamTarget), LocalReply> {
         let backend = self.backend(to).map_err(Failure::Denied);
         let recorder = &self.downstream.proxy.recorder;
-        let backend =
-            backend.inspect_err(|failure| recorder.record_denial(self.record.conn(), failure))?;
+        let backend = backend
+            .inspect_err(|failure| recorder.push_recent_failure(self.record.conn(), failure))?;
         let connection = self.downstream.tracked.attrs();
         let is_same_port =
             backend.attrs.service == connection.service && to.port == connection.destination.port();

@@ -15,13 +15,11 @@ use l7_rules::authz::rbac::{
     AccessContext, Action, Assumption, Policy, RequestAttrs, ServerName, Verdict, verdict,
 };
 use mesh::NamespacedHostname;
+use proxy_core::dry_run::{current_minute, keep_most_frequent};
 use serde::Serialize;
 
-use super::{AccessRecord, ProtocolAttrs, RequestHistory, current_minute};
+use super::{AccessRecord, ProtocolAttrs, RequestHistory};
 use crate::state::SharedState;
-
-/// Maximum number of changes reported per policy; the most frequent are kept.
-const MAX_REPORTED_CHANGES: usize = 100;
 
 /// The policies to evaluate.
 pub enum DryRunPolicies {
@@ -153,20 +151,11 @@ pub fn evaluate(
         }
     }
     for result in report.0.values_mut() {
-        let sort_key = |access: &ChangedAccess| {
-            (
-                access.service.clone(),
-                access.source.clone(),
-                access.method.clone(),
-                access.path.clone(),
-            )
-        };
-        result.changes.sort_by(|a, b| {
-            b.count
-                .cmp(&a.count)
-                .then_with(|| sort_key(a).cmp(&sort_key(b)))
+        keep_most_frequent(&mut result.changes, |access| {
+            let peers = (access.service.clone(), access.source.clone());
+            let request = (access.method.clone(), access.path.clone());
+            (access.count, (peers, request))
         });
-        result.changes.truncate(MAX_REPORTED_CHANGES);
     }
     report
 }

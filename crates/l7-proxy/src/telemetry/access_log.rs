@@ -49,7 +49,7 @@ fn attributes<'c>(conn: &'c ConnectionInfo, labels: &'c MetricLabels) -> Telemet
         identity: conn.principal().unwrap_or_default(),
         connect_authority: &conn.authority,
         endpoint: None,
-        service: labels.service.as_ref().map(|names| &*names[0]),
+        service: labels.service_host(),
         route: None,
     }
 }
@@ -124,7 +124,7 @@ impl TcpRecord {
         let (received, sent) = self.bytes();
         let labels = &self.key.labels;
         let destination = &labels.destination;
-        let service = labels.service.as_ref().map(|names| &*names[0]);
+        let service = labels.service_host();
         tracing::event!(
             target: "access",
             parent: None,

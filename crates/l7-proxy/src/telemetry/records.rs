@@ -2,13 +2,14 @@
 //! Builds the OTLP span and log record of a request, and queues them for export.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use l7_rules::telemetry::expression::header_value;
-use l7_rules::telemetry::{Collector, LogContent, Tag, TelemetryAttrs, Tracing};
+use l7_rules::telemetry::{LogContent, Tag, TelemetryAttrs, Tracing};
+use mesh::Collector;
 use ops::export::Exporter;
 use ops::metrics::Metrics;
 use proto::opentelemetry::proto::{common, logs, trace};
+use proxy_core::telemetry::otlp::{int_attr, string_attr, string_value, unix_nanos};
 
 use crate::labels::MetricLabels;
 use crate::telemetry::trace::Span;
@@ -62,8 +63,8 @@ pub(crate) fn build_span(
             .unwrap_or(attrs.connect_authority)
             .to_owned(),
         kind: trace::v1::span::SpanKind::Server.into(),
-        start_time_unix_nano: nanoseconds(attrs.started),
-        end_time_unix_nano: nanoseconds(attrs.started + attrs.duration),
+        start_time_unix_nano: unix_nanos(attrs.started),
+        end_time_unix_nano: unix_nanos(attrs.started + attrs.duration),
         attributes,
         status: is_error.then(|| trace::v1::Status {
             message: attrs.error.unwrap_or_default().to_owned(),
@@ -82,7 +83,7 @@ pub(crate) fn build_log_record(
     let extra = content.attributes.iter();
     attributes.extend(extra.map(|(key, value)| string_attr(key, value)));
     logs::v1::LogRecord {
-        time_unix_nano: nanoseconds(attrs.started),
+        time_unix_nano: unix_nanos(attrs.started),
         body: Some(string_value(&content.body)),
         attributes,
         trace_id: span.map_or_else(Vec::new, |span| span.trace.to_be_bytes().to_vec()),
@@ -131,46 +132,6 @@ fn common_attributes(attrs: &TelemetryAttrs<'_>) -> Vec<common::v1::KeyValue> {
             .map(|status| string_attr("grpc.status_code", &status.to_string())),
     );
     attributes
-}
-
-fn nanoseconds(time: SystemTime) -> u64 {
-    let since: Duration = time.duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
-}
-
-/// Maximum length of an exported string, because clients control some values.
-const MAX_STRING_BYTES: usize = 2048;
-
-/// A string value, truncated to `MAX_STRING_BYTES`.
-fn string_value(value: &str) -> common::v1::AnyValue {
-    let mut end = value.len().min(MAX_STRING_BYTES);
-    while !value.is_char_boundary(end) {
-        end -= 1;
-    }
-    common::v1::AnyValue {
-        value: Some(common::v1::any_value::Value::StringValue(
-            value[..end].to_owned(),
-        )),
-    }
-}
-
-/// A string attribute.
-pub(crate) fn string_attr(key: &str, value: &str) -> common::v1::KeyValue {
-    common::v1::KeyValue {
-        key: key.to_owned(),
-        value: Some(string_value(value)),
-    }
-}
-
-/// An integer attribute.
-fn int_attr(key: &str, value: u64) -> common::v1::KeyValue {
-    let value = i64::try_from(value).unwrap_or(i64::MAX);
-    common::v1::KeyValue {
-        key: key.to_owned(),
-        value: Some(common::v1::AnyValue {
-            value: Some(common::v1::any_value::Value::IntValue(value)),
-        }),
-    }
 }
 
 /// The export queues for spans and log records.

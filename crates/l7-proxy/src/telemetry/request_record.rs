@@ -18,13 +18,14 @@ use l7_rules::telemetry::{EvaluatedOverrides, MetricOverrides};
 use metrics::{Counter, Histogram};
 use ops::metrics::{HandleCache, Metrics};
 use ops::workers::WorkerId;
+use proxy_core::telemetry::{ServiceName, WorkloadLabels};
 use tracing::Level;
 
 use self::telemetry_api::RequestTelemetry;
 use crate::body::grpc_messages::{MessageCounter, RequestBodyStats};
 use crate::endpoints::{BreakerPermit, EndpointGuard, ResolvedEndpoint};
 use crate::failure::{Failure, Flag};
-use crate::labels::{ConnectionSecurity, MetricLabels, PeerLabels, ServiceNames};
+use crate::labels::{ConnectionSecurity, MetricLabels};
 use crate::telemetry::{ConnectionInfo, DecisionLog, Recorder, TapEvent};
 
 /// Label sets whose metric handles are cached per worker.
@@ -253,7 +254,7 @@ impl RequestRecord {
         recorder: &Arc<Recorder>,
         worker: WorkerId,
         conn: ConnectionInfo,
-        (source, service): (PeerLabels, Option<ServiceNames>),
+        (source, service): (WorkloadLabels, Option<ServiceName>),
         head: &request::Parts,
     ) -> Box<Self> {
         let text = |name: &HeaderName| header_text(&head.headers, name);
@@ -266,7 +267,7 @@ impl RequestRecord {
             conn,
             labels: MetricLabels {
                 source,
-                destination: PeerLabels::default(),
+                destination: WorkloadLabels::default(),
                 service,
                 security: ConnectionSecurity::MutualTls,
             },
@@ -343,7 +344,7 @@ impl RequestRecord {
     pub(crate) fn record_attempt(
         &mut self,
         endpoint: &ResolvedEndpoint,
-        service: Option<ServiceNames>,
+        service: Option<ServiceName>,
     ) {
         self.attempts += 1;
         self.upstream = Some(endpoint.address);
@@ -460,7 +461,7 @@ impl RequestRecord {
             flags: flag.as_str(),
             source: format!("{}/{}", source.namespace, source.workload),
             identity: self.conn.principal().unwrap_or_default(),
-            service: self.labels.service.as_ref().map(|names| &*names[0]),
+            service: self.labels.service_host(),
             endpoint: self.upstream.map(|endpoint| endpoint.to_string()),
             route: self.route.as_deref(),
             policy: self.decision.policy.as_deref(),
@@ -475,7 +476,7 @@ impl RequestRecord {
 
     /// Writes the default access log line.
     fn log(&self, flag: Flag, error: Option<&str>, duration: Duration) {
-        let service = self.labels.service.as_ref().map(|names| &*names[0]);
+        let service = self.labels.service_host();
         let destination = &self.labels.destination;
         tracing::event!(
             target: "access",

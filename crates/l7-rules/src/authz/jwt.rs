@@ -11,18 +11,17 @@
 //!
 //! The headers that rules write for the upstream are removed first, so that clients cannot spoof them.
 
-mod jwks;
 mod locations;
 mod verify;
 
 use base64::Engine as _;
-use base64::engine::general_purpose::{STANDARD, URL_SAFE, URL_SAFE_NO_PAD};
+use base64::engine::general_purpose::STANDARD;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, request};
+use identity::jwks::{Jwks, Origin};
 use proto::waypoint as wire;
 use serde_json::{Map, Value};
 
-use self::jwks::Jwks;
 use self::locations::{ExtractedJwt, JwtLocations};
 pub use self::verify::JwtError;
 use crate::validate;
@@ -38,7 +37,7 @@ pub struct JwtRule {
     issuer: Box<str>,
     /// The JWT must have one of these; if empty, any audience is accepted.
     audiences: Box<[Box<str>]>,
-    keys: Jwks,
+    keys: Result<Jwks, String>,
     locations: JwtLocations,
     /// Whether the JWT is forwarded upstream.
     forward: bool,
@@ -88,7 +87,7 @@ impl JwtRule {
             resource: rule.of.as_str().into(),
             issuer: rule.issuer.as_str().into(),
             audiences: texts(&rule.audiences),
-            keys: Jwks::parse(rule),
+            keys: parse_keys(rule),
             locations: JwtLocations::compile(rule, |name| header("headers", name))?,
             forward: rule.forward,
             payload_header: payload
@@ -104,8 +103,11 @@ impl JwtRule {
         let Self {
             resource, issuer, ..
         } = self;
-        let problems = self.keys.problems();
-        problems.map(move |cause| {
+        let problems = match &self.keys {
+            Ok(keys) => keys.skipped(),
+            Err(problem) => std::slice::from_ref(problem),
+        };
+        problems.iter().map(move |cause| {
             format!("RequestAuthentication {resource}, issuer {issuer:?}, jwks: {cause}")
         })
     }
@@ -118,7 +120,7 @@ impl JwtRule {
 
     /// Whether it has no usable key, so that no JWT can be verified.
     pub fn is_keyless(&self) -> bool {
-        self.keys.problem().is_some()
+        self.keys.is_err()
     }
 }
 
@@ -235,14 +237,16 @@ pub fn claim<'c, S: AsRef<str>>(claims: &'c Map<String, Value>, path: &[S]) -> O
         .try_fold(first, |value, key| value.get(key.as_ref()))
 }
 
-/// Decodes base64url (RFC 4648 §5), with or without padding.
-fn base64url(text: &str) -> Option<Vec<u8>> {
-    let engine = if text.ends_with('=') {
-        &URL_SAFE
-    } else {
-        &URL_SAFE_NO_PAD
+/// The JWKS of a rule, or why it has no usable key.
+fn parse_keys(rule: &wire::TokenRule) -> Result<Jwks, String> {
+    if !rule.no_keys.is_empty() {
+        return Err(rule.no_keys.clone());
+    }
+    let origin = match rule.inline_keys {
+        true => Origin::Inline,
+        false => Origin::Remote,
     };
-    engine.decode(text).ok()
+    Jwks::parse(&rule.keys, origin).map_err(|error| error.to_string())
 }
 
 /// Whether this is a CORS preflight, which browsers send without credentials.

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use capture::Netns;
 use tokio::net::UdpSocket;
+use tokio::time::Instant;
 
 use super::*;
 
@@ -275,27 +276,4 @@ async fn cancelled_lookup_does_not_block_the_next_one() {
         );
     }
     fixture.resolve("both.example", "10.0.0.1").await.unwrap();
-}
-
-#[test]
-fn full_cache_evicts_entries_that_expire_soonest() {
-    let mut hosts = HashMap::new();
-    let start = Instant::now();
-    for number in 0..MAX_HOSTS {
-        let seconds = u64::try_from(number).unwrap() + 60;
-        let expires = start + Duration::from_secs(seconds);
-        let addresses = Arc::from([]);
-        let entry = CacheEntry::Resolved(CachedAnswer { addresses, expires });
-        hosts.insert(Arc::from(format!("{number:04}")), entry);
-    }
-    evict_if_full(&mut hosts);
-    assert_eq!(hosts.len(), MAX_HOSTS - MAX_HOSTS / 8);
-    assert!(!hosts.contains_key("0000") && hosts.contains_key("4095"));
-    let expired = CacheEntry::Resolved(CachedAnswer {
-        addresses: Arc::from([]),
-        expires: start,
-    });
-    hosts.insert("over".into(), expired);
-    evict_if_full(&mut hosts);
-    assert!(hosts.contains_key("over"), "no eviction below the limit");
 }

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use mesh::{Decision, DenyReason, Workload};
+use proxy_core::dry_run::current_minute;
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, info};
 
@@ -11,7 +12,7 @@ use super::PodContext;
 use crate::config::DecisionLog;
 use crate::failure::Failure;
 use crate::proxy::connections::{InboundAttributes, ReauthResult};
-use crate::proxy::dry_run::{self, DecisionChange, DryRunCandidates, DryRunReport, TrafficGroup};
+use crate::proxy::dry_run::{DecisionChange, DryRunCandidates, DryRunReport, TrafficGroup};
 use crate::route;
 
 const LEFT_MESH_VERDICT: &str = "allowed: the pod has left the mesh";
@@ -84,7 +85,7 @@ impl PodContext {
     fn record_recent(&self, attrs: &InboundAttributes) {
         let mut recent = self.recent.lock();
         recent.record(
-            dry_run::current_minute(),
+            current_minute(),
             attrs,
             |existing| existing == attrs,
             || attrs.clone(),
@@ -99,7 +100,7 @@ impl PodContext {
         };
         let policies = self.shared.mesh.read().policies_for(&workload);
         let candidates = candidates.for_workload(&workload, &policies);
-        let minute = dry_run::current_minute();
+        let minute = current_minute();
         // Evaluate outside the lock, which new connections wait for.
         let (recent, evicted) = {
             let recent = self.recent.lock();

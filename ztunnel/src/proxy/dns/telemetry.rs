@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use mesh::Workload;
 use ops::metrics::Metrics;
 use parking_lot::Mutex;
+use proxy_core::telemetry::or_unknown;
 use tracing::{debug, warn};
 
 use super::lookup::QueryFailure;
@@ -79,9 +80,6 @@ impl QueryLabels {
     }
 
     fn pairs(&self) -> [(&str, &str); 4] {
-        fn or_unknown(text: &str) -> &str {
-            if text.is_empty() { "unknown" } else { text }
-        }
         [
             ("request_query_type", self.query_type),
             ("request_protocol", self.transport.as_str()),

@@ -123,8 +123,7 @@ impl InboundContext {
                 labels: ConnectionLabels {
                     reporter: Reporter::Destination,
                     source,
-                    destination: PeerLabels::from_workload(&workload)
-                        .with_principal(Some(workload.identity.clone())),
+                    destination: PeerLabels::with_identity_of(&workload),
                     service: service.as_deref().map(Into::into),
                     security: self.security,
                 },

@@ -42,7 +42,7 @@ fn destination(info: TunnelInfo) -> PeerLabels {
     let from_baggage = info.baggage.as_ref().map(PeerLabels::from_baggage);
     let labels = from_baggage.unwrap_or_default();
     PeerLabels {
-        pod: Arc::clone(&labels.workload),
+        pod: Arc::clone(&labels.standard.workload),
         ..labels.with_principal(Some(info.peer))
     }
 }
@@ -70,18 +70,19 @@ mod tests {
             revision: Some("v2".into()),
             ..Baggage::default()
         })));
-        assert_eq!(labels.principal, Some(info(None).peer));
+        assert_eq!(labels.standard.principal, Some(info(None).peer));
         assert_eq!(labels.log_name(), Some("cart"));
+        let pairs: std::collections::HashMap<_, _> = labels.standard.as_source().collect();
         assert_eq!(
-            (&*labels.app, &*labels.canonical_service),
+            (pairs["source_app"], pairs["source_canonical_service"]),
             ("cart", "cart-canonical")
         );
         assert_eq!(
-            (&*labels.version, &*labels.canonical_revision),
+            (pairs["source_version"], pairs["source_canonical_revision"]),
             ("v2", "v2")
         );
         assert_eq!(
-            (&*labels.cluster, &*labels.region),
+            (&*labels.standard.cluster, &*labels.region),
             ("", ""),
             "never the gateway's"
         );

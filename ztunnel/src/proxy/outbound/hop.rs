@@ -104,8 +104,7 @@ impl Hop {
                 endpoint,
                 inner_endpoint: None,
                 service,
-                peer: PeerLabels::from_workload(&workload)
-                    .with_principal(Some(workload.identity.clone())),
+                peer: PeerLabels::with_identity_of(&workload),
                 transport: Transport::Plain,
             },
             Route::Hbone {
@@ -120,8 +119,7 @@ impl Hop {
                 endpoint,
                 inner_endpoint: None,
                 service,
-                peer: PeerLabels::from_workload(&workload)
-                    .with_principal(Some(workload.identity.clone())),
+                peer: PeerLabels::with_identity_of(&workload),
                 transport: Transport::Tunnel {
                     authority,
                     expected,
@@ -139,8 +137,7 @@ impl Hop {
                 endpoint,
                 inner_endpoint: None,
                 service,
-                peer: PeerLabels::from_workload(&waypoint)
-                    .with_principal(Some(waypoint.identity.clone())),
+                peer: PeerLabels::with_identity_of(&waypoint),
                 transport: Transport::Tunnel {
                     authority,
                     expected,
@@ -164,8 +161,7 @@ impl Hop {
                     port,
                 }),
                 service: Some(service),
-                peer: PeerLabels::from_workload(&gateway)
-                    .with_principal(Some(gateway.identity.clone())),
+                peer: PeerLabels::with_identity_of(&gateway),
                 transport: Transport::Gateway {
                     authority,
                     expected,

@@ -223,7 +223,7 @@ impl RequestContext<'_> {
         }
         self.record.set_decision(log_fields);
         let failure = Failure::ExtAuthzDenied(message.into());
-        recorder.record_denial(self.record.conn(), &failure);
+        recorder.push_recent_failure(self.record.conn(), &failure);
     }
 
     /// Buffers the part of the body that is sent to the authorizer. On failure, returns a status and a reason.

@@ -131,7 +131,7 @@ impl RequestRecord {
             identity: self.conn.principal().unwrap_or_default(),
             connect_authority: &self.conn.authority,
             endpoint: self.upstream,
-            service: self.labels.service.as_ref().map(|names| &*names[0]),
+            service: self.labels.service_host(),
             route: self.route.as_deref(),
         }
     }

@@ -3,7 +3,9 @@
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{self, KeyPair as _};
 use aws_lc_rs::{hmac, rsa};
+use base64::engine::general_purpose::URL_SAFE;
 use http::Request;
+use identity::jwks::base64url;
 use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{Algorithm, EncodingKey, Header, encode};
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};

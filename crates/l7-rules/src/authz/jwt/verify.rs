@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Verifies one JWT against one rule.
 
+use identity::jwks::{Algorithm, base64url};
 use serde_json::{Map, Value};
 
-use super::jwks::Algorithm;
-use super::{JwtRule, base64url};
+use super::JwtRule;
 
 /// Maximum length of a JWT, in bytes.
 const MAX_JWT_LEN: usize = 16 << 10;
@@ -88,12 +88,10 @@ pub(super) fn verify(
     if !rule.audiences.is_empty() && !has_audience(&claims, &rule.audiences) {
         return Err(JwtError::Audience);
     }
-    if rule.keys.problem().is_some() {
-        return Err(JwtError::JwksUnavailable);
-    }
+    let keys = rule.keys.as_ref().map_err(|_| JwtError::JwksUnavailable)?;
     let id = header.get("kid").and_then(Value::as_str);
     let mut error = JwtError::NoMatchingKey;
-    for key in rule.keys.candidates(algorithm, id) {
+    for key in keys.candidates(algorithm, id) {
         if key.verifies(algorithm, signed, &signature) {
             return Ok(claims);
         }

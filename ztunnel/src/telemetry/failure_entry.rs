@@ -1,19 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Ring buffer of recent rejections and failures, so that the admin API can explain them without the logs.
+//! An entry of the config dump's list of recent failures.
 
-use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use parking_lot::Mutex;
 use serde::Serialize;
 use spiffe::SpiffeId;
 
 use super::{ConnectionLabels, Reporter};
 use crate::failure::{Failure, ResponseFlag};
-
-/// The oldest entry is evicted first.
-const MAX_ENTRIES: usize = 256;
 
 #[derive(Debug, Clone, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -64,27 +59,5 @@ impl FailureEntry {
             flag: flag.as_str(),
             reason,
         }
-    }
-}
-
-#[derive(Default)]
-pub(crate) struct RecentFailures(Mutex<VecDeque<FailureEntry>>);
-
-impl RecentFailures {
-    pub(super) fn new() -> Self {
-        Self::default()
-    }
-
-    pub(super) fn push(&self, entry: FailureEntry) {
-        let mut entries = self.0.lock();
-        if entries.len() == MAX_ENTRIES {
-            entries.pop_front();
-        }
-        entries.push_back(entry);
-    }
-
-    /// Oldest first.
-    pub(crate) fn latest(&self) -> Vec<FailureEntry> {
-        self.0.lock().iter().cloned().collect()
     }
 }

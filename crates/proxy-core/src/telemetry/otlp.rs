@@ -3,26 +3,88 @@
 //! [`ops::export`] queues, retries and counts.
 
 use std::error::Error as _;
-use std::time::Duration;
+use std::io;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use hyper_util::rt::TokioIo;
 use ops::export::{ExportClient, ExportResult};
 use prost::Message;
 use proto::opentelemetry::proto::collector::logs::v1::ExportLogsServiceRequest;
 use proto::opentelemetry::proto::collector::logs::v1::logs_service_client::LogsServiceClient;
 use proto::opentelemetry::proto::collector::trace::v1::ExportTraceServiceRequest;
 use proto::opentelemetry::proto::collector::trace::v1::trace_service_client::TraceServiceClient;
+use proto::opentelemetry::proto::common::v1::any_value::Value;
+use proto::opentelemetry::proto::common::v1::{AnyValue, KeyValue};
 use proto::opentelemetry::proto::logs::v1::{LogRecord, ResourceLogs, ScopeLogs};
 use proto::opentelemetry::proto::resource::v1::Resource;
 use proto::opentelemetry::proto::trace::v1::{ResourceSpans, ScopeSpans, Span};
-use tonic::transport::Channel;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
+
+/// Connect and request timeout for a collector.
+const COLLECTOR_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Maximum length of an exported string, because clients control some values.
+const MAX_STRING_BYTES: usize = 2048;
 
 /// A client of one collector.
 pub struct Client {
-    /// The connection to the collector.
-    pub channel: Channel,
-    /// Describes this process.
-    pub resource: Resource,
+    channel: Channel,
+    resource: Resource,
+}
+
+impl Client {
+    /// `attributes` describe this process. `connect` is called whenever a connection to the collector is needed.
+    pub fn new<F, S>(attributes: Vec<KeyValue>, connect: impl Fn() -> F + Send + 'static) -> Self
+    where
+        F: Future<Output = io::Result<S>> + Send + 'static,
+        S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    {
+        let connector = tower::service_fn(move |_: http::Uri| {
+            let connecting = connect();
+            async move { connecting.await.map(TokioIo::new) }
+        });
+        let channel = Endpoint::from_static("http://collector")
+            .timeout(COLLECTOR_TIMEOUT)
+            .connect_timeout(COLLECTOR_TIMEOUT)
+            .connect_with_connector_lazy(connector);
+        let resource = Resource { attributes };
+        Self { channel, resource }
+    }
+}
+
+/// A string value, truncated to `MAX_STRING_BYTES`.
+pub fn string_value(value: &str) -> AnyValue {
+    let mut end = value.len().min(MAX_STRING_BYTES);
+    while !value.is_char_boundary(end) {
+        end -= 1;
+    }
+    let value = Some(Value::StringValue(value[..end].to_owned()));
+    AnyValue { value }
+}
+
+/// A string attribute.
+pub fn string_attr(key: &str, value: &str) -> KeyValue {
+    KeyValue {
+        key: key.to_owned(),
+        value: Some(string_value(value)),
+    }
+}
+
+/// An integer attribute.
+pub fn int_attr(key: &str, value: u64) -> KeyValue {
+    let value = Some(Value::IntValue(i64::try_from(value).unwrap_or(i64::MAX)));
+    KeyValue {
+        key: key.to_owned(),
+        value: Some(AnyValue { value }),
+    }
+}
+
+/// An OTLP timestamp.
+pub fn unix_nanos(time: SystemTime) -> u64 {
+    let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
 }
 
 impl ExportClient<Span> for Client {
@@ -137,7 +199,7 @@ mod tests {
         let retried =
             (1..=16).filter(|code| delay_of(&Status::new(Code::from(*code), "")).is_some());
         assert_eq!(retried.collect::<Vec<_>>(), [1, 4, 10, 11, 14, 15]);
-        let broken = std::io::Error::from(std::io::ErrorKind::BrokenPipe);
+        let broken = io::Error::from(io::ErrorKind::BrokenPipe);
         assert_eq!(
             delay_of(&Status::from_error(broken.into())),
             Some(Duration::ZERO)

@@ -1,0 +1,73 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The startup steps of both proxies. Each spawns its tasks on the current runtime.
+
+use std::sync::Arc;
+
+use anyhow::{Context as _, anyhow};
+use identity::{Certificates, ControlPlane, ControlPlaneConfig, IstioCa, RootSource};
+use ops::health::Readiness;
+use ops::metrics::Metrics;
+use ops::task;
+use proto::ads;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+
+use crate::config::CertificateConfig;
+use crate::crl::CrlWatcher;
+use crate::roots;
+
+/// Installs the process-wide metrics recorder and reports the build.
+pub fn install_metrics(component: &str, version: &str) -> anyhow::Result<Metrics> {
+    let metrics = Metrics::default();
+    metrics
+        .install()
+        .map_err(|error| anyhow!("cannot install the metrics recorder: {error}"))?;
+    metrics.describe("istio_build", "Istio component build info");
+    let build = [("component", component), ("tag", version)];
+    metrics.gauge("istio_build", &build).set(1.0);
+    Ok(metrics)
+}
+
+/// Starts the certificate manager, and the watchers of the CRL and root certificate files. `ca_client` decides whose
+/// certificates the proxy requests.
+pub fn start_certificates(
+    config: &CertificateConfig,
+    ca_client: fn(ControlPlane) -> IstioCa,
+    metrics: &Metrics,
+    readiness: &Readiness,
+) -> anyhow::Result<Certificates> {
+    let crl = config.crl.clone();
+    let crl = crl.map(|path| CrlWatcher::open(path, metrics, readiness));
+    let ca = ControlPlane::new(config.ca.clone()).context("CA_ADDRESS")?;
+    let settings = identity::Config {
+        ttl: config.ttl,
+        revocation: crl.as_ref().map(CrlWatcher::revocation),
+        ..identity::Config::default()
+    };
+    let certificates = Certificates::new(Arc::new(ca_client(ca)), settings, Handle::current());
+    if let Some(crl) = crl {
+        task::spawn("revocation list", crl.run(certificates.clone()));
+    }
+    if let RootSource::File(path) = &config.ca.root {
+        let watcher = roots::watch(path.clone(), certificates.clone());
+        task::spawn("root certificates", watcher);
+    }
+    Ok(certificates)
+}
+
+/// Starts the xDS client. The returned channel becomes true after the initial sync.
+pub fn start_xds_client(
+    config: &ControlPlaneConfig,
+    node: ads::Node,
+    handlers: Vec<Box<dyn xds::Handler>>,
+) -> anyhow::Result<watch::Receiver<bool>> {
+    let plane = ControlPlane::new(config.clone()).context("XDS_ADDRESS")?;
+    let connect = move || -> xds::BoxFuture<'static, _> {
+        let plane = plane.clone();
+        Box::pin(async move { plane.channel().await })
+    };
+    let client = xds::Client::new(connect, node, handlers, xds::ClientMetrics::new());
+    let synced = client.synced();
+    task::spawn("xDS client", client.run());
+    Ok(synced)
+}
