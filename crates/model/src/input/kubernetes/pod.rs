@@ -342,7 +342,7 @@ mod tests {
         assert_eq!(parsed.value.addresses, Vec::<IpAddr>::new());
         assert_eq!(
             parsed.problems[0].to_string(),
-            "spec.serviceAccountName: \"sid#\" is not a name: a-z, 0-9 and - inside; the pod is left out"
+            "spec.serviceAccountName: \"sid#\" is not a valid RFC 1123 name; the pod is left out"
         );
     }
 
