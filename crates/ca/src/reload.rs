@@ -160,7 +160,7 @@ impl ReloadableCa {
         let mut desired = self.desired.lock();
         match loaded {
             Ok(ca) => {
-                tracing::info!(place = %ca.signing.chain.location, ?ca, "loaded the CA");
+                tracing::info!(location = %ca.signing.chain.location, ?ca, "loaded the CA");
                 desired.target = ca;
                 desired.load_error = None;
             }
@@ -305,7 +305,7 @@ impl Ca {
         tracing::info!(subject = chain.subject, not_after = %chain.not_after(), ?roots, "activated the CA");
         if chain.not_after() < OffsetDateTime::from(now + EXPIRY_WARNING_PERIOD) {
             tracing::warn!(
-                place = chain.path,
+                location = chain.path,
                 subject = chain.subject,
                 not_after = %chain.not_after(),
                 "the CA expires soon, and no certificate outlives it"

@@ -1,13 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The certificate authority (CA). It takes only the public key from a CSR and sets all other fields itself.
+//! Signs certificates. The CA takes only the public key from a CSR and sets all other fields itself.
 //!
 //! ```text
 //!  directory ─┐                                    ┌─► sign: CSR + identity → leaf, intermediates, roots
 //!             ├─► material ─► chain (validated) ─► Ca
 //!  Secret ────┘                                    └─► issue_serving: our own TLS certificate
-//!
-//!  source changes ─► ReloadableCa: the active Ca ◄─ rotation: the next safe step ◄─ issued: certificates in use
-//!                                                                                ▲─ replicas: those of other replicas
 //! ```
 //!
 //! Requests are authorized beforehand, in `authenticate`; this module signs for any identity that it is given.

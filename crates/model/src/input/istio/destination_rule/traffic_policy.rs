@@ -56,17 +56,19 @@ fn whole_percent(percent: f64) -> u32 {
 }
 
 fn balancer(spec: &dr::LoadBalancer, at: &str, diag: &mut Diagnostics) -> wire::LoadBalancer {
-    use dr::SimpleBalancer as Given;
+    use dr::SimpleBalancer;
     use wire::load_balancer::Simple;
     diag.warn_unknown(at, &spec.unknown_fields);
     let simple = |simple: Simple| Some(Choice::Simple(simple.into()));
     let choice = match (&spec.consistent_hash, &spec.simple) {
         (Some(hash), _) => hash_key(hash, &format!("{at}.consistentHash"), diag).map(Choice::Hash),
-        (None, None | Some(Given::Unspecified)) => None,
-        (None, Some(Given::LeastConnection | Given::LeastRequest)) => simple(Simple::LeastRequest),
-        (None, Some(Given::RoundRobin)) => simple(Simple::RoundRobin),
-        (None, Some(Given::Random)) => simple(Simple::Random),
-        (None, Some(other @ (Given::Passthrough | Given::Unknown(_)))) => {
+        (None, None | Some(SimpleBalancer::Unspecified)) => None,
+        (None, Some(SimpleBalancer::LeastConnection | SimpleBalancer::LeastRequest)) => {
+            simple(Simple::LeastRequest)
+        }
+        (None, Some(SimpleBalancer::RoundRobin)) => simple(Simple::RoundRobin),
+        (None, Some(SimpleBalancer::Random)) => simple(Simple::Random),
+        (None, Some(other @ (SimpleBalancer::Passthrough | SimpleBalancer::Unknown(_)))) => {
             diag.warn(
                 format!("{at}.simple"),
                 &format!("{other} is not supported, and is ignored"),
