@@ -129,7 +129,7 @@ fn all_errors_are_reported_at_once() {
         &[
             ("CA_TRUSTED_NODE_ACCOUNTS", "ztunnel"),
             ("LOG_FORMAT", "xml"),
-            ("MAX_WORKLOAD_CERT_TTL", "9"),
+            ("MAX_WORKLOAD_CERT_TTL", "soon"),
         ],
     )
     .expect_err("invalid")
