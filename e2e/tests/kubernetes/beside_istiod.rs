@@ -119,7 +119,7 @@ async fn a_revision_that_was_installed_under_the_default_names_keeps_them() -> R
 #[tokio::test]
 async fn certificates_have_the_trust_domain_and_the_extra_roots_of_the_mesh_configuration()
 -> Result<()> {
-    let root = include_str!("../../../istiod-lite/tests/fixtures/v1/state/root-cert.pem");
+    let root = include_str!("../../../crates/ca/tests/fixtures/v1/state/root-cert.pem");
     let mesh = json!({"trustDomain": "corp.example", "caCertificates": [{"pem": root}]});
     let mut config_map = roots_config_map("istio-system");
     config_map["metadata"]["name"] = json!("istio");

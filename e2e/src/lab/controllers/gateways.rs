@@ -4,7 +4,7 @@
 //! A Gateway whose manifest has `status.addresses` is skipped: its waypoint is deployed manually.
 
 use cluster::{Kind, Object};
-use istiod_lite::waypoints::{self, PodSettings, WaypointSettings, WriteTask};
+use model::output::deployment::{self, PodSettings, WaypointSettings, WriteTask};
 use serde_json::Value;
 
 use super::snapshot::{Key, NO_OWNER, Snapshot, text, uid};
@@ -44,7 +44,7 @@ pub(super) fn reconcile(snapshot: &mut Snapshot, cluster: Cluster) {
         })
         .collect();
     let now = snapshot.now.parse().unwrap_or_default();
-    for task in waypoints::tasks(&settings, &objects, now) {
+    for task in deployment::tasks(&settings, &objects, now) {
         match task {
             WriteTask::Apply { body, .. } => {
                 let gateway = body.pointer("/metadata/ownerReferences/0/uid");
