@@ -17,7 +17,6 @@ mod provider;
 use proto::waypoint as wire;
 
 pub(crate) use self::defaults::{default_format, defaults};
-pub(crate) use self::expression::describe;
 pub(crate) use self::merge::{connection_logs, merge};
 pub(crate) use self::parse::parse;
 pub(crate) use self::provider::{Sink, lookup_sink, parse_provider};

@@ -1,292 +1,260 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Renders encoded xDS resources as readable JSON, omitting empty fields. Used by `/debug/config_dump` and the golden
-//! tests.
-
-mod policy;
-mod telemetry;
-mod waypoint;
+//! Renders encoded xDS resources as JSON, for `/debug/config_dump` and the golden tests.
+//!
+//! The form is protobuf's JSON mapping, so a new field needs no code. [`adjust`] changes what that mapping gets wrong
+//! for this page: it prints addresses as base64, it would print JWT signing keys, and it lacks some keys and short forms
+//! that the released page has. **A new field that holds a secret must be removed there.**
 
 use std::net::IpAddr;
+use std::sync::LazyLock;
 
-use prost::Message as _;
-use proto::telemetry::ConnectionLogs;
-use proto::waypoint::{Service as Served, Waypoint};
-use proto::{security, workload as wire};
-use serde_json::{Map, Value, json};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, SerializeOptions};
+use serde_json::{Value, json};
 
 use super::ResourceType;
+
+static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
+    let bytes = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+    DescriptorPool::decode(&bytes[..]).expect("the build script writes valid descriptors")
+});
+
+/// Fields that have another key on the released page: message, JSON pointer, key.
+const RENAMED: [(&str, &str, &str); 14] = [
+    ("workload.Service", "/serviceEntry/exportTo", "exportTo"),
+    ("waypoint.Port", "/trafficPolicy", "policy"),
+    ("waypoint.RouteTable", "/clientNamespace", "clientsOf"),
+    ("waypoint.PolicyRule", "/clauses", "allOf"),
+    (HTTP_RULE, "/fault/delay", "delay"),
+    (HTTP_RULE, "/fault/abort", "abort"),
+    (HTTP_RULE, "/directResponse", "answer"),
+    (HTTP_RULE, "/timeouts/request", "timeout"),
+    (HTTP_RULE, "/timeouts/backendRequest", "timeoutOfBackend"),
+    (HTTP_RULE, "/timeouts/spareStreams", "timeoutsSpareStreams"),
+    (HTTP_RULE, "/retry/grpcCodes", "retryOnGrpc"),
+    (HTTP_RULE, "/retry/exceptResets", "retryExceptResets"),
+    (HTTP_RULE, "/retry/rateLimited", "retryRateLimited"),
+    (HTTP_RULE, "/sessionPersistence", "session"),
+];
+const HTTP_RULE: &str = "waypoint.HttpRule";
 
 /// Decodes a resource and renders it as JSON.
 ///
 /// # Errors
 /// If `body` is not a valid message of this type.
-pub fn resource(kind: ResourceType, body: &[u8]) -> Result<Value, prost::DecodeError> {
-    Ok(match kind {
-        ResourceType::Address => match wire::Address::decode(body)?.r#type {
-            Some(wire::address::Type::Workload(workload)) => {
-                json!({ "workload": self::workload(&workload) })
-            }
-            Some(wire::address::Type::Service(service)) => {
-                json!({ "service": self::service(&service) })
-            }
-            None => json!({}),
-        },
-        ResourceType::Authorization => authorization(&security::Authorization::decode(body)?),
-        ResourceType::Waypoint => policy::waypoint(&Waypoint::decode(body)?),
-        ResourceType::WaypointService => waypoint::service(&Served::decode(body)?),
-        ResourceType::ConnectionLogs => telemetry::connections(&ConnectionLogs::decode(body)?),
-    })
+pub fn resource(kind: ResourceType, body: &[u8]) -> Result<Value, Box<dyn std::error::Error>> {
+    let descriptor = descriptor(kind);
+    let options = SerializeOptions::new().stringify_64_bit_integers(false);
+    let mut value = DynamicMessage::decode(descriptor.clone(), body)?
+        .serialize_with_options(serde_json::value::Serializer, &options)?;
+    adjust_all(&descriptor, &mut value);
+    Ok(value)
 }
 
-fn workload(workload: &wire::Workload) -> Value {
-    let mut out = Fields::default();
-    out.add("uid", &workload.uid);
-    out.add("podUid", &workload.pod_uid);
-    out.add("name", &workload.name);
-    out.add("namespace", &workload.namespace);
-    out.add(
-        "addresses",
-        workload.addresses.iter().map(|a| ip(a)).collect::<Vec<_>>(),
-    );
-    out.add("hostname", &workload.hostname);
-    out.add("network", &workload.network);
-    out.add_enum(
-        "tunnelProtocol",
-        workload.tunnel_protocol().as_str_name(),
-        "NONE",
-    );
-    out.add("nativeTunnel", workload.native_tunnel);
-    out.add("trustDomain", &workload.trust_domain);
-    out.add("serviceAccount", &workload.service_account);
-    out.add("waypoint", workload.waypoint.as_ref().map(gateway));
-    out.add(
-        "networkGateway",
-        workload.network_gateway.as_ref().map(gateway),
-    );
-    out.add("node", &workload.node);
-    out.add("canonicalName", &workload.canonical_name);
-    out.add("canonicalRevision", &workload.canonical_revision);
-    out.add("workloadName", &workload.workload_name);
-    out.add_enum("workloadType", workload.workload_type().as_str_name(), "");
-    out.add(
-        "applicationTunnel",
-        workload.application_tunnel.map(
-            |tunnel| json!({ "protocol": tunnel.protocol().as_str_name(), "port": tunnel.port }),
-        ),
-    );
-    let ports = |list: &wire::PortList| list.ports.iter().map(port).collect::<Vec<_>>();
-    let services: Map<String, Value> = workload
-        .services
-        .iter()
-        .map(|(name, list)| (name.clone(), ports(list).into()))
-        .collect();
-    out.add("services", services);
-    out.add(
-        "authorizationPolicies",
-        workload.authorization_policies.clone(),
-    );
-    out.add_enum("status", workload.status().as_str_name(), "");
-    out.add("clusterId", &workload.cluster_id);
-    out.add(
-        "locality",
-        workload
-            .locality
-            .as_ref()
-            .map(|locality| format!("{}/{}/{}", locality.region, locality.zone, locality.subzone)),
-    );
-    out.add_enum(
-        "networkMode",
-        workload.network_mode().as_str_name(),
-        "STANDARD",
-    );
-    out.add("capacity", workload.capacity);
-    out.into()
+fn descriptor(kind: ResourceType) -> MessageDescriptor {
+    let name = kind.url().trim_start_matches("type.googleapis.com/");
+    let descriptor = DESCRIPTORS.get_message_by_name(name);
+    descriptor.expect("the build script compiles every served type")
 }
 
-fn service(service: &wire::Service) -> Value {
-    let mut out = Fields::default();
-    out.add("name", &service.name);
-    out.add("namespace", &service.namespace);
-    out.add("hostname", &service.hostname);
-    out.add(
-        "addresses",
-        service
-            .addresses
-            .iter()
-            .map(network_address)
-            .collect::<Vec<_>>(),
-    );
-    out.add("ports", service.ports.iter().map(port).collect::<Vec<_>>());
-    out.add("subjectAltNames", service.subject_alt_names.clone());
-    out.add("waypoint", service.waypoint.as_ref().map(gateway));
-    let weighted = service.weighted_waypoints.iter().map(|weighted| {
-        let destination = weighted.destination.as_ref().map(gateway);
-        format!("{}% {}", weighted.weight, destination.unwrap_or_default())
-    });
-    out.add("weightedWaypoints", weighted.collect::<Vec<_>>());
-    out.add("ingressUseWaypoint", service.ingress_use_waypoint);
-    out.add(
-        "loadBalancing",
-        service.load_balancing.as_ref().map(|balancing| {
-            let scopes = balancing
-                .routing_preference()
-                .map(|scope| scope.as_str_name());
-            let mut out = Fields::default();
-            out.add("routingPreference", scopes.collect::<Vec<_>>());
-            out.add_enum("mode", balancing.mode().as_str_name(), "UNSPECIFIED_MODE");
-            out.add_enum(
-                "healthPolicy",
-                balancing.health_policy().as_str_name(),
-                "ONLY_HEALTHY",
+/// Adjusts the messages in `value`, the innermost first.
+fn adjust_all(message: &MessageDescriptor, value: &mut Value) {
+    for field in message.fields() {
+        let kind = field.kind();
+        match (kind.as_message(), value.get_mut(field.json_name())) {
+            (Some(entry), Some(Value::Object(map))) if field.is_map() => {
+                if let Some(inner) = entry.map_entry_value_field().kind().as_message() {
+                    map.values_mut().for_each(|item| adjust_all(inner, item));
+                }
+            }
+            (Some(inner), Some(Value::Array(items))) => {
+                items.iter_mut().for_each(|item| adjust_all(inner, item));
+            }
+            (Some(inner), Some(item)) => adjust_all(inner, item),
+            _ => {}
+        }
+    }
+    let (_, name) = message.full_name().split_once('.').unwrap_or_default();
+    for (_, pointer, key) in RENAMED.iter().filter(|(message, ..)| *message == name) {
+        if let Some(found) = take(value, pointer) {
+            value[key] = found;
+        }
+    }
+    adjust(name, value);
+    if let Some(short) = short_form(name, value) {
+        *value = short;
+    }
+}
+
+/// Adds, replaces and removes keys of one message.
+fn adjust(message: &str, value: &mut Value) {
+    let mut set_default = |key: &str, default: Value| {
+        if value.get(key).is_none() {
+            value[key] = default;
+        }
+    };
+    match message {
+        "workload.Workload" => {
+            set_default("workloadType", json!("DEPLOYMENT"));
+            set_default("status", json!("HEALTHY"));
+            if let Some(Value::Array(addresses)) = value.get_mut("addresses") {
+                addresses
+                    .iter_mut()
+                    .for_each(|item| *item = ip(item).into());
+            }
+        }
+        "workload.ApplicationTunnel" => {
+            set_default("protocol", json!("NONE"));
+            set_default("port", json!(0));
+        }
+        "security.Authorization" => {
+            set_default("scope", json!("GLOBAL"));
+            set_default("action", json!("ALLOW"));
+            set_default("rules", json!([]));
+        }
+        "waypoint.Policy" => {
+            set_default("action", json!("ALLOW"));
+            value["policy"] = take_name(value).into();
+        }
+        "waypoint.PolicyRule" => {
+            set_default("index", json!(0));
+            set_default("allOf", json!([]));
+        }
+        "waypoint.RouteTable" => set_default("clientsOf", json!("*")),
+        "waypoint.Tracing" => set_default("sampledPerMillion", json!(0)),
+        "waypoint.TcpBackend" => set_default("weight", json!(0)),
+        "waypoint.HttpBackend" => {
+            set_default("weight", json!(0));
+            if let Some(filters) = take(value, "/filters") {
+                *value = json!({ "share": value.take(), "filters": filters });
+            }
+        }
+        "waypoint.Closure" => {
+            set_default("ports", json!([]));
+            let scope = take(value, "/requestsOnly").map_or("everything", |_| "requests");
+            value["what"] = scope.into();
+        }
+        "waypoint.HttpRoute" => {
+            let kind = take_text(value, "/kind");
+            value["route"] = format!("{kind} {}", take_name(value)).into();
+        }
+        "waypoint.TlsRoute" => value["route"] = format!("TLSRoute {}", take_name(value)).into(),
+        "waypoint.TcpRoute" => value["route"] = format!("TCPRoute {}", take_name(value)).into(),
+        "waypoint.DirectResponse" => {
+            value["body"] = String::from_utf8_lossy(&bytes(&value["body"])).into();
+        }
+        "waypoint.Authorizer" => {
+            if let Some(Value::Object(http)) = take(value, "/http") {
+                http.into_iter().for_each(|(key, item)| value[key] = item);
+                value["protocol"] = "http".into();
+            } else if take(value, "/grpc").is_some() {
+                value["protocol"] = "grpc".into();
+            }
+        }
+        // An inline JWKS may hold symmetric keys.
+        "waypoint.TokenRule" => {
+            if let Some(Value::String(keys)) = take(value, "/keys") {
+                value["keyBytes"] = keys.len().into();
+            }
+        }
+        "waypoint.Tls" => {
+            if let Some(Value::String(pem)) = take(value, "/givenAuthorities") {
+                value["inlineCaCertificates"] = pem.matches("BEGIN CERTIFICATE").count().into();
+            }
+        }
+        _ => {}
+    }
+}
+
+/// The string or list that stands for a whole message, if it has one.
+fn short_form(message: &str, value: &mut Value) -> Option<Value> {
+    let text = |key: &str| value[key].as_str().unwrap_or_default();
+    let number = |key: &str| value[key].as_u64().unwrap_or_default();
+    let short = match message {
+        "workload.NetworkAddress" => {
+            let length = value.get("length").map(|length| format!("/{length}"));
+            let (address, length) = (ip(&value["address"]), length.unwrap_or_default());
+            format!("{}/{address}{length}", text("network"))
+        }
+        "workload.NamespacedHostname" => format!("{}/{}", text("namespace"), text("hostname")),
+        "workload.GatewayAddress" => {
+            let (hostname, address) = (text("hostname"), text("address"));
+            format!("{hostname}{address}:{}", number("hboneMtlsPort"))
+        }
+        "workload.WeightedWaypoint" => format!("{}% {}", number("weight"), text("destination")),
+        "workload.Locality" => ["region", "zone", "subzone"].map(text).join("/"),
+        "workload.Port" => {
+            let target = value.get("targetPort");
+            let target = target.map_or_else(|| "named".to_owned(), Value::to_string);
+            let port = format!(
+                "{} -> {target} {}",
+                number("servicePort"),
+                text("appProtocol")
             );
-            Value::from(out)
-        }),
-    );
-    out.add_enum(
-        "ipFamilies",
-        service.ip_families().as_str_name(),
-        "AUTOMATIC",
-    );
-    out.add("canonical", service.canonical);
-    out.add_enum("visibility", service.visibility().as_str_name(), "PUBLIC");
-    if let Some(entry) = &service.service_entry {
-        out.add("exportTo", entry.export_to.clone());
-    }
-    out.into()
-}
-
-fn authorization(authorization: &security::Authorization) -> Value {
-    let mut out = Fields::default();
-    out.add("name", &authorization.name);
-    out.add("namespace", &authorization.namespace);
-    out.add_enum("scope", authorization.scope().as_str_name(), "");
-    out.add_enum("action", authorization.action().as_str_name(), "");
-    // Written even if empty: no rules match nothing, a rule without clauses everything.
-    let clause =
-        |clause: &security::Clause| clause.matches.iter().map(matching).collect::<Vec<_>>();
-    let rules = authorization.rules.iter();
-    let rules = rules.map(|rule| rule.clauses.iter().map(clause).collect::<Vec<_>>());
-    out.0
-        .insert("rules".into(), json!(rules.collect::<Vec<_>>()));
-    out.add("dryRun", authorization.dry_run);
-    out.into()
-}
-
-fn matching(matching: &security::Match) -> Value {
-    use security::string_match::MatchType;
-    let text = |list: &[security::StringMatch]| -> Vec<String> {
-        let render = |text: &security::StringMatch| match &text.match_type {
-            Some(MatchType::Exact(text)) => text.clone(),
-            Some(MatchType::Prefix(text)) => format!("{text}*"),
-            Some(MatchType::Suffix(text)) => format!("*{text}"),
-            Some(MatchType::Presence(_)) => "*".to_owned(),
-            None => "?".to_owned(),
-        };
-        list.iter().map(render).collect()
-    };
-    let block = |list: &[security::Address]| -> Vec<String> {
-        list.iter()
-            .map(|block| format!("{}/{}", ip(&block.address), block.length))
-            .collect()
-    };
-    let account = |list: &[security::ServiceAccountMatch]| -> Vec<String> {
-        list.iter()
-            .map(|account| format!("{}/{}", account.namespace, account.service_account))
-            .collect()
-    };
-    let mut out = Fields::default();
-    out.add("namespaces", text(&matching.namespaces));
-    out.add("notNamespaces", text(&matching.not_namespaces));
-    out.add("principals", text(&matching.principals));
-    out.add("notPrincipals", text(&matching.not_principals));
-    out.add("sourceIps", block(&matching.source_ips));
-    out.add("notSourceIps", block(&matching.not_source_ips));
-    out.add("destinationIps", block(&matching.destination_ips));
-    out.add("notDestinationIps", block(&matching.not_destination_ips));
-    out.add("destinationPorts", matching.destination_ports.clone());
-    out.add(
-        "notDestinationPorts",
-        matching.not_destination_ports.clone(),
-    );
-    out.add("serviceAccounts", account(&matching.service_accounts));
-    out.add(
-        "notServiceAccounts",
-        account(&matching.not_service_accounts),
-    );
-    out.into()
-}
-
-fn gateway(gateway: &wire::GatewayAddress) -> String {
-    use wire::gateway_address::Destination;
-    let destination = match &gateway.destination {
-        Some(Destination::Hostname(host)) => format!("{}/{}", host.namespace, host.hostname),
-        Some(Destination::Address(address)) => network_address(address),
-        None => "?".to_owned(),
-    };
-    format!("{destination}:{}", gateway.hbone_mtls_port)
-}
-
-fn port(port: &wire::Port) -> String {
-    let target = match port.target_port {
-        0 => "named".to_owned(),
-        number => number.to_string(),
-    };
-    match port.app_protocol() {
-        wire::AppProtocol::Unknown => format!("{} -> {target}", port.service_port),
-        protocol => format!(
-            "{} -> {target} {}",
-            port.service_port,
-            protocol.as_str_name()
-        ),
-    }
-}
-
-fn network_address(address: &wire::NetworkAddress) -> String {
-    let length = address
-        .length
-        .map(|length| format!("/{length}"))
-        .unwrap_or_default();
-    format!("{}/{}{length}", address.network, ip(&address.address))
-}
-
-fn ip(octets: &[u8]) -> String {
-    if let Ok(four) = <[u8; 4]>::try_from(octets) {
-        IpAddr::from(four).to_string()
-    } else if let Ok(sixteen) = <[u8; 16]>::try_from(octets) {
-        IpAddr::from(sixteen).to_string()
-    } else {
-        format!("{octets:?}")
-    }
-}
-
-/// A JSON object builder that omits null, false and empty values.
-#[derive(Default)]
-struct Fields(Map<String, Value>);
-
-impl Fields {
-    fn add(&mut self, name: &str, value: impl serde::Serialize) {
-        let value = json!(value);
-        let is_empty = match &value {
-            Value::Null | Value::Bool(false) => true,
-            Value::String(text) => text.is_empty(),
-            Value::Array(items) => items.is_empty(),
-            Value::Object(fields) => fields.is_empty(),
-            Value::Bool(true) | Value::Number(_) => false,
-        };
-        if !is_empty {
-            self.0.insert(name.to_owned(), value);
+            port.trim_end().to_owned()
         }
-    }
-
-    fn add_enum(&mut self, name: &str, value: &str, default: &str) {
-        if value != default {
-            self.add(name, value);
+        "security.Address" | "waypoint.IpBlock" => {
+            format!("{}/{}", ip(&value["address"]), number("length"))
         }
+        "security.ServiceAccountMatch" => ["namespace", "serviceAccount"].map(text).join("/"),
+        "security.StringMatch" | "waypoint.Pattern" => {
+            match value.as_object()?.keys().next()?.as_str() {
+                "prefix" => format!("{}*", text("prefix")),
+                key @ ("exact" | "template") => text(key).to_owned(),
+                _ => format!("*{}", text("suffix")),
+            }
+        }
+        "waypoint.AccessLogs" => return Some(take(value, "/each").unwrap_or(json!("none"))),
+        // Each of these has one field, a list.
+        "workload.PortList"
+        | "security.Rule"
+        | "security.Clause"
+        | "waypoint.PolicyClause"
+        | "waypoint.PolicyMatch" => {
+            let list = value.as_object_mut()?.values_mut().next();
+            return Some(list.map_or(json!([]), Value::take));
+        }
+        _ => return None,
+    };
+    Some(short.into())
+}
+
+/// Removes the value at a JSON pointer, and its parent if that leaves it empty.
+fn take(value: &mut Value, pointer: &str) -> Option<Value> {
+    let (parent, key) = pointer.rsplit_once('/')?;
+    let fields = value.pointer_mut(parent)?.as_object_mut()?;
+    let found = fields.remove(key)?;
+    if fields.is_empty() {
+        take(value, parent);
+    }
+    Some(found)
+}
+
+fn take_text(value: &mut Value, pointer: &str) -> String {
+    match take(value, pointer) {
+        Some(Value::String(text)) => text,
+        _ => String::new(),
     }
 }
 
-impl From<Fields> for Value {
-    fn from(fields: Fields) -> Self {
-        Self::Object(fields.0)
-    }
+fn take_name(value: &mut Value) -> String {
+    ["/namespace", "/name"]
+        .map(|key| take_text(value, key))
+        .join("/")
 }
+
+fn bytes(base64: &Value) -> Vec<u8> {
+    let text = base64.as_str().unwrap_or_default();
+    BASE64.decode(text).unwrap_or_default()
+}
+
+fn ip(base64: &Value) -> String {
+    let octets = bytes(base64);
+    let v4 = <[u8; 4]>::try_from(&*octets).map(IpAddr::from);
+    let ip = v4.or_else(|_| <[u8; 16]>::try_from(&*octets).map(IpAddr::from));
+    ip.map_or_else(|_| format!("{octets:?}"), |ip| ip.to_string())
+}
+
+#[cfg(test)]
+mod tests;

@@ -456,8 +456,9 @@ fn operand(known: Known, key: String) -> wire::Expression {
     }))
 }
 
-/// Formats an expression for display, fully parenthesized.
-pub(crate) fn describe(expression: &wire::Expression) -> String {
+/// Formats an expression for assertions, fully parenthesized.
+#[cfg(test)]
+pub(super) fn describe(expression: &wire::Expression) -> String {
     match &expression.kind {
         Some(Kind::Operand(operand)) => {
             let key = Some(&operand.key).filter(|key| !key.is_empty());

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 use wire::access_log::Format;
 
+use super::expression::describe;
 use super::*;
 use crate::object::Parsed;
 

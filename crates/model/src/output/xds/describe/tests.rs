@@ -1,0 +1,108 @@
+// SPDX-License-Identifier: Apache-2.0
+
+use std::collections::BTreeSet;
+
+use ResourceType::{Address, Authorization, ConnectionLogs, Waypoint, WaypointService};
+use prost::Message as _;
+use prost_reflect::{Kind, Value as Field};
+
+use super::*;
+
+/// The keys that the released `/debug/config_dump` has in resources of these types.
+const RELEASED_KEYS: [(&[ResourceType], &str); 4] = [
+    (
+        &[Address, Authorization],
+        "action addresses applicationTunnel authorizationPolicies canonical canonicalName canonicalRevision capacity \
+         clusterId destinationIps destinationPorts dryRun exportTo healthPolicy hostname ingressUseWaypoint \
+         ipFamilies loadBalancing locality mode name namespace namespaces nativeTunnel network networkGateway \
+         networkMode node notDestinationIps notDestinationPorts notNamespaces notPrincipals notServiceAccounts \
+         notSourceIps podUid ports principals routingPreference scope serviceAccount serviceAccounts services \
+         sourceIps status subjectAltNames trustDomain tunnelProtocol uid visibility waypoint weightedWaypoints \
+         workloadName workloadType",
+    ),
+    (
+        &[Waypoint, ConnectionLogs],
+        "accessLogs b3 collector disableReporting everywhere metrics namespace noMeshTags noPropagation \
+         sampledPerMillion sent tags taken tracing",
+    ),
+    (
+        &[WaypointService],
+        "abort answer backends clientsOf created defaultRetry delay filters hostname hostnames http inOrder invalid \
+         matches name namespace number policies policy ports protocol rateLimit retry retryExceptResets retryOnGrpc \
+         retryRateLimited route rules session share tables tcp telemetry timeout timeoutOfBackend \
+         timeoutsSpareStreams tls tokenRules",
+    ),
+    (
+        &[Waypoint],
+        "action addedHeaders allOf allowPartial asBytes audiences authorizer authorizers body claimHeaders closures \
+         cookies downstreamOnAllow downstreamOnDeny dryRun explain failOpen forward headers hostname index invalid \
+         issuer keyBytes maxBytes name namespace noKeys of params pathNormalization pathPrefix payloadHeader policies \
+         policy port protocol requestHeaders rules spaceDelimited statusOnError telemetry timeout tokenRules \
+         trustDomains trustedGateways trustedHops upstreamOnAllow what why",
+    ),
+];
+
+/// A message with every field set, except recursive ones. A string holds its field's name. `variant` selects
+/// the field of each oneof.
+fn filled(descriptor: &MessageDescriptor, variant: usize, parents: &[&str]) -> DynamicMessage {
+    let mut message = DynamicMessage::new(descriptor.clone());
+    let parents = [parents, &[descriptor.full_name()]].concat();
+    for field in descriptor.fields() {
+        let is_unselected = field.containing_oneof().is_some_and(|oneof| {
+            oneof.fields().nth(variant % oneof.fields().len()).as_ref() != Some(&field)
+        });
+        if is_unselected || field.name() == "extensions" {
+            continue;
+        }
+        let value = match field.kind() {
+            Kind::Message(inner) if parents.contains(&inner.full_name()) => continue,
+            Kind::Message(inner) if field.is_map() => {
+                let entry = filled(&inner, variant, &parents);
+                let key = prost_reflect::MapKey::String("key".to_owned());
+                let value = entry.get_field(&inner.map_entry_value_field()).into_owned();
+                Field::Map([(key, value)].into())
+            }
+            Kind::Message(inner) => Field::Message(filled(&inner, variant, &parents)),
+            Kind::String => Field::String(field.full_name().to_owned()),
+            Kind::Bytes => Field::Bytes(vec![10, 0, 0, 1].into()),
+            Kind::Bool => Field::Bool(true),
+            Kind::Enum(_) => Field::EnumNumber(1),
+            Kind::Uint32 => Field::U32(1),
+            Kind::Int32 => Field::I32(1),
+            Kind::Int64 => Field::I64(1),
+            _ => continue,
+        };
+        let value = match field.is_list() {
+            true => Field::List(vec![value]),
+            false => value,
+        };
+        message.set_field(&field, value);
+    }
+    message
+}
+
+fn rendered(kind: ResourceType) -> String {
+    let bodies = (0..2).map(|variant| filled(&descriptor(kind), variant, &[]).encode_to_vec());
+    bodies
+        .map(|body| resource(kind, &body).unwrap().to_string())
+        .collect()
+}
+
+#[test]
+fn every_released_key_is_rendered() {
+    for (kinds, keys) in RELEASED_KEYS {
+        let text: String = kinds.iter().copied().map(rendered).collect();
+        let is_missing = |key: &&str| !text.contains(&format!("\"{key}\":"));
+        let missing: BTreeSet<_> = keys.split(' ').filter(is_missing).collect();
+        assert!(missing.is_empty(), "{kinds:?} lack {missing:?}");
+    }
+}
+
+#[test]
+fn jwt_signing_keys_are_not_rendered() {
+    for kind in [Waypoint, WaypointService] {
+        let text = rendered(kind);
+        assert!(text.contains("TokenRule.issuer"), "{text}");
+        assert!(!text.contains("TokenRule.keys"), "{text}");
+    }
+}
