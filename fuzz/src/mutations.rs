@@ -37,7 +37,7 @@ fn values(document: &str) -> impl Iterator<Item = std::ops::Range<usize>> {
 #[test]
 fn proxies_accept_every_translated_resource() {
     let all = std::env::vars().any(|(name, value)| name == "MUTATIONS" && value == "all");
-    let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../istiod-lite/tests/translate");
+    let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/model/tests/translate");
     let (mut translated, mut rejected) = (0, 0);
     for entry in std::fs::read_dir(examples).unwrap() {
         let path = entry.unwrap().path();

@@ -6,16 +6,16 @@
 
 use cluster::Event;
 use http::{HeaderMap, HeaderName, Method, Uri};
-use istiod_lite::index::Index;
-use istiod_lite::translate::Mesh;
-use istiod_lite::xds_cache::ResourceType;
+use l7_rules::route::session::UnixTime;
+use l7_rules::route::{DownstreamInfo, LocalAction, RouteAction, RouteRequest, Service, Table};
+use model::Mesh;
+use model::index::Index;
+use model::output::xds::ResourceType;
 use prost::Message as _;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
-use waypoint::route::{DownstreamInfo, LocalAction, RouteAction, RouteRequest, Service, Table};
-use waypoint::session::UnixTime;
 
-const MANIFEST: &str = include_str!("../../istiod-lite/tests/translate/routing_forms.yaml");
+const MANIFEST: &str = include_str!("../../crates/model/tests/translate/routing_forms.yaml");
 
 fn service(name: &str) -> Service {
     let mut index = Index::new(Mesh {
@@ -72,7 +72,7 @@ fn outcome(service: &Service, port: u16, text: &str) -> String {
         downstream: Some(DownstreamInfo {
             remote: "192.0.2.7:4000".parse().unwrap(),
             local: ([10, 9, 0, 1], port).into(),
-            identity: &identity,
+            identity: Some(&identity),
             version: http::Version::HTTP_11,
         }),
     };

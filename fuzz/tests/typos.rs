@@ -11,19 +11,19 @@
 use std::net::IpAddr;
 
 use cluster::{Event, Kind, Object};
-use istiod_lite::index::Index;
-use istiod_lite::model::policy::parse_peer_authentication;
-use istiod_lite::translate::{self, Mesh};
-use istiod_lite::xds_cache::{ResourceChange, ResourceType};
+use l7_rules::authz::rbac::{self, AccessContext, RequestAttrs, ServerName, Verdict};
+use l7_rules::settings::Settings;
 use mesh::{AddressBatch, PolicyBatch, Store, Update};
+use model::Mesh;
+use model::index::Index;
+use model::input::istio::{authorization_policy, peer_authentication, request_authentication};
+use model::output::xds::{ResourceChange, ResourceType};
 use prost::Message as _;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use serde_json::{Value, json};
 use spiffe::SpiffeId;
-use waypoint::rbac::{self, AccessContext, RequestAttrs, ServerName, Verdict};
-use waypoint::settings::Settings;
 
 const CLUSTER: &str = "
 apiVersion: gateway.networking.k8s.io/v1
@@ -155,9 +155,9 @@ fn at_waypoint(resources: &[ResourceChange], callers: &[SpiffeId]) -> Vec<(Strin
         for (method, header) in [("GET", "x-other"), ("PUT", "x-other"), ("GET", "x-token")] {
             let request = http::Request::get("/").header(header, "Key forged");
             let (mut head, ()) = request.body(()).unwrap().into_parts();
-            let token = waypoint::jwt::authenticate(settings.jwt_rules.iter(), &mut head, 0);
+            let token = l7_rules::authz::jwt::authenticate(settings.jwt_rules.iter(), &mut head, 0);
             let access = AccessContext {
-                identity,
+                identity: Some(identity),
                 source_ip: ip,
                 remote_ip: ip,
                 destination_ips: &[ip],
@@ -377,17 +377,17 @@ fn check_forms(kind: Kind, intended: &Value, forms: &[Value]) {
         assert!(denials > 0);
         let invalid = match read(&spec) {
             Object::AuthorizationPolicy(resource) => {
-                translate::policy::translate(&resource, "root")
+                authorization_policy::translate(&resource, "root")
                     .value
                     .invalid
             }
             Object::RequestAuthentication(resource) => {
-                translate::authentication::translate(&resource, "root")
+                request_authentication::translate(&resource, "root")
                     .value
                     .invalid
             }
             Object::PeerAuthentication(resource) => {
-                parse_peer_authentication(&resource).value.invalid
+                peer_authentication::parse(&resource).value.invalid
             }
             other => panic!("{other:?}"),
         };

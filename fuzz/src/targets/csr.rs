@@ -9,5 +9,5 @@ pub(crate) fn run(data: &[u8]) {
         0 => String::from_utf8_lossy(data).into_owned(),
         _ => crate::input::pem("CERTIFICATE REQUEST", data),
     };
-    let _ = istiod_lite::ca::fuzzing::request(&text);
+    let _ = ca::signing::fuzzing::request(&text);
 }

@@ -26,6 +26,6 @@ pub(crate) fn run(data: &[u8]) {
         }
     }
     hbone::fuzzing::connect_request(&request);
-    waypoint::trace::check_round_trip(request.headers(), false);
-    waypoint::trace::check_round_trip(request.headers(), true);
+    l7_proxy::telemetry::trace::check_round_trip(request.headers(), false);
+    l7_proxy::telemetry::trace::check_round_trip(request.headers(), true);
 }

@@ -2,13 +2,13 @@
 //! Fuzzes the kernel's replies to nftables dumps of tables, chains, sets and rules, which are compared with a pod's
 //! plan.
 
-use redirect::nftables::fuzzing::{Reply, replies};
-use redirect::plan::{Dns, PodOptions, pod_plan};
+use redirect::rules::nftables::fuzzing::{Reply, replies};
+use redirect::rules::plan::{Dns, PodOptions, pod_plan};
 
 pub(crate) fn run(data: &[u8]) {
     let options = PodOptions::for_pod(
         &Default::default(),
-        redirect::plan::Families::Dual,
+        redirect::rules::plan::Families::Dual,
         Dns::Captured,
     );
     let plan = pod_plan(&options).tables;

@@ -10,7 +10,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use spiffe::SpiffeId;
-use ztunnel::proxy_protocol::ProxyHeader;
+use ztunnel::ProxyHeader;
 
 pub(crate) fn run(data: &[u8]) {
     let Some((&flags, mut rest)) = data.split_first() else {
@@ -38,8 +38,12 @@ pub(crate) fn run(data: &[u8]) {
     assert_eq!(parsed.source, canonical(source));
     assert_eq!(parsed.destination, canonical(destination));
     // An oversized value is omitted, never truncated.
-    let expected = |value: Option<&str>| value.filter(|value| value.len() <= 2048).map(str::to_owned);
-    assert_eq!(parsed.identity, expected(identity.as_ref().map(SpiffeId::as_str)));
+    let expected =
+        |value: Option<&str>| value.filter(|value| value.len() <= 2048).map(str::to_owned);
+    assert_eq!(
+        parsed.identity,
+        expected(identity.as_ref().map(SpiffeId::as_str))
+    );
     assert_eq!(parsed.service, expected(service));
 }
 

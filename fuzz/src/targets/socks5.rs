@@ -1,17 +1,21 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Fuzzes the SOCKS5 handshake. The first byte is the read size; the rest is what the client sends.
 
-use ztunnel::socks5::{Handshake, HandshakeProgress, Target, ProtocolError};
+use ztunnel::Socks5Error;
+use ztunnel::socks5_handshake::{Handshake, HandshakeProgress, Target};
 
 /// Returns the result of the handshake and the number of unconsumed bytes.
-fn run_handshake(input: &[u8], read_size: usize) -> (Result<Option<Target>, ProtocolError>, usize) {
+fn run_handshake(input: &[u8], read_size: usize) -> (Result<Option<Target>, Socks5Error>, usize) {
     let mut handshake = Handshake::default();
     let mut rest = input;
     loop {
         let buffer = handshake.read_buffer();
         let count = buffer.len().min(read_size).min(rest.len());
         if count == 0 {
-            assert!(rest.is_empty(), "the handshake needs more input but has no buffer space");
+            assert!(
+                rest.is_empty(),
+                "the handshake needs more input but has no buffer space"
+            );
             return (Ok(None), 0);
         }
         let (chunk, tail) = rest.split_at(count);
@@ -24,7 +28,10 @@ fn run_handshake(input: &[u8], read_size: usize) -> (Result<Option<Target>, Prot
                 let reply = error.reply();
                 assert!(reply.len() == 2 || reply.len() == 10);
                 assert_ne!(reply[1], 0, "the reply is an error");
-                assert!(handshake.read_buffer().is_empty(), "the handshake is finished");
+                assert!(
+                    handshake.read_buffer().is_empty(),
+                    "the handshake is finished"
+                );
                 return (Err(error), rest.len());
             }
         }

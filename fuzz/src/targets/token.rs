@@ -3,8 +3,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use istiod_lite::authenticate::claims::ExpectedClaims;
-use istiod_lite::authenticate::fuzzing::{claims, token};
+use ca::authenticate::claims::ExpectedClaims;
+use ca::authenticate::fuzzing::{claims, token};
 
 const KEYS: &str = include_str!("../../fixtures/jwks.json");
 

@@ -5,10 +5,10 @@
 use std::collections::BTreeMap;
 
 use cluster::Event;
-use istiod_lite::xds_cache::{ResourceChange, ResourceKey, ResourceType};
-use istiod_lite::index::Index;
-use istiod_lite::translate::Mesh;
 use mesh::{AddressBatch, PolicyBatch, Store, Update};
+use model::Mesh;
+use model::index::Index;
+use model::output::xds::{ResourceChange, ResourceKey, ResourceType};
 use prost::Message as _;
 
 pub(crate) fn run(data: &[u8]) {
@@ -68,28 +68,27 @@ fn key(change: &ResourceChange) -> ResourceKey {
 
 pub(crate) fn accept(resources: &[ResourceChange]) {
     let updates = |updates: ResourceType| {
-        resources.iter()
+        resources
+            .iter()
             .filter(move |change| change.key.kind == updates)
             .map(|change| Update {
                 name: &change.key.name,
-                body: change
-                    .body
-                    .as_deref()
-                    .expect("no resource is removed"),
+                body: change.body.as_deref().expect("no resource is removed"),
             })
     };
     let (addresses, rejected) = AddressBatch::decode(updates(ResourceType::Address), Vec::new());
     assert!(rejected.is_empty(), "{rejected:?}");
-    let (policies, rejected) = PolicyBatch::decode(updates(ResourceType::Authorization), Vec::new());
+    let (policies, rejected) =
+        PolicyBatch::decode(updates(ResourceType::Authorization), Vec::new());
     assert!(rejected.is_empty(), "{rejected:?}");
     for Update { name, body } in updates(ResourceType::Waypoint) {
         let message = proto::waypoint::Waypoint::decode(body).expect("it was encoded just now");
-        let compiled = waypoint::settings::Settings::compile(&message);
+        let compiled = l7_rules::settings::Settings::compile(&message);
         assert!(compiled.is_ok(), "{name}: {compiled:?}");
     }
     for Update { name, body } in updates(ResourceType::WaypointService) {
         let message = proto::waypoint::Service::decode(body).expect("it was encoded just now");
-        let compiled = waypoint::route::Service::compile(&message);
+        let compiled = l7_rules::route::Service::compile(&message);
         assert!(compiled.is_ok(), "{name}: {compiled:?}");
     }
     let mut store = Store::new(Some("node-a"));

@@ -6,8 +6,8 @@
 
 use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use l7_rules::authz::ext_authz::{Authorizer, CheckResult, ExtAuthzConfig};
 use prost::Message as _;
-use waypoint::ext_authz::{CheckResult, ExtAuthzConfig, Authorizer};
 
 pub(crate) fn run(data: &[u8]) {
     let mut config: Option<ExtAuthzConfig> = None;

@@ -7,10 +7,10 @@
 use std::net::IpAddr;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
+use l7_rules::authz::rbac::{AccessContext, RequestAttrs, ServerName, Template, decide, remote_ip};
+use l7_rules::settings::Settings;
 use prost::Message as _;
 use spiffe::SpiffeId;
-use waypoint::rbac::{AccessContext, RequestAttrs, ServerName, Template, decide, remote_ip};
-use waypoint::settings::Settings;
 
 pub(crate) fn run(data: &[u8]) {
     let identity: SpiffeId = "spiffe://cluster.local/ns/shop/sa/client"
@@ -53,7 +53,7 @@ fn check_request(settings: &Settings, identity: &SpiffeId, text: &str) {
     }
     let peer = IpAddr::from([10, 0, 0, 1]);
     let access = AccessContext {
-        identity,
+        identity: Some(identity),
         source_ip: peer,
         remote_ip: remote_ip(peer, &headers, settings.trusted_hops),
         destination_ips: &[peer],
@@ -71,7 +71,11 @@ fn check_request(settings: &Settings, identity: &SpiffeId, text: &str) {
     };
     let policies = settings.policies.iter();
     let decision = decide(policies.clone(), &access);
-    assert_eq!(decision, decide(policies.clone(), &access), "the decision is deterministic");
+    assert_eq!(
+        decision,
+        decide(policies.clone(), &access),
+        "the decision is deterministic"
+    );
     for server_name in [ServerName::NotInspected, ServerName::Named(authority)] {
         let tcp = AccessContext {
             request: None,

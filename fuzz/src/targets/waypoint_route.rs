@@ -7,14 +7,16 @@
 use std::fmt::Debug;
 
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri, Version};
+use l7_rules::route::session::UnixTime;
+use l7_rules::route::{
+    ForwardAction, LocalAction, RouteAction, RouteError, RouteRequest, Service, Table,
+};
+use l7_rules::validate;
+use l7_rules::validate::path::{self, Normalization};
 use mesh::Endpoint;
 use prost::Message as _;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
-use waypoint::validate;
-use waypoint::path::{self, Normalization};
-use waypoint::route::{RouteAction, ForwardAction, LocalAction, RouteError, RouteRequest, Service, Table};
-use waypoint::session::UnixTime;
 
 const NOW: UnixTime = UnixTime(1_700_000_000);
 
@@ -34,7 +36,11 @@ pub(crate) fn run(data: &[u8]) {
                 service = wire.and_then(|wire| Service::compile(&wire).ok());
                 if let Some(service) = &service {
                     let problems = service.problems();
-                    assert!(problems.map(|(_, reason)| reason).all(|reason| !reason.is_empty()));
+                    assert!(
+                        problems
+                            .map(|(_, reason)| reason)
+                            .all(|reason| !reason.is_empty())
+                    );
                 }
             }
             1 => check_request(part, service.as_ref()),
@@ -171,7 +177,11 @@ fn check_forward(forward: &ForwardAction<'_>, sent: &HeaderMap) {
         "transfer-encoding",
         "upgrade",
     ] {
-        assert_eq!(sent.get(name), headers.get(name), "filters must not change framing headers");
+        assert_eq!(
+            sent.get(name),
+            headers.get(name),
+            "filters must not change framing headers"
+        );
     }
     let copies = forward.mirrors(&mut StdRng::seed_from_u64(1)).count();
     assert!(copies <= 32);
@@ -200,12 +210,15 @@ fn check_forward(forward: &ForwardAction<'_>, sent: &HeaderMap) {
                 .split(|byte| *byte == b';')
                 .next()
                 .unwrap_or_default();
-            let cookie = HeaderValue::from_bytes(cookie).expect("a prefix of a header value is valid");
+            let cookie =
+                HeaderValue::from_bytes(cookie).expect("a prefix of a header value is valid");
             next_request.insert("cookie", cookie);
         } else {
             next_request.insert(name, value.clone());
         }
-        let pin = session.read(&next_request, NOW).expect("it was just written");
+        let pin = session
+            .read(&next_request, NOW)
+            .expect("it was just written");
         assert!(pin.matches_destination(forward.destination) && pin.matches_endpoint(&endpoint));
     }
 }
@@ -225,7 +238,10 @@ fn check_path(path: &str) {
             assert!(!normalized.contains('\\'));
         }
         if matches!(mode, Normalization::Base | Normalization::MergeSlashes) {
-            assert_eq!(path::normalize(&normalized, mode).as_deref(), Ok(&*normalized));
+            assert_eq!(
+                path::normalize(&normalized, mode).as_deref(),
+                Ok(&*normalized)
+            );
         }
     }
 }

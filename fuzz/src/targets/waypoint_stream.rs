@@ -3,8 +3,8 @@
 //!
 //! The first two bytes choose the chunk sizes, which must not affect the result.
 
-use waypoint::framing::{FramingValidator, FramingResult};
-use waypoint::sni::{ClientHelloInfo, SniParser, MAX_CLIENT_HELLO_BYTES, NotTls};
+use l7_rules::detect::sni::{ClientHelloInfo, MAX_CLIENT_HELLO_BYTES, NotTls, SniParser};
+use l7_rules::validate::framing::{FramingResult, FramingValidator};
 
 const MAX_HEAD_SIZE: usize = 4096;
 
@@ -17,7 +17,9 @@ pub(crate) fn run(data: &[u8]) {
         usize::from(*chunk_size).max(1),
     );
     let (head, tail) = bytes.split_at(first);
-    let chunks: Vec<&[u8]> = std::iter::once(head).chain(tail.chunks(chunk_size)).collect();
+    let chunks: Vec<&[u8]> = std::iter::once(head)
+        .chain(tail.chunks(chunk_size))
+        .collect();
 
     let whole = heads(&[bytes]);
     assert_eq!(heads(&chunks), whole);

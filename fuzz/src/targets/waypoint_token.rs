@@ -6,8 +6,8 @@
 
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
+use l7_rules::authz::jwt::{JwtRule, authenticate};
 use prost::Message as _;
-use waypoint::jwt::{JwtRule, authenticate};
 
 const KEYS: &str = include_str!("../../fixtures/jwks.json");
 const MAX_RULES: usize = 8;
@@ -59,7 +59,11 @@ fn check_request(rules: &[JwtRule], text: &str) {
         }
     }
     let outcome = evaluate(rules, head.clone());
-    assert_eq!(outcome, evaluate(rules, head), "authentication is deterministic");
+    assert_eq!(
+        outcome,
+        evaluate(rules, head),
+        "authentication is deterministic"
+    );
     if rules.iter().all(JwtRule::is_keyless) {
         assert!(
             !matches!(outcome.0, Ok(Some(_))),

@@ -1,14 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Fuzzes both ends of ZDS, the protocol between the node agent and ztunnel.
 
-use ztunnel::zds_client::fuzzing::{FuzzPacket, run_connection};
+use ztunnel::zds_fuzzing::{FuzzPacket, run_connection};
 
 pub(crate) fn run(data: &[u8]) {
     let Some((mode, data)) = data.split_first() else {
         return;
     };
     if *mode == 0 {
-        return redirect::zds_server::fuzzing::packet(data);
+        return redirect::zds::server::fuzzing::packet(data);
     }
     let descriptor = match mode & 2 {
         0 => || std::fs::File::open("/dev/null").expect("opens").into(),
