@@ -2,7 +2,7 @@
 # With the default values, the chart equals deploy/base. values.schema.json validates the values and rejects unknown keys.
 
 # eks, gke, aks, k3s, k3d, microk8s, minikube or openshift: sets the host directories and security settings that the
-# platform needs (deploy/README.md). GKE is also detected from its Kubernetes version.
+# platform needs (docs/platforms.md). GKE is also detected from its Kubernetes version.
 platform: ""
 
 image:
@@ -21,7 +21,7 @@ crds: true
 
 # Revisions (istio.io/rev) by which Gateways and Istio resources select this control plane. Default: `default`.
 revision: ""
-# Install beside Istio, with names that end in -culvert (docs/migrating-from-istio.md). `auto` does so when the first
+# Install beside Istio, with names that end in -culvert (docs/guides/migrating-from-istio.md). `auto` does so when the first
 # revision is `culvert`, unless this release is already installed under the plain names.
 sideBySide: auto
 # In a side-by-side install, run the DaemonSets on every node instead of only the labelled ones.
@@ -42,7 +42,7 @@ logLevel: info
 # For the node agent and ztunnel; {type: spc_t} on OpenShift.
 seLinuxOptions: {}
 
-# Istio's `global.*` values: deploy/README.md lists the supported ones. Helm prints a warning for every other one.
+# Istio's `global.*` values: docs/install.md lists the supported ones. Helm prints a warning for every other one.
 
 # A `nodeSelector` adds to kubernetes.io/os=linux. The `tolerations` of a DaemonSet replace its default, which tolerates all
 # taints. A pod of the mesh must not run on a node that lacks the node agent or ztunnel. `env` adds environment variables

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-# Culvert under its own names, on every node: step 7 of docs/migrating-from-istio.md. Do not apply it while Istio runs.
+# Culvert under its own names, on every node: step 7 of docs/guides/migrating-from-istio.md. Do not apply it while Istio runs.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

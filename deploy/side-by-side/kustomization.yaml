@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-# Culvert beside Istio, with its DaemonSets on labelled nodes only: step 1 of docs/migrating-from-istio.md.
+# Culvert beside Istio, with its DaemonSets on labelled nodes only: step 1 of docs/guides/migrating-from-istio.md.
 # The same objects as the chart makes with revision=culvert.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization

@@ -5,4 +5,4 @@
 //! `cargo test --workspace` would rebuild tokio, hyper and everything above them, and `cargo install` would do so once per
 //! program. Programs depend on it, and every crate's tests do with the feature `testing`. Nothing of it is linked.
 //!
-//! `e2e/tests/architecture.rs` fails if a package resolves a library differently from the workspace.
+//! `e2e/tests/architecture/` fails if a package resolves a library differently from the workspace.
