@@ -2,11 +2,12 @@
 //! Every field of the upstream CRDs is supported or reported.
 //!
 //! Each field in `fixtures/fields.txt` is given several values in the specs of `fixtures/fields.yaml`. At least one
-//! value must change the xDS resources or the status, or the field must be reported as unsupported.
+//! value must change the xDS resources or the status, or the field must be reported as unsupported. The results are
+//! the tables of `docs/reference/api-support.md`.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kinds::{Event, Kind, Object};
 use model::index::Index;
@@ -50,6 +51,15 @@ const NO_EFFECT: &[(&str, &str, &str)] = &[
         "spec",
         "plugins are not run, and the condition of each reports that",
     ),
+];
+
+/// Parts of reports that reject a sample value, and not its field.
+const INVALID_SAMPLE: [&str; 5] = [
+    "\"app\"",
+    "is not a DNS name",
+    "specifies no hash key",
+    "must have the form",
+    "another namespace",
 ];
 
 /// Sets the value at a path, creating missing parents. `at` is the value after the first `depth` steps.
@@ -121,6 +131,10 @@ fn read(object: &Value) -> Option<Object> {
 /// Whether a problem reports the field, or one of its parents, as unsupported.
 fn is_reported(problem: &Problem, field: &str) -> bool {
     let reported: String = problem.field.split(['[', ']']).step_by(2).collect();
+    // A RequestAuthentication with a selector is reported as a whole.
+    if field.starts_with("spec.selector") && problem.reason.contains("cannot see JWTs") {
+        return true;
+    }
     // A filter is reported by its type.
     let reported = reported.replace("filters.type", "filters");
     let phrases = [
@@ -135,33 +149,124 @@ fn is_reported(problem: &Problem, field: &str) -> bool {
         && phrases.iter().any(|phrase| problem.reason.contains(phrase))
 }
 
-/// Whether two of these objects differ in effect, or the field is reported.
-fn is_handled(index: &mut Index, field: &str, objects: impl Iterator<Item = Object>) -> bool {
-    let (mut before, mut handled) = (None, false);
-    for object in objects {
-        let key = object.key();
-        let changes = index.apply([Event::Applied(object)]);
-        let problems: Vec<_> = index
-            .problems()
-            .filter(|(object, _)| **object == key)
-            .collect();
-        let status = format!(
-            "{problems:?} {:?} {:?}",
-            index.conditions(&key),
-            index.parents(&key)
-        );
-        handled = before
-            .is_some_and(|(_, before)| before != status || !changes.resources.is_empty())
-            || problems
-                .iter()
-                .any(|(_, problem)| is_reported(problem, field));
-        before = Some((key, status));
-        if handled {
-            break;
+/// What the values of one field did.
+#[derive(Default)]
+struct Observed {
+    /// Every value of an enum is tried. For other fields the first effect is enough.
+    is_enum: bool,
+    /// Two values that are not reported differ in effect.
+    has_effect: bool,
+    /// The values that are reported as unsupported, with the reason.
+    reports: Vec<(Value, String)>,
+}
+
+impl Observed {
+    /// Applies the objects in turn. Each comes with the value that it gives the field.
+    fn observe(
+        &mut self,
+        index: &mut Index,
+        field: &str,
+        objects: impl Iterator<Item = (Value, Object)>,
+    ) {
+        let (mut before, mut last_key) = (None::<(Object, String)>, None);
+        for (value, object) in objects {
+            if self.has_effect && !self.is_enum {
+                break;
+            }
+            let key = last_key.insert(object.key());
+            let changes = index.apply([Event::Applied(object.clone())]);
+            let problems = index.problems().filter(|(object, _)| **object == *key);
+            let problems: Vec<_> = problems.map(|(_, problem)| problem).collect();
+            if let Some(report) = problems.iter().find(|problem| is_reported(problem, field)) {
+                self.reports.push((value, report.reason.clone()));
+                // The next value is compared with the last one that was not reported.
+                index.apply(
+                    before
+                        .iter()
+                        .map(|(object, _)| Event::Applied(object.clone())),
+                );
+                continue;
+            }
+            let status = format!(
+                "{problems:?} {:?} {:?}",
+                index.conditions(key),
+                index.parents(key)
+            );
+            self.has_effect |=
+                before.is_some_and(|(_, before)| before != status || !changes.resources.is_empty());
+            before = Some((object, status));
+        }
+        index.apply(last_key.map(Event::Deleted));
+    }
+
+    /// The field's entry in the reference, unless it is silently ignored.
+    fn support(&self) -> Option<String> {
+        // With null the field is left out, so such a report is about a parent.
+        let mut reports = self.reports.iter().filter(|(value, _)| !value.is_null());
+        if !self.has_effect {
+            let (_, reason) = reports.next().or(self.reports.first())?;
+            return Some(
+                match INVALID_SAMPLE.iter().any(|part| reason.contains(part)) {
+                    true => "supported".to_owned(),
+                    false => format!("**unsupported**: {reason}"),
+                },
+            );
+        }
+        let unsupported = reports.filter(|(value, reason)| {
+            self.is_enum && value.as_str().is_some_and(|name| reason.starts_with(name))
+        });
+        let reasons: BTreeSet<_> = unsupported.map(|(_, reason)| reason.as_str()).collect();
+        Some(match reasons.is_empty() {
+            true => "supported".to_owned(),
+            false => format!("**partly**: {}", Vec::from_iter(reasons).join("; ")),
+        })
+    }
+}
+
+/// A table for each kind. Fields with the same parent and support share a row.
+fn tables(fields: &[(&str, &str, String)]) -> String {
+    let mut lines = Vec::new();
+    for kind in fields.chunk_by(|a, b| a.0 == b.0) {
+        lines.push(format!(
+            "\n### {}\n\n| below `spec` | fields | support |\n|---|---|---|",
+            kind[0].0
+        ));
+        let mut rows: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (_, field, support) in kind {
+            let path = field.replace(".[]", "[]");
+            let (parent, leaf) = path.rsplit_once('.').unwrap();
+            let parent = parent
+                .strip_prefix("spec.")
+                .map(|parent| format!("`{parent}`"));
+            rows.entry((parent.unwrap_or_default(), support))
+                .or_default()
+                .push(format!("`{leaf}`"));
+        }
+        for ((parent, support), leaves) in rows {
+            lines.push(format!("| {parent} | {} | {support} |", leaves.join(", ")));
         }
     }
-    index.apply(before.map(|(key, _)| Event::Deleted(key)));
-    handled
+    lines.join("\n") + "\n\n"
+}
+
+/// Requires `expected` between the markers of the reference page. With `BLESS=1`, writes it there.
+fn check_reference(expected: &str) {
+    const BEGIN: &str = "<!-- begin generated -->\n";
+    const END: &str = "<!-- end generated -->\n";
+    let path = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../docs/reference/api-support.md"
+    );
+    let page = std::fs::read_to_string(path).unwrap();
+    let (head, rest) = page.split_once(BEGIN).unwrap();
+    let (actual, tail) = rest.split_once(END).unwrap();
+    if std::env::vars().any(|(name, _)| name == "BLESS") {
+        return std::fs::write(path, [head, BEGIN, expected, END, tail].concat()).unwrap();
+    }
+    assert!(
+        actual == expected,
+        "docs/reference/api-support.md is out of date; rewrite it with `BLESS=1 scripts/test -p model --test fields`"
+    );
 }
 
 #[test]
@@ -177,34 +282,36 @@ fn every_field_is_supported_or_reported() {
     });
     let cluster = fixture["cluster"].as_array().unwrap().iter();
     index.apply(cluster.map(|object| Event::Applied(read(object).unwrap())));
-    let (mut ignored, mut exempted) = (Vec::new(), BTreeSet::new());
+    let (mut fields, mut ignored, mut exempted) = (Vec::new(), Vec::new(), BTreeSet::new());
     let lines = include_str!("fixtures/fields.txt").lines();
     for line in lines.filter(|line| !line.starts_with('#')) {
         let [name, field, values] = line.split(' ').collect::<Vec<_>>()[..] else {
             panic!("{line}");
         };
         let path: Vec<_> = field.split('.').collect();
-        let handled = fixture["specs"][name]
-            .as_array()
-            .unwrap()
-            .iter()
-            .any(|spec| {
-                let objects = samples(values).into_iter().filter_map(|sample| {
-                    let metadata = json!({"name": "subject", "namespace": "shop"});
-                    let mut object = json!({"kind": name, "metadata": metadata, "spec": spec});
-                    set(&mut object, (&path, 0), &sample, &fixture["parts"]);
-                    read(&object)
-                });
-                is_handled(&mut index, field, objects)
+        let mut observed = Observed {
+            is_enum: !values.starts_with('<'),
+            ..Observed::default()
+        };
+        for spec in fixture["specs"][name].as_array().unwrap() {
+            let objects = samples(values).into_iter().filter_map(|sample| {
+                let metadata = json!({"name": "subject", "namespace": "shop"});
+                let mut object = json!({"kind": name, "metadata": metadata, "spec": spec});
+                set(&mut object, (&path, 0), &sample, &fixture["parts"]);
+                Some((sample, read(&object)?))
             });
-        if !handled {
-            match NO_EFFECT
-                .iter()
-                .find(|(kind, start, _)| name.ends_with(kind) && field.starts_with(start))
-            {
-                Some(exemption) => drop(exempted.insert(exemption)),
-                None => ignored.push(format!("{name} {field}")),
-            }
+            observed.observe(&mut index, field, objects);
+        }
+        let support = observed.support().or_else(|| {
+            let mut exemptions = NO_EFFECT.iter();
+            let exemption = exemptions
+                .find(|(kind, start, _)| name.ends_with(kind) && field.starts_with(start))?;
+            exempted.insert(exemption);
+            Some(format!("no effect: {}", exemption.2))
+        });
+        match support {
+            Some(support) => fields.push((name, field, support)),
+            None => ignored.push(format!("{name} {field}")),
         }
     }
     assert!(
@@ -217,4 +324,5 @@ fn every_field_is_supported_or_reported() {
         NO_EFFECT.iter().collect(),
         "an exception is no longer needed"
     );
+    check_reference(&tables(&fields));
 }
