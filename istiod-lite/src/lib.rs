@@ -28,5 +28,3 @@ pub mod config;
 mod controllers;
 mod serving;
 pub mod xds;
-
-pub use model::output::deployment as waypoints;

@@ -22,7 +22,7 @@ use crate::client::admin::Error;
 use crate::client::kubectl::{Cluster, name};
 use crate::output::{Output, pretty_json};
 
-const GUIDE: &str = "docs/migrating-from-istio.md";
+const GUIDE: &str = "docs/guides/migrating-from-istio.md";
 
 /// The headings of the guide's steps.
 const STEPS: &[&str] = &[

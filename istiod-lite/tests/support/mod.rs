@@ -7,12 +7,11 @@ use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64URL;
-use clap::Parser as _;
 use identity::{
     AuthenticatedChannel, ControlPlane, ControlPlaneConfig, RootSource, Secret, TokenSource,
 };
 use istiod_lite::app::{self, ServerHandle};
-use istiod_lite::config::{Arguments, Config};
+use istiod_lite::config::{COMMAND_LINE, Config};
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use ops::metrics::{Limits, Metrics};
 use ops::shutdown::{self, Shutdown};
@@ -188,8 +187,7 @@ async fn page(address: std::net::SocketAddr, path: &str) -> String {
 
 async fn run(directory: &Path) -> (ServerHandle, Shutdown) {
     let path = |name: &str| directory.join(name).to_string_lossy().into_owned();
-    let arguments = Arguments::parse_from([
-        "istiod-lite".to_owned(),
+    let arguments = [
         format!("--source=dir:{}", path("manifests")),
         format!("--state={}", path("state")),
         format!("--jwks={}", path("jwks.json")),
@@ -198,8 +196,9 @@ async fn run(directory: &Path) -> (ServerHandle, Shutdown) {
         "--admin=127.0.0.1:0".to_owned(),
         "--monitoring=127.0.0.1:0".to_owned(),
         "--name=127.0.0.1".to_owned(),
-    ]);
-    let config = Config::read(&arguments, &Default::default()).expect("valid");
+    ];
+    let variables = COMMAND_LINE.apply(arguments, Default::default());
+    let config = Config::read(&variables.expect("flags")).expect("valid");
     let (shutdown, drain) = shutdown::channel();
     let metrics = Metrics::new(Limits::default());
     let running = app::start(config, metrics, drain).await.expect("started");

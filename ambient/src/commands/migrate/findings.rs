@@ -140,7 +140,7 @@ fn add_tls_settings(rule: &Document, field: &str, value: &Value, findings: &mut 
             "Culvert always verifies the server, so it refuses this host; set caCertificates instead"
         }
         (Some((_, "credentialName")), Value::String(_)) => {
-            "Culvert does not send Secrets to waypoints; mount this one in the waypoint first (deploy/README.md)"
+            "Culvert does not send Secrets to waypoints; mount this one in the waypoint first (docs/guides/egress-and-dns.md)"
         }
         (_, Value::Object(fields)) => {
             return fields.iter().for_each(|(key, value)| {

@@ -346,7 +346,7 @@ fn the_pods_of_one_owner_are_one_finding() {
 
 #[test]
 fn the_steps_are_those_of_the_guide() {
-    let guide = include_str!("../../../../docs/migrating-from-istio.md");
+    let guide = include_str!("../../../../docs/guides/migrating-from-istio.md");
     let headings = guide
         .lines()
         .filter_map(|line| line.strip_prefix("## ")?.split_once(". "));
