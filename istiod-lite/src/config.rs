@@ -1,29 +1,26 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Configuration from flags and environment variables. A flag overrides its variable. All errors are reported at once.
 
-mod arguments;
-mod reader;
+mod variables;
 
 use std::collections::BTreeMap;
-use std::fmt;
+use std::fmt::Display;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::str::FromStr;
 use std::time::Duration;
 
 use ca::authenticate::NodeAccount;
 use ca::signing::{CertLifetimes, ServingName};
-use model::Mesh;
 use model::installation::Installation;
 use model::output::deployment::PodSettings;
+use model::{Mesh, VipRanges};
+use ops::env_vars::{ConfigError, Reader, split_list};
 use ops::logging::LogConfig;
-use spiffe::TrustDomain;
 
-pub use self::arguments::Arguments;
-use self::reader::SettingsReader;
+pub use self::variables::COMMAND_LINE;
+use crate::certificates::replica_sync;
 use crate::controllers::leader::LeaseTimes;
-
-/// Environment variables by name.
-pub type Environment = BTreeMap<String, String>;
 
 /// The validated configuration of istiod-lite.
 #[derive(Debug, Clone)]
@@ -115,158 +112,175 @@ pub enum TokenVerifier {
     },
 }
 
-/// All errors found in the configuration.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub struct ConfigErrors(pub Vec<String>);
-
-impl fmt::Display for ConfigErrors {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("invalid configuration:")?;
-        self.0.iter().try_for_each(|error| write!(f, "\n  {error}"))
-    }
-}
-
 impl Config {
-    /// Parses the flags and environment variables.
+    /// Parses the variables that [`COMMAND_LINE`] returns.
     ///
     /// # Errors
     /// Lists every invalid setting.
-    pub fn read(arguments: &Arguments, environment: &Environment) -> Result<Self, ConfigErrors> {
-        let mut reader = SettingsReader {
-            environment,
-            errors: Vec::new(),
-        };
-        let a = arguments;
-        let source = reader.source(a);
-        let listen = reader.parsed(&a.listen, "listen", "LISTEN_ADDRESS", "[::]:15012");
-        let admin = reader.parsed(&a.admin, "admin", "ADMIN_ADDRESS", "127.0.0.1:8080");
-        let monitoring = reader.parsed(
-            &a.monitoring,
-            "monitoring",
-            "MONITORING_ADDRESS",
-            "[::]:15014",
-        );
-        let revisions = reader.list(&a.revision, "revision", "REVISION", "default");
-        let replica = reader.text(&a.pod_name, "POD_NAME", "istiod-lite");
-        let root = reader.text(&a.root_namespace, "ROOT_NAMESPACE", "istio-system");
-        let installation = Installation::new(root.clone(), &revisions);
-        let takeover_delay = reader.duration(
-            &a.istiod_takeover_delay,
-            "istiod-takeover-delay",
-            "ISTIOD_TAKEOVER_DELAY",
-            "60s",
-        );
-        let trust_domain: Option<TrustDomain> = reader.parsed(
-            &a.trust_domain,
-            "trust-domain",
-            "TRUST_DOMAIN",
-            TrustDomain::DEFAULT,
-        );
-        let trust_domain_is_set = reader.value(&a.trust_domain, "TRUST_DOMAIN").is_some();
-        let multi_root =
-            reader.parsed(&a.multi_root, "multi-root", "ISTIO_MULTIROOT_MESH", "false");
-        let cluster_id = reader.text(&a.cluster_id, "CLUSTER_ID", "Kubernetes");
-        let cluster_domain = reader.text(&a.domain, "CLUSTER_DOMAIN", "cluster.local");
-        let auto_allocate = reader.auto_allocate(a);
-        let dry_run_at_ztunnels = reader.parsed(
-            &a.dry_run_at_ztunnels,
-            "dry-run-at-ztunnels",
-            "AMBIENT_ENABLE_DRY_RUN_AUTHORIZATION_POLICY",
-            "true",
-        );
-        let state = reader.required(&a.state, "state", "STATE_DIR");
-        let verifier = reader.token_verifier(a, source.as_ref());
-        let audiences = reader.list(&a.audience, "audience", "TOKEN_AUDIENCES", "istio-ca");
-        let ztunnels = installation.names(&format!("{root}/ztunnel")).join(",");
-        let node_accounts = reader.parsed_list(
-            &a.node_accounts,
-            "node-accounts",
-            "CA_TRUSTED_NODE_ACCOUNTS",
-            &ztunnels,
-        );
-        let service = installation.hosts().join(",");
-        let serving_names = reader.parsed_list(&a.name, "name", "SERVING_NAMES", &service);
-        let default_ttl = reader.duration(
-            &a.default_cert_ttl,
-            "default-cert-ttl",
-            "DEFAULT_WORKLOAD_CERT_TTL",
-            "24h",
-        );
-        let max_ttl = reader.duration(
-            &a.max_cert_ttl,
-            "max-cert-ttl",
-            "MAX_WORKLOAD_CERT_TTL",
-            "2160h",
-        );
-        // Zero stands for an invalid value, which is already reported.
-        if default_ttl > max_ttl && !max_ttl.is_zero() {
-            reader
-                .errors
-                .push("default-cert-ttl: is longer than max-cert-ttl".to_owned());
-        }
-        let root_settle_time = reader.duration(
-            &a.root_settle_time,
-            "root-settle-time",
-            "CA_ROOT_SETTLE_TIME",
-            "10s",
-        );
-        let poll_interval = reader.poll_interval(a);
-        let lease = reader.lease(a);
-        let cacerts = reader.value(&a.cacerts, "CACERTS_DIR").map(PathBuf::from);
-        let waypoint_pods = reader.waypoint_pods(a);
-        let jwks_roots = reader.text(&a.jwks_roots, "JWKS_EXTRA_ROOTS", "/cacerts/extra.pem");
-        let log = reader.log();
-        let (Some(source), Some(listen), Some(admin), Some(monitoring), Some(trust_domain), true) = (
-            source,
-            listen,
-            admin,
-            monitoring,
-            trust_domain,
-            reader.errors.is_empty(),
-        ) else {
-            return Err(ConfigErrors(reader.errors));
-        };
-        Ok(Self {
-            source,
-            listen,
-            admin,
-            monitoring,
-            revisions,
-            installation,
-            takeover_delay,
-            replica,
-            lease,
-            poll_interval,
-            mesh: Mesh {
-                cluster_id,
-                cluster_domain,
-                trust_domain,
-                root_namespace: root,
-                auto_allocate,
-                dry_run_at_ztunnels: dry_run_at_ztunnels == Some(true),
-            },
-            trust_domain_is_set,
-            multi_root: multi_root == Some(true),
+    pub fn read(variables: &BTreeMap<String, String>) -> Result<Self, ConfigError> {
+        let mut reader = Reader::new(COMMAND_LINE.table, variables);
+        let source = source(&mut reader);
+        let mesh = mesh(&mut reader);
+        let revisions = list(&mut reader, "REVISION", None);
+        let installation = Installation::new(mesh.root_namespace.clone(), &revisions);
+        let ztunnels = installation.names(&format!("{}/ztunnel", mesh.root_namespace));
+        let config = Self {
+            listen: reader.parse("LISTEN_ADDRESS"),
+            admin: reader.parse("ADMIN_ADDRESS"),
+            monitoring: reader.parse("MONITORING_ADDRESS"),
+            takeover_delay: duration(&mut reader, "ISTIOD_TAKEOVER_DELAY"),
+            replica: reader.parse("POD_NAME"),
+            lease: lease(&mut reader),
+            poll_interval: poll_interval(&mut reader),
+            trust_domain_is_set: reader.optional::<String>("TRUST_DOMAIN").is_some(),
+            multi_root: reader.parse("ISTIO_MULTIROOT_MESH"),
             ca: CaConfig {
-                state_dir: state.into(),
-                cacerts,
-                serving_names,
-                lifetimes: CertLifetimes {
-                    default: default_ttl,
-                    max: max_ttl,
-                },
-                root_settle_time,
+                state_dir: reader.required("STATE_DIR").into(),
+                cacerts: reader.optional("CACERTS_DIR"),
+                serving_names: list(
+                    &mut reader,
+                    "SERVING_NAMES",
+                    Some(installation.hosts().join(",")),
+                ),
+                lifetimes: lifetimes(&mut reader),
+                root_settle_time: duration(&mut reader, "CA_ROOT_SETTLE_TIME"),
             },
             tokens: TokenConfig {
-                verifier,
-                audiences,
-                node_accounts,
+                verifier: token_verifier(&mut reader, &source),
+                audiences: list(&mut reader, "TOKEN_AUDIENCES", None),
+                node_accounts: list(
+                    &mut reader,
+                    "CA_TRUSTED_NODE_ACCOUNTS",
+                    Some(ztunnels.join(",")),
+                ),
             },
-            jwks_roots: jwks_roots.into(),
-            waypoint_pods,
-            log,
-        })
+            jwks_roots: reader.parse("JWKS_EXTRA_ROOTS"),
+            waypoint_pods: waypoint_pods(&mut reader),
+            log: reader.log(),
+            source,
+            revisions,
+            installation,
+            mesh,
+        };
+        reader.finish().map(|_| config)
     }
+}
+
+fn source(reader: &mut Reader<'_>) -> SourceConfig {
+    let kubeconfig = reader.optional("KUBECONFIG");
+    reader.value("SOURCE", |text| match text.strip_prefix("dir:") {
+        Some(path) if !path.is_empty() => Ok(SourceConfig::Directory(path.into())),
+        _ if text == "kubernetes" => Ok(SourceConfig::Kubernetes(kubeconfig.clone())),
+        _ => Err("is neither kubernetes nor of the form dir:PATH".to_owned()),
+    })
+}
+
+fn mesh(reader: &mut Reader<'_>) -> Mesh {
+    let ranges = VipRanges {
+        v4: reader.parse("PILOT_IP_AUTOALLOCATE_IPV4_PREFIX"),
+        v6: reader.parse("PILOT_IP_AUTOALLOCATE_IPV6_PREFIX"),
+    };
+    Mesh {
+        cluster_id: reader.parse("CLUSTER_ID"),
+        cluster_domain: reader.parse("CLUSTER_DOMAIN"),
+        trust_domain: reader.parse("TRUST_DOMAIN"),
+        root_namespace: reader.parse("ROOT_NAMESPACE"),
+        auto_allocate: reader.select_by_bool("PILOT_ENABLE_IP_AUTOALLOCATE", Some(ranges), None),
+        dry_run_at_ztunnels: reader.parse("AMBIENT_ENABLE_DRY_RUN_AUTHORIZATION_POLICY"),
+    }
+}
+
+fn token_verifier(reader: &mut Reader<'_>, source: &SourceConfig) -> TokenVerifier {
+    let has_api_server =
+        matches!(source, SourceConfig::Kubernetes(_)) && reader.are_valid(&["SOURCE"]);
+    if has_api_server && reader.optional::<PathBuf>("JWKS_PATH").is_none() {
+        return TokenVerifier::TokenReview;
+    }
+    TokenVerifier::Jwks {
+        jwks: reader.required("JWKS_PATH").into(),
+        issuer: reader.required("TOKEN_ISSUER"),
+    }
+}
+
+fn lifetimes(reader: &mut Reader<'_>) -> CertLifetimes {
+    let names = ["DEFAULT_WORKLOAD_CERT_TTL", "MAX_WORKLOAD_CERT_TTL"];
+    let [default, max] = names.map(|name| duration(reader, name));
+    if default > max && reader.are_valid(&names) {
+        reader.add_error(names[0], "is longer than max-cert-ttl");
+    }
+    CertLifetimes { default, max }
+}
+
+fn poll_interval(reader: &mut Reader<'_>) -> Duration {
+    let name = "KUBERNETES_POLL_INTERVAL";
+    let interval = duration(reader, name);
+    // A replica that polls less often misses its heartbeats.
+    let limit = replica_sync::HEARTBEAT_INTERVAL;
+    if interval > limit {
+        reader.add_error(name, &format!("is longer than {limit:?}"));
+    }
+    interval
+}
+
+fn lease(reader: &mut Reader<'_>) -> LeaseTimes {
+    let names = [
+        "LEASE_RETRY_PERIOD",
+        "LEASE_RENEW_DEADLINE",
+        "LEASE_DURATION",
+    ];
+    let [retry_period, renew_deadline, duration] = names.map(|name| duration(reader, name));
+    let is_ordered = retry_period < renew_deadline && renew_deadline < duration;
+    if !is_ordered && reader.are_valid(&names) {
+        let reason = "must be longer than --lease-retry-period and shorter than --lease-duration";
+        reader.add_error("LEASE_RENEW_DEADLINE", reason);
+    }
+    LeaseTimes {
+        duration,
+        renew_deadline,
+        retry_period,
+    }
+}
+
+fn waypoint_pods(reader: &mut Reader<'_>) -> PodSettings {
+    let default_image = concat!("culvert/waypoint:", env!("CARGO_PKG_VERSION"));
+    let image = reader.optional("WAYPOINT_IMAGE");
+    let pull_policy = reader.choice("WAYPOINT_IMAGE_PULL_POLICY");
+    let is_openshift = reader.text_with_default("PLATFORM") == "openshift";
+    PodSettings {
+        image: image.unwrap_or_else(|| default_image.to_owned()),
+        pull_policy: (!pull_policy.is_empty()).then_some(pull_policy),
+        pull_secrets: reader.list("WAYPOINT_IMAGE_PULL_SECRETS"),
+        user: (!is_openshift).then_some(PodSettings::DEFAULT_USER),
+    }
+}
+
+/// Parses a list that must have an item. `derived_default` replaces the table's default.
+fn list<T: FromStr<Err: Display>>(
+    reader: &mut Reader<'_>,
+    name: &str,
+    derived_default: Option<String>,
+) -> Vec<T> {
+    let text = reader.optional(name).or(derived_default);
+    let text = text.as_deref().unwrap_or(reader.default_of(name));
+    if split_list(text).next().is_none() {
+        reader.add_error(name, &format!("{text:?} is an empty list"));
+    }
+    let mut items = Vec::new();
+    for item in split_list(text) {
+        match item.parse::<T>() {
+            Ok(item) => items.push(item),
+            Err(error) => reader.add_error(name, &error.to_string()),
+        }
+    }
+    items
+}
+
+/// Parses a duration that must not be zero.
+fn duration(reader: &mut Reader<'_>, name: &str) -> Duration {
+    reader.value(name, |text| {
+        let positive = ops::duration::parse(text).filter(|duration| !duration.is_zero());
+        positive.ok_or_else(|| "is not a positive duration such as 90m or 24h".to_owned())
+    })
 }
 
 #[cfg(test)]

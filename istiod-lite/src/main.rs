@@ -5,9 +5,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use clap::Parser as _;
 use istiod_lite::app;
-use istiod_lite::config::{Arguments, Config};
+use istiod_lite::config::{COMMAND_LINE, Config};
 use ops::metrics::{Exposition, Limits, Metrics};
 use ops::{logging, shutdown};
 
@@ -16,8 +15,7 @@ const LOG_ALIASES: logging::TargetAliases =
     &[("istiod_lite", &["model", "ca"]), ("cluster", &["kinds"])];
 
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
-    let config = match Config::read(&arguments, &std::env::vars().collect()) {
+    let config = match Config::read(&COMMAND_LINE.variables()) {
         Ok(config) => config,
         Err(errors) => {
             eprintln!("istiod-lite: {errors}");

@@ -1,18 +1,20 @@
 // SPDX-License-Identifier: Apache-2.0
 
-use clap::Parser as _;
-use model::VipRanges;
-
 use super::*;
 
-fn read(arguments: &[&str], environment: &[(&str, &str)]) -> Result<Config, ConfigErrors> {
-    let arguments =
-        Arguments::try_parse_from(std::iter::once(&"istiod-lite").chain(arguments)).expect("flags");
+/// Each error is `SETTING: REASON`.
+fn read(arguments: &[&str], environment: &[(&str, &str)]) -> Result<Config, Vec<String>> {
     let environment = environment
         .iter()
         .map(|(k, v)| ((*k).to_owned(), (*v).to_owned()))
         .collect();
-    Config::read(&arguments, &environment)
+    let variables = COMMAND_LINE.apply(arguments, environment).expect("flags");
+    Config::read(&variables).map_err(|error| {
+        let errors = error.errors.iter();
+        errors
+            .map(|error| format!("{}: {}", error.variable, error.reason))
+            .collect()
+    })
 }
 
 const MIN_ENV: [(&str, &str); 4] = [
@@ -66,7 +68,7 @@ fn inconsistent_timers_are_rejected() {
         ("--lease-duration=0s", "--lease-duration"),
         ("--poll-interval=21s", "--poll-interval"),
     ] {
-        let errors = read(&[argument], &MIN_ENV).expect_err(argument).0;
+        let errors = read(&[argument], &MIN_ENV).expect_err(argument);
         assert!(
             matches!(&errors[..], [error] if error.starts_with(flag)),
             "{argument}: {errors:?}"
@@ -132,8 +134,7 @@ fn all_errors_are_reported_at_once() {
             ("MAX_WORKLOAD_CERT_TTL", "soon"),
         ],
     )
-    .expect_err("invalid")
-    .0;
+    .expect_err("invalid");
     let expected = [
         "--source",
         "--listen",
@@ -209,6 +210,20 @@ fn durations_are_parsed_in_go_format() {
 
 #[test]
 fn an_invalid_maximum_ttl_is_reported_once() {
-    let errors = read(&["--max-cert-ttl=soon"], &MIN_ENV).expect_err("invalid");
-    assert!(!errors.to_string().contains("default-cert-ttl"), "{errors}");
+    for default in ["--default-cert-ttl=24h", "--default-cert-ttl=100d"] {
+        let errors = read(&["--max-cert-ttl=soon", default], &MIN_ENV).expect_err("invalid");
+        assert!(
+            matches!(&errors[..], [error] if error.starts_with("--max-cert-ttl")),
+            "{errors:?}"
+        );
+    }
+}
+
+#[test]
+fn the_default_ttl_must_not_exceed_the_maximum() {
+    let errors = read(&["--max-cert-ttl=1h"], &MIN_ENV).expect_err("invalid");
+    assert!(
+        matches!(&errors[..], [error] if error.starts_with("--default-cert-ttl")),
+        "{errors:?}"
+    );
 }

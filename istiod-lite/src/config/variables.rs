@@ -1,0 +1,107 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The flags and environment variables with their defaults, as `istiod-lite --help` prints them.
+
+use ops::env_vars::{CommandLine, Syntax, Variable, variable};
+use spiffe::TrustDomain;
+
+/// The command line of istiod-lite.
+pub const COMMAND_LINE: CommandLine = CommandLine {
+    name: ("istiod-lite", build_info::version!()),
+    usage: "The control plane of the mesh\n\nUsage: istiod-lite [OPTIONS] --state <VALUE>",
+    table: VARIABLES,
+};
+
+/// Names match Istio's where Istio has the setting.
+#[rustfmt::skip]
+const VARIABLES: &[Variable] = &[
+    variable("SOURCE", "kubernetes",
+        "Source of the cluster's objects: `kubernetes` for the API server, or `dir:PATH` for a directory of \
+         manifests").flag("source"),
+    variable("KUBECONFIG", "",
+        "Path of a kubeconfig file; without one, the in-cluster configuration is used").flag("kubeconfig"),
+    variable("LISTEN_ADDRESS", "[::]:15012",
+        "Address of the xDS and CA server; `[::]` is both IP families, or IPv4 where IPv6 is off").flag("listen"),
+    variable("ADMIN_ADDRESS", "127.0.0.1:8080",
+        "Address for the debug endpoints, which expose workloads and policies; also serves readiness and metrics")
+        .flag("admin"),
+    variable("MONITORING_ADDRESS", "[::]:15014", "Address for readiness and metrics").flag("monitoring"),
+    variable("STATE_DIR", "",
+        "Directory where the root certificates are published; without an API server it also stores the CA key; \
+         required").flag("state"),
+    variable("CACERTS_DIR", "",
+        "Directory of a plugged-in CA: ca-cert.pem, ca-key.pem, root-cert.pem, cert-chain.pem; by default, with an \
+         API server, the Secret cacerts, else istio-ca-secret").flag("cacerts"),
+    variable("JWKS_PATH", "",
+        "JWKS file for verifying service account tokens; by default the TokenReview API verifies them").flag("jwks"),
+    variable("TOKEN_ISSUER", "", "Required issuer of the tokens that are verified with the JWKS file").flag("issuer"),
+    variable("TOKEN_AUDIENCES", "istio-ca", "Accepted token audiences, separated by commas").flag("audience"),
+    variable("TRUST_DOMAIN", TrustDomain::DEFAULT,
+        "SPIFFE trust domain; if set, overrides the mesh configuration's trustDomain").flag("trust-domain"),
+    variable("ISTIO_MULTIROOT_MESH", "false",
+        "Whether proxies also trust the caCertificates of the mesh configuration")
+        .flag("multi-root").syntax(Syntax::BOOLEAN),
+    variable("CLUSTER_DOMAIN", "cluster.local", "DNS domain of the cluster").flag("domain"),
+    variable("CLUSTER_ID", "Kubernetes", "Cluster ID").flag("cluster-id"),
+    variable("POD_NAME", "istiod-lite", "Name of this replica, unique among the replicas").flag("pod-name"),
+    variable("ROOT_NAMESPACE", "istio-system",
+        "Namespace of the control plane, its CA and the mesh configuration. Its policies apply mesh-wide, unless \
+         the mesh configuration sets another rootNamespace").flag("root-namespace"),
+    variable("REVISION", "default",
+        "Values of the label istio.io/rev that select this control plane: its revision, then its tags, separated by \
+         commas. A Gateway without the label, on itself or its namespace, belongs to `default`; any other \
+         unlabelled object to every revision").flag("revision"),
+    variable("PILOT_ENABLE_IP_AUTOALLOCATE", "true",
+        "Whether to allocate addresses for ServiceEntry hosts that have none")
+        .flag("auto-allocate").syntax(Syntax::BOOLEAN),
+    variable("PILOT_IP_AUTOALLOCATE_IPV4_PREFIX", "240.240.0.0/16",
+        "IPv4 range for allocated addresses").flag("auto-allocate-v4"),
+    variable("PILOT_IP_AUTOALLOCATE_IPV6_PREFIX", "2001:2::/48",
+        "IPv6 range for allocated addresses").flag("auto-allocate-v6"),
+    variable("AMBIENT_ENABLE_DRY_RUN_AUTHORIZATION_POLICY", "true",
+        "Whether to send dry-run policies to ztunnels; Istio's ztunnel before 1.29 would enforce them")
+        .flag("dry-run-at-ztunnels").syntax(Syntax::BOOLEAN),
+    variable("CA_TRUSTED_NODE_ACCOUNTS", "",
+        "Service accounts that may request certificates for the pods on their node, as namespace/name, separated by \
+         commas; by default ztunnel in the root namespace, and with a revision also `ztunnel-<revision>`")
+        .flag("node-accounts"),
+    variable("SERVING_NAMES", "",
+        "DNS names and addresses of the server's certificate, separated by commas; by default `istiod.<root \
+         namespace>.svc`, and with a revision also `istiod-<revision>.<root namespace>.svc`").flag("name"),
+    variable("DEFAULT_WORKLOAD_CERT_TTL", "24h",
+        "Certificate lifetime if the client requests none").flag("default-cert-ttl"),
+    variable("MAX_WORKLOAD_CERT_TTL", "2160h",
+        "Maximum certificate lifetime that a client may request").flag("max-cert-ttl"),
+    variable("CA_ROOT_SETTLE_TIME", "10s",
+        "During a root rotation, how long after a push of new roots a proxy is assumed to have them")
+        .flag("root-settle-time"),
+    variable("JWKS_EXTRA_ROOTS", "/cacerts/extra.pem",
+        "File of CA certificates to trust, besides the system roots, when fetching JWKS; it need not exist")
+        .flag("jwks-roots"),
+    variable("WAYPOINT_IMAGE", "",
+        "Container image of deployed waypoints; by default culvert/waypoint of this version").flag("waypoint-image"),
+    variable("WAYPOINT_IMAGE_PULL_POLICY", "",
+        "Pull policy of that image; by default Kubernetes chooses")
+        .flag("waypoint-image-pull-policy").syntax(Syntax::OneOf(&["Always", "IfNotPresent", "Never"])),
+    variable("WAYPOINT_IMAGE_PULL_SECRETS", "",
+        "Secrets to pull that image with, in each Gateway's namespace, separated by commas")
+        .flag("waypoint-image-pull-secrets"),
+    variable("PLATFORM", "",
+        "The cluster's platform; on `openshift` waypoints get no fixed user and group ID").flag("platform"),
+    variable("ISTIOD_TAKEOVER_DELAY", "60s",
+        "How long the leader locks of Istio's istiod must go unrenewed before this control plane takes over")
+        .flag("istiod-takeover-delay"),
+    variable("KUBERNETES_POLL_INTERVAL", "5s",
+        "How often to poll the objects that are not watched: the CA's Secret, the CA ConfigMaps of \
+         BackendTLSPolicies, and the other replicas' certificate records; at most 20s").flag("poll-interval"),
+    variable("LEASE_DURATION", "15s",
+        "How long other replicas wait for the leader to renew its Lease before they take over; a leader that stops \
+         releases it").flag("lease-duration"),
+    variable("LEASE_RENEW_DEADLINE", "10s",
+        "How long the leader keeps writing without a renewal; less than the Lease's duration")
+        .flag("lease-renew-deadline"),
+    variable("LEASE_RETRY_PERIOD", "2s",
+        "Interval between attempts to acquire or renew the Lease; less than the renew deadline")
+        .flag("lease-retry-period"),
+    variable("RUST_LOG", "info", "Log filter: level or target=level, separated by commas"),
+    variable("LOG_FORMAT", "plain", "Log format").syntax(Syntax::OneOf(&["plain", "json"])),
+];
