@@ -2,7 +2,7 @@
 //! The manual in `docs/` is true: its commands run, and its reference pages match the code.
 //!
 //! - [`guides`]: runs the commands and checks the manifests of the quickstart, the troubleshooting page and the guides
-//! - [`cli`], [`metrics`]: generate their reference pages; `BLESS=1` rewrites them
+//! - [`cli`], [`metrics`], [`settings`]: generate their reference pages; `BLESS=1` rewrites them
 //! - [`page`]: reads and updates Markdown
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
@@ -11,6 +11,7 @@ mod cli;
 mod guides;
 mod metrics;
 mod page;
+mod settings;
 
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
