@@ -13,6 +13,7 @@ use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use kube::client::Body;
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use serde::Deserialize;
+use serde_json::Value;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the response headers. A non-streaming body then gets the same time again.
@@ -41,20 +42,15 @@ pub enum ConnectionError {
 }
 
 impl Connection {
-    /// Loads the kubeconfig file if one is given, and the in-cluster configuration otherwise.
+    /// Loads the kubeconfig file if one is given, and otherwise uses the service account of this process's pod.
     ///
     /// # Errors
     /// The file is invalid, or there is none and the process is not in a pod.
     pub async fn open(kubeconfig: Option<&Path>) -> Result<Self, ConnectionError> {
         match kubeconfig {
             Some(path) => Self::kubeconfig(path).await,
-            None => Self::in_cluster(),
+            None => Ok(Self::new(kube::Config::incluster()?)),
         }
-    }
-
-    /// Uses the service account of this process's pod.
-    pub fn in_cluster() -> Result<Self, ConnectionError> {
-        Ok(Self::new(kube::Config::incluster()?))
     }
 
     /// Uses the current context of a kubeconfig file.
@@ -172,10 +168,10 @@ impl Client {
     ///
     /// # Errors
     /// A status other than 2xx, a transport failure or a timeout.
-    pub async fn call(&self, request: Request<Vec<u8>>) -> Result<serde_json::Value, RequestError> {
+    pub async fn call(&self, request: Request<Vec<u8>>) -> Result<Value, RequestError> {
         let text = self.read(request, MAX_RESPONSE_BYTES).await?;
         if text.is_empty() {
-            return Ok(serde_json::Value::Null);
+            return Ok(Value::Null);
         }
         serde_json::from_slice(&text).map_err(RequestError::malformed)
     }
@@ -189,8 +185,8 @@ impl Client {
         &self,
         path: &str,
         manager: &str,
-        object: &serde_json::Value,
-    ) -> Result<serde_json::Value, RequestError> {
+        object: &Value,
+    ) -> Result<Value, RequestError> {
         let request = Request::patch(format!("{path}?fieldManager={manager}&force=true"))
             // JSON is YAML.
             .header(CONTENT_TYPE, "application/apply-patch+yaml")
@@ -207,8 +203,8 @@ impl Client {
         &self,
         path: &str,
         manager: &str,
-        patch: &serde_json::Value,
-    ) -> Result<serde_json::Value, RequestError> {
+        patch: &Value,
+    ) -> Result<Value, RequestError> {
         let request = Request::patch(format!("{path}?fieldManager={manager}"))
             .header(CONTENT_TYPE, "application/merge-patch+json")
             .body(patch.to_string().into_bytes())
@@ -239,13 +235,11 @@ async fn collect(body: Body, limit: usize) -> Result<Bytes, RequestError> {
 /// Formats an error and its sources, skipping repeated text.
 pub(crate) fn error_chain(error: &(dyn Error + 'static)) -> String {
     let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        let next = error.to_string();
+    for cause in std::iter::successors(error.source(), |&cause| cause.source()) {
+        let next = cause.to_string();
         if !text.contains(&next) {
             text = format!("{text}: {next}");
         }
-        cause = error.source();
     }
     text
 }

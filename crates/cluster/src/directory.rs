@@ -7,7 +7,7 @@
 mod manifests;
 mod watch;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, PipeReader, Read};
 use std::os::fd::AsFd;
@@ -19,8 +19,7 @@ use tokio::sync::mpsc;
 use crate::overlay::STATUS_DIRECTORY;
 use crate::source::{OpenError, Origin, Source};
 use kinds::parse::{MAX_DIRECTORY_DEPTH, MAX_FILE_BYTES};
-use kinds::problem::{Problem, Severity};
-use kinds::{Batch, ObjectKey};
+use kinds::{Batch, Problem, Severity};
 use manifests::{FileContents, ManifestStore, SnapshotStore};
 use watch::{Changes, DirectoryWatcher, EntryKind, WakeReason, classify, sleep_unless_closed};
 
@@ -106,21 +105,14 @@ struct DirectoryScanner {
 /// Directories that currently cannot be read or watched.
 #[derive(Default)]
 struct DirectoryErrors {
-    problems: std::collections::BTreeMap<PathBuf, Problem>,
+    problems: BTreeMap<PathBuf, Problem>,
     /// Directories that may hold manifests and cannot be listed.
     unlisted: BTreeSet<PathBuf>,
 }
 
 impl DirectoryErrors {
     fn record(&mut self, path: &Path, severity: Severity, reason: String) {
-        let problem = Problem {
-            severity,
-            file: path.to_owned(),
-            line: None,
-            object: None::<ObjectKey>,
-            field: None,
-            reason,
-        };
+        let problem = Problem::new(severity, path, reason);
         self.problems.insert(path.to_owned(), problem);
     }
 
@@ -135,6 +127,14 @@ impl DirectoryErrors {
             .values()
             .any(|problem| problem.severity == Severity::Error)
     }
+}
+
+/// The result of walking a directory tree.
+#[derive(Default)]
+struct Listing {
+    files: BTreeSet<PathBuf>,
+    /// Directories that could not be listed.
+    failed: BTreeSet<PathBuf>,
 }
 
 impl DirectoryScanner {
@@ -200,11 +200,7 @@ impl DirectoryScanner {
             self.scan_directory(directory);
         }
         for file in &changes.files {
-            if !changes
-                .directories
-                .iter()
-                .any(|directory| file.starts_with(directory))
-            {
+            if !changes.directories.iter().any(|dir| file.starts_with(dir)) {
                 self.scan_file(file);
             }
         }
@@ -224,38 +220,27 @@ impl DirectoryScanner {
     fn scan_directory(&mut self, directory: &Path) {
         self.errors.clear_under(directory);
         self.watcher.unwatch(directory);
-        let mut found = BTreeSet::new();
-        let mut unlistable = BTreeSet::new();
-        self.walk(directory, &mut found, &mut unlistable);
+        let mut listing = Listing::default();
+        self.walk(directory, &mut listing);
         for known in self.manifests.files_under(directory) {
             // Files in a directory that cannot be listed may still exist.
-            if !found.contains(&known)
-                && !unlistable
-                    .iter()
-                    .any(|unlistable: &PathBuf| known.starts_with(unlistable))
+            if !listing.files.contains(&known)
+                && !listing.failed.iter().any(|dir| known.starts_with(dir))
             {
                 self.manifests.remove(&known);
             }
         }
-        for file in &found {
+        for file in &listing.files {
             self.scan_file(file);
         }
     }
 
     /// Watches each directory before listing it, so that no new file is missed.
-    fn walk(
-        &mut self,
-        directory: &Path,
-        found: &mut BTreeSet<PathBuf>,
-        unlistable: &mut BTreeSet<PathBuf>,
-    ) {
+    fn walk(&mut self, directory: &Path, listing: &mut Listing) {
         let is_root = directory.as_os_str().is_empty();
         if directory.components().count() > MAX_DIRECTORY_DEPTH {
-            self.errors.record(
-                directory,
-                Severity::Warning,
-                format!("not read: more than {MAX_DIRECTORY_DEPTH} directories deep"),
-            );
+            let reason = format!("not read: more than {MAX_DIRECTORY_DEPTH} directories deep");
+            self.errors.record(directory, Severity::Warning, reason);
             return;
         }
         let watched = self.watcher.watch(directory);
@@ -264,15 +249,12 @@ impl DirectoryScanner {
         match (watched, listed) {
             (_, Err(error)) if is_not_found(&error) && !is_root => {}
             (_, Err(error)) => {
-                unlistable.insert(directory.to_owned());
+                listing.failed.insert(directory.to_owned());
                 if !directory.starts_with(STATUS_DIRECTORY) && !directory.ends_with("lost+found") {
                     self.errors.unlisted.insert(directory.to_owned());
                 }
-                self.errors.record(
-                    directory,
-                    Severity::Error,
-                    format!("reading the directory: {error}"),
-                );
+                let reason = format!("reading the directory: {error}");
+                self.errors.record(directory, Severity::Error, reason);
             }
             (watched, Ok(entries)) => {
                 if let Err(error) = watched {
@@ -282,25 +264,19 @@ impl DirectoryScanner {
                     self.errors.record(directory, Severity::Error, reason);
                 }
                 for entry in entries {
-                    self.walk_entry(directory, &entry, found, unlistable);
+                    self.walk_entry(directory, &entry, listing);
                 }
             }
         }
     }
 
-    fn walk_entry(
-        &mut self,
-        directory: &Path,
-        entry: &fs::DirEntry,
-        found: &mut BTreeSet<PathBuf>,
-        unlistable: &mut BTreeSet<PathBuf>,
-    ) {
+    fn walk_entry(&mut self, directory: &Path, entry: &fs::DirEntry, listing: &mut Listing) {
         let path = directory.join(entry.file_name());
         let Ok(kind) = entry.file_type() else { return };
         match classify(&path, kind.is_dir()) {
-            EntryKind::Directory => self.walk(&path, found, unlistable),
+            EntryKind::Directory => self.walk(&path, listing),
             EntryKind::File => {
-                found.insert(path);
+                listing.files.insert(path);
             }
             EntryKind::Ignored
                 if kind.is_symlink() && classify(&path, true) == EntryKind::Directory =>
@@ -319,20 +295,14 @@ impl DirectoryScanner {
     fn scan_file(&mut self, path: &Path) {
         self.unreadable.remove(path);
         match read(&self.root.join(path), size_limit(path)) {
-            ReadOutcome::Contents(contents) => self.manifests.read(path, contents),
-            ReadOutcome::Unreadable(error) => {
+            Ok(contents) => self.manifests.read(path, contents),
+            Err(error) if is_not_found(&error) => self.manifests.remove(path),
+            Err(error) => {
                 self.unreadable.insert(path.to_owned());
                 self.manifests.read(path, Err(error.to_string()));
             }
-            ReadOutcome::Missing => self.manifests.remove(path),
         }
     }
-}
-
-enum ReadOutcome {
-    Contents(FileContents),
-    Unreadable(io::Error),
-    Missing,
 }
 
 fn size_limit(path: &Path) -> u64 {
@@ -350,28 +320,20 @@ fn is_not_found(error: &io::Error) -> bool {
     )
 }
 
-fn read(path: &Path, limit: u64) -> ReadOutcome {
-    let contents = (|| {
-        // Check the file type first, because opening a FIFO would block.
-        let metadata = fs::metadata(path)?;
-        if !metadata.is_file() {
-            return Ok(Err("not a regular file".to_owned()));
-        }
-        let mut bytes =
-            Vec::with_capacity(usize::try_from(metadata.len().min(limit)).unwrap_or_default() + 1);
-        fs::File::open(path)?
-            .take(limit + 1)
-            .read_to_end(&mut bytes)?;
-        if bytes.len() as u64 > limit {
-            return Ok(Err(format!("larger than {} MiB", limit >> 20)));
-        }
-        Ok(Ok(bytes))
-    })();
-    match contents {
-        Ok(contents) => ReadOutcome::Contents(contents),
-        Err(error) if is_not_found(&error) => ReadOutcome::Missing,
-        Err(error) => ReadOutcome::Unreadable(error),
+/// Reads a file. The inner error rejects the file itself, so a retry would not help.
+fn read(path: &Path, limit: u64) -> io::Result<FileContents> {
+    // Check the file type first, because opening a FIFO would block.
+    let metadata = fs::metadata(path)?;
+    if !metadata.is_file() {
+        return Ok(Err("not a regular file".to_owned()));
     }
+    let size = usize::try_from(metadata.len().min(limit)).unwrap_or_default();
+    let mut bytes = Vec::with_capacity(size + 1);
+    let file = fs::File::open(path)?;
+    if file.take(limit + 1).read_to_end(&mut bytes)? as u64 > limit {
+        return Ok(Err(format!("larger than {} MiB", limit >> 20)));
+    }
+    Ok(Ok(bytes))
 }
 
 #[cfg(test)]

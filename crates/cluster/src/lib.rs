@@ -22,7 +22,7 @@ mod format_v1;
 #[doc(hidden)]
 pub mod fuzzing;
 mod overlay;
-pub mod source;
+mod source;
 pub mod status;
 
 pub use api::{Api, WatchSpec};

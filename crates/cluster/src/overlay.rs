@@ -114,7 +114,7 @@ pub(crate) struct StatusFileKey {
 impl StatusFileKey {
     /// The file's path, relative to the manifest directory.
     pub(crate) fn path(&self) -> PathBuf {
-        object_directory(&self.object).join(format!("{}.json", self.manager))
+        file_path(&self.object, &self.manager)
     }
 
     /// The inverse of `path`.
@@ -130,11 +130,7 @@ impl StatusFileKey {
         let [STATUS_DIRECTORY, kind, namespace, name, file] = parts[..] else {
             return Err(EXPECTED.to_owned());
         };
-        let kind = Kind::ALL
-            .iter()
-            .copied()
-            .find(|known| known.as_str() == kind);
-        let kind = kind.ok_or_else(|| "ignored: unsupported kind".to_owned())?;
+        let kind = Kind::from_name(kind).ok_or("ignored: unsupported kind")?;
         let namespace = match (kind.scope(), namespace) {
             (Scope::Cluster, NO_NAMESPACE) => None,
             (Scope::Cluster, _) => {
@@ -161,14 +157,14 @@ impl StatusFileKey {
 
 /// The directory that holds the object's status files.
 pub(crate) fn object_directory(object: &ObjectKey) -> PathBuf {
-    [
-        STATUS_DIRECTORY,
-        object.kind.as_str(),
-        object.namespace.as_deref().unwrap_or(NO_NAMESPACE),
-        object.name.as_str(),
-    ]
-    .iter()
-    .collect()
+    let namespace = object.namespace.as_deref().unwrap_or(NO_NAMESPACE);
+    let kind = object.kind.as_str();
+    PathBuf::from_iter([STATUS_DIRECTORY, kind, namespace, &object.name])
+}
+
+/// The path of a manager's status file for the object, relative to the manifest directory.
+pub(crate) fn file_path(object: &ObjectKey, manager: &str) -> PathBuf {
+    object_directory(object).join(format!("{manager}.json"))
 }
 
 /// Parses a status file and validates it against the kind's type, so that it can be merged later. The error is the
@@ -200,32 +196,20 @@ pub(crate) fn merge<'p>(
     patches: impl IntoIterator<Item = (&'p String, &'p StatusFile)>,
 ) -> Result<MergeResult, serde_json::Error> {
     let mut merger = Merger::default();
-    for (manager, patch) in patches
-        .into_iter()
-        .filter(|(_, patch)| patch.uid == base.uid())
-    {
-        merger.add(manager, patch);
+    for (manager, patch) in patches {
+        if patch.uid == base.uid() {
+            merger.add(manager, patch);
+        }
     }
-    if merger.owners.is_empty() {
-        return Ok(MergeResult {
-            object: base.clone(),
-            conflicts: Vec::new(),
-        });
-    }
-    let object = merger.apply_to(base)?;
-    Ok(MergeResult {
-        object,
-        conflicts: merger.conflicts,
-    })
+    merger.apply_to(base.clone())
 }
 
 #[derive(Default)]
 struct Merger {
     annotations: BTreeMap<String, String>,
     status: Map<String, Value>,
-    conditions: Vec<Value>,
-    /// Per-controller entries, by list name.
-    controller_entries: BTreeMap<String, Vec<Value>>,
+    /// The entries of `conditions` and of the per-controller lists, by list name.
+    lists: BTreeMap<String, Vec<Value>>,
     /// The manager that owns each field.
     owners: BTreeMap<String, String>,
     conflicts: Vec<FieldConflict>,
@@ -242,11 +226,10 @@ impl Merger {
             match value {
                 Value::Array(conditions) if key == "conditions" => {
                     for condition in conditions {
-                        if self.claim(
-                            format!("status.conditions[{}]", condition_type(condition)),
-                            manager,
-                        ) {
-                            self.conditions.push(condition.clone());
+                        let field = format!("status.conditions[{}]", condition_type(condition));
+                        if self.claim(field, manager) {
+                            let all = self.lists.entry(key.clone()).or_default();
+                            all.push(condition.clone());
                         }
                     }
                 }
@@ -255,7 +238,7 @@ impl Merger {
                     for controller in controllers {
                         if self.claim(format!("status.{key}[{controller}]"), manager) {
                             let own = entries.iter().filter(|p| controller_name(p) == controller);
-                            let all = self.controller_entries.entry(key.clone()).or_default();
+                            let all = self.lists.entry(key.clone()).or_default();
                             all.extend(own.cloned());
                         }
                     }
@@ -287,74 +270,43 @@ impl Merger {
         }
     }
 
-    fn apply_to(&self, base: &Object) -> Result<Object, serde_json::Error> {
-        let mut object = base.clone();
+    fn apply_to(self, mut object: Object) -> Result<MergeResult, serde_json::Error> {
         if !self.annotations.is_empty() {
             let annotations = object.metadata_mut().annotations.get_or_insert_default();
-            annotations.extend(
-                self.annotations
-                    .iter()
-                    .map(|(key, value)| (key.clone(), value.clone())),
-            );
+            annotations.extend(self.annotations);
         }
-        if !self.status.is_empty()
-            || !self.conditions.is_empty()
-            || !self.controller_entries.is_empty()
-        {
-            let mut status = match base.status_json()? {
+        if !self.status.is_empty() || !self.lists.is_empty() {
+            let mut status = match object.status_json()? {
                 Value::Object(status) => status,
                 _ => Map::new(),
             };
-            status.extend(
-                self.status
-                    .iter()
-                    .map(|(key, value)| (key.clone(), value.clone())),
-            );
-            if !self.conditions.is_empty() {
-                let mut conditions = match status.remove("conditions") {
-                    Some(Value::Array(conditions)) => conditions,
-                    _ => Vec::new(),
+            status.extend(self.status);
+            for (list, entries) in self.lists {
+                let merge_key = match list.as_str() {
+                    "conditions" => condition_type,
+                    _ => controller_name,
                 };
-                let replaced = |old: &Value| {
-                    self.conditions
-                        .iter()
-                        .any(|new| condition_type(new) == condition_type(old))
-                };
-                conditions.retain(|condition| !replaced(condition));
-                conditions.extend(self.conditions.iter().cloned());
-                status.insert("conditions".to_owned(), Value::Array(conditions));
-            }
-            for (list, entries) in &self.controller_entries {
-                let mut all = match status.remove(list) {
+                let mut all = match status.remove(&list) {
                     Some(Value::Array(all)) => all,
                     _ => Vec::new(),
                 };
-                let replaced = |old: &Value| {
-                    let mut new = entries.iter();
-                    new.any(|new| controller_name(new) == controller_name(old))
-                };
-                all.retain(|entry| !replaced(entry));
-                all.extend(entries.iter().cloned());
-                status.insert(list.clone(), Value::Array(all));
+                all.retain(|old| entries.iter().all(|new| merge_key(new) != merge_key(old)));
+                all.extend(entries);
+                status.insert(list, Value::Array(all));
             }
             object.set_status_json(Value::Object(status))?;
         }
-        Ok(object)
+        let conflicts = self.conflicts;
+        Ok(MergeResult { object, conflicts })
     }
 }
 
 fn condition_type(condition: &Value) -> &str {
-    condition
-        .get("type")
-        .and_then(Value::as_str)
-        .unwrap_or_default()
+    condition["type"].as_str().unwrap_or_default()
 }
 
 fn controller_name(parent: &Value) -> &str {
-    parent
-        .get("controllerName")
-        .and_then(Value::as_str)
-        .unwrap_or_default()
+    parent["controllerName"].as_str().unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 use std::io::{self, PipeWriter};
 use std::path::PathBuf;
 
-pub use kinds::{Batch, Event};
+use kinds::Batch;
 use tokio::sync::mpsc;
 
 use crate::client::ConnectionError;

@@ -1,26 +1,25 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Writes object status: to the API server, or as one small file per object and field manager next to the manifests.
 //!
-//! Files are replaced atomically. See [`crate::overlay`] for their location and format.
+//! Files are replaced atomically. See `overlay` for their location and format.
 
 mod apply;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::fs;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use std::{fs, io};
 
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::runtime::Handle;
 
 use crate::client::{Client, RequestError};
-use crate::overlay::{
-    STATUS_DIRECTORY, StatusFile, StatusFileKey, StatusFileMetadata, object_directory,
-};
+use crate::overlay::{STATUS_DIRECTORY, StatusFile, StatusFileKey, StatusFileMetadata, file_path};
 use apply::ListType;
 use kinds::{Kind, ObjectKey, StatusPatch};
 
@@ -102,7 +101,8 @@ impl ApiBackend {
     fn write(
         &self,
         manager: &str,
-        (object, uid): (&ObjectKey, &str),
+        object: &ObjectKey,
+        uid: &str,
         patch: &StatusPatch,
     ) -> Result<WriteOutcome, RequestError> {
         let kind = object.kind;
@@ -122,7 +122,7 @@ impl ApiBackend {
             self.condition_list_types.lock().insert(kind, list);
             if resend_foreign && list == ListType::Map {
                 // The list is a map, so apply again without the other managers' entries to give up ownership of them.
-                return self.write(manager, (object, uid), &without_foreign(patch));
+                return self.write(manager, object, uid, &without_foreign(patch));
             }
         }
         Ok(applied.outcome)
@@ -141,10 +141,8 @@ impl ApiBackend {
 impl StatusWriter {
     /// Writes status files under `directory`, which holds the manifests.
     pub fn new(directory: impl AsRef<Path>, manager: &str) -> Result<Self, StatusError> {
-        Self::with_backend(
-            StatusBackend::Directory(directory.as_ref().to_owned()),
-            manager,
-        )
+        let backend = StatusBackend::Directory(directory.as_ref().to_owned());
+        Self::with_backend(backend, manager)
     }
 
     /// Writes to an API server, using the caller's runtime. Call `write` and `remove` only on a thread that may block.
@@ -178,7 +176,7 @@ impl StatusWriter {
         let root = match &self.backend {
             StatusBackend::Directory(root) => root,
             StatusBackend::Api(server) => {
-                let written = server.write(&self.manager, (object, uid), patch);
+                let written = server.write(&self.manager, object, uid, patch);
                 return with_object_context(object, written);
             }
         };
@@ -225,7 +223,7 @@ impl StatusWriter {
                 let _in_use = path.parent().map(fs::remove_dir);
                 Ok(WriteOutcome::Changed)
             }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(WriteOutcome::Unchanged),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(WriteOutcome::Unchanged),
             Err(source) => Err(StatusError::Io {
                 object: object.clone(),
                 path,
@@ -245,7 +243,7 @@ impl StatusWriter {
     ) -> Result<WriteOutcome, StatusError> {
         match (&self.backend, value) {
             (StatusBackend::Api(server), value) => {
-                let annotations = serde_json::json!({ annotation: value });
+                let annotations = json!({ annotation: value });
                 let request =
                     apply::annotate(&server.client, &self.manager, object, uid, &annotations);
                 let result = server.runtime.block_on(async {
@@ -298,10 +296,8 @@ impl StatusWriter {
     }
 
     fn path(&self, root: &Path, object: &ObjectKey) -> Result<PathBuf, StatusError> {
-        for part in [
-            object.name.as_str(),
-            object.namespace.as_deref().unwrap_or("_"),
-        ] {
+        let namespace = object.namespace.as_deref().unwrap_or("_");
+        for part in [object.name.as_str(), namespace] {
             if part.is_empty()
                 || part.len() > 253
                 || part.starts_with('.')
@@ -313,9 +309,7 @@ impl StatusWriter {
                 });
             }
         }
-        Ok(root
-            .join(object_directory(object))
-            .join(format!("{}.json", self.manager)))
+        Ok(root.join(file_path(object, &self.manager)))
     }
 }
 
@@ -345,15 +339,9 @@ fn with_foreign(kind: Kind, patch: &StatusPatch) -> Cow<'_, StatusPatch> {
 
 fn list_names(root: &Path, directory: &Path) -> Result<Vec<std::ffi::OsString>, StatusError> {
     let path = root.join(directory);
-    match fs::read_dir(&path)
-        .and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect())
-    {
-        Err(error)
-            if matches!(
-                error.kind(),
-                io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
-            ) =>
-        {
+    let names = |entries: fs::ReadDir| entries.map(|entry| Ok(entry?.file_name())).collect();
+    match fs::read_dir(&path).and_then(names) {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
             Ok(Vec::new())
         }
         result => result.map_err(|source| StatusError::List { path, source }),
@@ -379,12 +367,8 @@ fn write_atomically(path: &Path, text: &[u8]) -> io::Result<()> {
     let temporary = directory.join(format!(".{name}.{}.{serial}", std::process::id()));
     // Another writer may remove the directory while it is empty, even while it is being created.
     const MAX_ATTEMPTS: usize = 100;
-    let vanished = |error: &io::Error| {
-        matches!(
-            error.kind(),
-            io::ErrorKind::NotFound | io::ErrorKind::AlreadyExists
-        )
-    };
+    let vanished =
+        |error: &io::Error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::AlreadyExists);
     let mut attempt = 1;
     loop {
         match fs::create_dir_all(directory).and_then(|()| fs::write(&temporary, text)) {

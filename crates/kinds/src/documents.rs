@@ -84,14 +84,10 @@ impl Document {
         for item in parse::parse(&self.value.to_string(), Format::Json) {
             match item {
                 ParsedItem::Object { object, .. } => typed = Some(object),
-                ParsedItem::Finding(finding) => problems.push(Problem {
-                    severity: finding.severity,
-                    file: self.file.clone(),
-                    line: self.line(finding.field.as_deref().unwrap_or_default()),
-                    object: finding.object,
-                    field: finding.field,
-                    reason: finding.reason,
-                }),
+                ParsedItem::Finding(finding) => {
+                    let line = self.line(finding.field.as_deref().unwrap_or_default());
+                    problems.push(finding.to_problem(&self.file, line));
+                }
             }
         }
         (typed, problems)
@@ -112,12 +108,9 @@ impl Document {
             }
         };
         let problem = |(severity, field, reason): (_, Option<String>, _)| Problem {
-            severity,
-            file: self.file.clone(),
             line: self.line(field.as_deref().unwrap_or_default()),
-            object: None,
             field,
-            reason,
+            ..Problem::new(severity, &self.file, reason)
         };
         errors.into_iter().map(problem).collect()
     }
@@ -287,14 +280,8 @@ impl Documents {
     }
 
     fn reject(&mut self, file: &Path, line: Option<u32>, reason: String) {
-        self.problems.push(Problem {
-            severity: Severity::Error,
-            file: file.to_owned(),
-            line,
-            object: None,
-            field: None,
-            reason,
-        });
+        let problem = Problem::new(Severity::Error, file, reason);
+        self.problems.push(Problem { line, ..problem });
     }
 }
 

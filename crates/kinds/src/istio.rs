@@ -10,16 +10,7 @@ pub mod virtual_service;
 
 pub use destination_rule::DestinationRule;
 pub use extension::{JwtRule, RequestAuthentication, Telemetry, WasmPlugin};
-pub use policy::{
-    Action, AuthorizationPolicy, AuthorizationPolicySpec, MtlsMode, MutualTls, Operation,
-    PeerAuthentication, PeerAuthenticationSpec, PolicyStatus, Rule, RuleCondition, RuleFrom,
-    RuleTo, Selector, Source, TargetReference,
-};
-pub use service_entry::{
-    AddressFamily, Location, Port, Resolution, ServiceEntry, ServiceEntryAddress, ServiceEntrySpec,
-    ServiceEntryStatus, WorkloadEntry, WorkloadEntrySpec, WorkloadEntryStatus, WorkloadSelector,
-};
-pub use unsupported::{
-    EnvoyFilter, IstioGateway, ProxyConfig, Sidecar, TrafficExtension, WorkloadGroup,
-};
+pub use policy::*;
+pub use service_entry::*;
+pub use unsupported::*;
 pub use virtual_service::VirtualService;

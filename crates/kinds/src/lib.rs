@@ -7,6 +7,7 @@
 //! | modules | job |
 //! |---|---|
 //! | `kubernetes`, `gateway_api`, `istio` | the API types, all exported from the crate root |
+//! | `open_enum`, `defect` | how those types keep unknown values, and record what was dropped |
 //! | `object`, `packed` | the table of kinds, keys, and an object of any kind, typed or compact |
 //! | `event`, [`problem`], `status_patch` | what a source publishes, and what a controller writes back |
 //! | `tree`, [`parse`] | YAML and JSON to a tree with line numbers, and the tree to objects |

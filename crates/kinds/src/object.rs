@@ -71,9 +71,6 @@ pub enum Scope {
 pub trait Resource:
     Clone + PartialEq + Serialize + for<'de> Deserialize<'de> + Send + Sync + 'static
 {
-    const KIND: Kind;
-
-    fn metadata(&self) -> &ObjectMeta;
     fn metadata_mut(&mut self) -> &mut ObjectMeta;
     /// Wraps the object for transport in an event.
     fn into_object(self) -> Object;
@@ -211,12 +208,6 @@ macro_rules! objects {
 
         $(
             impl Resource for $kind {
-                const KIND: Kind = Kind::$kind;
-
-                fn metadata(&self) -> &ObjectMeta {
-                    &self.metadata
-                }
-
                 fn metadata_mut(&mut self) -> &mut ObjectMeta {
                     &mut self.metadata
                 }
@@ -330,6 +321,11 @@ impl Kind {
         kinds.find(|kind| kind.group() == group && kind.as_str().split('.').next() == Some(name))
     }
 
+    /// The kind in [`Self::ALL`] with this name.
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|kind| kind.as_str() == name)
+    }
+
     /// Whether it is one of [`Self::ADVISORY`].
     pub fn is_advisory(self) -> bool {
         Self::ADVISORY.contains(&self)
@@ -374,18 +370,14 @@ impl Kind {
 }
 
 impl Object {
-    /// Whether both point to the same allocation.
-    pub(crate) fn ptr_eq(&self, other: &Self) -> bool {
-        self.address() == other.address()
-    }
-
     /// Serializes the object to deterministic JSON. Some kinds omit `apiVersion` and `kind`.
     pub fn to_json(&self) -> Vec<u8> {
         with_object!(self, object => serde_json::to_vec(object.as_ref()))
             .expect("broken invariant: a Kubernetes object can be written as JSON")
     }
 
-    fn address(&self) -> usize {
+    /// The address of the shared allocation.
+    pub(crate) fn address(&self) -> usize {
         with_object!(self, object => Arc::as_ptr(object).addr())
     }
 }

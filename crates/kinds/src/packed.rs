@@ -61,22 +61,17 @@ impl PackedObject {
     }
 
     pub fn fingerprint(&self) -> Fingerprint {
-        Fingerprint::of(&self.json())
+        let json = self.json();
+        Fingerprint(xxh64(&json, 1), xxh64(&json, 2))
     }
 
     /// Whether both point to the same allocation.
     pub fn ptr_eq(&self, other: &Self) -> bool {
         match (&self.0, &other.0) {
             (Repr::Json { json: a, .. }, Repr::Json { json: b, .. }) => Arc::ptr_eq(a, b),
-            (Repr::Decoded(a), Repr::Decoded(b)) => a.ptr_eq(b),
+            (Repr::Decoded(a), Repr::Decoded(b)) => a.address() == b.address(),
             _ => false,
         }
-    }
-}
-
-impl Fingerprint {
-    fn of(json: &[u8]) -> Self {
-        Self(xxh64(json, 1), xxh64(json, 2))
     }
 }
 

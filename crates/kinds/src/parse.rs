@@ -11,17 +11,20 @@ mod names;
 mod normalize;
 mod repair;
 
+use std::path::Path;
+
 use serde::de::{DeserializeOwned, IgnoredAny};
 
 use crate::defect::{Defect, Loss};
 use crate::object::{Kind, Object, ObjectKey, with_type};
 use crate::packed::PackedObject;
-use crate::problem::Severity;
+use crate::problem::{Problem, Severity};
 use crate::tree::{self, DecodeError, Documents, Node, Step, SyntaxError, Value, decode};
 
 pub use crate::tree::MAX_COPIED_BYTES;
 pub use embedded::check_yaml;
 pub use encoding::{decode_text, detect_format, format_by_extension};
+use known::KindSupport;
 use names::key_of;
 pub use names::{check_label, check_subdomain};
 use normalize::read_typed;
@@ -57,6 +60,39 @@ pub struct Finding {
     pub impact: SecurityImpact,
 }
 
+impl Finding {
+    /// A finding without an object, a field or a security impact.
+    fn new(severity: Severity, line: Option<u32>, reason: String) -> Self {
+        Self {
+            severity,
+            line,
+            object: None,
+            field: None,
+            reason,
+            impact: SecurityImpact::None,
+        }
+    }
+
+    /// The finding as a problem at this line of a file.
+    pub fn to_problem(&self, file: impl AsRef<Path>, line: Option<u32>) -> Problem {
+        Problem {
+            line,
+            object: self.object.clone(),
+            field: self.field.clone(),
+            ..Problem::new(self.severity, file.as_ref(), self.reason.clone())
+        }
+    }
+}
+
+impl From<DecodeError> for Finding {
+    fn from(error: DecodeError) -> Self {
+        Self {
+            field: error.field(),
+            ..Self::new(Severity::Error, None, error.reason)
+        }
+    }
+}
+
 /// What the mesh would fail to enforce if the invalid text were dropped.
 #[derive(Clone, Debug, PartialEq)]
 pub enum SecurityImpact {
@@ -69,7 +105,7 @@ pub enum SecurityImpact {
 }
 
 impl SecurityImpact {
-    fn assess(node: &Node<'_>, kind: Kind, failure: &FieldError) -> Self {
+    fn assess(node: &Node<'_>, kind: Kind, failure: &DecodeError) -> Self {
         if !kind.is_security() {
             return Self::None;
         }
@@ -80,7 +116,7 @@ impl SecurityImpact {
         };
         if let Some(defects) = placeholder.defects_mut() {
             defects.push(Defect {
-                field: failure.field.clone().unwrap_or_else(|| "spec".to_owned()),
+                field: failure.field().unwrap_or_else(|| "spec".to_owned()),
                 reason: failure.reason.clone(),
                 loss: Loss::Spec,
             });
@@ -195,12 +231,8 @@ pub fn parse_with_budget(text: &str, format: Format, alias_budget: &mut usize) -
             }
         }
         Err(SyntaxError { line, reason }) => reader.items.push(ParsedItem::Finding(Finding {
-            severity: Severity::Error,
-            line,
-            object: None,
-            field: None,
-            reason,
             impact: SecurityImpact::Unknown,
+            ..Finding::new(Severity::Error, line, reason)
         })),
     }
     reader.items
@@ -219,8 +251,7 @@ pub fn read_object(kind: Kind, json: &str) -> Result<Object, String> {
 
 /// Parses the JSON of one object from the API server as `kind`, ignoring its own `apiVersion` and `kind` fields.
 pub fn object(kind: Kind, json: &str) -> Result<Object, Box<Finding>> {
-    let node = json_tree(json)?;
-    decode_object(kind, &node)
+    decode_object(kind, &json_tree(json)?)
 }
 
 /// Like [`object`], but parses only the metadata.
@@ -237,18 +268,12 @@ pub fn partial_object<P: DeserializeOwned>(
     json: &str,
 ) -> Result<P, (Option<u32>, Option<String>, String)> {
     let node = tree::from_json(json).map_err(|error| (error.line, None, error.reason))?;
-    let part = decode(&node).and_then(|part| check_type(kind, &node).map(|()| part));
+    let check_type = || with_type!(kind, T => decode::<T>(&node).map(drop));
+    let part = decode(&node).and_then(|part| check_type().map(|()| part));
     part.map_err(|error| {
-        (
-            tree::json_line(json, &error.path()),
-            error.field(),
-            error.reason,
-        )
+        let line = tree::json_line(json, &error.path);
+        (line, error.field(), error.reason)
     })
-}
-
-fn check_type(kind: Kind, node: &Node<'_>) -> Result<(), DecodeError> {
-    with_type!(kind, T => decode::<T>(node).map(drop))
 }
 
 /// A copy of the mapping with only these keys.
@@ -271,42 +296,22 @@ fn read(node: &Node<'_>, key: &ObjectKey) -> Result<(Object, Vec<Defect>), Decod
 
 /// Extracts the key from the JSON of one object.
 pub fn key(kind: Kind, json: &str) -> Result<ObjectKey, Box<Finding>> {
-    let node = json_tree(json)?;
-    key_of(&node, kind).map_err(|failure| finding(None, failure))
+    key_of(&json_tree(json)?, kind).map_err(|error| Box::new(error.into()))
 }
 
 fn json_tree(json: &str) -> Result<Node<'_>, Box<Finding>> {
-    tree::from_json(json).map_err(|error| {
-        let failure = FieldError {
-            line: 0,
-            path: Vec::new(),
-            field: None,
-            reason: error.reason,
-        };
-        finding(None, failure)
-    })
+    tree::from_json(json).map_err(|error| Finding::new(Severity::Error, None, error.reason).into())
 }
 
 fn decode_object(kind: Kind, node: &Node<'_>) -> Result<Object, Box<Finding>> {
-    let key = key_of(node, kind).map_err(|failure| finding(None, failure))?;
+    let key = key_of(node, kind).map_err(Finding::from)?;
     // The API server validates the other kinds itself, so their unknown keys are fields of a later version.
     read(node, &key).map(|(object, _)| object).map_err(|error| {
-        let failure = error.into();
-        let impact = SecurityImpact::assess(node, kind, &failure);
-        let mut finding = finding(Some(key), failure);
-        finding.impact = impact;
-        finding
-    })
-}
-
-fn finding(object: Option<ObjectKey>, failure: FieldError) -> Box<Finding> {
-    Box::new(Finding {
-        severity: Severity::Error,
-        line: None,
-        object,
-        field: failure.field,
-        reason: failure.reason,
-        impact: SecurityImpact::None,
+        Box::new(Finding {
+            object: Some(key),
+            impact: SecurityImpact::assess(node, kind, &error),
+            ..error.into()
+        })
     })
 }
 
@@ -329,39 +334,6 @@ struct DocumentReader<'t> {
 
 const MAX_LINE_LOOKUPS: usize = 20;
 
-/// An error that is not yet attributed to an object.
-struct FieldError {
-    line: u32,
-    path: Vec<Step>,
-    field: Option<String>,
-    reason: String,
-}
-
-impl FieldError {
-    fn new(node: &Node<'_>, fields: &[&str], reason: impl Into<String>) -> Self {
-        Self {
-            line: node.line,
-            path: fields
-                .iter()
-                .map(|field| Step::Field((*field).to_owned()))
-                .collect(),
-            field: Some(fields.join(".")).filter(|field| !field.is_empty()),
-            reason: reason.into(),
-        }
-    }
-}
-
-impl From<DecodeError> for FieldError {
-    fn from(error: DecodeError) -> Self {
-        Self {
-            line: error.line,
-            path: error.path(),
-            field: error.field(),
-            reason: error.reason,
-        }
-    }
-}
-
 impl DocumentReader<'_> {
     /// Reads an object or a list of objects. `path` is the node's position in the document.
     fn read(&mut self, node: &Node<'_>, path: &mut Vec<Step>, defaults: ListDefaults<'_>) {
@@ -370,21 +342,18 @@ impl DocumentReader<'_> {
             Err(failure) => return self.report_error(path, None, failure, SecurityImpact::Unknown),
         };
         if let Some(items) = list_items(node, kind_name) {
-            return self.read_list(
-                items,
-                path,
-                ListDefaults {
-                    api_version: Some(api_version).filter(|_| kind_name != "List"),
-                    kind: kind_name
-                        .strip_suffix("List")
-                        .filter(|kind| !kind.is_empty()),
-                },
-            );
+            let defaults = ListDefaults {
+                api_version: Some(api_version).filter(|_| kind_name != "List"),
+                kind: kind_name
+                    .strip_suffix("List")
+                    .filter(|kind| !kind.is_empty()),
+            };
+            return self.read_list(items, path, defaults);
         }
         match known::classify(api_version, kind_name) {
-            known::KindSupport::Supported(kind) => self.read_supported(node, path, kind),
-            known::KindSupport::Ignored => {}
-            known::KindSupport::UnknownVersion(kind) => {
+            KindSupport::Supported(kind) => self.read_supported(node, path, kind),
+            KindSupport::Ignored => {}
+            KindSupport::UnknownVersion(kind) => {
                 let reason = format!(
                     "version {api_version} of {kind_name} is not supported; supported versions are {}",
                     kind.versions().join(", ")
@@ -393,39 +362,29 @@ impl DocumentReader<'_> {
                     group if group == kind.group() => reason,
                     _ => format!("{reason} of group {}", kind.group()),
                 };
-                self.reject(
-                    node,
-                    path,
-                    kind,
-                    FieldError::new(node, &["apiVersion"], reason),
-                );
+                let failure = DecodeError::at(node, &["apiVersion"], reason);
+                self.reject(node, path, kind, failure);
             }
-            known::KindSupport::UnknownSecurityKind => {
+            KindSupport::UnknownSecurityKind => {
                 let reason = format!("{kind_name} is not a kind of {api_version}");
-                let failure = FieldError::new(node, &["kind"], reason);
+                let failure = DecodeError::at(node, &["kind"], reason);
                 self.report_error(path, None, failure, SecurityImpact::Unknown);
             }
-            known::KindSupport::UnknownKind => {
-                let line = self.line(node, path);
-                self.items.push(ParsedItem::Finding(Finding {
-                    severity: Severity::Info,
-                    line,
-                    object: None,
-                    field: None,
-                    reason: format!("ignored: kind {kind_name} of {api_version} is not known"),
-                    impact: SecurityImpact::None,
-                }));
+            KindSupport::UnknownKind => {
+                let reason = format!("ignored: kind {kind_name} of {api_version} is not known");
+                let finding = Finding::new(Severity::Info, self.line(node, path), reason);
+                self.items.push(ParsedItem::Finding(finding));
             }
         }
     }
 
     fn read_supported(&mut self, node: &Node<'_>, path: &[Step], kind: Kind) {
         let read = match &self.over_budget {
-            Some(error) => Err(FieldError {
+            Some(error) => Err(DecodeError {
                 line: error.line.unwrap_or(0),
-                ..FieldError::new(node, &[], &error.reason)
+                ..DecodeError::at(node, &[], &error.reason)
             }),
-            None => key_of(node, kind).and_then(|key| Ok(read(node, &key)?)),
+            None => key_of(node, kind).and_then(|key| read(node, &key)),
         };
         let (object, defects) = match read {
             Ok(read) => read,
@@ -434,18 +393,15 @@ impl DocumentReader<'_> {
         let line = self.line(node, path);
         self.items.extend(defects.into_iter().map(|defect| {
             ParsedItem::Finding(Finding {
-                severity: Severity::Warning,
-                line,
                 object: Some(object.key()),
                 field: Some(defect.field),
-                reason: defect.reason,
-                impact: SecurityImpact::None,
+                ..Finding::new(Severity::Warning, line, defect.reason)
             })
         }));
         self.items.push(ParsedItem::Object { line, object });
     }
 
-    fn reject(&mut self, node: &Node<'_>, path: &[Step], kind: Kind, failure: FieldError) {
+    fn reject(&mut self, node: &Node<'_>, path: &[Step], kind: Kind, failure: DecodeError) {
         let impact = SecurityImpact::assess(node, kind, &failure);
         self.report_error(path, key_of(node, kind).ok(), failure, impact);
     }
@@ -464,7 +420,7 @@ impl DocumentReader<'_> {
         &mut self,
         path: &[Step],
         object: Option<ObjectKey>,
-        failure: FieldError,
+        failure: DecodeError,
         impact: SecurityImpact,
     ) {
         let line = match self.format {
@@ -478,12 +434,10 @@ impl DocumentReader<'_> {
             }
         };
         self.items.push(ParsedItem::Finding(Finding {
-            severity: Severity::Error,
             line,
             object,
-            field: failure.field,
-            reason: failure.reason,
             impact,
+            ..failure.into()
         }));
     }
 
@@ -501,26 +455,19 @@ impl DocumentReader<'_> {
 fn type_of<'n>(
     node: &'n Node<'_>,
     defaults: ListDefaults<'n>,
-) -> Result<(&'n str, &'n str), FieldError> {
+) -> Result<(&'n str, &'n str), DecodeError> {
     if !matches!(node.value, Value::Mapping(_)) {
-        return Err(FieldError::new(
-            node,
-            &[],
-            "expected an object with apiVersion, kind and metadata",
-        ));
+        let reason = "expected an object with apiVersion, kind and metadata";
+        return Err(DecodeError::at(node, &[], reason));
     }
-    let text = |field: &'static str, defaults: Option<&'n str>| match (node.field(field), defaults)
-    {
-        (Some(value), _) => value
+    let text = |field, default: Option<&'n str>| match node.field(field) {
+        Some(value) => value
             .text()
-            .ok_or_else(|| FieldError::new(value, &[field], "expected a string")),
-        (None, Some(defaults)) => Ok(defaults),
-        (None, None) => Err(FieldError::new(node, &[field], "is required")),
+            .ok_or_else(|| DecodeError::at(value, &[field], "expected a string")),
+        None => default.ok_or_else(|| DecodeError::at(node, &[field], "is required")),
     };
-    Ok((
-        text("apiVersion", defaults.api_version)?,
-        text("kind", defaults.kind)?,
-    ))
+    let api_version = text("apiVersion", defaults.api_version)?;
+    Ok((api_version, text("kind", defaults.kind)?))
 }
 
 /// The items, if the kind is `List` or a known kind with the suffix `List`.

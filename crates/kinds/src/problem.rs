@@ -31,6 +31,20 @@ pub struct Problem {
     pub reason: String,
 }
 
+impl Problem {
+    /// A problem without a line, an object or a field.
+    pub fn new(severity: Severity, file: impl Into<PathBuf>, reason: String) -> Self {
+        Self {
+            severity,
+            file: file.into(),
+            line: None,
+            object: None,
+            field: None,
+            reason,
+        }
+    }
+}
+
 /// Problems beyond these are counted, not listed.
 pub const MAX_LISTED: usize = 1000;
 
@@ -40,14 +54,8 @@ pub fn sort_and_truncate(mut problems: Vec<Problem>) -> Vec<Problem> {
     if problems.len() > MAX_LISTED {
         let more = problems.len() - MAX_LISTED;
         problems.truncate(MAX_LISTED);
-        problems.push(Problem {
-            severity: Severity::Error,
-            file: PathBuf::new(),
-            line: None,
-            object: None,
-            field: None,
-            reason: format!("{more} more problems are not listed"),
-        });
+        let reason = format!("{more} more problems are not listed");
+        problems.push(Problem::new(Severity::Error, "", reason));
     }
     problems
 }

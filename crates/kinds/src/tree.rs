@@ -47,8 +47,10 @@ pub(crate) enum Value<'i> {
     /// An unquoted scalar such as `yes`: text, except in a field of the type that [`typed_scalar`] gives it.
     Ambiguous(Cow<'i, str>),
     Sequence(Vec<Node<'i>>),
-    Mapping(Vec<(Cow<'i, str>, Node<'i>)>),
+    Mapping(Entries<'i>),
 }
+
+type Entries<'i> = Vec<(Cow<'i, str>, Node<'i>)>;
 
 impl<'i> Node<'i> {
     pub(crate) fn field(&self, name: &str) -> Option<&Self> {
@@ -107,6 +109,10 @@ impl SyntaxError {
             line: Some(line),
             reason: reason.into(),
         }
+    }
+
+    fn too_deep(line: u32) -> Self {
+        Self::new(line, format!("nested more than {MAX_DEPTH} levels deep"))
     }
 }
 
@@ -169,7 +175,7 @@ struct OpenCollection<'i> {
 enum Content<'i> {
     Sequence(Vec<Node<'i>>),
     Mapping {
-        entries: Vec<(Cow<'i, str>, Node<'i>)>,
+        entries: Entries<'i>,
         /// Each with the number of entries that precede it.
         merges: Vec<(usize, Node<'i>)>,
         key: Option<Key<'i>>,
@@ -212,10 +218,7 @@ impl<'i> TreeBuilder<'i, '_> {
 
     fn start(&mut self, line: u32, anchor: usize, content: Content<'i>) -> Result<(), SyntaxError> {
         if self.open.len() == MAX_DEPTH {
-            return Err(SyntaxError::new(
-                line,
-                format!("nested more than {MAX_DEPTH} levels deep"),
-            ));
+            return Err(SyntaxError::too_deep(line));
         }
         self.open.push(OpenCollection {
             line,
@@ -226,15 +229,11 @@ impl<'i> TreeBuilder<'i, '_> {
     }
 
     fn end(&mut self) -> Result<(), SyntaxError> {
-        let Some(OpenCollection {
-            line,
-            anchor,
-            content,
-        }) = self.open.pop()
-        else {
+        let Some(open) = self.open.pop() else {
             return Ok(());
         };
-        let value = match content {
+        let (line, anchor) = (open.line, open.anchor);
+        let value = match open.content {
             Content::Sequence(items) => Value::Sequence(items),
             Content::Mapping {
                 entries, merges, ..
@@ -260,10 +259,7 @@ impl<'i> TreeBuilder<'i, '_> {
             return Err(SyntaxError::new(line, "recursive alias"));
         };
         if self.open.len() + depth(&node) > MAX_DEPTH {
-            return Err(SyntaxError::new(
-                line,
-                format!("nested more than {MAX_DEPTH} levels deep"),
-            ));
+            return Err(SyntaxError::too_deep(line));
         }
         self.attach(node, 0)
     }
@@ -292,12 +288,10 @@ impl<'i> TreeBuilder<'i, '_> {
         line: u32,
     ) -> Result<(), SyntaxError> {
         // A mapping key is always a string; only a plain << is special.
-        if let Some(OpenCollection {
-            content: Content::Mapping {
+        if let Some(open) = self.open.last_mut()
+            && let Content::Mapping {
                 key: key @ None, ..
-            },
-            ..
-        }) = self.open.last_mut()
+            } = &mut open.content
         {
             let merge = text == "<<" && style == ScalarStyle::Plain;
             let anchored = (anchor != 0).then(|| Value::Text(text.clone()));
@@ -309,10 +303,8 @@ impl<'i> TreeBuilder<'i, '_> {
         }
         let value = match tag {
             Some(tag) if tag.is_custom() => {
-                return Err(SyntaxError::new(
-                    line,
-                    format!("unknown tag {}", tag.original()),
-                ));
+                let reason = format!("unknown tag {}", tag.original());
+                return Err(SyntaxError::new(line, reason));
             }
             Some(tag) if tag.is_yaml_core_schema_tag("str") => Value::Text(text),
             Some(tag)
@@ -355,17 +347,12 @@ impl<'i> TreeBuilder<'i, '_> {
 }
 
 fn depth(node: &Node<'_>) -> usize {
-    match &node.value {
-        Value::Sequence(items) => 1 + items.iter().map(depth).max().unwrap_or(0),
-        Value::Mapping(entries) => {
-            1 + entries
-                .iter()
-                .map(|(_, node)| depth(node))
-                .max()
-                .unwrap_or(0)
-        }
-        _ => 0,
-    }
+    let deepest_child = match &node.value {
+        Value::Sequence(items) => items.iter().map(depth).max(),
+        Value::Mapping(entries) => entries.iter().map(|(_, node)| depth(node)).max(),
+        _ => return 0,
+    };
+    1 + deepest_child.unwrap_or(0)
 }
 
 fn reject_duplicates(entries: &[(Cow<'_, str>, Node<'_>)]) -> Result<(), SyntaxError> {
@@ -378,8 +365,6 @@ fn reject_duplicates(entries: &[(Cow<'_, str>, Node<'_>)]) -> Result<(), SyntaxE
         )),
     }
 }
-
-type Entries<'i> = Vec<(Cow<'i, str>, Node<'i>)>;
 
 /// Applies merge keys as kubectl does: later entries win, and a `<<` overrides the entries before it.
 fn merged<'i>(
@@ -402,17 +387,13 @@ fn merged<'i>(
 }
 
 fn merge_into<'i>(
-    entries: &mut Vec<(Cow<'i, str>, Node<'i>)>,
+    entries: &mut Entries<'i>,
     keys: &mut HashSet<Cow<'i, str>>,
     from: Node<'i>,
 ) -> Result<(), SyntaxError> {
     match from.value {
-        Value::Mapping(source_entries) => {
-            for (key, node) in source_entries {
-                if keys.insert(key.clone()) {
-                    entries.push((key, node));
-                }
-            }
+        Value::Mapping(new) => {
+            entries.extend(new.into_iter().filter(|(key, _)| keys.insert(key.clone())));
             Ok(())
         }
         Value::Sequence(mappings) => mappings
@@ -455,11 +436,8 @@ fn integer(text: &str) -> Option<i64> {
         .find_map(|(prefix, radix)| Some((radix, unsigned.strip_prefix(prefix)?)))
         .unwrap_or((10, unsigned));
     let magnitude = i64::try_from(u64::from_str_radix(digits, radix).ok()?).ok()?;
-    Some(if text.starts_with('-') {
-        -magnitude
-    } else {
-        magnitude
-    })
+    let sign = if text.starts_with('-') { -1 } else { 1 };
+    Some(sign * magnitude)
 }
 
 fn number(text: &str) -> Option<Value<'static>> {

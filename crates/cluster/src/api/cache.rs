@@ -6,7 +6,6 @@
 //! with no valid version is published as a placeholder.
 
 use std::collections::{BTreeMap, HashMap};
-use std::path::PathBuf;
 
 use kinds::parse::{Finding, SecurityImpact};
 use kinds::problem::{self, Problem, Severity};
@@ -59,11 +58,9 @@ struct CachedObject {
 
 impl ObjectCache {
     pub(crate) fn new(kinds: impl IntoIterator<Item = Kind>) -> Self {
+        let kinds = kinds.into_iter().map(|kind| (kind, KindCache::default()));
         Self {
-            kinds: kinds
-                .into_iter()
-                .map(|kind| (kind, KindCache::default()))
-                .collect(),
+            kinds: kinds.collect(),
             ..Self::default()
         }
     }
@@ -83,9 +80,8 @@ impl ObjectCache {
                 match kind_problem {
                     None => self.kind_problems.remove(&kind),
                     Some((severity, reason)) => {
-                        let reason = format!("{kind}: {reason}");
-                        self.kind_problems
-                            .insert(kind, problem(severity, None, None, reason))
+                        let problem = Problem::new(severity, "", format!("{kind}: {reason}"));
+                        self.kind_problems.insert(kind, problem)
                     }
                 };
             }
@@ -110,9 +106,7 @@ impl ObjectCache {
     }
 
     fn on_applied(&mut self, key: ObjectKey, object: PackedObject) {
-        if self.invalid.remove(&key).is_some() {
-            self.problems_dirty = true;
-        }
+        self.problems_dirty |= self.invalid.remove(&key).is_some();
         let fingerprint = Some(object.fingerprint());
         let cached = self.mark_seen(&key);
         if cached.last_valid != fingerprint {
@@ -123,29 +117,19 @@ impl ObjectCache {
 
     fn on_invalid(&mut self, kind: Kind, finding: Finding) {
         self.problems_dirty = true;
-        let Finding {
-            severity,
-            object,
-            field,
-            reason,
-            impact: exposure,
-            ..
-        } = finding;
-        match object {
-            Some(key) => {
-                if self.mark_seen(&key).last_valid.is_none()
-                    && let SecurityImpact::Policy(placeholder) = exposure
-                {
-                    self.pending.insert(key.clone(), Some(placeholder));
-                }
-                let problem = problem(severity, Some(key.clone()), field, reason);
-                self.invalid.insert(key, problem);
-            }
+        let problem = finding.to_problem("", None);
+        let Some(key) = finding.object else {
             // Not expected: the server stores no object without a name.
-            None => {
-                tracing::warn!(%kind, field, reason, "ignoring object without a valid name")
-            }
+            let Finding { field, reason, .. } = finding;
+            tracing::warn!(%kind, field, reason, "ignoring object without a valid name");
+            return;
+        };
+        if self.mark_seen(&key).last_valid.is_none()
+            && let SecurityImpact::Policy(placeholder) = finding.impact
+        {
+            self.pending.insert(key.clone(), Some(placeholder));
         }
+        self.invalid.insert(key, problem);
     }
 
     fn mark_seen(&mut self, key: &ObjectKey) -> &mut CachedObject {
@@ -164,9 +148,7 @@ impl ObjectCache {
     }
 
     fn on_deleted(&mut self, key: ObjectKey, cached: Option<CachedObject>) {
-        if self.invalid.remove(&key).is_some() {
-            self.problems_dirty = true;
-        }
+        self.problems_dirty |= self.invalid.remove(&key).is_some();
         match cached {
             Some(cached) if cached.published => {
                 self.pending.insert(key, None);
@@ -219,22 +201,6 @@ impl ObjectCache {
             problems,
             incomplete: false,
         })
-    }
-}
-
-fn problem(
-    severity: Severity,
-    object: Option<ObjectKey>,
-    field: Option<String>,
-    reason: String,
-) -> Problem {
-    Problem {
-        severity,
-        file: PathBuf::new(),
-        line: None,
-        object,
-        field,
-        reason,
     }
 }
 

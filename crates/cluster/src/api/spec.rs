@@ -97,13 +97,8 @@ pub(crate) fn crd_path(kind: Kind) -> Option<String> {
         kind.group(),
         "" | "apps" | "autoscaling" | "discovery.k8s.io" | "networking.k8s.io" | "policy"
     );
-    (!built_in).then(|| {
-        format!(
-            "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/{}.{}",
-            kind.plural(),
-            kind.group()
-        )
-    })
+    const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+    (!built_in).then(|| format!("{CRDS}/{}.{}", kind.plural(), kind.group()))
 }
 
 fn percent_encode(text: &str) -> String {

@@ -293,10 +293,7 @@ fn serves(kind: Kind, text: &[u8]) -> Result<bool, RequestError> {
         name: String,
     }
     let list: Resources = serde_json::from_slice(text).map_err(RequestError::malformed)?;
-    Ok(list
-        .resources
-        .iter()
-        .any(|resource| resource.name == kind.plural()))
+    Ok(list.resources.iter().any(|r| r.name == kind.plural()))
 }
 
 #[cfg(test)]

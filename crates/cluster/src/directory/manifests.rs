@@ -23,7 +23,7 @@ use crate::overlay::{self, STATUS_DIRECTORY, StatusFileKey, StatusFiles};
 use kinds::problem::{self, Problem, Severity};
 use kinds::{Batch, Events, Fingerprint, ObjectKey, PackedObject};
 
-use file::{Definition, ManifestFile, location};
+use file::{ManifestFile, duplicate_problem};
 use kinds::parse::decode_text;
 use snapshot::Precedence;
 pub(crate) use snapshot::SnapshotStore;
@@ -108,50 +108,33 @@ impl ManifestStore {
 
     /// The known files under a directory; all files for an empty path.
     pub(crate) fn files_under(&self, directory: &Path) -> Vec<PathBuf> {
-        let is_under = |path: &PathBuf| path.starts_with(directory);
-        let manifests = self
-            .files
-            .range::<Path, _>((Bound::Included(directory), Bound::Unbounded));
+        let from_directory = (Bound::Included(directory), Bound::Unbounded);
+        let manifests = self.files.range::<Path, _>(from_directory);
         let mut paths: Vec<PathBuf> = manifests
-            .map(|(path, _)| path)
+            .map(|(path, _)| path.to_path_buf())
             .take_while(|path| path.starts_with(directory))
-            .map(|path| path.to_path_buf())
             .collect();
         if directory.as_os_str().is_empty() || directory.starts_with(STATUS_DIRECTORY) {
-            paths.extend(
-                self.status_problems
-                    .keys()
-                    .filter(|path| is_under(path))
-                    .cloned(),
-            );
+            let invalid = self.status_problems.keys();
+            paths.extend(invalid.filter(|path| path.starts_with(directory)).cloned());
             // An object's status directory is created and deleted with the object, so avoid scanning all objects for
             // it.
             match StatusFileKey::from_path(&directory.join("any.json")) {
                 Ok(StatusFileKey { object, .. }) => paths.extend(self.status_paths(&object)),
-                Err(_) => paths.extend(
-                    self.status_files
-                        .keys()
-                        .flat_map(|key| self.status_paths(key))
-                        .filter(is_under),
-                ),
+                Err(_) => {
+                    let objects = self.status_files.keys();
+                    let all = objects.flat_map(|key| self.status_paths(key));
+                    paths.extend(all.filter(|path| path.starts_with(directory)));
+                }
             }
         }
         paths
     }
 
     fn status_paths(&self, object: &ObjectKey) -> impl Iterator<Item = PathBuf> {
-        let managers = self
-            .status_files
-            .get(object)
-            .into_iter()
-            .flat_map(StatusFiles::managers);
-        managers.map(|manager| {
-            StatusFileKey {
-                object: object.clone(),
-                manager: manager.to_owned(),
-            }
-            .path()
-        })
+        let files = self.status_files.get(object).into_iter();
+        let managers = files.flat_map(StatusFiles::managers);
+        managers.map(|manager| overlay::file_path(object, manager))
     }
 
     /// Replaces the problems of the directory itself.
@@ -166,11 +149,9 @@ impl ManifestStore {
 
     /// Whether the file could not be read or parsed.
     pub(crate) fn has_problems(&self, path: &Path) -> bool {
+        let file = self.files.get(path);
         self.status_problems.contains_key(path)
-            || self
-                .files
-                .get(path)
-                .is_some_and(|file| !file.problems.is_empty())
+            || file.is_some_and(|file| !file.problems.is_empty())
     }
 
     fn read_manifest(&mut self, path: &Path, contents: FileContents) {
@@ -233,23 +214,18 @@ impl ManifestStore {
     }
 
     fn read_status(&mut self, path: &Path, contents: FileContents) {
-        let problem = |severity, line, object, field, reason| Problem {
-            severity,
-            file: path.to_owned(),
-            line,
-            object,
-            field,
-            reason,
-        };
         let result = match StatusFileKey::from_path(path) {
-            Err(reason) => Err(problem(Severity::Info, None, None, None, reason)),
+            Err(reason) => Err(Problem::new(Severity::Info, path, reason)),
             Ok(file_key) => contents
                 .and_then(decode_text)
                 .map_err(|reason| (None, None, reason))
                 .and_then(|text| overlay::parse(&text, file_key.object.kind))
                 .map(|patch| (file_key.clone(), patch))
-                .map_err(|(line, field, reason)| {
-                    problem(Severity::Error, line, Some(file_key.object), field, reason)
+                .map_err(|(line, field, reason)| Problem {
+                    line,
+                    object: Some(file_key.object),
+                    field,
+                    ..Problem::new(Severity::Error, path, reason)
                 }),
         };
         match result {
@@ -327,11 +303,7 @@ impl ManifestStore {
 
     /// Restores the precedence of duplicate definitions from before the restart. Definitions added since come last.
     fn restore_precedence(&mut self) {
-        let Some(snapshots) = self
-            .snapshots
-            .as_ref()
-            .filter(|_| !self.precedence_restored)
-        else {
+        let (Some(snapshots), false) = (&self.snapshots, self.precedence_restored) else {
             return;
         };
         self.precedence_restored = !self.unlisted;
@@ -374,76 +346,51 @@ impl ManifestStore {
         let mut failure = None;
         // Files may have been deleted while no process was watching.
         if self.published_problems.is_none() && !self.unlisted {
-            failure = snapshots
-                .retain(self.files.keys().map(|path| &**path))
-                .err();
+            let paths = self.files.keys().map(|path| &**path);
+            failure = snapshots.retain(paths).err();
         }
         if self.precedence_restored {
-            failure = snapshots
-                .store_precedence(&self.precedence())
-                .err()
-                .or(failure);
+            let stored = snapshots.store_precedence(&self.precedence());
+            failure = stored.err().or(failure);
         }
         self.unsaved.retain(|path| {
-            let objects = self
-                .files
-                .get(path)
-                .into_iter()
-                .flat_map(ManifestFile::last_valid);
-            let stored = snapshots.store(path, objects);
+            let file = self.files.get(path).into_iter();
+            let stored = snapshots.store(path, file.flat_map(ManifestFile::last_valid));
             stored.map_err(|error| failure = Some(error)).is_err()
         });
-        self.save_problem = failure.map(|error| Problem {
-            severity: Severity::Warning,
-            file: PathBuf::new(),
-            line: None,
-            object: None,
-            field: None,
-            reason: format!("failed to save the last valid version of the manifests: {error}"),
+        self.save_problem = failure.map(|error| {
+            let reason = format!("failed to save the last valid version of the manifests: {error}");
+            Problem::new(Severity::Warning, "", reason)
         });
     }
 
     /// The object's active definition, merged with its status files.
     fn effective(&mut self, key: &ObjectKey) -> Option<PackedObject> {
-        let source = self
-            .objects
-            .get(key)
-            .and_then(|state| state.sources.first());
-        let file = source.and_then(|source| self.files.get(source));
-        let Definition { object: base, .. } = file?.definition(key)?;
+        let source = self.objects.get(key)?.sources.first()?;
+        let base = &self.files.get(source)?.definition(key)?.object;
         let Some(patches) = self.status_files.get(key) else {
             self.merge_problems.remove(key);
             return Some(base.clone());
         };
         let problem = |file: PathBuf, field, reason| Problem {
-            severity: Severity::Error,
-            file,
-            line: None,
             object: Some(key.clone()),
-            field,
-            reason,
+            field: Some(field),
+            ..Problem::new(Severity::Error, file, reason)
         };
         let (effective, problems) = match overlay::merge(&base.unpack(), &patches.read()) {
             Ok(merged) => {
                 let problems = merged.conflicts.into_iter().map(|conflict| {
-                    let file_key = StatusFileKey {
-                        object: key.clone(),
-                        manager: conflict.loser,
-                    };
-                    let reason = format!(
-                        "is already written by {}, which takes precedence",
-                        conflict.winner
-                    );
-                    problem(file_key.path(), Some(conflict.field), reason)
+                    let file = overlay::file_path(key, &conflict.loser);
+                    let winner = conflict.winner;
+                    let reason = format!("is already written by {winner}, which takes precedence");
+                    problem(file, conflict.field, reason)
                 });
                 (PackedObject::new(&merged.object), problems.collect())
             }
             Err(error) => {
                 let file = overlay::object_directory(key);
-                (
-                    base.clone(),
-                    vec![problem(file, Some("status".to_owned()), error.to_string())],
-                )
+                let problem = problem(file, "status".to_owned(), error.to_string());
+                (base.clone(), vec![problem])
             }
         };
         if problems.is_empty() {
@@ -457,38 +404,24 @@ impl ManifestStore {
     fn problems(&self) -> Vec<Problem> {
         let mut problems = self.directory_problems.clone();
         problems.extend(self.save_problem.clone());
-        problems.extend(
-            self.duplicates
-                .iter()
-                .flat_map(|key| self.duplicate_problems(key)),
-        );
+        for key in &self.duplicates {
+            problems.extend(self.duplicate_problems(key));
+        }
         problems.extend(self.merge_problems.values().flatten().cloned());
         problems.extend(self.status_problems.values().cloned());
         problems.extend(self.files.values().flat_map(|file| &file.problems).cloned());
         problem::sort_and_truncate(problems)
     }
 
-    fn duplicate_problems<'s>(&'s self, key: &'s ObjectKey) -> impl Iterator<Item = Problem> + 's {
-        let state = self.objects.get(key);
-        let sources = state.map_or(&[][..], |state| state.sources.as_slice());
-        let definition = |path: &Path| self.files.get(path).and_then(|file| file.definition(key));
-        let winner = sources.first().map(|path| {
-            location(
-                path,
-                definition(path).and_then(|definition| definition.line),
-            )
-        });
-        sources.iter().skip(1).map(move |path| Problem {
-            severity: Severity::Error,
-            file: path.to_path_buf(),
-            line: definition(path).and_then(|definition| definition.line),
-            object: Some(key.clone()),
-            field: None,
-            reason: format!(
-                "is already defined in {}, which takes precedence",
-                winner.as_deref().unwrap_or_default()
-            ),
-        })
+    fn duplicate_problems(&self, key: &ObjectKey) -> Vec<Problem> {
+        let Some([winner, losers @ ..]) = self.objects.get(key).map(|state| &*state.sources) else {
+            return Vec::new();
+        };
+        let line = |path: &Path| self.files.get(path)?.definition(key)?.line;
+        let problem = |loser: &Arc<Path>| {
+            duplicate_problem(key, (winner, line(winner)), (loser, line(loser)))
+        };
+        losers.iter().map(problem).collect()
     }
 }
 

@@ -7,11 +7,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ffi::OsStr;
-use std::io;
+use std::io::{self, ErrorKind};
 use std::ops::Bound;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use inotify::{EventMask, Inotify, WatchDescriptor, WatchMask, Watches};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -139,17 +139,9 @@ impl DirectoryWatcher {
         closed: BorrowedFd<'_>,
         changes: &mut Changes,
     ) -> io::Result<WakeReason> {
-        let timeout = match until {
-            None => PollTimeout::NONE,
-            // Rounded up, so that the deadline has passed when the poll times out.
-            Some(until) => {
-                let remaining = until
-                    .saturating_duration_since(Instant::now())
-                    .as_micros()
-                    .div_ceil(1000);
-                PollTimeout::from(u16::try_from(remaining).unwrap_or(u16::MAX))
-            }
-        };
+        let timeout = until.map_or(PollTimeout::NONE, |until| {
+            poll_timeout(until.saturating_duration_since(Instant::now()))
+        });
         let mut ready = [
             PollFd::new(self.inotify.as_fd(), PollFlags::POLLIN),
             PollFd::new(closed, PollFlags::POLLIN),
@@ -166,28 +158,25 @@ impl DirectoryWatcher {
                 for event in events {
                     record_event(&self.paths, event, changes, &self.root);
                 }
-                Ok(WakeReason::Events)
             }
             Err(error)
-                if matches!(
-                    error.kind(),
-                    io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
-                ) =>
-            {
-                Ok(WakeReason::Events)
-            }
-            Err(error) => Err(error),
+                if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
+            Err(error) => return Err(error),
         }
+        Ok(WakeReason::Events)
     }
 }
 
 /// Sleeps for `time`. Returns false early if the source is dropped.
-pub(crate) fn sleep_unless_closed(time: std::time::Duration, closed: BorrowedFd<'_>) -> bool {
-    let milliseconds = u16::try_from(time.as_millis()).unwrap_or(u16::MAX);
-    poll(
-        &mut [PollFd::new(closed, PollFlags::POLLIN)],
-        PollTimeout::from(milliseconds),
-    ) == Ok(0)
+pub(crate) fn sleep_unless_closed(time: Duration, closed: BorrowedFd<'_>) -> bool {
+    let mut ready = [PollFd::new(closed, PollFlags::POLLIN)];
+    poll(&mut ready, poll_timeout(time)) == Ok(0)
+}
+
+/// Rounds up, so that the time has passed when the poll times out.
+fn poll_timeout(time: Duration) -> PollTimeout {
+    let milliseconds = time.as_micros().div_ceil(1000);
+    u16::try_from(milliseconds).unwrap_or(u16::MAX).into()
 }
 
 /// What ended a wait.

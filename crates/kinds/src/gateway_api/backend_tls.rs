@@ -11,12 +11,11 @@ use crate::defect::UnknownFields;
 use crate::open_enum::open_enum;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct BackendTLSPolicy {
-    #[serde(default)]
     pub metadata: ObjectMeta,
-    #[serde(default)]
     pub spec: BackendTLSPolicySpec,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub status: Option<BackendTLSPolicyStatus>,
 }
 

@@ -16,12 +16,11 @@ macro_rules! route {
     ($(#[$doc:meta])* $name:ident, $spec:ident) => {
         $(#[$doc])*
         #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+        #[serde(default)]
         pub struct $name {
-            #[serde(default)]
             pub metadata: ObjectMeta,
-            #[serde(default)]
             pub spec: $spec,
-            #[serde(default, skip_serializing_if = "Option::is_none")]
+            #[serde(skip_serializing_if = "Option::is_none")]
             pub status: Option<RouteStatus>,
         }
     };
@@ -412,10 +411,9 @@ pub struct RouteStatus {
 
 /// Allows references from other namespaces into its own. It has no status.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct ReferenceGrant {
-    #[serde(default)]
     pub metadata: ObjectMeta,
-    #[serde(default)]
     pub spec: ReferenceGrantSpec,
 }
 

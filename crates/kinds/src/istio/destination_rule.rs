@@ -12,14 +12,13 @@ use crate::open_enum::open_enum;
 use crate::schema::with_schema;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct DestinationRule {
-    #[serde(default)]
     pub metadata: ObjectMeta,
-    #[serde(default)]
     pub spec: DestinationRuleSpec,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub status: Option<PolicyStatus>,
-    #[serde(default, rename = "x-defects", skip_serializing_if = "Vec::is_empty")]
+    #[serde(rename = "x-defects", skip_serializing_if = "Vec::is_empty")]
     pub defects: Vec<Defect>,
 }
 

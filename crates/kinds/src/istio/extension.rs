@@ -15,14 +15,13 @@ use crate::schema::with_schema;
 macro_rules! object {
     ($name:ident, $spec:ident) => {
         #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+        #[serde(default)]
         pub struct $name {
-            #[serde(default)]
             pub metadata: ObjectMeta,
-            #[serde(default)]
             pub spec: $spec,
-            #[serde(default, skip_serializing_if = "Option::is_none")]
+            #[serde(skip_serializing_if = "Option::is_none")]
             pub status: Option<PolicyStatus>,
-            #[serde(default, rename = "x-defects", skip_serializing_if = "Vec::is_empty")]
+            #[serde(rename = "x-defects", skip_serializing_if = "Vec::is_empty")]
             pub defects: Vec<Defect>,
         }
     };

@@ -13,14 +13,13 @@ use crate::open_enum::open_enum;
 use crate::schema::with_schema;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct AuthorizationPolicy {
-    #[serde(default)]
     pub metadata: ObjectMeta,
-    #[serde(default)]
     pub spec: AuthorizationPolicySpec,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub status: Option<PolicyStatus>,
-    #[serde(default, rename = "x-defects", skip_serializing_if = "Vec::is_empty")]
+    #[serde(rename = "x-defects", skip_serializing_if = "Vec::is_empty")]
     pub defects: Vec<Defect>,
 }
 
@@ -48,9 +47,7 @@ pub struct AuthorizationPolicySpec {
     #[serde(flatten)]
     pub unknown_fields: UnknownFields,
 }
-}
 
-with_schema! {
 /// Selects workloads in the namespace by label.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -68,9 +65,7 @@ pub struct TargetReference {
     pub name: String,
     pub namespace: Option<String>,
 }
-}
 
-with_schema! {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Rule {
@@ -80,9 +75,7 @@ pub struct Rule {
     #[serde(flatten)]
     pub unknown_fields: UnknownFields,
 }
-}
 
-with_schema! {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RuleFrom {
@@ -90,9 +83,7 @@ pub struct RuleFrom {
     #[serde(flatten)]
     pub unknown_fields: UnknownFields,
 }
-}
 
-with_schema! {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Source {
@@ -113,9 +104,7 @@ pub struct Source {
     #[serde(flatten)]
     pub unknown_fields: UnknownFields,
 }
-}
 
-with_schema! {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RuleTo {
@@ -123,9 +112,7 @@ pub struct RuleTo {
     #[serde(flatten)]
     pub unknown_fields: UnknownFields,
 }
-}
 
-with_schema! {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Operation {
@@ -140,9 +127,7 @@ pub struct Operation {
     #[serde(flatten)]
     pub unknown_fields: UnknownFields,
 }
-}
 
-with_schema! {
 /// One entry of `when`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -163,14 +148,13 @@ pub struct PolicyStatus {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct PeerAuthentication {
-    #[serde(default)]
     pub metadata: ObjectMeta,
-    #[serde(default)]
     pub spec: PeerAuthenticationSpec,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub status: Option<PolicyStatus>,
-    #[serde(default, rename = "x-defects", skip_serializing_if = "Vec::is_empty")]
+    #[serde(rename = "x-defects", skip_serializing_if = "Vec::is_empty")]
     pub defects: Vec<Defect>,
 }
 
@@ -195,9 +179,7 @@ pub struct PeerAuthenticationSpec {
     #[serde(flatten)]
     pub unknown_fields: UnknownFields,
 }
-}
 
-with_schema! {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MutualTls {

@@ -11,14 +11,13 @@ use crate::open_enum::open_enum;
 use crate::schema::with_schema;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct ServiceEntry {
-    #[serde(default)]
     pub metadata: ObjectMeta,
-    #[serde(default)]
     pub spec: ServiceEntrySpec,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub status: Option<ServiceEntryStatus>,
-    #[serde(default, rename = "x-defects", skip_serializing_if = "Vec::is_empty")]
+    #[serde(rename = "x-defects", skip_serializing_if = "Vec::is_empty")]
     pub defects: Vec<Defect>,
 }
 
@@ -66,9 +65,7 @@ pub struct ServiceEntrySpec {
     pub export_to: Vec<String>,
     pub subject_alt_names: Vec<String>,
 }
-}
 
-with_schema! {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Port {
@@ -77,9 +74,7 @@ pub struct Port {
     pub name: String,
     pub target_port: Option<u32>,
 }
-}
 
-with_schema! {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct WorkloadSelector {
@@ -105,14 +100,13 @@ pub struct ServiceEntryAddress {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct WorkloadEntry {
-    #[serde(default)]
     pub metadata: ObjectMeta,
-    #[serde(default)]
     pub spec: WorkloadEntrySpec,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub status: Option<WorkloadEntryStatus>,
-    #[serde(default, rename = "x-defects", skip_serializing_if = "Vec::is_empty")]
+    #[serde(rename = "x-defects", skip_serializing_if = "Vec::is_empty")]
     pub defects: Vec<Defect>,
 }
 

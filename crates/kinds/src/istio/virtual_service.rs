@@ -9,20 +9,20 @@ use std::collections::BTreeMap;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 
+use super::destination_rule::PortSelector;
 use super::policy::PolicyStatus;
 use crate::defect::{Defect, UnknownFields};
 use crate::open_enum::open_enum;
 use crate::schema::with_schema;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct VirtualService {
-    #[serde(default)]
     pub metadata: ObjectMeta,
-    #[serde(default)]
     pub spec: VirtualServiceSpec,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub status: Option<PolicyStatus>,
-    #[serde(default, rename = "x-defects", skip_serializing_if = "Vec::is_empty")]
+    #[serde(rename = "x-defects", skip_serializing_if = "Vec::is_empty")]
     pub defects: Vec<Defect>,
 }
 
@@ -139,12 +139,6 @@ pub struct Destination {
     pub port: Option<PortSelector>,
     #[serde(flatten)]
     pub unknown_fields: UnknownFields,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct PortSelector {
-    pub number: Option<i64>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -40,14 +40,7 @@ pub(super) fn null_labels(object: &Node<'_>) -> Vec<Defect> {
         return Vec::new();
     };
     let empty = labels.iter().filter(|(_, value)| value.is_null());
-    let defects = empty.map(|(key, _)| Defect {
-        field: format!("{}[{key:?}]", LABELS.join(".")),
-        reason: "has no value".to_owned(),
-        loss: Loss::Field {
-            key: key.to_string(),
-            value: serde_json::Value::Null,
-        },
-    });
+    let defects = empty.map(|(key, _)| no_value(format!("{}[{key:?}]", LABELS.join(".")), key));
     defects.collect()
 }
 
@@ -79,15 +72,19 @@ pub(super) fn empty_values(kind: Kind, object: &Node<'_>) -> Vec<Defect> {
         }
     }
     candidates.retain(|(_, parent, key)| has_empty(parent, key));
-    let defects = candidates.into_iter().map(|(path, _, key)| Defect {
-        field: format!("{path}.{key}"),
+    let defect = |(path, _, key)| no_value(format!("{path}.{key}"), key);
+    candidates.into_iter().map(defect).collect()
+}
+
+fn no_value(field: String, key: &str) -> Defect {
+    Defect {
+        field,
         reason: "has no value".to_owned(),
         loss: Loss::Field {
             key: key.to_owned(),
             value: serde_json::Value::Null,
         },
-    });
-    defects.collect()
+    }
 }
 
 fn has_empty(parent: &Node<'_>, key: &str) -> bool {

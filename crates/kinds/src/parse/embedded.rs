@@ -12,15 +12,12 @@ const MAX_COPIED_BYTES: usize = 1 << 20;
 /// The line and the cause.
 pub fn check_yaml(text: &str) -> Result<(), String> {
     let mut budget = MAX_COPIED_BYTES;
-    match tree::from_yaml(text, &mut budget) {
-        Ok(documents) if documents.over_budget.is_none() => Ok(()),
-        Ok(_) => Err(format!(
+    let documents = tree::from_yaml(text, &mut budget)
+        .map_err(|error| format!("line {}: {}", error.line.unwrap_or(1), error.reason))?;
+    match documents.over_budget {
+        None => Ok(()),
+        Some(_) => Err(format!(
             "its aliases expand to more than {MAX_COPIED_BYTES} bytes"
-        )),
-        Err(error) => Err(format!(
-            "line {}: {}",
-            error.line.unwrap_or(1),
-            error.reason
         )),
     }
 }

@@ -3,67 +3,44 @@
 
 use std::borrow::Cow;
 
-use super::FieldError;
 use crate::object::{Kind, ObjectKey, Scope};
-use crate::tree::Node;
+use crate::tree::{DecodeError, Node};
 
 /// The object's key, with the namespace filled in.
-pub(super) fn key_of(node: &Node<'_>, kind: Kind) -> Result<ObjectKey, FieldError> {
+pub(super) fn key_of(node: &Node<'_>, kind: Kind) -> Result<ObjectKey, DecodeError> {
     let Some(metadata) = node.field("metadata") else {
-        return Err(FieldError::new(node, &["metadata"], "is required"));
+        return Err(DecodeError::at(node, &["metadata"], "is required"));
     };
-    let text = |field: &'static str| match metadata.field(field) {
-        Some(value) if value.is_null() => Ok(None),
+    let invalid = |node: &Node<'_>, field: &str, reason: &str| {
+        DecodeError::at(node, &["metadata", field], reason)
+    };
+    let text = |field| match metadata.field(field).filter(|value| !value.is_null()) {
         Some(value) => match value.text() {
             Some(text) => Ok(Some((value, text))),
-            None => Err(FieldError::new(
-                value,
-                &["metadata", field],
-                "expected a string",
-            )),
+            None => Err(invalid(value, field, "expected a string")),
         },
         None => Ok(None),
     };
-    let Some((name_node, name)) = text("name")? else {
-        return Err(FieldError::new(
-            metadata,
-            &["metadata", "name"],
-            "is required",
-        ));
+    let (name_node, name) =
+        text("name")?.ok_or_else(|| invalid(metadata, "name", "is required"))?;
+    let checked = match kind {
+        // These names become DNS labels in host names.
+        Kind::Namespace | Kind::Service => check_label(name),
+        _ => check_subdomain(name),
     };
-    // The names of these two kinds become DNS labels in host names.
-    let name_is_label = matches!(kind, Kind::Namespace | Kind::Service);
-    if let Err(reason) = if name_is_label {
-        check_label(name)
-    } else {
-        check_subdomain(name)
-    } {
-        return Err(FieldError::new(
-            name_node,
-            &["metadata", "name"],
-            format!("{name:?} {reason}"),
-        ));
-    }
+    checked.map_err(|reason| invalid(name_node, "name", &format!("{name:?} {reason}")))?;
     let namespace = match (kind.scope(), text("namespace")?) {
         (Scope::Cluster, None | Some((_, ""))) => None,
         (Scope::Cluster, Some((node, _))) => {
-            return Err(FieldError::new(
-                node,
-                &["metadata", "namespace"],
-                format!("a {kind} is cluster-scoped"),
-            ));
+            let reason = format!("a {kind} is cluster-scoped");
+            return Err(invalid(node, "namespace", &reason));
         }
         (Scope::Namespace, None | Some((_, ""))) => Some("default"),
-        (Scope::Namespace, Some((node, namespace))) => match check_label(namespace) {
-            Ok(()) => Some(namespace),
-            Err(reason) => {
-                return Err(FieldError::new(
-                    node,
-                    &["metadata", "namespace"],
-                    format!("{namespace:?} {reason}"),
-                ));
-            }
-        },
+        (Scope::Namespace, Some((node, namespace))) => {
+            check_label(namespace)
+                .map_err(|reason| invalid(node, "namespace", &format!("{namespace:?} {reason}")))?;
+            Some(namespace)
+        }
     };
     Ok(ObjectKey {
         kind,
@@ -93,18 +70,13 @@ pub fn check_subdomain(name: &str) -> Result<(), Cow<'static, str>> {
 }
 
 fn check_characters(label: &str) -> Result<(), Cow<'static, str>> {
-    let alphanumeric = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
-    let bytes = label.as_bytes();
-    match (bytes.first(), bytes.last()) {
-        (Some(first), Some(last))
-            if alphanumeric(first)
-                && alphanumeric(last)
-                && bytes
-                    .iter()
-                    .all(|byte| alphanumeric(byte) || matches!(byte, b'-' | b'.')) =>
-        {
-            Ok(())
-        }
-        _ => Err("is not a valid RFC 1123 name".into()),
+    let alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    let allowed = |c| alphanumeric(c) || matches!(c, '-' | '.');
+    if label.starts_with(alphanumeric)
+        && label.ends_with(alphanumeric)
+        && label.chars().all(allowed)
+    {
+        return Ok(());
     }
+    Err("is not a valid RFC 1123 name".into())
 }

@@ -119,7 +119,7 @@ impl Repairer<'_> {
         });
         // An error at a shorter path is about the required fields that this probe omits.
         let error = (self.decode_error)(&object)?;
-        (error.path().len() >= self.path.len()).then_some(error.reason)
+        (error.path.len() >= self.path.len()).then_some(error.reason)
     }
 
     fn report(&mut self, reason: String, loss: Loss) {

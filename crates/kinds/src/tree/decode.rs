@@ -16,17 +16,27 @@ use super::{Node, Step, Value, typed_scalar};
 pub(crate) struct DecodeError {
     /// 0 when unknown.
     pub(crate) line: u32,
-    /// The field path, innermost step first: it is built as the error propagates.
-    steps: Vec<Step>,
+    /// The field path from the root.
+    pub(crate) path: Vec<Step>,
     pub(crate) reason: String,
 }
 
 impl DecodeError {
-    fn new(reason: String) -> Self {
+    pub(crate) fn new(reason: String) -> Self {
         Self {
             line: 0,
-            steps: Vec::new(),
+            path: Vec::new(),
             reason,
+        }
+    }
+
+    /// An error about `node`, which is at the path `fields`.
+    pub(crate) fn at(node: &Node<'_>, fields: &[&str], reason: impl Into<String>) -> Self {
+        let path = fields.iter().map(|field| Step::Field((*field).to_owned()));
+        Self {
+            line: node.line,
+            path: path.collect(),
+            reason: reason.into(),
         }
     }
 
@@ -34,18 +44,13 @@ impl DecodeError {
         if self.line == 0 {
             self.line = line;
         }
-        self.steps.push(step);
+        self.path.insert(0, step);
         self
-    }
-
-    /// The field path from the root.
-    pub(crate) fn path(&self) -> Vec<Step> {
-        self.steps.iter().rev().cloned().collect()
     }
 
     /// The field path, as in `spec.rules[0].from`; None if the error concerns the whole object.
     pub(crate) fn field(&self) -> Option<String> {
-        Some(field_path(&self.path())).filter(|field| !field.is_empty())
+        Some(field_path(&self.path)).filter(|field| !field.is_empty())
     }
 }
 
@@ -58,10 +63,7 @@ pub(crate) fn field_path(steps: &[Step]) -> String {
             // Keys such as label names contain dots.
             Step::Field(name) if name.contains('.') => field.push_str(&format!("[{name:?}]")),
             Step::Field(name) if field.is_empty() => field.push_str(name),
-            Step::Field(name) => {
-                field.push('.');
-                field.push_str(name);
-            }
+            Step::Field(name) => field.push_str(&format!(".{name}")),
         }
     }
     field
@@ -81,17 +83,12 @@ impl de::Error for DecodeError {
     }
 
     fn invalid_type(found: de::Unexpected<'_>, expected: &dyn de::Expected) -> Self {
-        Self::new(format!(
-            "expected {}, found {found}",
-            describe_expected(expected)
-        ))
+        let expected = describe_expected(expected);
+        Self::new(format!("expected {expected}, found {found}"))
     }
 
     fn invalid_value(found: de::Unexpected<'_>, expected: &dyn de::Expected) -> Self {
-        Self::new(format!(
-            "expected {}, found {found}",
-            describe_expected(expected)
-        ))
+        Self::invalid_type(found, expected)
     }
 }
 
@@ -188,8 +185,7 @@ impl<'de> de::Deserializer<'de> for NodeDeserializer<'_, '_> {
             Value::Float(value) => visitor.visit_f64(*value),
             Value::Text(text) | Value::Ambiguous(text) => visitor.visit_str(text),
             Value::Sequence(items) => visitor.visit_seq(Items {
-                items: items.iter(),
-                index: 0,
+                items: items.iter().enumerate(),
                 ignored: self.ignored,
             }),
             Value::Mapping(entries) => visitor.visit_map(Entries {
@@ -245,8 +241,7 @@ impl<'de> de::Deserializer<'de> for NodeDeserializer<'_, '_> {
 }
 
 struct Items<'a, 'i> {
-    items: std::slice::Iter<'a, Node<'i>>,
-    index: usize,
+    items: std::iter::Enumerate<std::slice::Iter<'a, Node<'i>>>,
     ignored: &'a RefCell<Vec<IgnoredField>>,
 }
 
@@ -257,11 +252,9 @@ impl<'de> de::SeqAccess<'de> for Items<'_, '_> {
         &mut self,
         seed: T,
     ) -> Result<Option<T::Value>, DecodeError> {
-        let Some(node) = self.items.next() else {
+        let Some((index, node)) = self.items.next() else {
             return Ok(None);
         };
-        let index = self.index;
-        self.index += 1;
         let ignored = self.ignored;
         let item = NodeDeserializer { node, ignored };
         item.child(seed, || Step::Index(index)).map(Some)

@@ -47,6 +47,16 @@ pub(super) struct Definition {
     is_placeholder: bool,
 }
 
+impl Definition {
+    fn valid(line: Option<u32>, object: PackedObject) -> Self {
+        Self {
+            line,
+            object,
+            is_placeholder: false,
+        }
+    }
+}
+
 /// A [`ParsedItem`] in compact form.
 #[derive(Debug)]
 enum PackedItem {
@@ -76,12 +86,7 @@ impl ManifestFile {
     pub(super) fn restored(objects: Vec<PackedObject>) -> Self {
         let definitions = objects.into_iter().map(|object| {
             let key = Arc::new(object.unpack().key());
-            let definition = Definition {
-                line: None,
-                object,
-                is_placeholder: false,
-            };
-            (key, definition)
+            (key, Definition::valid(None, object))
         });
         let mut objects: Box<[_]> = definitions.collect();
         objects.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
@@ -108,23 +113,21 @@ impl ManifestFile {
             alias_budget: MAX_COPIED_BYTES,
             placeholders: Vec::new(),
             unknown_scope: false,
-            report: ProblemCollector {
-                path,
-                problems: Vec::new(),
-                omitted: 0,
-            },
+            path,
+            problems: Vec::new(),
+            omitted_problems: 0,
         };
         let retained = match contents.and_then(parse::decode_text) {
             Ok(text) => parser.add_documents(&text, parse::detect_format(path, &text)),
             Err(reason) => {
-                parser.report.add(Severity::Error, None, None, None, reason);
+                parser.report(Problem::new(Severity::Error, path, reason));
                 parser.parsed.extend(old.parsed.iter().cloned());
                 parser.unknown_scope = true;
                 Retained::All
             }
         };
         if matches!(retained, Retained::All) {
-            parser.report.add_effect(match old.last_valid().next() {
+            parser.add_effect(match old.last_valid().next() {
                 Some(_) => "keeping the file's previous objects",
                 None => "the file has no previous valid version",
             });
@@ -193,7 +196,9 @@ struct FileParser<'a> {
     alias_budget: usize,
     placeholders: Vec<(ObjectKey, Definition)>,
     unknown_scope: bool,
-    report: ProblemCollector<'a>,
+    path: &'a Path,
+    problems: Vec<Problem>,
+    omitted_problems: usize,
 }
 
 impl FileParser<'_> {
@@ -206,18 +211,11 @@ impl FileParser<'_> {
                 match item {
                     PackedItem::Object { line, key, object } => {
                         let line = line.map(|line| line + document.lines_before);
-                        let object = object.clone();
-                        self.define(
-                            key,
-                            Definition {
-                                line,
-                                object,
-                                is_placeholder: false,
-                            },
-                        );
+                        self.define(key, Definition::valid(line, object.clone()));
                     }
                     PackedItem::Finding(finding) => {
-                        self.report.finding(finding, document.lines_before);
+                        let line = finding.line.map(|line| line + document.lines_before);
+                        self.report(finding.to_problem(self.path, line));
                         if finding.severity == Severity::Error {
                             unattributed |= finding.object.is_none();
                             retained.extend(finding.object.clone());
@@ -274,23 +272,42 @@ impl FileParser<'_> {
                 entry.insert(definition);
             }
             Entry::Occupied(first) => {
-                let first = location(self.report.path, first.get().line);
-                let reason = format!("is already defined in {first}, which takes precedence");
-                let object = Some(ObjectKey::clone(key));
-                self.report
-                    .add(Severity::Error, definition.line, object, None, reason);
+                let winner = (self.path, first.get().line);
+                self.report(duplicate_problem(key, winner, (self.path, definition.line)));
             }
         }
     }
 
-    fn finish(self) -> ManifestFile {
+    fn report(&mut self, problem: Problem) {
+        if self.problems.len() < MAX_PROBLEMS_PER_FILE {
+            self.problems.push(problem);
+        } else {
+            self.omitted_problems += 1;
+        }
+    }
+
+    /// Appends the consequence to each error that names no object.
+    fn add_effect(&mut self, effect: &str) {
+        for problem in &mut self.problems {
+            if problem.severity == Severity::Error && problem.object.is_none() {
+                problem.reason = format!("{}; {effect}", problem.reason);
+            }
+        }
+    }
+
+    fn finish(mut self) -> ManifestFile {
+        if self.omitted_problems > 0 {
+            let reason = format!("{} more problems are not listed", self.omitted_problems);
+            self.problems
+                .push(Problem::new(Severity::Error, self.path, reason));
+        }
         let mut objects: Box<[_]> = self.objects.into_iter().collect();
         objects.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
         let mut parsed: Box<[_]> = self.parsed.into_iter().collect();
         parsed.sort_unstable_by_key(|(hash, _)| *hash);
         ManifestFile {
             objects,
-            problems: self.report.finish(),
+            problems: self.problems,
             parsed,
             incomplete: self.unknown_scope && self.old.last_valid().next().is_none(),
             has_errors: false,
@@ -306,75 +323,23 @@ enum Retained {
     All,
 }
 
-/// Collects up to `MAX_PROBLEMS_PER_FILE` problems of a file.
-struct ProblemCollector<'p> {
-    path: &'p Path,
-    problems: Vec<Problem>,
-    omitted: usize,
-}
+/// A file, and a line in it if that is known.
+type Location<'a> = (&'a Path, Option<u32>);
 
-impl ProblemCollector<'_> {
-    fn add(
-        &mut self,
-        severity: Severity,
-        line: Option<u32>,
-        object: Option<ObjectKey>,
-        field: Option<String>,
-        reason: String,
-    ) {
-        if self.problems.len() < MAX_PROBLEMS_PER_FILE {
-            let file = self.path.to_owned();
-            self.problems.push(Problem {
-                severity,
-                file,
-                line,
-                object,
-                field,
-                reason,
-            });
-        } else {
-            self.omitted += 1;
-        }
-    }
-
-    /// Appends the consequence to each error that names no object.
-    fn add_effect(&mut self, effect: &str) {
-        for problem in &mut self.problems {
-            if problem.severity == Severity::Error && problem.object.is_none() {
-                problem.reason = format!("{}; {effect}", problem.reason);
-            }
-        }
-    }
-
-    fn finding(&mut self, finding: &Finding, lines_before: u32) {
-        let line = finding.line.map(|line| line + lines_before);
-        let Finding {
-            object,
-            field,
-            reason,
-            ..
-        } = finding.clone();
-        self.add(finding.severity, line, object, field, reason);
-    }
-
-    fn finish(mut self) -> Vec<Problem> {
-        if self.omitted > 0 {
-            self.problems.push(Problem {
-                severity: Severity::Error,
-                file: self.path.to_owned(),
-                line: None,
-                object: None,
-                field: None,
-                reason: format!("{} more problems are not listed", self.omitted),
-            });
-        }
-        self.problems
-    }
-}
-
-pub(super) fn location(path: &Path, line: Option<u32>) -> String {
-    match line {
-        Some(line) => format!("{}:{line}", path.display()),
-        None => path.display().to_string(),
+/// The problem of an object's second definition.
+pub(super) fn duplicate_problem(
+    key: &ObjectKey,
+    winner: Location<'_>,
+    (file, line): Location<'_>,
+) -> Problem {
+    let winner = match winner {
+        (file, Some(line)) => format!("{}:{line}", file.display()),
+        (file, None) => file.display().to_string(),
+    };
+    let reason = format!("is already defined in {winner}, which takes precedence");
+    Problem {
+        line,
+        object: Some(key.clone()),
+        ..Problem::new(Severity::Error, file, reason)
     }
 }

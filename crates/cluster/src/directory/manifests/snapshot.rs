@@ -35,8 +35,7 @@ impl SnapshotStore {
         let text = fs::read_to_string(self.path(manifest)).ok()?;
         let objects = text.lines().map(|line| {
             let (kind, json) = line.split_once(' ')?;
-            let kind = Kind::ALL.iter().find(|known| known.as_str() == kind)?;
-            PackedObject::from_json(*kind, json.as_bytes())
+            PackedObject::from_json(Kind::from_name(kind)?, json.as_bytes())
         });
         objects.collect()
     }
