@@ -113,10 +113,8 @@ impl StreamLease {
                         receive: RecvHalf::new(receive),
                         signals: tunnel.signals.clone(),
                     };
-                    Ok((
-                        Response::from_parts(head, ()),
-                        EngineStream::H2(Box::new(stream)),
-                    ))
+                    let response = Response::from_parts(head, ());
+                    Ok((response, EngineStream::H2(Box::new(stream))))
                 }
             }
         };

@@ -9,12 +9,10 @@
 //! The gateway sees a connection's destination and byte counts, but not its content. The inner tunnel is never shared:
 //! it closes with its connection, and so does its stream in the outer tunnel.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
-use identity::{CertificateSource, tls};
+use identity::tls;
 use spiffe::SpiffeId;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
 use crate::client::connect::{self, NewTunnel};
@@ -40,7 +38,8 @@ pub struct GatewayTarget {
 
 impl Pool {
     /// Opens a stream to a destination behind the gateway that `key` identifies, using a dedicated inner tunnel inside
-    /// a pooled outer one. The returned information describes the destination, not the gateway.
+    /// a pooled outer one. The inner tunnel runs on the current runtime and closes with the stream. The returned
+    /// information describes the destination, not the gateway.
     ///
     /// # Errors
     /// As [`Pool::open`] for the gateway; [`OpenError::InnerTunnel`] for the inner tunnel.
@@ -50,117 +49,65 @@ impl Pool {
         dial: &dyn Dial,
         target: GatewayTarget,
     ) -> Result<(Stream, TunnelInfo), OpenError> {
-        let GatewayTarget {
-            outer_request,
-            expected,
-            inner_request,
-        } = target;
-        let (outer, _gateway) = self.open(key, dial, outer_request).await?;
-        let peers = InnerTunnelPeers {
-            source: &key.source,
-            destination: expected,
-            gateway: key.address,
+        let (outer, _) = self.open(key, dial, target.outer_request).await?;
+        let (gateway, request, expected) = (key.address, target.inner_request, target.expected);
+        let inner_error = |source| OpenError::InnerTunnel { gateway, source };
+        let authority: Arc<str> = request.authority.to_string().into();
+        let http = request.to_http().map_err(|error| OpenError::Request {
+            authority: Arc::clone(&authority),
+            reason: error.to_string().into(),
+        })?;
+        let config = Config {
+            pool_max_streams: 1,
+            ..self.config().clone()
         };
-        open_inner_tunnel(
-            outer,
-            peers,
-            inner_request,
-            self.certificates(),
-            self.config(),
-        )
-        .await
-    }
-}
-
-/// The two ends of an inner tunnel, and the gateway between them.
-#[derive(Debug, Clone)]
-pub struct InnerTunnelPeers<'a> {
-    /// The identity on whose behalf the tunnel is opened.
-    pub source: &'a SpiffeId,
-    /// The destination's allowed identities.
-    pub destination: Arc<[SpiffeId]>,
-    /// The gateway's address, for error messages.
-    pub gateway: SocketAddr,
-}
-
-/// Opens a single-stream tunnel inside `outer`. The tunnel runs on the current runtime and closes with the stream.
-///
-/// # Errors
-/// [`OpenError::InnerTunnel`], or a failure to fetch the source's certificate. `outer` is dropped.
-pub async fn open_inner_tunnel<C>(
-    outer: C,
-    peers: InnerTunnelPeers<'_>,
-    request: ConnectRequest,
-    certificates: &dyn CertificateSource,
-    config: &Config,
-) -> Result<(Stream, TunnelInfo), OpenError>
-where
-    C: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    let gateway = peers.gateway;
-    let inner_error = |source| OpenError::InnerTunnel { gateway, source };
-    let authority: Arc<str> = request.authority.to_string().into();
-    let http = request.to_http().map_err(|error| OpenError::Request {
-        authority: Arc::clone(&authority),
-        reason: error.to_string().into(),
-    })?;
-    let config = Config {
-        pool_max_streams: 1,
-        ..config.clone()
-    };
-    let certificate = connect::fetch_certificate(peers.source, certificates, &config).await?;
-    let identity_error = |reason: String| InnerTunnelError::PeerIdentity {
-        expected: Arc::clone(&peers.destination),
-        reason: reason.into(),
-    };
-    let tls =
-        tls::client_config(&certificate, &peers.destination).map_err(|error| match error {
+        let certificate =
+            connect::fetch_certificate(&key.source, self.certificates(), &config).await?;
+        let identity_error = |reason: String| InnerTunnelError::PeerIdentity {
+            expected: Arc::clone(&expected),
+            reason: reason.into(),
+        };
+        let tls = tls::client_config(&certificate, &expected).map_err(|error| match error {
             tls::TlsError::NoExpectedIdentity => inner_error(identity_error(error.to_string())),
             _ => OpenError::Certificate {
-                identity: peers.source.clone(),
+                identity: key.source.clone(),
                 reason: error.to_string().into(),
             },
         })?;
-    let handshake = connect::handshake(outer, tls, &certificate, CloseMode::WaitForPeer, &config);
-    let NewTunnel { tunnel, driver } = timeout(config.handshake_timeout, handshake)
-        .await
-        .map_err(|_| inner_error(InnerTunnelError::HandshakeTimeout(config.handshake_timeout)))?
-        .map_err(|error| {
-            inner_error(match tls::identity_error(&error) {
-                Some(rejection) => identity_error(rejection.to_string()),
-                None => InnerTunnelError::Handshake(Arc::new(error)),
+        let handshake =
+            connect::handshake(outer, tls, &certificate, CloseMode::WaitForPeer, &config);
+        let NewTunnel { tunnel, driver } = timeout(config.handshake_timeout, handshake)
+            .await
+            .map_err(|_| inner_error(InnerTunnelError::HandshakeTimeout(config.handshake_timeout)))?
+            .map_err(|error| {
+                inner_error(match tls::identity_error(&error) {
+                    Some(rejection) => identity_error(rejection.to_string()),
+                    None => InnerTunnelError::Handshake(Arc::new(error)),
+                })
+            })?;
+        let checkout = tunnel.checkout();
+        // Retire at once, so that the tunnel closes with its only stream.
+        tunnel.retire();
+        tokio::spawn(async move {
+            if let Err(error) = driver.await {
+                tracing::debug!(%gateway, %error, "inner tunnel ended");
+            }
+        });
+        let Checkout::Ready(lease) = checkout else {
+            return Err(inner_error(InnerTunnelError::Tunnel(TunnelError::closed())));
+        };
+        lease.request(http, &config).await.map_err(|error| {
+            inner_error(match error {
+                RequestError::Tunnel(error) => InnerTunnelError::Tunnel(error),
+                RequestError::TimedOut => InnerTunnelError::ResponseTimeout {
+                    authority,
+                    after: config.response_timeout,
+                },
+                RequestError::Rejected(status) => InnerTunnelError::Rejected {
+                    authority,
+                    status: status.as_u16(),
+                },
             })
-        })?;
-    let checkout = tunnel.checkout();
-    // Retire at once, so that the tunnel closes with its only stream.
-    tunnel.retire();
-    tokio::spawn(async move {
-        if let Err(error) = driver.await {
-            tracing::debug!(%gateway, %error, "inner tunnel ended");
-        }
-    });
-    let Checkout::Ready(lease) = checkout else {
-        return Err(inner_error(InnerTunnelError::Tunnel(TunnelError::closed())));
-    };
-    lease.request(http, &config).await.map_err(|error| {
-        inner_error(InnerTunnelError::from_request_error(
-            error, authority, &config,
-        ))
-    })
-}
-
-impl InnerTunnelError {
-    fn from_request_error(error: RequestError, authority: Arc<str>, config: &Config) -> Self {
-        match error {
-            RequestError::Tunnel(error) => Self::Tunnel(error),
-            RequestError::TimedOut => Self::ResponseTimeout {
-                authority,
-                after: config.response_timeout,
-            },
-            RequestError::Rejected(status) => Self::Rejected {
-                authority,
-                status: status.as_u16(),
-            },
-        }
+        })
     }
 }

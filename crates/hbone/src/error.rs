@@ -16,25 +16,16 @@ pub enum OpenError {
     /// The source has no usable certificate.
     #[error("no certificate for {identity}: {reason}")]
     Certificate {
-        /// The source's identity.
         identity: SpiffeId,
-        /// The cause.
         reason: Arc<str>,
     },
     /// The certificate of the source did not arrive in time.
     #[error("no certificate for {identity} within {after:?}")]
-    CertificateTimeout {
-        /// The source's identity.
-        identity: SpiffeId,
-        /// The timeout.
-        after: Duration,
-    },
+    CertificateTimeout { identity: SpiffeId, after: Duration },
     /// The TCP connection was refused, or the peer is unreachable.
     #[error("connect to {address}: {source}")]
     Dial {
-        /// The peer.
         address: SocketAddr,
-        /// The OS error.
         source: Arc<io::Error>,
     },
     /// The TCP connect timed out, often because a NetworkPolicy blocks port 15008.
@@ -42,33 +33,25 @@ pub enum OpenError {
         "connect to {address}: no response within {after:?} (is port 15008 allowed by network policies?)"
     )]
     DialTimeout {
-        /// The peer.
         address: SocketAddr,
-        /// The timeout.
         after: Duration,
     },
     /// TLS or HTTP/2 could not be set up.
     #[error("handshake with {address}: {source}")]
     Handshake {
-        /// The peer.
         address: SocketAddr,
-        /// The cause.
         source: Arc<io::Error>,
     },
     /// The handshake timed out.
     #[error("handshake with {address}: timed out after {after:?}")]
     HandshakeTimeout {
-        /// The peer.
         address: SocketAddr,
-        /// The timeout.
         after: Duration,
     },
     /// The peer's identity is not one of the expected identities.
     #[error("peer {address} is not one of {expected:?}: {reason}")]
     PeerIdentity {
-        /// The peer.
         address: SocketAddr,
-        /// The expected identities.
         expected: Arc<[SpiffeId]>,
         /// The verifier's error.
         reason: Arc<str>,
@@ -76,35 +59,26 @@ pub enum OpenError {
     /// The tunnel failed, or the peer violated the protocol, before the response arrived.
     #[error("tunnel to {address}: {source}")]
     Tunnel {
-        /// The peer.
         address: SocketAddr,
-        /// The cause.
         source: TunnelError,
     },
     /// The peer did not respond to the CONNECT in time.
     #[error("peer {address} did not respond to CONNECT {authority} within {after:?}")]
     ResponseTimeout {
-        /// The peer.
         address: SocketAddr,
-        /// The CONNECT authority.
         authority: Arc<str>,
-        /// The timeout.
         after: Duration,
     },
     /// The peer responded with a status other than 200.
     #[error("peer {address} refused CONNECT {authority} with status {status}")]
     Rejected {
-        /// The peer.
         address: SocketAddr,
-        /// The CONNECT authority.
         authority: Arc<str>,
-        /// The response status.
         status: u16,
     },
     /// The request could not be encoded as HTTP.
     #[error("CONNECT {authority} cannot be sent: {reason}")]
     Request {
-        /// The CONNECT authority.
         authority: Arc<str>,
         /// Which part is at fault.
         reason: Arc<str>,
@@ -112,9 +86,7 @@ pub enum OpenError {
     /// The gateway was reached, but the inner tunnel to the destination failed (double HBONE).
     #[error("behind gateway {gateway}: {source}")]
     InnerTunnel {
-        /// The gateway's address.
         gateway: SocketAddr,
-        /// The inner tunnel's error.
         source: InnerTunnelError,
     },
     /// The pool is closed because its pod was removed or the process is shutting down.
@@ -134,7 +106,6 @@ pub enum InnerTunnelError {
     /// The destination's identity is not one of the expected identities.
     #[error("the destination is not one of {expected:?}: {reason}")]
     PeerIdentity {
-        /// The expected identities.
         expected: Arc<[SpiffeId]>,
         /// The verifier's error.
         reason: Arc<str>,
@@ -145,19 +116,12 @@ pub enum InnerTunnelError {
     /// The destination did not respond to the CONNECT in time.
     #[error("the destination did not respond to CONNECT {authority} within {after:?}")]
     ResponseTimeout {
-        /// The CONNECT authority.
         authority: Arc<str>,
-        /// The timeout.
         after: Duration,
     },
     /// The destination responded with a status other than 200.
     #[error("the destination refused CONNECT {authority} with status {status}")]
-    Rejected {
-        /// The CONNECT authority.
-        authority: Arc<str>,
-        /// The response status.
-        status: u16,
-    },
+    Rejected { authority: Arc<str>, status: u16 },
 }
 
 /// Why [`Server::serve`](crate::Server::serve) ended early.
@@ -204,15 +168,9 @@ pub struct TunnelError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TunnelFault {
     /// Only the stream was reset, with this HTTP/2 error code (RFC 9113 §7).
-    Reset {
-        /// The error code.
-        code: u32,
-    },
+    Reset { code: u32 },
     /// The peer sent GOAWAY and did not process the stream.
-    GoAway {
-        /// The error code.
-        code: u32,
-    },
+    GoAway { code: u32 },
     /// The underlying connection failed or was closed.
     Connection,
     /// The keepalive timed out.
@@ -226,7 +184,6 @@ pub enum TunnelFault {
 }
 
 impl TunnelError {
-    /// The kind of error.
     pub fn fault(&self) -> TunnelFault {
         self.fault
     }
@@ -242,13 +199,14 @@ impl TunnelError {
         Self::new(TunnelFault::Connection, "the tunnel was closed")
     }
 
+    pub(crate) fn aborted() -> Self {
+        Self::new(TunnelFault::Aborted, "the pool was aborted")
+    }
+
     pub(crate) fn reset(reason: h2::Reason) -> Self {
-        Self::new(
-            TunnelFault::Reset {
-                code: reason.into(),
-            },
-            format!("stream reset: {}", reason.description()),
-        )
+        let message = format!("stream reset: {}", reason.description());
+        let code = reason.into();
+        Self::new(TunnelFault::Reset { code }, message)
     }
 
     /// Whether the peer is guaranteed not to have processed the failed request.

@@ -58,11 +58,9 @@ where
     T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let config = Config::default();
-    let server = connect::Peer {
-        identity: test_identity(),
-        validity: PeerValidity::unconditional(),
-    };
-    let Ok(connected) = connect::open_h2(io, server, CloseMode::Immediate, &config).await else {
+    let (server, validity) = (test_identity(), PeerValidity::unconditional());
+    let opening = connect::open_h2(io, server, validity, CloseMode::Immediate, &config);
+    let Ok(connected) = opening.await else {
         return;
     };
     let driver = tokio::spawn(connected.driver);

@@ -58,7 +58,7 @@ pub use engine::microbench;
 
 pub use client::{BoxFuture, Dial, TunnelInfo};
 pub use config::{Config, Engine};
-pub use double_hbone::{GatewayTarget, InnerTunnelPeers, open_inner_tunnel};
+pub use double_hbone::GatewayTarget;
 pub use engine::buffer_pool::free_spare_buffers;
 pub use error::{InnerTunnelError, OpenError, ServeError, TunnelError, TunnelFault};
 pub use meter::{ByteCounter, Meter};

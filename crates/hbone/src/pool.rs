@@ -96,47 +96,43 @@ impl Pool {
                 authority: authority(),
                 reason: error.to_string().into(),
             })?;
-            let error = match lease.request(http, &self.0.config).await {
+            let source = match lease.request(http, &self.0.config).await {
                 Ok(opened) => return Ok(opened),
-                Err(error) => error,
-            };
-            match error {
-                RequestError::Rejected(status) => {
+                Err(RequestError::Rejected(status)) => {
                     return Err(OpenError::Rejected {
                         address: key.address,
                         authority: authority(),
                         status: status.as_u16(),
                     });
                 }
-                RequestError::TimedOut => {
+                Err(RequestError::TimedOut) => {
                     return Err(OpenError::ResponseTimeout {
                         address: key.address,
                         authority: authority(),
                         after: self.0.config.response_timeout,
                     });
                 }
-                RequestError::Tunnel(error) => {
-                    if error.is_fatal_to_tunnel() {
-                        tunnel.retire();
-                        if reused && !replaced {
-                            self.retire_idle(key);
-                            replaced = true;
-                            continue;
-                        }
-                    } else if error.was_not_processed() && retries < MAX_REFUSED_RETRIES {
-                        // The peer's stream limit is known by now. Retire a tunnel that keeps refusing.
-                        if retries > 0 {
-                            tunnel.retire();
-                        }
-                        retries += 1;
-                        continue;
-                    }
-                    return Err(OpenError::Tunnel {
-                        address: key.address,
-                        source: error,
-                    });
+                Err(RequestError::Tunnel(error)) => error,
+            };
+            if source.is_fatal_to_tunnel() {
+                tunnel.retire();
+                if reused && !replaced {
+                    self.retire_idle(key);
+                    replaced = true;
+                    continue;
                 }
+            } else if source.was_not_processed() && retries < MAX_REFUSED_RETRIES {
+                // The peer's stream limit is known by now. Retire a tunnel that keeps refusing.
+                if retries > 0 {
+                    tunnel.retire();
+                }
+                retries += 1;
+                continue;
             }
+            return Err(OpenError::Tunnel {
+                address: key.address,
+                source,
+            });
         }
     }
 
@@ -230,10 +226,8 @@ impl Pool {
             let needs_spare = lease.nearly_full
                 && entry.connecting.is_none()
                 && entry.tunnels.last().is_some_and(is_last);
-            return Ok(LeaseStep::Use(
-                lease,
-                needs_spare.then(|| self.begin_connect(key, entry)),
-            ));
+            let spare = needs_spare.then(|| self.begin_connect(key, entry));
+            return Ok(LeaseStep::Use(lease, spare));
         }
         Ok(match &entry.connecting {
             Some(connecting) => LeaseStep::Wait(connecting.clone()),
@@ -296,14 +290,12 @@ impl Pool {
     ) -> Result<Arc<Tunnel>, OpenError> {
         let connecting =
             connect::connect(&permit.key, dial_future, self.certificates(), self.config());
-        let connected = Box::pin(connecting)
+        let connect::NewTunnel { tunnel, driver } = Box::pin(connecting)
             .await
-            .inspect_err(|error| permit.fail(error.clone()))?;
-        let tunnel = connected.tunnel;
+            .inspect_err(|error| _ = permit.sender.send_replace(Some(error.clone())))?;
         let key = permit.key.clone();
         let pool = Arc::downgrade(&self.0);
         let driven = Arc::clone(&tunnel);
-        let driver = connected.driver;
         tokio::spawn(async move {
             let peer = key.address;
             match driver.await {
@@ -408,12 +400,6 @@ struct ConnectPermit {
     pool: Weak<Inner>,
     key: PoolKey,
     sender: watch::Sender<Option<OpenError>>,
-}
-
-impl ConnectPermit {
-    fn fail(&self, error: OpenError) {
-        self.sender.send_replace(Some(error));
-    }
 }
 
 impl Drop for ConnectPermit {

@@ -64,17 +64,9 @@ pub enum RelayEnd {
         by: Side,
     },
     /// One side failed, for example with a TCP timeout or a tunnel error. The other side was reset.
-    Failed {
-        /// The side that failed.
-        side: Side,
-        /// The cause.
-        error: Arc<io::Error>,
-    },
-    /// [`StopToken`](crate::StopToken) was called; both sides were reset.
-    Stopped {
-        /// The reason given.
-        reason: Arc<str>,
-    },
+    Failed { side: Side, error: Arc<io::Error> },
+    /// [`StopToken::stop`](crate::StopToken::stop) was called; both sides were reset.
+    Stopped { reason: Arc<str> },
     /// The tunnel was closed because the peer's certificate is no longer trusted; the near side was reset.
     Revoked {
         /// Why the certificate is no longer trusted.
@@ -92,6 +84,14 @@ pub enum Side {
 }
 
 impl Side {
+    /// The source and the sink of a direction.
+    pub(crate) fn ends_of(direction: Direction) -> (Self, Self) {
+        match direction {
+            Direction::Sent => (Self::Near, Self::Far),
+            Direction::Received => (Self::Far, Self::Near),
+        }
+    }
+
     /// The direction of the data that this side sends.
     pub(crate) fn direction(self) -> Direction {
         match self {
@@ -102,22 +102,12 @@ impl Side {
 }
 
 /// The error that ended one side early.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum SideError {
-    Socket(io::Error),
-    Stream(TunnelError),
-}
-
-impl From<io::Error> for SideError {
-    fn from(error: io::Error) -> Self {
-        Self::Socket(error)
-    }
-}
-
-impl From<TunnelError> for SideError {
-    fn from(error: TunnelError) -> Self {
-        Self::Stream(error)
-    }
+    #[error(transparent)]
+    Socket(#[from] io::Error),
+    #[error(transparent)]
+    Stream(#[from] TunnelError),
 }
 
 /// A side and the error that ended it.
@@ -127,18 +117,17 @@ pub(crate) struct RelayFault {
 }
 
 impl RelayFault {
+    pub(crate) fn new(side: Side, error: impl Into<SideError>) -> Self {
+        let error = error.into();
+        Self { side, error }
+    }
+
     pub(crate) fn near(error: impl Into<SideError>) -> Self {
-        Self {
-            side: Side::Near,
-            error: error.into(),
-        }
+        Self::new(Side::Near, error)
     }
 
     pub(crate) fn far(error: impl Into<SideError>) -> Self {
-        Self {
-            side: Side::Far,
-            error: error.into(),
-        }
+        Self::new(Side::Far, error)
     }
 
     /// The side that was reset; none for any other failure.
@@ -249,19 +238,8 @@ pub(crate) fn relay_h2_stream(
             let (read, mut write) = near.socket.split();
             let mut reader = SocketReader::new(read);
             let mut sink = TunnelSink(&mut far.stream.transmit);
-            let receive = &mut far.stream.receive;
-            let up = async {
-                match forward(&mut reader, &mut sink, &meter, Direction::Sent, &progress).await {
-                    from_socket::CopyFault::Source(error) => RelayFault::near(error),
-                    from_socket::CopyFault::Sink(error) => RelayFault::far(error),
-                }
-            };
-            let down = async {
-                match deliver(receive, &mut write, &meter, &progress).await {
-                    from_tunnel::DeliverFault::Source(error) => RelayFault::far(error),
-                    from_tunnel::DeliverFault::Sink(error) => RelayFault::near(error),
-                }
-            };
+            let up = forward(&mut reader, &mut sink, &meter, Direction::Sent, &progress);
+            let down = deliver(&mut far.stream.receive, &mut write, &meter, &progress);
             run_both(up, down, &progress).await
         };
         let end = match (end, far.stream.signals.revoked()) {
@@ -304,37 +282,22 @@ pub fn relay_tcp(
         let end = {
             let (near_read, near_write) = near.socket.split();
             let (far_read, far_write) = far.socket.split();
-            let (mut near_reader, mut far_reader) =
-                (SocketReader::new(near_read), SocketReader::new(far_read));
-            let (mut near_sink, mut far_sink) = (TcpSink(near_write), TcpSink(far_write));
-            let up = async {
-                match forward(
-                    &mut near_reader,
-                    &mut far_sink,
-                    &meter,
-                    Direction::Sent,
-                    &progress,
-                )
-                .await
-                {
-                    from_socket::CopyFault::Source(error) => RelayFault::near(error),
-                    from_socket::CopyFault::Sink(error) => RelayFault::far(error),
-                }
-            };
-            let down = async {
-                match forward(
-                    &mut far_reader,
-                    &mut near_sink,
-                    &meter,
-                    Direction::Received,
-                    &progress,
-                )
-                .await
-                {
-                    from_socket::CopyFault::Source(error) => RelayFault::far(error),
-                    from_socket::CopyFault::Sink(error) => RelayFault::near(error),
-                }
-            };
+            let (mut from_near, mut to_far) = (SocketReader::new(near_read), TcpSink(far_write));
+            let (mut from_far, mut to_near) = (SocketReader::new(far_read), TcpSink(near_write));
+            let up = forward(
+                &mut from_near,
+                &mut to_far,
+                &meter,
+                Direction::Sent,
+                &progress,
+            );
+            let down = forward(
+                &mut from_far,
+                &mut to_near,
+                &meter,
+                Direction::Received,
+                &progress,
+            );
             run_both(up, down, &progress).await
         };
         match end {

@@ -14,7 +14,6 @@ mod native;
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::SystemTime;
 
 use http::StatusCode;
@@ -42,9 +41,7 @@ pub trait Handler: Send + Sync + 'static {
     fn connect(self: Arc<Self>, incoming: Incoming) -> impl Future<Output = ()> + Send + 'static;
 
     /// Called when the handshake has completed, before any stream.
-    fn established(&self, peer: &SpiffeId) {
-        let _ = peer;
-    }
+    fn established(&self, _peer: &SpiffeId) {}
 
     /// Called for a malformed request, after the 400 response.
     fn malformed(&self, peer: &SpiffeId, error: MalformedRequest) {
@@ -89,11 +86,8 @@ impl Server {
             Engine::Native => {
                 // Boxed: the handshake is large and short-lived, while the rest of this future may live for days.
                 let handshake = Box::pin(native_handshake::accept(tcp, &config, &certificate));
-                let tls_stream = self
-                    .with_handshake_timeout(async {
-                        handshake.await.map_err(native::handshake_error)
-                    })
-                    .await?;
+                let handshake = async { handshake.await.map_err(native::handshake_error) };
+                let tls_stream = self.with_handshake_timeout(handshake).await?;
                 handler.established(&tls_stream.peer);
                 let peer = Peer {
                     identity: tls_stream.peer.clone(),
@@ -173,7 +167,6 @@ pub struct Incoming {
     pub peer: SpiffeId,
     /// The tunnel's remote address.
     pub peer_address: Option<SocketAddr>,
-    /// The parsed request.
     pub request: ConnectRequest,
     response: ResponseHandle,
 }
@@ -231,17 +224,14 @@ impl Incoming {
 
     /// Waits until the client resets the stream or the tunnel fails, so that the handler can cancel its connect.
     pub async fn cancelled(&mut self) -> TunnelError {
-        match &mut self.response {
-            ResponseHandle::Native(stream) => stream.wait_error().await,
+        poll_fn(|cx| match &mut self.response {
+            ResponseHandle::Native(stream) => stream.poll_error(cx),
             ResponseHandle::H2 { responder, .. } => {
-                poll_fn(|cx| match responder.respond.poll_reset(cx) {
-                    Poll::Ready(Ok(reason)) => Poll::Ready(TunnelError::reset(reason)),
-                    Poll::Ready(Err(error)) => Poll::Ready(error.into()),
-                    Poll::Pending => Poll::Pending,
-                })
-                .await
+                let reset = responder.respond.poll_reset(cx);
+                reset.map(|reset| reset.map_or_else(TunnelError::from, TunnelError::reset))
             }
-        }
+        })
+        .await
     }
 }
 

@@ -6,10 +6,10 @@ use std::sync::{Arc, OnceLock};
 use tokio::sync::Notify;
 
 /// A cancellation token for relays. Clones share their state, so one token can stop several relays.
-#[derive(Clone, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct StopToken(Arc<Inner>);
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct Inner {
     reason: OnceLock<Arc<str>>,
     notify: Notify,
@@ -42,14 +42,6 @@ impl StopToken {
             }
             notified.await;
         }
-    }
-}
-
-impl std::fmt::Debug for StopToken {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("StopToken")
-            .field(&self.0.reason.get())
-            .finish()
     }
 }
 

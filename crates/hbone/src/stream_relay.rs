@@ -47,20 +47,17 @@ pub fn relay_streams<'a>(
         progress: RelayProgress::default(),
         clean_close: false,
     };
-    let (mut up, mut down) = (
-        RelayBuffer::from(peeked.near),
-        RelayBuffer::from(peeked.far),
-    );
+    let mut up = RelayBuffer::from(peeked.near);
+    let mut down = RelayBuffer::from(peeked.far);
     async move {
         let relaying = async {
             let Err(fault) = poll_fn(|cx| pair.poll(&mut up, &mut down, meter, cx)).await else {
                 return RelayEnd::Finished;
             };
             if let Some(side) = fault.reset_by() {
-                let buffer = if side == Side::Near {
-                    &mut up
-                } else {
-                    &mut down
+                let buffer = match side {
+                    Side::Near => &mut up,
+                    Side::Far => &mut down,
                 };
                 within_grace(pair.drain(side, buffer, meter)).await;
             }
@@ -92,12 +89,7 @@ impl StreamPair {
         meter: &Meter,
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), RelayFault>> {
-        let Self {
-            near,
-            far,
-            progress,
-            ..
-        } = self;
+        let (near, far, progress) = (&mut self.near, &mut self.far, &self.progress);
         let to_far = CopyHalf {
             from: &mut *near,
             to: &mut *far,
@@ -184,10 +176,7 @@ impl CopyHalf<'_> {
             buffer,
             direction,
         } = self;
-        let (source, sink) = match direction {
-            Direction::Sent => (Side::Near, Side::Far),
-            Direction::Received => (Side::Far, Side::Near),
-        };
+        let (source, sink) = Side::ends_of(direction);
         let mut moved = 0;
         while !progress.is_done(direction) {
             while !buffer.is_empty() {
@@ -223,20 +212,15 @@ impl CopyHalf<'_> {
 
 /// Waits for a stream to be reset.
 fn poll_fault(stream: &mut Stream, side: Side, cx: &mut Context<'_>) -> Poll<RelayFault> {
-    stream.poll_error(cx).map(|error| side_fault(side, error))
+    stream
+        .poll_error(cx)
+        .map(|error| RelayFault::new(side, error))
 }
 
 /// The cause of a failed read or write on a stream.
 fn fault_of(stream: &mut Stream, side: Side, cx: &mut Context<'_>) -> RelayFault {
     match stream.poll_error(cx) {
-        Poll::Ready(error) => side_fault(side, error),
-        Poll::Pending => side_fault(side, TunnelError::closed()),
-    }
-}
-
-fn side_fault(side: Side, error: TunnelError) -> RelayFault {
-    match side {
-        Side::Near => RelayFault::near(error),
-        Side::Far => RelayFault::far(error),
+        Poll::Ready(error) => RelayFault::new(side, error),
+        Poll::Pending => RelayFault::new(side, TunnelError::closed()),
     }
 }

@@ -70,12 +70,6 @@ pub(crate) enum StreamOpener {
     H2(SendRequest<Bytes>),
 }
 
-/// Result of the TLS handshake.
-pub(crate) struct VerifiedPeer {
-    pub(crate) peer: SpiffeId,
-    pub(crate) valid_until: Option<SystemTime>,
-}
-
 struct PoolState {
     /// `None` once the tunnel is retired. The engine closes the connection after the last stream ends.
     opener: Option<StreamOpener>,
@@ -123,16 +117,17 @@ pub(crate) enum Checkout {
 
 impl Tunnel {
     pub(crate) fn new(
-        verified: VerifiedPeer,
+        peer: SpiffeId,
+        valid_until: Option<SystemTime>,
         engine: EngineHandle,
         opener: StreamOpener,
         config: &Config,
     ) -> Arc<Self> {
         Arc::new(Self {
-            peer: verified.peer,
+            peer,
             signals: TunnelSignals::default(),
             max_streams: config.pool_max_streams as usize,
-            valid_until: verified.valid_until,
+            valid_until,
             engine,
             abort: Notify::new(),
             state: Mutex::new(PoolState {

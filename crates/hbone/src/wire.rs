@@ -107,15 +107,11 @@ impl ConnectRequest {
         if request.method() != Method::CONNECT {
             return Err(MalformedRequest::Method(request.method().as_str().into()));
         }
-        let authority = request
-            .uri()
-            .authority()
-            .map_or("", |a| a.as_str())
-            .parse()?;
+        let authority = request.uri().authority().map_or("", |a| a.as_str());
         let headers = request.headers();
         Ok(Self {
-            authority,
-            baggage: Baggage::from_headers(all_values(headers, &BAGGAGE)),
+            authority: authority.parse()?,
+            baggage: Baggage::from_headers(headers.get_all(BAGGAGE).iter()),
             forwarded: first_value(headers, &FORWARDED).and_then(Forwarded::parse),
             traceparent: first_value(headers, &TRACEPARENT).and_then(TraceParent::parse),
             network: first_value(headers, &FORWARDED_NETWORK).map(str::to_owned),
@@ -142,14 +138,7 @@ pub(crate) fn rejected(status: StatusCode) -> Response<()> {
 
 /// The destination's baggage in a response.
 pub(crate) fn response_baggage<B>(response: &Response<B>) -> Option<Baggage> {
-    Baggage::from_headers(all_values(response.headers(), &BAGGAGE))
-}
-
-fn all_values<'h>(
-    headers: &'h HeaderMap,
-    name: &HeaderName,
-) -> impl Iterator<Item = &'h HeaderValue> + use<'h> {
-    headers.get_all(name).iter()
+    Baggage::from_headers(response.headers().get_all(BAGGAGE).iter())
 }
 
 /// The first value of a header, if it is ASCII and not too long.

@@ -22,12 +22,12 @@ use tokio_rustls::rustls::ClientConfig;
 use super::TLS_BUFFER_LIMIT;
 use crate::config::{self, Config, Engine};
 use crate::engine::driver::{CloseMode, Driver, DriverEvent};
-use crate::engine::handshake as native_handshake;
+use crate::engine::handshake::{self as native_handshake, TlsConnection};
 use crate::error::{OpenError, TunnelError, TunnelFault};
 use crate::io::TunnelIo;
 use crate::keepalive::H2Keepalive;
 use crate::role::Role;
-use crate::tunnel::{EngineHandle, IdleTimer, PoolKey, StreamOpener, Tunnel, VerifiedPeer};
+use crate::tunnel::{EngineHandle, IdleTimer, PoolKey, StreamOpener, Tunnel};
 
 /// How long to wait for the peer to close an inner tunnel's outer stream after this side has shut down.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -68,16 +68,14 @@ pub(crate) async fn connect(
             source: Arc::new(error),
         })?;
     let _ = socket.set_nodelay(true);
-    timeout(
-        config.handshake_timeout,
-        handshake(socket, tls, &certificate, CloseMode::Immediate, config),
-    )
-    .await
-    .map_err(|_| OpenError::HandshakeTimeout {
-        address: key.address,
-        after: config.handshake_timeout,
-    })?
-    .map_err(|error| handshake_error(key, error))
+    let handshake = handshake(socket, tls, &certificate, CloseMode::Immediate, config);
+    timeout(config.handshake_timeout, handshake)
+        .await
+        .map_err(|_| OpenError::HandshakeTimeout {
+            address: key.address,
+            after: config.handshake_timeout,
+        })?
+        .map_err(|error| handshake_error(key, error))
 }
 
 pub(crate) async fn fetch_certificate(
@@ -123,29 +121,32 @@ where
     T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     match config.engine {
-        Engine::Native => handshake_native(io, &tls, certificate, close_mode, config).await,
-        Engine::H2 => handshake_h2(io, tls, certificate, close_mode, config).await,
+        Engine::Native => {
+            let tls_stream = native_handshake::connect(io, &tls, certificate).await?;
+            Ok(open_native(tls_stream, close_mode, config))
+        }
+        Engine::H2 => {
+            let tls = TlsConnector::from(tls);
+            let mut tls_stream = tls.connect(tls::server_name(), io).await?;
+            let (_, session) = tls_stream.get_mut();
+            session.set_buffer_limit(Some(TLS_BUFFER_LIMIT));
+            let peer = tls::authenticated_peer(session).map_err(io::Error::other)?;
+            let validity = tls::register_peer(session, certificate, PeerRole::Server);
+            open_h2(tls_stream, peer, validity, close_mode, config).await
+        }
     }
 }
 
-async fn handshake_native<T>(
-    io: T,
-    tls: &ClientConfig,
-    certificate: &WorkloadCertificate,
-    close_mode: CloseMode,
-    config: &Config,
-) -> io::Result<NewTunnel>
+/// Starts HTTP/2 on the native engine.
+fn open_native<T>(tls_stream: TlsConnection<T>, close_mode: CloseMode, config: &Config) -> NewTunnel
 where
     T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let tls_stream = native_handshake::connect(io, tls, certificate).await?;
-    let verified = VerifiedPeer {
-        peer: tls_stream.peer.clone(),
-        valid_until: tls_stream.valid_until(),
-    };
+    let (peer, valid_until) = (tls_stream.peer.clone(), tls_stream.valid_until());
     let (mut driver, handle) = Driver::new(Role::Client, tls_stream, close_mode, config);
     let engine = EngineHandle::Native(handle.clone());
-    let tunnel = Tunnel::new(verified, engine, StreamOpener::Native(handle), config);
+    let opener = StreamOpener::Native(handle);
+    let tunnel = Tunnel::new(peer, valid_until, engine, opener, config);
     let mut idle_timer = IdleTimer::new(config.pool_unused_release);
     let shared = Arc::clone(&tunnel);
     let driver = poll_fn(move |cx| {
@@ -160,43 +161,17 @@ where
             }
         }
     });
-    Ok(NewTunnel {
+    NewTunnel {
         tunnel,
         driver: Box::pin(driver),
-    })
-}
-
-async fn handshake_h2<T>(
-    io: T,
-    tls: Arc<ClientConfig>,
-    certificate: &WorkloadCertificate,
-    close_mode: CloseMode,
-    config: &Config,
-) -> io::Result<NewTunnel>
-where
-    T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
-    let tls = TlsConnector::from(tls);
-    let mut tls_stream = tls.connect(tls::server_name(), io).await?;
-    let (_, session) = tls_stream.get_mut();
-    session.set_buffer_limit(Some(TLS_BUFFER_LIMIT));
-    let peer = Peer {
-        identity: tls::authenticated_peer(session).map_err(io::Error::other)?,
-        validity: tls::register_peer(session, certificate, PeerRole::Server),
-    };
-    open_h2(tls_stream, peer, close_mode, config).await
-}
-
-/// The authenticated server.
-pub(crate) struct Peer {
-    pub(crate) identity: SpiffeId,
-    pub(crate) validity: PeerValidity,
+    }
 }
 
 /// Performs the HTTP/2 handshake with h2 over any byte stream.
 pub(crate) async fn open_h2<T>(
     tls_stream: T,
-    peer: Peer,
+    peer: SpiffeId,
+    validity: PeerValidity,
     close_mode: CloseMode,
     config: &Config,
 ) -> io::Result<NewTunnel>
@@ -210,25 +185,12 @@ where
         .map_err(|error| TunnelError::from(error).into_io())?;
     let reads = io.reads();
     let keepalive = H2Keepalive::new(connection.ping_pong(), reads.clone(), config);
-    let Peer { identity, validity } = peer;
-    let engine = EngineHandle::H2(reads);
-    let verified = VerifiedPeer {
-        peer: identity,
-        valid_until: validity.valid_until(),
-    };
-    let tunnel = Tunnel::new(verified, engine, StreamOpener::H2(send), config);
-    let idle_timer = IdleTimer::new(config.pool_unused_release);
+    let (engine, opener) = (EngineHandle::H2(reads), StreamOpener::H2(send));
+    let tunnel = Tunnel::new(peer, validity.valid_until(), engine, opener, config);
+    let idle = IdleTimer::new(config.pool_unused_release);
     let shared = Arc::clone(&tunnel);
     let driver = async move {
-        drive(
-            connection,
-            io.clone(),
-            keepalive,
-            idle_timer,
-            validity,
-            shared,
-        )
-        .await?;
+        drive(connection, io.clone(), keepalive, idle, validity, shared).await?;
         if close_mode == CloseMode::WaitForPeer {
             // Dropping the outer stream before both directions have ended resets it, and the reset could overtake data
             // that the gateway has not forwarded yet.
@@ -279,10 +241,7 @@ where
     let mut aborted = pin!(tunnel.abort.notified());
     poll_fn(|cx| {
         if aborted.as_mut().poll(cx).is_ready() {
-            return Poll::Ready(Err(TunnelError::new(
-                TunnelFault::Aborted,
-                "the pool was aborted",
-            )));
+            return Poll::Ready(Err(TunnelError::aborted()));
         }
         if let Poll::Ready(reason) = validity.poll_revoked(cx) {
             tunnel.signals.set_revoked(Arc::clone(&reason));

@@ -26,12 +26,13 @@ use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep};
 
 use super::flow_control::WindowLimits;
+use super::frame::Violation;
 use super::handshake::TlsConnection;
 use super::record::{Opener, RecordError, Sealer};
 use super::recv_buffer::{OpenedRecord, RecvBuffer};
 use super::secrets::Secrets;
 use super::send_buffer::SendBuffer;
-use super::session::{Session, SessionEvent, SessionLimits, Slot, Violation};
+use super::session::{Session, SessionEvent, SessionLimits, Slot};
 use super::shared::{StreamEvent, TunnelCore, TunnelHandle, wake};
 use crate::chunks::MAX_IO_SLICES;
 use crate::config::{self, Config};
@@ -170,10 +171,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Driver<T> {
         cx: &mut Context<'_>,
     ) -> Result<(), Option<TunnelError>> {
         if core.aborted {
-            return Err(Some(TunnelError::new(
-                TunnelFault::Aborted,
-                "the pool was aborted",
-            )));
+            return Err(Some(TunnelError::aborted()));
         }
         if let Poll::Ready(reason) = self.validity.poll_revoked(cx) {
             return Err(Some(TunnelError::new(TunnelFault::Revoked, reason)));
@@ -264,26 +262,22 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Driver<T> {
     ) -> Result<bool, Option<TunnelError>> {
         let result = self.parse_input(core, frames);
         self.deliver(core);
-        match result {
-            Ok(complete) => Ok(complete),
-            Err(ProtocolError::Record(error)) => {
-                if let Some(alert) = error.alert() {
-                    core.out.alert(2, alert);
+        result.map_err(|error| {
+            let fault = match &error {
+                ProtocolError::Record(RecordError::PeerAlert(_)) => TunnelFault::Connection,
+                ProtocolError::Record(error) => {
+                    if let Some(alert) = error.alert() {
+                        core.out.alert(2, alert);
+                    }
+                    TunnelFault::Protocol
                 }
-                let fault = match error {
-                    RecordError::PeerAlert(_) => TunnelFault::Connection,
-                    _ => TunnelFault::Protocol,
-                };
-                Err(Some(TunnelError::new(fault, error.to_string())))
-            }
-            Err(ProtocolError::Session(violation)) => {
-                core.session.go_away(violation.code(), &mut core.out);
-                Err(Some(TunnelError::new(
-                    TunnelFault::Protocol,
-                    violation.to_string(),
-                )))
-            }
-        }
+                ProtocolError::Session(violation) => {
+                    core.session.go_away(violation.code(), &mut core.out);
+                    TunnelFault::Protocol
+                }
+            };
+            Some(TunnelError::new(fault, error.to_string()))
+        })
     }
 
     fn parse_input(
@@ -467,21 +461,12 @@ impl<T> Drop for Driver<T> {
 }
 
 /// A TLS or HTTP/2 error in the peer's input.
+#[derive(Debug, thiserror::Error)]
 enum ProtocolError {
-    Record(RecordError),
-    Session(Violation),
-}
-
-impl From<RecordError> for ProtocolError {
-    fn from(error: RecordError) -> Self {
-        Self::Record(error)
-    }
-}
-
-impl From<Violation> for ProtocolError {
-    fn from(violation: Violation) -> Self {
-        Self::Session(violation)
-    }
+    #[error(transparent)]
+    Record(#[from] RecordError),
+    #[error(transparent)]
+    Session(#[from] Violation),
 }
 
 /// Writes received data to the stream's socket, if it has one, and buffers the remainder.

@@ -122,14 +122,12 @@ impl RecvWindow {
 
     /// Records `count` received bytes. Returns false if they exceed the window.
     pub(super) fn on_received(&mut self, count: u32) -> bool {
-        match self.granted.checked_sub(count) {
-            Some(left) => {
-                self.granted = left;
-                self.unconsumed = self.unconsumed.saturating_add(count);
-                true
-            }
-            None => false,
-        }
+        let Some(left) = self.granted.checked_sub(count) else {
+            return false;
+        };
+        self.granted = left;
+        self.unconsumed = self.unconsumed.saturating_add(count);
+        true
     }
 
     /// Records that the application consumed `count` bytes and `buffered` remain. Returns the credit to grant now.

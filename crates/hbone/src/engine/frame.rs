@@ -10,7 +10,7 @@
 //!                       unknown: Skip ───────────────────────► Header
 //! ```
 
-use super::session::Violation;
+use super::hpack::HpackError;
 
 /// Length of a frame header.
 pub(super) const HEADER_LEN: usize = 9;
@@ -37,6 +37,33 @@ pub(super) mod code {
     pub(crate) const REFUSED_STREAM: u32 = 0x7;
     pub(crate) const COMPRESSION_ERROR: u32 = 0x9;
     pub(crate) const ENHANCE_YOUR_CALM: u32 = 0xb;
+}
+
+/// A connection error (RFC 9113 §5.4.1): the peer violated the protocol, and the tunnel is closed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Violation {
+    #[error("HTTP/2: {0}")]
+    Protocol(&'static str),
+    #[error("HTTP/2: {0}")]
+    FrameSize(&'static str),
+    #[error("HTTP/2: {0}")]
+    FlowControl(&'static str),
+    #[error("HTTP/2: {0}")]
+    Compression(#[from] HpackError),
+    #[error("HTTP/2: flood: {0}")]
+    Flood(&'static str),
+}
+
+impl Violation {
+    pub(crate) fn code(&self) -> u32 {
+        match self {
+            Self::Protocol(_) => code::PROTOCOL_ERROR,
+            Self::FrameSize(_) => code::FRAME_SIZE_ERROR,
+            Self::FlowControl(_) => code::FLOW_CONTROL_ERROR,
+            Self::Compression(_) => code::COMPRESSION_ERROR,
+            Self::Flood(_) => code::ENHANCE_YOUR_CALM,
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,17 +127,8 @@ impl FrameHeader {
     pub(super) fn encode(&self) -> [u8; HEADER_LEN] {
         let [_, a, b, c] = self.length.to_be_bytes();
         let [d, e, f, g] = self.stream.to_be_bytes();
-        [
-            a,
-            b,
-            c,
-            self.kind.map_or(0xff, |k| k as u8),
-            self.flags,
-            d,
-            e,
-            f,
-            g,
-        ]
+        let kind = self.kind.map_or(0xff, |kind| kind as u8);
+        [a, b, c, kind, self.flags, d, e, f, g]
     }
 
     pub(super) fn decode(bytes: &[u8; HEADER_LEN]) -> Self {
@@ -288,8 +306,8 @@ impl FrameReader {
                     if !self.fill_partial(bytes, at, needed) {
                         return Ok(None);
                     }
-                    self.state = ReadState::Whole(header);
-                    return Ok(Some(self.buffered_frame(header)));
+                    let payload = &self.partial;
+                    return Ok(Some(FrameEvent::Frame { header, payload }));
                 }
                 ReadState::Skip { left } => {
                     let length = (*left).min(bytes.len() - *at);
@@ -309,13 +327,6 @@ impl FrameReader {
         if let ReadState::Whole(_) = self.state {
             self.state = ReadState::Header;
             self.partial = Vec::new();
-        }
-    }
-
-    fn buffered_frame(&self, header: FrameHeader) -> FrameEvent<'_> {
-        FrameEvent::Frame {
-            header,
-            payload: &self.partial,
         }
     }
 

@@ -48,9 +48,7 @@ where
     config.key_log = Arc::clone(&capture) as _;
     let connection =
         ClientConnection::new(Arc::new(config), tls::server_name()).map_err(invalid)?;
-    let track_validity =
-        |connection: &Connection| tls::register_peer(connection, certificate, PeerRole::Server);
-    run(io, connection.into(), &capture, track_validity).await
+    run(io, connection.into(), &capture, certificate).await
 }
 
 /// Server handshake. `certificate` is the workload certificate that `config` presents.
@@ -66,16 +64,14 @@ where
     let mut config = config.clone();
     config.key_log = Arc::clone(&capture) as _;
     let connection = ServerConnection::new(Arc::new(config)).map_err(invalid)?;
-    let track_validity =
-        |connection: &Connection| tls::register_peer(connection, certificate, PeerRole::Client);
-    run(io, connection.into(), &capture, track_validity).await
+    run(io, connection.into(), &capture, certificate).await
 }
 
 async fn run<T>(
     mut io: T,
     mut connection: Connection,
     capture: &SecretCapture,
-    track_validity: impl FnOnce(&Connection) -> PeerValidity,
+    certificate: &WorkloadCertificate,
 ) -> io::Result<TlsConnection<T>>
 where
     T: AsyncRead + AsyncWrite + Unpin,
@@ -107,12 +103,7 @@ where
             }
         }
     }
-    let mut early = [0];
-    if connection
-        .reader()
-        .read(&mut early)
-        .is_ok_and(|count| count > 0)
-    {
+    if matches!(connection.reader().read(&mut [0]), Ok(1..)) {
         return Err(io::Error::other("application data inside the handshake"));
     }
     let peer = tls::authenticated_peer(&connection).map_err(io::Error::other)?;
@@ -121,10 +112,14 @@ where
         .and_then(|suite| Suite::from_rustls(suite.suite()))
         .and_then(|suite| capture.take(suite))
         .ok_or_else(|| io::Error::other("unsupported cipher suite"))?;
+    let peer_role = match connection {
+        Connection::Client(_) => PeerRole::Server,
+        Connection::Server(_) => PeerRole::Client,
+    };
     Ok(TlsConnection {
         io,
         peer,
-        validity: track_validity(&connection),
+        validity: tls::register_peer(&connection, certificate, peer_role),
         secrets,
         leftover: input,
     })

@@ -226,13 +226,10 @@ impl SendBuffer {
         if self.sealed + needed <= self.buffer.len() {
             return;
         }
-        let used = self.sent
-            ..self.sealed
-                + if self.open > 0 {
-                    RECORD_HEADER_LEN + self.open
-                } else {
-                    0
-                };
+        let used = match self.open {
+            0 => self.sent..self.sealed,
+            open => self.sent..self.sealed + RECORD_HEADER_LEN + open,
+        };
         let kept = self.sealed - self.sent;
         if self.sent > 0 && kept + needed <= self.buffer.len() {
             self.buffer.copy_within(used, 0);

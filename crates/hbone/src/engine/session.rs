@@ -2,7 +2,7 @@
 //! Sans-I/O HTTP/2 state machine for tunnels (RFC 9113): CONNECT streams, flow control, settings and limits on the
 //! peer.
 //!
-//! It consumes plaintext, the current time and calls from the streams' owners, and produces events and frames in an
+//! It consumes plaintext, the current time and calls from the streams' owners, and produces events and frames in a
 //! [`SendBuffer`]. `U` is opaque per-stream data.
 //!
 //! ```text
@@ -29,8 +29,10 @@ use self::settings::PeerSettings;
 use self::streams::StreamTable;
 pub(crate) use self::streams::{RecvState, ResetCause, SendState, Slot, StreamEntry};
 use super::flow_control::{GrowthBudget, RecvWindow, WindowLimits};
-use super::frame::{END_HEADERS, END_STREAM, FrameHeader, FrameReader, FrameType, PREFACE, code};
-use super::hpack::{Decoder, Encoder, HpackError};
+use super::frame::{
+    END_HEADERS, END_STREAM, FrameHeader, FrameReader, FrameType, PREFACE, Violation, code,
+};
+use super::hpack::{Decoder, Encoder};
 use super::send_buffer::SendBuffer;
 use crate::role::Role;
 
@@ -54,33 +56,6 @@ pub(crate) struct SessionLimits {
     pub(crate) max_frame: u32,
     pub(crate) max_streams: u32,
     pub(crate) max_header_list: u32,
-}
-
-/// A connection error (RFC 9113 §5.4.1): the peer violated the protocol, and the tunnel is closed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Violation {
-    #[error("HTTP/2: {0}")]
-    Protocol(&'static str),
-    #[error("HTTP/2: {0}")]
-    FrameSize(&'static str),
-    #[error("HTTP/2: {0}")]
-    FlowControl(&'static str),
-    #[error("HTTP/2: {0}")]
-    Compression(#[from] HpackError),
-    #[error("HTTP/2: flood: {0}")]
-    Flood(&'static str),
-}
-
-impl Violation {
-    pub(crate) fn code(&self) -> u32 {
-        match self {
-            Self::Protocol(_) => code::PROTOCOL_ERROR,
-            Self::FrameSize(_) => code::FRAME_SIZE_ERROR,
-            Self::FlowControl(_) => code::FLOW_CONTROL_ERROR,
-            Self::Compression(_) => code::COMPRESSION_ERROR,
-            Self::Flood(_) => code::ENHANCE_YOUR_CALM,
-        }
-    }
 }
 
 /// An event produced by received frames.
@@ -197,10 +172,9 @@ impl<U> Session<U> {
             send_window: i64::from(DEFAULT_WINDOW),
             recv_window: limits.connection_window.max(DEFAULT_WINDOW),
             budget: GrowthBudget::default(),
-            preface: if role == Role::Client {
-                PREFACE.len()
-            } else {
-                0
+            preface: match role {
+                Role::Client => PREFACE.len(),
+                Role::Server => 0,
             },
             settings_seen: false,
             settings_sent: now,

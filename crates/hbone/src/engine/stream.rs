@@ -84,12 +84,8 @@ impl NativeStream {
         Ok(())
     }
 
-    /// Waits until the peer resets the stream or the tunnel fails.
-    pub(crate) async fn wait_error(&mut self) -> TunnelError {
-        poll_fn(|cx| self.poll_error(cx)).await
-    }
-
-    /// Poll form of [`Self::wait_error`]. It shares the read waker, so call it from the task that reads the stream.
+    /// Ready once the peer resets the stream or the tunnel fails. It shares the read waker, so call it from the task
+    /// that reads the stream.
     pub(crate) fn poll_error(&mut self, cx: &mut Context<'_>) -> Poll<TunnelError> {
         let core = &mut *self.handle.lock();
         register(&mut core.session.entry(self.slot).data.receiver, cx);
@@ -217,7 +213,9 @@ impl Future for NativeRelay {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<RelayOutcome> {
         let end = ready!(self.poll_end(cx));
         if matches!(end, RelayEnd::Finished) {
-            self.set_clean_close();
+            self.clean_close = true;
+            // Restore the normal close, or data that the kernel has not sent yet would be lost.
+            let _ = SockRef::from(&*self.socket).set_linger(None);
         }
         Poll::Ready(outcome(&self.meter, end))
     }
@@ -229,13 +227,10 @@ impl NativeRelay {
         // of a killed process, and a FIN would make truncated data look complete.
         let _ = socket.set_zero_linger();
         let socket = Arc::new(socket);
-        {
-            let core = &mut *stream.handle.lock();
-            core.session.entry(stream.slot).data.sink = Some(DirectSink {
-                socket: Arc::clone(&socket),
-                meter: Arc::clone(meter),
-            });
-        }
+        stream.handle.lock().session.entry(stream.slot).data.sink = Some(DirectSink {
+            socket: Arc::clone(&socket),
+            meter: Arc::clone(meter),
+        });
         Self {
             stream,
             socket,
@@ -248,12 +243,6 @@ impl NativeRelay {
             clean_close: false,
             pending_reset: None,
         }
-    }
-
-    fn set_clean_close(&mut self) {
-        self.clean_close = true;
-        // Restore the normal close, or data that the kernel has not sent yet would be lost.
-        let _ = SockRef::from(&*self.socket).set_linger(None);
     }
 
     fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<RelayEnd> {

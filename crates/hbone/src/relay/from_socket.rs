@@ -11,12 +11,12 @@ use tokio::net::TcpStream;
 use super::reader::{RelayBuffer, SocketReader};
 use super::sink::Sink;
 use super::splice::{self, SpliceExit};
-use super::{RESET_GRACE, RelayProgress, SideError};
+use super::{RESET_GRACE, RelayFault, RelayProgress, Side, SideError};
 use crate::meter::{Direction, Meter};
 use crate::poll_budget::POLL_BUDGET_BYTES;
 
 /// Which end of the direction failed.
-pub(crate) enum CopyFault {
+pub(super) enum CopyFault {
     /// The socket that is read.
     Source(io::Error),
     /// The side that is written.
@@ -30,12 +30,14 @@ pub(crate) async fn forward<S: Sink>(
     meter: &Meter,
     direction: Direction,
     progress: &RelayProgress,
-) -> CopyFault {
+) -> RelayFault {
+    let (source_side, sink_side) = Side::ends_of(direction);
     match copy(reader, sink, meter, direction, progress).await {
         Ok(()) => progress.set_done(direction),
-        Err(fault) => return fault,
+        Err(CopyFault::Source(error)) => return RelayFault::new(source_side, error),
+        Err(CopyFault::Sink(error)) => return RelayFault::new(sink_side, error),
     }
-    CopyFault::Source(Box::pin(wait_reset(reader.socket())).await)
+    RelayFault::new(source_side, Box::pin(wait_reset(reader.socket())).await)
 }
 
 async fn copy<S: Sink>(

@@ -10,22 +10,13 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::net::tcp::WriteHalf;
 
-use super::RelayProgress;
 use super::drain::within_grace;
 use super::sink::poll_fin;
+use super::{RelayFault, RelayProgress, Side};
 use crate::chunks::MAX_IO_SLICES;
-use crate::error::{TunnelError, TunnelFault};
 use crate::h2_stream::{RecvHalf, RecvStatus};
 use crate::meter::{Direction, Meter};
 use crate::poll_budget::{POLL_BUDGET_BYTES, yield_task};
-
-/// Which end of the direction failed.
-pub(crate) enum DeliverFault {
-    /// The tunnel or the stream.
-    Source(TunnelError),
-    /// The socket that is written.
-    Sink(io::Error),
-}
 
 /// Returns only on failure. After forwarding END_STREAM as FIN, it records that in `progress` and stays pending; the
 /// other direction detects a later reset.
@@ -34,16 +25,15 @@ pub(crate) async fn deliver(
     socket: &mut WriteHalf<'_>,
     meter: &Meter,
     progress: &RelayProgress,
-) -> DeliverFault {
+) -> RelayFault {
     if let Err(fault) = poll_fn(|cx| poll_copy(receive, socket, meter, cx)).await {
-        if matches!(&fault, DeliverFault::Source(error) if matches!(error.fault(), TunnelFault::Reset { .. }))
-        {
+        if fault.reset_by() == Some(Side::Far) {
             within_grace(write_rest(receive, socket, meter)).await;
         }
         return fault;
     }
     if let Err(error) = poll_fn(|cx| poll_fin(socket, cx)).await {
-        return DeliverFault::Sink(error);
+        return RelayFault::near(error);
     }
     progress.set_done(Direction::Received);
     pending().await
@@ -64,7 +54,7 @@ fn poll_copy(
     socket: &mut WriteHalf<'_>,
     meter: &Meter,
     cx: &mut Context<'_>,
-) -> Poll<Result<(), DeliverFault>> {
+) -> Poll<Result<(), RelayFault>> {
     let mut moved = 0;
     loop {
         // Fill even while the socket is blocked, to merge small frames that would pile up in h2 and to detect a reset.
@@ -73,25 +63,26 @@ fn poll_copy(
             return match status {
                 Ok(RecvStatus::Open) => Poll::Pending,
                 Ok(RecvStatus::Ended) => Poll::Ready(Ok(())),
-                Err(error) => Poll::Ready(Err(DeliverFault::Source(error))),
+                Err(error) => Poll::Ready(Err(RelayFault::far(error))),
             };
         }
         let mut slices = [IoSlice::new(&[]); MAX_IO_SLICES];
         let filled = receive.chunks.slices(&mut slices);
         match Pin::new(&mut *socket).poll_write_vectored(cx, &slices[..filled]) {
             Poll::Ready(Ok(0)) => {
-                return Poll::Ready(Err(DeliverFault::Sink(io::ErrorKind::WriteZero.into())));
+                let error = io::Error::from(io::ErrorKind::WriteZero);
+                return Poll::Ready(Err(RelayFault::near(error)));
             }
             Poll::Ready(Ok(written)) => {
                 receive.consume(written);
                 meter.add(Direction::Received, written);
                 moved += written;
             }
-            Poll::Ready(Err(error)) => return Poll::Ready(Err(DeliverFault::Sink(error))),
+            Poll::Ready(Err(error)) => return Poll::Ready(Err(RelayFault::near(error))),
             Poll::Pending => {
                 receive.chunks.compact();
                 return match status {
-                    Err(error) => Poll::Ready(Err(DeliverFault::Source(error))),
+                    Err(error) => Poll::Ready(Err(RelayFault::far(error))),
                     Ok(_) => Poll::Pending,
                 };
             }

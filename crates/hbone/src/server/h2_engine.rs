@@ -123,13 +123,9 @@ impl Server {
         let outcome = loop {
             match poll_fn(|cx| tunnel.poll_next(cx)).await {
                 TunnelEvent::Stream(request, respond) => {
-                    tunnel.tasks.spawn(serve_stream(
-                        peer.clone(),
-                        *request,
-                        respond,
-                        signals.clone(),
-                        Arc::clone(&handler),
-                    ));
+                    let (peer, signals, handler) = (peer.clone(), signals.clone(), handler.clone());
+                    let serving = serve_stream(peer, *request, respond, signals, handler);
+                    tunnel.tasks.spawn(serving);
                 }
                 TunnelEvent::Drain => tunnel.connection.graceful_shutdown(),
                 TunnelEvent::Revoked(reason) => {
@@ -148,14 +144,9 @@ impl Server {
                 TunnelEvent::Ended(result) => break result,
             }
         };
-        let ServerTunnel {
-            connection,
-            mut tasks,
-            ..
-        } = tunnel;
         // Fails the streams that are still open.
-        drop(connection);
-        while let Some(ended) = tasks.join_next().await {
+        drop(tunnel.connection);
+        while let Some(ended) = tunnel.tasks.join_next().await {
             log_panic(ended);
         }
         outcome.map_err(ServeError::from)

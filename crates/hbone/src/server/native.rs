@@ -20,14 +20,10 @@ use crate::role::Role;
 use crate::wire::{self, ConnectRequest};
 
 pub(super) fn handshake_error(error: io::Error) -> ServeError {
-    let no_identity = error
-        .get_ref()
-        .and_then(|inner| inner.downcast_ref())
-        .is_some_and(|error| matches!(error, tls::TlsError::NoPeerIdentity));
-    if no_identity {
-        return ServeError::PeerIdentity;
+    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(tls::TlsError::NoPeerIdentity) => ServeError::PeerIdentity,
+        _ => ServeError::Handshake(error),
     }
-    ServeError::Handshake(error)
 }
 
 /// Serves a tunnel until it closes.

@@ -32,7 +32,6 @@ pub enum AuthorityError {
 }
 
 impl Authority {
-    /// The port.
     pub fn port(&self) -> u16 {
         match self {
             Self::Addr(address) => address.port(),

@@ -13,13 +13,10 @@ const MAX_LINES: usize = 16;
 /// What kind of workload a name belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum WorkloadKind {
-    /// A Deployment.
     Deployment,
-    /// A CronJob.
     CronJob,
     /// A bare Pod.
     Pod,
-    /// A Job.
     Job,
 }
 
@@ -42,7 +39,6 @@ impl WorkloadKind {
 pub struct Baggage {
     /// The cluster's id.
     pub cluster: Option<String>,
-    /// The namespace.
     pub namespace: Option<String>,
     /// The workload's kind and name.
     pub workload: Option<(WorkloadKind, String)>,
@@ -66,7 +62,7 @@ const ZONE: &str = "cloud.availability_zone";
 impl Baggage {
     /// Encodes the header value. The format has no escapes, so a value with a separator or an invalid header byte is
     /// omitted, as is one that would exceed the maximum header length.
-    pub fn to_header(&self) -> HeaderValue {
+    pub(super) fn to_header(&self) -> HeaderValue {
         let workload = self.workload.as_ref();
         let parts = [
             (CLUSTER, self.cluster.as_ref()),

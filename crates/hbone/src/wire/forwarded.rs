@@ -38,7 +38,7 @@ impl Forwarded {
     }
 
     /// Encodes the header value, or returns `None` if it would be empty.
-    pub fn to_header(&self) -> Option<HeaderValue> {
+    pub(super) fn to_header(&self) -> Option<HeaderValue> {
         let mut text = String::new();
         if let Some(source) = self.source {
             text.push_str("for=\"");

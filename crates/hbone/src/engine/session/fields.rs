@@ -11,41 +11,25 @@ use super::super::hpack::{DecodeStatus, Decoder, Encoder, HpackError};
 pub(in crate::engine) enum DecodedBlock<T> {
     Valid(T),
     /// A stream error (RFC 9113 §8.1.1).
-    Malformed(&'static str),
+    Malformed,
     /// The header list exceeds our limit.
     TooLong,
 }
 
-/// Decodes a request.
 pub(in crate::engine) fn read_request(
     decoder: &mut Decoder,
     block: &[u8],
     max_list: usize,
 ) -> Result<DecodedBlock<Request<()>>, HpackError> {
-    Ok(match Fields::read(decoder, block, max_list)? {
-        DecodedBlock::Valid(fields) => match fields.into_request() {
-            Ok(request) => DecodedBlock::Valid(request),
-            Err(reason) => DecodedBlock::Malformed(reason),
-        },
-        DecodedBlock::Malformed(reason) => DecodedBlock::Malformed(reason),
-        DecodedBlock::TooLong => DecodedBlock::TooLong,
-    })
+    Fields::read(decoder, block, max_list, Fields::into_request)
 }
 
-/// Decodes a response.
 pub(super) fn read_response(
     decoder: &mut Decoder,
     block: &[u8],
     max_list: usize,
 ) -> Result<DecodedBlock<Response<()>>, HpackError> {
-    Ok(match Fields::read(decoder, block, max_list)? {
-        DecodedBlock::Valid(fields) => match fields.into_response() {
-            Ok(response) => DecodedBlock::Valid(response),
-            Err(reason) => DecodedBlock::Malformed(reason),
-        },
-        DecodedBlock::Malformed(reason) => DecodedBlock::Malformed(reason),
-        DecodedBlock::TooLong => DecodedBlock::TooLong,
-    })
+    Fields::read(decoder, block, max_list, Fields::into_response)
 }
 
 /// Decodes and discards a block, to keep the HPACK table in sync.
@@ -62,7 +46,6 @@ pub(in crate::engine) fn write_request(request: &Request<()>, out: &mut Vec<u8>)
     write_headers(request.headers(), out);
 }
 
-/// Encodes a response.
 pub(super) fn write_response(response: &Response<()>, out: &mut Vec<u8>) {
     Encoder::field(out, b":status", response.status().as_str().as_bytes());
     write_headers(response.headers(), out);
@@ -85,11 +68,12 @@ struct Fields {
 }
 
 impl Fields {
-    fn read(
+    fn read<T>(
         decoder: &mut Decoder,
         block: &[u8],
         max_list: usize,
-    ) -> Result<DecodedBlock<Self>, HpackError> {
+        convert: impl FnOnce(Self) -> Result<T, &'static str>,
+    ) -> Result<DecodedBlock<T>, HpackError> {
         let mut fields = Self::default();
         let mut error = None;
         let status = decoder.decode(block, max_list, |name, value| {
@@ -99,8 +83,10 @@ impl Fields {
         })?;
         Ok(match (status, error) {
             (DecodeStatus::TooLong, _) => DecodedBlock::TooLong,
-            (_, Some(reason)) => DecodedBlock::Malformed(reason),
-            (DecodeStatus::Complete, None) => DecodedBlock::Valid(fields),
+            (_, Some(_)) => DecodedBlock::Malformed,
+            (DecodeStatus::Complete, None) => {
+                convert(fields).map_or(DecodedBlock::Malformed, DecodedBlock::Valid)
+            }
         })
     }
 

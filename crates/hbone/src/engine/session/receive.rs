@@ -7,18 +7,18 @@ use std::time::Instant;
 
 use http::{Response, StatusCode};
 
-use super::super::flow_control::RecvWindow;
-use super::super::frame::{
-    self, END_HEADERS, END_STREAM, FrameEvent, FrameHeader, FrameReader, FrameType, PADDED,
-    PREFACE, PRIORITY, code,
-};
-use super::super::send_buffer::SendBuffer;
 use super::fields::{self, DecodedBlock};
 use super::streams::{RecvState, ResetCause, SendState, Slot, StreamEntry};
 use super::{
     CurrentData, DrainState, PartialBlock, Session, SessionEvent, Violation, rst_stream,
     window_update,
 };
+use crate::engine::flow_control::RecvWindow;
+use crate::engine::frame::{
+    self, END_HEADERS, END_STREAM, FrameEvent, FrameHeader, FrameReader, FrameType, PADDED,
+    PREFACE, PRIORITY, code,
+};
+use crate::engine::send_buffer::SendBuffer;
 use crate::role::Role;
 
 /// Maximum HEADERS and CONTINUATION frames in one field block.
@@ -47,17 +47,16 @@ impl<U: Default> Session<U> {
         let mut reader =
             std::mem::replace(&mut self.reader, FrameReader::new(self.limits.max_frame));
         let result = loop {
-            let step = match reader.next_event(bytes, &mut at) {
+            let event = match reader.next_event(bytes, &mut at) {
+                Ok(Some(event)) => event,
                 Ok(None) => break Ok(()),
-                Ok(Some(event)) => {
-                    self.frames += 1;
-                    self.on_event(event, base, now, out, events)
-                }
                 Err(violation) => break Err(violation),
             };
+            self.frames += 1;
+            let step = self.on_event(event, base, now, out, events);
             reader.finish_frame();
-            if let Err(violation) = step {
-                break Err(violation);
+            if step.is_err() {
+                break step;
             }
             if out.overflows() {
                 break Err(Violation::Flood(
@@ -248,8 +247,8 @@ impl<U: Default> Session<U> {
     fn on_end_stream(&mut self, slot: Slot, events: &mut Vec<SessionEvent>) {
         let entry = self.streams.get_mut(slot);
         entry.receiving = RecvState::Ended;
-        let (id, over) = (entry.id, entry.is_closed());
-        if over {
+        if entry.is_closed() {
+            let id = entry.id;
             self.streams.close(id);
         }
         events.push(SessionEvent::Ended { slot });
@@ -304,14 +303,8 @@ impl<U: Default> Session<U> {
         }
         block.bytes.extend_from_slice(payload);
         if header.has(END_HEADERS) {
-            return self.on_field_block(
-                block.stream,
-                block.end_stream,
-                &block.bytes,
-                now,
-                out,
-                events,
-            );
+            let (stream, end_stream) = (block.stream, block.end_stream);
+            return self.on_field_block(stream, end_stream, &block.bytes, now, out, events);
         }
         self.block = Some(block);
         Ok(())
@@ -380,7 +373,7 @@ impl<U: Default> Session<U> {
                 }
                 Ok(())
             }
-            DecodedBlock::Malformed(_) => {
+            DecodedBlock::Malformed => {
                 rst_stream(out, stream, code::PROTOCOL_ERROR);
                 self.floods.count_aborted(now)
             }
@@ -424,7 +417,7 @@ impl<U: Default> Session<U> {
         let max_list = self.limits.max_header_list as usize;
         let response = match fields::read_response(&mut self.decoder, block, max_list)? {
             DecodedBlock::Valid(response) => response,
-            DecodedBlock::Malformed(_) | DecodedBlock::TooLong => {
+            DecodedBlock::Malformed | DecodedBlock::TooLong => {
                 self.stream_error(id, code::PROTOCOL_ERROR, out, events);
                 return Ok(());
             }

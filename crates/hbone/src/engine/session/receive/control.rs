@@ -3,10 +3,12 @@
 
 use std::time::Instant;
 
-use super::super::super::frame::{ACK, FrameHeader, FrameType, code};
-use super::super::super::send_buffer::SendBuffer;
-use super::super::streams::{ResetCause, SendState};
-use super::super::{DRAIN_PING, DrainState, MAX_WINDOW, Session, SessionEvent, Violation, go_away};
+use crate::engine::frame::{ACK, FrameHeader, FrameType, code};
+use crate::engine::send_buffer::SendBuffer;
+use crate::engine::session::streams::{ResetCause, SendState};
+use crate::engine::session::{
+    DRAIN_PING, DrainState, MAX_WINDOW, Session, SessionEvent, Violation, go_away,
+};
 use crate::role::Role;
 
 impl<U: Default> Session<U> {
