@@ -5,7 +5,7 @@
 use std::io::{self, Read as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use socket2::{Domain, Socket, Type};
+use socket2::{Socket, Type};
 
 use crate::netns::Netns;
 
@@ -37,43 +37,16 @@ pub fn original_udp_dst(
     peer: SocketAddr,
     port: u16,
 ) -> io::Result<Option<SocketAddr>> {
-    let mut socket = netns.enter(|| {
-        let kind = Type::RAW.nonblocking();
-        Socket::new(
-            Domain::from(libc::AF_NETLINK),
-            kind,
-            Some(libc::NETLINK_NETFILTER.into()),
-        )
-    })??;
+    let (domain, protocol) = (libc::AF_NETLINK.into(), libc::NETLINK_NETFILTER.into());
+    let mut socket =
+        netns.enter(|| Socket::new(domain, Type::RAW.nonblocking(), Some(protocol)))??;
     socket.send(&request(peer, port))?;
     // The kernel has queued its reply by the time `send` returns.
     let mut reply = [0; 1024];
     let length = socket.read(&mut reply)?;
-    let [
-        _,
-        _,
-        _,
-        _,
-        k0,
-        k1,
-        _,
-        _,
-        _,
-        _,
-        _,
-        _,
-        _,
-        _,
-        _,
-        _,
-        e0,
-        e1,
-        e2,
-        e3,
-        ..,
-    ] = reply;
-    if u16::from_ne_bytes([k0, k1]) == ERROR {
-        return match -i32::from_ne_bytes([e0, e1, e2, e3]) {
+    // The type in `nlmsghdr`. An error message has the negated error code right after that header.
+    if u16::from_ne_bytes([reply[4], reply[5]]) == ERROR {
+        return match -i32::from_ne_bytes([reply[16], reply[17], reply[18], reply[19]]) {
             libc::ENOENT => Ok(None),
             code => Err(io::Error::from_raw_os_error(code)),
         };
@@ -130,10 +103,8 @@ fn original_destination(entry: &[u8]) -> Option<SocketAddr> {
         None => IpAddr::from(*find(addresses, V6_DESTINATION)?.first_chunk::<16>()?),
     };
     let port = find(find(tuple, TUPLE_PROTOCOL)?, DESTINATION_PORT)?;
-    Some(SocketAddr::new(
-        ip,
-        u16::from_be_bytes(*port.first_chunk()?),
-    ))
+    let port = u16::from_be_bytes(*port.first_chunk()?);
+    Some(SocketAddr::new(ip, port))
 }
 
 fn attribute(kind: u16, payload: &[u8]) -> Vec<u8> {

@@ -2,7 +2,7 @@
 //! Ports, marks, addresses and table names that the capture rules and ztunnel must agree on. They match Istio
 //! ambient's, so that either component can be replaced with Istio's.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 /// Outbound connections of the pod are redirected here.
 pub const OUTBOUND_PORT: u16 = 15001;
@@ -70,30 +70,9 @@ pub const PROBE_SET_V4: &str = "istio-inpod-probes-v4";
 /// The node's set of captured pods' IPv6 addresses, inside [`NAT_TABLE`].
 pub const PROBE_SET_V6: &str = "istio-inpod-probes-v6";
 
-/// Whether this is the source address of kubelet probes.
-pub fn is_probe_source(address: IpAddr) -> bool {
-    match address.to_canonical() {
-        IpAddr::V4(v4) => v4 == PROBE_SOURCE_V4,
-        IpAddr::V6(v6) => v6 == PROBE_SOURCE_V6,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn probe_source_is_recognised_in_each_form() {
-        for (text, expected) in [
-            ("169.254.7.127", true),
-            ("::ffff:169.254.7.127", true),
-            ("fd16:9254:7127:1337:ffff:ffff:ffff:ffff", true),
-            ("169.254.7.126", false),
-            ("fd16:9254:7127:1337:ffff:ffff:ffff:fffe", false),
-        ] {
-            assert_eq!(is_probe_source(text.parse().unwrap()), expected, "{text}");
-        }
-    }
 
     #[test]
     fn marks_stay_within_their_masks() {

@@ -4,6 +4,7 @@
 //! - [`contract`]: ports, marks, addresses and table names
 //! - [`netns`]: open, enter and identify a network namespace
 //! - [`socket`]: original destination, marks, listeners, original-source client sockets
+//! - [`conntrack`]: the original destination of a redirected UDP datagram
 //! - [`seqpacket`]: packets over a unix socket, with file descriptors
 //! - [`tun`]: TUN devices for the links of the test lab
 //! - [`xtables`]: read and replace a table of legacy iptables

@@ -86,7 +86,8 @@ impl Netns {
     pub fn enter<T>(&self, work: impl FnOnce() -> T) -> io::Result<T> {
         let previous = restore_target()?;
         setns(self.fd.as_fd(), CloneFlags::CLONE_NEWNET)?;
-        let _guard = RestoreGuard::new(previous);
+        DEPTH.set(DEPTH.get() + 1);
+        let _guard = RestoreGuard { previous };
         Ok(work())
     }
 
@@ -166,17 +167,9 @@ fn restore_target() -> io::Result<Rc<File>> {
     })
 }
 
-/// Switches the thread back on drop, even if the work panics.
+/// Switches the thread back and lowers [`DEPTH`] on drop, even if the work panics.
 struct RestoreGuard {
     previous: Rc<File>,
-}
-
-impl RestoreGuard {
-    /// Call right after the thread has entered another namespace.
-    fn new(previous: Rc<File>) -> Self {
-        DEPTH.set(DEPTH.get() + 1);
-        Self { previous }
-    }
 }
 
 impl Drop for RestoreGuard {
@@ -218,9 +211,6 @@ fn set_loopback_up() -> io::Result<()> {
     request.ifr_ifru.ifru_flags = (libc::IFF_UP | libc::IFF_RUNNING) as libc::c_short;
     // SAFETY: SIOCSIFFLAGS reads one ifreq, which lives on this stack frame during the call.
     let result = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCSIFFLAGS, &raw const request) };
-    if result == -1 {
-        Err(io::Error::last_os_error())
-    } else {
-        Ok(())
-    }
+    nix::Error::result(result)?;
+    Ok(())
 }

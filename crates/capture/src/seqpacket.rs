@@ -73,21 +73,14 @@ impl SeqPacket {
     /// Sends one packet with any number of descriptors, up to the kernel's limit of 253.
     pub async fn send_with(&self, bytes: &[u8], fds: &[BorrowedFd<'_>]) -> io::Result<()> {
         let raw: Vec<RawFd> = fds.iter().map(AsRawFd::as_raw_fd).collect();
-        let sent = self
-            .fd
-            .async_io(Interest::WRITABLE, |socket| {
-                let parts = [IoSlice::new(bytes)];
-                let rights = [ControlMessage::ScmRights(&raw)];
-                let control = if raw.is_empty() { &[][..] } else { &rights[..] };
-                Ok(sendmsg::<()>(
-                    socket.as_raw_fd(),
-                    &parts,
-                    control,
-                    MsgFlags::MSG_NOSIGNAL,
-                    None,
-                )?)
-            })
-            .await?;
+        let parts = [IoSlice::new(bytes)];
+        let send = |socket: &OwnedFd| {
+            let rights = [ControlMessage::ScmRights(&raw)];
+            let control = if raw.is_empty() { &[][..] } else { &rights[..] };
+            let flags = MsgFlags::MSG_NOSIGNAL;
+            sendmsg::<()>(socket.as_raw_fd(), &parts, control, flags, None).map_err(io::Error::from)
+        };
+        let sent = self.fd.async_io(Interest::WRITABLE, send).await?;
         if sent != bytes.len() {
             return Err(io::Error::new(
                 io::ErrorKind::WriteZero,
@@ -141,14 +134,10 @@ impl SeqPacketListener {
     pub fn bind(path: impl AsRef<Path>) -> io::Result<Self> {
         let path = path.as_ref();
         match std::fs::symlink_metadata(path) {
-            Ok(metadata) => {
-                if !metadata.file_type().is_socket() {
-                    return Err(io::Error::new(
-                        io::ErrorKind::AlreadyExists,
-                        format!("{}: exists and is not a socket", path.display()),
-                    ));
-                }
-                std::fs::remove_file(path)?;
+            Ok(metadata) if metadata.file_type().is_socket() => std::fs::remove_file(path)?,
+            Ok(_) => {
+                let message = format!("{}: exists and is not a socket", path.display());
+                return Err(io::Error::new(io::ErrorKind::AlreadyExists, message));
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
@@ -173,14 +162,8 @@ impl SeqPacketListener {
     }
 
     pub async fn accept(&self) -> io::Result<SeqPacket> {
-        let fd = self
-            .fd
-            .async_io(Interest::READABLE, |listener| {
-                let fd = accept4(listener.as_raw_fd(), flags())?;
-                Ok(take_ownership(fd))
-            })
-            .await?;
-        SeqPacket::from_fd(fd)
+        let accept = |fd: &OwnedFd| Ok(take_ownership(accept4(fd.as_raw_fd(), flags())?));
+        SeqPacket::from_fd(self.fd.async_io(Interest::READABLE, accept).await?)
     }
 }
 
@@ -252,12 +235,7 @@ fn register(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
 }
 
 fn new_socket() -> io::Result<OwnedFd> {
-    Ok(socket(
-        AddressFamily::Unix,
-        SockType::SeqPacket,
-        flags(),
-        None,
-    )?)
+    socket(AddressFamily::Unix, SockType::SeqPacket, flags(), None).map_err(io::Error::from)
 }
 
 fn flags() -> SockFlag {

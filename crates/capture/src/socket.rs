@@ -44,7 +44,7 @@ fn canonical(address: &SockAddr) -> io::Result<SocketAddr> {
 /// # Errors
 /// The kernel's error, if they cannot.
 pub fn check_transparent(netns: &Netns) -> io::Result<()> {
-    netns.enter(|| set_transparent(&tcp(Domain::IPV4)?, true))?
+    netns.enter(|| tcp(Domain::IPV4)?.set_ip_transparent_v4(true))?
 }
 
 /// Options for a listener in a pod.
@@ -58,23 +58,15 @@ pub struct ListenOptions {
     pub v6: bool,
 }
 
-/// Listens on all addresses of a pod, or of its loopback with [`listen_at`]. The socket is non-blocking.
+/// Listens on all addresses of a pod. The socket is non-blocking.
 pub fn listen(netns: &Netns, port: u16, options: ListenOptions) -> io::Result<TcpListener> {
     if options.v6 {
-        match listen_at(
-            netns,
-            SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port),
-            options,
-        ) {
+        match listen_at(netns, (Ipv6Addr::UNSPECIFIED, port).into(), options) {
             Err(error) if is_ipv6_unavailable(&error) => {}
             other => return other,
         }
     }
-    listen_at(
-        netns,
-        SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port),
-        options,
-    )
+    listen_at(netns, (Ipv4Addr::UNSPECIFIED, port).into(), options)
 }
 
 /// Listens on one address inside a namespace; the IPv6 wildcard serves IPv4 as well.
@@ -149,7 +141,8 @@ pub fn prepare(socket: &Socket, mark: Option<u32>, bind: Option<IpAddr>) -> io::
         })?;
     }
     if let Some(address) = bind {
-        set_transparent(socket, true)?;
+        // On Linux the IPv4 option sets a single flag that applies to both families.
+        socket.set_ip_transparent_v4(true)?;
         // Defers the port choice to connect, so that one source port can be reused for many destinations.
         setsockopt(socket, sockopt::IpBindAddressNoPort, &true)?;
         socket.bind(&SocketAddr::new(address, 0).into())?;
@@ -230,11 +223,6 @@ pub fn domain_of(address: IpAddr) -> Domain {
 /// Clears `IP_TRANSPARENT` on a listener inherited from another process; see [`listen_at`] for the reason.
 pub fn clear_transparent(listener: &impl AsFd) -> io::Result<()> {
     SockRef::from(listener).set_ip_transparent_v4(false)
-}
-
-/// Marks the packets of a socket.
-pub fn set_mark(socket: &impl AsFd, mark: u32) -> io::Result<()> {
-    SockRef::from(socket).set_mark(mark)
 }
 
 /// Socket options that accepted connections inherit from their listener, which saves system calls per connection.
@@ -348,31 +336,18 @@ pub fn unsent(socket: &impl AsFd) -> io::Result<usize> {
     let mut bytes: libc::c_int = 0;
     // SAFETY: SIOCOUTQNSD writes one int to the pointer; the descriptor is open while `socket` is borrowed.
     let result = unsafe { libc::ioctl(socket.as_fd().as_raw_fd(), SIOCOUTQNSD, &raw mut bytes) };
-    if result == -1 {
-        return Err(io::Error::last_os_error());
-    }
+    nix::Error::result(result)?;
     Ok(usize::try_from(bytes).unwrap_or_default())
 }
 
 fn tcp(family: Domain) -> io::Result<Socket> {
-    Socket::new(
-        family,
-        Type::STREAM.nonblocking().cloexec(),
-        Some(Protocol::TCP),
-    )
+    let kind = Type::STREAM.nonblocking().cloexec();
+    Socket::new(family, kind, Some(Protocol::TCP))
 }
 
 fn udp(family: IpAddr) -> io::Result<Socket> {
-    Socket::new(
-        domain_of(family),
-        Type::DGRAM.nonblocking().cloexec(),
-        Some(Protocol::UDP),
-    )
-}
-
-/// On Linux the IPv4 option sets a single flag that applies to both families.
-fn set_transparent(socket: &Socket, transparent: bool) -> io::Result<()> {
-    socket.set_ip_transparent_v4(transparent)
+    let kind = Type::DGRAM.nonblocking().cloexec();
+    Socket::new(domain_of(family), kind, Some(Protocol::UDP))
 }
 
 /// Whether creating or binding a socket failed because its namespace has no IPv6.

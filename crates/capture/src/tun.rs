@@ -45,10 +45,8 @@ fn name_device(file: &File, name: &str) -> io::Result<()> {
     // SAFETY: TUNSETIFF reads and writes one ifreq, which lives on this stack frame during the call; the descriptor is
     // open while `file` is borrowed.
     let result = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) };
-    match result {
-        -1 => Err(io::Error::last_os_error()),
-        _ => Ok(()),
-    }
+    nix::Error::result(result)?;
+    Ok(())
 }
 
 #[cfg(test)]

@@ -28,28 +28,17 @@ use crate::{
 pub enum CertificateError {
     /// Generating the key or the CSR failed.
     #[error("cannot prepare a certificate request for {identity}: {reason}")]
-    Request {
-        /// The requested identity.
-        identity: SpiffeId,
-        /// What failed.
-        reason: String,
-    },
+    Request { identity: SpiffeId, reason: String },
     /// The CA was unreachable or rejected the CSR.
     #[error("certificate authority gave no certificate for {identity}: {reason}")]
     Ca {
-        /// The requested identity.
         identity: SpiffeId,
         /// The CA's or the transport's error message.
         reason: String,
     },
     /// The CA did not respond in time.
     #[error("certificate request for {identity} timed out after {after:?}")]
-    TimedOut {
-        /// The requested identity.
-        identity: SpiffeId,
-        /// The timeout that expired.
-        after: Duration,
-    },
+    TimedOut { identity: SpiffeId, after: Duration },
     /// The response contains no certificate.
     #[error("certificate chain is empty")]
     Empty,
@@ -63,7 +52,6 @@ pub enum CertificateError {
         index: usize,
         /// Leaf, intermediate or roots.
         role: &'static str,
-        /// What is wrong with it.
         reason: String,
     },
     /// The leaf has no SPIFFE ID, or more than one.
@@ -72,7 +60,6 @@ pub enum CertificateError {
     /// The leaf was issued for a different identity.
     #[error("certificate is for {found}, expected {expected}")]
     WrongIdentity {
-        /// The requested identity.
         expected: SpiffeId,
         /// The identity in the leaf.
         found: SpiffeId,
@@ -83,7 +70,6 @@ pub enum CertificateError {
     /// The certificate has expired and could not be renewed.
     #[error("certificate of {identity} has expired and could not be renewed: {reason}")]
     Expired {
-        /// The certificate's identity.
         identity: SpiffeId,
         /// Why the renewal failed, if known.
         reason: String,
@@ -93,7 +79,6 @@ pub enum CertificateError {
         "the certificate that the CA issued for {identity} is not valid before {not_before}; do their clocks differ?"
     )]
     NotYetValid {
-        /// The certificate's identity.
         identity: SpiffeId,
         /// Start of validity.
         not_before: OffsetDateTime,
@@ -199,7 +184,7 @@ impl WorkloadCertificate {
 
     /// Enables CRL checks of peers, during the handshake and for the lifetime of each connection.
     #[must_use]
-    pub fn with_revocation(mut self, revocation: RevocationChecker) -> Self {
+    pub(crate) fn with_revocation(mut self, revocation: RevocationChecker) -> Self {
         self.revocation = Some(revocation);
         self
     }
@@ -264,11 +249,8 @@ impl WorkloadCertificate {
             crls: None,
         };
         // Verify as of `not_before`: the validity period is checked separately.
-        let at = self
-            .not_before
-            .duration_since(SystemTime::UNIX_EPOCH)
-            .ok()?;
-        let at = UnixTime::since_unix_epoch(at);
+        let since_epoch = self.not_before.duration_since(SystemTime::UNIX_EPOCH);
+        let at = UnixTime::since_unix_epoch(since_epoch.ok()?);
         path_validation::build(PeerChain::new(&self.key.cert)?, &options, at).ok()
     }
 
@@ -302,7 +284,7 @@ impl WorkloadCertificate {
     /// Time before `received` does not count: CAs backdate certificates to allow for clock skew, possibly by more than
     /// a short lifetime. `jitter` (-1.0 to 1.0) keeps certificates that were fetched together from being renewed
     /// together.
-    pub fn refresh_after(&self, received: SystemTime, jitter: f64) -> Duration {
+    pub(crate) fn refresh_after(&self, received: SystemTime, jitter: f64) -> Duration {
         const JITTER: f64 = 0.1;
         let start = self.not_before.max(received);
         let half = self.not_after.duration_since(start).unwrap_or_default() / 2;
@@ -323,12 +305,12 @@ impl WorkloadCertificate {
     }
 
     /// Leaf and intermediates as one PEM text.
-    pub fn chain_pem(&self) -> String {
+    pub(crate) fn chain_pem(&self) -> String {
         self.key.cert.iter().map(to_pem).collect()
     }
 
     /// The roots as one PEM text.
-    pub fn roots_pem(&self) -> String {
+    pub(crate) fn roots_pem(&self) -> String {
         self.root_certificates.iter().map(to_pem).collect()
     }
 }
@@ -374,30 +356,21 @@ pub(crate) fn csr(identity: &SpiffeId, key: &rcgen::KeyPair) -> Result<String, r
 /// The certificate's only `spiffe://` URI SAN. Returns `None` if there are several, since two verifiers could otherwise
 /// pick different identities (X.509-SVID §2).
 pub(crate) fn sole_spiffe_id(certificate: &X509Certificate<'_>) -> Option<SpiffeId> {
-    let names = certificate.subject_alternative_name().ok()??;
-    let mut ids = names
-        .value
-        .general_names
-        .iter()
-        .filter_map(|name| match name {
-            GeneralName::URI(uri) if uri.starts_with("spiffe://") => Some(*uri),
-            _ => None,
-        });
+    let mut ids = uri_sans(certificate).filter(|uri| uri.starts_with("spiffe://"));
     match (ids.next(), ids.next()) {
         (Some(only), None) => only.parse().ok(),
         _ => None,
     }
 }
 
-/// Whether one of the certificate's URI SANs equals `wanted` exactly.
-pub(crate) fn has_uri_san(certificate: &X509Certificate<'_>, wanted: &str) -> bool {
-    let names = certificate.subject_alternative_name().ok().flatten();
-    let names = names.iter().flat_map(|names| &names.value.general_names);
-    let mut uris = names.filter_map(|name| match name {
+/// The certificate's URI SANs; none if the extension is malformed.
+pub(crate) fn uri_sans<'a>(certificate: &'a X509Certificate<'_>) -> impl Iterator<Item = &'a str> {
+    let san = certificate.subject_alternative_name().ok().flatten();
+    let names = san.into_iter().flat_map(|san| &san.value.general_names);
+    names.filter_map(|name| match name {
         GeneralName::URI(uri) => Some(*uri),
         _ => None,
-    });
-    uris.any(|uri| uri == wanted)
+    })
 }
 
 /// Parses DER; the error is the parser's message.

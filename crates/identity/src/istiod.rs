@@ -46,7 +46,6 @@ pub enum ControlPlaneError {
     Address {
         /// As configured.
         address: String,
-        /// What is wrong.
         reason: String,
     },
     /// An extra header has an invalid name or value.
@@ -54,7 +53,6 @@ pub enum ControlPlaneError {
     Header {
         /// As configured.
         name: String,
-        /// What is wrong.
         reason: String,
     },
     /// The roots cannot be read.
@@ -62,7 +60,6 @@ pub enum ControlPlaneError {
     Roots {
         /// The file path, or a description of the source.
         from: String,
-        /// What is wrong.
         reason: String,
     },
     /// The server is unreachable or not trusted.
@@ -70,7 +67,6 @@ pub enum ControlPlaneError {
     Connect {
         /// As configured.
         address: String,
-        /// What failed.
         reason: String,
     },
 }
@@ -134,10 +130,8 @@ impl ControlPlane {
             .connect_with_connector(connector)
             .await
             .map_err(|error| self.dialer.connect_error(root_cause(&error)))?;
-        Ok(InterceptedService::new(
-            channel,
-            self.authentication.clone(),
-        ))
+        let authentication = self.authentication.clone();
+        Ok(InterceptedService::new(channel, authentication))
     }
 }
 

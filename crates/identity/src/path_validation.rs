@@ -11,7 +11,7 @@ use rustls::{CertificateError, OtherError, RootCertStore};
 use webpki::{EndEntityCert, KeyUsage};
 
 use crate::cert_path::{CertPath, Issuer, PathEntry};
-use crate::revocation::{PeerRole, RevocationList, RevokedCertificate};
+use crate::revocation::{PeerRole, RevocationList};
 
 /// The certificate chain that a peer presents.
 #[derive(Debug, Clone, Copy)]
@@ -77,7 +77,7 @@ fn verify_with<P>(
             return Ok(());
         };
         match list.find(&to_cert_path(path)) {
-            Some(RevokedCertificate { .. }) => Err(webpki::Error::CertRevoked),
+            Some(_) => Err(webpki::Error::CertRevoked),
             None => Ok(()),
         }
     };

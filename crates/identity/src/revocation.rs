@@ -80,12 +80,8 @@ impl RevocationChecker {
         if list.is_empty() {
             return 0;
         }
-        let revoked: Vec<_> = {
-            let mut peers = self.0.peers.lock();
-            peers
-                .extract_if(|_, peer| list.find(&peer.path).is_some())
-                .collect()
-        };
+        let is_revoked = |_: &u64, peer: &mut TrackedPeer| list.find(&peer.path).is_some();
+        let revoked: Vec<_> = self.0.peers.lock().extract_if(is_revoked).collect();
         let count = revoked.len();
         for (_, peer) in revoked {
             self.revoke(peer, &list);

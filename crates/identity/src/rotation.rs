@@ -96,11 +96,8 @@ impl CertificateSource for FixedCertificates {
         &self,
         id: &SpiffeId,
     ) -> BoxFuture<'_, Result<Arc<WorkloadCertificate>, CertificateError>> {
-        let found = self
-            .0
-            .get(id)
-            .cloned()
-            .ok_or_else(|| CertificateError::Unknown(id.clone()));
+        let found = self.0.get(id).cloned();
+        let found = found.ok_or_else(|| CertificateError::Unknown(id.clone()));
         Box::pin(std::future::ready(found))
     }
 }
@@ -124,9 +121,7 @@ pub enum CertificateState {
 /// An identity and the state of its certificate.
 #[derive(Debug, Clone)]
 pub struct CertificateStatus {
-    /// The workload identity.
     pub identity: SpiffeId,
-    /// The state of its certificate.
     pub state: CertificateState,
 }
 
@@ -206,23 +201,19 @@ impl Certificates {
     fn watch_clock(&self) {
         let clock = Arc::clone(&self.context.clock);
         let spread = self.renewal_window(CLOCK_STEP_RENEWAL_WINDOW);
-        let (context, entries) = (Arc::downgrade(&self.context), Arc::downgrade(&self.entries));
-        let runtime = self.runtime.clone();
+        let entries = Arc::downgrade(&self.entries);
         self.runtime.spawn(async move {
             let mut detector = clock::StepDetector::new(clock());
             loop {
                 tokio::time::sleep(clock::POLL_INTERVAL).await;
-                let (Some(context), Some(entries)) = (context.upgrade(), entries.upgrade()) else {
+                let Some(entries) = entries.upgrade() else {
                     return;
                 };
                 if let Some(step) = detector.observe(clock()) {
                     tracing::warn!(%step, "system clock stepped, renewing all certificates");
-                    let certificates = Self {
-                        context,
-                        runtime: runtime.clone(),
-                        entries,
-                    };
-                    certificates.renew_all(spread);
+                    for entry in entries.read().values() {
+                        entry.renew.send_replace(spread);
+                    }
                 }
             }
         });

@@ -25,7 +25,7 @@ use rustls::{
 use spiffe::SpiffeId;
 
 pub use self::reason::handshake_reason;
-use crate::certificate::{has_uri_san, parse, sole_spiffe_id, validity};
+use crate::certificate::{parse, sole_spiffe_id, uri_sans, validity};
 pub use crate::crypto::{KeyExchange, ProviderInUse, describe_preferred, provider};
 use crate::path_validation::{self, PeerChain, VerifyOptions};
 use crate::{PeerRole, PeerValidity, RevocationChecker, RevocationList, WorkloadCertificate};
@@ -39,7 +39,6 @@ pub enum TlsError {
     /// rustls rejected our certificate, key or roots.
     #[error("TLS configuration of {identity}: {reason}")]
     Config {
-        /// The local identity.
         identity: SpiffeId,
         /// The rustls error message.
         reason: String,
@@ -63,24 +62,15 @@ pub enum TlsError {
 pub enum PeerIdentityError {
     /// The certificate has no SPIFFE ID, or more than one.
     #[error("peer's certificate does not carry exactly one SPIFFE id, expected {expected}")]
-    NoIdentity {
-        /// The accepted identities.
-        expected: String,
-    },
+    NoIdentity { expected: String },
     /// The server has an unexpected identity.
     #[error("peer is {found}, expected {expected}")]
-    WrongIdentity {
-        /// The accepted identities.
-        expected: String,
-        /// The server's identity.
-        found: SpiffeId,
-    },
+    WrongIdentity { expected: String, found: SpiffeId },
     /// The client comes from another trust domain.
     #[error("peer is {found} of another trust domain, expected {expected}")]
     WrongTrustDomain {
         /// Our own trust domain.
         expected: String,
-        /// The client's identity.
         found: SpiffeId,
     },
 }
@@ -96,27 +86,24 @@ pub fn server_config(certificate: &WorkloadCertificate) -> Result<Arc<ServerConf
     if let Some(config) = certificate.server_config.get() {
         return Ok(Arc::clone(config));
     }
-    let config_error = |error: &dyn std::error::Error| TlsError::Config {
-        identity: certificate.identity().clone(),
-        reason: crate::error_chain(error),
-    };
     let verifier = ClientVerifier {
         chain: ChainVerifier::new(certificate),
         identity: certificate.identity().clone(),
     };
+    let key = Arc::clone(certificate.certified_key());
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|error| config_error(&error))?
+        .map_err(|error| TlsError::Config {
+            identity: certificate.identity().clone(),
+            reason: crate::error_chain(&error),
+        })?
         .with_client_cert_verifier(Arc::new(verifier))
-        .with_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(
-            certificate.certified_key(),
-        ))));
+        .with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
     config.alpn_protocols = vec![ALPN_H2.to_vec()];
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
-    Ok(Arc::clone(
-        certificate.server_config.get_or_init(|| Arc::new(config)),
-    ))
+    let cached = certificate.server_config.get_or_init(|| Arc::new(config));
+    Ok(Arc::clone(cached))
 }
 
 /// The client configuration for opening tunnels. The server must present a certificate that chains to our roots and has
@@ -132,6 +119,7 @@ pub fn client_config(
         chain: ChainVerifier::new(certificate),
         expected: expected.into(),
     };
+    let key = Arc::clone(certificate.certified_key());
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| TlsError::Config {
@@ -140,9 +128,7 @@ pub fn client_config(
         })?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))
-        .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(
-            certificate.certified_key(),
-        ))));
+        .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
     config.alpn_protocols = vec![ALPN_H2.to_vec()];
     config.enable_sni = false;
     config.resumption = Resumption::disabled();
@@ -151,13 +137,12 @@ pub fn client_config(
 
 /// The identity of a chain: the leaf's only SPIFFE URI SAN.
 pub fn peer_identity(certificates: &[CertificateDer<'_>]) -> Option<SpiffeId> {
-    let leaf = parse(certificates.first()?).ok()?;
-    sole_spiffe_id(&leaf)
+    identity_of(certificates.first()?)
 }
 
 /// Whether a certificate has this URI SAN.
 pub fn matches_uri_san(certificate: &CertificateDer<'_>, uri: &str) -> bool {
-    parse(certificate).is_ok_and(|certificate| has_uri_san(&certificate, uri))
+    parse(certificate).is_ok_and(|certificate| uri_sans(&certificate).any(|san| san == uri))
 }
 
 /// The peer's identity after a completed handshake.
@@ -215,9 +200,7 @@ pub fn identity_error<'e>(
     error: &'e (dyn std::error::Error + 'static),
 ) -> Option<&'e PeerIdentityError> {
     match invalid_certificate(error)? {
-        rustls::CertificateError::Other(OtherError(inner)) => {
-            inner.downcast_ref::<PeerIdentityError>()
-        }
+        rustls::CertificateError::Other(OtherError(inner)) => inner.downcast_ref(),
         _ => None,
     }
 }
@@ -241,9 +224,7 @@ fn invalid_certificate<'e>(
         }
         // An io::Error shows its content only through `get_ref`.
         next = match error.downcast_ref::<std::io::Error>() {
-            Some(io) => io
-                .get_ref()
-                .map(|inner| inner as &(dyn std::error::Error + 'static)),
+            Some(io) => io.get_ref().map(|inner| inner as _),
             None => error.source(),
         };
     }
@@ -286,10 +267,7 @@ impl ChainVerifier {
         };
         let list = revocation.list();
         let verified = path_validation::verify(chain, &self.options(role, Some(&list)), now);
-        if matches!(
-            verified,
-            Err(Error::InvalidCertificate(rustls::CertificateError::Revoked))
-        ) {
+        if let Err(Error::InvalidCertificate(rustls::CertificateError::Revoked)) = verified {
             revocation.rejected(role);
         }
         verified
@@ -440,13 +418,11 @@ impl ServerCertVerifier for ServerVerifier {
 }
 
 fn identity_of(leaf: &CertificateDer<'_>) -> Option<SpiffeId> {
-    peer_identity(std::slice::from_ref(leaf))
+    sole_spiffe_id(&parse(leaf).ok()?)
 }
 
 fn to_rustls_error(reason: PeerIdentityError) -> Error {
-    Error::InvalidCertificate(rustls::CertificateError::Other(OtherError(Arc::new(
-        reason,
-    ))))
+    rustls::CertificateError::Other(OtherError(Arc::new(reason))).into()
 }
 
 /// Both configurations offer only TLS 1.3, so rustls never gets here.

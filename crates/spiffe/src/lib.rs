@@ -37,9 +37,7 @@ pub enum SpiffeError {
     Part {
         /// Which part: trust domain, namespace or service account.
         part: &'static str,
-        /// The invalid value.
         value: String,
-        /// What is wrong with it.
         problem: &'static str,
     },
     /// The whole id is longer than [`MAX_LEN`].
@@ -74,12 +72,8 @@ impl FromStr for TrustDomain {
     type Err = SpiffeError;
 
     fn from_str(text: &str) -> Result<Self, SpiffeError> {
-        check_part(
-            "trust domain",
-            text,
-            255,
-            |c| matches!(c, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-' | b'_'),
-        )?;
+        let allowed = |c| matches!(c, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-' | b'_');
+        check_part("trust domain", text, 255, allowed)?;
         Ok(Self(text.into()))
     }
 }
@@ -111,7 +105,7 @@ impl fmt::Debug for TrustDomain {
 }
 
 /// The identity of a workload; cloning it copies one pointer.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct SpiffeId {
     uri: Arc<str>,
@@ -184,7 +178,6 @@ impl FromStr for SpiffeId {
             .strip_prefix(SCHEME)
             .ok_or_else(|| SpiffeError::Scheme(uri.into()))?;
         let mut parts = rest.split('/');
-        let form = || SpiffeError::Form(uri.into());
         let (Some(domain), Some("ns"), Some(namespace), Some("sa"), Some(account), None) = (
             parts.next(),
             parts.next(),
@@ -193,7 +186,7 @@ impl FromStr for SpiffeId {
             parts.next(),
             parts.next(),
         ) else {
-            return Err(form());
+            return Err(SpiffeError::Form(uri.into()));
         };
         Self::new(&domain.parse()?, namespace, account)
     }
@@ -213,27 +206,7 @@ impl From<SpiffeId> for String {
     }
 }
 
-// The offsets are derived from the URI, so it alone determines equality, order and hash.
-impl PartialEq for SpiffeId {
-    fn eq(&self, other: &Self) -> bool {
-        self.uri == other.uri
-    }
-}
-
-impl Eq for SpiffeId {}
-
-impl PartialOrd for SpiffeId {
-    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl Ord for SpiffeId {
-    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        self.uri.cmp(&other.uri)
-    }
-}
-
+// The offsets are derived from the URI, so hashing them would only cost time.
 impl std::hash::Hash for SpiffeId {
     fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
         self.uri.hash(state);
@@ -257,12 +230,8 @@ fn offset(at: usize) -> u16 {
 }
 
 fn check_path_segment(part: &'static str, value: &str) -> Result<(), SpiffeError> {
-    check_part(
-        part,
-        value,
-        MAX_LEN,
-        |c| matches!(c, b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'.' | b'-' | b'_'),
-    )?;
+    let allowed = |c: u8| c.is_ascii_alphanumeric() || matches!(c, b'.' | b'-' | b'_');
+    check_part(part, value, MAX_LEN, allowed)?;
     // SPIFFE-ID §2.2: dot segments would let one path alias another.
     if matches!(value, "." | "..") {
         return Err(SpiffeError::Part {

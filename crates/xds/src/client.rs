@@ -23,7 +23,7 @@ use tonic::{Code, Status};
 use crate::backoff::{Backoff, Progress};
 use crate::call::AdsCall;
 use crate::decoder::{Decoded, ResponseDecoder};
-use crate::on_demand::{KeyBatch, OnDemandKeys};
+use crate::on_demand::OnDemandKeys;
 use crate::subscription::{
     DeltaUpdate, Rejection, Resource, Subscription, change_keys, nack_unknown_type,
 };
@@ -201,7 +201,6 @@ impl<C, O: Observer> Client<C, O> {
         C: Fn() -> BoxFuture<'static, Result<S, E>>,
         E: fmt::Display,
         S: GrpcService<Body>,
-        S::Error: Into<StdError>,
         S::ResponseBody: HttpBody<Data = Bytes> + Send + 'static,
         <S::ResponseBody as HttpBody>::Error: Into<StdError> + Send,
     {
@@ -209,27 +208,23 @@ impl<C, O: Observer> Client<C, O> {
         loop {
             let connected = (self.connect)().await;
             let opened = Instant::now();
-            let end = match connected {
-                Ok(service) => self.stream(service).await,
-                Err(error) => StreamEnd {
-                    reason: Termination::ConnectionError,
-                    detail: error.to_string(),
-                    progress: Progress::NoResponse,
-                },
+            let mut progress = Progress::NoResponse;
+            let (reason, detail) = match connected {
+                Ok(service) => self.stream(service, &mut progress).await,
+                Err(error) => (Termination::ConnectionError, error.to_string()),
             };
-            self.observer.terminated(end.reason);
+            self.observer.terminated(reason);
             let random = rand::rng().random_range(0.0..1.0);
-            let delay = backoff.next_delay(end.progress, opened.elapsed(), random);
-            tracing::warn!(reason = end.reason.label(), detail = %end.detail, ?delay, "xDS stream ended");
+            let delay = backoff.next_delay(progress, opened.elapsed(), random);
+            tracing::warn!(reason = reason.label(), %detail, ?delay, "xDS stream ended");
             tokio::time::sleep(delay).await;
         }
     }
 
-    /// Runs one stream until it ends.
-    async fn stream<S>(&mut self, service: S) -> StreamEnd
+    /// Runs one stream until it ends, and returns the reason with a detail for the log.
+    async fn stream<S>(&mut self, service: S, progress: &mut Progress) -> (Termination, String)
     where
         S: GrpcService<Body>,
-        S::Error: Into<StdError>,
         S::ResponseBody: HttpBody<Data = Bytes> + Send + 'static,
         <S::ResponseBody as HttpBody>::Error: Into<StdError> + Send,
     {
@@ -240,26 +235,16 @@ impl<C, O: Observer> Client<C, O> {
                 .try_send(request)
                 .expect("the queue holds a request per subscription");
         }
-        let handlers = self
-            .subscribers
-            .iter()
-            .map(|subscriber| &subscriber.handler);
+        let handlers = self.subscribers.iter().map(|s| &s.handler);
         let chunked_types = handlers
             .filter(|handler| handler.accepts_chunks())
             .map(|handler| handler.type_url());
         let decoder = ResponseDecoder::new(chunked_types.collect());
         let mut responses = match AdsCall::open(service, outgoing, decoder).await {
             Ok(call) => call,
-            Err(status) => {
-                return StreamEnd {
-                    reason: Termination::ConnectionError,
-                    detail: describe(&status),
-                    progress: Progress::NoResponse,
-                };
-            }
+            Err(status) => return (Termination::ConnectionError, describe(&status)),
         };
         tracing::info!(node = %self.node.id, "xDS stream open");
-        let mut progress = Progress::NoResponse;
         let on_demand = self.subscribers.iter().filter_map(|subscriber| {
             let demand = subscriber.demand.clone()?;
             Some((subscriber.subscription.type_url(), demand))
@@ -280,22 +265,10 @@ impl<C, O: Observer> Client<C, O> {
                     self.apply_chunk(chunk, &mut chunks);
                     continue;
                 }
-                Ok(None) => {
-                    return StreamEnd {
-                        reason: Termination::Complete,
-                        detail: "closed by the control plane".into(),
-                        progress,
-                    };
-                }
-                Err(status) => {
-                    return StreamEnd {
-                        reason: classify(&status),
-                        detail: describe(&status),
-                        progress,
-                    };
-                }
+                Ok(None) => return (Termination::Complete, "closed by the control plane".into()),
+                Err(status) => return (classify(&status), describe(&status)),
             };
-            progress = Progress::Responses;
+            *progress = Progress::Responses;
             self.detect_control_plane(&response);
             if !self.control_plane.serves(&response.type_url) {
                 continue;
@@ -340,16 +313,14 @@ impl<C, O: Observer> Client<C, O> {
     fn apply_chunk(&mut self, chunk: DeltaDiscoveryResponse, chunks: &mut AppliedChunks) {
         chunks.bytes += payload_size(&chunk);
         let mut subscribers = self.subscribers.iter_mut();
-        if let Some(subscriber) = subscribers.find(|s| s.subscription.type_url() == chunk.type_url)
-        {
-            let delivery = subscriber.subscription.receive(chunk);
-            let rejections = subscriber
-                .handler
-                .apply(delivery.resources, delivery.removed);
-            chunks
-                .rejected
-                .extend(subscriber.subscription.record(delivery.pending, rejections));
-        }
+        let Some(subscriber) = subscribers.find(|s| s.subscription.type_url() == chunk.type_url)
+        else {
+            return;
+        };
+        let update = subscriber.subscription.receive(chunk);
+        let rejections = subscriber.handler.apply(update.resources, update.removed);
+        let rejections = subscriber.subscription.record(update.pending, rejections);
+        chunks.rejected.extend(rejections);
     }
 
     /// Applies a response and returns the ACK or NACK, which also covers its earlier chunks.
@@ -421,34 +392,24 @@ struct AppliedChunks {
 
 /// The total size of the resource bodies.
 fn payload_size(response: &DeltaDiscoveryResponse) -> usize {
-    let bodies = response
-        .resources
-        .iter()
-        .filter_map(|resource| resource.resource.as_ref());
+    let resources = response.resources.iter();
+    let bodies = resources.filter_map(|resource| resource.resource.as_ref());
     bodies.map(|body| body.value.len()).sum()
 }
 
 /// Waits for the next on-demand request of any type. Never completes if there is no on-demand type.
 async fn next_demand(demands: &[(&'static str, OnDemandKeys)]) -> DeltaDiscoveryRequest {
-    let next = |(type_url, demand): &'_ (&'static str, OnDemandKeys)| {
-        let (type_url, demand) = (*type_url, demand.clone());
-        Box::pin(async move {
-            let KeyBatch {
-                subscribe,
-                unsubscribe,
-            } = demand.next().await;
-            change_keys(type_url, &subscribe, &unsubscribe)
-        })
-    };
-    let mut next: Vec<_> = demands.iter().map(next).collect();
-    std::future::poll_fn(|context| {
-        let ready = next
-            .iter_mut()
-            .find_map(|next| match next.as_mut().poll(context) {
-                Poll::Ready(request) => Some(request),
-                Poll::Pending => None,
-            });
-        ready.map_or(Poll::Pending, Poll::Ready)
+    let mut batches: Vec<_> = demands
+        .iter()
+        .map(|(type_url, demand)| (type_url, Box::pin(demand.next())))
+        .collect();
+    std::future::poll_fn(|cx| {
+        for (type_url, batch) in &mut batches {
+            if let Poll::Ready(batch) = batch.as_mut().poll(cx) {
+                return Poll::Ready(change_keys(type_url, &batch.subscribe, &batch.unsubscribe));
+            }
+        }
+        Poll::Pending
     })
     .await
 }
@@ -459,13 +420,6 @@ fn resource_names(response: &DeltaDiscoveryResponse) -> Vec<String> {
     let names =
         resources.flat_map(|resource| std::iter::once(&resource.name).chain(&resource.aliases));
     names.chain(&response.removed_resources).cloned().collect()
-}
-
-/// How a stream ended.
-struct StreamEnd {
-    reason: Termination,
-    detail: String,
-    progress: Progress,
 }
 
 fn classify(status: &Status) -> Termination {

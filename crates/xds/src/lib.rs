@@ -14,9 +14,7 @@
 
 mod subscription;
 mod versions;
-pub use subscription::{
-    DeltaUpdate, PendingAck, Rejection, Resource, Subscription, change_keys, nack_unknown_type,
-};
+pub use subscription::{Rejection, Resource};
 
 mod node;
 pub use node::node;

@@ -134,19 +134,13 @@ impl KeyTable {
 
     fn request(&mut self, name: &str, now: Instant) -> Result<oneshot::Receiver<()>, TooManyKeys> {
         let (sender, receiver) = oneshot::channel();
-        if let Some((name, key)) = self.entries.get_key_value(name) {
-            let resubscribe = matches!(key.state, KeyState::Resolved(_));
-            let name = name.clone();
-            if resubscribe {
-                self.dropped.insert(name.clone());
-                self.queued.insert(name.clone());
-            }
-            if let Some(key) = self.entries.get_mut(&name) {
-                key.last_used = now;
-                key.waiters.push(sender);
-                if resubscribe {
-                    key.state = KeyState::Queued;
-                }
+        if let Some(key) = self.entries.get_mut(name) {
+            key.last_used = now;
+            key.waiters.push(sender);
+            if matches!(key.state, KeyState::Resolved(_)) {
+                key.state = KeyState::Queued;
+                self.dropped.insert(name.into());
+                self.queued.insert(name.into());
             }
             return Ok(receiver);
         }

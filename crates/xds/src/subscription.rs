@@ -11,7 +11,7 @@
 //! A subscription is either wildcard (the request names no resources) or on demand. An on-demand stream's initial
 //! request lists the keys along with the accepted versions.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -38,7 +38,6 @@ pub struct Resource {
 /// A rejected resource.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rejection {
-    /// The resource name.
     pub name: String,
     /// The reason, written for the control plane's operator.
     pub reason: String,
@@ -46,19 +45,18 @@ pub struct Rejection {
 
 /// A response, split into the handler's input and the state needed for the ACK.
 #[derive(Debug)]
-pub struct DeltaUpdate {
+pub(crate) struct DeltaUpdate {
     /// Added or updated resources, applied first.
-    pub resources: Vec<Resource>,
+    pub(crate) resources: Vec<Resource>,
     /// Names to remove afterwards.
-    pub removed: Vec<String>,
-    /// The state needed for the ACK or NACK.
-    pub pending: PendingAck,
+    pub(crate) removed: Vec<String>,
+    pub(crate) pending: PendingAck,
 }
 
 /// A response that has not been ACKed or NACKed yet.
 #[derive(Debug)]
 #[must_use = "each response must be ACKed or NACKed"]
-pub struct PendingAck {
+pub(crate) struct PendingAck {
     nonce: String,
     versions: Vec<(Arc<str>, Version)>,
     removed: Vec<String>,
@@ -74,7 +72,7 @@ impl PendingAck {
 
 /// The subscription to one resource type. It outlives streams.
 #[derive(Debug)]
-pub struct Subscription {
+pub(crate) struct Subscription {
     type_url: &'static str,
     versions: ResourceVersions,
     acknowledged: bool,
@@ -82,7 +80,7 @@ pub struct Subscription {
 
 impl Subscription {
     /// Creates a subscription without any accepted resources.
-    pub fn new(type_url: &'static str) -> Self {
+    pub(crate) fn new(type_url: &'static str) -> Self {
         Self {
             type_url,
             versions: ResourceVersions::default(),
@@ -90,23 +88,23 @@ impl Subscription {
         }
     }
 
-    /// The type subscribed to.
-    pub fn type_url(&self) -> &'static str {
+    pub(crate) fn type_url(&self) -> &'static str {
         self.type_url
     }
 
     /// The accepted versions by resource name.
-    pub fn versions(&self) -> BTreeMap<String, String> {
+    #[cfg(test)]
+    fn versions(&self) -> std::collections::BTreeMap<String, String> {
         self.versions.to_map()
     }
 
     /// True once a whole response was accepted. Losing the stream does not undo it.
-    pub fn acknowledged(&self) -> bool {
+    pub(crate) fn acknowledged(&self) -> bool {
         self.acknowledged
     }
 
     /// Builds a stream's initial request. It lists the accepted versions, so that the server sends only the difference.
-    pub fn open(&self, node: &Node) -> DeltaDiscoveryRequest {
+    pub(crate) fn open(&self, node: &Node) -> DeltaDiscoveryRequest {
         DeltaDiscoveryRequest {
             node: Some(node.clone()),
             type_url: self.type_url.into(),
@@ -118,7 +116,7 @@ impl Subscription {
     /// Builds the initial request of an on-demand subscription. Subscribing to and unsubscribing from `*` at once
     /// selects only the listed resources. A key without an accepted resource of that name is listed with an empty
     /// version.
-    pub fn open_keys(&self, node: &Node, keys: &[Arc<str>]) -> DeltaDiscoveryRequest {
+    pub(crate) fn open_keys(&self, node: &Node, keys: &[Arc<str>]) -> DeltaDiscoveryRequest {
         let mut request = self.open(node);
         for key in keys {
             let versions = &mut request.initial_resource_versions;
@@ -130,7 +128,7 @@ impl Subscription {
     }
 
     /// Splits a response. Rejects resources that have no body or a body of another type.
-    pub fn receive(&self, response: DeltaDiscoveryResponse) -> DeltaUpdate {
+    pub(crate) fn receive(&self, response: DeltaDiscoveryResponse) -> DeltaUpdate {
         let mut resources = Vec::with_capacity(response.resources.len());
         let mut pending = PendingAck {
             nonce: response.nonce,
@@ -207,7 +205,7 @@ impl Subscription {
     ///
     /// A rejected resource keeps its previously accepted version, if any, so the control plane resends it on a new
     /// stream.
-    pub fn reply(
+    pub(crate) fn reply(
         &mut self,
         pending: PendingAck,
         rejections: Vec<Rejection>,
@@ -226,7 +224,7 @@ impl Subscription {
 }
 
 /// Builds a request that subscribes to or unsubscribes from keys of a type.
-pub fn change_keys(
+pub(crate) fn change_keys(
     type_url: &str,
     subscribe: &[Arc<str>],
     unsubscribe: &[Arc<str>],
@@ -242,7 +240,7 @@ pub fn change_keys(
 
 /// Builds the NACK for a response of a type that was not subscribed to, so that the control plane's operator sees the
 /// problem. The stream continues.
-pub fn nack_unknown_type(response: DeltaDiscoveryResponse) -> DeltaDiscoveryRequest {
+pub(crate) fn nack_unknown_type(response: DeltaDiscoveryResponse) -> DeltaDiscoveryRequest {
     let rejection = Rejection {
         name: response.type_url.clone(),
         reason: "type was not subscribed to".into(),

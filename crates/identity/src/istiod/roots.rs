@@ -111,12 +111,8 @@ impl ServerCertVerifier for HostVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, RustlsError> {
-        rustls::crypto::verify_tls13_signature(
-            message,
-            cert,
-            dss,
-            &self.provider.signature_verification_algorithms,
-        )
+        let algorithms = &self.provider.signature_verification_algorithms;
+        rustls::crypto::verify_tls13_signature(message, cert, dss, algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -128,18 +124,12 @@ impl ServerCertVerifier for HostVerifier {
 
 fn read_roots(source: &RootSource) -> Result<RootCertStore, ControlPlaneError> {
     let (from, pem) = match source {
-        RootSource::Inline(pem) => ("configuration".to_owned(), pem.clone()),
-        RootSource::File(path) => {
-            let from = path.display().to_string();
-            let pem = std::fs::read_to_string(path).map_err(|error| ControlPlaneError::Roots {
-                from: from.clone(),
-                reason: error.to_string(),
-            })?;
-            (from, pem)
-        }
+        RootSource::Inline(pem) => ("configuration".to_owned(), Ok(pem.clone())),
+        RootSource::File(path) => (path.display().to_string(), std::fs::read_to_string(path)),
         RootSource::System => SYSTEM_BUNDLES
             .iter()
-            .find_map(|path| Some(((*path).to_owned(), std::fs::read_to_string(path).ok()?)))
+            .map(|path| ((*path).to_owned(), std::fs::read_to_string(path)))
+            .find(|(_, pem)| pem.is_ok())
             .ok_or_else(|| ControlPlaneError::Roots {
                 from: "the system".into(),
                 reason: format!("none of {} can be read", SYSTEM_BUNDLES.join(", ")),
@@ -149,6 +139,7 @@ fn read_roots(source: &RootSource) -> Result<RootCertStore, ControlPlaneError> {
         from: from.clone(),
         reason,
     };
+    let pem = pem.map_err(|error| invalid(error.to_string()))?;
     let mut roots = RootCertStore::empty();
     let blocks = pem::parse_many(&pem).map_err(|error| invalid(format!("not PEM: {error}")))?;
     let certificates = blocks

@@ -62,9 +62,8 @@ impl Renewer {
             let now = (self.context.clock)();
             let jitter = rand::rng().random_range(-1.0..=1.0);
             current = current.filter(|certificate| certificate.not_after() > now);
-            let delay = match fetched
-                .and_then(|fresh| check_validity(fresh, current.as_deref(), now))
-            {
+            let fetched = fetched.and_then(|fresh| check_validity(fresh, current.as_deref(), now));
+            let delay = match fetched {
                 Ok(fresh) => {
                     let renew_after = fresh.refresh_after(now, jitter);
                     self.publish_available(&fresh, None);
@@ -94,11 +93,8 @@ impl Renewer {
                         Some(certificate) => {
                             self.publish_available(certificate, Some(error));
                             let remaining = certificate.not_after().duration_since(now);
-                            cap_near_expiry(
-                                delay,
-                                remaining.unwrap_or_default(),
-                                &self.context.config,
-                            )
+                            let remaining = remaining.unwrap_or_default();
+                            cap_near_expiry(delay, remaining, &self.context.config)
                         }
                         None => {
                             self.publish
