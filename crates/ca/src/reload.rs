@@ -113,7 +113,6 @@ impl ReloadableCa {
         ReplicaRecord::new(signing_root, roots, &certs, Instant::now())
     }
 
-    /// The active CA.
     pub fn active(&self) -> Ca {
         self.active.read().clone()
     }
@@ -242,9 +241,8 @@ impl ReloadableCa {
         let desired = self.desired.lock();
         let blocked = desired.blocked.iter().map(ToString::to_string).collect();
         let replicas = self.replicas.lock().peers(now, Instant::now());
-        CaReport::new(&self.active(), &certs, now)
+        CaReport::new(&self.active(), &certs, &replicas, now)
             .with_rotation(desired.problem.clone(), blocked)
-            .with_replicas(&replicas)
     }
 }
 
@@ -288,6 +286,12 @@ impl Ca {
         own.signer == other.signer && own.intermediates == other.intermediates
     }
 
+    /// The root of the bundle that the signer chains to.
+    fn signing_root(&self) -> Option<&rotation::RootCert> {
+        let mut roots = self.bundle.roots.iter();
+        roots.find(|root| root.anchor == self.signing.chain.root)
+    }
+
     /// Whether both have the same signer and the same roots.
     fn same_as(&self, other: &Self) -> bool {
         self.same_signer(other) && self.bundle.same_roots(&other.bundle)
@@ -317,12 +321,7 @@ impl Ca {
     /// Sets Istio's expiry gauges.
     fn update_metrics(&self) {
         let chain = &self.signing.chain;
-        let root = self
-            .bundle
-            .roots
-            .iter()
-            .find(|root| root.anchor == chain.root);
-        if let Some(root) = root {
+        if let Some(root) = self.signing_root() {
             metrics::gauge!("citadel_server_root_cert_expiry_timestamp")
                 .set(root.not_after.unix_timestamp() as f64);
         }

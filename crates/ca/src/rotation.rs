@@ -167,13 +167,8 @@ pub(crate) enum StepKind {
 
 impl std::fmt::Display for BlockedStep {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self {
-            kind,
-            root,
-            count,
-            blockers,
-        } = self;
-        match kind {
+        let Self { root, count, .. } = self;
+        match self.kind {
             StepKind::SwitchSigner => write!(
                 f,
                 "signing under {root} waits for {count} client(s) that do not trust it yet"
@@ -183,7 +178,7 @@ impl std::fmt::Display for BlockedStep {
                 "dropping {root} waits for {count} client(s) whose certificates are signed under it"
             )?,
         }
-        match blockers.first() {
+        match self.blockers.first() {
             Some(first) => write!(f, ", such as {first}"),
             None => Ok(()),
         }

@@ -346,7 +346,7 @@ impl Ca {
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,
         ];
-        let leaf = self.issue(&key, vec![SanType::URI(uri)], usages, Validity { ttl, now })?;
+        let leaf = self.issue(&key, vec![SanType::URI(uri)], usages, ttl, now)?;
         let mut pems = vec![leaf.pem()];
         pems.extend(self.signing.chain.intermediates_pem.iter().cloned());
         pems.push(self.bundle.pem.clone());
@@ -376,16 +376,8 @@ impl Ca {
             })
             .collect::<Result<_, SignError>>()?;
         let key = SecretKey(KeyPair::generate().map_err(signing_error)?);
-        let validity = Validity {
-            ttl: SERVING_TTL,
-            now,
-        };
-        let leaf = self.issue(
-            &key,
-            names,
-            vec![ExtendedKeyUsagePurpose::ServerAuth],
-            validity,
-        )?;
+        let usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        let leaf = self.issue(&key, names, usages, SERVING_TTL, now)?;
         let mut chain = vec![leaf.der().clone()];
         chain.extend(self.signing.chain.intermediates.iter().cloned());
         let lifetime = SERVING_TTL.min(self.not_after().duration_since(now).unwrap_or_default());
@@ -412,16 +404,16 @@ impl Ca {
         key: &impl PublicKeyData,
         names: Vec<SanType>,
         usages: Vec<ExtendedKeyUsagePurpose>,
-        validity: Validity,
+        ttl: Duration,
+        now: SystemTime,
     ) -> Result<rcgen::Certificate, SignError> {
-        match self.check_validity(validity.now) {
+        match self.check_validity(now) {
             Ok(()) => {}
             Err(CaError::NotYetValid { not_before, .. }) => {
                 return Err(SignError::SignerNotYetValid(not_before));
             }
             Err(_) => return Err(SignError::SignerExpired(self.signing.chain.not_after())),
         }
-        let Validity { ttl, now } = validity;
         let not_after = OffsetDateTime::from(now + ttl).min(self.signing.chain.not_after());
         self.leaf(key, names, usages, ((now - CLOCK_SKEW).into(), not_after))
             .map_err(|error| SignError::Signing(error.to_string()))
@@ -470,12 +462,6 @@ impl Ca {
             .map_err(|error| fail(error.to_string()))?;
         chain::check_issued(leaf.der(), &chain.signer).map_err(fail)
     }
-}
-
-#[derive(Clone, Copy)]
-struct Validity {
-    ttl: Duration,
-    now: SystemTime,
 }
 
 fn serial() -> SerialNumber {

@@ -90,13 +90,10 @@ pub struct SecretPoller {
     last_seen: Option<(&'static str, String)>,
 }
 
-enum SecretLookup {
-    Missing,
-    Secret {
-        name: &'static str,
-        version: String,
-        secret: Box<Secret>,
-    },
+struct VersionedSecret {
+    name: &'static str,
+    version: String,
+    secret: Secret,
 }
 
 impl SecretPoller {
@@ -114,7 +111,7 @@ impl SecretPoller {
         let mut last_error = None;
         loop {
             let error = match self.get().await {
-                Ok(lookup) => match self.detect_change(lookup) {
+                Ok(found) => match self.detect_change(found) {
                     Some(Ok(material)) => return material,
                     Some(Err(deleted)) => deleted,
                     // Nothing has been seen yet, so no change means that neither Secret exists.
@@ -142,7 +139,7 @@ impl SecretPoller {
         loop {
             tokio::time::sleep(poll_interval).await;
             let change = match self.get().await {
-                Ok(lookup) => self.detect_change(lookup),
+                Ok(found) => self.detect_change(found),
                 // Report a rejection such as 403. The watchers already report an unreachable API server.
                 Err(error) if error.is_rejection() => {
                     self.last_seen = None;
@@ -159,36 +156,31 @@ impl SecretPoller {
     }
 
     /// The change since the last poll, if any. A missing Secret is an error only if one was seen before.
-    fn detect_change(&mut self, lookup: SecretLookup) -> Option<Result<CaMaterial, CaError>> {
-        let (name, version, secret) = match lookup {
-            SecretLookup::Missing => {
-                let namespace = self.namespace.clone();
-                return self
-                    .last_seen
-                    .take()
-                    .map(|_| Err(CaError::SecretsDeleted { namespace }));
-            }
-            SecretLookup::Secret {
-                name,
-                version,
-                secret,
-            } => (name, version, secret),
+    fn detect_change(
+        &mut self,
+        found: Option<VersionedSecret>,
+    ) -> Option<Result<CaMaterial, CaError>> {
+        let Some(found) = found else {
+            self.last_seen.take()?;
+            let namespace = self.namespace.clone();
+            return Some(Err(CaError::SecretsDeleted { namespace }));
         };
-        let current = Some((name, version));
+        let (name, secret) = (found.name, found.secret);
+        let current = Some((name, found.version));
         if self.last_seen == current {
             return None;
         }
         self.last_seen = current;
         let generated = |data: &BTreeMap<String, _>| data.contains_key(GENERATED_KEY);
         let self_signed = name == SELF_SIGNED_SECRET || secret.data.as_ref().is_some_and(generated);
-        let material = CaMaterial::from_secret(&self.namespace, name, *secret);
+        let material = CaMaterial::from_secret(&self.namespace, name, secret);
         Some(Ok(match self_signed {
             true => material.or_self_signed(),
             false => material,
         }))
     }
 
-    async fn get(&self) -> Result<SecretLookup, CaError> {
+    async fn get(&self) -> Result<Option<VersionedSecret>, CaError> {
         for name in [PLUGGED_IN_SECRET, SELF_SIGNED_SECRET] {
             let request = Request::get(format!("{}/{name}", self.path())).body(Vec::new());
             let request = request.map_err(|error| self.transport_error(name, &error))?;
@@ -196,21 +188,21 @@ impl SecretPoller {
                 Err(error) if error.code() == Some(404) => {}
                 Err(error) => return Err(self.request_error(name, error)),
                 Ok(object) => {
-                    let secret: Box<Secret> = serde_json::from_value(object)
+                    let secret: Secret = serde_json::from_value(object)
                         .map_err(|error| self.transport_error(name, &error))?;
                     let metadata = &secret.metadata;
                     let or_empty = |text: &Option<String>| text.clone().unwrap_or_default();
                     let version =
                         or_empty(&metadata.uid) + "/" + &or_empty(&metadata.resource_version);
-                    return Ok(SecretLookup::Secret {
+                    return Ok(Some(VersionedSecret {
                         name,
                         version,
                         secret,
-                    });
+                    }));
                 }
             }
         }
-        Ok(SecretLookup::Missing)
+        Ok(None)
     }
 
     /// Stores a new self-signed root in the cluster, unless another replica was faster.

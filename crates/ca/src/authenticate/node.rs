@@ -10,7 +10,7 @@ use std::str::FromStr;
 
 use spiffe::{SpiffeError, SpiffeId, TrustDomain};
 
-use super::{AUTH_FAILURE_MESSAGE, Caller};
+use super::Caller;
 
 /// A service account whose pods may impersonate the pods on their node (`CA_TRUSTED_NODE_ACCOUNTS`).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -68,7 +68,8 @@ pub enum PodLiveness {
     Terminated,
 }
 
-/// Why an identity is denied. Its text is for the log; clients get [`IdentityDenial::client_message`].
+/// Why an identity is denied. Its text is for the log; clients get [`super::AUTH_FAILURE_MESSAGE`] for every
+/// denial, so that they cannot probe what runs where.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityDenial {
     #[error("{namespace}/{service_account} is not a trusted node account")]
@@ -114,13 +115,6 @@ pub enum IdentityDenial {
     NotOnNode { requested: SpiffeId, node: String },
     #[error("the caller's service account is not a valid SPIFFE identity: {0}")]
     InvalidIdentity(SpiffeError),
-}
-
-impl IdentityDenial {
-    /// The same for every denial, so that callers cannot probe what runs where.
-    pub fn client_message(&self) -> &'static str {
-        AUTH_FAILURE_MESSAGE
-    }
 }
 
 /// Decides which identities a caller may request.
@@ -191,13 +185,9 @@ impl NodeAuthorizer {
         if self.trusted.contains(&account) {
             return Ok(());
         }
-        let NodeAccount {
-            namespace,
-            service_account,
-        } = account;
         Err(IdentityDenial::NotTrusted {
-            namespace,
-            service_account,
+            namespace: account.namespace,
+            service_account: account.service_account,
         })
     }
 }

@@ -421,7 +421,6 @@ fn an_identity_is_granted_only_for_a_live_pod_on_the_callers_node() {
                     denial.to_string().contains(expected),
                     "{denial}\n{expected}"
                 );
-                assert_eq!(denial.client_message(), AUTH_FAILURE_MESSAGE);
             }
             (actual, _) => panic!("{requested}: {actual:?}, expected {expected:?}"),
         }

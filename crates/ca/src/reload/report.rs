@@ -9,7 +9,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use crate::rotation::IssuedCert;
-use crate::rotation::replicas::PeerReplicas;
+use crate::rotation::replicas::{PeerReplica, PeerReplicas};
 use crate::signing::Ca;
 
 /// How many clients that lack a root are listed by name.
@@ -63,7 +63,12 @@ struct RootReport {
 }
 
 impl CaReport {
-    pub(crate) fn new(ca: &Ca, certs: &[IssuedCert], now: SystemTime) -> Self {
+    pub(crate) fn new(
+        ca: &Ca,
+        certs: &[IssuedCert],
+        peers: &PeerReplicas,
+        now: SystemTime,
+    ) -> Self {
         let chain = &ca.signing.chain;
         let instant = Instant::now();
         let roots = ca.bundle.roots.iter().map(|root| {
@@ -84,11 +89,8 @@ impl CaReport {
                     .collect(),
             }
         });
-        let root = ca
-            .bundle
-            .roots
-            .iter()
-            .find(|root| root.anchor == chain.root);
+        let root = ca.signing_root();
+        let count = |peer: &PeerReplica| (peer.name.clone(), peer.certificates());
         Self {
             location: chain.location.to_string(),
             can_sign: ca.check_validity(now).is_ok(),
@@ -101,19 +103,10 @@ impl CaReport {
             },
             roots: roots.collect(),
             certificates: certs.len(),
-            replicas: None,
-        }
-    }
-
-    pub(crate) fn with_replicas(self, peers: &PeerReplicas) -> Self {
-        let PeerReplicas::Known(peers) = peers else {
-            return self;
-        };
-        let counts = peers.iter();
-        let counts = counts.map(|peer| (peer.name().to_owned(), peer.certificates()));
-        Self {
-            replicas: Some(counts.collect()),
-            ..self
+            replicas: match peers {
+                PeerReplicas::Known(peers) => Some(peers.iter().map(count).collect()),
+                PeerReplicas::Unknown => None,
+            },
         }
     }
 

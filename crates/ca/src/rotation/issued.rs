@@ -50,27 +50,22 @@ impl IssuedCertificates {
         issuance: Issuance,
         now: Instant,
     ) {
-        let Issuance {
-            roots,
-            signing_root,
-            not_after,
-        } = issuance;
         let mut entries = self.entries.lock();
         let key = (caller.pod.uid.clone(), identity.clone());
         // A client without a previous certificate trusts no root until this one arrives, so it needs no settle time.
         let settles_at =
             entries
                 .get(&key)
-                .and_then(|previous| match previous.cert.roots == roots {
+                .and_then(|previous| match previous.cert.roots == issuance.roots {
                     true => previous.cert.settles_at,
                     false => Some(now + self.settle_time),
                 });
         let cert = IssuedCert {
             identity: identity.clone(),
             caller: caller.to_string().into(),
-            roots,
-            signing_root,
-            not_after,
+            roots: issuance.roots,
+            signing_root: issuance.signing_root,
+            not_after: issuance.not_after,
             settles_at,
         };
         let caller = caller.clone();

@@ -104,7 +104,7 @@ impl ReplicaRecord {
 /// Another replica's state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PeerReplica {
-    name: String,
+    pub(crate) name: String,
     /// Whether its heartbeat is recent. Only then do its own signer and roots count.
     alive: bool,
     record: ReplicaRecord,
@@ -151,10 +151,6 @@ impl PeerReplica {
     pub(crate) fn certificates(&self) -> usize {
         let groups = self.record.certificates.iter();
         groups.map(|group| group.count).sum()
-    }
-
-    pub(crate) fn name(&self) -> &str {
-        &self.name
     }
 }
 

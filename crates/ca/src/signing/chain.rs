@@ -38,10 +38,7 @@ pub(crate) struct CertChain {
 impl CertChain {
     /// The earliest expiry in the chain.
     pub(crate) fn not_after(&self) -> OffsetDateTime {
-        let expiries = self
-            .validity
-            .iter()
-            .map(|certificate| certificate.not_after);
+        let expiries = self.validity.iter().map(|period| period.not_after);
         expiries
             .min()
             .expect("broken invariant: the chain contains the signer")
@@ -277,10 +274,7 @@ fn build(
         path: signing.location.clone(),
         signer,
         subject,
-        intermediates_pem: intermediates
-            .iter()
-            .map(|certificate| pem(certificate))
-            .collect(),
+        intermediates_pem: intermediates.iter().map(pem).collect(),
         intermediates,
         root: TrustAnchor::from_certificate(&parse(&location, &current)?),
         roots: roots

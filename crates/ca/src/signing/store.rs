@@ -20,8 +20,8 @@ use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
 use rcgen::{
-    BasicConstraints, Certificate, CertificateParams, DistinguishedName, DnType, IsCa, Issuer,
-    KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384,
 };
 use spiffe::TrustDomain;
 use zeroize::Zeroizing;
@@ -106,22 +106,14 @@ type NamedFile = (&'static str, u32, Zeroizing<String>);
 
 fn generate(trust_domain: &TrustDomain, now: SystemTime) -> Result<[NamedFile; 5], rcgen::Error> {
     let root_key = SecretKey(KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384)?);
-    let root_params = params(
-        trust_domain,
-        "Root CA",
-        BasicConstraints::Unconstrained,
-        now,
-    );
+    let unconstrained = BasicConstraints::Unconstrained;
+    let root_params = params(trust_domain, "Root CA", unconstrained, now);
     let root = root_params.self_signed(&root_key)?;
 
     let key = SecretKey(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?);
-    let intermediate: Certificate = params(
-        trust_domain,
-        "Intermediate CA",
-        BasicConstraints::Constrained(0),
-        now,
-    )
-    .signed_by(&key, &Issuer::from_params(&root_params, &root_key))?;
+    let leaves_only = BasicConstraints::Constrained(0);
+    let intermediate = params(trust_domain, "Intermediate CA", leaves_only, now)
+        .signed_by(&key, &Issuer::from_params(&root_params, &root_key))?;
 
     let secret = |key: &SecretKey| Zeroizing::new(key.0.serialize_pem());
     Ok([
