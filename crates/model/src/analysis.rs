@@ -160,9 +160,7 @@ impl<'d> Analysis<'d> {
     pub fn caller_dependent_policies(&self) -> Vec<Problem> {
         let policies = self.index.caller_dependent_policies().into_iter();
         let located = policies.map(|(name, reason)| {
-            let policy =
-                ObjectKey::namespaced(Kind::AuthorizationPolicy, &*name.namespace, &*name.name);
-            self.locate(&policy, "spec.rules", &reason)
+            self.locate(&name.key(Kind::AuthorizationPolicy), "spec.rules", &reason)
         });
         located.collect()
     }

@@ -44,6 +44,7 @@ use self::discovery::DiscoveryFilter;
 pub use self::findings::{AffectedTraffic, Findings};
 use self::intern::Interner;
 use self::istio::service_entry::allocate::Allocator;
+use self::links::{link, unlink};
 use self::route::siblings::SiblingCache;
 pub use self::store::StatusTarget;
 use self::store::Store;
@@ -350,8 +351,7 @@ impl Index {
         for name in mem::take(&mut self.unallocated) {
             let ns = self.store.namespaces.get(&name.namespace);
             let entry = ns.and_then(|ns| ns.entries.get(&name.name));
-            let object = DirtyKey::Entry(name.clone()).object();
-            let Some(object) = object else { continue };
+            let object = name.key(Kind::ServiceEntry);
             let Some(entry) = entry else {
                 allocator.remove_pending(&name);
                 self.allocations.remove(&object);
@@ -416,18 +416,10 @@ impl Index {
     fn track_gateways(&mut self, key: &DirtyKey, after: Vec<NamespacedName>) {
         let before = self.gateway_dependencies.remove(key).unwrap_or_default();
         for gateway in before.iter().filter(|gateway| !after.contains(gateway)) {
-            if let Some(dependents) = self.gateway_dependents.get_mut(gateway) {
-                dependents.remove(key);
-                if dependents.is_empty() {
-                    self.gateway_dependents.remove(gateway);
-                }
-            }
+            unlink(&mut self.gateway_dependents, gateway, key);
         }
         for gateway in after.iter().filter(|gateway| !before.contains(gateway)) {
-            self.gateway_dependents
-                .entry(gateway.clone())
-                .or_default()
-                .insert(key.clone());
+            link(&mut self.gateway_dependents, gateway, key);
         }
         if !after.is_empty() {
             self.gateway_dependencies.insert(key.clone(), after);
@@ -527,7 +519,7 @@ impl DirtyKey {
             | Self::StaticStrict
             | Self::RequireWaypoint(_) => return None,
         };
-        Some(ObjectKey::namespaced(kind, &*name.namespace, &*name.name))
+        Some(name.key(kind))
     }
 }
 

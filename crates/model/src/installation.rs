@@ -4,7 +4,7 @@
 use crate::wellknown;
 
 /// The revision used when none is set.
-pub const DEFAULT_REVISION: &str = "default";
+pub(crate) const DEFAULT_REVISION: &str = "default";
 /// The name of the control plane's Service in the default revision.
 pub const SERVICE: &str = "istiod";
 /// The namespace and revision of this control plane.

@@ -13,9 +13,7 @@ pub type Labels = BTreeMap<String, String>;
 /// The namespace and name of an object.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NamespacedName {
-    /// The namespace.
     pub namespace: Arc<str>,
-    /// The name.
     pub name: Arc<str>,
 }
 
@@ -26,6 +24,11 @@ impl NamespacedName {
             namespace: namespace.into(),
             name: name.into(),
         }
+    }
+
+    /// The key of the object of this kind and name.
+    pub(crate) fn key(&self, kind: kinds::Kind) -> kinds::ObjectKey {
+        kinds::ObjectKey::namespaced(kind, &*self.namespace, &*self.name)
     }
 }
 
@@ -74,6 +77,10 @@ pub(crate) fn selects(selector: &Labels, labels: &Labels) -> bool {
     selector
         .iter()
         .all(|(key, value)| labels.get(key) == Some(value))
+}
+
+pub(crate) fn namespace_of(meta: &ObjectMeta) -> &str {
+    meta.namespace.as_deref().unwrap_or_default()
 }
 
 pub(crate) fn label<'a>(meta: &'a ObjectMeta, key: &str) -> Option<&'a str> {

@@ -97,6 +97,20 @@ impl Verdict {
     }
 }
 
+pub(crate) fn condition(
+    kind: &'static str,
+    verdict: Verdict,
+    reason: &'static str,
+    message: impl Into<String>,
+) -> Condition {
+    Condition {
+        kind,
+        verdict,
+        reason,
+        message: message.into(),
+    }
+}
+
 /// Lists the addresses of a ServiceEntry or WorkloadEntry that belong to other objects.
 pub(crate) fn address_conflict(conflicts: &[String]) -> Option<Condition> {
     const MAX_LISTED: usize = 8;
@@ -114,12 +128,7 @@ pub(crate) fn address_conflict(conflicts: &[String]) -> Option<Condition> {
 
 /// Reports that a proxy NACKed the configuration generated from an object.
 pub(crate) fn proxy_rejected(message: String) -> Condition {
-    Condition {
-        kind: PROXY_REJECTED,
-        verdict: Verdict::True,
-        reason: "Rejected",
-        message,
-    }
+    condition(PROXY_REJECTED, Verdict::True, "Rejected", message)
 }
 
 /// Names the fields that were dropped from an object that is not a security resource.
@@ -145,25 +154,15 @@ pub(crate) fn waypoint_accepted(
     reason: &'static str,
     message: String,
 ) -> Condition {
-    Condition {
-        kind: WAYPOINT_ACCEPTED,
-        verdict,
-        reason,
-        message,
-    }
+    condition(WAYPOINT_ACCEPTED, verdict, reason, message)
 }
 
 /// Joins the first few errors into one message.
 pub(crate) fn summarize<T: fmt::Display>(items: &[T]) -> String {
-    let first: Vec<String> = items
-        .iter()
-        .take(MAX_SUMMARY_ITEMS)
-        .map(ToString::to_string)
-        .collect();
-    let more = items.len().saturating_sub(MAX_SUMMARY_ITEMS);
-    let rest = match more {
-        0 => String::new(),
-        more => format!("; and {more} more"),
-    };
-    format!("{}{rest}", first.join("; "))
+    let first = items.iter().take(MAX_SUMMARY_ITEMS);
+    let mut parts: Vec<String> = first.map(ToString::to_string).collect();
+    if items.len() > MAX_SUMMARY_ITEMS {
+        parts.push(format!("and {} more", items.len() - MAX_SUMMARY_ITEMS));
+    }
+    parts.join("; ")
 }

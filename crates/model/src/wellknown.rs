@@ -1,103 +1,103 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The well-known Kubernetes and Istio labels and annotations that the control plane uses.
 
-/// The field manager name. Status writes of a non-default revision add a suffix; see [`field_manager`].
+/// The field manager name. Status writes of a non-default revision add a suffix.
 pub const FIELD_MANAGER: &str = "istiod-lite";
 
 /// Annotation set by the node agent: `enabled` once the pod's traffic is captured.
-pub const REDIRECTION: &str = "ambient.istio.io/redirection";
+pub(crate) const REDIRECTION: &str = "ambient.istio.io/redirection";
 /// Label of a Namespace or Pod: `ambient` puts pods in the mesh, `none` keeps them out.
-pub const DATAPLANE_MODE: &str = "istio.io/dataplane-mode";
+pub(crate) const DATAPLANE_MODE: &str = "istio.io/dataplane-mode";
 /// The GatewayClass of waypoints.
-pub const WAYPOINT_CLASS: &str = "istio-waypoint";
+pub(crate) const WAYPOINT_CLASS: &str = "istio-waypoint";
 /// Label: `http` means that the pod terminates HBONE itself.
-pub const TUNNEL: &str = "networking.istio.io/tunnel";
+pub(crate) const TUNNEL: &str = "networking.istio.io/tunnel";
 /// Label: which waypoint an object's traffic goes through, or `none`.
-pub const USE_WAYPOINT: &str = "istio.io/use-waypoint";
+pub(crate) const USE_WAYPOINT: &str = "istio.io/use-waypoint";
 /// Label: the namespace of that waypoint, if it differs from the object's.
-pub const USE_WAYPOINT_NAMESPACE: &str = "istio.io/use-waypoint-namespace";
+pub(crate) const USE_WAYPOINT_NAMESPACE: &str = "istio.io/use-waypoint-namespace";
 /// Label: a canary waypoint, which receives a share of the connections.
-pub const CANARY_WAYPOINT: &str = "istio.io/use-waypoint-canary";
+pub(crate) const CANARY_WAYPOINT: &str = "istio.io/use-waypoint-canary";
 /// Label: the namespace of the canary waypoint, if it differs from the object's.
-pub const CANARY_WAYPOINT_NAMESPACE: &str = "istio.io/use-waypoint-canary-namespace";
+pub(crate) const CANARY_WAYPOINT_NAMESPACE: &str = "istio.io/use-waypoint-canary-namespace";
 /// Annotation: the share of the canary waypoint, in percent.
-pub const CANARY_WEIGHT: &str = "istio.io/use-waypoint-canary-weight";
+pub(crate) const CANARY_WEIGHT: &str = "istio.io/use-waypoint-canary-weight";
 /// Label: whether ingress gateways pass through the waypoint too.
-pub const INGRESS_USE_WAYPOINT: &str = "istio.io/ingress-use-waypoint";
+pub(crate) const INGRESS_USE_WAYPOINT: &str = "istio.io/ingress-use-waypoint";
 /// Annotation of a Pod, Service or Namespace (mesh-wide on the root namespace): whether pods deny traffic that bypasses
 /// their waypoint. A Culvert extension.
-pub const REQUIRE_WAYPOINT: &str = "culvert.io/require-waypoint";
+pub(crate) const REQUIRE_WAYPOINT: &str = "culvert.io/require-waypoint";
 /// Label of a Gateway or GatewayClass: the traffic type that the waypoint serves.
-pub const WAYPOINT_FOR: &str = "istio.io/waypoint-for";
+pub(crate) const WAYPOINT_FOR: &str = "istio.io/waypoint-for";
 /// Annotation of a Gateway or GatewayClass: how ztunnel hands traffic to a waypoint that it captures.
-pub const INBOUND_BINDING: &str = "ambient.istio.io/waypoint-inbound-binding";
+pub(crate) const INBOUND_BINDING: &str = "ambient.istio.io/waypoint-inbound-binding";
 /// Label of a pod: the Gateway that it belongs to.
 pub const GATEWAY_NAME: &str = "gateway.networking.k8s.io/gateway-name";
 /// Annotation of a Gateway: the service account that it runs as.
-pub const GATEWAY_SERVICE_ACCOUNT: &str = "gateway.istio.io/service-account";
+pub(crate) const GATEWAY_SERVICE_ACCOUNT: &str = "gateway.istio.io/service-account";
 /// Annotation of a Gateway: the name of its generated objects.
-pub const GATEWAY_NAME_OVERRIDE: &str = "gateway.istio.io/name-override";
+pub(crate) const GATEWAY_NAME_OVERRIDE: &str = "gateway.istio.io/name-override";
 /// Annotation of a Gateway: the version of the gateway controller that manages it.
-pub const CONTROLLER_VERSION: &str = "gateway.istio.io/controller-version";
+pub(crate) const CONTROLLER_VERSION: &str = "gateway.istio.io/controller-version";
 /// Label of a ConfigMap in the root namespace: the GatewayClass that it provides defaults for.
 pub const CLASS_DEFAULTS: &str = "gateway.istio.io/defaults-for-class";
 /// Label of an object or its namespace: the control plane revision that handles it.
-pub const REVISION: &str = "istio.io/rev";
+pub(crate) const REVISION: &str = "istio.io/rev";
 /// Annotation of a Gateway: the type of its Service.
-pub const SERVICE_TYPE: &str = "networking.istio.io/service-type";
+pub(crate) const SERVICE_TYPE: &str = "networking.istio.io/service-type";
 /// Label of objects that a mesh controller manages.
-pub const GATEWAY_MANAGED: &str = "gateway.istio.io/managed";
+pub(crate) const GATEWAY_MANAGED: &str = "gateway.istio.io/managed";
 /// The controller that writes the status of routes for services.
-pub const MESH_CONTROLLER: &str = "istio.io/mesh-controller";
+pub(crate) const MESH_CONTROLLER: &str = "istio.io/mesh-controller";
 /// Values of [`GATEWAY_MANAGED`] whose services never have a waypoint, to avoid loops.
-pub const MESH_CONTROLLERS: [&str; 2] =
+pub(crate) const MESH_CONTROLLERS: [&str; 2] =
     ["istio.io-mesh-controller", "istio.io-eastwest-controller"];
 /// Label of the root namespace: the network of this cluster's pods. Label of a Gateway: the network that it gives
 /// access to.
-pub const NETWORK: &str = "topology.istio.io/network";
+pub(crate) const NETWORK: &str = "topology.istio.io/network";
 /// Label of a node.
-pub const REGION: &str = "topology.kubernetes.io/region";
+pub(crate) const REGION: &str = "topology.kubernetes.io/region";
 /// Label of a node.
-pub const ZONE: &str = "topology.kubernetes.io/zone";
+pub(crate) const ZONE: &str = "topology.kubernetes.io/zone";
 /// Label of a node.
-pub const SUBZONE: &str = "topology.istio.io/subzone";
+pub(crate) const SUBZONE: &str = "topology.istio.io/subzone";
 /// Label of an EndpointSlice: the Service that it belongs to.
-pub const SERVICE_NAME: &str = "kubernetes.io/service-name";
+pub(crate) const SERVICE_NAME: &str = "kubernetes.io/service-name";
 /// Annotation of a Service or Namespace: which endpoints are preferred.
-pub const TRAFFIC_DISTRIBUTION: &str = "networking.istio.io/traffic-distribution";
+pub(crate) const TRAFFIC_DISTRIBUTION: &str = "networking.istio.io/traffic-distribution";
 /// Label of a ServiceEntry: `false` disables address allocation for its hosts.
-pub const AUTO_ALLOCATE: &str = "networking.istio.io/enable-autoallocate-ip";
+pub(crate) const AUTO_ALLOCATE: &str = "networking.istio.io/enable-autoallocate-ip";
 /// Annotation of a ServiceEntry: how a waypoint connects to its endpoints.
-pub const CONNECT_STRATEGY: &str = "istio.io/connect-strategy";
+pub(crate) const CONNECT_STRATEGY: &str = "istio.io/connect-strategy";
 /// Annotation of a WorkloadEntry: the WorkloadGroup that it was auto-registered from.
-pub const REGISTRATION_GROUP: &str = "istio.io/autoRegistrationGroup";
+pub(crate) const REGISTRATION_GROUP: &str = "istio.io/autoRegistrationGroup";
 /// Label that each namespace has, with its name as value.
-pub const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
+pub(crate) const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
 /// The ConfigMap of the root namespace that holds the mesh's configuration under [`MESH_KEY`].
 pub const MESH_CONFIG: &str = "istio";
 /// The key of the mesh configuration in [`MESH_CONFIG`].
-pub const MESH_KEY: &str = "mesh";
+pub(crate) const MESH_KEY: &str = "mesh";
 /// Annotation of a Gateway: `true` makes its waypoints report the deciding policy and rule in each response.
-pub const EXPLAIN_POLICIES: &str = "culvert.io/explain-policies";
+pub(crate) const EXPLAIN_POLICIES: &str = "culvert.io/explain-policies";
 
 /// Annotation of a waypoint's Gateway: the service accounts whose `X-Forwarded-For` it trusts, as comma-separated
 /// `namespace/name`.
-pub const TRUSTED_GATEWAYS: &str = "culvert.io/trusted-gateways";
+pub(crate) const TRUSTED_GATEWAYS: &str = "culvert.io/trusted-gateways";
 /// Annotation of an HTTPRoute, GRPCRoute or VirtualService: its request rate limit. A Culvert extension.
-pub const RATE_LIMIT: &str = "culvert.io/rate-limit";
+pub(crate) const RATE_LIMIT: &str = "culvert.io/rate-limit";
 /// Annotation of an AuthorizationPolicy: log only.
-pub const DRY_RUN: &str = "istio.io/dry-run";
+pub(crate) const DRY_RUN: &str = "istio.io/dry-run";
 
 /// Labels that name a workload, the first that is set wins.
-pub const WORKLOAD_NAME: [&str; 1] = ["service.istio.io/workload-name"];
+pub(crate) const WORKLOAD_NAME: [&str; 1] = ["service.istio.io/workload-name"];
 /// Labels that name the canonical service, the first that is set wins.
-pub const CANONICAL_NAME: [&str; 3] = [
+pub(crate) const CANONICAL_NAME: [&str; 3] = [
     "service.istio.io/canonical-name",
     "app.kubernetes.io/name",
     "app",
 ];
 /// Labels that name the canonical revision, the first that is set wins.
-pub const CANONICAL_REVISION: [&str; 3] = [
+pub(crate) const CANONICAL_REVISION: [&str; 3] = [
     "service.istio.io/canonical-revision",
     "app.kubernetes.io/version",
     "version",

@@ -11,6 +11,7 @@ use std::{iter, mem};
 
 use ipnet::IpNet;
 
+use super::links::{link, unlink};
 use super::{DirtyKey, Index};
 use crate::input::istio::endpoint::Endpoint;
 use crate::input::istio::service_entry::ServiceEntry;
@@ -51,11 +52,8 @@ impl AddressClaims {
                 if claims.is_empty() {
                     self.single.remove(&ip);
                 }
-            } else if let Some(claims) = self.ranges.get_mut(address) {
-                claims.remove(key);
-                if claims.is_empty() {
-                    self.ranges.remove(address);
-                }
+            } else {
+                unlink(&mut self.ranges, address, key);
             }
         }
         for (address, rank) in after {
@@ -66,8 +64,7 @@ impl AddressClaims {
                     claims.insert(position, claim);
                 }
             } else {
-                let claims = self.ranges.entry(*address).or_default();
-                claims.insert(key.clone());
+                link(&mut self.ranges, address, key);
             }
             self.mark_changed(*address, *rank);
         }

@@ -62,6 +62,10 @@ impl Index {
     fn apply_object(&mut self, object: &Object) -> Option<ObjectKey> {
         let key = object.key();
         let name = NamespacedName::new(self.interner.intern_str(object.namespace()), object.name());
+        let route_id = || RouteId {
+            kind: key.kind,
+            name: name.clone(),
+        };
         let mut problems = Vec::new();
         match object {
             Object::Namespace(o) => self.set_namespace(&name.name, namespace::parse(o)),
@@ -96,10 +100,8 @@ impl Index {
                 self.set_gateway(&name, Some(take_value(gateway::parse(o), &mut problems)));
             }
             Object::GatewayClass(o) => {
-                self.set_class(
-                    &name.name,
-                    Some(take_value(gateway::parse_class(o), &mut problems)),
-                );
+                let class = take_value(gateway::parse_class(o), &mut problems);
+                self.set_class(&name.name, Some(class));
             }
             Object::AuthorizationPolicy(o) => {
                 let mut parsed = authorization_policy::translate(o, &self.mesh.root_namespace);
@@ -127,18 +129,10 @@ impl Index {
                 }
                 self.set_peer_authentication(&name, Some(value));
             }
-            Object::HTTPRoute(o) => {
-                self.apply_route(&key, name, routes::http(o), &mut problems);
-            }
-            Object::GRPCRoute(o) => {
-                self.apply_route(&key, name, routes::grpc(o), &mut problems);
-            }
-            Object::TLSRoute(o) => {
-                self.apply_route(&key, name, routes::tls(o), &mut problems);
-            }
-            Object::TCPRoute(o) => {
-                self.apply_route(&key, name, routes::tcp(o), &mut problems);
-            }
+            Object::HTTPRoute(o) => self.apply_route(&route_id(), routes::http(o), &mut problems),
+            Object::GRPCRoute(o) => self.apply_route(&route_id(), routes::grpc(o), &mut problems),
+            Object::TLSRoute(o) => self.apply_route(&route_id(), routes::tls(o), &mut problems),
+            Object::TCPRoute(o) => self.apply_route(&route_id(), routes::tcp(o), &mut problems),
             Object::BackendTLSPolicy(o) => {
                 let parsed = backend_tls::parse(o);
                 self.set_tls_policy(&name, Some(take_value(parsed, &mut problems)));
@@ -212,11 +206,7 @@ impl Index {
     }
 
     pub(super) fn set_problems(&mut self, key: &ObjectKey, problems: Vec<Problem>) {
-        if problems.is_empty() {
-            self.problems.remove(key);
-        } else {
-            self.problems.insert(key.clone(), problems);
-        }
+        super::replace_values(&mut self.problems, key, problems);
     }
 }
 

@@ -2,7 +2,6 @@
 //! Binds services and workloads to their waypoints, recording each Gateway looked up as a dependency.
 
 use super::Index;
-use super::hosts::labels_with_name;
 use crate::input::istio::mesh_config::Visibility;
 use crate::input::kubernetes::namespace::Namespace;
 use crate::input::kubernetes::service::ServiceWaypoint;
@@ -23,11 +22,8 @@ impl Index {
         let ServiceWaypoint::Labels { choice, canary } = config else {
             return Binding::Unbound;
         };
-        let context = BindContext {
-            addressed: DestinationKind::Service,
-            visibility,
-        };
-        let binding = self.bind_with(choice, object, context, gateways);
+        let kind = DestinationKind::Service;
+        let binding = self.bind(choice, object, kind, visibility, gateways);
         let inherited = self.namespace_of(object).and_then(|n| n.canary.as_ref());
         let Some(requested) = binding::canary((choice, canary.as_ref()), inherited) else {
             return binding;
@@ -35,31 +31,31 @@ impl Index {
         let gateway = requested.gateway(&object.namespace);
         let resolved = self.lookup_gateway(&gateway);
         gateways.push(gateway);
-        let labels = self.namespace_labels(object);
-        let attacher = context.attacher(object, &labels);
-        binding::add_canary(binding, requested, resolved, attacher, self.network())
+        let target = BindTarget {
+            namespace: &object.namespace,
+            labels: &self.namespace_labels(&object.namespace),
+            kind,
+            visibility,
+        };
+        binding::add_canary(binding, requested, resolved, target, self.network())
     }
 
-    /// Binds an object that is visible to all clients.
-    pub(super) fn bind(
+    pub(super) fn bind_workload(
         &self,
         choice: &WaypointChoice,
         object: &NamespacedName,
-        addressed: DestinationKind,
         gateways: &mut Vec<NamespacedName>,
     ) -> Binding {
-        let context = BindContext {
-            addressed,
-            visibility: Visibility::Public,
-        };
-        self.bind_with(choice, object, context, gateways)
+        let kind = DestinationKind::Workload;
+        self.bind(choice, object, kind, Visibility::Public, gateways)
     }
 
-    fn bind_with(
+    fn bind(
         &self,
         choice: &WaypointChoice,
         object: &NamespacedName,
-        context: BindContext,
+        kind: DestinationKind,
+        visibility: Visibility,
         gateways: &mut Vec<NamespacedName>,
     ) -> Binding {
         let default = WaypointChoice::Unset;
@@ -70,9 +66,13 @@ impl Index {
         };
         gateways.push(requested.gateway.clone());
         let resolved = self.lookup_gateway(&requested.gateway);
-        let labels = self.namespace_labels(object);
-        let attacher = context.attacher(object, &labels);
-        binding::bind(requested, resolved, attacher, self.network())
+        let target = BindTarget {
+            namespace: &object.namespace,
+            labels: &self.namespace_labels(&object.namespace),
+            kind,
+            visibility,
+        };
+        binding::bind(requested, resolved, target, self.network())
     }
 
     /// The Gateway that a workload with these labels is an instance of, if any.
@@ -97,29 +97,5 @@ impl Index {
     fn namespace_of(&self, object: &NamespacedName) -> Option<&Namespace> {
         let ns = self.store.objects_in(&object.namespace)?;
         Some(&ns.namespace)
-    }
-
-    fn namespace_labels(&self, object: &NamespacedName) -> Labels {
-        let default = Namespace::default();
-        let namespace = self.namespace_of(object).unwrap_or(&default);
-        labels_with_name(namespace, &object.namespace)
-    }
-}
-
-/// The traffic type and visibility of the object being bound.
-#[derive(Clone, Copy)]
-struct BindContext {
-    addressed: DestinationKind,
-    visibility: Visibility,
-}
-
-impl BindContext {
-    fn attacher<'a>(self, object: &'a NamespacedName, labels: &'a Labels) -> BindTarget<'a> {
-        BindTarget {
-            namespace: &object.namespace,
-            labels,
-            kind: self.addressed,
-            visibility: self.visibility,
-        }
     }
 }

@@ -9,7 +9,7 @@ use super::store::NamespaceObjects;
 use super::{Derived, Index};
 use crate::input::kubernetes::pod::{Pod, PodPhase};
 use crate::input::kubernetes::service::{Service, ServiceWaypoint};
-use crate::input::waypoint::binding::{Binding, DestinationKind};
+use crate::input::waypoint::binding::Binding;
 use crate::input::waypoint::{Bypass, WaypointChoice};
 use crate::object::{Labels, NamespacedName};
 use crate::output::xds::bypass;
@@ -46,7 +46,7 @@ impl Index {
         gateways: &mut Vec<NamespacedName>,
     ) -> BTreeSet<NamespacedName> {
         let choice = WaypointChoice::parse(&pod.labels);
-        let own = self.bind(&choice, name, DestinationKind::Workload, gateways);
+        let own = self.bind_workload(&choice, name, gateways);
         let mut waypoints: BTreeSet<NamespacedName> = requested_gateways(&own).cloned().collect();
         let services = ns.services_of(&name.name, pod).into_iter();
         let from_services = services.map(|(service, Service { waypoint, .. })| (service, waypoint));

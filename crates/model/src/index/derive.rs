@@ -34,17 +34,14 @@ impl Index {
         };
         derived.unwrap_or_default()
     }
+}
 
-    pub(super) fn workload_resource(
-        &self,
-        message: wire::Workload,
-    ) -> (ResourceType, String, Bytes) {
-        let uid = message.uid.clone();
-        let body = wire::Address {
-            r#type: Some(wire::address::Type::Workload(message)),
-        };
-        (ResourceType::Address, uid, body.encode_to_vec().into())
-    }
+pub(super) fn workload_resource(message: wire::Workload) -> (ResourceType, String, Bytes) {
+    let uid = message.uid.clone();
+    let body = wire::Address {
+        r#type: Some(wire::address::Type::Workload(message)),
+    };
+    (ResourceType::Address, uid, body.encode_to_vec().into())
 }
 
 pub(super) fn service_resource(

@@ -4,6 +4,7 @@
 use super::Index;
 use crate::input::istio::selector::WorkloadScope;
 use crate::input::istio::target_refs::TargetKey;
+use crate::input::route::{Host, ParentKey};
 use crate::object::NamespacedName;
 use crate::output::xds::workload;
 
@@ -32,22 +33,12 @@ impl Index {
 
     /// The services of a Service or ServiceEntry target, as `namespace/hostname`. Empty for other targets.
     pub fn services_of(&self, target: &TargetKey) -> Vec<String> {
-        match target {
-            TargetKey::Gateway(_) | TargetKey::GatewayClass(_) | TargetKey::Namespace(_) => {
-                Vec::new()
-            }
-            TargetKey::Service(name) => {
-                let host = self.mesh.hostname(&name.namespace, &name.name);
-                vec![format!("{}/{host}", name.namespace)]
-            }
-            TargetKey::ServiceEntry(name) => {
-                let ns = self.store.objects_in(&name.namespace);
-                let entry = ns.and_then(|ns| ns.entries.get(&name.name));
-                let hosts = entry.into_iter().flat_map(|entry| &entry.hosts);
-                hosts
-                    .map(|host| format!("{}/{host}", name.namespace))
-                    .collect()
-            }
-        }
+        let parent = match target {
+            TargetKey::Service(name) => ParentKey::Service(name.clone()),
+            TargetKey::ServiceEntry(name) => ParentKey::ServiceEntry(name.clone()),
+            _ => return Vec::new(),
+        };
+        let key = |host: &Host| workload::host_key(&parent.name().namespace, host);
+        self.hostnames_of(&parent).iter().map(key).collect()
     }
 }

@@ -41,8 +41,7 @@ pub struct AffectedTraffic {
 }
 
 fn add(findings: &mut Findings, kind: Kind, name: &NamespacedName, problem: Problem) {
-    let key = ObjectKey::namespaced(kind, &*name.namespace, &*name.name);
-    findings.entry(key).or_default().push(problem);
+    findings.entry(name.key(kind)).or_default().push(problem);
 }
 
 impl Index {
@@ -94,7 +93,7 @@ impl Index {
     ) {
         let condition = |choice: &WaypointChoice| {
             let object = NamespacedName::new(namespace.clone(), namespace.clone());
-            let binding = self.bind(choice, &object, DestinationKind::Workload, &mut Vec::new());
+            let binding = self.bind_workload(choice, &object, &mut Vec::new());
             waypoint_bound(&binding, None, DestinationKind::Workload)
         };
         let key = || ObjectKey::cluster_scoped(Kind::Namespace, &**namespace);
@@ -132,11 +131,7 @@ impl Index {
     /// Reports BackendTLSPolicies whose target no waypoint connects to. Their status has no condition for this.
     fn check_tls_policies(&self, findings: &mut Findings) {
         for (name, policy) in &self.store.tls_policies {
-            let targets = policy
-                .targets
-                .iter()
-                .filter_map(|target| target.key.as_ref().ok());
-            for host in targets.flat_map(|key| self.hostnames_of(key)) {
+            for host in policy.target_keys().flat_map(|key| self.hostnames_of(key)) {
                 if let Some(unapplied) = self.check_host_used(&host) {
                     let problem = Problem::new("spec.targetRefs", unapplied.message);
                     add(findings, Kind::BackendTLSPolicy, name, problem);
@@ -196,10 +191,7 @@ impl Index {
                 .destination_rule(&name)
                 .map(|rule| for_hosts(Vec::from_iter(rule.host.clone()))),
             Kind::BackendTLSPolicy => self.store.tls_policies.get(&name).map(|policy| {
-                let keys = policy
-                    .targets
-                    .iter()
-                    .filter_map(|target| target.key.as_ref().ok());
+                let keys = policy.target_keys();
                 for_hosts(keys.flat_map(|key| self.hostnames_of(key)).collect())
             }),
             Kind::AuthorizationPolicy => {

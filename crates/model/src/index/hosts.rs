@@ -12,7 +12,6 @@ use super::kubernetes::pod::mark_selected;
 use super::{DirtyKey, Index};
 use crate::input::istio::mesh_config::Visibility;
 use crate::input::istio::service_entry::ServiceEntry;
-use crate::input::kubernetes::namespace::Namespace;
 use crate::input::kubernetes::service::ServicePort;
 use crate::input::route::{Host, specificity};
 use crate::object::{Labels, NamespacedName, Problem};
@@ -57,10 +56,18 @@ impl Index {
 
     /// The visibility of a namespace's ServiceEntries.
     pub(super) fn visibility(&self, namespace: &str) -> Visibility {
-        let objects = self.store.objects_in(namespace);
-        let labels = objects.map(|ns| labels_with_name(&ns.namespace, namespace));
-        let labels = labels.unwrap_or_else(|| labels_with_name(&Namespace::default(), namespace));
+        let labels = self.namespace_labels(namespace);
         self.store.mesh_config.visibility(&labels)
+    }
+
+    /// A namespace's labels, including the name label that Kubernetes adds and that manifests may omit.
+    pub(super) fn namespace_labels(&self, name: &str) -> Labels {
+        let ns = self.store.objects_in(name);
+        let mut labels = ns.map(|ns| ns.namespace.labels.clone()).unwrap_or_default();
+        labels
+            .entry(wellknown::NAMESPACE_NAME.to_owned())
+            .or_insert_with(|| name.to_owned());
+        labels
     }
 
     /// Whether clients of all namespaces see an entry.
@@ -128,12 +135,8 @@ impl Index {
         &self,
         host: &str,
     ) -> impl Iterator<Item = (&NamespacedName, &ServiceEntry)> {
-        let names = self
-            .store
-            .hosts
-            .get(host)
-            .into_iter()
-            .flat_map(Claimants::iter);
+        let claimants = self.store.hosts.get(host);
+        let names = claimants.into_iter().flat_map(Claimants::iter);
         names.filter_map(|name| {
             let ns = self.store.objects_in(&name.namespace)?;
             Some((name, ns.entries.get(&name.name)?))
@@ -235,12 +238,8 @@ impl Index {
     pub(super) fn keys_for_host(&self, name: &str) -> BTreeSet<DirtyKey> {
         if !name.starts_with('*') {
             let service = self.parse_service_host(name).map(DirtyKey::Service);
-            let entries = self
-                .store
-                .hosts
-                .get(name)
-                .into_iter()
-                .flat_map(Claimants::iter);
+            let claimants = self.store.hosts.get(name);
+            let entries = claimants.into_iter().flat_map(Claimants::iter);
             let entries = entries.cloned().map(DirtyKey::Entry);
             return service.into_iter().chain(entries).collect();
         }
@@ -284,13 +283,4 @@ impl Index {
             self.mark_routes_to(&service);
         }
     }
-}
-
-/// A namespace's labels, including the name label that Kubernetes adds and that manifests may omit.
-pub(super) fn labels_with_name(namespace: &Namespace, name: &str) -> Labels {
-    let mut labels = namespace.labels.clone();
-    labels
-        .entry(wellknown::NAMESPACE_NAME.to_owned())
-        .or_insert_with(|| name.to_owned());
-    labels
 }

@@ -21,10 +21,10 @@ pub(super) struct Interner {
 
 impl Interner {
     /// Interns a string.
-    pub(super) fn intern_str(&mut self, intern_str: &str) -> Arc<str> {
-        match self.strings.values.get(intern_str) {
+    pub(super) fn intern_str(&mut self, text: &str) -> Arc<str> {
+        match self.strings.values.get(text) {
             Some(shared) => Arc::clone(shared),
-            None => self.strings.intern(intern_str.into()),
+            None => self.strings.intern(text.into()),
         }
     }
 

@@ -4,6 +4,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
+use super::links::{link, unlink};
 use crate::object::Labels;
 
 type NamesByLabel = HashMap<String, HashMap<String, BTreeSet<Arc<str>>>>;
@@ -68,23 +69,14 @@ impl SelectorIndex {
 }
 
 fn insert(pairs: &mut NamesByLabel, key: &str, value: &str, name: &Arc<str>) {
-    let values = pairs.entry(key.to_owned()).or_default();
-    values
-        .entry(value.to_owned())
-        .or_default()
-        .insert(name.clone());
+    link(pairs.entry(key.to_owned()).or_default(), value, name);
 }
 
 fn remove(pairs: &mut NamesByLabel, key: &str, value: &str, name: &str) {
     let Some(values) = pairs.get_mut(key) else {
         return;
     };
-    if let Some(names) = values.get_mut(value) {
-        names.remove(name);
-        if names.is_empty() {
-            values.remove(value);
-        }
-    }
+    unlink(values, value, name);
     if values.is_empty() {
         pairs.remove(key);
     }

@@ -43,17 +43,9 @@ pub(super) fn relink<K: Clone + Ord + Hash>(
     after: &BTreeSet<K>,
 ) {
     for key in before.difference(after) {
-        if let Some(names) = by_target.get_mut(key) {
-            names.remove(name);
-            if names.is_empty() {
-                by_target.remove(key);
-            }
-        }
+        unlink(by_target, key, name);
     }
     for key in after {
-        by_target
-            .entry(key.clone())
-            .or_default()
-            .insert(name.clone());
+        link(by_target, key, name);
     }
 }

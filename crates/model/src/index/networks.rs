@@ -7,7 +7,9 @@ use std::sync::Arc;
 use proto::workload as wire;
 use spiffe::SpiffeId;
 
+use super::derive::workload_resource;
 use super::kubernetes::namespace::mark_namespace;
+use super::links::{link, unlink};
 use super::store::NamespaceObjects;
 use super::{Derived, DirtyKey, Index};
 use crate::input::gateway_api::network_gateway::{GatewayRole, NetworkGateway};
@@ -33,7 +35,7 @@ impl Index {
                 if seen.insert(network_gateway::uid(gateway, address)) {
                     let message =
                         network_gateway::workload(&self.mesh, &name.namespace, gateway, address);
-                    derived.resources.push(self.workload_resource(message));
+                    derived.resources.push(workload_resource(message));
                 }
             }
         }
@@ -151,17 +153,11 @@ impl Index {
                 .collect()
         };
         let old = addresses(self);
-        if let Some(gateways) = before.and_then(|n| self.store.gateways_by_network.get_mut(n)) {
-            gateways.remove(name);
-            if gateways.is_empty() {
-                self.store
-                    .gateways_by_network
-                    .remove(before.unwrap_or_default());
-            }
+        if let Some(network) = before {
+            unlink(&mut self.store.gateways_by_network, network, name);
         }
         if let Some(network) = after {
-            let gateways = self.store.gateways_by_network.entry(network.to_owned());
-            gateways.or_default().insert(name.clone());
+            link(&mut self.store.gateways_by_network, network, name);
         }
         update(self);
         let new = addresses(self);

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::mem;
 
-use kinds::{Kind, ObjectKey};
+use kinds::Kind;
 
 use super::{Changes, Derived, DirtyKey, Index};
 use crate::object::{NamespacedName, Problem};
@@ -51,7 +51,7 @@ impl Index {
         let problem = message.map(|message| Problem::new("spec", message));
         if let DirtyKey::Waypoint(name) = key {
             // A Gateway's conditions are written elsewhere.
-            let gateway = ObjectKey::namespaced(Kind::Gateway, &*name.namespace, &*name.name);
+            let gateway = name.key(Kind::Gateway);
             super::replace_values(&mut self.conflicts, &gateway, problem.into_iter().collect());
         } else {
             derived.problems.extend(problem);

@@ -10,7 +10,7 @@ use std::hash::Hash;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kinds::{Kind, ObjectKey};
+use kinds::Kind;
 use prost::Message as _;
 use proto::waypoint as wire;
 
@@ -18,7 +18,6 @@ use self::siblings::{MAX_ROUTES, SiblingCache};
 use super::links::{link, unlink};
 use super::{Derived, DirtyKey, Index};
 use crate::input::istio::mesh_config::Visibility;
-use crate::input::istio::target_refs::TargetKey;
 use crate::input::kubernetes::service::ServicePort;
 use crate::input::route::status::{ParentService, ParentStatus};
 use crate::input::route::tables::{Resolver, ServedService};
@@ -134,10 +133,7 @@ impl Index {
 
     /// Marks the status of the routes and policies that attach to a service.
     pub(super) fn mark_routes_for(&mut self, parent: &ParentKey) {
-        self.mark_policies_for(&match parent {
-            ParentKey::Service(name) => TargetKey::Service(name.clone()),
-            ParentKey::ServiceEntry(name) => TargetKey::ServiceEntry(name.clone()),
-        });
+        self.mark_policies_for(&parent.target());
         self.mark_tls_policies_for(parent);
         self.dirty_parents.insert(parent.clone());
     }
@@ -145,8 +141,9 @@ impl Index {
     /// Marks the routes of each service in `dirty_parents`.
     pub(super) fn expand_dirty_parents(&mut self) {
         for parent in std::mem::take(&mut self.dirty_parents) {
+            let ids = self.store.routes_by_parent.get(&parent);
             self.dirty
-                .extend(route_keys(&self.store.routes_by_parent, &parent));
+                .extend(ids.into_iter().flatten().cloned().map(DirtyKey::Route));
         }
     }
 
@@ -191,20 +188,10 @@ impl Index {
         dirty
     }
 
-    pub(super) fn apply_route(
-        &mut self,
-        key: &ObjectKey,
-        name: NamespacedName,
-        route: Route,
-        problems: &mut Vec<Problem>,
-    ) {
+    pub(super) fn apply_route(&mut self, id: &RouteId, route: Route, problems: &mut Vec<Problem>) {
         let errors = route.errors.iter();
         problems.extend(errors.map(|error| Problem::new(&error.field, &error.message)));
-        let id = RouteId {
-            kind: key.kind,
-            name,
-        };
-        self.set_route(&id, Some(route));
+        self.set_route(id, Some(route));
     }
 
     /// Looks up a route.
@@ -226,10 +213,7 @@ impl Index {
             return Vec::new();
         }
         let namespace = &parent.name().namespace;
-        let target = match parent {
-            ParentKey::Service(name) => TargetKey::Service(name.clone()),
-            ParentKey::ServiceEntry(name) => TargetKey::ServiceEntry(name.clone()),
-        };
+        let target = parent.target();
         let input = ServedService {
             namespace,
             waypoint: waypoints[0],
@@ -395,11 +379,6 @@ impl IndexOp {
     }
 }
 
-fn route_keys<K: Hash + Eq>(routes: &Routes<K>, key: &K) -> impl Iterator<Item = DirtyKey> {
-    let ids = routes.get(key).into_iter().flatten();
-    ids.cloned().map(DirtyKey::Route)
-}
-
 impl DirtyKey {
     pub(super) fn from_parent(parent: &ParentKey) -> Self {
         match parent {
@@ -452,12 +431,9 @@ impl Resolver for Index {
                 let mut numbers = tcp_ports(ports).map(|(port, _)| port.port);
                 let only_port = numbers.next().filter(|_| numbers.next().is_none());
                 // Without a requested port, the caller only checks that some port exists.
-                let fallback = || match requested_port {
-                    Some(requested_port) => Some(requested_port),
-                    None => tcp_ports(ports).next().map(|(port, _)| port.port),
-                };
-                let port = port.or(only_port).or_else(fallback).unwrap_or_default();
-                (namespace, host, ports, port)
+                let first = || tcp_ports(ports).next().map(|(port, _)| port.port);
+                let port = port.or(only_port).or(requested_port).or_else(first);
+                (namespace, host, ports, port.unwrap_or_default())
             }
         };
         let matched = tcp_ports(ports).find(|(candidate, _)| candidate.port == port);

@@ -66,7 +66,6 @@ pub(super) struct Store {
     pub(super) routes_by_parent: HashMap<ParentKey, BTreeSet<RouteId>>,
     /// Routes by backend Service.
     pub(super) routes_by_service: HashMap<NamespacedName, BTreeSet<RouteId>>,
-    /// Routes by backend host.
     pub(super) routes_by_backend_host: HashMap<Arc<str>, BTreeSet<RouteId>>,
     /// The target of each ExternalName Service, by its own host name.
     pub(super) aliases: HashMap<Arc<str>, Arc<str>>,
@@ -116,7 +115,6 @@ pub(super) struct NamespaceObjects {
 /// An object that conditions are written to.
 #[derive(Debug, Clone, PartialEq)]
 pub struct StatusTarget {
-    /// Its uid.
     pub uid: String,
     /// The generation of its spec.
     pub generation: Option<i64>,
@@ -129,9 +127,9 @@ pub struct StatusTarget {
     /// Its resource version, if other controllers may write to the same list. Otherwise empty.
     pub resource_version: String,
     /// Whether it belongs to another control plane revision, so that it must have none of our conditions.
-    pub other_revision: bool,
+    pub(crate) other_revision: bool,
     /// The condition that lists its unknown fields. Security kinds list them in their own conditions.
-    pub unknown_fields: Option<status::Condition>,
+    pub(crate) unknown_fields: Option<status::Condition>,
 }
 
 /// The current status of an object, from all writers.
@@ -231,10 +229,26 @@ impl Store {
         self.namespaces.get(namespace)
     }
 
+    pub(super) fn objects_mut(&mut self, namespace: &Arc<str>) -> &mut NamespaceObjects {
+        self.namespaces.entry(namespace.clone()).or_default()
+    }
+
     /// A Gateway, with its class.
     pub(super) fn gateway(&self, name: &NamespacedName) -> Option<(&Gateway, Option<&Class>)> {
         let gateway = self.objects_in(&name.namespace)?.gateways.get(&name.name)?;
         Some((gateway, self.classes.get(&gateway.class)))
+    }
+}
+
+/// Inserts the value, or removes the key if there is none. Returns the previous value.
+pub(super) fn replace<K: Ord + Clone, V>(
+    map: &mut BTreeMap<K, V>,
+    key: &K,
+    value: Option<V>,
+) -> Option<V> {
+    match value {
+        Some(value) => map.insert(key.clone(), value),
+        None => map.remove(key),
     }
 }
 

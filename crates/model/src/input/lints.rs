@@ -56,12 +56,12 @@ pub fn unsupported_kind(kind: Kind) -> Option<&'static str> {
 pub const NO_INGRESS: &str = "Culvert has no ingress or egress gateway; this one needs istiod";
 
 /// The field path of a label, in the form used to look up manifest lines.
-pub fn label_field(key: &str) -> String {
+pub(crate) fn label_field(key: &str) -> String {
     format!("metadata.labels[{key:?}]")
 }
 
 /// Runs all lints on an object.
-pub fn check(object: &Object) -> Vec<Problem> {
+pub(crate) fn check(object: &Object) -> Vec<Problem> {
     if let Some(reason) = unsupported_kind(object.kind()) {
         return vec![Problem::new("kind", reason)];
     }

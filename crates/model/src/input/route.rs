@@ -37,9 +37,7 @@ use crate::status::summarize;
 /// Identifies a route.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct RouteId {
-    /// The route's kind.
     pub kind: Kind,
-    /// Its name.
     pub name: NamespacedName,
 }
 
@@ -52,7 +50,6 @@ pub(crate) struct Route {
     pub parents: Vec<Parent>,
     /// The hosts of a VirtualService.
     pub hosts: Vec<Host>,
-    /// Its rules.
     pub rules: Rules,
     /// The rate limit that its rules share.
     pub rate_limit: Option<wire::RateLimit>,
@@ -69,7 +66,6 @@ pub(crate) enum Rules {
     Tls {
         /// The SNI names. A leading `*.` matches any number of labels.
         hostnames: Vec<String>,
-        /// The backends.
         backends: Vec<Backend>,
     },
     /// The backends of a TCPRoute.
@@ -85,7 +81,6 @@ pub(crate) struct HttpRule {
     pub message: wire::HttpRule,
     /// Its filters, in order.
     pub filters: Vec<Filter>,
-    /// Its backends.
     pub backends: Vec<Backend>,
     /// Whether it can match any request.
     pub reachability: Reachability,
@@ -154,7 +149,6 @@ pub(crate) struct RouteError {
     pub field: String,
     /// The condition reason.
     pub reason: ErrorReason,
-    /// The error message.
     pub message: String,
 }
 

@@ -114,7 +114,7 @@ impl Bypass {
 
     /// The effective setting of a pod. Precedence: the pod, its services, its namespace, the mesh. Among the services,
     /// one `Denied` wins.
-    pub fn for_pod(
+    pub(crate) fn for_pod(
         own: Option<Self>,
         services: impl IntoIterator<Item = Option<Self>>,
         namespace: Option<Self>,

@@ -51,7 +51,6 @@ impl ResourceType {
         Self::ALL.into_iter().find(|kind| kind.url() == url)
     }
 
-    /// Its URL.
     pub fn url(self) -> &'static str {
         match self {
             Self::Address => ADDRESS_TYPE_URL,
@@ -98,12 +97,10 @@ pub struct ResourceKey {
     pub kind: ResourceType,
     /// The waypoint that receives it, or `None` if all clients do.
     pub waypoint: Option<NamespacedName>,
-    /// Its name.
     pub name: Arc<str>,
 }
 
 impl ResourceKey {
-    /// Creates a key.
     pub fn new(
         kind: ResourceType,
         waypoint: Option<NamespacedName>,

@@ -14,7 +14,7 @@ use crate::wellknown;
 
 impl Condition {
     /// Whether the condition reports that the object does not work as written.
-    pub fn is_negative(&self) -> bool {
+    pub(crate) fn is_negative(&self) -> bool {
         match self.kind {
             ADDRESS_CONFLICT
             | PROXY_REJECTED

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use proto::waypoint as wire;
 
 use crate::index::links::relink;
+use crate::index::store::replace;
 use crate::index::{Derived, DirtyKey, Index};
 use crate::input::gateway_api::backend_tls::{BackendTls, CaCerts, MAX_CA_BYTES, Target};
 use crate::input::kubernetes::service::ServicePort;
@@ -23,19 +24,13 @@ impl Index {
         name: &NamespacedName,
         policy: Option<BackendTls>,
     ) {
-        let policies = &mut self.store.tls_policies;
-        let before = match &policy {
-            Some(policy) => policies.insert(name.clone(), policy.clone()),
-            None => policies.remove(name),
-        };
+        let before = replace(&mut self.store.tls_policies, name, policy.clone());
         if before == policy {
             return;
         }
         let keys = |policy: Option<&BackendTls>| -> BTreeSet<ParentKey> {
-            let targets = policy.into_iter().flat_map(|policy| &policy.targets);
-            targets
-                .filter_map(|target| target.key.clone().ok())
-                .collect()
+            let keys = policy.into_iter().flat_map(BackendTls::target_keys);
+            keys.cloned().collect()
         };
         let (before, after) = (keys(before.as_ref()), keys(policy.as_ref()));
         let by_target = &mut self.store.tls_policies_by_target;
@@ -52,22 +47,13 @@ impl Index {
         name: &NamespacedName,
         bundle: Option<Result<String, String>>,
     ) {
-        let bundles = &mut self.store.bundles;
-        let before = match &bundle {
-            Some(bundle) => bundles.insert(name.clone(), bundle.clone()),
-            None => bundles.remove(name),
-        };
-        if before == bundle {
+        if replace(&mut self.store.bundles, name, bundle.clone()) == bundle {
             return;
         }
         let policies = self.store.tls_policies.iter();
         let dependents = policies.filter(|(_, policy)| policy.bundles().any(|used| used == name));
         let dependents: Vec<(NamespacedName, Vec<ParentKey>)> = dependents
-            .map(|(policy, model)| {
-                let targets = model.targets.iter();
-                let keys = targets.filter_map(|target| target.key.clone().ok());
-                (policy.clone(), keys.collect())
-            })
+            .map(|(name, policy)| (name.clone(), policy.target_keys().cloned().collect()))
             .collect();
         for (policy, keys) in dependents {
             self.dirty.insert(DirtyKey::TlsPolicy(policy));
@@ -300,13 +286,16 @@ impl Index {
 }
 
 impl BackendTls {
+    /// The services that its valid references name.
+    pub(in crate::index) fn target_keys(&self) -> impl Iterator<Item = &ParentKey> {
+        self.targets.iter().flat_map(|target| &target.key)
+    }
+
     fn bundles(&self) -> impl Iterator<Item = &NamespacedName> {
         let listed = match &self.ca_certs {
             CaCerts::System => [].as_slice(),
             CaCerts::ConfigMaps(listed) => listed,
         };
-        listed
-            .iter()
-            .filter_map(|reference| reference.as_ref().ok())
+        listed.iter().flatten()
     }
 }

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use prost::Message as _;
 use proto::waypoint as wire;
 
+use crate::index::links::{link, unlink};
+use crate::index::store::replace;
 use crate::index::{Derived, DirtyKey, Index};
 use crate::input::gateway_api::gateway;
 use crate::input::istio::target_refs::TargetKey;
@@ -25,36 +27,18 @@ impl Index {
         if before == after {
             return;
         }
-        self.dirty.extend(
-            self.gateway_dependents
-                .get(name)
-                .into_iter()
-                .flatten()
-                .cloned(),
-        );
+        let dependents = self.gateway_dependents.get(name).into_iter().flatten();
+        self.dirty.extend(dependents.cloned());
         self.dirty.insert(DirtyKey::Waypoint(name.clone()));
-        if let Some(before) = &before
-            && let Some(gateways) = self.store.gateways_by_class.get_mut(&before.class)
-        {
-            gateways.remove(name);
-            if gateways.is_empty() {
-                self.store.gateways_by_class.remove(&before.class);
-            }
+        if let Some(before) = &before {
+            unlink(&mut self.store.gateways_by_class, &before.class, name);
         }
         if let Some(after) = &after {
-            self.store
-                .gateways_by_class
-                .entry(after.class.clone())
-                .or_default()
-                .insert(name.clone());
+            link(&mut self.store.gateways_by_class, &after.class, name);
         }
         // The status of a class's policies depends on whether it has any Gateway.
-        for class in before
-            .iter()
-            .chain(&after)
-            .map(|gateway| gateway.class.clone())
-        {
-            self.mark_policies_for(&TargetKey::GatewayClass(class));
+        for gateway in before.iter().chain(&after) {
+            self.mark_policies_for(&TargetKey::GatewayClass(gateway.class.clone()));
         }
         let network = |gateway: Option<&gateway::Gateway>| {
             let gateway = gateway.and_then(|gateway| gateway.network_gateway.as_ref());
@@ -62,12 +46,8 @@ impl Index {
         };
         let (old, new) = (network(before.as_ref()), network(after.as_ref()));
         self.change_network_gateway(name, old.as_deref(), new.as_deref(), |index| {
-            let ns = index.store.namespaces.entry(name.namespace.clone());
-            let gateways = &mut ns.or_default().gateways;
-            match after {
-                Some(after) => gateways.insert(name.name.clone(), after),
-                None => gateways.remove(&name.name),
-            };
+            let ns = index.store.objects_mut(&name.namespace);
+            replace(&mut ns.gateways, &name.name, after);
         });
         self.prune_namespace(&name.namespace);
     }
@@ -78,12 +58,8 @@ impl Index {
             None => self.store.classes.remove(&**name),
         };
         if before != after {
-            let gateways = self
-                .store
-                .gateways_by_class
-                .get(&**name)
-                .into_iter()
-                .flatten();
+            let gateways = self.store.gateways_by_class.get(&**name);
+            let gateways = gateways.into_iter().flatten();
             let dependents = gateways
                 .filter_map(|gateway| self.gateway_dependents.get(gateway))
                 .flatten();

@@ -7,12 +7,12 @@ mod callers;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use prost::Message as _;
 use proto::waypoint as wire;
 
+use crate::index::derive::authorization_resource;
 use crate::index::kubernetes::pod::mark_selected;
 use crate::index::links::relink;
-use crate::index::store::NamespaceObjects;
+use crate::index::store::{NamespaceObjects, replace};
 use crate::index::{Derived, DirtyKey, Index};
 use crate::input::istio::authorization_policy::Policy;
 use crate::input::istio::authorization_policy::status::{
@@ -23,15 +23,10 @@ use crate::input::istio::peer_authentication::mtls::{MtlsRequirement, STATIC_STR
 use crate::input::istio::selector::WorkloadScope;
 use crate::input::istio::target_refs::TargetKey;
 use crate::object::{Labels, NamespacedName};
-use crate::output::xds::ResourceType;
 
 impl Index {
     pub(in crate::index) fn set_policy(&mut self, name: &NamespacedName, after: Option<Policy>) {
-        let ns = self
-            .store
-            .namespaces
-            .entry(name.namespace.clone())
-            .or_default();
+        let ns = self.store.objects_mut(&name.namespace);
         let before = ns.policies.get(&name.name).cloned();
         if before != after {
             self.dirty.insert(DirtyKey::Policy(name.clone()));
@@ -46,9 +41,6 @@ impl Index {
                 ns.policies_by_selector.insert(&name.name, labels);
             }
             self.link_targets(name, before.as_ref(), after.as_ref());
-            let Some(ns) = self.store.namespaces.get_mut(&name.namespace) else {
-                return;
-            };
             // Workloads refer to the policy only by name, so only its scope affects them.
             let selecting_scope = |policy: &Option<Policy>| {
                 policy
@@ -57,10 +49,8 @@ impl Index {
                     .map(|p| p.scope.clone())
             };
             let (old, new) = (selecting_scope(&before), selecting_scope(&after));
-            match after {
-                Some(after) => ns.policies.insert(name.name.clone(), after),
-                None => ns.policies.remove(&name.name),
-            };
+            let ns = self.store.objects_mut(&name.namespace);
+            replace(&mut ns.policies, &name.name, after);
             if old != new {
                 for scope in old.iter().chain(&new) {
                     self.mark_scope(&name.namespace, scope);
@@ -112,11 +102,8 @@ impl Index {
     }
 
     pub(in crate::index) fn derive_policy(&self, name: &NamespacedName) -> Option<Derived> {
-        let policy = self
-            .store
-            .objects_in(&name.namespace)?
-            .policies
-            .get(&name.name)?;
+        let ns = self.store.objects_in(&name.namespace)?;
+        let policy = ns.policies.get(&name.name)?;
         let mut gateways = Vec::new();
         let targets = self.resolve_targets(&policy.targets, &mut gateways);
         let notes = policy.stricter.iter().cloned();
@@ -125,13 +112,8 @@ impl Index {
         let stricter = notes.as_deref();
         let provider_error = self.provider_error(policy);
         let waypoint_condition = waypoint_accepted(&targets, stricter, provider_error.as_deref());
-        let resources = policy.authorization.iter().map(|authorization| {
-            (
-                ResourceType::Authorization,
-                name.to_string(),
-                self.for_ztunnels(authorization).encode_to_vec().into(),
-            )
-        });
+        let sent = policy.authorization.iter();
+        let resources = sent.map(|sent| authorization_resource(name, &self.for_ztunnels(sent)));
         let caller_dependence = self.caller_dependent.get(name);
         Some(Derived {
             resources: resources.collect(),

@@ -25,11 +25,7 @@ impl Index {
         name: &NamespacedName,
         after: Option<DestinationRule>,
     ) {
-        let ns = self
-            .store
-            .namespaces
-            .entry(name.namespace.clone())
-            .or_default();
+        let ns = self.store.objects_mut(&name.namespace);
         let before = ns.rules.remove(&name.name);
         if before != after {
             self.dirty.insert(DirtyKey::DestinationRule(name.clone()));
@@ -50,11 +46,7 @@ impl Index {
             }
         }
         if let Some(after) = after {
-            let ns = self
-                .store
-                .namespaces
-                .entry(name.namespace.clone())
-                .or_default();
+            let ns = self.store.objects_mut(&name.namespace);
             ns.rules.insert(name.name.clone(), after);
         }
         self.prune_namespace(&name.namespace);

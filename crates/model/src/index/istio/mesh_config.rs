@@ -3,6 +3,7 @@
 
 use kinds::{Kind, ObjectKey};
 
+use crate::index::store::replace;
 use crate::index::{DirtyKey, Index};
 use crate::input::istio::mesh_config::defaults::MeshDefaults;
 use crate::input::istio::mesh_config::{MeshConfig, field};
@@ -20,10 +21,7 @@ impl Index {
 
     /// Applies an update or deletion of one of the ConfigMaps that may hold the configuration.
     pub(in crate::index) fn apply_mesh_config(&mut self, name: &str, config: Option<MeshConfig>) {
-        match config {
-            Some(config) => self.mesh_configs.insert(name.to_owned(), config),
-            None => self.mesh_configs.remove(name),
-        };
+        replace(&mut self.mesh_configs, &name.to_owned(), config);
         let installation = self.startup.installation.clone();
         let key =
             |name: &str| ObjectKey::namespaced(Kind::ConfigMap, &*installation.namespace, name);
@@ -95,7 +93,8 @@ impl Index {
         if self.store.mesh_config == config {
             return;
         }
-        if self.store.mesh_config.providers != config.providers {
+        let providers_changed = self.store.mesh_config.providers != config.providers;
+        if providers_changed {
             let targeted = self.store.policies_by_target.values().flatten().cloned();
             self.dirty.extend(targeted.map(DirtyKey::Policy));
         }
@@ -110,7 +109,6 @@ impl Index {
                 self.dirty.extend(names.map(DirtyKey::Policy));
             }
         }
-        let providers_changed = self.store.mesh_config.providers != config.providers;
         let defaults_changed = self.store.mesh_defaults != defaults;
         self.store.mesh_defaults = defaults;
         self.store.mesh_config = config;

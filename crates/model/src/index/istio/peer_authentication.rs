@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::index::derive::authorization_resource;
 use crate::index::kubernetes::pod::mark_workloads;
-use crate::index::store::NamespaceObjects;
+use crate::index::store::{NamespaceObjects, replace};
 use crate::index::{Derived, DirtyKey, Index};
 use crate::input::istio::peer_authentication::mtls::{
     InheritedMode, MtlsRequirement, STATIC_STRICT, peer_accepted,
@@ -21,11 +21,7 @@ impl Index {
         name: &NamespacedName,
         after: Option<PeerAuthentication>,
     ) {
-        let ns = self
-            .store
-            .namespaces
-            .entry(name.namespace.clone())
-            .or_default();
+        let ns = self.store.objects_mut(&name.namespace);
         let before = ns.peer_auths.get(&name.name).cloned();
         if before != after {
             if let Some(WorkloadScope::Selected(labels)) = before.as_ref().map(|peer| &peer.scope) {
@@ -39,12 +35,10 @@ impl Index {
                 .chain(&after)
                 .map(|p| p.scope.clone())
                 .collect();
+            let exists = after.is_some();
+            replace(&mut ns.peer_auths, &name.name, after);
             let count = &mut self.store.peer_authentications;
-            *count = *count + usize::from(after.is_some()) - usize::from(before.is_some());
-            match after {
-                Some(after) => ns.peer_auths.insert(name.name.clone(), after),
-                None => ns.peer_auths.remove(&name.name),
-            };
+            *count = *count + usize::from(exists) - usize::from(before.is_some());
             self.dirty.insert(DirtyKey::StaticStrict);
             self.dirty
                 .insert(DirtyKey::PeerAuthentication(name.clone()));

@@ -6,10 +6,11 @@ use std::collections::BTreeSet;
 use proto::waypoint as wire;
 
 use crate::index::links::relink;
+use crate::index::store::replace;
 use crate::index::{Derived, DirtyKey, Index};
 use crate::input::istio::authorization_policy::status as policies;
 use crate::input::istio::request_authentication::{Authentication, JwksSource};
-use crate::input::istio::target_refs::TargetKey;
+use crate::input::istio::target_refs::{TargetKey, valid_keys};
 use crate::object::{NamespacedName, Problem};
 use crate::status;
 use crate::status::Verdict;
@@ -20,12 +21,8 @@ impl Index {
         name: &NamespacedName,
         policy: Option<Authentication>,
     ) {
-        let ns = self.store.namespaces.entry(name.namespace.clone());
-        let policies = &mut ns.or_default().authentications;
-        let before = match &policy {
-            Some(policy) => policies.insert(name.name.clone(), policy.clone()),
-            None => policies.remove(&name.name),
-        };
+        let ns = self.store.objects_mut(&name.namespace);
+        let before = replace(&mut ns.authentications, &name.name, policy.clone());
         if before != policy {
             let keys = |policy: Option<&Authentication>| -> BTreeSet<TargetKey> {
                 let targets = policy.into_iter().flat_map(|policy| &policy.targets);
@@ -60,10 +57,8 @@ impl Index {
             let mut rules = authentication.rules.iter();
             rules.any(|rule| rule.jwks_source.as_ref() == Some(&source))
         });
-        let targets = dependents.flat_map(|authentication| &authentication.targets);
-        let targets: BTreeSet<TargetKey> = targets
-            .filter_map(|target| target.key.clone().ok())
-            .collect();
+        let targets = dependents.flat_map(|authentication| valid_keys(&authentication.targets));
+        let targets: BTreeSet<TargetKey> = targets.cloned().collect();
         if !targets.is_empty() {
             self.store.jwks.insert(source, jwks);
             self.mark_targets(targets.iter());

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use proto::workload as wire;
 
 use crate::index::addresses::{Claim, Rank};
-use crate::index::derive::service_resource;
+use crate::index::derive::{service_resource, workload_resource};
 use crate::index::store::NamespaceObjects;
 use crate::index::{Derived, DirtyKey, Index, networks};
 use crate::input::istio::endpoint::Endpoint;
@@ -176,12 +176,7 @@ impl Index {
                 Binding::Unbound
             } else {
                 let choice = WaypointChoice::parse(&endpoint.labels);
-                self.bind(
-                    &choice,
-                    name,
-                    DestinationKind::Workload,
-                    &mut derived.gateways,
-                )
+                self.bind_workload(&choice, name, &mut derived.gateways)
             };
             let inline = InlineEndpoint {
                 name,
@@ -193,7 +188,7 @@ impl Index {
             };
             let message = self.inline_workload(inline, &mut derived.gateways);
             let message = self.with_network_gateway(message);
-            derived.resources.push(self.workload_resource(message));
+            derived.resources.push(workload_resource(message));
         }
         let ingress = entry.ingress.or(ns.namespace.ingress);
         let bound = waypoint_bound(&binding, ingress, DestinationKind::Service);

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use prost::Message as _;
 use proto::waypoint as wire;
 
+use crate::index::store::replace;
 use crate::index::{Derived, DirtyKey, Index};
 use crate::input::istio::authorization_policy::status::waypoint_accepted;
 use crate::input::istio::mesh_config::ProviderKind;
-use crate::input::istio::target_refs::TargetKey;
+use crate::input::istio::target_refs::{TargetKey, valid_keys};
 use crate::input::istio::telemetry;
 use crate::input::istio::telemetry::{Sink, Telemetry, TelemetryScope};
 use crate::object::{NamespacedName, Problem};
@@ -24,12 +25,7 @@ impl Index {
         name: &NamespacedName,
         after: Option<Telemetry>,
     ) {
-        let telemetries = &mut self.store.telemetries;
-        let before = match &after {
-            Some(after) => telemetries.insert(name.clone(), after.clone()),
-            None => telemetries.remove(name),
-        };
-        if before != after {
+        if replace(&mut self.store.telemetries, name, after.clone()) != after {
             self.dirty.insert(DirtyKey::Telemetry(name.clone()));
             let logs = DirtyKey::ConnectionLogs(name.namespace.clone());
             self.dirty.insert(logs);
@@ -52,13 +48,7 @@ impl Index {
         is_target: impl Fn(&TargetKey) -> bool,
     ) {
         let telemetries = self.store.telemetries.iter();
-        let matching = telemetries.filter(|(_, telemetry)| {
-            let mut keys = telemetry
-                .targets()
-                .iter()
-                .filter_map(|target| target.key.as_ref().ok());
-            keys.any(&is_target)
-        });
+        let matching = telemetries.filter(|(_, item)| valid_keys(item.targets()).any(&is_target));
         let matching = matching.map(|(name, _)| DirtyKey::Telemetry(name.clone()));
         self.dirty.extend(matching);
     }
@@ -84,11 +74,6 @@ impl Index {
         waypoint: &NamespacedName,
         service: Option<&TargetKey>,
     ) -> Option<wire::Telemetry> {
-        let for_namespace = |namespace: &str| {
-            self.oldest_telemetry(|name, item| {
-                *name.namespace == *namespace && item.scope == TelemetryScope::All
-            })
-        };
         let for_target = |key: &TargetKey| self.oldest_telemetry(|_, item| item.has_target(key));
         let root = &*self.mesh.root_namespace;
         let namespaces = [
@@ -107,7 +92,8 @@ impl Index {
             Some(TargetKey::Gateway(waypoint.clone())),
             service.cloned(),
         ];
-        let broad = namespaces.into_iter().flatten().filter_map(for_namespace);
+        let broad = namespaces.into_iter().flatten();
+        let broad = broad.filter_map(|ns| self.namespace_telemetry(ns));
         let narrow = targets.iter().flatten().filter_map(for_target);
         let defaults = self.store.mesh_defaults.telemetry.iter();
         let levels: Vec<&Telemetry> = defaults.chain(broad).chain(narrow).collect();
@@ -116,15 +102,11 @@ impl Index {
 
     /// The ztunnel access log configuration for the pods of a namespace.
     pub(in crate::index) fn derive_connection_logs(&self, namespace: &str) -> Option<Derived> {
-        let for_namespace = |namespace: &str| {
-            self.oldest_telemetry(|name, item| {
-                *name.namespace == *namespace && item.scope == TelemetryScope::All
-            })
-        };
         let root = &*self.mesh.root_namespace;
         let narrow = Some(namespace).filter(|ns| *ns != root);
         let levels = [Some(root), narrow].into_iter().flatten();
-        let levels: Vec<&Telemetry> = levels.filter_map(for_namespace).collect();
+        let levels = levels.filter_map(|ns| self.namespace_telemetry(ns));
+        let levels: Vec<&Telemetry> = levels.collect();
         let mesh_wide = narrow.is_none();
         let sink = |name: &str| self.sink(name);
         let logs = telemetry::connection_logs(namespace, mesh_wide, &levels, &sink)?;
@@ -132,6 +114,12 @@ impl Index {
         Some(Derived {
             resources: vec![(ResourceType::ConnectionLogs, namespace.to_owned(), body)],
             ..Derived::default()
+        })
+    }
+
+    fn namespace_telemetry(&self, namespace: &str) -> Option<&Telemetry> {
+        self.oldest_telemetry(|name, item| {
+            *name.namespace == *namespace && item.scope == TelemetryScope::All
         })
     }
 

@@ -5,8 +5,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use kinds::{Kind, ObjectKey};
+use kinds::Kind;
 
+use crate::index::links::relink;
 use crate::index::{DirtyKey, Index};
 use crate::input::istio::virtual_service;
 use crate::input::istio::virtual_service::delegates;
@@ -38,25 +39,14 @@ impl Index {
             let sources = &mut self.store.delegation_sources;
             sources.insert(name.clone(), Arc::new(object.clone()));
         }
-        for delegate in before.difference(&after) {
-            if let Some(roots) = self.store.delegated_by.get_mut(delegate) {
-                roots.remove(name);
-                if roots.is_empty() {
-                    self.store.delegated_by.remove(delegate);
-                }
-            }
-        }
-        for delegate in after.difference(&before) {
-            let roots = self.store.delegated_by.entry(delegate.clone()).or_default();
-            roots.insert(name.clone());
-        }
+        relink(&mut self.store.delegated_by, name, &before, &after);
         // A delegate's status depends on whether any VirtualService delegates to it.
         let changed = before.symmetric_difference(&after).cloned().map(route_id);
         self.dirty.extend(changed.map(DirtyKey::Route));
         match object {
             Some(object) => {
                 let route = self.translate_virtual_service(object);
-                self.apply_route(&object_key(name), name.clone(), route, problems);
+                self.apply_route(&route_id(name.clone()), route, problems);
             }
             None => self.set_route(&route_id(name.clone()), None),
         }
@@ -66,8 +56,8 @@ impl Index {
             if let Some(source) = self.store.delegation_sources.get(&root).cloned() {
                 let route = self.translate_virtual_service(&source);
                 let mut problems = Vec::new();
-                self.apply_route(&object_key(&root), root.clone(), route, &mut problems);
-                self.set_problems(&object_key(&root), problems);
+                self.apply_route(&route_id(root.clone()), route, &mut problems);
+                self.set_problems(&root.key(Kind::VirtualService), problems);
             }
         }
     }
@@ -153,8 +143,4 @@ fn route_id(name: NamespacedName) -> RouteId {
         kind: Kind::VirtualService,
         name,
     }
-}
-
-fn object_key(name: &NamespacedName) -> ObjectKey {
-    ObjectKey::namespaced(Kind::VirtualService, &*name.namespace, &*name.name)
 }

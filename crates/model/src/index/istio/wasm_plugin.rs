@@ -12,11 +12,7 @@ use crate::status::Verdict;
 
 impl Index {
     pub(in crate::index) fn set_plugin(&mut self, name: &NamespacedName, after: Option<Plugin>) {
-        let ns = self
-            .store
-            .namespaces
-            .entry(name.namespace.clone())
-            .or_default();
+        let ns = self.store.objects_mut(&name.namespace);
         let before = ns.plugins.remove(&name.name);
         if before != after {
             self.dirty.insert(DirtyKey::Plugin(name.clone()));
@@ -36,11 +32,7 @@ impl Index {
             }
         }
         if let Some(after) = after {
-            let ns = self
-                .store
-                .namespaces
-                .entry(name.namespace.clone())
-                .or_default();
+            let ns = self.store.objects_mut(&name.namespace);
             ns.plugins.insert(name.name.clone(), after);
         }
         self.prune_namespace(&name.namespace);
@@ -102,11 +94,8 @@ impl Index {
     }
 
     pub(in crate::index) fn derive_plugin(&self, name: &NamespacedName) -> Option<Derived> {
-        let plugin = self
-            .store
-            .objects_in(&name.namespace)?
-            .plugins
-            .get(&name.name)?;
+        let ns = self.store.objects_in(&name.namespace)?;
+        let plugin = ns.plugins.get(&name.name)?;
         let message = match (plugin.targets.is_empty(), plugin.fail_mode) {
             (true, _) => "it targets no waypoint or service (spec.targetRefs), and has no effect",
             (false, FailMode::Closed) => {

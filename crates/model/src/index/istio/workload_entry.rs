@@ -4,6 +4,7 @@
 use proto::workload as wire;
 
 use crate::index::addresses::Rank;
+use crate::index::derive::workload_resource;
 use crate::index::{Derived, DirtyKey, Index};
 use crate::input::istio::workload_entry::WorkloadEntry;
 use crate::input::waypoint::WaypointChoice;
@@ -71,10 +72,7 @@ impl Index {
         let instance = self.instance_of(labels, name, &mut gateways);
         let waypoint = match instance {
             Some(_) => Binding::Unbound,
-            None => {
-                let choice = WaypointChoice::parse(labels);
-                self.bind(&choice, name, DestinationKind::Workload, &mut gateways)
-            }
+            None => self.bind_workload(&WaypointChoice::parse(labels), name, &mut gateways),
         };
         let services = ns.services_selecting(labels).map(|(service, model)| {
             let service = NamespacedName::new(name.namespace.clone(), service.clone());
@@ -104,7 +102,7 @@ impl Index {
         }
         let conflict = status::address_conflict(conflict_message.as_slice());
         Some(Derived {
-            resources: vec![self.workload_resource(message)],
+            resources: vec![workload_resource(message)],
             conditions: bound.into_iter().chain(conflict).collect(),
             problems: self
                 .missing_gateway("spec.network", endpoint)

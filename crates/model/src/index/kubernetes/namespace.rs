@@ -53,12 +53,8 @@ impl Index {
     }
 
     pub(in crate::index) fn prune_namespace(&mut self, namespace: &Arc<str>) {
-        if self
-            .store
-            .namespaces
-            .get(namespace)
-            .is_some_and(NamespaceObjects::is_empty)
-        {
+        let ns = self.store.objects_in(namespace);
+        if ns.is_some_and(NamespaceObjects::is_empty) {
             self.store.namespaces.remove(namespace);
         }
     }
@@ -71,14 +67,6 @@ pub(in crate::index) fn mark_namespace(
 ) {
     let qualify = |object: &Arc<str>| NamespacedName::new(name.clone(), object.clone());
     mark_workloads(name, ns, dirty);
-    dirty.extend(
-        ns.services
-            .keys()
-            .map(|service| DirtyKey::Service(qualify(service))),
-    );
-    dirty.extend(
-        ns.slices
-            .keys()
-            .map(|slice| DirtyKey::Slice(qualify(slice))),
-    );
+    dirty.extend(ns.services.keys().map(qualify).map(DirtyKey::Service));
+    dirty.extend(ns.slices.keys().map(qualify).map(DirtyKey::Slice));
 }

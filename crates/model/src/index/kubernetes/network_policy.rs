@@ -2,6 +2,7 @@
 //! NetworkPolicies in the index. They are stored only for `findings`.
 
 use crate::index::Index;
+use crate::index::store::replace;
 use crate::input::kubernetes::network_policy::NetworkPolicy;
 use crate::object::NamespacedName;
 
@@ -11,9 +12,6 @@ impl Index {
         name: NamespacedName,
         after: Option<NetworkPolicy>,
     ) {
-        match after {
-            Some(after) => self.store.network_policies.insert(name, after),
-            None => self.store.network_policies.remove(&name),
-        };
+        replace(&mut self.store.network_policies, &name, after);
     }
 }

@@ -4,12 +4,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use crate::index::derive::workload_resource;
+use crate::index::links::{link, unlink};
 use crate::index::store::NamespaceObjects;
 use crate::index::{Derived, DirtyKey, Index, addresses};
 use crate::input::kubernetes::pod;
 use crate::input::kubernetes::pod::PodPhase;
 use crate::input::waypoint::WaypointChoice;
-use crate::input::waypoint::binding::{Binding, DestinationKind};
+use crate::input::waypoint::binding::Binding;
 use crate::object::{Labels, NamespacedName};
 use crate::output::xds::{bypass as bypass_policy, ports, workload};
 use crate::wellknown;
@@ -17,8 +19,7 @@ use crate::wellknown;
 impl Index {
     /// The pod of this name, in any phase.
     pub fn pod(&self, namespace: &str, name: &str) -> Option<&pod::Pod> {
-        let pod = self.store.namespaces.get(namespace)?.pods.get(name)?;
-        Some(pod)
+        self.store.objects_in(namespace)?.pods.get(name)
     }
 
     /// Whether the node has a pod with this service account that has not terminated.
@@ -65,20 +66,11 @@ impl Index {
         let labels = [before.as_ref(), after.as_ref()].map(|pod| pod.map(|pod| pod.labels.clone()));
         if let Some(before) = before {
             ns.pods_by_labels.remove(&name.name, &before.labels);
-            if let Some(pods) = self.store.pods_by_node.get_mut(&before.node) {
-                pods.remove(name);
-                if pods.is_empty() {
-                    self.store.pods_by_node.remove(&before.node);
-                }
-            }
+            unlink(&mut self.store.pods_by_node, &before.node, name);
         }
         if let Some(after) = after {
             ns.pods_by_labels.insert(&name.name, &after.labels);
-            self.store
-                .pods_by_node
-                .entry(after.node.clone())
-                .or_default()
-                .insert(name.clone());
+            link(&mut self.store.pods_by_node, &after.node, name);
             ns.pods.insert(name.name.clone(), after);
         }
         self.dirty.insert(key);
@@ -97,18 +89,14 @@ impl Index {
             return None;
         }
         let mut gateways = Vec::new();
-        let (own_gateway, waypoint) = match self.instance_of(&pod.labels, name, &mut gateways) {
+        let own_gateway = self.instance_of(&pod.labels, name, &mut gateways);
+        let (waypoint, required_waypoints) = match own_gateway {
             // A waypoint's own pods never go through a waypoint.
-            Some(own) => (Some(own), Binding::Unbound),
-            None => {
-                let choice = WaypointChoice::parse(&pod.labels);
-                let binding = self.bind(&choice, name, DestinationKind::Workload, &mut gateways);
-                (None, binding)
-            }
-        };
-        let required_waypoints = match own_gateway {
-            Some(_) => None,
-            None => self.required_waypoints((name, pod), ns, &mut gateways),
+            Some(_) => (Binding::Unbound, None),
+            None => (
+                self.bind_workload(&WaypointChoice::parse(&pod.labels), name, &mut gateways),
+                self.required_waypoints((name, pod), ns, &mut gateways),
+            ),
         };
         let mut policies = self.policy_names(&name.namespace, ns, &pod.labels);
         policies.extend(required_waypoints.as_ref().map(|waypoints| {
@@ -148,7 +136,7 @@ impl Index {
         );
         let message = self.with_network_gateway(message);
         Some(Derived {
-            resources: vec![self.workload_resource(message)],
+            resources: vec![workload_resource(message)],
             gateways,
             required_waypoints,
             ..Derived::default()
@@ -183,11 +171,7 @@ pub(in crate::index) fn mark_workloads(
 ) {
     let qualify = |name: &Arc<str>| NamespacedName::new(namespace.clone(), name.clone());
     dirty.extend(ns.pods.keys().map(qualify).map(DirtyKey::Pod));
-    dirty.extend(
-        ns.workload_entries
-            .keys()
-            .map(qualify)
-            .map(DirtyKey::WorkloadEntry),
-    );
+    let entries = ns.workload_entries.keys();
+    dirty.extend(entries.map(qualify).map(DirtyKey::WorkloadEntry));
     dirty.extend(ns.entries.keys().map(qualify).map(DirtyKey::Entry));
 }

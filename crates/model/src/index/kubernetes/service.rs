@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::pod::mark_selected;
-use crate::index::derive::service_resource;
+use crate::index::derive::{service_resource, workload_resource};
 use crate::index::links::{link, unlink};
 use crate::index::store::NamespaceObjects;
 use crate::index::{Derived, DirtyKey, Index, addresses, networks};
@@ -63,22 +63,14 @@ impl Index {
     }
 
     pub(in crate::index) fn set_slice(&mut self, name: &NamespacedName, after: Option<Slice>) {
-        let ns = self
-            .store
-            .namespaces
-            .entry(name.namespace.clone())
-            .or_default();
+        let ns = self.store.objects_mut(&name.namespace);
         let before = ns.slices.remove(&name.name);
         if before != after {
             self.dirty.insert(DirtyKey::Slice(name.clone()));
-        }
-        let pods = before.iter().chain(&after).flat_map(|slice| &slice.pods);
-        let pods: BTreeSet<String> = pods.map(|pod| pod.name.clone()).collect();
-        if before != after {
-            let names = pods
-                .iter()
-                .map(|pod| NamespacedName::new(name.namespace.clone(), pod.as_str()));
-            self.dirty.extend(names.map(DirtyKey::Pod));
+            for pod in before.iter().chain(&after).flat_map(|slice| &slice.pods) {
+                let pod = NamespacedName::new(name.namespace.clone(), pod.name.as_str());
+                self.dirty.insert(DirtyKey::Pod(pod));
+            }
         }
         if let Some(before) = before {
             unlink(&mut ns.slices_by_service, &before.service, &name.name);
@@ -145,7 +137,7 @@ impl Index {
                 service,
                 network: self.network(),
             };
-            self.workload_resource(workload::slice_endpoint(&self.mesh, input))
+            workload_resource(workload::slice_endpoint(&self.mesh, input))
         });
         Some(Derived {
             resources: messages.collect(),
@@ -156,22 +148,11 @@ impl Index {
 
 /// Marks a service's slices and the pods that they reference.
 fn mark_slices(service: &NamespacedName, ns: &NamespaceObjects, dirty: &mut BTreeSet<DirtyKey>) {
-    for name in ns
-        .slices_by_service
-        .get(&*service.name)
-        .into_iter()
-        .flatten()
-    {
-        dirty.insert(DirtyKey::Slice(NamespacedName::new(
-            service.namespace.clone(),
-            name.clone(),
-        )));
-        for pod in ns
-            .slices
-            .get(name)
-            .into_iter()
-            .flat_map(|slice| &slice.pods)
-        {
+    let slices = ns.slices_by_service.get(&*service.name);
+    for name in slices.into_iter().flatten() {
+        let slice = NamespacedName::new(service.namespace.clone(), name.clone());
+        dirty.insert(DirtyKey::Slice(slice));
+        for pod in ns.slices.get(name).iter().flat_map(|slice| &slice.pods) {
             let pod = NamespacedName::new(service.namespace.clone(), pod.name.as_str());
             dirty.insert(DirtyKey::Pod(pod));
         }

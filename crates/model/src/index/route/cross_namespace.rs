@@ -104,10 +104,7 @@ impl Index {
         let targets = [
             TargetKey::Gateway(waypoint.clone()),
             TargetKey::GatewayClass(self.store.gateway(waypoint)?.0.class.clone()),
-            match backend {
-                ParentKey::Service(name) => TargetKey::Service(name),
-                ParentKey::ServiceEntry(name) => TargetKey::ServiceEntry(name),
-            },
+            backend.target(),
         ];
         Some(wire::Service {
             namespace: namespace.clone(),

@@ -10,14 +10,14 @@ use rustls_pki_types::pem::PemObject as _;
 
 use crate::input::istio::endpoint::is_server_name;
 use crate::input::route::ParentKey;
-use crate::object::{NamespacedName, Parsed, Problem, created};
+use crate::object::{NamespacedName, Parsed, Problem, created, namespace_of};
 use crate::status::summarize;
 
 const ISTIO_GROUP: &str = "networking.istio.io";
 /// The ConfigMap key that holds the CA certificates.
-pub const CA_CERT_KEY: &str = "ca.crt";
+pub(crate) const CA_CERT_KEY: &str = "ca.crt";
 /// The maximum total size of the CA certificates in one policy's ConfigMaps.
-pub const MAX_CA_BYTES: usize = 256 << 10;
+pub(crate) const MAX_CA_BYTES: usize = 256 << 10;
 
 const MAX_TARGETS: usize = 16;
 const MAX_REFERENCES: usize = 8;
@@ -25,7 +25,7 @@ const MAX_SANS: usize = 5;
 
 /// A validated BackendTLSPolicy whose references are not resolved yet.
 #[derive(Debug, Clone, PartialEq)]
-pub struct BackendTls {
+pub(crate) struct BackendTls {
     /// The creation time. The oldest policy for a port wins.
     pub created: Option<i64>,
     /// The services that it applies to.
@@ -44,7 +44,7 @@ pub struct BackendTls {
 
 /// A service, or one of its ports, that a policy applies to.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Target {
+pub(crate) struct Target {
     /// The reference as it appears in the status.
     pub reference: ParentReference,
     /// The service, or why the reference is invalid.
@@ -55,7 +55,7 @@ pub struct Target {
 
 /// The CAs that verify servers.
 #[derive(Debug, Clone, PartialEq)]
-pub enum CaCerts {
+pub(crate) enum CaCerts {
     /// The waypoint's system trust store.
     System,
     /// The referenced ConfigMaps, with an error for each invalid reference.
@@ -63,9 +63,9 @@ pub enum CaCerts {
 }
 
 /// Parses and validates a policy.
-pub fn parse(object: &kinds::BackendTLSPolicy) -> Parsed<BackendTls> {
+pub(crate) fn parse(object: &kinds::BackendTLSPolicy) -> Parsed<BackendTls> {
     let spec = &object.spec;
-    let namespace = object.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = namespace_of(&object.metadata);
     let mut errors = Vec::new();
     let mut warnings = Vec::new();
     let validation = &spec.validation;

@@ -25,7 +25,6 @@ pub(crate) struct Gateway {
     pub waypoint_for: Option<WaypointFor>,
     /// How ztunnel forwards traffic to its pods, if they are captured.
     pub binding: Option<ApplicationTunnel>,
-    /// Its listeners.
     pub listeners: Vec<Listener>,
     /// Set if it is a gateway to another network.
     pub network_gateway: Option<NetworkGateway>,
@@ -71,7 +70,6 @@ pub(crate) enum WaypointFor {
 pub(crate) struct Listener {
     /// `HBONE` for waypoints.
     pub protocol: String,
-    /// Its port.
     pub port: i32,
     /// Which namespaces may attach.
     pub allowed_namespaces: AllowedNamespaces,
@@ -82,7 +80,6 @@ pub(crate) struct Listener {
 pub(crate) enum AllowedNamespaces {
     /// The Gateway's own.
     Same,
-    /// All.
     All,
     /// Those with matching labels.
     Selected(kinds::LabelSelector),
@@ -97,7 +94,6 @@ pub(crate) struct Class {
     pub binding: Option<ApplicationTunnel>,
 }
 
-/// Parses a Gateway.
 pub(crate) fn parse(gateway: &kinds::Gateway) -> Parsed<Gateway> {
     let meta = &gateway.metadata;
     let mut problems = Vec::new();

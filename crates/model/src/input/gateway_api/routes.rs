@@ -8,6 +8,7 @@ mod l4;
 mod matching;
 mod policy;
 
+pub(crate) use self::l4::{tcp, tls};
 use crate::input::route::{Route, rate_limit};
 
 /// Translates an HTTPRoute.
@@ -18,14 +19,4 @@ pub(crate) fn http(route: &kinds::HTTPRoute) -> Route {
 /// Translates a GRPCRoute.
 pub(crate) fn grpc(route: &kinds::GRPCRoute) -> Route {
     rate_limit::apply(grpc::parse(route), &route.metadata)
-}
-
-/// Translates a TLSRoute.
-pub(crate) fn tls(route: &kinds::TLSRoute) -> Route {
-    l4::parse_tls(route)
-}
-
-/// Translates a TCPRoute.
-pub(crate) fn tcp(route: &kinds::TCPRoute) -> Route {
-    l4::parse_tcp(route)
 }

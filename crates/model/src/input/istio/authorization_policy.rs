@@ -23,14 +23,14 @@ mod waypoint;
 
 use proto::{security as wire, waypoint as wp};
 
-pub use self::accounts::NamedAccount;
+pub(crate) use self::accounts::NamedAccount;
 use self::matching::ClauseEntry;
 use crate::input::istio::defects::summary;
 use crate::input::istio::selector::{WorkloadScope, parse_scope};
 use crate::input::istio::target_refs::{
     Target, TargetRefs, parse_targets, target_warnings, targets_may_be_lost,
 };
-use crate::object::{Parsed, Problem, annotation};
+use crate::object::{Parsed, Problem, annotation, namespace_of};
 use crate::wellknown;
 
 /// A translated AuthorizationPolicy.
@@ -41,22 +41,22 @@ pub struct Policy {
     /// The message for ztunnel; None if ztunnel does not enforce the policy.
     pub authorization: Option<wire::Authorization>,
     /// The ztunnel status to report.
-    pub acceptance: Acceptance,
+    pub(crate) acceptance: Acceptance,
     /// The targets of a waypoint policy.
     pub targets: Vec<Target>,
     /// The message for waypoints.
     pub for_waypoints: Option<wp::Policy>,
     /// Why waypoints enforce it more strictly than written.
-    pub stricter: Option<String>,
+    pub(crate) stricter: Option<String>,
     /// Why a fail-closed substitute is enforced in its place.
     pub invalid: Option<String>,
     /// The service accounts that its sources name without wildcards.
-    pub accounts: Vec<NamedAccount>,
+    pub(crate) accounts: Vec<NamedAccount>,
 }
 
 /// How far ztunnel enforces a policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Acceptance {
+pub(crate) enum Acceptance {
     /// A waypoint policy, which has no ztunnel status.
     NotForZtunnel,
     /// As written.
@@ -69,7 +69,7 @@ pub enum Acceptance {
 
 impl Policy {
     /// Withholds the policy from ztunnels if it is in dry-run mode.
-    pub fn reject_dry_run(&mut self) {
+    pub(crate) fn reject_dry_run(&mut self) {
         if self.authorization.take_if(|sent| sent.dry_run).is_some() {
             let reason = "sending dry-run policies to ztunnel is disabled";
             self.acceptance = Acceptance::Rejected(reason.to_owned());
@@ -89,7 +89,7 @@ pub fn translate(policy: &kinds::AuthorizationPolicy, root_namespace: &str) -> P
         mut problems,
     } = translate_intact(&substitute, root_namespace, defects.harmless());
     let mut extent = "where it applies";
-    let namespace = policy.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = namespace_of(&policy.metadata);
     if policy.spec.selector.is_some() && has_references(&policy.spec) {
         value.targets = parse_targets(
             references(&policy.spec),
@@ -126,13 +126,23 @@ fn translate_intact(
     warnings: &[Problem],
 ) -> Parsed<Policy> {
     let spec = &policy.spec;
-    let namespace = policy.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = namespace_of(&policy.metadata);
+    let mut value = Policy {
+        scope: WorkloadScope::All,
+        authorization: None,
+        acceptance: Acceptance::NotForZtunnel,
+        targets: Vec::new(),
+        for_waypoints: None,
+        stricter: None,
+        invalid: None,
+        accounts: accounts::collect(spec, namespace),
+    };
     let mut problems = target_warnings(references(spec), namespace);
     problems.extend(lint::check(spec));
     problems.extend_from_slice(warnings);
     let warnings = (!problems.is_empty()).then(|| summary(&problems));
     if has_references(spec) && spec.selector.is_none() {
-        let targets = parse_targets(references(spec), namespace, root_namespace, &mut problems);
+        value.targets = parse_targets(references(spec), namespace, root_namespace, &mut problems);
         let (message, invalid_values) = waypoint::policy(policy);
         let stricter = (!invalid_values.is_empty()).then(|| {
             let fields: Vec<&str> = invalid_values
@@ -149,33 +159,15 @@ fn translate_intact(
             )
         });
         let stricter = stricter.into_iter().chain(warnings);
-        let stricter = stricter.reduce(|first, second| format!("{first}; {second}"));
+        value.stricter = stricter.reduce(|first, second| format!("{first}; {second}"));
+        value.for_waypoints = Some(message);
         problems.extend(invalid_values);
-        let value = Policy {
-            scope: WorkloadScope::All,
-            authorization: None,
-            acceptance: Acceptance::NotForZtunnel,
-            targets,
-            for_waypoints: Some(message),
-            stricter,
-            invalid: None,
-            accounts: accounts::collect(spec, namespace),
-        };
         return Parsed { value, problems };
     }
-    let scope = parse_scope(spec.selector.as_ref(), &mut problems);
-    let rejection = rejection_reason(policy);
-    if let Some(reason) = rejection {
-        let value = Policy {
-            scope,
-            authorization: None,
-            acceptance: Acceptance::Rejected(reason),
-            targets: Vec::new(),
-            for_waypoints: None,
-            stricter: None,
-            invalid: None,
-            accounts: accounts::collect(spec, namespace),
-        };
+    value.scope = parse_scope(spec.selector.as_ref(), &mut problems);
+    if let Some(action @ (kinds::Action::Audit | kinds::Action::Custom)) = &spec.action {
+        let reason = format!("ztunnel does not support the {action} action");
+        value.acceptance = Acceptance::Rejected(reason);
         return Parsed { value, problems };
     }
     let action = match &spec.action {
@@ -183,11 +175,11 @@ fn translate_intact(
         _ => wire::Action::Allow,
     };
     let compiled = compile(&spec.rules, action, namespace);
-    let acceptance = acceptance(action, &compiled, warnings);
-    let authorization = wire::Authorization {
+    value.acceptance = acceptance(action, &compiled, warnings);
+    value.authorization = Some(wire::Authorization {
         name: policy.metadata.name.clone().unwrap_or_default(),
         namespace: namespace.to_owned(),
-        scope: match &scope {
+        scope: match &value.scope {
             WorkloadScope::Selected(_) => wire::Scope::WorkloadSelector,
             WorkloadScope::All if namespace == root_namespace => wire::Scope::Global,
             WorkloadScope::All => wire::Scope::Namespace,
@@ -197,31 +189,9 @@ fn translate_intact(
         rules: compiled.rules,
         dry_run: is_true(annotation(&policy.metadata, wellknown::DRY_RUN)),
         ..wire::Authorization::default()
-    };
+    });
     problems.extend(compiled.problems);
-    Parsed {
-        value: Policy {
-            scope,
-            authorization: Some(authorization),
-            acceptance,
-            targets: Vec::new(),
-            for_waypoints: None,
-            stricter: None,
-            invalid: None,
-            accounts: accounts::collect(spec, namespace),
-        },
-        problems,
-    }
-}
-
-/// Why ztunnel does not enforce a policy at all.
-fn rejection_reason(policy: &kinds::AuthorizationPolicy) -> Option<String> {
-    match &policy.spec.action {
-        Some(action @ (kinds::Action::Audit | kinds::Action::Custom)) => {
-            Some(format!("ztunnel does not support the {action} action"))
-        }
-        Some(kinds::Action::Allow | kinds::Action::Deny | kinds::Action::Unknown(_)) | None => None,
-    }
+    Parsed { value, problems }
 }
 
 fn is_true(text: Option<&str>) -> bool {
@@ -259,6 +229,7 @@ fn consequence(action: wire::Action) -> &'static str {
     }
 }
 
+#[derive(Default)]
 struct Compiled {
     rules: Vec<wire::Rule>,
     unsupported: Vec<String>,
@@ -266,11 +237,7 @@ struct Compiled {
 }
 
 fn compile(rules: &[kinds::Rule], action: wire::Action, namespace: &str) -> Compiled {
-    let mut compiled = Compiled {
-        rules: Vec::new(),
-        unsupported: Vec::new(),
-        problems: Vec::new(),
-    };
+    let mut compiled = Compiled::default();
     for (position, rule) in rules.iter().enumerate() {
         let clauses = clauses(rule, &format!("spec.rules[{position}]"), namespace);
         let entries = || clauses.iter().flatten();
@@ -303,11 +270,8 @@ fn clauses(rule: &kinds::Rule, path: &str, namespace: &str) -> Vec<Vec<ClauseEnt
     }
     if !rule.to.is_empty() {
         let entries = rule.to.iter().enumerate();
-        clauses.push(
-            entries
-                .map(|(i, to)| matching::operation(to, &format!("{path}.to[{i}]")))
-                .collect(),
-        );
+        let entries = entries.map(|(i, to)| matching::operation(to, &format!("{path}.to[{i}]")));
+        clauses.push(entries.collect());
     }
     if !rule.from.is_empty() {
         let entries = rule.from.iter().enumerate();
@@ -318,10 +282,8 @@ fn clauses(rule: &kinds::Rule, path: &str, namespace: &str) -> Vec<Vec<ClauseEnt
         );
     }
     for (i, when) in rule.when.iter().enumerate() {
-        clauses.push(vec![matching::condition(
-            when,
-            &format!("{path}.when[{i}]"),
-        )]);
+        let entry = matching::condition(when, &format!("{path}.when[{i}]"));
+        clauses.push(vec![entry]);
     }
     clauses
 }

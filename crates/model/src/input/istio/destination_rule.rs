@@ -18,7 +18,7 @@ use crate::input::istio::endpoint::is_hostname;
 use crate::input::kubernetes::service::port_number;
 use crate::input::route::{Host, istio_duration, parse_wildcard};
 use crate::mesh::Mesh;
-use crate::object::{Labels, Parsed, Problem, created};
+use crate::object::{Labels, Parsed, Problem, created, namespace_of};
 
 const MAX_SUBSETS: usize = 256;
 const MAX_PORTS: usize = 256;
@@ -202,7 +202,7 @@ pub(crate) fn parse(rule: &kinds::DestinationRule, mesh: &Mesh) -> Parsed<Destin
             "selects client workloads, which waypoints do not support: the rule is ignored",
         );
     }
-    let namespace = rule.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = namespace_of(&rule.metadata);
     let host = spec.host.to_ascii_lowercase();
     let host: Option<Host> = match is_hostname(&host) {
         _ if spec.workload_selector.is_some() => None,
@@ -314,10 +314,7 @@ fn parse_policy(
         let at = format!("{at}.portLevelSettings[{position}]");
         diag.warn_unknown(&at, &entry.unknown_fields);
         let number = entry.port.as_ref().and_then(|port| port.number);
-        let port = number
-            .and_then(|number| i32::try_from(number).ok())
-            .and_then(port_number);
-        let Some(port) = port else {
+        let Some(port) = number.and_then(port_number) else {
             diag.warn(format!("{at}.port"), "is not a valid port");
             continue;
         };

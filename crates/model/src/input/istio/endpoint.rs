@@ -9,15 +9,12 @@ use crate::object::{Labels, Problem, is_service_account};
 /// A workload that is not a pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Endpoint {
-    /// Its address.
     pub address: EndpointAddress,
     /// Its port numbers, by service port name or target port name.
     pub ports: Vec<(String, u16)>,
-    /// Its labels.
     pub labels: Labels,
     /// Its network; `None` means the cluster's.
     pub network: Option<String>,
-    /// Its locality.
     pub locality: Option<Locality>,
     /// Its load balancing weight, if set.
     pub capacity: Option<u32>,
@@ -28,7 +25,6 @@ pub(crate) struct Endpoint {
 /// The address of a workload.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum EndpointAddress {
-    /// An IP address.
     Ip(IpAddr),
     /// A hostname that clients resolve.
     Hostname(String),

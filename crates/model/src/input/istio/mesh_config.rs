@@ -10,9 +10,10 @@ use proto::waypoint as wire;
 use proto::waypoint::PathNormalization;
 use serde::Deserialize;
 
-pub use self::providers::{Backend, Provider, ProviderKind};
+pub(crate) use self::providers::{Provider, ProviderKind};
 use self::settings::Keys;
-pub use self::settings::{DefaultProviders, Encoding, Settings, SourceBehindWaypoint, field};
+pub use self::settings::Settings;
+pub(crate) use self::settings::{Encoding, SourceBehindWaypoint, field};
 use crate::input::gateway_api::gateway::selector_matches;
 use crate::object::{Labels, Problem};
 use crate::wellknown;
@@ -21,24 +22,24 @@ use crate::wellknown;
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct MeshConfig {
     /// `serviceEntryVisibility`. If unset, all ServiceEntries are public.
-    pub visibility: Option<VisibilityRules>,
+    pub(crate) visibility: Option<VisibilityRules>,
     /// How waypoints normalize request paths.
-    pub path_normalization: PathNormalization,
+    pub(crate) path_normalization: PathNormalization,
     /// Trust domains that are treated as the mesh's own.
-    pub trust_domain_aliases: Vec<String>,
+    pub(crate) trust_domain_aliases: Vec<String>,
     /// `numTrustedProxies`: how many proxies in front of a waypoint are trusted to report the client address.
-    pub trusted_hops: u32,
+    pub(crate) trusted_hops: u32,
     /// The extension providers that policies and telemetry refer to.
-    pub providers: Vec<Provider>,
+    pub(crate) providers: Vec<Provider>,
     /// Only namespaces that match one of these are indexed. Empty means all.
-    pub discovery_selectors: Vec<kinds::LabelSelector>,
+    pub(crate) discovery_selectors: Vec<kinds::LabelSelector>,
     /// The other keys.
     pub settings: Settings,
 }
 
 /// Which clients can see the ServiceEntries of a namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Visibility {
+pub(crate) enum Visibility {
     /// All clients.
     Public,
     /// Clients in the same namespace.
@@ -49,7 +50,7 @@ pub enum Visibility {
 
 /// Rules that derive ServiceEntry visibility from namespace labels.
 #[derive(Debug, Clone, PartialEq)]
-pub struct VisibilityRules {
+pub(crate) struct VisibilityRules {
     policies: Vec<VisibilityPolicy>,
     default: Visibility,
 }
@@ -63,7 +64,7 @@ struct VisibilityPolicy {
 
 impl MeshConfig {
     /// The visibility of ServiceEntries in a namespace with these labels.
-    pub fn visibility(&self, namespace_labels: &Labels) -> Visibility {
+    pub(crate) fn visibility(&self, namespace_labels: &Labels) -> Visibility {
         let Some(rules) = &self.visibility else {
             return Visibility::Public;
         };
@@ -78,7 +79,7 @@ impl MeshConfig {
     }
 
     /// All providers as ext_authz servers for CUSTOM policies. Unusable ones have the reason in `invalid`.
-    pub fn authorizers(&self) -> impl Iterator<Item = wire::Authorizer> {
+    pub(crate) fn authorizers(&self) -> impl Iterator<Item = wire::Authorizer> {
         self.providers.iter().map(|provider| match &provider.kind {
             Ok(ProviderKind::Authorizer(authorizer)) => (**authorizer).clone(),
             Ok(ProviderKind::Other { key, .. }) => invalid(
@@ -90,7 +91,7 @@ impl MeshConfig {
     }
 
     /// Why a CUSTOM policy cannot use the provider `name`, or `None` if it can.
-    pub fn authorizer_error(&self, name: &str) -> Option<String> {
+    pub(crate) fn authorizer_error(&self, name: &str) -> Option<String> {
         match self
             .authorizers()
             .find(|authorizer| authorizer.name == name)
@@ -113,7 +114,7 @@ fn invalid(name: &str, reason: String) -> wire::Authorizer {
 ///
 /// # Errors
 /// If a part of it is invalid. The previous configuration then stays active.
-pub fn parse(config: &core::ConfigMap) -> Result<MeshConfig, Problem> {
+pub(crate) fn parse(config: &core::ConfigMap) -> Result<MeshConfig, Problem> {
     let problem = |field: &str, reason: String| {
         Problem::new(
             format!("data.{}{field}", wellknown::MESH_KEY),
@@ -235,9 +236,8 @@ struct RawTopology {
     other: Keys,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, Default)]
 #[serde(rename_all = "camelCase", default)]
-#[derive(Default)]
 struct RawVisibility {
     default_visibility: Option<String>,
     policies: Vec<RawPolicy>,

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Parses a PeerAuthentication.
 
-pub mod mtls;
+pub(crate) mod mtls;
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::object::{Parsed, Problem, created};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerAuthentication {
     /// The creation time. The oldest policy at each level wins.
-    pub created: Option<i64>,
+    pub(crate) created: Option<i64>,
     /// The workloads that it applies to.
     pub scope: WorkloadScope,
     /// The mode for all ports.
@@ -22,11 +22,11 @@ pub struct PeerAuthentication {
     pub ports: BTreeMap<u16, Mode>,
     /// Whether it denies plaintext in its whole namespace regardless of other policies, because its selector may have
     /// been lost.
-    pub overrides: bool,
+    pub(crate) overrides: bool,
     /// Why it is not enforced as written.
     pub invalid: Option<String>,
     /// A summary of its other problems.
-    pub warnings: Option<String>,
+    pub(crate) warnings: Option<String>,
 }
 
 /// Whether plaintext is accepted.

@@ -16,7 +16,7 @@ use crate::input::istio::target_refs::{
     Target, add_invalid_targets, parse_targets, target_warnings, targets_may_be_lost,
 };
 use crate::input::route::istio_duration;
-use crate::object::{Parsed, Problem};
+use crate::object::{Parsed, Problem, namespace_of};
 
 /// A RequestAuthentication, translated for waypoints.
 #[derive(Debug, Clone, PartialEq)]
@@ -30,7 +30,7 @@ pub struct Authentication {
     /// Why it is not enforced as written.
     pub invalid: Option<String>,
     /// The deny-all policy that is enforced on its targets if it is invalid.
-    pub deny_policy: Option<wire::Policy>,
+    pub(crate) deny_policy: Option<wire::Policy>,
 }
 
 /// One entry of `jwtRules`.
@@ -39,13 +39,12 @@ pub struct JwtRule {
     /// The rule for waypoints, without the keys of a remote JWKS.
     pub message: wire::TokenRule,
     /// The source of the JWKS, if it is remote.
-    pub jwks_source: Option<JwksSource>,
+    pub(crate) jwks_source: Option<JwksSource>,
 }
 
 /// Where and how to fetch a remote JWKS.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct JwksSource {
-    /// The location of the JWKS.
     pub location: JwksLocation,
     /// The fetch timeout.
     pub timeout: Duration,
@@ -99,7 +98,7 @@ pub fn translate(
 ) -> Parsed<Authentication> {
     let spec = &object.spec;
     let meta = &object.metadata;
-    let namespace = meta.namespace.as_deref().unwrap_or_default();
+    let namespace = namespace_of(meta);
     let name = meta.name.as_deref().unwrap_or_default();
     let defects = find_defects(object);
     let mut problems = defects.harmless().to_vec();
@@ -160,7 +159,7 @@ fn find_defects(object: &kinds::RequestAuthentication) -> DefectReport {
     let mut defects = DefectReport::new(&object.metadata, &object.defects);
     defects.add_unknown("spec", &spec.unknown_fields);
     defects.add_selector(spec.selector.as_ref());
-    let namespace = object.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = namespace_of(&object.metadata);
     add_invalid_targets(
         (spec.target_ref.as_ref(), &spec.target_refs),
         namespace,

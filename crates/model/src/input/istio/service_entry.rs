@@ -15,10 +15,10 @@ use crate::input::istio::endpoint::{Endpoint, is_hostname};
 use crate::input::kubernetes::pod::{Tunnel, tunnel};
 use crate::input::kubernetes::service::{
     Distribution, Explicit, ServicePort, ServiceWaypoint, TargetPort, parse_distribution,
-    to_waypoint_protocol,
+    port_number, to_waypoint_protocol,
 };
 use crate::input::waypoint::{IngressUse, parse_ingress_use};
-use crate::object::{Labels, Parsed, Problem, annotation, created};
+use crate::object::{Labels, Parsed, Problem, annotation, created, namespace_of};
 use crate::wellknown;
 
 /// Limits of one entry. Istio's CRD allows 256 hosts, addresses and ports, and 4,096 endpoints.
@@ -152,7 +152,7 @@ pub(crate) fn parse(entry: &kinds::ServiceEntry) -> Parsed<Option<ServiceEntry>>
         };
     }
     let mut problems = Vec::new();
-    let namespace = meta.namespace.as_deref().unwrap_or_default();
+    let namespace = namespace_of(meta);
     let labels: Labels = meta.labels.clone().unwrap_or_default();
     let Some(vips) = addresses(&spec.addresses, &mut problems) else {
         return Parsed {
@@ -348,20 +348,19 @@ fn allocated(
 fn ports(ports: &[kinds::Port], problems: &mut Vec<Problem>) -> Vec<ServicePort> {
     let mut parsed: Vec<ServicePort> = Vec::new();
     for (position, port) in ports.iter().enumerate() {
-        let number = |number: u32| u16::try_from(number).ok().filter(|port| *port != 0);
         let mut report_invalid = |field: &str, value: u32, reason: &str| {
             problems.push(Problem::new(
                 format!("spec.ports[{position}].{field}"),
                 format!("{value} {reason}; the port is left out"),
             ));
         };
-        let Some(service_port) = number(port.number) else {
+        let Some(service_port) = port_number(port.number) else {
             report_invalid("number", port.number, "is not a port number");
             continue;
         };
         let target = match port.target_port {
             None | Some(0) => Some(service_port),
-            Some(target) => number(target),
+            Some(target) => port_number(target),
         };
         let Some(target) = target else {
             let value = port.target_port.unwrap_or_default();

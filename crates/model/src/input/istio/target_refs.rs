@@ -8,7 +8,7 @@ use crate::object::{NamespacedName, Problem};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Target {
     /// The name for messages: `Kind.group:namespace/name`.
-    pub display_name: String,
+    pub(crate) display_name: String,
     /// The referenced resource, or why the reference is invalid.
     pub key: Result<TargetKey, String>,
 }
@@ -37,6 +37,11 @@ impl Target {
             key: Ok(TargetKey::Namespace(namespace.to_owned())),
         }
     }
+}
+
+/// The resources that the valid references name.
+pub(crate) fn valid_keys(targets: &[Target]) -> impl Iterator<Item = &TargetKey> {
+    targets.iter().filter_map(|target| target.key.as_ref().ok())
 }
 
 /// Whether a resource with these defects may have been meant to cover more at waypoints than its parsed targets do.

@@ -20,10 +20,10 @@ pub(crate) use self::defaults::{default_format, defaults};
 pub(crate) use self::merge::{connection_logs, merge};
 pub(crate) use self::parse::parse;
 pub(crate) use self::provider::{Sink, lookup_sink, parse_provider};
+use super::target_refs::valid_keys;
 use crate::input::istio::target_refs::{Target, TargetKey};
 use crate::object::Problem;
 
-/// A Telemetry.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Telemetry {
     /// The creation time, in seconds.
@@ -99,7 +99,6 @@ pub(crate) struct Tracing {
 pub(crate) struct ProviderRef {
     /// The field path.
     pub field: String,
-    /// The provider's name.
     pub name: String,
     /// The signal that is sent to it.
     pub signal: Signal,
@@ -112,16 +111,13 @@ pub(crate) enum Signal {
     Logs,
     /// Spans.
     Traces,
-    /// Metrics.
     Metrics,
 }
 
 impl Telemetry {
     /// Whether it targets exactly this resource.
     pub(crate) fn has_target(&self, key: &TargetKey) -> bool {
-        self.targets()
-            .iter()
-            .any(|target| target.key.as_ref() == Ok(key))
+        valid_keys(self.targets()).any(|target| target == key)
     }
 
     /// Its target references.

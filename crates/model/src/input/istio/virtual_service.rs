@@ -27,11 +27,11 @@ use crate::input::istio::endpoint::is_hostname;
 use crate::input::kubernetes::service::port_number;
 use crate::input::route::hosts::parse_wildcard;
 use crate::input::route::{
-    Backend, BackendRef, Filter, Host, HttpRule, Reachability, Reference, ResolveError, Route,
-    RouteErrors, Rules, rate_limit,
+    Backend, BackendRef, Filter, Host, HttpRule, Reference, ResolveError, Route, RouteErrors,
+    Rules, rate_limit,
 };
 use crate::mesh::Mesh;
-use crate::object::{NamespacedName, created};
+use crate::object::{NamespacedName, created, namespace_of};
 
 /// The maximum number of rules of each kind.
 const MAX_RULES: usize = 512;
@@ -80,7 +80,6 @@ pub(crate) struct ScopedMatch<T> {
 pub(crate) struct VirtualL4Rule {
     /// Any one must match. An empty list matches everything. The matches of a TLS rule hold its SNI hosts.
     pub matches: Vec<ScopedMatch<Vec<String>>>,
-    /// Its backends.
     pub backends: Vec<Backend>,
     /// Why the rule is invalid; empty if it is valid.
     pub invalid: String,
@@ -143,12 +142,7 @@ pub(crate) fn parse<'a>(
     lookup: impl Fn(&NamespacedName) -> Option<&'a kinds::VirtualService>,
     mesh: &Mesh,
 ) -> Route {
-    let namespace: Arc<str> = service
-        .metadata
-        .namespace
-        .as_deref()
-        .unwrap_or_default()
-        .into();
+    let namespace: Arc<str> = namespace_of(&service.metadata).into();
     let spec = &service.spec;
     let context = HostContext {
         namespace: &namespace,
@@ -158,9 +152,7 @@ pub(crate) fn parse<'a>(
     errors.add_unknown("spec", &spec.unknown_fields);
     let invalid = !errors.0.is_empty();
     // A VirtualService that is bound only to gateways belongs to other controllers.
-    let for_mesh =
-        spec.gateways.is_empty() || spec.gateways.iter().any(|name| name == MESH_GATEWAY);
-    let hosts = if for_mesh {
+    let hosts = if in_mesh(&spec.gateways) {
         hosts(spec, context, &mut errors)
     } else {
         Vec::new()
@@ -180,39 +172,26 @@ pub(crate) fn parse<'a>(
                 break;
             }
             let at = format!("spec.http[{position}]");
-            let delegated = match &rule.delegate {
-                Some(delegate) => {
-                    delegation::expand(rule, delegate, &at, context, &lookup, &mut errors)
-                }
-                None => Ok(Vec::new()),
-            };
+            let mut rule_errors = RouteErrors::default();
+            let delegated = rule.delegate.as_ref().map(|delegate| {
+                delegation::expand(rule, delegate, &at, context, &lookup, &mut errors)
+            });
             match delegated {
-                Ok(delegated) if rule.delegate.is_some() => {
-                    for leaf in &delegated {
-                        let delegate_context = HostContext {
-                            namespace: &leaf.namespace,
-                            mesh,
-                        };
-                        let parsed = http_rule(
-                            &leaf.rule,
-                            &leaf.at,
-                            delegate_context,
-                            RouteErrors::default(),
-                            &mut errors,
-                        );
+                Some(Ok(leaves)) => {
+                    for leaf in &leaves {
+                        let namespace = &leaf.namespace;
+                        let context = HostContext { namespace, mesh };
+                        let none = RouteErrors::default();
+                        let parsed = http_rule(&leaf.rule, &leaf.at, context, none, &mut errors);
                         rules.http.extend(parsed);
                     }
+                    continue;
                 }
-                delegated => {
-                    let mut rule_errors = RouteErrors::default();
-                    if let Err(reason) = delegated {
-                        rule_errors.add(format!("{at}.delegate"), reason);
-                    }
-                    rules
-                        .http
-                        .extend(http_rule(rule, &at, context, rule_errors, &mut errors));
-                }
+                Some(Err(reason)) => rule_errors.add(format!("{at}.delegate"), reason),
+                None => {}
             }
+            let parsed = http_rule(rule, &at, context, rule_errors, &mut errors);
+            rules.http.extend(parsed);
         }
         let field = "spec.http, including delegated rules";
         if !errors.check_len(MAX_RULES, rules.http.len(), field) {
@@ -297,9 +276,7 @@ impl HostContext<'_> {
         };
         let port = match destination.port.as_ref().and_then(|port| port.number) {
             None | Some(0) => Ok(None),
-            Some(number) => i32::try_from(number)
-                .ok()
-                .and_then(port_number)
+            Some(number) => port_number(number)
                 .map(Some)
                 .ok_or_else(|| format!("{number} is not a port number")),
         };
@@ -323,12 +300,9 @@ fn port(number: Option<i64>, at: &str, errors: &mut RouteErrors) -> Result<Optio
     let Some(number) = number.filter(|number| *number != 0) else {
         return Ok(None);
     };
-    let port = i32::try_from(number).ok().and_then(port_number);
-    port.map(Some).ok_or_else(|| {
-        errors.add(
-            format!("{at}.port"),
-            format!("{number} is not a port number"),
-        );
+    port_number(number).map(Some).ok_or_else(|| {
+        let reason = format!("{number} is not a port number");
+        errors.add(format!("{at}.port"), reason);
     })
 }
 
@@ -406,8 +380,7 @@ fn http_rule(
         filters,
         backends,
     };
-    let mut rule = draft.finish(rule_errors, errors);
-    rule.reachability = Reachability::Reachable;
+    let rule = draft.finish(rule_errors, errors);
     Some(VirtualHttpRule { rule, matches })
 }
 

@@ -4,7 +4,7 @@
 use kinds::extension::{FailStrategy, PluginType, WorkloadMode};
 
 use crate::input::kubernetes::service::port_number;
-use crate::object::{NamespacedName, Parsed, Problem};
+use crate::object::{NamespacedName, Parsed, Problem, namespace_of};
 
 const GATEWAY_GROUP: &str = "gateway.networking.k8s.io";
 const ISTIO_GROUP: &str = "networking.istio.io";
@@ -56,7 +56,7 @@ pub(crate) enum FailMode {
 /// Parses a WasmPlugin. An invalid field widens the plugin's scope rather than narrowing it.
 pub(crate) fn parse(plugin: &kinds::WasmPlugin, root_namespace: &str) -> Parsed<Plugin> {
     let spec = &plugin.spec;
-    let namespace = plugin.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = namespace_of(&plugin.metadata);
     let mut problems = Vec::new();
     for field in spec.unknown_fields.keys() {
         problems.push(Problem::new(
@@ -90,7 +90,7 @@ pub(crate) fn parse(plugin: &kinds::WasmPlugin, root_namespace: &str) -> Parsed<
         }
         all_ports |= selector.ports.is_empty();
         for port in &selector.ports {
-            match i32::try_from(port.number).ok().and_then(port_number) {
+            match port_number(port.number) {
                 Some(port) => ports.push(port),
                 None => {
                     all_ports = true;

@@ -27,7 +27,6 @@ pub(crate) struct Namespace {
     pub network: String,
 }
 
-/// Parses a Namespace.
 pub(crate) fn parse(namespace: &core::Namespace) -> Namespace {
     let meta = &namespace.metadata;
     let labels = meta.labels.clone().unwrap_or_default();
@@ -45,7 +44,6 @@ pub(crate) fn parse(namespace: &core::Namespace) -> Namespace {
 /// The locality of a node or workload.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Locality {
-    /// Region.
     pub region: String,
     /// Zone in the region.
     pub zone: String,

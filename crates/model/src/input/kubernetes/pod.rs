@@ -16,12 +16,11 @@ use crate::wellknown;
 pub struct Pod {
     /// `metadata.uid`, which distinguishes pods with the same name.
     pub uid: String,
-    /// Its labels.
     pub labels: Arc<Labels>,
     /// Its IP addresses. Empty if none is assigned, or if one of them or the service account is invalid.
     pub addresses: Vec<IpAddr>,
     /// It is captured, and the kubelet has not reported its addresses yet, as during a `postStart` hook.
-    pub awaits_addresses: bool,
+    pub(crate) awaits_addresses: bool,
     /// The node it was scheduled to, or empty.
     pub node: Arc<str>,
     /// The service account that it runs as.
@@ -33,13 +32,13 @@ pub struct Pod {
     /// Whether it uses the host network.
     pub network: PodNetwork,
     /// Whether and where HBONE is terminated.
-    pub tunnel: Tunnel,
+    pub(crate) tunnel: Tunnel,
     /// Whether it accepts traffic that bypasses its waypoint, if set.
     pub bypass: Option<Bypass>,
     /// Its declared TCP ports. Unnamed ports have an empty name.
     pub ports: Arc<[(String, u16)]>,
     /// The name of its Deployment or other owner.
-    pub workload_name: Arc<str>,
+    pub(crate) workload_name: Arc<str>,
 }
 
 impl Pod {
@@ -85,7 +84,7 @@ pub enum PodNetwork {
 /// Enrollment labels state only intent and are ignored. HBONE requires the node agent's annotation, or a pod that
 /// terminates it itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Tunnel {
+pub(crate) enum Tunnel {
     /// In plaintext.
     None,
     /// By HBONE, terminated by ztunnel.
@@ -94,8 +93,7 @@ pub enum Tunnel {
     Native,
 }
 
-/// Parses a Pod.
-pub fn parse(pod: &core::Pod) -> Parsed<Pod> {
+pub(crate) fn parse(pod: &core::Pod) -> Parsed<Pod> {
     let meta = &pod.metadata;
     let labels: Labels = meta.labels.clone().unwrap_or_default();
     let spec = pod.spec.as_ref();

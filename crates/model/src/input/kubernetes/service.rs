@@ -98,7 +98,6 @@ pub(crate) enum TargetPort {
 /// Which endpoints of a service are preferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Distribution {
-    /// Any.
     Any,
     /// Only those on the client's node.
     NodeLocal,
@@ -122,7 +121,6 @@ pub(crate) enum Explicit {
 pub(crate) enum Membership {
     /// Those that are ready.
     Ready,
-    /// All.
     All,
 }
 
@@ -255,8 +253,8 @@ pub(crate) fn to_waypoint_protocol(protocol: AppProtocol) -> waypoint::Protocol 
 }
 
 /// Converts a number to a port, if it is from 1 to 65535.
-pub(crate) fn port_number(number: i32) -> Option<u16> {
-    u16::try_from(number).ok().filter(|port| *port != 0)
+pub(crate) fn port_number(number: impl TryInto<u16>) -> Option<u16> {
+    number.try_into().ok().filter(|port| *port != 0)
 }
 
 /// The protocol that a port's `appProtocol`, else its name, declares.

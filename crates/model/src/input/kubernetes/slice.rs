@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use k8s_openapi::api::discovery::v1 as discovery;
 
 use crate::input::kubernetes::pod::Health;
-use crate::object::{Parsed, Problem, label};
+use crate::object::{Parsed, Problem, label, namespace_of};
 use crate::wellknown;
 
 /// Endpoints of a service that do not come from its selector.
@@ -51,7 +51,7 @@ pub(crate) fn parse(slice: &discovery::EndpointSlice) -> Option<Parsed<Slice>> {
     let mut pods = Vec::new();
     let mut endpoints: Vec<Endpoint> = Vec::new();
     let mut seen = std::collections::BTreeSet::new();
-    let namespace = slice.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = namespace_of(&slice.metadata);
     for (position, endpoint) in slice.endpoints.iter().enumerate() {
         let target = endpoint.target_ref.as_ref();
         // Any other reference does not identify a local pod. Like kube-proxy, the mesh then uses the address.

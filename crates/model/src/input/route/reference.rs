@@ -9,6 +9,7 @@ use serde_json::json;
 
 use super::Host;
 use crate::input::istio::endpoint::is_hostname;
+use crate::input::istio::target_refs::TargetKey;
 use crate::input::kubernetes::service::{ServicePort, port_number};
 use crate::object::NamespacedName;
 
@@ -17,7 +18,7 @@ const ISTIO_GROUP: &str = "networking.istio.io";
 
 /// A resource that a route can attach to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum ParentKey {
+pub(crate) enum ParentKey {
     /// A Kubernetes service.
     Service(NamespacedName),
     /// A ServiceEntry, with all its hosts.
@@ -26,9 +27,17 @@ pub enum ParentKey {
 
 impl ParentKey {
     /// The object's name.
-    pub fn name(&self) -> &NamespacedName {
+    pub(crate) fn name(&self) -> &NamespacedName {
         match self {
             Self::Service(name) | Self::ServiceEntry(name) => name,
+        }
+    }
+
+    /// The same object as the target of a policy.
+    pub(crate) fn target(&self) -> TargetKey {
+        match self {
+            Self::Service(name) => TargetKey::Service(name.clone()),
+            Self::ServiceEntry(name) => TargetKey::ServiceEntry(name.clone()),
         }
     }
 }
@@ -90,14 +99,12 @@ pub(crate) enum Reference {
     Service {
         /// The service.
         name: NamespacedName,
-        /// The port.
         port: u16,
     },
     /// A port of the service with this hostname (Istio's `Hostname` kind).
     Host {
         /// The host name.
         host: Host,
-        /// The port.
         port: u16,
     },
     /// A VirtualService destination.
@@ -109,7 +116,6 @@ pub(crate) enum Reference {
         /// The DestinationRule subset.
         subset: Option<String>,
     },
-    /// An invalid reference.
     Invalid(ResolveError),
 }
 
@@ -157,10 +163,9 @@ fn try_parse(
     let invalid = |message: String| ResolveError::new(ResolveError::DESTINATION, message);
     let port = || match reference.port {
         None => Err(invalid("has no port".to_owned())),
-        Some(number) => i32::try_from(number)
-            .ok()
-            .and_then(port_number)
-            .ok_or_else(|| invalid(format!("{number} is not a port number"))),
+        Some(number) => {
+            port_number(number).ok_or_else(|| invalid(format!("{number} is not a port number")))
+        }
     };
     let explicit_namespace = reference.namespace.as_deref().filter(|n| !n.is_empty());
     match (group, kind) {

@@ -13,7 +13,7 @@ use super::tables::AttachedRoute;
 use super::{ErrorReason, Parent, ResolveError, Route, RouteError, RouteId, tables, tcp_ports};
 use crate::input::kubernetes::service::ServicePort;
 use crate::input::waypoint::binding::Binding;
-use crate::status::{Condition, Verdict, summarize};
+use crate::status::{Condition, Verdict, condition, summarize};
 use crate::wellknown;
 
 const ACCEPTED: &str = "Accepted";
@@ -43,16 +43,13 @@ const ANCESTOR_REF: &str = "ancestorRef";
 pub struct ParentStatus {
     /// The parent reference as written in the route.
     pub reference: ParentReference,
-    /// The conditions for this parent.
     pub conditions: Vec<Condition>,
 }
 
 /// The service that a route's `parentRef` resolves to.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ParentService<'a> {
-    /// Its namespace.
     pub namespace: &'a str,
-    /// Its ports.
     pub ports: &'a [ServicePort],
     /// Its waypoint.
     pub binding: &'a Binding,
@@ -91,20 +88,6 @@ pub(crate) fn refs_resolved() -> Condition {
 /// Builds a false `ResolvedRefs` condition.
 pub(crate) fn refs_unresolved(reason: &'static str, message: String) -> Condition {
     condition(RESOLVED_REFS, Verdict::False, reason, message)
-}
-
-fn condition(
-    kind: &'static str,
-    verdict: Verdict,
-    reason: &'static str,
-    message: impl Into<String>,
-) -> Condition {
-    Condition {
-        kind,
-        verdict,
-        reason,
-        message: message.into(),
-    }
 }
 
 /// Checks that the parent exists and that the route can attach to it.

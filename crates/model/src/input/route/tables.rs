@@ -18,13 +18,11 @@ use crate::status::summarize;
 /// A service that a waypoint serves.
 #[derive(Debug, Clone)]
 pub(crate) struct ServedService<'a> {
-    /// Its namespace.
     pub namespace: &'a str,
     /// Its waypoint; the first one, if there are several.
     pub waypoint: &'a NamespacedName,
     /// Its host name.
     pub hostname: &'a str,
-    /// Its ports.
     pub ports: &'a [ServicePort],
     /// The routes that are attached to it.
     pub routes: &'a [AttachedRoute<'a>],
@@ -39,9 +37,7 @@ pub(crate) struct ServedService<'a> {
 /// A route that is attached to a service.
 #[derive(Debug, Clone)]
 pub(crate) struct AttachedRoute<'a> {
-    /// The route's id.
     pub id: &'a RouteId,
-    /// The route.
     pub route: &'a Route,
     /// Its references to this service.
     pub parents: Vec<&'a Parent>,
@@ -76,7 +72,6 @@ pub(crate) trait Resolver {
 pub(crate) struct TrafficBlock {
     /// The kind of that resource.
     pub kind: &'static str,
-    /// Its name.
     pub name: NamespacedName,
     /// Why traffic is blocked.
     pub reason: String,

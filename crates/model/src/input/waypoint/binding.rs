@@ -19,7 +19,6 @@ pub(crate) const HBONE_PORT: u16 = 15008;
 /// The kind of destination, which determines the waypoints that may serve it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DestinationKind {
-    /// A service.
     Service,
     /// A pod or other workload.
     Workload,
@@ -37,7 +36,6 @@ pub(crate) enum LabelSource {
 /// A request to use a Gateway as a waypoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct WaypointRequest {
-    /// The Gateway.
     pub gateway: NamespacedName,
     /// The label that requests it.
     pub source: LabelSource,
@@ -51,7 +49,6 @@ pub(crate) enum Binding {
     Unbound,
     /// Bound to a waypoint.
     Bound {
-        /// The Gateway.
         gateway: NamespacedName,
         /// Its address; None if it has no usable one.
         address: Option<GatewayAddress>,
@@ -60,9 +57,7 @@ pub(crate) enum Binding {
     },
     /// The binding was rejected. There is no fallback to another waypoint.
     Rejected {
-        /// The Gateway.
         gateway: NamespacedName,
-        /// The reason.
         reason: BindError,
     },
 }
@@ -75,7 +70,6 @@ pub(crate) enum Canary {
     NotRequested,
     /// The canary gets its percentage, and the primary waypoint the rest.
     Active {
-        /// The Gateway.
         gateway: NamespacedName,
         /// Its address; None if it has no usable one.
         address: Option<GatewayAddress>,
@@ -125,10 +119,8 @@ pub(crate) fn requested_waypoint(
         .map(|gateway| WaypointRequest { gateway, source })
 }
 
-/// A Gateway with its GatewayClass.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct GatewayWithClass<'a> {
-    /// The Gateway.
     pub gateway: &'a Gateway,
     /// Its class, if that exists.
     pub class: Option<&'a Class>,
@@ -137,13 +129,11 @@ pub(crate) struct GatewayWithClass<'a> {
 /// The object to bind to a waypoint.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BindTarget<'a> {
-    /// Its namespace.
     pub namespace: &'a str,
     /// That namespace's labels.
     pub labels: &'a Labels,
     /// Whether it is a service or a workload.
     pub kind: DestinationKind,
-    /// Its visibility.
     pub visibility: Visibility,
 }
 

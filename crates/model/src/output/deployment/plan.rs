@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::overlay::{Overlay, merge};
 use super::state::WriteTask;
-use crate::object::annotation;
+use crate::object::{annotation, label};
 use crate::wellknown;
 
 /// The label of managed objects. The controller never changes an object without it.
@@ -33,9 +33,7 @@ const GRACE_PERIOD_SECS: u32 = 30;
 /// Settings common to all waypoints.
 #[derive(Debug, Clone)]
 pub struct WaypointSettings {
-    /// Pod settings.
     pub pods: PodSettings,
-    /// The cluster ID.
     pub cluster_id: String,
     /// The cluster's DNS domain.
     pub cluster_domain: String,
@@ -131,8 +129,9 @@ pub(super) fn objects(
     settings
         .pods
         .apply(&mut workload["spec"]["template"]["spec"]);
+    let account = json!({ "metadata": common.metadata() });
     let mut objects = vec![
-        (Kind::ServiceAccount, "v1", account(&common)),
+        (Kind::ServiceAccount, "v1", account),
         (Kind::Deployment, "apps/v1", workload),
         (Kind::Service, "v1", service(gateway, &common)?),
     ];
@@ -214,11 +213,8 @@ impl CommonMetadata {
         };
         let (mut labels, annotations) = (copied(labels), copied(annotations));
         let name = meta.name.clone().unwrap_or_default();
-        let own_network = meta
-            .labels
-            .as_ref()
-            .and_then(|labels| labels.get(wellknown::NETWORK));
-        let network = own_network.map_or(network, String::as_str).to_owned();
+        let own_network = label(meta, wellknown::NETWORK);
+        let network = own_network.unwrap_or(network).to_owned();
         labels.insert(MANAGED_LABEL.0.to_owned(), MANAGED_LABEL.1.to_owned());
         labels.insert(wellknown::GATEWAY_NAME.to_owned(), name.clone());
         labels.insert(
@@ -239,10 +235,6 @@ impl CommonMetadata {
     fn metadata(&self) -> Value {
         json!({"labels": self.labels, "annotations": self.annotations})
     }
-}
-
-fn account(common: &CommonMetadata) -> Value {
-    json!({ "metadata": common.metadata() })
 }
 
 fn autoscaler(common: &CommonMetadata, names: &ObjectNames) -> Value {

@@ -27,7 +27,7 @@ pub fn tasks(settings: &WaypointSettings, objects: &[Object], now: Timestamp) ->
     state.reconcile(now, true)
 }
 
-/// Whether the watches of [`istiod_lite::controllers::gateways::followed`] yield the object.
+/// Whether the watches of istiod-lite's Gateway controller yield the object.
 fn is_watched(object: &Object, root_namespace: &str) -> bool {
     let has = |(name, value): (&str, &str)| {
         object

@@ -13,7 +13,7 @@ use super::plan::{ObjectNames, WaypointSettings};
 use super::status::{GatewayResources, GatewayState};
 use super::{plan, status};
 use crate::installation::DEFAULT_REVISION;
-use crate::object::{Problem, annotation};
+use crate::object::{Problem, annotation, label, namespace_of};
 use crate::wellknown;
 
 /// Gateways of this class are waypoints.
@@ -106,7 +106,7 @@ impl Reconciler {
     }
 
     fn is_waypoint(&self, gateway: &kinds::Gateway) -> bool {
-        let namespace = gateway.metadata.namespace.as_deref().unwrap_or_default();
+        let namespace = namespace_of(&gateway.metadata);
         gateway.spec.gateway_class_name == CLASS && !self.undiscovered.contains(namespace)
     }
 
@@ -142,10 +142,9 @@ impl Reconciler {
     }
 
     pub fn apply_batch(&mut self, batch: Batch) {
-        batch
-            .events
-            .into_iter()
-            .for_each(|event| self.apply_event(event));
+        for event in batch.events {
+            self.apply_event(event);
+        }
         // Evict the polled objects that no Gateway needs any more.
         let needed: BTreeSet<ObjectKey> = self
             .managed_gateways()
@@ -305,14 +304,9 @@ impl Reconciler {
                 namespace: service.namespace.unwrap_or_default(),
             })),
             DeployMode::Managed => {
-                let overlay = match self.overlay(gateway)? {
-                    Ok(overlay) => overlay,
-                    Err(message) => {
-                        let reason = "InvalidParameters";
-                        return Some(GatewayState::Invalid { reason, message });
-                    }
-                };
-                let objects = plan::objects(gateway, &self.settings, &self.network, &overlay);
+                let objects = self.overlay(gateway)?.and_then(|overlay| {
+                    plan::objects(gateway, &self.settings, &self.network, &overlay)
+                });
                 let objects = match objects {
                     Ok(objects) => objects,
                     Err(message) => {
@@ -407,13 +401,8 @@ impl Reconciler {
 
     fn revision_of<'a>(&'a self, gateway: &'a kinds::Gateway) -> &'a str {
         let meta = &gateway.metadata;
-        let labels = meta.labels.as_ref();
-        let label = labels.and_then(|labels| labels.get(wellknown::REVISION));
-        let namespace_label = || {
-            let namespace = meta.namespace.as_deref().unwrap_or_default();
-            self.revisions.get(namespace)
-        };
-        let revision = label.or_else(namespace_label).map(String::as_str);
+        let inherited = || self.revisions.get(namespace_of(meta)).map(String::as_str);
+        let revision = label(meta, wellknown::REVISION).or_else(inherited);
         let revision = revision.filter(|revision| !revision.is_empty());
         revision.unwrap_or(DEFAULT_REVISION)
     }
@@ -459,7 +448,7 @@ fn deploy_mode(gateway: &kinds::Gateway, domain: &str) -> DeployMode {
     match &gateway.spec.addresses[..] {
         [] => DeployMode::Managed,
         [address] if address.address_type.as_deref() == Some("Hostname") => {
-            let own_namespace = gateway.metadata.namespace.as_deref().unwrap_or_default();
+            let own_namespace = namespace_of(&gateway.metadata);
             let host = address
                 .value
                 .strip_suffix(domain)
@@ -503,7 +492,7 @@ fn parameters(gateway: &kinds::Gateway) -> Result<Option<ObjectKey>, String> {
             reference.name
         ));
     }
-    let namespace = gateway.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = namespace_of(&gateway.metadata);
     Ok(Some(ObjectKey::namespaced(
         Kind::ConfigMap,
         namespace,

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::plan::is_hbone;
 use super::state::WriteTask;
-use crate::status::{Condition, Verdict};
+use crate::status::{Condition, Verdict, condition};
 
 const ACCEPTED: &str = "Accepted";
 const PROGRAMMED: &str = "Programmed";
@@ -93,20 +93,6 @@ impl GatewayResources<'_> {
         ips.map(|ip| json!({"type": "IPAddress", "value": ip}))
             .chain([json!({"type": "Hostname", "value": host})])
             .collect()
-    }
-}
-
-fn condition(
-    kind: &'static str,
-    verdict: Verdict,
-    reason: &'static str,
-    message: impl Into<String>,
-) -> Condition {
-    Condition {
-        kind,
-        verdict,
-        reason,
-        message: message.into(),
     }
 }
 
@@ -208,11 +194,7 @@ pub(super) fn gateway_status(
     let listeners: Vec<Value> = listeners.collect();
     let unchanged = contains_all(&current.conditions, &conditions)
         && current.listeners == listeners
-        && current
-            .addresses
-            .iter()
-            .map(|address| json!(address))
-            .eq(addresses.iter().cloned());
+        && json!(current.addresses) == json!(addresses);
     (!unchanged).then(|| WriteTask::ApplyStatus {
         object: key.clone(),
         body: json!({

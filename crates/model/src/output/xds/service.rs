@@ -24,7 +24,6 @@ pub(crate) struct ServiceInput<'a> {
     pub namespace: &'a Namespace,
     /// The cluster's network.
     pub network: &'a str,
-    /// Its waypoint.
     pub waypoint: &'a Binding,
 }
 
@@ -65,7 +64,6 @@ pub(crate) fn kubernetes(mesh: &Mesh, service: &Service, input: ServiceInput<'_>
 /// A host of a ServiceEntry.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct EntryHost<'a> {
-    /// The host.
     pub host: &'a str,
     /// The ServiceEntry that defines it.
     pub entry: &'a ServiceEntry,

@@ -21,9 +21,7 @@ pub(crate) type Services = Vec<(String, Vec<wire::Port>)>;
 /// The inputs of a pod's Workload message.
 #[derive(Debug, Clone)]
 pub(crate) struct PodInput<'a> {
-    /// Its name.
     pub name: &'a NamespacedName,
-    /// The pod.
     pub pod: &'a Pod,
     /// The cluster's network.
     pub network: &'a str,
@@ -33,7 +31,6 @@ pub(crate) struct PodInput<'a> {
     pub services: Services,
     /// The names of the policies that select it, in order.
     pub policies: Vec<String>,
-    /// Its waypoint.
     pub waypoint: Binding,
     /// Its application tunnel, if it is a waypoint itself.
     pub application_tunnel: Option<wire::ApplicationTunnel>,
@@ -63,39 +60,30 @@ pub(crate) fn slice_endpoint_uid(
 
 /// Builds the message for a pod.
 pub(crate) fn pod(mesh: &Mesh, input: PodInput<'_>) -> wire::Workload {
-    let PodInput {
-        name,
-        pod,
-        network,
-        locality,
-        services,
-        policies,
-        waypoint,
-        application_tunnel,
-    } = input;
+    let PodInput { name, pod, .. } = input;
     let names = CanonicalNames::from_labels(&pod.labels, &pod.workload_name);
     wire::Workload {
         uid: pod_uid(mesh, name),
         name: name.name.to_string(),
         namespace: name.namespace.to_string(),
         addresses: pod.addresses.iter().map(|ip| octets(*ip)).collect(),
-        network: network.to_owned(),
+        network: input.network.to_owned(),
         tunnel_protocol: tunnel_protocol(pod.tunnel),
         native_tunnel: pod.tunnel == Tunnel::Native,
         trust_domain: mesh.wire_trust_domain(),
         service_account: pod.service_account.to_string(),
-        waypoint: waypoint.address(),
+        waypoint: input.waypoint.address(),
         node: pod.node.to_string(),
         canonical_name: names.canonical,
         canonical_revision: names.revision,
         workload_type: wire::WorkloadType::Pod.into(),
         workload_name: pod.workload_name.to_string(),
-        application_tunnel,
-        services: by_name(services),
-        authorization_policies: policies,
+        application_tunnel: input.application_tunnel,
+        services: by_name(input.services),
+        authorization_policies: input.policies,
         status: status(pod.health),
         cluster_id: mesh.cluster_id.clone(),
-        locality: locality.map(wire_locality),
+        locality: input.locality.map(wire_locality),
         network_mode: match pod.network {
             PodNetwork::Own => wire::NetworkMode::Standard,
             PodNetwork::Host => wire::NetworkMode::HostNetwork,
@@ -109,9 +97,7 @@ pub(crate) fn pod(mesh: &Mesh, input: PodInput<'_>) -> wire::Workload {
 /// The inputs of an EndpointSlice endpoint's Workload message.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SliceInput<'a> {
-    /// The slice's name.
     pub slice_name: &'a NamespacedName,
-    /// The slice.
     pub slice: &'a Slice,
     /// The endpoint in it.
     pub endpoint: &'a slice::Endpoint,
@@ -177,7 +163,6 @@ pub(crate) struct EndpointInput<'a> {
     pub services: Services,
     /// The names of the policies that select it, in order.
     pub policies: Vec<String>,
-    /// Its waypoint.
     pub waypoint: Binding,
     /// Its application tunnel, if it is a waypoint itself.
     pub application_tunnel: Option<wire::ApplicationTunnel>,
@@ -202,20 +187,9 @@ pub(crate) fn endpoint_uid(
 
 /// Builds the message for a non-pod workload. It has no health checks, so it is always healthy.
 pub(crate) fn endpoint(mesh: &Mesh, input: EndpointInput<'_>) -> wire::Workload {
-    let EndpointInput {
-        source,
-        endpoint,
-        labels,
-        workload_name,
-        tunnel,
-        network,
-        services,
-        policies,
-        waypoint,
-        application_tunnel,
-    } = input;
+    let (source, endpoint) = (input.source, input.endpoint);
     let (EndpointSource::WorkloadEntry(name) | EndpointSource::ServiceEntry(name)) = source;
-    let names = CanonicalNames::from_labels(labels, workload_name);
+    let names = CanonicalNames::from_labels(input.labels, input.workload_name);
     let (addresses, hostname) = match &endpoint.address {
         EndpointAddress::Ip(ip) => (vec![octets(*ip)], String::new()),
         EndpointAddress::Hostname(host) => (Vec::new(), host.clone()),
@@ -227,19 +201,23 @@ pub(crate) fn endpoint(mesh: &Mesh, input: EndpointInput<'_>) -> wire::Workload 
         namespace: name.namespace.to_string(),
         addresses,
         hostname,
-        network: endpoint.network.as_deref().unwrap_or(network).to_owned(),
-        tunnel_protocol: tunnel_protocol(tunnel),
-        native_tunnel: tunnel == Tunnel::Native,
+        network: endpoint
+            .network
+            .as_deref()
+            .unwrap_or(input.network)
+            .to_owned(),
+        tunnel_protocol: tunnel_protocol(input.tunnel),
+        native_tunnel: input.tunnel == Tunnel::Native,
         trust_domain: mesh.wire_trust_domain(),
         service_account: endpoint.service_account.clone(),
-        waypoint: waypoint.address(),
+        waypoint: input.waypoint.address(),
         canonical_name: names.canonical,
         canonical_revision: names.revision,
         workload_type: wire::WorkloadType::Pod.into(),
-        workload_name: workload_name.to_owned(),
-        application_tunnel,
-        services: by_name(services),
-        authorization_policies: policies,
+        workload_name: input.workload_name.to_owned(),
+        application_tunnel: input.application_tunnel,
+        services: by_name(input.services),
+        authorization_policies: input.policies,
         status: status(Health::Ready),
         cluster_id: mesh.cluster_id.clone(),
         locality: endpoint.locality.as_ref().map(wire_locality),

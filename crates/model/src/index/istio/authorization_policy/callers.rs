@@ -15,7 +15,7 @@ use crate::input::istio::authorization_policy::callers::depends_on_caller;
 use crate::input::istio::mesh_config::SourceBehindWaypoint;
 use crate::input::istio::selector::WorkloadScope;
 use crate::input::kubernetes::pod::PodPhase;
-use crate::object::NamespacedName;
+use crate::object::{NamespacedName, selects};
 
 impl Index {
     /// A policy as sent to ztunnels, with the mesh's `sourceBehindWaypoint` applied.
@@ -65,9 +65,7 @@ impl Index {
                     for (namespace, name, policy) in policies {
                         let applies = match &policy.scope {
                             WorkloadScope::All => true,
-                            WorkloadScope::Selected(labels) => labels
-                                .iter()
-                                .all(|(key, value)| pod.labels.get(key) == Some(value)),
+                            WorkloadScope::Selected(labels) => selects(labels, &pod.labels),
                         };
                         let sent = policy.authorization.as_ref().filter(|_| applies);
                         if sent.is_some_and(|sent| {

@@ -274,7 +274,7 @@ fn redirect(
     }
     let port = match spec.port {
         None => 0,
-        Some(number) => match i32::try_from(number).ok().and_then(port_number) {
+        Some(number) => match port_number(number) {
             Some(port) => port.into(),
             None => {
                 errors.add(

@@ -10,16 +10,11 @@ use super::filters::{FilterContext, PrefixMatch};
 use super::http::{RuleDraft, backends, check_limits};
 use super::{filters, matching, policy};
 use crate::input::route::{HttpRule, Route, RouteErrors, Rules, reference};
-use crate::object::created;
+use crate::object::{created, namespace_of};
 
 /// Parses a GRPCRoute. Unlike an HTTPRoute, one without rules matches nothing.
 pub(crate) fn parse(route: &kinds::GRPCRoute) -> Route {
-    let namespace: Arc<str> = route
-        .metadata
-        .namespace
-        .as_deref()
-        .unwrap_or_default()
-        .into();
+    let namespace: Arc<str> = namespace_of(&route.metadata).into();
     let rules = &route.spec.rules;
     let mut errors = RouteErrors::default();
     let matches = rules.iter().map(|rule| rule.matches.len()).sum();

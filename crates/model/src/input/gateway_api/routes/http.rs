@@ -12,7 +12,7 @@ use crate::input::route::{
     Backend, BackendRef, ErrorReason, Filter, HttpRule, Reachability, Route, RouteErrors, Rules,
     reference, weighted,
 };
-use crate::object::created;
+use crate::object::{created, namespace_of};
 use crate::status::summarize;
 
 pub(crate) const MAX_RULES: usize = 16;
@@ -22,12 +22,7 @@ const MAX_WEIGHT: u32 = 1_000_000;
 
 /// Parses an HTTPRoute. Its hostnames are ignored, because clients address the parent service.
 pub(crate) fn parse(route: &kinds::HTTPRoute) -> Route {
-    let namespace: Arc<str> = route
-        .metadata
-        .namespace
-        .as_deref()
-        .unwrap_or_default()
-        .into();
+    let namespace: Arc<str> = namespace_of(&route.metadata).into();
     let spec = &route.spec;
     let catch_all = [kinds::HTTPRouteRule::default()];
     let rules = if spec.rules.is_empty() {

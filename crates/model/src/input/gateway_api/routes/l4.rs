@@ -9,13 +9,13 @@ use kinds::{Kind, L4RouteSpec, ObjectMeta, check_subdomain};
 use super::filters::{FilterContext, PrefixMatch};
 use super::http::backends;
 use crate::input::route::{Backend, Route, RouteErrors, Rules, reference};
-use crate::object::created;
+use crate::object::{created, namespace_of};
 
 /// The maximum number of hostnames of a TLSRoute.
 const MAX_HOSTNAMES: usize = 1024;
 
 /// Parses a TLSRoute.
-pub(crate) fn parse_tls(route: &kinds::TLSRoute) -> Route {
+pub(crate) fn tls(route: &kinds::TLSRoute) -> Route {
     let mut errors = RouteErrors::default();
     let hostnames = hostnames(&route.spec.hostnames, &mut errors);
     parse(
@@ -31,7 +31,7 @@ pub(crate) fn parse_tls(route: &kinds::TLSRoute) -> Route {
 }
 
 /// Parses a TCPRoute.
-pub(crate) fn parse_tcp(route: &kinds::TCPRoute) -> Route {
+pub(crate) fn tcp(route: &kinds::TCPRoute) -> Route {
     let errors = RouteErrors::default();
     parse(
         Kind::TCPRoute,
@@ -49,7 +49,7 @@ fn parse(
     mut errors: RouteErrors,
     rules: impl FnOnce(Vec<Backend>) -> Rules,
 ) -> Route {
-    let namespace: Arc<str> = meta.namespace.as_deref().unwrap_or_default().into();
+    let namespace: Arc<str> = namespace_of(meta).into();
     let context = FilterContext {
         namespace: &namespace,
         kind,

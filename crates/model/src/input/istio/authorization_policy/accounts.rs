@@ -3,7 +3,7 @@
 
 /// One value of `principals` or `serviceAccounts`, or of their negations.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NamedAccount {
+pub(crate) struct NamedAccount {
     pub field: String,
     /// None if the value has no trust domain.
     pub trust_domain: Option<String>,

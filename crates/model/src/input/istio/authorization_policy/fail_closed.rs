@@ -14,7 +14,7 @@ use kinds::{Action, UnknownFields};
 
 use crate::input::istio::defects::{DefectReport, RESOURCE_KEYS, widened};
 use crate::input::istio::target_refs::add_invalid_targets;
-use crate::object::Problem;
+use crate::object::{Problem, namespace_of};
 
 /// Keys of an entry of `from`, `to` or `when`. Directly in a rule, they show that another rule has lost that entry.
 const ENTRY_KEYS: [&str; 5] = ["source", "operation", "key", "values", "notValues"];
@@ -25,7 +25,7 @@ pub(super) fn find_defects(policy: &kinds::AuthorizationPolicy) -> DefectReport 
     let mut defects = DefectReport::new(&policy.metadata, &policy.defects);
     defects.add_unknown("spec", &spec.unknown_fields);
     defects.add_selector(spec.selector.as_ref());
-    let namespace = policy.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = namespace_of(&policy.metadata);
     add_invalid_targets(super::references(spec), namespace, &mut defects);
     if spec.selector.is_some() && super::has_references(spec) {
         let reason = "must not be set with targetRef or targetRefs, so both apply";

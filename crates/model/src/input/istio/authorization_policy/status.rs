@@ -2,7 +2,9 @@
 //! Conditions of security resources: whether a waypoint enforces the resource, and why it is not enforced as written.
 
 use super::Acceptance;
-use crate::status::{Condition, Verdict, WAYPOINT_ACCEPTED, ZTUNNEL_ACCEPTED, ZTUNNELS_DIFFER};
+use crate::status::{
+    Condition, Verdict, WAYPOINT_ACCEPTED, ZTUNNEL_ACCEPTED, ZTUNNELS_DIFFER, condition,
+};
 
 /// A policy's `targetRef` and the result of resolving it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -84,12 +86,12 @@ pub(crate) fn waypoint_accepted(
         stricter,
     ];
     let parts: Vec<&str> = parts.into_iter().flatten().collect();
-    Some(Condition {
-        kind: WAYPOINT_ACCEPTED,
+    Some(condition(
+        WAYPOINT_ACCEPTED,
         verdict,
         reason,
-        message: parts.join("; "),
-    })
+        parts.join("; "),
+    ))
 }
 
 /// Turns the condition into `False` with reason `Invalid` if there is a `cause`.
@@ -123,12 +125,7 @@ pub(crate) fn ztunnel_accepted(acceptance: &Acceptance) -> Option<Condition> {
         Acceptance::Stricter(message) => (Verdict::True, "UnsupportedValue", message.clone()),
         Acceptance::Rejected(message) => (Verdict::False, "UnsupportedValue", message.clone()),
     };
-    Some(Condition {
-        kind: ZTUNNEL_ACCEPTED,
-        verdict,
-        reason,
-        message,
-    })
+    Some(condition(ZTUNNEL_ACCEPTED, verdict, reason, message))
 }
 
 #[cfg(test)]

@@ -92,7 +92,6 @@ pub(super) fn ip_block(text: &str) -> Result<wire::Address, ValueError> {
     })
 }
 
-/// A port.
 pub(super) fn port(text: &str) -> Result<u32, ValueError> {
     let digits = text.bytes().all(|byte| byte.is_ascii_digit());
     let number = text.parse::<u16>().ok().filter(|_| digits);

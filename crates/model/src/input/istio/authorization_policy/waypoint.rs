@@ -10,7 +10,7 @@ mod values;
 use proto::waypoint as wire;
 
 use self::entry::ClauseEntry;
-use crate::object::{Problem, annotation};
+use crate::object::{Problem, annotation, namespace_of};
 use crate::wellknown;
 
 /// Returns the policy for waypoints, and its invalid fields.
@@ -22,7 +22,7 @@ pub(super) fn policy(policy: &kinds::AuthorizationPolicy) -> (wire::Policy, Vec<
         Some(kinds::Action::Audit) => wire::PolicyAction::Audit,
         Some(kinds::Action::Custom) => wire::PolicyAction::Custom,
     };
-    let namespace = policy.metadata.namespace.as_deref().unwrap_or_default();
+    let namespace = namespace_of(&policy.metadata);
     let effect = match action {
         wire::PolicyAction::Allow => "the rule allows nothing",
         wire::PolicyAction::Deny => "the rule denies whatever its other conditions match",
@@ -97,11 +97,8 @@ fn clauses(rule: &kinds::Rule, path: &str, namespace: &str) -> Vec<Vec<ClauseEnt
         clauses.push(entries.collect());
     }
     for (i, when) in rule.when.iter().enumerate() {
-        clauses.push(vec![entry::condition(
-            when,
-            &format!("{path}.when[{i}]"),
-            namespace,
-        )]);
+        let entry = entry::condition(when, &format!("{path}.when[{i}]"), namespace);
+        clauses.push(vec![entry]);
     }
     clauses
 }

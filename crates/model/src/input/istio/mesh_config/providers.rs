@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 
 /// A named extension provider.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Provider {
+pub(crate) struct Provider {
     /// The name that other objects refer to.
     pub name: String,
     /// Its configuration, or why it is unusable.
@@ -19,7 +19,7 @@ pub struct Provider {
 
 /// The kind and configuration of a provider.
 #[derive(Debug, Clone, PartialEq)]
-pub enum ProviderKind {
+pub(crate) enum ProviderKind {
     /// An ext_authz server for CUSTOM policies: `envoyExtAuthzGrpc` or `envoyExtAuthzHttp`.
     Authorizer(Box<wire::Authorizer>),
     /// Any other kind.
@@ -35,7 +35,7 @@ pub enum ProviderKind {
 
 /// The service and port of a provider.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Backend {
+pub(crate) struct Backend {
     /// Empty means any namespace that has this host.
     pub namespace: String,
     /// The service's fully qualified hostname.

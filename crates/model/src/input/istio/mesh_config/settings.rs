@@ -25,13 +25,13 @@ pub struct Settings {
     /// The namespace of mesh-wide policies. Takes effect at start.
     pub root_namespace: Option<String>,
     /// The providers that waypoints use if no Telemetry names any.
-    pub default_providers: DefaultProviders,
+    pub(crate) default_providers: DefaultProviders,
     /// Whether waypoints log to standard output where neither a Telemetry nor a default provider applies.
-    pub logs_to_stdout: bool,
+    pub(crate) logs_to_stdout: bool,
     /// The format of the built-in provider `envoy`; None for Istio's.
-    pub access_log_format: Option<String>,
+    pub(crate) access_log_format: Option<String>,
     /// The encoding of that format.
-    pub access_log_encoding: Encoding,
+    pub(crate) access_log_encoding: Encoding,
     /// For HTTP requests whose route has no retry policy.
     pub retries: Option<Retries>,
     /// For destinations that have no locality setting.
@@ -39,7 +39,7 @@ pub struct Settings {
     /// The certificates of `caCertificates`, as PEM.
     pub extra_roots: String,
     /// A Culvert extension: which identities ztunnel treats as the source of a connection from a waypoint.
-    pub source_behind_waypoint: SourceBehindWaypoint,
+    pub(crate) source_behind_waypoint: SourceBehindWaypoint,
     /// The invalid and unsupported keys.
     pub problems: Vec<Problem>,
 }
@@ -47,10 +47,9 @@ pub struct Settings {
 /// `defaultProviders`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
-pub struct DefaultProviders {
+pub(crate) struct DefaultProviders {
     /// For spans.
     pub tracing: Vec<String>,
-    /// For metrics.
     pub metrics: Vec<String>,
     /// For access logs.
     pub access_logging: Vec<String>,
@@ -59,7 +58,7 @@ pub struct DefaultProviders {
 /// `sourceBehindWaypoint`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum SourceBehindWaypoint {
+pub(crate) enum SourceBehindWaypoint {
     /// The waypoint, and the caller that it reports.
     #[default]
     WaypointAndCaller,
@@ -70,7 +69,7 @@ pub enum SourceBehindWaypoint {
 /// `accessLogEncoding`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
-pub enum Encoding {
+pub(crate) enum Encoding {
     /// The format is a line.
     #[default]
     Text,
@@ -79,7 +78,7 @@ pub enum Encoding {
 }
 
 /// The path of a MeshConfig key in its ConfigMap.
-pub fn field(key: &str) -> String {
+pub(crate) fn field(key: &str) -> String {
     format!("data.{}.{key}", wellknown::MESH_KEY)
 }
 

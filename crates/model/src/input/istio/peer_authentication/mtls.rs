@@ -16,11 +16,11 @@ use crate::object::NamespacedName;
 use crate::status::Condition;
 
 /// The name, in the root namespace, of the policy that denies all plaintext.
-pub const STATIC_STRICT: &str = "istio_converted_static_strict";
+pub(crate) const STATIC_STRICT: &str = "istio_converted_static_strict";
 
 /// The mTLS mode that a workload inherits from its namespace or the mesh.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum InheritedMode {
+pub(crate) enum InheritedMode {
     /// Mutual TLS only.
     Strict,
     /// Mutual TLS or plaintext.
@@ -29,7 +29,7 @@ pub enum InheritedMode {
 
 /// The effective mTLS requirement of a workload.
 #[derive(Debug, Clone, PartialEq)]
-pub enum MtlsRequirement {
+pub(crate) enum MtlsRequirement {
     /// Plaintext is accepted on every port.
     None,
     /// Plaintext is accepted on no port.
@@ -39,7 +39,7 @@ pub enum MtlsRequirement {
 }
 
 /// The inherited mode. The namespace's policy overrides the mesh's.
-pub fn inherited_mode(
+pub(crate) fn inherited_mode(
     mesh: Option<&PeerAuthentication>,
     namespace: Option<&PeerAuthentication>,
 ) -> InheritedMode {
@@ -55,7 +55,10 @@ pub fn inherited_mode(
 }
 
 /// The effective mTLS requirement, from a workload's own policy and its inherited mode.
-pub fn requirement(own: Option<&PeerAuthentication>, parent: InheritedMode) -> MtlsRequirement {
+pub(crate) fn requirement(
+    own: Option<&PeerAuthentication>,
+    parent: InheritedMode,
+) -> MtlsRequirement {
     let none = BTreeMap::new();
     let (mode, ports) = own.map_or((Mode::Unset, &none), |own| (own.mode, &own.ports));
     let ports_with = |modes: &[Mode]| -> Vec<u16> {
@@ -88,7 +91,7 @@ pub fn requirement(own: Option<&PeerAuthentication>, parent: InheritedMode) -> M
 }
 
 /// The key of the policy that is derived from a PeerAuthentication.
-pub fn derived_name(peer: &NamespacedName) -> NamespacedName {
+pub(crate) fn derived_name(peer: &NamespacedName) -> NamespacedName {
     NamespacedName::new(
         peer.namespace.clone(),
         format!("converted_peer_authentication_{}", peer.name),
@@ -96,7 +99,7 @@ pub fn derived_name(peer: &NamespacedName) -> NamespacedName {
 }
 
 /// A policy that is attached by name.
-pub fn authorization(name: &NamespacedName, rules: Vec<wire::Rule>) -> wire::Authorization {
+pub(crate) fn authorization(name: &NamespacedName, rules: Vec<wire::Rule>) -> wire::Authorization {
     wire::Authorization {
         name: name.name.to_string(),
         namespace: name.namespace.to_string(),
@@ -108,7 +111,10 @@ pub fn authorization(name: &NamespacedName, rules: Vec<wire::Rule>) -> wire::Aut
 }
 
 /// Denies plaintext in a whole namespace, or in the mesh for the root namespace.
-pub fn strict_everywhere(name: &NamespacedName, root_namespace: &str) -> wire::Authorization {
+pub(crate) fn strict_everywhere(
+    name: &NamespacedName,
+    root_namespace: &str,
+) -> wire::Authorization {
     let scope = match *name.namespace == *root_namespace {
         true => wire::Scope::Global,
         false => wire::Scope::Namespace,
@@ -120,7 +126,7 @@ pub fn strict_everywhere(name: &NamespacedName, root_namespace: &str) -> wire::A
 }
 
 /// Denies plaintext on every port.
-pub fn static_strict() -> Vec<wire::Rule> {
+pub(crate) fn static_strict() -> Vec<wire::Rule> {
     vec![wire::Rule {
         clauses: vec![clause(no_identity())],
     }]
@@ -168,7 +174,7 @@ fn clause(matcher: wire::Match) -> wire::Clause {
 }
 
 /// The condition of a PeerAuthentication. One that is enforced as written has none, as in Istio.
-pub fn peer_accepted(peer: &PeerAuthentication) -> Option<Condition> {
+pub(crate) fn peer_accepted(peer: &PeerAuthentication) -> Option<Condition> {
     let message = peer.invalid.as_ref().or(peer.warnings.as_ref())?;
     let condition = ztunnel_accepted(&Acceptance::Stricter(message.clone()))?;
     Some(unless_invalid(condition, peer.invalid.as_deref()))

@@ -4,7 +4,7 @@
 use super::{ConnectStrategy, ServiceEntry, is_wildcard};
 use crate::input::istio::mesh_config::Visibility;
 use crate::input::waypoint::binding::Binding;
-use crate::status::{Condition, VISIBILITY_APPLIED, Verdict, WAYPOINT_MISSING};
+use crate::status::{Condition, VISIBILITY_APPLIED, Verdict, WAYPOINT_MISSING, condition};
 
 /// The `WaypointMissing` condition: set if a ServiceEntry uses a feature that needs a waypoint and has none.
 pub(crate) fn waypoint_missing(entry: &ServiceEntry, binding: &Binding) -> Option<Condition> {
@@ -24,12 +24,7 @@ pub(crate) fn waypoint_missing(entry: &ServiceEntry, binding: &Binding) -> Optio
     } else {
         return None;
     };
-    Some(Condition {
-        kind: WAYPOINT_MISSING,
-        verdict: Verdict::True,
-        reason,
-        message: message.to_owned(),
-    })
+    Some(condition(WAYPOINT_MISSING, Verdict::True, reason, message))
 }
 
 /// The `VisibilityApplied` condition of a ServiceEntry, if the mesh configuration has visibility rules.
@@ -39,10 +34,10 @@ pub(crate) fn visibility_applied(visibility: Visibility) -> Option<Condition> {
         Visibility::Namespace => ("Namespace", "visible to clients of this namespace only"),
         Visibility::None => return None,
     };
-    Some(Condition {
-        kind: VISIBILITY_APPLIED,
-        verdict: Verdict::True,
+    Some(condition(
+        VISIBILITY_APPLIED,
+        Verdict::True,
         reason,
-        message: message.to_owned(),
-    })
+        message,
+    ))
 }

@@ -9,7 +9,7 @@ use super::{
     AccessLogging, ProviderRef, Signal, Telemetry, TelemetryScope, Tracing, TrafficMode, expression,
 };
 use crate::input::istio::target_refs::parse_targets;
-use crate::object::{Parsed, Problem, created};
+use crate::object::{Parsed, Problem, created, namespace_of};
 
 /// The maximum length of a tag name.
 const MAX_TAG_LEN: usize = 128;
@@ -17,7 +17,7 @@ const MAX_TAG_LEN: usize = 128;
 /// Parses a Telemetry.
 pub(crate) fn parse(object: &kinds::Telemetry, root_namespace: &str) -> Parsed<Telemetry> {
     let (spec, meta) = (&object.spec, &object.metadata);
-    let namespace = meta.namespace.as_deref().unwrap_or_default();
+    let namespace = namespace_of(meta);
     let mut diag = Diagnostics::default();
     diag.warn_unknown("spec", &spec.unknown_fields);
     let is_targeted = spec.target_ref.is_some() || !spec.target_refs.is_empty();

@@ -11,7 +11,7 @@ use kinds::virtual_service as vs;
 use super::{HostContext, MAX_RULES, in_mesh};
 use crate::input::route::RouteErrors;
 use crate::input::route::hosts::is_exported;
-use crate::object::NamespacedName;
+use crate::object::{NamespacedName, namespace_of};
 
 /// A delegate's rule, merged with its root rule.
 pub(super) struct DelegatedRule {
@@ -24,7 +24,7 @@ pub(super) struct DelegatedRule {
 
 /// The delegates of a VirtualService.
 pub(crate) fn delegates(service: &kinds::VirtualService) -> impl Iterator<Item = NamespacedName> {
-    let root_namespace = service.metadata.namespace.as_deref().unwrap_or_default();
+    let root_namespace = namespace_of(&service.metadata);
     let all = service
         .spec
         .http

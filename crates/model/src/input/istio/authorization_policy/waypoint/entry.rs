@@ -5,7 +5,6 @@ use proto::waypoint as wire;
 use wire::Attribute;
 
 use super::values;
-use super::values::ConditionKey;
 use crate::object::Problem;
 
 /// One entry of a clause.
@@ -245,10 +244,7 @@ pub(super) fn condition(when: &kinds::RuleCondition, path: &str, namespace: &str
             return entry;
         }
     };
-    let ConditionKey {
-        attribute,
-        path: key_path,
-    } = key;
+    let attribute = key.attribute;
     let parse: &dyn Fn(&str, &mut wire::Condition) -> Result<(), String> = match attribute {
         Attribute::SourceIp | Attribute::RemoteIp | Attribute::DestinationIp => &values::ip_block,
         Attribute::DestinationPort => &values::port,
@@ -259,7 +255,7 @@ pub(super) fn condition(when: &kinds::RuleCondition, path: &str, namespace: &str
     };
     let parser = AttributeParser {
         attribute,
-        key: &key_path,
+        key: &key.path,
         parse,
     };
     let lists = [

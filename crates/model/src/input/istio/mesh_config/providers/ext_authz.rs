@@ -62,10 +62,7 @@ fn common(name: &str, raw: &mut Map<String, Value>) -> Result<wire::Authorizer, 
         if duration.is_zero() {
             return Err("timeout: is zero".to_owned());
         }
-        Ok(prost_types::Duration {
-            seconds: i64::try_from(duration.as_secs()).unwrap_or(i64::MAX),
-            nanos: i32::try_from(duration.subsec_nanos()).unwrap_or_default(),
-        })
+        Ok(route::values::proto_duration(duration))
     });
     // Has no effect: the route is selected only after authorization.
     take_bool(raw, "clearRouteCache")?;
