@@ -57,6 +57,12 @@ impl Problem {
     }
 }
 
+impl From<&kinds::Defect> for Problem {
+    fn from(defect: &kinds::Defect) -> Self {
+        Self::new(&defect.field, &defect.reason)
+    }
+}
+
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.field, self.reason)

@@ -154,8 +154,7 @@ impl Index {
         super::replace_values(&mut self.lints, &key, lints::check(object));
         // Security kinds report their defects themselves, together with the effect.
         if !key.kind.is_security() {
-            let defects = object.defects().iter();
-            problems.extend(defects.map(|defect| Problem::new(&defect.field, &defect.reason)));
+            problems.extend(object.defects().iter().map(Problem::from));
         }
         self.set_problems(&key, problems);
         let target = StatusTarget::new(object, ObservedStatus::from_object(object)?);

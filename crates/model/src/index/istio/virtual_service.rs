@@ -57,6 +57,7 @@ impl Index {
                 let route = self.translate_virtual_service(&source);
                 let mut problems = Vec::new();
                 self.apply_route(&route_id(root.clone()), route, &mut problems);
+                problems.extend(source.defects.iter().map(Problem::from));
                 self.set_problems(&root.key(Kind::VirtualService), problems);
             }
         }

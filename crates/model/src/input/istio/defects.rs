@@ -47,7 +47,7 @@ impl DefectReport {
     pub(crate) fn new(metadata: &ObjectMeta, defects: &[Defect]) -> Self {
         let mut report = Self::default();
         for defect in defects {
-            let problem = Problem::new(&defect.field, &defect.reason);
+            let problem = Problem::from(defect);
             match &defect.loss {
                 Loss::Spec => {
                     report.causes.push(problem);
