@@ -44,3 +44,46 @@ fn a_change_to_a_delegate_keeps_the_unknown_fields_of_its_root() {
     let fields: Vec<_> = problems.map(|(_, problem)| &problem.field).collect();
     assert_eq!(fields, ["metadata.lables"]);
 }
+
+#[test]
+fn service_entry_visibility_does_not_lock_out_the_canary_waypoint_of_a_service() {
+    let gateway = |namespace: &str, name: &str| {
+        json!({
+            "apiVersion": "gateway.networking.k8s.io/v1", "kind": "Gateway",
+            "metadata": {"namespace": namespace, "name": name},
+            "spec": {"gatewayClassName": "istio-waypoint", "listeners": [{
+                "name": "mesh", "port": 15008, "protocol": "HBONE",
+                "allowedRoutes": {"namespaces": {"from": "All"}},
+            }]},
+            "status": {"addresses": [{"type": "Hostname", "value": name}]},
+        })
+    };
+    let config = json!({
+        "apiVersion": "v1", "kind": "ConfigMap",
+        "metadata": {"namespace": "istio-system", "name": "istio"},
+        "data": {"mesh": "serviceEntryVisibility: {defaultVisibility: NAMESPACE}"},
+    });
+    let service = json!({
+        "apiVersion": "v1", "kind": "Service",
+        "metadata": {"namespace": "shop", "name": "app", "labels": {
+            "istio.io/use-waypoint": "main",
+            "istio.io/use-waypoint-canary": "next",
+            "istio.io/use-waypoint-canary-namespace": "infra",
+        }, "annotations": {"culvert.io/require-waypoint": "true"}},
+        "spec": {"clusterIP": "10.96.0.1", "selector": {"app": "app"}, "ports": [{"port": 80}]},
+    });
+    let pod = json!({
+        "apiVersion": "v1", "kind": "Pod",
+        "metadata": {"namespace": "shop", "name": "app", "labels": {"app": "app"}},
+        "spec": {"containers": [{"name": "app"}]},
+        "status": {"phase": "Running", "podIP": "10.77.1.1"},
+    });
+    let (main, next) = (gateway("shop", "main"), gateway("infra", "next"));
+    let changes = apply(&mut index(), &[config, main, next, service, pod]);
+    let names = changes.resources.iter().map(|change| &*change.key.name);
+    let policies: Vec<_> = names.filter(|name| name.contains("require")).collect();
+    assert_eq!(
+        policies,
+        ["istio-system/culvert_require_waypoint_infra.next_shop.main"]
+    );
+}

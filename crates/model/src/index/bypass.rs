@@ -7,8 +7,8 @@ use std::sync::Arc;
 use super::derive::authorization_resource;
 use super::store::NamespaceObjects;
 use super::{Derived, Index};
+use crate::input::istio::mesh_config::Visibility;
 use crate::input::kubernetes::pod::{Pod, PodPhase};
-use crate::input::kubernetes::service::{Service, ServiceWaypoint};
 use crate::input::waypoint::binding::Binding;
 use crate::input::waypoint::{Bypass, WaypointChoice};
 use crate::object::{Labels, NamespacedName};
@@ -49,13 +49,11 @@ impl Index {
         let own = self.bind_workload(&choice, name, gateways);
         let mut waypoints: BTreeSet<NamespacedName> = requested_gateways(&own).cloned().collect();
         let services = ns.services_of(&name.name, pod).into_iter();
-        let from_services = services.map(|(service, Service { waypoint, .. })| (service, waypoint));
-        let entries = ns.entries_selecting(&pod.labels);
-        let from_entries = entries.map(|(entry, model)| (entry, &model.waypoint));
+        let services = services.map(|(name, model)| (name, &model.waypoint, Visibility::Public));
         let visibility = self.visibility(&name.namespace);
-        let configs: Vec<(&Arc<str>, &ServiceWaypoint)> =
-            from_services.chain(from_entries).collect();
-        for (object, config) in configs {
+        let entries = ns.entries_selecting(&pod.labels);
+        let entries = entries.map(|(name, model)| (name, &model.waypoint, visibility));
+        for (object, config, visibility) in services.chain(entries) {
             let object = NamespacedName::new(name.namespace.clone(), object.clone());
             let binding = self.bind_service(config, &object, visibility, gateways);
             waypoints.extend(requested_gateways(&binding).cloned());
