@@ -87,3 +87,25 @@ fn service_entry_visibility_does_not_lock_out_the_canary_waypoint_of_a_service()
         ["istio-system/culvert_require_waypoint_infra.next_shop.main"]
     );
 }
+
+#[test]
+fn errors_in_mirrors_name_the_fields_as_written() {
+    let misspelt = json!({"host": "app", "subest": "v2"});
+    let rules = json!([{
+        "route": [{"destination": {"host": "app"}}],
+        "mirror": misspelt,
+        "mirrors": [{"destination": misspelt}],
+    }]);
+    let service = virtual_service("app", json!({"hosts": ["app"], "http": rules}));
+    let mut index = index();
+    apply(&mut index, &[service]);
+    let problems = index.problems();
+    let fields: Vec<_> = problems.map(|(_, problem)| &problem.field).collect();
+    assert_eq!(
+        fields,
+        [
+            "spec.http[0].mirror.subest",
+            "spec.http[0].mirrors[0].destination.subest"
+        ]
+    );
+}

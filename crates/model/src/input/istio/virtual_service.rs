@@ -266,10 +266,9 @@ impl HostContext<'_> {
     fn target(
         self,
         destination: &vs::Destination,
-        at: &str,
+        at: String,
         errors: &mut RouteErrors,
     ) -> BackendRef {
-        let at = format!("{at}.destination");
         errors.add_unknown(&at, &destination.unknown_fields);
         let invalid = |reason: String| {
             Reference::Invalid(ResolveError::new(ResolveError::DESTINATION, reason))
@@ -424,7 +423,7 @@ fn backends(
         if weight > 0 {
             backends.push(Backend {
                 weight,
-                target: context.target(&entry.destination, &at, rule_errors),
+                target: context.target(&entry.destination, at + ".destination", rule_errors),
                 filters,
             });
         }

@@ -206,7 +206,7 @@ pub(super) fn mirrors(
             errors,
         );
         Filter::Mirror {
-            target: here.target(destination, &format!("{at}.mirror"), errors),
+            target: here.target(destination, format!("{at}.mirror"), errors),
             numerator,
             denominator: 1_000_000,
         }
@@ -217,7 +217,7 @@ pub(super) fn mirrors(
         let at = format!("{at}.mirrors[{position}]");
         errors.add_unknown(&at, &mirror.unknown_fields);
         filters.push(Filter::Mirror {
-            target: here.target(&mirror.destination, &at, errors),
+            target: here.target(&mirror.destination, format!("{at}.destination"), errors),
             numerator: per_million(
                 percent(mirror.percentage.as_ref(), None),
                 &format!("{at}.percentage"),

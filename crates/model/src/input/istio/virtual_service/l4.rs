@@ -25,7 +25,7 @@ fn l4_backends(
         if weight > 0 {
             backends.push(Backend {
                 weight,
-                target: context.target(&entry.destination, &at, rule_errors),
+                target: context.target(&entry.destination, at + ".destination", rule_errors),
                 filters: Vec::new(),
             });
         }
