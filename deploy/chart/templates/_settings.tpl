@@ -66,7 +66,7 @@
 
 {{- /* One line for each `global.*` value that is set and has no effect. */ -}}
 {{- define "culvert.warnings" -}}
-{{- $honoured := list "imagePullSecrets" "imagePullPolicy" "defaultNodeSelector" "defaultTolerations" "proxy.clusterDomain" "multiCluster.clusterName" }}
+{{- $supported := list "imagePullSecrets" "imagePullPolicy" "defaultNodeSelector" "defaultTolerations" "proxy.clusterDomain" "multiCluster.clusterName" }}
 {{- $platforms := list "eks" "gke" "aks" "k3s" "k3d" "microk8s" "minikube" "openshift" }}
 {{- $instead := dict "platform" (print "one of " (join ", " $platforms)) "hub" "image.registry" "tag" "image.tag" "trustDomain" "trustDomain" "logging" "logLevel" "defaultResources" "requests and limits of istiod, cni and ztunnel" }}
 {{- $given := dict }}
@@ -77,7 +77,7 @@
 {{- end }}
 {{- range $key, $value := $given }}
 {{- $matches := or (and (eq $key "platform") (has $value $platforms)) (and (eq $key "istioNamespace") (eq (toString $value) "istio-system")) }}
-{{- if not (or (has $key $honoured) $matches) }}
+{{- if not (or (has $key $supported) $matches) }}
 WARNING: global.{{ $key }} is not supported and has no effect{{ with get $instead $key }}; use {{ . }}{{ end }}
 {{- end }}
 {{- end }}
