@@ -4,9 +4,9 @@
 //! ```text
 //!  main thread: xDS, certificates, accept, admin, metrics      proxy-0 … proxy-n: connections
 //!
-//!  control plane ─► xds ──────────► state ──────────────► destination, authorize, endpoints
+//!  control plane ─► xds ──────────► state ──────────────► destination, policy, endpoints
 //!  CA            ─► certificates ───────────────────────► tunnels
-//!                                    15008 ─► listener ─► connection ─► tcp, http ─► upstream ─► record
+//!                                    15008 ─► listener ─► connection ─► tcp, http ─► upstream ─► telemetry
 //! ```
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -95,7 +95,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         "policy enforcement",
         enforce_policy_changes(Arc::clone(&proxy)),
     );
-    let mut serving = tokio::spawn(serve(Arc::clone(&proxy), synced, (xds_ready, cert_ready)));
+    let mut serving = tokio::spawn(serve(Arc::clone(&proxy), synced, xds_ready, cert_ready));
     tokio::select! {
         signal = ops::shutdown::terminated() => {
             info!(signal = signal.context("cannot listen for signals")?, "shutdown requested by a signal");
@@ -126,7 +126,8 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
 async fn serve(
     proxy: Arc<Proxy>,
     mut synced: watch::Receiver<bool>,
-    (xds_ready, cert_ready): (ReadyHandle, ReadyHandle),
+    xds_ready: ReadyHandle,
+    cert_ready: ReadyHandle,
 ) -> anyhow::Result<()> {
     let draining = proxy.draining.clone();
     let identity = &proxy.local.identity;
@@ -157,7 +158,6 @@ async fn serve(
 async fn enforce_policy_changes(proxy: Arc<Proxy>) {
     let mut changes = proxy.state.subscribe();
     while changes.changed().await.is_ok() {
-        changes.borrow_and_update();
         if proxy.connections.count() == 0 {
             continue;
         }

@@ -106,38 +106,33 @@ impl Config {
     }
 }
 
-/// Returns `None` if a required variable is missing or invalid; the error is recorded in `reader`.
+/// Returns `None` if the identity or the address is missing or invalid; the error is recorded in `reader`.
 fn local_info(reader: &mut Reader<'_>) -> Option<LocalInfo> {
-    let gateway = required(reader, "GATEWAY_NAME");
-    let pod = required(reader, "POD_NAME");
-    let namespace = required(reader, "POD_NAMESPACE");
+    let gateway = reader.required("GATEWAY_NAME");
+    let pod = reader.required("POD_NAME");
+    let namespace = reader.required("POD_NAMESPACE");
     let service_account = reader.text_with_default("SERVICE_ACCOUNT");
-    let domain = reader.text_with_default("TRUST_DOMAIN");
-    let domain = match domain.parse::<TrustDomain>() {
-        Ok(domain) => Some(domain),
-        Err(error) => {
-            reader.add_error("TRUST_DOMAIN", &error.to_string());
-            None
-        }
-    };
-    let address = required(reader, "INSTANCE_IP");
-    let address = match address.as_deref().map(str::parse::<IpAddr>) {
-        Some(Ok(address)) => Some(address.to_canonical()),
-        Some(Err(_)) => {
-            let text = address.unwrap_or_default();
-            reader.add_error("INSTANCE_IP", &format!("{text:?} is not an IP address"));
-            None
-        }
-        None => None,
-    };
+    let domain = reader
+        .text_with_default("TRUST_DOMAIN")
+        .parse::<TrustDomain>();
+    if let Err(error) = &domain {
+        reader.add_error("TRUST_DOMAIN", &error.to_string());
+    }
+    reader.required("INSTANCE_IP");
+    let address = reader.parsed("INSTANCE_IP", |text| {
+        text.parse::<IpAddr>()
+            .map_err(|_| "is not an IP address".to_owned())
+    });
     let cluster_id = non_empty(reader, "ISTIO_META_CLUSTER_ID")
         .unwrap_or_else(|| reader.text_with_default("CLUSTER_ID"));
     let node = reader.text("NODE_NAME").unwrap_or_default();
     let network = reader.text("NETWORK").unwrap_or_default();
     let istio_version = reader.text_with_default("ISTIO_META_ISTIO_VERSION");
     let metadata = reader.metadata();
-    let (domain, namespace) = (domain?, namespace?);
-    let identity = match SpiffeId::new(&domain, &namespace, &service_account) {
+    if namespace.is_empty() {
+        return None;
+    }
+    let identity = match SpiffeId::new(&domain.ok()?, &namespace, &service_account) {
         Ok(identity) => identity,
         Err(error) => {
             reader.add_error("SERVICE_ACCOUNT", &error.to_string());
@@ -145,26 +140,18 @@ fn local_info(reader: &mut Reader<'_>) -> Option<LocalInfo> {
         }
     };
     Some(LocalInfo {
-        gateway: gateway?,
-        pod: pod?,
+        gateway,
+        pod,
         namespace,
         service_account,
         identity,
-        address: address?,
+        address: address?.to_canonical(),
         node,
         network: network.into(),
         cluster_id: cluster_id.into(),
         istio_version,
         metadata,
     })
-}
-
-fn required(reader: &mut Reader<'_>, name: &str) -> Option<String> {
-    let value = non_empty(reader, name);
-    if value.is_none() {
-        reader.add_error(name, "must be set");
-    }
-    value
 }
 
 fn positive_number(reader: &mut Reader<'_>, name: &str, max: u32) -> usize {
@@ -187,14 +174,9 @@ fn server(
 
 /// `websocket` is returned in lower case, other names as they are written.
 fn upgrades(reader: &mut Reader<'_>) -> Vec<HeaderValue> {
-    let list = reader.text_with_default("HTTP_UPGRADES");
     let is_name_char = |byte: u8| byte.is_ascii_alphanumeric() || b"-._+/".contains(&byte);
     let mut protocols = Vec::new();
-    for name in list
-        .split(',')
-        .map(str::trim)
-        .filter(|name| !name.is_empty())
-    {
+    for name in &reader.list("HTTP_UPGRADES") {
         if name.eq_ignore_ascii_case("websocket") {
             protocols.push(HeaderValue::from_static("websocket"));
         } else if name.bytes().all(is_name_char) && !name.eq_ignore_ascii_case("h2c") {
@@ -213,20 +195,11 @@ fn workers(reader: &mut Reader<'_>, cpus: usize) -> usize {
 }
 
 fn log(reader: &mut Reader<'_>) -> LogConfig {
-    let format = match &*reader.text_with_default("LOG_FORMAT") {
-        "json" => Format::Json,
-        "plain" => Format::Plain,
-        other => {
-            reader.add_error(
-                "LOG_FORMAT",
-                &format!("{other:?} is not one of plain, json"),
-            );
-            Format::Plain
-        }
-    };
+    reader.one_of("LOG_FORMAT", &["plain", "json"]);
+    let is_json = reader.text_with_default("LOG_FORMAT") == "json";
     LogConfig {
         filter: reader.text_with_default("RUST_LOG"),
-        format,
+        format: if is_json { Format::Json } else { Format::Plain },
         base_directives: "",
     }
 }

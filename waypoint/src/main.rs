@@ -10,7 +10,7 @@ use waypoint::app;
 use waypoint::config::{Config, Sources, VARIABLES};
 
 /// Each request makes dozens of allocations, up to the size of a connection buffer. With many concurrent connections
-/// the libc allocator used 20 % of the machine's CPU (`e2e/bench/README.md`).
+/// the libc allocator used 20 % of the machine's CPU (see `ARCHITECTURE.md`).
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -14,6 +14,7 @@ use l7_rules::authz::jwt::JwtRule;
 use l7_rules::route::Service;
 use l7_rules::settings::Settings;
 use mesh::NamespacedHostname;
+use prost::Message as _;
 use proto::{WAYPOINT_SERVICE_TYPE_URL, WAYPOINT_TYPE_URL};
 use proxy_core::xds_handlers::{AddressHandler, AuthorizationHandler, log_rejections};
 use tracing::warn;
@@ -83,7 +84,7 @@ impl Handler for SettingsHandler {
 }
 
 fn compile_settings(resource: &Resource) -> Result<Settings, String> {
-    let message = <proto::waypoint::Waypoint as prost::Message>::decode(&*resource.body);
+    let message = proto::waypoint::Waypoint::decode(&*resource.body);
     let message = message.map_err(|error| format!("Waypoint: {error}"))?;
     let settings = Settings::compile(&message).map_err(|error| {
         let (namespace, name) = (&message.namespace, &message.name);
@@ -141,7 +142,7 @@ impl Handler for ServiceHandler {
 }
 
 fn compile_service(resource: &Resource) -> Result<Service, String> {
-    let message = <proto::waypoint::Service as prost::Message>::decode(&*resource.body);
+    let message = proto::waypoint::Service::decode(&*resource.body);
     let message = message.map_err(|error| format!("Service: {error}"))?;
     let compiled = Service::compile(&message);
     let service = compiled.map_err(|error| {

@@ -27,6 +27,9 @@ use crate::failure::Failure;
 /// The error type of all bodies in this crate.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;
 
+/// The result of [`Body::poll_frame`].
+pub(crate) type PollFrame<E = Error> = Poll<Option<Result<Frame<Bytes>, E>>>;
+
 /// A type-erased body.
 pub type AnyBody = UnsyncBoxBody<Bytes, Error>;
 
@@ -104,7 +107,7 @@ impl RequestBody {
 
     /// Drops trailers with these names, which belong to headers set from a JWT or by ext_authz.
     pub(crate) fn forbid_trailers<'n>(&mut self, names: impl Iterator<Item = &'n HeaderName>) {
-        if !self.is_finished() {
+        if !self.is_end_stream() {
             self.forbidden_trailers.extend(names.cloned());
         }
     }
@@ -128,14 +131,11 @@ impl RequestBody {
             if buffered.bytes > max_bytes as u64 {
                 break false;
             }
-            match self.inner.frame().await {
-                None => break true,
-                Some(frame) => {
-                    let frame = frame?;
-                    buffered.bytes += frame.data_ref().map_or(0, |data| data.len() as u64);
-                    buffered.frames.push_back(frame);
-                }
-            }
+            let Some(frame) = self.inner.frame().await.transpose()? else {
+                break true;
+            };
+            buffered.bytes += frame.data_ref().map_or(0, |data| data.len() as u64);
+            buffered.frames.push_back(frame);
         };
         let mut bytes = BytesMut::with_capacity(max_bytes.min(buffered.bytes as usize));
         for data in buffered.frames.iter().filter_map(Frame::data_ref) {
@@ -146,10 +146,7 @@ impl RequestBody {
     }
 
     /// Returns buffered frames first, then those from the client.
-    fn poll_next(
-        &mut self,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> PollFrame<hyper::Error> {
         if let Some(buffered) = &mut self.buffered {
             if let Some(frame) = buffered.frames.pop_front() {
                 buffered.bytes -= frame.data_ref().map_or(0, |data| data.len() as u64);
@@ -158,11 +155,6 @@ impl RequestBody {
             self.buffered = None;
         }
         Pin::new(&mut self.inner).poll_frame(cx)
-    }
-
-    fn is_finished(&self) -> bool {
-        let buffered = self.buffered.as_ref();
-        buffered.is_none_or(|buffered| buffered.frames.is_empty()) && self.inner.is_end_stream()
     }
 
     /// Returns a copy of the body for a mirror. The copy fails if it is read too slowly: it never delays the original.
@@ -188,10 +180,7 @@ impl Body for RequestBody {
     type Data = Bytes;
     type Error = Error;
 
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> PollFrame {
         let this = self.get_mut();
         if let Some((receiver, timeout)) = &mut this.continue_wait {
             let may_read =
@@ -221,7 +210,7 @@ impl Body for RequestBody {
             this.mirrors
                 .retain(|mirror| mirror.try_send(Frame::data(data.clone())).is_ok());
         }
-        if frame.is_none() || this.is_finished() {
+        if frame.is_none() || this.is_end_stream() {
             // An empty frame marks the end, so that a mirror can distinguish a complete body from a truncated one.
             for mirror in this.mirrors.drain(..) {
                 let _too_slow = mirror.try_send(Frame::data(Bytes::new()));
@@ -231,7 +220,8 @@ impl Body for RequestBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.is_finished()
+        let buffered = self.buffered.as_ref();
+        buffered.is_none_or(|buffered| buffered.frames.is_empty()) && self.inner.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
@@ -248,7 +238,7 @@ impl Body for RequestBody {
 impl Drop for RequestBody {
     fn drop(&mut self) {
         // Nothing waits for the client any more, so the timeouts run.
-        if let Some(upload) = self.upload.as_ref().filter(|_| !self.is_finished()) {
+        if let Some(upload) = self.upload.as_ref().filter(|_| !self.is_end_stream()) {
             upload.record_poll(&Poll::Ready(()));
         }
     }
@@ -279,10 +269,7 @@ impl Body for MirrorBody {
     type Data = Bytes;
     type Error = Error;
 
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> PollFrame {
         let this = self.get_mut();
         if this.ended {
             return Poll::Ready(None);

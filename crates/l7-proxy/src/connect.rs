@@ -23,10 +23,11 @@ use crate::destination::Destination;
 use crate::downstream::DownstreamPeer;
 use crate::endpoints::{
     BreakerPermit, ClientTarget, EndpointGuard, EndpointLocation, PickInput, PickedEndpoint,
-    ResolvedEndpoint, UpstreamTransport, client_target,
+    ResolvedEndpoint, UpstreamTransport, client_target, declared,
 };
 use crate::failure::Failure;
 use crate::proxy::Proxy;
+use crate::state::own_workload;
 use crate::upstream::UpstreamStream;
 
 /// Timeout for a TCP connect or a TLS handshake. HBONE tunnels have their own timeouts.
@@ -45,16 +46,8 @@ pub(crate) struct UpstreamConnection {
 }
 
 /// Connects to an endpoint of the destination. After a connect failure, when no data was sent yet, tries another.
+/// `target` applies to destinations whose endpoint the client chooses.
 pub(crate) async fn connect(
-    proxy: &Proxy,
-    downstream: &DownstreamPeer,
-    destination: &Destination,
-) -> Result<UpstreamConnection, Failure> {
-    connect_with_target(proxy, downstream, destination, ClientTarget::default()).await
-}
-
-/// Like [`connect`], for destinations where the client may choose the endpoint.
-pub(crate) async fn connect_with_target(
     proxy: &Proxy,
     downstream: &DownstreamPeer,
     destination: &Destination,
@@ -91,12 +84,8 @@ pub(crate) async fn connect_with_target(
             let endpoints = &proxy.endpoints;
             endpoints.pick(&state, &proxy.local, input, &mut rand::rng())
         };
-        let picked = match (picked, last_failure.take()) {
-            (Ok(picked), _) => picked,
-            // The last connect failure is more informative than "no endpoint left".
-            (Err(_), Some(failure)) => return Err(failure),
-            (Err(error), None) => return Err(error),
-        };
+        // The last connect failure is more informative than "no endpoint left".
+        let picked = picked.map_err(|error| last_failure.take().unwrap_or(error))?;
         let endpoint = picked.endpoint();
         let guard = proxy.endpoints.start_attempt(&dest_state, endpoint.clone());
         let attempt = async {
@@ -153,9 +142,8 @@ pub(crate) async fn resolve(
         && !matches!(resolved.transport, UpstreamTransport::Gateway(_))
     {
         let mesh = &proxy.state.read().mesh;
-        let waypoint_pod = crate::state::own_workload(mesh, &proxy.local)?;
-        resolved =
-            crate::endpoints::declared::resolve(mesh, waypoint_pod, resolved, &mut rand::rng())?;
+        let waypoint_pod = own_workload(mesh, &proxy.local)?;
+        resolved = declared::resolve(mesh, waypoint_pod, resolved, &mut rand::rng())?;
     }
     if let Destination::Routed {
         service,
@@ -182,21 +170,13 @@ pub(crate) async fn connect_endpoint(
         match &resolved.tls {
             None => Ok(stream),
             // Boxed because the future is large and rarely needed.
-            Some(tls) => {
-                Box::pin(originate_tls(
-                    proxy,
-                    tls,
-                    version,
-                    (stream, resolved.address),
-                ))
-                .await
-            }
+            Some(tls) => Box::pin(originate_tls(proxy, tls, version, stream, resolved)).await,
         }
     };
     match settings.connect_timeout {
         // Each step has its own timeout.
         None => connecting.await,
-        Some(_) => with_connect_timeout(settings, resolved.address, connecting).await?,
+        Some(limit) => within(limit, resolved.address, connecting).await?,
     }
 }
 
@@ -205,16 +185,12 @@ pub(crate) fn connect_timeout(settings: &ConnectionSettings) -> Duration {
     settings.connect_timeout.unwrap_or(CONNECT_TIMEOUT)
 }
 
-/// Awaits a future within the connect timeout.
-///
-/// # Errors
-/// The timeout expired.
-pub(crate) async fn with_connect_timeout<T>(
-    settings: &ConnectionSettings,
+/// Awaits a step of connecting to `to`, for at most `limit`.
+pub(crate) async fn within<T>(
+    limit: Duration,
     to: SocketAddr,
     future: impl Future<Output = T>,
 ) -> Result<T, Failure> {
-    let limit = connect_timeout(settings);
     let result = timeout(limit, future).await;
     result.map_err(|_| Failure::ConnectTimeout { to, limit })
 }
@@ -223,16 +199,13 @@ async fn originate_tls(
     proxy: &Proxy,
     tls: &TlsSettings,
     version: Option<HttpVersion>,
-    (stream, to): (UpstreamStream, SocketAddr),
+    stream: UpstreamStream,
+    resolved: &ResolvedEndpoint,
 ) -> Result<UpstreamStream, Failure> {
-    let namespace = &proxy.local.namespace;
+    let (namespace, to) = (&proxy.local.namespace, resolved.address);
     let handshake = proxy.tls.handshake(tls, namespace, version, (stream, to));
-    let result = timeout(CONNECT_TIMEOUT, handshake).await;
-    let result = result.map_err(|_| Failure::ConnectTimeout {
-        to,
-        limit: CONNECT_TIMEOUT,
-    })?;
-    Ok(UpstreamStream::Tls(Box::new(result?)))
+    let stream = within(CONNECT_TIMEOUT, to, handshake).await??;
+    Ok(UpstreamStream::Tls(Box::new(stream)))
 }
 
 async fn open_transport(
@@ -246,16 +219,13 @@ async fn open_transport(
         .dial_guard
         .check(to.ip(), &proxy.local, &proxy.state.read().mesh);
     checked.map_err(|reason| Failure::ForbiddenAddress { to, reason })?;
+    let pool = &proxy.worker(downstream.worker).tunnels;
     match &resolved.transport {
-        UpstreamTransport::Plain => match timeout(CONNECT_TIMEOUT, dial(to)).await {
-            Ok(Ok(socket)) => Ok(UpstreamStream::Plain(socket)),
-            Ok(Err(error)) => Err(Failure::Connect {
+        UpstreamTransport::Plain => match within(CONNECT_TIMEOUT, to, dial(to)).await? {
+            Ok(socket) => Ok(UpstreamStream::Plain(socket)),
+            Err(error) => Err(Failure::Connect {
                 to,
                 error: Arc::new(error),
-            }),
-            Err(_) => Err(Failure::ConnectTimeout {
-                to,
-                limit: CONNECT_TIMEOUT,
             }),
         },
         UpstreamTransport::Tunnel { expected, caller } => {
@@ -265,7 +235,6 @@ async fn open_transport(
                 caller: caller.clone(),
                 ..connect_request(downstream, destination, Authority::from(to))
             };
-            let pool = proxy.worker(downstream.worker).tunnels();
             let opened = pool.open(&key, &DirectDialer, request).await;
             let (stream, _peer) = opened.map_err(Failure::Tunnel)?;
             Ok(UpstreamStream::Tunnel(stream))
@@ -282,7 +251,6 @@ async fn open_transport(
                 },
                 outer_request: to_gateway,
             };
-            let pool = proxy.worker(downstream.worker).tunnels();
             let opened = Box::pin(pool.open_via_gateway(&key, &DirectDialer, target)).await;
             let (stream, _peer) = opened.map_err(Failure::Tunnel)?;
             Ok(UpstreamStream::Tunnel(stream))
@@ -304,18 +272,14 @@ fn connect_request(
     destination: &Destination,
     authority: Authority,
 ) -> ConnectRequest {
+    let (propagated, service) = (&downstream.propagated, destination.service());
     ConnectRequest {
-        baggage: downstream.propagated.baggage.clone(),
+        baggage: propagated.baggage.clone(),
         forwarded: Some(Forwarded {
-            source: downstream
-                .propagated
-                .forwarded_for
-                .or(Some(downstream.addr)),
-            host: destination
-                .service()
-                .map(|service| service.hostname.to_string()),
+            source: propagated.forwarded_for.or(Some(downstream.addr)),
+            host: service.map(|service| service.hostname.to_string()),
         }),
-        traceparent: downstream.propagated.traceparent,
+        traceparent: propagated.traceparent,
         ..ConnectRequest::new(authority)
     }
 }

@@ -110,13 +110,8 @@ async fn detect_and_serve<T: Transport>(
             let peeked = PeekedBytes { near, far };
             match tcp::authorize(&downstream) {
                 Ok(decision) => {
-                    Box::pin(tcp::relay::<T>(
-                        &downstream,
-                        client,
-                        peeked,
-                        (*upstream, decision),
-                    ))
-                    .await;
+                    let relay = tcp::relay::<T>(&downstream, client, peeked, (*upstream, decision));
+                    Box::pin(relay).await;
                 }
                 Err(failure) => {
                     T::reset(&mut client);
@@ -148,13 +143,8 @@ async fn sniff(
             sleep(SPECULATIVE_CONNECT_DELAY).await;
         }
         let (proxy, peer) = (&downstream.proxy, &downstream.peer);
-        connect::connect_with_target(
-            proxy,
-            peer,
-            &downstream.destination,
-            downstream.requested(None),
-        )
-        .await
+        let target = downstream.requested(None);
+        connect::connect(proxy, peer, &downstream.destination, target).await
     };
     let mut connecting = pin!(connecting);
     let stop = downstream.tracked.stop();
@@ -182,7 +172,7 @@ async fn sniff(
             read = client.read_buf(near), if needs_more => match read {
                 Ok(0) => is_complete = true,
                 Ok(_) => {}
-                Err(error) => return Detection::Failed(Failure::ClientGone(error.to_string().into())),
+                Err(error) => return Detection::Failed(Failure::client_gone(error)),
             },
             () = sleep(GREETING_TIMEOUT), if may_be_greeting => is_complete = true,
             connected = &mut connecting, if upstream.is_none() => match connected {
@@ -193,7 +183,7 @@ async fn sniff(
                 // If this read was EOF, the relay reads it again.
                 (Ok(_), Some(upstream)) => return Detection::Opaque(upstream),
                 (Ok(_), None) => {}
-                (Err(error), _) => return Detection::Failed(Failure::UpstreamReset(error.to_string().into())),
+                (Err(error), _) => return Detection::Failed(Failure::upstream_reset(error)),
             },
         }
     }

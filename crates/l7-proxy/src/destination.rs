@@ -56,18 +56,15 @@ impl Destination {
         client_namespace: &str,
     ) -> Result<Self, UnservedError> {
         let pod = own_workload(&xds.mesh, local)?;
-        xds.settings
-            .as_ref()
-            .ok_or(UnservedError::SettingsMissing)?;
+        if xds.settings.is_none() {
+            return Err(UnservedError::SettingsMissing);
+        }
         let owner = match authority {
-            Authority::Addr(address) => xds
-                .mesh
-                .find(
-                    &local.network,
-                    address.ip().to_canonical(),
-                    Some(client_namespace),
-                )
-                .ok_or(UnservedError::UnknownAddress(*address))?,
+            Authority::Addr(address) => {
+                let ip = address.ip().to_canonical();
+                let owner = xds.mesh.find(&local.network, ip, Some(client_namespace));
+                owner.ok_or(UnservedError::UnknownAddress(*address))?
+            }
             Authority::Host(host, _) => resolve_host(&xds.mesh, pod, host, client_namespace)?,
         };
         let not_bound = |destination: String| UnservedError::NotBound {

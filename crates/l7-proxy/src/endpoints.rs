@@ -112,24 +112,9 @@ impl Endpoints {
         input: PickInput<'_>,
         rng: &mut impl Rng,
     ) -> Result<PickedEndpoint, Failure> {
-        let picked = self.pick_endpoint(state, local, input, rng)?;
-        Ok(match input.caller {
-            Some(client) => picked.with_caller(client, state, local),
-            None => picked,
-        })
-    }
-
-    fn pick_endpoint(
-        &self,
-        state: &XdsState,
-        local: &LocalInfo,
-        input: PickInput<'_>,
-        rng: &mut impl Rng,
-    ) -> Result<PickedEndpoint, Failure> {
-        let tried = input.tried;
-        match input.destination {
+        let picked = match input.destination {
             Destination::Workload { workload, address } => {
-                if !tried.is_empty() {
+                if !input.tried.is_empty() {
                     return Err(Failure::NoEndpoint {
                         name: format!("workload {}", workload.uid).into(),
                         reason: mesh::NoEndpoint::AllTried,
@@ -137,13 +122,17 @@ impl Endpoints {
                 }
                 // Use the latest version, because the workload may have joined the mesh since.
                 let workload = state.mesh.workload(&workload.uid).unwrap_or(workload);
-                transport::workload_endpoint(local, workload, *address)
+                transport::workload_endpoint(local, workload, *address)?
             }
             Destination::Service { service, port, .. }
             | Destination::Routed { service, port, .. } => {
-                self.pick_for_service(state, local, (service, *port), input, rng)
+                self.pick_for_service(state, local, (service, *port), input, rng)?
             }
-        }
+        };
+        Ok(match input.caller {
+            Some(client) => picked.with_caller(client, state, local),
+            None => picked,
+        })
     }
 
     fn pick_for_service(
@@ -160,10 +149,7 @@ impl Endpoints {
         let pod = own_workload(&state.mesh, local)?;
         if client_target::is_passthrough(&state.mesh, service) {
             if !input.tried.is_empty() {
-                return Err(Failure::NoEndpoint {
-                    name: format!("service {}", service.key()).into(),
-                    reason: mesh::NoEndpoint::AllTried,
-                });
+                return Err(Failure::no_endpoint(service, mesh::NoEndpoint::AllTried));
             }
             let picked = input.requested.original_destination(local, service, port)?;
             return with_tls(picked, service, input.policy);
@@ -187,10 +173,7 @@ impl Endpoints {
         let upstream = input
             .dest_state
             .pick(&state.mesh, &source, service_input, context, rng);
-        let upstream = upstream.map_err(|reason| Failure::NoEndpoint {
-            name: format!("service {}", service.key()).into(),
-            reason,
-        })?;
+        let upstream = upstream.map_err(|reason| Failure::no_endpoint(service, reason))?;
         let resolver = TransportResolver {
             state,
             local,
@@ -269,11 +252,8 @@ impl Endpoints {
         };
         let health = self.health.read();
         let failing = health.ejected(now).map(|(endpoint, failing)| {
-            entry(
-                endpoint,
-                "fails to connect",
-                failing.until.duration_since(now),
-            )
+            let remaining = failing.until.duration_since(now);
+            entry(endpoint, "fails to connect", remaining)
         });
         let destinations = self.destinations.read();
         let outliers = destinations

@@ -3,6 +3,7 @@
 //!
 //! The exhaustive matches below are the only mapping from failures to flags and statuses.
 
+use std::fmt::Display;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use hbone::{OpenError, TunnelError};
 use http::StatusCode;
 use l7_rules::authz::jwt::JwtError;
 use l7_rules::traffic::circuit_breaker::Overflow;
-use mesh::NoEndpoint;
+use mesh::{NoEndpoint, Service};
 
 use crate::dial_guard::ForbiddenAddress;
 use crate::state::UnservedError;
@@ -29,7 +30,6 @@ pub enum Failure {
     /// The ext_authz server of a CUSTOM policy did not allow the request.
     #[error("{0}")]
     ExtAuthzDenied(Arc<str>),
-    /// The request has an invalid JWT.
     #[error("{0}")]
     Jwt(JwtError),
     /// The connection was allowed when it opened, but is denied now.
@@ -45,7 +45,6 @@ pub enum Failure {
     Revoked(Arc<str>),
     #[error("protocol error on the client's tunnel: {0}")]
     ClientProtocol(TunnelError),
-    /// The client sent invalid HTTP.
     #[error("invalid HTTP from the client: {0}")]
     ClientHttp(Arc<str>),
     /// The client sent no valid TLS ClientHello.
@@ -85,7 +84,6 @@ pub enum Failure {
         server: Arc<str>,
         reason: Arc<str>,
     },
-    /// The TLS origination settings are unusable.
     #[error("cannot originate TLS to {server}: {reason}")]
     TlsSettings { server: Arc<str>, reason: Arc<str> },
     /// The route's rate limit is exceeded.
@@ -107,7 +105,6 @@ pub enum Failure {
     /// An established upstream connection failed.
     #[error("connection broke: {0}")]
     UpstreamReset(Arc<str>),
-    /// The client closed or reset its connection.
     #[error("client disconnected: {0}")]
     ClientGone(Arc<str>),
     /// The waypoint is shutting down.
@@ -183,6 +180,19 @@ impl Flag {
 }
 
 impl Failure {
+    pub fn client_gone(error: impl Display) -> Self {
+        Self::ClientGone(error.to_string().into())
+    }
+
+    pub(crate) fn upstream_reset(error: impl Display) -> Self {
+        Self::UpstreamReset(error.to_string().into())
+    }
+
+    pub(crate) fn no_endpoint(service: &Service, reason: NoEndpoint) -> Self {
+        let name = format!("service {}", service.key()).into();
+        Self::NoEndpoint { name, reason }
+    }
+
     pub fn flag(&self) -> Flag {
         match self {
             Self::Unserved(_) => Flag::NoRoute,

@@ -53,9 +53,8 @@ pub(crate) async fn serve(
 ) {
     let mut prefix = BytesMut::new();
     let version = loop {
-        match detect::http_version(&prefix) {
-            DetectedProtocol::Http(version) => break version,
-            DetectedProtocol::Undetermined | DetectedProtocol::Other => {}
+        if let DetectedProtocol::Http(version) = detect::http_version(&prefix) {
+            break version;
         }
         let Some((more, stream)) = read_when_idle(&downstream, client).await else {
             return;
@@ -161,12 +160,7 @@ async fn serve_until_idle<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     let slot = ReturnSlot::default();
     let limits = downstream.proxy.limits.headers;
     let inspector = Some(Http1Inspector::new(&state, limits.bytes as usize));
-    let client = TokioIo::new(RewindStream::new(
-        prefix,
-        client,
-        inspector,
-        Arc::clone(&slot),
-    ));
+    let client = RewindStream::new(prefix, client, inspector, Arc::clone(&slot));
     let service_downstream = Arc::clone(downstream);
     let service_state = Arc::clone(&state);
     let service = service_fn(move |request| {
@@ -194,7 +188,7 @@ async fn serve_until_idle<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         let connection = http1::Builder::new()
             .max_buf_size(limits.bytes as usize)
             .max_headers(limits.count)
-            .serve_connection(client, service)
+            .serve_connection(TokioIo::new(client), service)
             .with_upgrades();
         let mut connection = pin!(connection);
         tokio::select! {
@@ -251,12 +245,7 @@ async fn serve_http2(
     prefix: Bytes,
     client: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) -> hyper::Result<()> {
-    let client = TokioIo::new(RewindStream::new(
-        prefix,
-        client,
-        None,
-        ReturnSlot::default(),
-    ));
+    let client = RewindStream::new(prefix, client, None, ReturnSlot::default());
     let service_downstream = Arc::clone(downstream);
     // HTTP/2 framing is unambiguous.
     let service = service_fn(move |request| {
@@ -277,7 +266,7 @@ async fn serve_http2(
         .max_header_list_size(limits.headers.bytes)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
-        .serve_connection(client, service);
+        .serve_connection(TokioIo::new(client), service);
     let mut connection = pin!(connection);
     tokio::select! {
         result = connection.as_mut() => result,

@@ -15,7 +15,6 @@ pub enum ConnectionSecurity {
 pub struct MetricLabels {
     pub source: WorkloadLabels,
     pub destination: WorkloadLabels,
-    /// The destination service.
     pub service: Option<ServiceName>,
     pub security: ConnectionSecurity,
 }

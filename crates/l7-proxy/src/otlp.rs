@@ -21,6 +21,7 @@ use crate::connect;
 use crate::connect::UpstreamConnection;
 use crate::destination::Destination;
 use crate::downstream::{DownstreamPeer, PropagatedMetadata};
+use crate::endpoints::ClientTarget;
 use crate::failure::Failure;
 use crate::local::LocalInfo;
 use crate::proxy::Proxy;
@@ -28,11 +29,9 @@ use crate::state::UnservedError;
 
 /// Exports queued items until the waypoint is dropped. Run it once, on `worker`.
 pub fn run(proxy: &Arc<Proxy>, worker: WorkerId) -> impl Future<Output = ()> + use<> {
-    let exporters = proxy.recorder.exporters();
-    let (spans, records) = (
-        exporters.spans.take_dispatcher(),
-        exporters.records.take_dispatcher(),
-    );
+    let exporters = &proxy.recorder.exporters;
+    let spans = exporters.spans.take_dispatcher();
+    let records = exporters.records.take_dispatcher();
     let resource = local_resource(&proxy.local);
     // A weak reference, so that dropping the waypoint ends this task.
     let proxy = Arc::downgrade(proxy);
@@ -89,7 +88,7 @@ async fn connect(
         propagated: PropagatedMetadata::default(),
         source: WorkloadLabels::default(),
     };
-    connect::connect(proxy, &downstream, &destination).await
+    connect::connect(proxy, &downstream, &destination, ClientTarget::default()).await
 }
 
 /// A collector connection, with the guards that must live as long as it does.

@@ -12,7 +12,7 @@ pub(crate) mod tracker;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 
-use http::{HeaderMap, HeaderName, request};
+use http::{HeaderName, request};
 use l7_rules::authz::jwt::{JwtError, JwtRule, VerifiedJwt};
 use l7_rules::authz::rbac::{
     AccessContext, CustomMatch, Decision, Policy, RequestAttrs, ServerName,
@@ -21,9 +21,7 @@ use l7_rules::authz::{jwt, rbac};
 use l7_rules::route;
 use l7_rules::settings::{Settings, TrafficKind};
 use l7_rules::telemetry::Telemetry;
-use mesh::{
-    Connection, Decision as L4Decision, DenyReason, NamespacedHostname, PolicySet, Store, Workload,
-};
+use mesh::{Connection, Decision as L4Decision, DenyReason, NamespacedHostname, PolicySet};
 use spiffe::SpiffeId;
 
 use crate::policy::cross_namespace::CrossNamespaceTcpRoute;
@@ -47,11 +45,6 @@ pub struct ConnectionAttrs {
     pub routed: OnceLock<Box<CrossNamespaceTcpRoute>>,
 }
 
-/// The L4 policies attached to the waypoint's own pod, including references to policies not received yet.
-pub fn policies(mesh: &Store, pod: &Workload) -> PolicySet {
-    mesh.policies_referenced_by(pod)
-}
-
 /// The result of the L4 check of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConnectionVerdict {
@@ -61,17 +54,15 @@ pub enum ConnectionVerdict {
     Denied(Arc<str>),
 }
 
+/// Checks a connection against the L4 policies of the waypoint's own pod.
 pub fn decide(policies: &PolicySet, conn: &ConnectionAttrs) -> ConnectionVerdict {
-    let decision = mesh::authorize(
-        policies,
-        &Connection {
-            source_ip: conn.source_ip,
-            identity: conn.identity.as_ref(),
-            caller: None,
-            destination: conn.destination,
-        },
-    );
-    match decision {
+    let connection = Connection {
+        source_ip: conn.source_ip,
+        identity: conn.identity.as_ref(),
+        caller: None,
+        destination: conn.destination,
+    };
+    match mesh::authorize(policies, &connection) {
         L4Decision::Allow { .. } => ConnectionVerdict::Allowed,
         L4Decision::Deny { reason } => {
             let message = reason.to_string().into();
@@ -102,12 +93,9 @@ impl EffectivePolicies {
         snapshot: &XdsState,
         service: Option<&NamespacedHostname>,
     ) -> Result<Self, UnservedError> {
-        let settings = snapshot
-            .settings
-            .clone()
-            .ok_or(UnservedError::SettingsMissing)?;
+        let settings = snapshot.settings.clone();
         Ok(Self {
-            settings,
+            settings: settings.ok_or(UnservedError::SettingsMissing)?,
             service: service.map(|key| snapshot.service(key)).transpose()?,
             is_served: true,
         })
@@ -165,10 +153,8 @@ impl EffectivePolicies {
 
     /// The service's telemetry configuration, or else the waypoint's.
     pub fn telemetry(&self) -> Option<&Arc<Telemetry>> {
-        let per_service = self
-            .service
-            .as_ref()
-            .and_then(|service| service.telemetry.as_ref());
+        let service = self.service.as_ref();
+        let per_service = service.and_then(|service| service.telemetry.as_ref());
         per_service.or(self.settings.telemetry.as_ref())
     }
 
@@ -213,8 +199,9 @@ impl EffectivePolicies {
         request: RequestAttrs<'r>,
     ) -> AccessContext<'r> {
         let connection = self.tcp_context(conn);
+        let hops = self.settings.hops_trusted_from(conn.identity.as_ref());
         AccessContext {
-            remote_ip: self.remote_ip(conn, request.headers),
+            remote_ip: rbac::remote_ip(conn.source_ip, request.headers, hops),
             request: Some(request),
             server_name: match connection.server_name {
                 ServerName::NotInspected => ServerName::Absent,
@@ -240,11 +227,6 @@ impl EffectivePolicies {
             },
             request: None,
         }
-    }
-
-    fn remote_ip(&self, conn: &ConnectionAttrs, headers: &HeaderMap) -> IpAddr {
-        let hops = self.settings.hops_trusted_from(conn.identity.as_ref());
-        rbac::remote_ip(conn.source_ip, headers, hops)
     }
 
     /// The matching CUSTOM rules, whose authorizers must be called first.

@@ -65,9 +65,9 @@ pub struct Proxy {
 }
 
 /// The connection pools of one worker.
-pub struct WorkerPools {
-    tunnels: Pool,
-    http: HttpPool,
+pub(crate) struct WorkerPools {
+    pub tunnels: Pool,
+    pub http: HttpPool,
 }
 
 /// The arguments of [`Proxy::new`].
@@ -127,24 +127,19 @@ impl Proxy {
         let Ok(pod) = own_workload(&xds.mesh, &self.local) else {
             return 0;
         };
-        let policies = policy::policies(&xds.mesh, pod);
+        let policies = xds.mesh.policies_referenced_by(pod);
         self.connections.reauthorize(|attrs, kind| {
             let verdict = policy::decide(&policies, attrs);
             if verdict != ConnectionVerdict::Allowed || kind == TrafficKind::Http {
                 return verdict;
             }
-            match EffectivePolicies::lookup(&xds, attrs.service.as_ref()) {
-                Ok(effective) => effective
-                    .authorize_tcp(attrs)
-                    .and_then(|_| {
-                        attrs
-                            .routed
-                            .get()
-                            .map_or(Ok(()), |routed| routed.check(&xds, attrs))
-                    })
-                    .map_or_else(ConnectionVerdict::Denied, |()| ConnectionVerdict::Allowed),
-                Err(error) => ConnectionVerdict::Missing(error.to_string().into()),
-            }
+            let effective = match EffectivePolicies::lookup(&xds, attrs.service.as_ref()) {
+                Ok(effective) => effective,
+                Err(error) => return ConnectionVerdict::Missing(error.to_string().into()),
+            };
+            let denial = effective.authorize_tcp(attrs).err();
+            let denial = denial.or_else(|| attrs.routed.get()?.check(&xds, attrs).err());
+            denial.map_or(ConnectionVerdict::Allowed, ConnectionVerdict::Denied)
         })
     }
 
@@ -189,7 +184,7 @@ impl Proxy {
         }
     }
 
-    pub fn worker(&self, worker: WorkerId) -> &WorkerPools {
+    pub(crate) fn worker(&self, worker: WorkerId) -> &WorkerPools {
         &self.per_worker[worker.index()]
     }
 
@@ -200,15 +195,5 @@ impl Proxy {
             pools().map(Pool::tunnels).sum(),
             pools().map(Pool::streams).sum(),
         )
-    }
-}
-
-impl WorkerPools {
-    pub fn tunnels(&self) -> &Pool {
-        &self.tunnels
-    }
-
-    pub fn http(&self) -> &HttpPool {
-        &self.http
     }
 }

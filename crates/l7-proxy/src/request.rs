@@ -63,23 +63,11 @@ pub(crate) async fn respond(
     framing: FramingResult,
 ) -> Result<Response<ResponseBody>, Infallible> {
     let (head, body) = request.into_parts();
-    let DownstreamConnection {
-        proxy,
-        peer,
-        destination,
-        ..
-    } = &*downstream;
-    let service = destination.service();
-    let record = RequestRecord::begin(
-        &proxy.recorder,
-        peer.worker,
-        peer.connection_info(),
-        (
-            peer.source.clone(),
-            service.map(|service| service.as_ref().into()),
-        ),
-        &head,
-    );
+    let (proxy, peer) = (&downstream.proxy, &downstream.peer);
+    let service = downstream.destination.service();
+    let service = service.map(|service| service.as_ref().into());
+    let (conn, labels) = (peer.connection_info(), (peer.source.clone(), service));
+    let record = RequestRecord::begin(&proxy.recorder, peer.worker, conn, labels, &head);
     // Boxed: hyper keeps this future for each request while it waits for the endpoint.
     let mut ctx = Box::new(RequestContext {
         downstream: &downstream,
@@ -94,12 +82,8 @@ pub(crate) async fn respond(
             let record = ctx.record;
             FILTERS.on_response(&ctx.filters, response.headers_mut());
             ctx.extra_headers.apply(response.headers_mut());
-            Ok(response.map(|body| {
-                let UpstreamState {
-                    lease, deadline, ..
-                } = upstream;
-                ResponseBody::new(body, record, lease, deadline)
-            }))
+            let (lease, deadline) = (upstream.lease, upstream.deadline);
+            Ok(response.map(|body| ResponseBody::new(body, record, lease, deadline)))
         }
         Ok(Forwarded::Upgraded(response, upgraded)) => {
             let handshakes = ctx.handshakes.take().unwrap_or_default();
@@ -395,10 +379,8 @@ impl RequestContext<'_> {
                 let mut headers = HeaderMap::new();
                 headers.insert(header::LOCATION, location);
                 edits.apply(&mut headers);
-                (
-                    Some(rule),
-                    LocalReply::success(status, headers, "redirected"),
-                )
+                let reply = LocalReply::success(status, headers, "redirected");
+                (Some(rule), reply)
             }
             LocalAction::Preflight {
                 status,

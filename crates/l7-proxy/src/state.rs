@@ -133,9 +133,8 @@ impl SharedState {
                 Ok(value) => return Ok(value),
                 Err(error) => error,
             };
-            match timeout_at(deadline, changes.changed()).await {
-                Ok(Ok(())) => {}
-                Ok(Err(_)) | Err(_) => return Err(error),
+            if !matches!(timeout_at(deadline, changes.changed()).await, Ok(Ok(()))) {
+                return Err(error);
             }
         }
     }

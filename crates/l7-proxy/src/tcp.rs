@@ -64,13 +64,8 @@ pub(crate) async fn serve<T: Transport>(downstream: &DownstreamConnection, mut i
     };
     match incoming.accept() {
         Ok(client) => {
-            relay::<T>(
-                downstream,
-                client,
-                PeekedBytes::default(),
-                (upstream, decision),
-            )
-            .await
+            let peeked = PeekedBytes::default();
+            relay::<T>(downstream, client, peeked, (upstream, decision)).await;
         }
         Err(failure) => downstream.record_rejection(&failure),
     }
@@ -137,18 +132,14 @@ async fn serve_with_sni<T: Transport>(
             let message = format!("no ClientHello within {CLIENT_HELLO_TIMEOUT:?}");
             Err(Failure::ClientTls(message.into()))
         })?;
+        let server_name = &downstream.tracked.attrs().server_name;
         // If the listener terminated TLS, its SNI stays.
-        let _ok = downstream
-            .tracked
-            .attrs()
-            .server_name
-            .set(hello.server_name);
+        let _ok = server_name.set(hello.server_name);
         let decision = match decision {
             Some(decision) => decision,
             None => authorize(downstream)?,
         };
-        let name = downstream.tracked.attrs().server_name.get();
-        let name = name.and_then(Option::as_deref);
+        let name = server_name.get().and_then(Option::as_deref);
         let upstream = connect(downstream, name).await?;
         Ok((upstream, decision))
     };
@@ -180,12 +171,7 @@ pub(crate) fn denial(downstream: &DownstreamConnection) -> Option<Failure> {
 
 /// Marks the connection as opaque TCP and authorizes it. Returns the decision's access log fields.
 pub(crate) fn authorize(downstream: &DownstreamConnection) -> Result<DecisionLog, Failure> {
-    let DownstreamConnection {
-        proxy,
-        peer,
-        tracked,
-        ..
-    } = downstream;
+    let (proxy, peer, tracked) = (&downstream.proxy, &downstream.peer, &downstream.tracked);
     let record = |decision| proxy.recorder.record_decision(peer.worker, &decision);
     tracked.mark_opaque();
     let attrs = tracked.attrs();
@@ -211,24 +197,21 @@ async fn read_client_hello(
     buf: &mut BytesMut,
 ) -> Result<ClientHelloInfo, Failure> {
     let mut parser = SniParser::default();
-    let tls_error = |message: String| Failure::ClientTls(message.into());
+    let tls_error = |message: &str| Failure::ClientTls(message.into());
     while buf.len() < sni::MAX_CLIENT_HELLO_BYTES {
         let before = buf.len();
         let read = client.read_buf(buf).await;
-        match read.map_err(|error| Failure::ClientGone(error.to_string().into()))? {
-            0 => {
-                return Err(tls_error(
-                    "connection closed before the ClientHello was complete".to_owned(),
-                ));
-            }
-            _ => match parser.feed(&buf[before..]) {
-                Ok(Some(hello)) => return Ok(hello),
-                Ok(None) => {}
-                Err(error) => return Err(tls_error(error.to_string())),
-            },
+        if read.map_err(Failure::client_gone)? == 0 {
+            return Err(tls_error(
+                "connection closed before the ClientHello was complete",
+            ));
+        }
+        let hello = parser.feed(&buf[before..]);
+        if let Some(hello) = hello.map_err(|error| tls_error(&error.to_string()))? {
+            return Ok(hello);
         }
     }
-    Err(tls_error("the ClientHello is too large".to_owned()))
+    Err(tls_error("the ClientHello is too large"))
 }
 
 /// Connects to the backend of the route that applies to this client, or else to the original destination.
@@ -236,26 +219,19 @@ async fn connect(
     downstream: &DownstreamConnection,
     server_name: Option<&str>,
 ) -> Result<UpstreamConnection, Failure> {
-    let DownstreamConnection {
-        proxy,
-        peer,
-        destination: original,
-        tracked,
-        ..
-    } = downstream;
-    let client_namespace = peer.namespace();
+    let (proxy, peer, original) = (&downstream.proxy, &downstream.peer, &downstream.destination);
     let requested = downstream.requested(server_name);
-    let (selected, namespace) = match original
+    let table = original
         .port()
-        .and_then(|port| port.table(client_namespace))
-    {
+        .and_then(|port| port.table(peer.namespace()));
+    let (selected, namespace) = match table {
         Some(Table::Tcp(table)) => (table.select(&mut rand::rng()), Some(table.namespace())),
         Some(Table::Tls(table)) => (
             table.select(server_name, &mut rand::rng()),
             table.namespace(server_name),
         ),
         Some(Table::Http(_)) | None => {
-            return connect::connect_with_target(proxy, peer, original, requested).await;
+            return connect::connect(proxy, peer, original, requested).await;
         }
     };
     let to = selected.map_err(|reason| Failure::Routing {
@@ -264,7 +240,7 @@ async fn connect(
     })?;
     let is_cross_namespace = namespace
         .is_none_or(|namespace| downstream.is_cross_namespace(namespace, std::iter::once(to)));
-    let attrs = tracked.attrs();
+    let attrs = downstream.tracked.attrs();
     let destination = {
         let xds = proxy.state.read();
         let service = xds.mesh.service(&to.namespace, &to.hostname);
@@ -286,7 +262,7 @@ async fn connect(
             caller,
         }
     };
-    let upstream = connect::connect_with_target(proxy, peer, &destination, requested).await?;
+    let upstream = connect::connect(proxy, peer, &destination, requested).await?;
     if is_cross_namespace {
         let routed = attrs.routed.get_or_init(|| {
             Box::new(CrossNamespaceTcpRoute {
@@ -309,13 +285,7 @@ pub(crate) async fn relay<T: Transport>(
     peeked: PeekedBytes,
     (upstream, decision): (UpstreamConnection, DecisionLog),
 ) {
-    let DownstreamConnection {
-        proxy,
-        peer,
-        destination,
-        tracked,
-        ..
-    } = downstream;
+    let (proxy, peer, tracked) = (&downstream.proxy, &downstream.peer, &downstream.tracked);
     let UpstreamConnection {
         stream,
         endpoint,
@@ -324,7 +294,7 @@ pub(crate) async fn relay<T: Transport>(
     } = upstream;
     let open = move |near| -> TcpRecord {
         let (peer_labels, security) = endpoint.peer_labels();
-        let service = destination.service();
+        let service = downstream.destination.service();
         let labels = MetricLabels {
             source: peer.source.clone(),
             destination: peer_labels,
@@ -343,7 +313,7 @@ pub(crate) async fn relay<T: Transport>(
                 .and_then(|policies| policies.telemetry().cloned()),
         };
         let mut record = proxy.recorder.open(peer.worker, params);
-        record.set_decision(decision);
+        record.decision = decision;
         record
     };
     match stream {
@@ -383,11 +353,11 @@ async fn relay_plain<T: Transport>(
 ) -> Result<RelayOutcome, Failure> {
     if !peeked.near.is_empty() {
         let written = socket.write_all(&peeked.near).await;
-        written.map_err(|error| Failure::UpstreamReset(error.to_string().into()))?;
+        written.map_err(Failure::upstream_reset)?;
     }
     if !peeked.far.is_empty() {
         let written = client.write_all(&peeked.far).await;
-        written.map_err(|error| Failure::ClientGone(error.to_string().into()))?;
+        written.map_err(Failure::client_gone)?;
     }
     let meter = record.meter();
     meter.add_forwarded(peeked.far.len(), peeked.near.len());
@@ -403,10 +373,8 @@ fn result_of(end: RelayEnd, near: NearSide) -> Result<(), Failure> {
             Err(Failure::ClientGone("connection reset".into()))
         }
         RelayEnd::Reset { .. } => Err(Failure::UpstreamReset("reset by the endpoint".into())),
-        RelayEnd::Failed { side, error } if is_client(side) => {
-            Err(Failure::ClientGone(error.to_string().into()))
-        }
-        RelayEnd::Failed { error, .. } => Err(Failure::UpstreamReset(error.to_string().into())),
+        RelayEnd::Failed { side, error } if is_client(side) => Err(Failure::client_gone(error)),
+        RelayEnd::Failed { error, .. } => Err(Failure::upstream_reset(error)),
         RelayEnd::Stopped { reason } => Err(Failure::PolicyChanged(reason)),
         RelayEnd::Revoked { reason } => Err(Failure::Revoked(reason)),
     }

@@ -76,7 +76,7 @@ pub struct Recorder {
     decisions: DecisionMetrics,
     recent_failures: RecentFailures<FailureEntry>,
     taps: RequestTaps,
-    exporters: Exporters,
+    pub(crate) exporters: Exporters,
 }
 
 /// The `result` label of an ext_authz check.
@@ -167,7 +167,7 @@ pub struct TcpRecord {
     telemetry: Option<Arc<Telemetry>>,
     near: NearSide,
     meter: Arc<Meter>,
-    decision: DecisionLog,
+    pub(crate) decision: DecisionLog,
     opened_at: Instant,
     closed: bool,
 }
@@ -193,12 +193,6 @@ impl Recorder {
         })
     }
 
-    /// The OTLP exporters.
-    pub(crate) fn exporters(&self) -> &Exporters {
-        &self.exporters
-    }
-
-    /// The open request taps.
     pub fn taps(&self) -> &RequestTaps {
         &self.taps
     }
@@ -220,29 +214,19 @@ impl Recorder {
         self.decisions.evict_unused();
     }
 
-    pub fn requests(&self) -> &RequestMetrics {
-        &self.requests
-    }
-
     /// Opens the record of a connection that has reached its endpoint.
     pub fn open(self: &Arc<Self>, worker: WorkerId, params: TcpRecordParams) -> TcpRecord {
         let overrides = params.metric_overrides();
-        let TcpRecordParams {
-            conn,
-            upstream,
-            labels,
-            near,
-            telemetry,
-        } = params;
+        let (labels, near) = (params.labels, params.near);
         let key = TcpMetricKey { labels, overrides };
         let counters = self.counters(worker, &key);
         counters.opened.increment(1);
         TcpRecord {
             recorder: Arc::clone(self),
-            conn,
-            upstream,
+            conn: params.conn,
+            upstream: params.upstream,
             key,
-            telemetry,
+            telemetry: params.telemetry,
             near,
             meter: counters.meter(near),
             decision: DecisionLog::default(),
@@ -366,11 +350,6 @@ impl TcpRecord {
     /// The byte meter for the relay, oriented by the record's [`NearSide`].
     pub fn meter(&self) -> &Arc<Meter> {
         &self.meter
-    }
-
-    /// Records the authorization decision.
-    pub(crate) fn set_decision(&mut self, decision: DecisionLog) {
-        self.decision = decision;
     }
 
     pub fn close(mut self, result: Result<(), Failure>) {

@@ -41,16 +41,12 @@ const MAX_RESULT_LEN: usize = 16 * 1024;
 /// Why a regex is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PatternError {
-    /// The expression exceeds the length limit.
     #[error("it has {0} bytes, more than {MAX_REGEX_LEN}")]
     TooLong(usize),
-    /// The compiled expression exceeds the size limit.
     #[error("it takes more than {MAX_COMPILED_SIZE} bytes when compiled")]
     TooLarge,
-    /// The namespace's regex memory budget for this service is exhausted.
     #[error("the regular expressions of one namespace for one service may take {} MiB in total, and these take more", budget::NAMESPACE_BUDGET >> 20)]
     Budget,
-    /// A syntax error.
     #[error("{0}")]
     Syntax(String),
     /// The replacement refers to a missing group or has an unknown escape.
@@ -147,10 +143,9 @@ impl Substitution {
             match part {
                 Part::Text(text) => output.extend_from_slice(text.as_bytes()),
                 Part::Group(group) => {
-                    let matched = captures
-                        .get(*group)
-                        .map_or(&b""[..], |group| group.as_bytes());
-                    output.extend_from_slice(matched);
+                    if let Some(matched) = captures.get(*group) {
+                        output.extend_from_slice(matched.as_bytes());
+                    }
                 }
             }
         }

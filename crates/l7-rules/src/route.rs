@@ -116,7 +116,6 @@ impl PseudoHeader {
 /// The routing decision for a request.
 #[derive(Debug)]
 pub enum RouteAction<'t> {
-    /// Forward it to a backend.
     Forward(ForwardAction<'t>),
     /// Reply locally, without contacting a backend.
     Local(LocalAction<'t>),
@@ -125,13 +124,10 @@ pub enum RouteAction<'t> {
 /// A response that the waypoint generates itself.
 #[derive(Debug)]
 pub enum LocalAction<'t> {
-    /// Redirect the client.
     Redirect {
-        /// The matching rule.
         rule: &'t Rule,
         /// 301, 302, 303, 307 or 308.
         status: StatusCode,
-        /// Value of the `Location` header.
         location: HeaderValue,
         /// Changes to the other response headers.
         edits: ResponseEdits<'t>,
@@ -140,21 +136,17 @@ pub enum LocalAction<'t> {
     Preflight {
         /// 204, or 200 for a VirtualService.
         status: StatusCode,
-        /// The matching rule.
         rule: &'t Rule,
         /// All response headers.
         headers: HeaderMap,
     },
     /// Send the rule's direct response.
     Direct {
-        /// The matching rule.
         rule: &'t Rule,
-        /// The configured status and body.
         response: &'t DirectResponse,
         /// Changes to the response headers.
         edits: ResponseEdits<'t>,
     },
-    /// Reject the request.
     Reject {
         /// The matching rule; `None` if no rule matched.
         rule: Option<&'t Rule>,
@@ -190,7 +182,6 @@ impl<'t> RouteAction<'t> {
 /// A service port that a route sends traffic to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Destination {
-    /// The service's namespace.
     pub namespace: Arc<str>,
     /// The service's FQDN.
     pub hostname: Arc<str>,
@@ -207,7 +198,6 @@ pub struct Destination {
 pub enum Protocol {
     /// Not declared.
     Detect,
-    /// HTTP/1.1.
     Http1,
     /// HTTP/2 by prior knowledge.
     Http2,
@@ -221,7 +211,6 @@ pub enum Protocol {
     WebSocket,
 }
 
-/// An invalid port number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{0} is not a port")]
 pub struct InvalidPort(pub u32);
@@ -229,10 +218,8 @@ pub struct InvalidPort(pub u32);
 /// Why a destination is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DestinationError {
-    /// Its port number is invalid.
     #[error(transparent)]
     Port(#[from] InvalidPort),
-    /// Its traffic policy is invalid or unsupported.
     #[error("traffic_policy.{0}")]
     Policy(String),
 }
@@ -243,57 +230,35 @@ pub enum ServiceError {
     /// The namespace or hostname is empty.
     #[error("{0} is empty")]
     Unnamed(&'static str),
-    /// A port number is invalid.
     #[error("ports: {0}")]
     Port(#[from] InvalidPort),
-    /// One of its authorization policies is invalid.
     #[error("policies: {0}")]
     Authorization(#[from] PolicyError),
-    /// One of its JWT rules is invalid.
     #[error("token_rules: {0}")]
     JwtRule(#[from] JwtRuleError),
-    /// The same port twice.
     #[error("ports: duplicate port {0}")]
     DuplicatePort(u16),
     /// The resource was generated for a newer waypoint.
     #[error("port {port}: protocol {protocol} is not supported")]
-    Protocol {
-        /// The port's number.
-        port: u16,
-        /// The protocol's enum value.
-        protocol: i32,
-    },
-    /// Two tables for one namespace.
+    Protocol { port: u16, protocol: i32 },
     #[error("port {port}: two tables for clients of {client_namespace:?}")]
     DuplicateTable {
-        /// The port's number.
         port: u16,
         /// The client namespace; empty for the default table.
         client_namespace: String,
     },
-    /// A port's traffic policy is invalid or unsupported.
     #[error("port {port}: traffic_policy.{reason}")]
-    Policy {
-        /// The port's number.
-        port: u16,
-        /// The field and the cause.
-        reason: String,
-    },
-    /// Its default retry policy is invalid.
+    Policy { port: u16, reason: String },
     #[error("default_{0}")]
     Retry(String),
     /// One table mixes HTTP, TLS and TCP routes.
     #[error("port {port}: a table mixes route kinds")]
-    Mixed {
-        /// The port's number.
-        port: u16,
-    },
+    Mixed { port: u16 },
 }
 
 /// A service that the waypoint serves.
 #[derive(Debug)]
 pub struct Service {
-    /// Its namespace.
     pub namespace: Arc<str>,
     /// Its FQDN.
     pub hostname: Arc<str>,
@@ -324,9 +289,7 @@ pub struct Port {
 pub enum Table {
     /// HTTPRoutes and GRPCRoutes.
     Http(HttpTable),
-    /// TLSRoutes.
     Tls(TlsTable),
-    /// TCPRoutes.
     Tcp(TcpTable),
 }
 
@@ -340,13 +303,11 @@ impl Service {
     }
 
     fn compile_parts(service: &proto::waypoint::Service) -> Result<Self, ServiceError> {
-        for (field, value) in [
-            ("namespace", &service.namespace),
-            ("hostname", &service.hostname),
-        ] {
-            if value.is_empty() {
-                return Err(ServiceError::Unnamed(field));
-            }
+        if service.namespace.is_empty() {
+            return Err(ServiceError::Unnamed("namespace"));
+        }
+        if service.hostname.is_empty() {
+            return Err(ServiceError::Unnamed("hostname"));
         }
         let policies = service.policies.iter().map(Policy::compile);
         let jwt_rules = service.token_rules.iter().map(JwtRule::compile);
@@ -355,10 +316,8 @@ impl Service {
         let mut ports = HashMap::new();
         for port in &service.ports {
             let number = port_number(port.number)?;
-            if ports
-                .insert(number, Port::compile(number, port, retry.clone())?)
-                .is_some()
-            {
+            let port = Port::compile(number, port, retry.clone())?;
+            if ports.insert(number, port).is_some() {
                 return Err(ServiceError::DuplicatePort(number));
             }
         }
@@ -394,7 +353,6 @@ impl Service {
         self.backends.get(key)
     }
 
-    /// Looks up a port by number.
     pub fn port(&self, number: u16) -> Option<&Port> {
         self.ports.get(&number)
     }

@@ -109,13 +109,9 @@ impl Settings {
         };
         let account = Some((client.namespace(), client.service_account()));
         let is_listed = |listed: &String| listed.split_once('/') == account;
-        let is_client_domain = |domain: &str| domain == client.trust_domain();
+        let mut domains = self.trust_domains.iter();
         let is_trusted = self.trusted_gateways.iter().any(is_listed)
-            && self
-                .trust_domains
-                .iter()
-                .map(|domain| &**domain)
-                .any(is_client_domain);
+            && domains.any(|domain| **domain == *client.trust_domain());
         if is_trusted {
             self.trusted_hops.max(1)
         } else {
@@ -137,11 +133,8 @@ impl Settings {
     /// # Errors
     /// If the authorizer is unknown, or its configuration is invalid.
     pub fn ext_authz_config(&self, name: &str) -> Result<&ExtAuthzConfig, &str> {
-        let authorizer = self
-            .authorizers
-            .iter()
-            .find(|authorizer| *authorizer.name == *name);
-        match authorizer {
+        let mut authorizers = self.authorizers.iter();
+        match authorizers.find(|authorizer| *authorizer.name == *name) {
             Some(authorizer) => authorizer.config.as_ref().map_err(|reason| &**reason),
             None => Err("there is no such authorizer"),
         }

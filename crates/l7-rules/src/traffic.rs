@@ -48,7 +48,6 @@ pub struct TrafficPolicy {
 /// A subset of a service's endpoints.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subset {
-    /// The subset's name.
     pub name: Arc<str>,
     /// The uids of its workloads.
     pub workloads: Arc<BTreeSet<String>>,
@@ -75,7 +74,6 @@ pub struct ConnectionSettings {
     pub idle_timeout: Option<Duration>,
     /// Maximum requests per connection; `None` means unlimited.
     pub max_requests: Option<u32>,
-    /// The upstream HTTP version.
     pub http_version: wire::connection_limits::HttpVersion,
 }
 
@@ -90,7 +88,7 @@ impl TrafficPolicy {
         let warmup = balancer.and_then(|balancer| balancer.warmup.as_ref());
         let limits = policy.limits.as_ref();
         let budget = policy.retry_budget.as_ref();
-        let compiled = Self {
+        Ok(Self {
             balancing: LbPolicy::compile(balancer.and_then(|balancer| balancer.choice.as_ref()))?,
             slow_start: warmup.map_or(Ok(SlowStart::default()), slow_start)?,
             outliers: match &policy.outlier_detection {
@@ -119,8 +117,7 @@ impl TrafficPolicy {
                 .as_ref()
                 .map(|tls| TlsSettings::compile(tls).map(Arc::new))
                 .transpose()?,
-        };
-        Ok(compiled)
+        })
     }
 
     /// The subset's name, or `None` if the policy covers the whole service.

@@ -32,7 +32,6 @@ pub struct RequestTarget<'r> {
 /// Why a request is rejected before authorization and routing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidRequest {
-    /// Host is missing.
     #[error("the request has no host")]
     NoHost,
     /// Several `Host` headers, or one that differs from `:authority`.
@@ -77,7 +76,6 @@ pub enum InvalidRequest {
 }
 
 impl InvalidRequest {
-    /// The response status.
     pub fn status(self) -> StatusCode {
         match self {
             Self::Connect => StatusCode::NOT_FOUND,
@@ -108,14 +106,6 @@ impl InvalidRequest {
                 | Self::TransferCoding
                 | Self::HeadersTooLarge
         )
-    }
-
-    /// Envoy's response flag.
-    pub fn flag(self) -> &'static str {
-        match self {
-            Self::Connect => "NR",
-            _ => "DPE",
-        }
     }
 }
 
@@ -284,10 +274,8 @@ pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
     let listed: Vec<_> = connection_tokens(headers)
         .filter_map(|token| HeaderName::from_bytes(token).ok())
         .collect();
-    let mut codings = headers.get_all(header::TE).iter();
-    let mut codings = codings
-        .by_ref()
-        .flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
+    let lines = headers.get_all(header::TE).iter();
+    let mut codings = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
     let keeps_trailers =
         codings.any(|coding| coding.trim_ascii().eq_ignore_ascii_case(b"trailers"));
     for name in listed.iter().chain(&HOP_BY_HOP) {
@@ -296,6 +284,22 @@ pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
     if keeps_trailers {
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
     }
+}
+
+/// Maximum number of cookies searched per request.
+const MAX_COOKIES: usize = 256;
+
+/// The values of the request's cookies that have this name.
+pub(crate) fn cookie_values<'h>(
+    headers: &'h HeaderMap,
+    name: &str,
+) -> impl Iterator<Item = &'h [u8]> {
+    let lines = headers.get_all(header::COOKIE).iter();
+    let cookies = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
+    cookies.take(MAX_COOKIES).filter_map(|cookie| {
+        let value = cookie.trim_ascii().strip_prefix(name.as_bytes())?;
+        value.strip_prefix(b"=")
+    })
 }
 
 /// Joins the `cookie` fields of an HTTP/2 request into the one line that HTTP/1 servers expect (RFC 9113 §8.2.3).

@@ -45,8 +45,7 @@ struct Explanation {
     #[serde(rename = "why")]
     reason: String,
     /// The ext_authz providers that must allow the request first, each with the matching rule.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[serde(rename = "asks")]
+    #[serde(rename = "asks", skip_serializing_if = "Vec::is_empty")]
     authorizers: Vec<String>,
     /// The verdict if dry-run policies were enforced.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -55,8 +54,7 @@ struct Explanation {
     #[serde(skip_serializing_if = "Option::is_none")]
     route: Option<String>,
     /// The destination. Of several weighted backends, a random one is shown.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "leadsTo")]
+    #[serde(rename = "leadsTo", skip_serializing_if = "Option::is_none")]
     destination: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     notes: Vec<&'static str>,
@@ -149,31 +147,26 @@ fn evaluate(
 ) -> Result<String, String> {
     let policies = EffectivePolicies::lookup(state, Some(&input.service))
         .map_err(|error| error.to_string())?;
-    let target = validate::request(
-        &input.head.method,
-        input.head.version,
-        &input.head.uri,
-        &input.head.headers,
-    );
+    let head = &mut input.head;
+    let target = validate::request(&head.method, head.version, &head.uri, &head.headers);
     let target = target.map_err(|error| error.to_string())?;
     let normalization = policies.settings.normalization;
     let path = path::normalize(target.path, normalization).map_err(|error| error.to_string())?;
     let (authority, path) = (target.authority.to_owned(), path.into_owned());
     let query = target.query.map(str::to_owned);
-    let upgrade = validate::upgrade(input.head.version, &input.head.headers);
-    validate::remove_hop_by_hop(&mut input.head.headers);
+    let upgrade = validate::upgrade(head.version, &head.headers);
+    validate::remove_hop_by_hop(&mut head.headers);
     if let Some(protocol) = upgrade {
-        input.head.headers.insert(http::header::UPGRADE, protocol);
+        head.headers.insert(http::header::UPGRADE, protocol);
     }
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let now = now.map_or(0, |since| since.as_secs());
     let seconds = i64::try_from(now).unwrap_or(i64::MAX);
-    let jwt = policies.authenticate(&mut input.head, seconds);
+    let jwt = policies.authenticate(head, seconds);
     let jwt = jwt.map_err(|error| format!("JWT rejected: {error}"))?;
     let ip = input.ip.unwrap_or(IpAddr::from([0, 0, 0, 0]));
-    let service = state
-        .mesh
-        .service(&input.service.namespace, &input.service.hostname);
+    let name = &input.service;
+    let service = state.mesh.service(&name.namespace, &name.hostname);
     let addresses = service.map(|service| service.vips.iter().map(|vip| vip.address));
     let destination_ips: Vec<IpAddr> = addresses.into_iter().flatten().collect();
     let connection = ConnectionAttrs {
@@ -181,7 +174,7 @@ fn evaluate(
         identity: Some(input.source.clone()),
         destination: SocketAddr::new(destination_ips.first().copied().unwrap_or(ip), input.port),
         destination_ips: destination_ips.into(),
-        service: Some(input.service.clone()),
+        service: Some(name.clone()),
         server_name: OnceLock::new(),
         routed: OnceLock::new(),
     };
@@ -189,11 +182,11 @@ fn evaluate(
     let access = policies.http_context(
         &connection,
         rbac::RequestAttrs {
-            method: input.head.method.as_str(),
+            method: head.method.as_str(),
             authority: &authority,
             path: &path,
-            headers: &input.head.headers,
-            jwt: claims.map(|claims| rbac::JwtClaims { claims }),
+            headers: &head.headers,
+            jwt: claims,
             assumption: None,
         },
     );
@@ -209,22 +202,20 @@ fn evaluate(
     if decision.verdict.is_denied() {
         return Err(verdict);
     }
-    let port = state
-        .served
-        .get(&input.service)
-        .and_then(|served| served.port(input.port));
+    let served = state.served.get(name);
+    let port = served.and_then(|served| served.port(input.port));
     let port = port.ok_or_else(|| format!("the service has no port {}", input.port))?;
     match port.table(input.source.namespace()) {
         None => explanation.destination = Some(format!("{}:{}", input.service, input.port)),
         Some(Table::Http(table)) => {
             let request = route::RouteRequest {
-                method: &input.head.method,
+                method: &head.method,
                 scheme: "http",
                 authority: &authority,
                 port: input.port,
                 path: &path,
                 query: query.as_deref(),
-                headers: &input.head.headers,
+                headers: &head.headers,
                 downstream: None,
                 claims,
             };
@@ -233,14 +224,11 @@ fn evaluate(
             explanation.route = action.rule().map(|rule| rule.name.to_string());
             explanation.destination = Some(match &action {
                 RouteAction::Forward(forward) => {
-                    let backend = forward.destination;
+                    let to = forward.destination;
                     if forward.rule.name.namespace != input.service.namespace {
                         explanation.notes.push("the route is from another namespace: the backend's policies apply too, and are not evaluated here");
                     }
-                    format!(
-                        "{}/{}:{}",
-                        backend.namespace, backend.hostname, backend.port
-                    )
+                    format!("{}/{}:{}", to.namespace, to.hostname, to.port)
                 }
                 RouteAction::Local(LocalAction::Redirect {
                     status, location, ..

@@ -22,7 +22,7 @@ use l7_proxy::downstream::{Downstream, DownstreamPeer, PropagatedMetadata, Trans
 use l7_proxy::failure::Failure;
 use l7_proxy::policy::ConnectionVerdict;
 use l7_proxy::proxy::Proxy;
-use l7_proxy::state::own_workload;
+use l7_proxy::state::{XdsState, own_workload};
 use l7_proxy::telemetry::ConnectionInfo;
 use l7_proxy::{connection, policy};
 use ops::workers::{Throughput, WorkerId};
@@ -145,7 +145,7 @@ impl StreamHandler {
         let admitted = Box::pin(async {
             tokio::select! {
                 admitted = admit(proxy, &peer) => admitted,
-                error = incoming.cancelled() => Err(Failure::ClientGone(error.to_string().into())),
+                error = incoming.cancelled() => Err(Failure::client_gone(error)),
             }
         });
         let destination = match admitted.await {
@@ -176,6 +176,7 @@ impl StreamHandler {
             }
         };
         let request = &incoming.request;
+        let forwarded = request.forwarded.as_ref();
         DownstreamPeer {
             worker: self.worker,
             addr: self.peer_addr,
@@ -184,10 +185,7 @@ impl StreamHandler {
             authority: request.authority.clone(),
             propagated: PropagatedMetadata {
                 baggage: request.baggage.clone(),
-                forwarded_for: request
-                    .forwarded
-                    .as_ref()
-                    .and_then(|forwarded| forwarded.source),
+                forwarded_for: forwarded.and_then(|forwarded| forwarded.source),
                 traceparent: request.traceparent,
             },
         }
@@ -199,11 +197,11 @@ impl StreamHandler {
 async fn admit(proxy: &Proxy, peer: &DownstreamPeer) -> Result<Destination, Failure> {
     let local = &proxy.local;
     let attrs = peer.connection_attrs(local.address);
-    let try_admit = |xds: &l7_proxy::state::XdsState| {
+    let try_admit = |xds: &XdsState| {
         let (authority, client) = (&peer.authority, peer.namespace());
         let destination = Destination::resolve(xds, local, authority, client)?;
         let pod = own_workload(&xds.mesh, local)?;
-        let policies = policy::policies(&xds.mesh, pod);
+        let policies = xds.mesh.policies_referenced_by(pod);
         match policy::decide(&policies, &attrs) {
             ConnectionVerdict::Allowed => Ok(Ok(destination)),
             ConnectionVerdict::Denied(reason) => Ok(Err(Failure::Denied(reason))),
@@ -227,9 +225,7 @@ impl Transport for ConnectStream {
     type Stream = Stream;
 
     fn accept(self) -> Result<Stream, Failure> {
-        self.0
-            .accept(None)
-            .map_err(|error| Failure::ClientGone(error.to_string().into()))
+        self.0.accept(None).map_err(Failure::client_gone)
     }
 
     fn reject(self, status: StatusCode) {
@@ -237,7 +233,7 @@ impl Transport for ConnectStream {
     }
 
     async fn cancelled(&mut self) -> Failure {
-        Failure::ClientGone(self.0.cancelled().await.to_string().into())
+        Failure::client_gone(self.0.cancelled().await)
     }
 
     fn reset(client: &mut Stream) {

@@ -50,7 +50,7 @@ impl MessageCounter {
 }
 
 /// Counters of a request body. The body updates them, and the request's record reads them.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct RequestBodyStats {
     bytes: AtomicU64,
     messages: AtomicU64,
@@ -62,10 +62,8 @@ impl RequestBodyStats {
     /// Messages are counted only if `is_grpc` is set.
     pub fn new(is_grpc: bool) -> Self {
         Self {
-            bytes: AtomicU64::new(0),
-            messages: AtomicU64::new(0),
             is_grpc,
-            failure: OnceLock::new(),
+            ..Self::default()
         }
     }
 

@@ -14,7 +14,7 @@ use http_body_util::BodyExt as _;
 use hyper::body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
 
-use crate::body::{AnyBody, Error};
+use crate::body::{AnyBody, Error, PollFrame};
 
 /// Holds the copy. Dropping it frees the copy and leaves the current attempt's body intact.
 pub(crate) struct Replay(Arc<Mutex<Shared>>);
@@ -108,10 +108,7 @@ impl Body for Reader {
     type Data = Bytes;
     type Error = Error;
 
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> PollFrame {
         let this = self.get_mut();
         let mut shared = this.shared.lock();
         if shared.attempt != this.attempt {

@@ -54,24 +54,12 @@ impl ClientTarget<'_> {
             Some(Authority::Addr(address)) => Some(address.ip().to_canonical()),
             Some(Authority::Host(..)) | None => None,
         };
-        let in_range = |ip: &IpAddr| {
-            service
-                .cidr_vips
-                .iter()
-                .any(|range| range.cidr.contains(ip))
-        };
+        let in_range = |ip: &IpAddr| service.cidr_vips.iter().any(|vip| vip.cidr.contains(ip));
         let ip = ip.filter(|ip| has_address(service, *ip) || in_range(ip));
-        let ip = ip.ok_or_else(|| {
-            denial(
-                service,
-                "its resolution is NONE, and the client dialled none of its addresses",
-            )
-        })?;
-        let port = service
-            .ports
-            .target(port)
-            .filter(|target| *target != 0)
-            .unwrap_or(port);
+        let reason = "its resolution is NONE, and the client dialled none of its addresses";
+        let ip = ip.ok_or_else(|| denial(service, reason))?;
+        let target = service.ports.target(port);
+        let port = target.filter(|target| *target != 0).unwrap_or(port);
         // One uid for all addresses keeps the state per endpoint bounded.
         let uid = format!("{}/original-destination", service.key());
         let workload = Workload {
@@ -102,23 +90,14 @@ impl ClientTarget<'_> {
         let Some(suffix) = wildcard.strip_prefix('*') else {
             return Ok(());
         };
-        let host = self.host.ok_or_else(|| {
-            denial(
-                service,
-                "its resolution is DYNAMIC_DNS, which needs a Host header or a TLS server name",
-            )
-        })?;
+        let reason =
+            "its resolution is DYNAMIC_DNS, which needs a Host header or a TLS server name";
+        let host = self.host.ok_or_else(|| denial(service, reason))?;
         let host = host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase();
-        if !host.ends_with(suffix)
-            || !matches!(
-                ServerName::try_from(host.as_str()),
-                Ok(ServerName::DnsName(_))
-            )
-        {
-            return Err(denial(
-                service,
-                &format!("{host:?} is not a name under its wildcard"),
-            ));
+        let is_name = matches!(ServerName::try_from(&*host), Ok(ServerName::DnsName(_)));
+        if !host.ends_with(suffix) || !is_name {
+            let reason = format!("{host:?} is not a name under its wildcard");
+            return Err(denial(service, &reason));
         }
         // Check the host itself and each narrower wildcard.
         let narrower = host
@@ -133,13 +112,9 @@ impl ClientTarget<'_> {
             if let Some(other) = others
                 .find(|other| has_waypoint(other) && other.is_visible_to(Some(&service.namespace)))
             {
-                return Err(denial(
-                    service,
-                    &format!(
-                        "{host} belongs to service {}, which has a waypoint",
-                        other.key()
-                    ),
-                ));
+                let other = other.key();
+                let reason = format!("{host} belongs to service {other}, which has a waypoint");
+                return Err(denial(service, &reason));
             }
         }
         picked.location = EndpointLocation::ClientHost(host.into(), *port);
@@ -166,13 +141,11 @@ pub(crate) fn check_address(
             mesh.find(network, ip, Some(&service.namespace)),
             Some(AddressOwner::Service(other)) if belongs_to_other(&other, service, ip)
         );
-    match has_other_owner {
-        true => Err(denial(
-            service,
-            &format!("{ip} is the address of another workload or service"),
-        )),
-        false => Ok(()),
+    if has_other_owner {
+        let reason = format!("{ip} is the address of another workload or service");
+        return Err(denial(service, &reason));
     }
+    Ok(())
 }
 
 /// Whether `other` has a waypoint and lists this exact address, while the ServiceEntry does not.

@@ -31,10 +31,8 @@ pub(crate) fn resolve(
         workload: endpoint.uid.clone(),
         reason,
     };
-    let (ip, port) = (
-        resolved.address.ip().to_canonical(),
-        resolved.address.port(),
-    );
+    let ip = resolved.address.ip().to_canonical();
+    let port = resolved.address.port();
     let (pod, address) = match mesh.kubernetes_owner(&endpoint.network, ip) {
         None => return Ok(resolved),
         Some(AddressOwner::Workload(pod)) => (pod, SocketAddr::new(ip, port)),
@@ -49,19 +47,9 @@ pub(crate) fn resolve(
                 tried: &[],
                 now: Instant::now(),
             };
-            let picked = balance::pick(
-                mesh,
-                &service,
-                waypoint_pod,
-                port,
-                PortRule::Defined,
-                context,
-                rng,
-            );
-            let picked = picked.map_err(|reason| Failure::NoEndpoint {
-                name: format!("service {}", service.key()).into(),
-                reason,
-            })?;
+            let rule = PortRule::Defined;
+            let picked = balance::pick(mesh, &service, waypoint_pod, port, rule, context, rng);
+            let picked = picked.map_err(|reason| Failure::no_endpoint(&service, reason))?;
             let EndpointAddress::Ip(ip) =
                 balance::choose_address(&picked.workload, Some(&service), ip)
             else {
@@ -69,10 +57,8 @@ pub(crate) fn resolve(
             };
             // A hand-written EndpointSlice of that Service may in turn point to a mesh pod.
             let pod = mesh.workload_by_ip(&endpoint.network, ip).cloned();
-            (
-                pod.unwrap_or(picked.workload),
-                SocketAddr::new(ip, picked.port),
-            )
+            let pod = pod.unwrap_or(picked.workload);
+            (pod, SocketAddr::new(ip, picked.port))
         }
     };
     if pod.protocol != TunnelProtocol::Hbone {

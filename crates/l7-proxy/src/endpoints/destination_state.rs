@@ -141,12 +141,7 @@ impl DestinationState {
         context: PickContext<'_>,
         rng: &mut impl Rng,
     ) -> Result<Upstream, NoEndpoint> {
-        let ServicePickInput {
-            service,
-            port,
-            policy,
-            ..
-        } = input;
+        let (service, port, policy) = (input.service, input.port, input.policy);
         let generation = Some(store.generation());
         let subset = policy.workloads();
         let endpoints = self.endpoints.get_or_rebuild(

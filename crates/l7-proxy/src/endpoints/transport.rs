@@ -215,14 +215,9 @@ impl TransportResolver<'_> {
                 "it is on another network, and its service has no subject alt names to verify the peer against",
             ));
         }
-        let Self {
-            state,
-            pod,
-            context,
-            ..
-        } = self;
+        let (mesh, pod) = (&self.state.mesh, self.pod);
         let rule = PortRule::Defined;
-        let hop = balance::pick_next_hop(&state.mesh, reference, pod, rule, context, rng);
+        let hop = balance::pick_next_hop(mesh, reference, pod, rule, self.context, rng);
         let hop = hop.map_err(|reason| match reason {
             NoNextHop::Unknown => unreachable(workload, "the gateway to its network is not known"),
             NoNextHop::NoEndpoint(reason) => Failure::NoEndpoint {

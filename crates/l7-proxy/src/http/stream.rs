@@ -11,7 +11,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
-use hyper::body::{Body, Frame, SizeHint};
+use hyper::body::{Body, SizeHint};
 use l7_rules::validate::InvalidRequest;
 use l7_rules::validate::framing::{FramingResult, FramingValidator};
 use parking_lot::Mutex;
@@ -106,10 +106,7 @@ impl Body for TrackedBody {
     type Data = Bytes;
     type Error = body::Error;
 
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, body::Error>>> {
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> body::PollFrame {
         Pin::new(&mut self.get_mut().body).poll_frame(cx)
     }
 
@@ -257,10 +254,8 @@ impl<S: AsyncRead + Unpin + Send + 'static> AsyncRead for RewindStream<S> {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if let Some(inspector) = self
-            .inspector
-            .as_mut()
-            .filter(|inspector| !inspector.escaped.is_empty())
+        if let Some(inspector) = &mut self.inspector
+            && !inspector.escaped.is_empty()
         {
             move_bytes(&mut inspector.escaped, buf);
             return Poll::Ready(Ok(()));

@@ -65,17 +65,13 @@ impl CrossNamespaceBackend {
         let config = xds.served.get(&key).filter(|_| has_waypoint);
         let parent = EffectivePolicies::lookup(xds, connection.service.as_ref());
         let parent = parent.map_err(|reason| deny(&reason.to_string()))?;
+        let tls = to.policy.tls.as_ref();
         let policies = match config {
             Some(config) if config.port(to.port).is_none_or(route::Port::rejects_all) => {
                 return Err(deny("its port is closed to all clients"));
             }
             Some(config) => parent.for_service(config),
-            None if to
-                .policy
-                .tls
-                .as_ref()
-                .is_some_and(|tls| tls.has_client_certificate()) =>
-            {
+            None if tls.is_some_and(|tls| tls.client_cert.is_some()) => {
                 return Err(deny(
                     "the connection would use this waypoint's client certificate",
                 ));
@@ -86,10 +82,8 @@ impl CrossNamespaceBackend {
             None => parent.without_policies(),
         };
         let destination_ips: Arc<[_]> = service.vips.iter().map(|vip| vip.address).collect();
-        let ip = destination_ips
-            .first()
-            .copied()
-            .unwrap_or(connection.destination.ip());
+        let vip = destination_ips.first().copied();
+        let ip = vip.unwrap_or(connection.destination.ip());
         let is_parent = connection.service.as_ref() == Some(&key);
         let attrs = ConnectionAttrs {
             source_ip: connection.source_ip,
@@ -148,10 +142,8 @@ impl Caller {
     ) -> Result<(), Arc<str>> {
         let ip = endpoint.address.ip().to_canonical();
         // A declared endpoint may have the address of a pod, in which case the pod's policies apply.
-        let pod = match (
-            &endpoint.transport,
-            xds.mesh.kubernetes_owner(&endpoint.workload.network, ip),
-        ) {
+        let owner = xds.mesh.kubernetes_owner(&endpoint.workload.network, ip);
+        let pod = match (&endpoint.transport, owner) {
             (UpstreamTransport::Tunnel { .. }, Some(AddressOwner::Workload(pod))) => Some(pod),
             _ => None,
         };

@@ -13,18 +13,14 @@ use crate::policy::{ConnectionAttrs, ConnectionVerdict};
 
 #[derive(Default)]
 pub struct ConnectionTracker {
-    open: Mutex<HashMap<u64, TrackerEntry>>,
+    open: Mutex<HashMap<u64, Arc<TrackedState>>>,
     next_id: AtomicU64,
-}
-
-struct TrackerEntry {
-    state: Arc<TrackedState>,
-    stop: StopToken,
 }
 
 /// State shared by the tracker and the connection's task.
 struct TrackedState {
     attrs: ConnectionAttrs,
+    stop: StopToken,
     /// Set once the connection is known to be relayed as opaque TCP.
     is_opaque: AtomicBool,
 }
@@ -34,27 +30,21 @@ pub(crate) struct TrackedConnection {
     tracker: Arc<ConnectionTracker>,
     id: u64,
     state: Arc<TrackedState>,
-    stop: StopToken,
 }
 
 impl ConnectionTracker {
     pub(crate) fn track(self: &Arc<Self>, attrs: ConnectionAttrs) -> TrackedConnection {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        let stop = StopToken::new();
         let state = Arc::new(TrackedState {
             attrs,
+            stop: StopToken::new(),
             is_opaque: AtomicBool::new(false),
         });
-        let entry = TrackerEntry {
-            state: Arc::clone(&state),
-            stop: stop.clone(),
-        };
-        self.open.lock().insert(id, entry);
+        self.open.lock().insert(id, Arc::clone(&state));
         TrackedConnection {
             tracker: Arc::clone(self),
             id,
             state,
-            stop,
         }
     }
 
@@ -66,11 +56,11 @@ impl ConnectionTracker {
     ) -> usize {
         let open = self.open.lock();
         let denied = open.values().filter_map(|open| {
-            let kind = match open.state.is_opaque.load(Ordering::Acquire) {
+            let kind = match open.is_opaque.load(Ordering::Acquire) {
                 true => TrafficKind::Opaque,
                 false => TrafficKind::Http,
             };
-            match decide(&open.state.attrs, kind) {
+            match decide(&open.attrs, kind) {
                 ConnectionVerdict::Denied(reason) => Some((&open.stop, reason)),
                 ConnectionVerdict::Allowed | ConnectionVerdict::Missing(_) => None,
             }
@@ -85,7 +75,7 @@ impl ConnectionTracker {
 
 impl TrackedConnection {
     pub(crate) fn stop(&self) -> &StopToken {
-        &self.stop
+        &self.state.stop
     }
 
     pub(crate) fn attrs(&self) -> &ConnectionAttrs {

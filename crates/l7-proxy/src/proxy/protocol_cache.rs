@@ -8,7 +8,6 @@ use parking_lot::Mutex;
 
 const MAX_CACHED_DESTINATIONS: usize = 4096;
 
-/// The destinations without a declared protocol that were last detected as HTTP.
 #[derive(Default)]
 pub struct ProtocolCache(Mutex<HashSet<Arc<str>>>);
 

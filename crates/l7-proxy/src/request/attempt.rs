@@ -80,30 +80,24 @@ impl From<Failure> for AttemptError {
 impl Forwarder<'_> {
     pub(super) async fn run(
         mut self,
-        mut upstream_request: UpstreamRequest,
+        mut outgoing: UpstreamRequest,
         record: &mut RequestRecord,
     ) -> Result<(Response<Incoming>, UpstreamState), LocalReply> {
-        let UpstreamTarget {
-            policy, dest_state, ..
-        } = &self.target;
+        let (policy, dest_state) = (&self.target.policy, &self.target.dest_state);
         let permit = dest_state.acquire(BreakerResource::Request, &policy.limits);
-        record.set_request_permit(permit.map_err(Failure::CircuitBreaker)?);
-        let upgrade = upstream_request.upgrade.as_ref();
-        let version = self
-            .target
-            .version(upstream_request.client_version, upgrade);
-        let mut request = upstream_request
-            .head
-            .to_request(version, policy.tls.as_deref());
+        record.request_permit = Some(permit.map_err(Failure::CircuitBreaker)?);
+        let upgrade = outgoing.upgrade.as_ref();
+        let version = self.target.version(outgoing.client_version, upgrade);
+        let mut request = outgoing.head.to_request(version, policy.tls.as_deref());
         if let Some(upgrade) = upgrade {
             upgrade.apply_to(version, &mut request);
         }
-        let timed_body = upstream_request
+        let timed_body = outgoing
             .body
             .as_mut()
             .filter(|_| self.deadlines.excludes_upload());
         let upload: Option<Arc<UploadProgress>> = timed_body.map(RequestBody::track_upload);
-        let mut payload = match upstream_request.body {
+        let mut payload = match outgoing.body {
             None => RetryBody::default(),
             Some(body) => {
                 let limit = self.replay_limit(version);
@@ -135,10 +129,8 @@ impl Forwarder<'_> {
             if let Err(AttemptError { failure, .. }) = &result
                 && failure.is_forbidden()
             {
-                self.downstream
-                    .proxy
-                    .recorder
-                    .push_recent_failure(record.conn(), failure);
+                let recorder = &self.downstream.proxy.recorder;
+                recorder.push_recent_failure(record.conn(), failure);
             }
             let outcome = match &result {
                 Ok((response, _)) => AttemptOutcome::Status(response.status().as_u16()),
@@ -160,7 +152,7 @@ impl Forwarder<'_> {
                 },
                 || {
                     // Release the previous retry's share of the budget first.
-                    record.set_retry_permit(None);
+                    record.retry_permit = None;
                     retry_permit = dest_state.acquire_retry(policy);
                     retry_permit.is_some() && payload.rewind()
                 },
@@ -170,7 +162,7 @@ impl Forwarder<'_> {
                 (RetryDecision::Retry(backoff), result) => {
                     // Discard this attempt's response before the backoff.
                     drop(result);
-                    record.set_retry_permit(retry_permit);
+                    record.retry_permit = retry_permit;
                     retries += 1;
                     tokio::time::sleep(backoff).await;
                 }
@@ -219,9 +211,7 @@ impl Forwarder<'_> {
         let Some(endpoint) = tried.last() else {
             return;
         };
-        let UpstreamTarget {
-            policy, dest_state, ..
-        } = &self.target;
+        let (policy, dest_state) = (&self.target.policy, &self.target.dest_state);
         let outcome = match result {
             Ok((response, _)) => outlier_outcome(response),
             Err(_) => outcome,
@@ -246,29 +236,19 @@ impl Forwarder<'_> {
     ) -> Result<(Response<Incoming>, Lease), AttemptError> {
         let (choice, endpoint_guard) = self.pick(tried)?;
         tried.push(choice.endpoint());
-        let chosen = match self.resolve(choice).await {
-            Ok(chosen) => chosen,
-            Err(failure) => {
-                if failure.is_connect_failure() {
-                    endpoint_guard.record_failure(&failure);
-                }
-                return Err(failure.into());
+        let connect_failed = |failure: &Failure| {
+            if failure.is_connect_failure() {
+                endpoint_guard.record_failure(failure);
             }
         };
+        let chosen = self.resolve(choice).await.inspect_err(connect_failed)?;
         let service = self.target.destination.service();
         record.record_attempt(&chosen, service.map(|service| service.as_ref().into()));
         // If a pooled connection closes before the request is sent, take another one. That does not count as an
         // attempt.
         loop {
-            let mut lease = match checkout(self.downstream, &self.target, &chosen, version).await {
-                Ok(lease) => lease,
-                Err(failure) => {
-                    if failure.is_connect_failure() {
-                        endpoint_guard.record_failure(&failure);
-                    }
-                    return Err(failure.into());
-                }
-            };
+            let lease = checkout(self.downstream, &self.target, &chosen, version).await;
+            let mut lease = lease.inspect_err(connect_failed)?;
             endpoint_guard.record_success();
             let reused = lease.reused;
             let method = request.method();
@@ -276,7 +256,7 @@ impl Forwarder<'_> {
             let body = payload.take();
             match lease.send(request.clone().map(|()| body)).await {
                 Ok(response) => {
-                    record.set_endpoint_guard(endpoint_guard);
+                    record.endpoint_guard = Some(endpoint_guard);
                     return Ok((response, lease));
                 }
                 Err(send_error) => {

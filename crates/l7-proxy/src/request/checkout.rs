@@ -22,14 +22,12 @@ pub(super) async fn checkout(
     version: HttpVersion,
 ) -> Result<Lease, Failure> {
     let (proxy, peer) = (&downstream.proxy, &downstream.peer);
-    let pool = proxy.worker(peer.worker).http();
-    let UpstreamTarget {
-        policy, dest_state, ..
-    } = target;
+    let pool = &proxy.worker(peer.worker).http;
+    let (policy, dest_state) = (&target.policy, &target.dest_state);
     let (mut pending_permit, mut queued) = (None, None);
+    let timeout = connect::connect_timeout(&policy.connections);
     // Wait at most half the connect timeout for other requests' connections, which leaves time to connect.
-    let max_wait = connect::connect_timeout(&policy.connections) / 2;
-    let limits = (proxy.limits.requests_per_endpoint, max_wait);
+    let limits = (proxy.limits.requests_per_endpoint, timeout / 2);
     loop {
         let result = pool.checkout(chosen, version, limits)?;
         if pending_permit.is_none() && !matches!(result, Checkout::Ready(_)) {
@@ -39,9 +37,7 @@ pub(super) async fn checkout(
             Checkout::Ready(lease) => return Ok(lease),
             Checkout::Connect(slot) => slot,
             Checkout::Wait(waiter) => {
-                match connect::with_connect_timeout(&policy.connections, chosen.address, waiter)
-                    .await?
-                {
+                match connect::within(timeout, chosen.address, waiter).await? {
                     Ok(Grant::Lease(lease)) => return Ok(lease),
                     Ok(Grant::Permit(slot)) => slot,
                     Ok(Grant::Failed(failure)) => return Err(failure),

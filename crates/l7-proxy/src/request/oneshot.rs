@@ -11,7 +11,7 @@ use super::checkout::checkout;
 use crate::body::AnyBody;
 use crate::endpoints::{BreakerPermit, EndpointGuard};
 use crate::failure::Failure;
-use crate::upstream::pool::{Lease, SendError};
+use crate::upstream::pool::Lease;
 
 /// How many endpoints are tried while connecting fails.
 const MAX_CONNECT_ATTEMPTS: usize = 3;
@@ -63,12 +63,8 @@ impl Forwarder<'_> {
                     };
                     return Ok((response, guard));
                 }
-                Err(send_error) => {
-                    let SendError {
-                        error,
-                        request: unsent,
-                    } = *send_error;
-                    match unsent {
+                Err(failed) => {
+                    match failed.request {
                         // A pooled connection closed before the request was sent, which does not count as an attempt.
                         Some(unsent) if reused => {
                             request = unsent;
@@ -77,7 +73,7 @@ impl Forwarder<'_> {
                         _ => {
                             return Err(Failure::Http {
                                 to,
-                                error: error.to_string().into(),
+                                error: failed.error.to_string().into(),
                             });
                         }
                     }

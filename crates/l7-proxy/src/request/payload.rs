@@ -34,12 +34,11 @@ impl RetryBody {
         if request.headers().contains_key(http::header::EXPECT) {
             let continue_tx = Mutex::new(Some(body.wait_for_continue()));
             hyper::ext::on_informational(request, move |response| {
-                if response.status() == http::StatusCode::CONTINUE {
+                if response.status() == http::StatusCode::CONTINUE
+                    && let Some(continue_tx) = continue_tx.lock().take()
+                {
                     // An error means that the body is already being sent, or was dropped.
-                    let _ = continue_tx
-                        .lock()
-                        .take()
-                        .map(|continue_tx| continue_tx.send(()));
+                    let _ = continue_tx.send(());
                 }
             });
         }

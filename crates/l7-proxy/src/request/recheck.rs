@@ -34,14 +34,12 @@ impl UpgradeHandshake {
             verdict.is_denied().then(|| verdict.to_string().into())
         };
         let policies = EffectivePolicies::lookup(xds, connection.service.as_ref()).ok()?;
-        match self
-            .backend
-            .as_ref()
-            .map(|to| CrossNamespaceBackend::lookup(xds, connection, to))
-        {
-            None => decide(&policies, connection),
-            Some(Ok(backend)) => decide(&backend.policies, &backend.attrs),
-            Some(Err(reason)) => Some(reason),
+        let Some(to) = &self.backend else {
+            return decide(&policies, connection);
+        };
+        match CrossNamespaceBackend::lookup(xds, connection, to) {
+            Ok(backend) => decide(&backend.policies, &backend.attrs),
+            Err(reason) => Some(reason),
         }
     }
 }

@@ -66,20 +66,14 @@ impl LocalReply {
     }
 
     pub(crate) fn malformed(reason: &str) -> Self {
-        Self::new(
-            StatusCode::BAD_REQUEST,
-            Flag::DownstreamProtocolError,
-            reason,
-        )
+        let flag = Flag::DownstreamProtocolError;
+        Self::new(StatusCode::BAD_REQUEST, flag, reason)
     }
 
     /// A 502 for an invalid upstream response.
     pub(crate) fn bad_gateway(reason: &str) -> Self {
-        Self::new(
-            StatusCode::BAD_GATEWAY,
-            Flag::UpstreamConnectionTermination,
-            reason,
-        )
+        let flag = Flag::UpstreamConnectionTermination;
+        Self::new(StatusCode::BAD_GATEWAY, flag, reason)
     }
 
     /// A denial by policy. Only the log names the policy; the body does not.
@@ -150,27 +144,16 @@ impl LocalReply {
 
     /// Builds the response, and records its flag and reason.
     pub(crate) fn into_response(self, record: &mut RequestRecord) -> Response<AnyBody> {
-        let Self {
-            status,
-            headers,
-            flag,
-            reason,
-            grpc_status,
-            body,
-            is_success,
-        } = self;
-        let flag_text = flag.as_str();
+        let (status, flag, reason, body) = (self.status, self.flag, self.reason, self.body);
         record.set_response_flag(flag, reason.clone());
         let mut response = Response::new(());
-        *response.headers_mut() = *headers;
+        *response.headers_mut() = *self.headers;
         let headers = response.headers_mut();
-        if record.is_grpc() && !is_success {
+        if record.is_grpc() && !self.is_success {
             // A gRPC error is a trailers-only response with status 200.
-            let code = grpc_status.unwrap_or_else(|| grpc_status_for(status));
-            headers.insert(
-                header::CONTENT_TYPE,
-                HeaderValue::from_static("application/grpc"),
-            );
+            let code = self.grpc_status.unwrap_or_else(|| grpc_status_for(status));
+            let grpc = HeaderValue::from_static("application/grpc");
+            headers.insert(header::CONTENT_TYPE, grpc);
             headers.insert(GRPC_STATUS, HeaderValue::from(u16::from(code)));
             let message = match &body {
                 None if flag == Flag::None => reason.as_str().into(),
@@ -186,14 +169,14 @@ impl LocalReply {
             return response.map(|()| crate::body::empty());
         }
         *response.status_mut() = status;
-        if is_success {
+        if self.is_success {
             record.record_response(status, response.headers());
             return response.map(|()| crate::body::empty());
         }
         let text = match (body, flag) {
             (Some(body), _) => body,
             (None, Flag::None) => format!("{reason}\n").into(),
-            (None, _) => format!("{flag_text}: {}\n", flag_description(flag)).into(),
+            (None, _) => format!("{}: {}\n", flag.as_str(), flag_description(flag)).into(),
         };
         if !text.is_empty() {
             let plain = HeaderValue::from_static("text/plain");

@@ -5,10 +5,10 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use hyper::body::{Body, Frame, SizeHint};
+use hyper::body::{Body, SizeHint};
 
 use crate::body::timer::AttemptTimer;
-use crate::body::{AnyBody, Error};
+use crate::body::{AnyBody, Error, PollFrame};
 use crate::failure::Failure;
 use crate::telemetry::request_record::RequestRecord;
 use crate::upstream::pool::Lease;
@@ -66,10 +66,7 @@ impl Body for ResponseBody {
     type Data = Bytes;
     type Error = Error;
 
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> PollFrame {
         let this = self.get_mut();
         if let Some(deadline) = &mut this.deadline
             && Pin::new(deadline).poll(cx).is_ready()
@@ -88,12 +85,9 @@ impl Body for ResponseBody {
                 Poll::Ready(Some(Ok(frame)))
             }
             Some(Err(error)) => {
-                let client_error = this
-                    .record
-                    .as_ref()
-                    .and_then(|record| record.received().failure());
-                let failure = client_error
-                    .unwrap_or_else(|| Failure::UpstreamReset(error.to_string().into()));
+                let record = this.record.as_ref();
+                let client_error = record.and_then(|record| record.received().failure());
+                let failure = client_error.unwrap_or_else(|| Failure::upstream_reset(&error));
                 this.finish(Err(failure));
                 Poll::Ready(Some(Err(error)))
             }

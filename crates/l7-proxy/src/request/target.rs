@@ -100,13 +100,13 @@ impl RequestContext<'_> {
             return Ok(None);
         };
         let xds = self.downstream.proxy.state.read();
-        let config = xds.served.get(&service.key()).cloned();
-        let current = config.and_then(|config| {
-            config.port(*port)?;
-            Some(CurrentPort {
-                config,
-                number: *port,
-            })
+        let config = xds.served.get(&service.key());
+        let config = config
+            .filter(|config| config.port(*port).is_some())
+            .cloned();
+        let current = config.map(|config| CurrentPort {
+            config,
+            number: *port,
         });
         let not_served = || {
             self.downstream.retire();
@@ -197,14 +197,11 @@ impl RequestContext<'_> {
             policy: Arc::clone(&to.policy),
             caller,
         };
+        let endpoints = &self.downstream.proxy.endpoints;
         Ok(UpstreamTarget {
             host: None,
             policy: Arc::clone(&to.policy),
-            dest_state: self
-                .downstream
-                .proxy
-                .endpoints
-                .destination_state(&destination),
+            dest_state: endpoints.destination_state(&destination),
             destination,
             protocol: to.protocol,
         })

@@ -187,28 +187,22 @@ pub(super) struct UpgradedStreams {
 impl UpgradedStreams {
     /// Spawns a task that relays the upgraded connection and then finishes the request's record.
     pub(super) fn spawn_relay(
-        self,
-        record: Box<RequestRecord>,
+        mut self,
+        mut record: Box<RequestRecord>,
         downstream: Arc<DownstreamConnection>,
         handshakes: Vec<UpgradeHandshake>,
     ) {
         tokio::spawn(async move {
-            let Self {
-                client,
-                endpoint,
-                mut lease,
-            } = self;
-            if let Some(lease) = &mut lease {
+            if let Some(lease) = &mut self.lease {
                 lease.upgrade();
             }
-            let mut record = record;
             let relay = async {
-                let (client, endpoint) = tokio::try_join!(client, endpoint)
-                    .map_err(|error| Failure::UpstreamReset(error.to_string().into()))?;
+                let (client, endpoint) = tokio::try_join!(self.client, self.endpoint)
+                    .map_err(Failure::upstream_reset)?;
                 let (mut client, mut endpoint) = (TokioIo::new(client), TokioIo::new(endpoint));
                 copy_bidirectional(&mut client, &mut endpoint)
                     .await
-                    .map_err(|error| Failure::UpstreamReset(error.to_string().into()))
+                    .map_err(Failure::upstream_reset)
             };
             let result = tokio::select! {
                 result = relay => result,

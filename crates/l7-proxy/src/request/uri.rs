@@ -46,9 +46,7 @@ impl NormalizedUri {
             authority: &self.authority,
             path: &self.path,
             headers: &head.headers,
-            jwt: jwt.map(|jwt| rbac::JwtClaims {
-                claims: &jwt.claims,
-            }),
+            jwt: jwt.map(|jwt| &jwt.claims),
             assumption: None,
         }
     }

@@ -198,12 +198,9 @@ impl DryRunResult {
             ProtocolAttrs::Tcp(name) => (None, name.clone().flatten()),
         };
         let part = |index: usize| line.map(|line| line[index].to_string());
+        let identity = record.identity.as_ref();
         self.changes.push(ChangedAccess {
-            source: record
-                .identity
-                .as_ref()
-                .map(ToString::to_string)
-                .unwrap_or_default(),
+            source: identity.map(ToString::to_string).unwrap_or_default(),
             source_ip: record.source_ip,
             service: service.to_string(),
             port: record.port,

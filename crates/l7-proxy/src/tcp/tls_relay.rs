@@ -44,20 +44,16 @@ async fn copy_both(
     peeked: &PeekedBytes,
     meter: &Meter,
 ) -> Result<(), Failure> {
-    let client_gone: fn(io::Error) -> Failure =
-        |error| Failure::ClientGone(error.to_string().into());
-    let upstream_reset: fn(io::Error) -> Failure =
-        |error| Failure::UpstreamReset(error.to_string().into());
     let ((from_client, to_client), (from_upstream, to_upstream)) = (split(client), split(upstream));
     let up = pin!(async {
         let from = (&peeked.near[..]).chain(from_client);
         let copied = copy(from, to_upstream, |count| meter.add_forwarded(count, 0)).await;
-        copied.map_err(|error| error.into_failure(client_gone, upstream_reset))
+        copied.map_err(|error| error.into_failure(Failure::client_gone, Failure::upstream_reset))
     });
     let down = pin!(async {
         let from = (&peeked.far[..]).chain(from_upstream);
         let copied = copy(from, to_client, |count| meter.add_forwarded(0, count)).await;
-        copied.map_err(|error| error.into_failure(upstream_reset, client_gone))
+        copied.map_err(|error| error.into_failure(Failure::upstream_reset, Failure::client_gone))
     });
     // After a failed write, the opposite direction still forwards what that side had sent.
     match select(up, down).await {

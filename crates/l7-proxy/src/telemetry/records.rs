@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use l7_rules::telemetry::expression::header_value;
+use l7_rules::telemetry::format::version_name;
 use l7_rules::telemetry::{LogContent, Tag, TelemetryAttrs, Tracing};
 use mesh::Collector;
 use ops::export::Exporter;
@@ -22,19 +23,14 @@ pub(crate) fn build_span(
     tracing: &Tracing,
 ) -> trace::v1::Span {
     let mut attributes = common_attributes(attrs);
+    let (from, to) = (&labels.source, &labels.destination);
     let mesh_tags = [
-        ("istio.downstream.workload", &labels.source.workload),
-        ("istio.downstream.namespace", &labels.source.namespace),
-        ("istio.upstream.workload", &labels.destination.workload),
-        ("istio.upstream.namespace", &labels.destination.namespace),
-        (
-            "istio.canonical_service",
-            &labels.destination.canonical_service,
-        ),
-        (
-            "istio.canonical_revision",
-            &labels.destination.canonical_revision,
-        ),
+        ("istio.downstream.workload", &from.workload),
+        ("istio.downstream.namespace", &from.namespace),
+        ("istio.upstream.workload", &to.workload),
+        ("istio.upstream.namespace", &to.namespace),
+        ("istio.canonical_service", &to.canonical_service),
+        ("istio.canonical_revision", &to.canonical_revision),
     ];
     let mesh_tags = mesh_tags.into_iter();
     let mesh_tags = mesh_tags.filter(|(_, value)| tracing.mesh_tags && !value.is_empty());
@@ -103,34 +99,25 @@ fn common_attributes(attrs: &TelemetryAttrs<'_>) -> Vec<common::v1::KeyValue> {
     let url = attrs.authority.zip(attrs.path);
     let url = url.map(|(authority, path)| format!("http://{authority}{path}"));
     let status = attrs.status.map(|status| status.to_string());
+    let endpoint = attrs.endpoint.map(|endpoint| endpoint.to_string());
+    let grpc_status = attrs.grpc_status.map(|status| status.to_string());
     let extra = [
         ("http.method", attrs.method),
         ("http.url", url.as_deref()),
-        (
-            "http.protocol",
-            attrs.version.map(l7_rules::telemetry::format::version_name),
-        ),
+        ("http.protocol", attrs.version.map(version_name)),
         ("http.status_code", status.as_deref()),
         ("guid:x-request-id", attrs.request_id),
         ("user_agent", attrs.user_agent),
         ("upstream_cluster", attrs.service),
         ("route", attrs.route),
         ("error", attrs.error),
+        ("upstream_cluster.address", endpoint.as_deref()),
+        ("grpc.status_code", grpc_status.as_deref()),
     ];
     let extra = extra
         .into_iter()
         .filter_map(|(key, value)| Some(string_attr(key, value?)));
     attributes.extend(extra);
-    attributes.extend(
-        attrs
-            .endpoint
-            .map(|endpoint| string_attr("upstream_cluster.address", &endpoint.to_string())),
-    );
-    attributes.extend(
-        attrs
-            .grpc_status
-            .map(|status| string_attr("grpc.status_code", &status.to_string())),
-    );
     attributes
 }
 

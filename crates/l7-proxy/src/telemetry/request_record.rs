@@ -131,14 +131,14 @@ struct RequestHandles {
 }
 
 /// The request metrics, with cached handles.
-pub struct RequestMetrics {
+pub(crate) struct RequestMetrics {
     metrics: Metrics,
     cached: HandleCache<RequestMetricKey, RequestHandles>,
     by_route: HandleCache<(Arc<str>, u16), Counter>,
 }
 
 impl RequestMetrics {
-    pub fn new(metrics: Metrics, workers: usize) -> Self {
+    pub(crate) fn new(metrics: Metrics, workers: usize) -> Self {
         for (name, help) in FAMILIES.into_iter().chain([ROUTE_REQUESTS]) {
             metrics.describe(name, help);
         }
@@ -233,9 +233,10 @@ pub(crate) struct RequestRecord {
     route: Option<Arc<str>>,
     decision: DecisionLog,
     upstream: Option<SocketAddr>,
-    endpoint_guard: Option<EndpointGuard>,
-    request_permit: Option<BreakerPermit>,
-    retry_permit: Option<BreakerPermit>,
+    /// These count the request towards the endpoint's load, the circuit breaker and the retry budget until it finishes.
+    pub(crate) endpoint_guard: Option<EndpointGuard>,
+    pub(crate) request_permit: Option<BreakerPermit>,
+    pub(crate) retry_permit: Option<BreakerPermit>,
     attempts: u32,
     received: Arc<RequestBodyStats>,
     sent: u64,
@@ -261,6 +262,7 @@ impl RequestRecord {
         let content_type = head.headers.get(header::CONTENT_TYPE);
         let is_grpc =
             content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
+        let path = head.uri.path_and_query();
         Box::new(Self {
             recorder: Arc::clone(recorder),
             worker,
@@ -272,11 +274,7 @@ impl RequestRecord {
                 security: ConnectionSecurity::MutualTls,
             },
             method: head.method.clone(),
-            path: head
-                .uri
-                .path_and_query()
-                .map_or("", |path| path.as_str())
-                .into(),
+            path: path.map_or("", |path| path.as_str()).into(),
             version: head.version,
             authority: head.uri.authority().map_or_else(
                 || text(&header::HOST).unwrap_or_default(),
@@ -326,7 +324,6 @@ impl RequestRecord {
         self.route = Some(rule);
     }
 
-    /// Records the authorization decision.
     pub(crate) fn set_decision(&mut self, decision: DecisionLog) {
         self.decision = decision;
     }
@@ -340,7 +337,6 @@ impl RequestRecord {
         self.request_id = Some(id.into());
     }
 
-    /// Records an attempt to this endpoint.
     pub(crate) fn record_attempt(
         &mut self,
         endpoint: &ResolvedEndpoint,
@@ -355,28 +351,12 @@ impl RequestRecord {
         }
     }
 
-    /// Counts the request towards the endpoint's load until it finishes.
-    pub(crate) fn set_endpoint_guard(&mut self, endpoint_guard: EndpointGuard) {
-        self.endpoint_guard = Some(endpoint_guard);
-    }
-
-    /// Counts the request towards the destination's circuit breaker until it finishes.
-    pub(crate) fn set_request_permit(&mut self, permit: BreakerPermit) {
-        self.request_permit = Some(permit);
-    }
-
-    /// Counts the request towards the destination's retry budget; `None` releases the count.
-    pub(crate) fn set_retry_permit(&mut self, permit: Option<BreakerPermit>) {
-        self.retry_permit = permit;
-    }
-
     /// Adds the bytes relayed after a protocol upgrade.
     pub(crate) fn add_upgraded_bytes(&mut self, received: u64, sent: u64) {
         self.received.add(received);
         self.sent += sent;
     }
 
-    /// Records the response status and headers.
     pub(crate) fn record_response(&mut self, status: StatusCode, headers: &HeaderMap) {
         self.code = status.as_u16();
         if let Some(telemetry) = &mut self.telemetry {
@@ -429,7 +409,7 @@ impl RequestRecord {
             grpc_status: self.grpc_status,
             overrides: self.metric_overrides(flag, error.as_deref(), duration),
         };
-        let handles = self.recorder.requests().handles(self.worker, &key);
+        let handles = self.recorder.requests.handles(self.worker, &key);
         handles.requests.increment(1);
         handles.milliseconds.record(duration.as_secs_f64() * 1000.0);
         handles.request_bytes.record(received as f64);
@@ -439,7 +419,7 @@ impl RequestRecord {
             responses.increment(self.messages.as_ref().map_or(0, MessageCounter::count));
         }
         if let Some(route) = &self.route {
-            let requests = self.recorder.requests();
+            let requests = &self.recorder.requests;
             requests.count_route(self.worker, route, self.code);
         }
         if self.recorder.taps().has_subscribers() {
@@ -448,7 +428,6 @@ impl RequestRecord {
         self.report(flag, error.as_deref(), duration);
     }
 
-    /// Sends the request to the open request taps.
     fn send_to_taps(&self, flag: Flag, error: Option<&str>, duration: Duration) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let source = &self.labels.source;

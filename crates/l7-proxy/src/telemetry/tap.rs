@@ -150,26 +150,18 @@ impl StatusMatch {
 
 impl TapFilter {
     fn matches(&self, event: &TapEvent<'_>) -> bool {
-        let Self {
-            method,
-            path,
-            status,
-            source,
-            service,
-            slower_than,
-        } = self;
-        let service_contains =
-            |part: &String| event.service.is_some_and(|name| name.contains(&**part));
-        method.as_ref().is_none_or(|method| *method == event.method)
-            && path
-                .as_ref()
-                .is_none_or(|path| event.path.starts_with(&**path))
-            && status.is_none_or(|status| status.matches(event.status))
-            && source.as_ref().is_none_or(|part| {
-                event.source.contains(&**part) || event.identity.contains(&**part)
-            })
-            && service.as_ref().is_none_or(service_contains)
-            && slower_than.is_none_or(|min| event.milliseconds >= min.as_secs_f64() * 1000.0)
+        let is_source = |part: &str| event.source.contains(part) || event.identity.contains(part);
+        let is_service = |part: &str| event.service.is_some_and(|name| name.contains(part));
+        let is_slower = |min: Duration| event.milliseconds >= min.as_secs_f64() * 1000.0;
+        let (method, path) = (self.method.as_deref(), self.path.as_deref());
+        method.is_none_or(|method| method == event.method)
+            && path.is_none_or(|path| event.path.starts_with(path))
+            && self
+                .status
+                .is_none_or(|status| status.matches(event.status))
+            && self.source.as_deref().is_none_or(is_source)
+            && self.service.as_deref().is_none_or(is_service)
+            && self.slower_than.is_none_or(is_slower)
     }
 }
 

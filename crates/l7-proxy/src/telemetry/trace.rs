@@ -26,7 +26,6 @@ pub struct TraceContext {
     pub span: u64,
     /// The caller's sampling decision; `None` if it is deferred.
     pub sampled: Option<bool>,
-    /// The header format that it arrived in.
     pub format: PropagationFormat,
 }
 
@@ -80,9 +79,7 @@ impl Span {
         let decision = incoming.map_or_else(|| sampling_only(headers), |context| context.sampled);
         let sampled = decision.unwrap_or_else(|| sample() < sampled_per_million);
         // Ids must not be 0.
-        let id = u64::try_from(random() & u128::from(u64::MAX))
-            .unwrap_or(1)
-            .max(1);
+        let id = (random() as u64).max(1);
         Self {
             trace: incoming.map_or_else(|| random().max(1), |context| context.trace),
             id,
@@ -124,13 +121,10 @@ impl Span {
         let flag = u8::from(*sampled);
         let context = TraceParent::new(*trace, *id).sampled(*sampled);
         set(TRACEPARENT, context.to_string());
-        match format {
-            PropagationFormat::B3Single => set(B3, format!("{trace:032x}-{id:016x}-{flag}")),
-            PropagationFormat::B3Multi => {}
-            PropagationFormat::W3c if !b3 => return,
-            PropagationFormat::W3c => {}
+        if *format == PropagationFormat::B3Single {
+            set(B3, format!("{trace:032x}-{id:016x}-{flag}"));
         }
-        if *format == PropagationFormat::B3Single && !b3 {
+        if *format != PropagationFormat::B3Multi && !b3 {
             return;
         }
         set(B3_TRACE, format!("{trace:032x}"));

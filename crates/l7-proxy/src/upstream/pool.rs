@@ -78,7 +78,7 @@ struct PoolState {
 
 /// The connection pool of one worker.
 #[derive(Clone)]
-pub struct HttpPool(Arc<Mutex<PoolState>>);
+pub(crate) struct HttpPool(Arc<Mutex<PoolState>>);
 
 /// The result of [`HttpPool::checkout`].
 pub(crate) enum Checkout {
@@ -100,7 +100,7 @@ pub(crate) enum Grant {
 
 impl HttpPool {
     /// Creates an empty pool that keeps at most `max_idle` idle connections.
-    pub fn new(max_idle: usize, headers: HeaderLimits) -> Self {
+    pub(crate) fn new(max_idle: usize, headers: HeaderLimits) -> Self {
         Self(Arc::new(Mutex::new(PoolState {
             entries: HashMap::new(),
             last_id: 0,
@@ -166,7 +166,7 @@ impl HttpPool {
     }
 
     /// Closes connections that exceeded their idle timeout. Call it periodically.
-    pub fn expire(&self) {
+    pub(crate) fn expire(&self) {
         let now = Instant::now();
         self.0.lock().entries.retain(|_, entry| {
             entry.expire(now);

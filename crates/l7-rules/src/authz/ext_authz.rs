@@ -5,7 +5,7 @@
 //! authorizer's response as a [`CheckResult`].
 //!
 //! ```text
-//! input ─► call ─► (sent by `request`) ─► result: allowed, with header mutations ─ denied, with a response
+//! input ─► call ─► (sent by the proxy) ─► result: allowed, with header mutations ─ denied, with a response
 //!                                      └► error ─► on_error: deny, or fail open
 //! ```
 

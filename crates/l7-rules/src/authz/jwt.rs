@@ -100,9 +100,7 @@ impl JwtRule {
 
     /// The errors in its JWKS, each naming the object and issuer, for the log and the admin API.
     pub fn problems(&self) -> impl Iterator<Item = String> {
-        let Self {
-            resource, issuer, ..
-        } = self;
+        let (resource, issuer) = (&self.resource, &self.issuer);
         let problems = match &self.keys {
             Ok(keys) => keys.skipped(),
             Err(problem) => std::slice::from_ref(problem),
@@ -235,6 +233,15 @@ pub fn claim<'c, S: AsRef<str>>(claims: &'c Map<String, Value>, path: &[S]) -> O
     let first = claims.get(first.as_ref())?;
     rest.iter()
         .try_fold(first, |value, key| value.get(key.as_ref()))
+}
+
+/// Whether a claim is a string that matches, or a list with such a string.
+pub(crate) fn any_string(claim: Option<&Value>, matches: impl Fn(&str) -> bool) -> bool {
+    match claim {
+        Some(Value::String(text)) => matches(text),
+        Some(Value::Array(list)) => list.iter().filter_map(Value::as_str).any(matches),
+        _ => false,
+    }
 }
 
 /// The JWKS of a rule, or why it has no usable key.

@@ -76,8 +76,8 @@ pub struct RequestAttrs<'r> {
     /// Normalized, without the query.
     pub path: &'r str,
     pub headers: &'r HeaderMap,
-    /// Set if the request has a verified JWT.
-    pub jwt: Option<JwtClaims<'r>>,
+    /// The claims of the request's verified JWT.
+    pub jwt: Option<&'r Map<String, Value>>,
     /// Set if the headers and JWT are no longer available, as when replaying recorded requests.
     pub assumption: Option<Assumption>,
 }
@@ -87,12 +87,6 @@ pub struct RequestAttrs<'r> {
 pub enum Assumption {
     Permissive,
     Restrictive,
-}
-
-/// The claims of a verified JWT.
-#[derive(Debug, Clone, Copy)]
-pub struct JwtClaims<'r> {
-    pub claims: &'r Map<String, Value>,
 }
 
 /// An AuthorizationPolicy.
@@ -201,9 +195,13 @@ impl Policy {
         self.rules.iter().any(|rule| rule.uses_sni)
     }
 
-    fn matching_rule(&self, access: &AccessContext<'_>) -> Option<&Rule> {
+    fn matching_rule(&self, access: &AccessContext<'_>) -> Option<RuleRef<'_>> {
         let mut rules = self.rules.iter();
-        rules.find(|rule| rule.matches(self.action, access))
+        let rule = rules.find(|rule| rule.matches(self.action, access))?;
+        Some(RuleRef {
+            policy: &self.name,
+            rule: rule.index,
+        })
     }
 }
 

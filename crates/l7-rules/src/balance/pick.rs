@@ -42,13 +42,10 @@ pub enum PickStrategy {
 /// The service port to pick an endpoint for, and how.
 #[derive(Debug, Clone, Copy)]
 pub struct PickRequest<'a> {
-    /// The destination service.
     pub service: &'a Arc<Service>,
-    /// The service port.
     pub port: u16,
     /// The endpoint that session persistence pins the client to.
     pub pin: Option<SessionPin>,
-    /// The load balancing algorithm.
     pub strategy: PickStrategy,
 }
 
@@ -57,7 +54,6 @@ pub struct PickRequest<'a> {
 pub struct BalancerView<'a> {
     /// Connect failures, endpoints already tried, and the current time.
     pub context: PickContext<'a>,
-    /// Outlier detection state.
     pub outliers: &'a OutlierDetector,
     /// Active requests, latency and age per endpoint.
     pub loads: &'a EndpointLoads,
@@ -83,9 +79,7 @@ pub fn pick(
     rng: &mut impl Rng,
 ) -> Result<Upstream, NoEndpoint> {
     let PickRequest { service, port, .. } = request;
-    let BalancerView {
-        context, outliers, ..
-    } = view;
+    let (context, outliers) = (view.context, view.outliers);
     let rule = PortRule::Defined;
     let mut eligible =
         balance::eligible_endpoints(store, service, source, port, rule, context.tried)?;
@@ -136,9 +130,7 @@ fn filter_ejected<'s, 'o>(
     eligible: Vec<Candidate<'s>>,
     view: BalancerView<'o>,
 ) -> (Vec<Candidate<'s>>, PickContext<'o>) {
-    let BalancerView {
-        context, outliers, ..
-    } = view;
+    let (context, outliers) = (view.context, view.outliers);
     let is_usable = |candidate: &&Candidate<'_>| {
         let endpoint = balance::endpoint(candidate);
         candidate.0.capacity > 0 && !outliers.is_ejected(&endpoint, context.now)
@@ -173,12 +165,7 @@ fn choose<'s>(
     view: BalancerView<'_>,
     rng: &mut impl Rng,
 ) -> Option<Candidate<'s>> {
-    let BalancerView {
-        context,
-        loads,
-        slow_start,
-        ..
-    } = view;
+    let (context, loads, slow_start) = (view.context, view.loads, view.slow_start);
     let weight = |candidate: &Candidate<'_>| {
         let age = match slow_start.window.is_zero() {
             true => None,

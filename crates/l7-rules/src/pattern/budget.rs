@@ -67,13 +67,10 @@ pub(super) fn compile(
     build: impl Fn(usize) -> Result<Regex, PatternError>,
 ) -> Result<Regex, PatternError> {
     BUDGETS.with_borrow_mut(|budgets| match budgets {
-        Some(Budgets {
-            namespace,
-            by_namespace,
-        }) => by_namespace
-            .entry(namespace.clone())
-            .or_default()
-            .compile(expression, build),
+        Some(budgets) => {
+            let budget = budgets.by_namespace.entry(budgets.namespace.clone());
+            budget.or_default().compile(expression, build)
+        }
         None => Budget::default().compile(expression, build),
     })
 }

@@ -63,14 +63,6 @@ impl BucketStore {
         }
         limit.rate.take(&mut limit.overflow.lock(), now)
     }
-
-    /// The number of buckets.
-    pub fn count(&self) -> usize {
-        self.shards
-            .iter()
-            .map(|shard| shard.lock().buckets.len())
-            .sum()
-    }
 }
 
 impl Shard {
@@ -83,5 +75,13 @@ impl Shard {
             self.buckets.retain(|_, bucket| bucket.0 > now);
         }
         self.buckets.len() < MAX_BUCKETS_PER_SHARD
+    }
+}
+
+#[cfg(test)]
+impl BucketStore {
+    pub(super) fn count(&self) -> usize {
+        let shards = self.shards.iter();
+        shards.map(|shard| shard.lock().buckets.len()).sum()
     }
 }

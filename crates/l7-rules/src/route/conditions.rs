@@ -15,6 +15,7 @@ use proto::waypoint::value_match::Value as Wire;
 use super::{PseudoHeader, RouteRequest};
 use crate::authz::jwt;
 use crate::pattern::Pattern;
+use crate::validate::path;
 
 /// The prefix that makes a header condition refer to a JWT claim.
 const CLAIMS_PREFIX: &str = "@request.auth.claims";
@@ -50,35 +51,20 @@ enum ValueMatcher {
     Any,
 }
 
-/// The result of compiling a match. If it is invalid, the conditions may be broader than configured, and the rule
-/// returns an error for the requests that they match.
-#[derive(Debug)]
-pub(super) struct CompiledConditions {
-    /// `None` if no request can ever match.
-    pub(super) conditions: Option<Conditions>,
-    /// Why the match is invalid, if it is.
-    pub(super) problem: Option<String>,
-}
-
 impl Conditions {
+    /// Returns `None` if no request can ever match. If the match is invalid, it adds to `problems`: the conditions may
+    /// then be broader than configured, and the rule returns an error for the requests that they match.
     pub(super) fn compile(
         wire: &proto::waypoint::HttpMatch,
         dialect: Dialect,
-    ) -> CompiledConditions {
-        let mut problems = Vec::new();
+        problems: &mut Vec<String>,
+    ) -> Option<Self> {
         let mut possible = true;
-        let method = match wire.method.as_str() {
-            "" => None,
-            method => {
-                let method = Method::from_bytes(method.as_bytes());
-                method
-                    .inspect_err(|_| {
-                        possible = false;
-                        problems.push(format!("{:?} is not a method", wire.method));
-                    })
-                    .ok()
-            }
-        };
+        let method = Method::from_bytes(wire.method.as_bytes()).ok();
+        if method.is_none() && !wire.method.is_empty() {
+            possible = false;
+            problems.push(format!("{:?} is not a method", wire.method));
+        }
         let mut headers: Vec<(HeaderKey, ValueMatcher)> = Vec::with_capacity(wire.headers.len());
         let mut without: Vec<(HeaderKey, ValueMatcher)> = Vec::new();
         for condition in &wire.headers {
@@ -90,7 +76,7 @@ impl Conditions {
             if condition.inverted {
                 let context = format!("absent header {}", condition.name);
                 let before = problems.len();
-                let value = ValueMatcher::compile(condition, &context, &mut problems);
+                let value = ValueMatcher::compile(condition, &context, problems);
                 // Inverting an invalid condition would exclude too much, so drop it. The rule returns an error anyway.
                 if problems.len() == before {
                     without.push((name, value));
@@ -99,11 +85,8 @@ impl Conditions {
             }
             // If a header has two conditions, the first wins.
             if !headers.iter().any(|(earlier, _)| *earlier == name) {
-                let value = ValueMatcher::compile(
-                    condition,
-                    &format!("header {}", condition.name),
-                    &mut problems,
-                );
+                let context = format!("header {}", condition.name);
+                let value = ValueMatcher::compile(condition, &context, problems);
                 headers.push((name, value));
             }
         }
@@ -112,23 +95,17 @@ impl Conditions {
             let name = condition.name.as_str();
             if !query.iter().any(|(earlier, _)| **earlier == *name) {
                 let context = format!("query parameter {name:?}");
-                query.push((
-                    name.into(),
-                    ValueMatcher::compile(condition, &context, &mut problems),
-                ));
+                let value = ValueMatcher::compile(condition, &context, problems);
+                query.push((name.into(), value));
             }
         }
-        let conditions = Self {
+        possible.then(|| Self {
             method,
             headers: headers.into(),
             without: without.into(),
             query: query.into(),
             dialect,
-        };
-        CompiledConditions {
-            conditions: possible.then_some(conditions),
-            problem: (!problems.is_empty()).then(|| problems.join("; ")),
-        }
+        })
     }
 
     /// Orders by presence of a method, then number of headers, then number of query parameters.
@@ -137,20 +114,13 @@ impl Conditions {
     }
 
     pub(super) fn matches(&self, request: &RouteRequest<'_>) -> bool {
+        let header = |(name, value): &(HeaderKey, ValueMatcher)| value.matches_key(name, request);
         let method = self.method.as_ref();
+        let mut query = self.query.iter();
         method.is_none_or(|method| method == request.method)
-            && self
-                .headers
-                .iter()
-                .all(|(name, value)| value.matches_key(name, request))
-            && !self
-                .without
-                .iter()
-                .any(|(name, value)| value.matches_key(name, request))
-            && self
-                .query
-                .iter()
-                .all(|(name, value)| value.matches_query(name, request.query, self.dialect))
+            && self.headers.iter().all(header)
+            && !self.without.iter().any(header)
+            && query.all(|(name, value)| value.matches_query(name, request.query, self.dialect))
     }
 }
 
@@ -206,14 +176,7 @@ impl ValueMatcher {
             HeaderKey::Pseudo(pseudo) => self.matches(pseudo.value(request).as_bytes()),
             HeaderKey::Claim(path) => {
                 let claim = request.claims.and_then(|claims| jwt::claim(claims, path));
-                match claim {
-                    Some(serde_json::Value::String(text)) => self.matches(text.as_bytes()),
-                    Some(serde_json::Value::Array(list)) => {
-                        let mut texts = list.iter().filter_map(serde_json::Value::as_str);
-                        texts.any(|text| self.matches(text.as_bytes()))
-                    }
-                    _ => false,
-                }
+                jwt::any_string(claim, |text| self.matches(text.as_bytes()))
             }
         }
     }
@@ -272,23 +235,14 @@ impl ValueMatcher {
 fn form_decode(text: &str) -> impl Iterator<Item = u8> {
     let mut rest = text.as_bytes();
     std::iter::from_fn(move || {
-        let (byte, length) = match rest {
-            [] => return None,
-            [b'+', ..] => (b' ', 1),
-            [b'%', high, low, ..] => match (hex(*high), hex(*low)) {
-                (Some(high), Some(low)) => (high << 4 | low, 3),
-                _ => (b'%', 1),
-            },
-            [byte, ..] => (*byte, 1),
+        let (byte, length) = match (*rest.first()?, path::escape(rest)) {
+            (_, Some(byte)) => (byte, 3),
+            (b'+', None) => (b' ', 1),
+            (byte, None) => (byte, 1),
         };
         rest = &rest[length..];
         Some(byte)
     })
-}
-
-fn hex(digit: u8) -> Option<u8> {
-    let value = char::from(digit).to_digit(16)?;
-    u8::try_from(value).ok()
 }
 
 #[cfg(test)]
@@ -310,15 +264,10 @@ mod tests {
         };
         let mut request = TestRequest::new("");
         request.claims = claims.and_then(|claims| claims.as_object().cloned());
-        let compiled = Conditions::compile(&wire, Dialect::Istio);
-        assert_eq!(
-            compiled.conditions.is_none(),
-            compiled.problem.is_some(),
-            "{name}"
-        );
-        compiled
-            .conditions
-            .map(|conditions| conditions.matches(&request.request()))
+        let mut problems = Vec::new();
+        let compiled = Conditions::compile(&wire, Dialect::Istio, &mut problems);
+        assert_eq!(compiled.is_none(), !problems.is_empty(), "{name}");
+        compiled.map(|conditions| conditions.matches(&request.request()))
     }
 
     #[test]

@@ -8,7 +8,6 @@ use super::fault::Abort;
 /// Why a request or connection is not forwarded to a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RouteError<'t> {
-    /// There are routes, and none matches.
     #[error("no route matches")]
     NoRoute,
     /// The matching rule is invalid or unsupported, for this reason.
@@ -29,10 +28,8 @@ pub enum RouteError<'t> {
     /// A redirect needs a host, and the request has none.
     #[error("the request has no host")]
     NoHost,
-    /// The rewrite produced an invalid path.
     #[error("the route's rewrite produced an invalid path")]
     BadRewrite,
-    /// An abort from fault injection.
     #[error("aborted by the route's fault injection")]
     Fault(Abort),
 }

@@ -35,9 +35,7 @@ pub struct Abort {
 /// A fixed response that is sent without contacting a backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DirectResponse {
-    /// Its status.
     pub status: StatusCode,
-    /// Its body, maybe empty.
     pub body: Bytes,
 }
 

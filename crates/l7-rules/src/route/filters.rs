@@ -30,9 +30,7 @@ const MAX_FILTERS: usize = 16;
 /// A request mirror. Its responses are ignored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Mirror {
-    /// Receives the mirrored requests.
     pub destination: Destination,
-    /// The fraction of requests to mirror.
     pub fraction: Fraction,
 }
 
@@ -45,19 +43,15 @@ pub(crate) struct Filters {
     pub redirect: Option<Redirect>,
     /// Rewrites the upstream path or host.
     pub rewrite: Option<Rewrite>,
-    /// Request mirrors.
     pub mirrors: Box<[Mirror]>,
-    /// The CORS policy.
     pub cors: Option<Cors>,
 }
 
 /// Why a filter is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FilterError {
-    /// More filters than the limit.
     #[error("{0} filters, more than {MAX_FILTERS}")]
     TooMany(usize),
-    /// A filter type that this waypoint does not support.
     #[error("unsupported filter type")]
     Unset,
     /// An extension that is missing or unsupported.
@@ -69,16 +63,12 @@ pub(crate) enum FilterError {
     /// These are mutually exclusive.
     #[error("a redirect and a rewrite in one rule")]
     RedirectAndRewrite,
-    /// See [`headers::HeaderEditError`].
     #[error("{0} header modifier: {1}")]
     Headers(&'static str, headers::HeaderEditError),
-    /// See [`location::LocationError`].
     #[error("{0}: {1}")]
     Location(&'static str, location::LocationError),
-    /// See [`cors::CorsError`].
     #[error("CORS: {0}")]
     Cors(cors::CorsError),
-    /// The mirror's destination is invalid.
     #[error("mirror: {0}")]
     Mirror(DestinationError),
 }
@@ -124,11 +114,8 @@ impl Filters {
                 Kind::Mirror(mirror) => mirrors.extend(compile_mirror(mirror)?),
                 Kind::Cors(wire) => {
                     let cors = Cors::compile(wire).map_err(FilterError::Cors)?;
-                    set_once(
-                        &mut compiled.cors,
-                        cors.with_dialect(dialect, wire.max_age),
-                        "CORS",
-                    )?;
+                    let cors = cors.with_dialect(dialect, wire.max_age);
+                    set_once(&mut compiled.cors, cors, "CORS")?;
                 }
                 Kind::Unknown(name) => return Err(FilterError::Unknown(name.clone())),
             }
@@ -142,15 +129,9 @@ impl Filters {
 
     /// Whether a filter replaces the matched prefix, which requires the rule to use prefix matches.
     pub(crate) fn replaces_prefix(&self) -> bool {
-        let redirect = self
-            .redirect
-            .as_ref()
-            .and_then(|filter| filter.path.as_ref());
-        let rewrite = self
-            .rewrite
-            .as_ref()
-            .and_then(|filter| filter.path.as_ref());
-        let mut paths = redirect.into_iter().chain(rewrite);
+        let redirect = self.redirect.iter().flat_map(|filter| &filter.path);
+        let rewrite = self.rewrite.iter().flat_map(|filter| &filter.path);
+        let mut paths = redirect.chain(rewrite);
         paths.any(|path| matches!(path, PathChange::Prefix(_)))
     }
 
@@ -177,7 +158,6 @@ impl Filters {
 /// Filters with the values of their header templates for one request.
 #[derive(Debug, Clone)]
 pub(crate) struct BoundFilters<'f> {
-    /// The filters themselves.
     pub filters: &'f Filters,
     request: Box<[(HeaderName, HeaderValue)]>,
     response: Box<[(HeaderName, HeaderValue)]>,

@@ -42,7 +42,6 @@ struct Match {
 /// The rule that matched a request.
 #[derive(Debug, Clone, Copy)]
 pub struct RouteMatch<'t> {
-    /// The matching rule.
     pub rule: &'t Rule,
     /// Length of the matched path prefix, in bytes; 0 for "/".
     pub(super) prefix: usize,
@@ -100,9 +99,7 @@ impl HttpTable {
             (None, Some(path)) => http_matcher(path, problems),
             (None, None) => PathMatcher::Any,
         };
-        let compiled = Conditions::compile(wire, dialect);
-        problems.extend(compiled.problem);
-        if let Some(conditions) = compiled.conditions {
+        if let Some(conditions) = Conditions::compile(wire, dialect, problems) {
             let rule = self.rules.len();
             let replace_len = (dialect == Dialect::Istio).then(|| matched_length(wire));
             let entry = Match {

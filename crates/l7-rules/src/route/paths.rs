@@ -38,13 +38,11 @@ struct Node<T> {
 /// A condition on the request path.
 #[derive(Debug, Clone)]
 pub(super) enum PathMatcher {
-    /// Exactly this path.
     Exact(Box<str>),
     /// This path or any below it; stored without a trailing slash.
     Prefix(Box<str>),
     /// A pattern that cannot be indexed.
     Pattern(PathPattern),
-    /// Any path.
     Any,
 }
 

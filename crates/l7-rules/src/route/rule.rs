@@ -19,7 +19,7 @@ use super::fault::{DirectResponse, Fault};
 use super::{Destination, LocalAction, RouteAction, RouteError, RouteMatch, RouteRequest};
 use crate::rate_limit::RateLimit;
 use crate::route::filters::cors::{AllowedOrigin, Cors, CorsVerdict};
-use crate::route::filters::{BoundFilters, Filters, Redirect};
+use crate::route::filters::{BoundFilters, Filters, Mirror, Redirect};
 use crate::route::session::{Session, SessionPin, UnixTime};
 use crate::route::split::WeightedSplit;
 use crate::traffic::retry::RetryPolicy;
@@ -30,18 +30,14 @@ use crate::traffic::timeouts::Timeouts;
 pub struct RuleName {
     /// `HTTPRoute`, `GRPCRoute`, or the kind of another source object.
     pub kind: Arc<str>,
-    /// The route's namespace.
     pub namespace: Arc<str>,
-    /// The route's name.
     pub route: Arc<str>,
     /// The rule's name, or `#` and its index if it has none.
     pub rule: Arc<str>,
 }
 
-/// A compiled rule.
 #[derive(Debug)]
 pub struct Rule {
-    /// Identifies the rule.
     pub name: RuleName,
     /// The name, preformatted for logging.
     pub text: Arc<str>,
@@ -84,17 +80,13 @@ impl BackendError {
 /// The decision to forward a request to a backend.
 #[derive(Debug)]
 pub struct ForwardAction<'t> {
-    /// The matching rule.
     pub rule: &'t Rule,
     /// The selected backend.
     pub destination: &'t Destination,
     /// The rewritten path and query; `None` if unchanged.
     pub path_and_query: Option<PathAndQuery>,
-    /// The rule's timeouts.
     pub timeouts: Timeouts,
-    /// The rule's retry policy.
     pub retry: &'t RetryPolicy,
-    /// The rule's session persistence, if any.
     pub session: Option<&'t Session>,
     /// The backend and endpoint that the client's session is pinned to.
     pub pin: Option<SessionPin>,
@@ -119,12 +111,10 @@ pub(super) fn compile(
     if !wire.invalid.is_empty() {
         problems.insert(0, wire.invalid.clone());
     }
-    let actions = Actions::compile(&name, wire);
-    let actions = match (actions, problems.is_empty()) {
-        (Ok(actions), true) => Ok(actions),
-        (Ok(_), false) => Err(problems.join("; ").into()),
-        (Err(cause), _) => {
-            problems.push(cause);
+    let actions = match Actions::compile(&name, wire) {
+        Ok(actions) if problems.is_empty() => Ok(actions),
+        result => {
+            problems.extend(result.err());
             Err(problems.join("; ").into())
         }
     };
@@ -360,35 +350,24 @@ impl<'t> ForwardAction<'t> {
         &'a self,
         rng: &'a mut R,
     ) -> impl Iterator<Item = &'t Destination> + use<'a, 't, R> {
-        let mirrors = self
-            .edits
-            .rule
-            .filters
-            .mirrors
-            .iter()
-            .chain(&self.filters.mirrors);
+        let mirrors = self.all_mirrors();
         mirrors.filter_map(|mirror| mirror.fraction.sample(rng).then_some(&mirror.destination))
     }
 
     /// The destination and all mirrors, without sampling.
     pub fn backends(&self) -> impl Iterator<Item = &'t Destination> {
-        let mirrors = self
-            .edits
-            .rule
-            .filters
-            .mirrors
-            .iter()
-            .chain(&self.filters.mirrors);
+        let mirrors = self.all_mirrors();
         std::iter::once(self.destination).chain(mirrors.map(|mirror| &mirror.destination))
     }
 
+    fn all_mirrors(&self) -> impl Iterator<Item = &'t Mirror> + use<'t> {
+        let (rule, backend) = (self.edits.rule.filters, self.filters);
+        rule.mirrors.iter().chain(&backend.mirrors)
+    }
+
     pub(super) fn cors(&self) -> Option<&'t Cors> {
-        self.edits
-            .rule
-            .filters
-            .cors
-            .as_ref()
-            .or(self.filters.cors.as_ref())
+        let (rule, backend) = (self.edits.rule.filters, self.filters);
+        rule.cors.as_ref().or(backend.cors.as_ref())
     }
 
     /// The changes to the response headers.
@@ -438,15 +417,6 @@ impl Rule {
             .chain(invalid.map(BackendError::cause))
             .map(|cause| (&self.name, cause))
     }
-
-    /// The destinations of its valid backends.
-    pub fn destinations(&self) -> impl Iterator<Item = &Destination> {
-        let backends = self
-            .actions
-            .iter()
-            .flat_map(|actions| actions.backends.iter());
-        backends.filter_map(|backend| Some(&backend.0.as_ref().ok()?.0))
-    }
 }
 
 impl RuleName {
@@ -455,13 +425,7 @@ impl RuleName {
         let Some(limit) = &route.rate_limit else {
             return Ok(None);
         };
-        let HttpRoute {
-            kind,
-            namespace,
-            name,
-            ..
-        } = route;
-        let text = format!("{kind} {namespace}/{name}").into();
+        let text = format!("{} {}/{}", route.kind, route.namespace, route.name).into();
         RateLimit::compile(text, limit).map(|limit| Some(Arc::new(limit)))
     }
 
@@ -480,12 +444,7 @@ impl RuleName {
 
 impl fmt::Display for RuleName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            kind,
-            namespace,
-            route,
-            rule,
-        } = self;
-        write!(f, "{kind} {namespace}/{route} rule {rule}")
+        let (kind, namespace) = (&self.kind, &self.namespace);
+        write!(f, "{kind} {namespace}/{} rule {}", self.route, self.rule)
     }
 }

@@ -21,6 +21,7 @@ use xxhash_rust::xxh64::Xxh64;
 
 use crate::route::filters::headers::modifiable_header;
 use crate::route::{Destination, RuleName};
+use crate::validate::cookie_values;
 
 /// Seconds since the epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,9 +58,6 @@ pub struct SessionPin {
 const VERSION: u8 = 1;
 const TOKEN_BYTES: usize = 25;
 const ENCODED_LEN: usize = TOKEN_BYTES.div_ceil(3) * 4 - 2;
-
-/// Maximum number of cookies inspected per request.
-const MAX_COOKIES: usize = 256;
 
 impl Session {
     pub(crate) fn compile(wire: &SessionPersistence, rule: &RuleName) -> Result<Self, String> {
@@ -128,13 +126,7 @@ impl Session {
         let pin = match &self.carrier {
             Carrier::Header(name) => SessionPin::decode(headers.get(name)?.as_bytes()),
             Carrier::Cookie { name, .. } => {
-                let lines = headers.get_all(header::COOKIE).iter();
-                let cookies = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
-                let mut values = cookies.take(MAX_COOKIES).filter_map(|cookie| {
-                    let value = cookie.trim_ascii().strip_prefix(name.as_bytes())?;
-                    value.strip_prefix(b"=")
-                });
-                values.find_map(SessionPin::decode)
+                cookie_values(headers, name).find_map(SessionPin::decode)
             }
         }?;
         let is_expired = |since: UnixTime, limit: Option<u32>| {
@@ -250,18 +242,9 @@ fn hash(parts: &[&[u8]]) -> u64 {
     hasher.digest()
 }
 
-fn destination_hash(destination: &Destination) -> u64 {
-    let Destination {
-        namespace,
-        hostname,
-        port,
-        ..
-    } = destination;
-    hash(&[
-        namespace.as_bytes(),
-        hostname.as_bytes(),
-        &port.to_be_bytes(),
-    ])
+fn destination_hash(to: &Destination) -> u64 {
+    let port = to.port.to_be_bytes();
+    hash(&[to.namespace.as_bytes(), to.hostname.as_bytes(), &port])
 }
 
 fn endpoint_hash(endpoint: &Endpoint) -> u64 {

@@ -55,16 +55,10 @@ pub(crate) struct Fraction {
 impl Fraction {
     /// Randomly decides whether one request is selected.
     pub(crate) fn sample(self, rng: &mut impl Rng) -> bool {
-        match self {
-            Self { denominator: 0, .. } => false,
-            Self {
-                numerator,
-                denominator,
-            } if numerator >= denominator => true,
-            Self {
-                numerator,
-                denominator,
-            } => rng.random_range(0..denominator) < numerator,
+        match self.denominator {
+            0 => false,
+            total if self.numerator >= total => true,
+            total => rng.random_range(0..total) < self.numerator,
         }
     }
 }

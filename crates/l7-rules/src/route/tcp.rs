@@ -2,7 +2,6 @@
 //! TCP and TLS routes: selects a backend for an opaque connection, by SNI in the case of TLS.
 
 use std::collections::HashMap;
-use std::collections::hash_map::Entry;
 
 use proto::waypoint::tcp_backend::Target;
 use rand::Rng;
@@ -55,9 +54,7 @@ impl TlsTable {
                     None => table.exact.entry(hostname.into()),
                 };
                 // The older route wins.
-                if let Entry::Vacant(vacant) = entry {
-                    vacant.insert(index);
-                }
+                entry.or_insert(index);
             }
             table
                 .routes
@@ -69,10 +66,8 @@ impl TlsTable {
     /// Selects the destination for a connection with this SNI. An exact hostname wins, then the longest wildcard; `*.`
     /// matches one or more labels.
     pub fn select(&self, server_name: Option<&str>, rng: &mut impl Rng) -> TcpTarget<'_> {
-        pick_backend(
-            &self.route(server_name).ok_or(RouteError::NoRoute)?.backends,
-            rng,
-        )
+        let route = self.route(server_name).ok_or(RouteError::NoRoute)?;
+        pick_backend(&route.backends, rng)
     }
 
     /// The namespace of the route for this server name.

@@ -17,7 +17,6 @@ use crate::pattern::Pattern;
 /// Maximum nesting depth of calls.
 const MAX_DEPTH: usize = 64;
 
-/// Captured headers.
 pub type CapturedHeaders = Vec<(HeaderName, Box<str>)>;
 
 /// The attributes of a completed request or TCP connection that telemetry can use.

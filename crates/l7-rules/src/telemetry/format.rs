@@ -285,8 +285,8 @@ impl RequestField {
 }
 
 /// Envoy's name for an HTTP version.
-pub fn version_name(version_name: http::Version) -> &'static str {
-    match version_name {
+pub fn version_name(version: http::Version) -> &'static str {
+    match version {
         http::Version::HTTP_10 => "HTTP/1.0",
         http::Version::HTTP_2 => "HTTP/2",
         _ => "HTTP/1.1",

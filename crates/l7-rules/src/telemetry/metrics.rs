@@ -106,11 +106,7 @@ impl EvaluatedOverrides {
         let values = tags.map(|(_, value)| {
             // Istio's value for a tag that cannot be evaluated.
             let text = value.eval_string(attrs).unwrap_or(Cow::Borrowed("unknown"));
-            let mut end = text.len().min(MAX_TAG_VALUE_BYTES);
-            while !text.is_char_boundary(end) {
-                end -= 1;
-            }
-            text[..end].into()
+            text[..text.floor_char_boundary(MAX_TAG_VALUE_BYTES)].into()
         });
         Self {
             values: values.collect(),

@@ -7,13 +7,12 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use http::header::{HeaderMap, HeaderName, HeaderValue};
 use mesh::hash::Key;
 use proto::waypoint::hash_key::From;
 use proto::waypoint::{HashCookie, HashKey};
 
-/// Maximum number of cookies searched per request.
-const MAX_COOKIES: usize = 256;
+use crate::validate::cookie_values;
 
 /// Where the hash key comes from.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,8 +59,8 @@ impl HashSource {
         }
     }
 
-    fn compile_cookie(compile_cookie: &HashCookie) -> Result<Self, String> {
-        let HashCookie { name, path, ttl } = compile_cookie;
+    fn compile_cookie(cookie: &HashCookie) -> Result<Self, String> {
+        let HashCookie { name, path, ttl } = cookie;
         // A cookie name is a token, like a header name (RFC 6265 §4.1.1).
         HeaderName::from_bytes(name.as_bytes())
             .map_err(|_| format!("{name:?} is not a valid cookie name"))?;
@@ -82,7 +81,7 @@ impl HashSource {
     pub fn key(&self, input: HashInput<'_>) -> Option<Key> {
         let value = match self {
             Self::Header(name) => input.headers.get(name)?.as_bytes(),
-            Self::Cookie(name, _) => find_cookie(input.headers, name)?,
+            Self::Cookie(name, _) => cookie_values(input.headers, name).next()?,
             Self::Query(name) => find_parameter(input.query?, name)?.as_bytes(),
             Self::SourceIp => {
                 return Some(match input.client.to_canonical() {
@@ -111,15 +110,6 @@ impl HashSource {
     }
 }
 
-fn find_cookie<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h [u8]> {
-    let lines = headers.get_all(header::COOKIE).iter();
-    let cookies = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
-    cookies.take(MAX_COOKIES).find_map(|cookie| {
-        let value = cookie.trim_ascii().strip_prefix(name.as_bytes())?;
-        value.strip_prefix(b"=")
-    })
-}
-
 fn find_parameter<'q>(query: &'q str, name: &str) -> Option<&'q str> {
     let mut parameters = query.split('&');
     parameters.find_map(|parameter| match parameter.split_once('=') {
@@ -130,6 +120,8 @@ fn find_parameter<'q>(query: &'q str, name: &str) -> Option<&'q str> {
 
 #[cfg(test)]
 mod tests {
+    use http::header;
+
     use super::*;
 
     const CLIENT: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 7));

@@ -20,13 +20,9 @@ pub enum BreakerResource {
 /// The limit for each resource. `u32::MAX` means unlimited, as in Istio.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BreakerLimits {
-    /// Limit for [`BreakerResource::Connection`].
     pub connections: u32,
-    /// Limit for [`BreakerResource::Pending`].
     pub pending: u32,
-    /// Limit for [`BreakerResource::Request`].
     pub requests: u32,
-    /// Limit for [`BreakerResource::Retry`].
     pub retries: u32,
 }
 
@@ -45,9 +41,7 @@ impl Default for BreakerLimits {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("circuit breaker limit of {max} {} reached", self.kind.plural())]
 pub struct Overflow {
-    /// The exhausted resource.
     pub kind: BreakerResource,
-    /// Its limit.
     pub max: u32,
 }
 
@@ -91,7 +85,6 @@ impl CircuitBreaker {
 }
 
 impl BreakerLimits {
-    /// The limit for a resource.
     pub fn get(&self, kind: BreakerResource) -> u32 {
         match kind {
             BreakerResource::Connection => self.connections,

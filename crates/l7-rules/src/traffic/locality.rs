@@ -37,14 +37,9 @@ impl LocalityPattern {
     }
 
     fn matches(&self, locality: &WorkloadLocality) -> bool {
-        let parts = self
-            .0
-            .iter()
-            .zip([&locality.region, &locality.zone, &locality.subzone]);
-        let part_matches = |(expected, actual): (&Option<Arc<str>>, &Arc<str>)| {
-            expected.as_ref().is_none_or(|expected| expected == actual)
-        };
-        parts.into_iter().all(part_matches)
+        let actual = [&locality.region, &locality.zone, &locality.subzone];
+        let mut parts = self.0.iter().zip(actual);
+        parts.all(|(expected, actual)| expected.as_ref().is_none_or(|part| part == actual))
     }
 
     /// The number of parts that are not wildcards.

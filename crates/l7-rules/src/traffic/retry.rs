@@ -69,9 +69,7 @@ pub enum AttemptOutcome {
 /// Input for a retry decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AttemptResult<'a> {
-    /// How the attempt ended.
     pub outcome: AttemptOutcome,
-    /// The response headers, if any.
     pub headers: Option<&'a HeaderMap>,
     /// The number of earlier retries.
     pub retries: u32,
@@ -81,7 +79,6 @@ pub struct AttemptResult<'a> {
     pub remaining: Option<Duration>,
 }
 
-/// The result of a retry decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RetryDecision {
     /// Retry after this backoff.

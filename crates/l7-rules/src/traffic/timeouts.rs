@@ -91,20 +91,12 @@ impl Deadlines {
 
     /// The deadline of an attempt that starts now, and the timeout that sets it.
     pub fn attempt(&self, now: Instant) -> Option<(Instant, TimeoutKind)> {
-        let per_try = self
-            .timeouts
-            .attempt
-            .map(|limit| (now + limit, TimeoutKind::Attempt));
-        let overall = self
-            .request()
-            .map(|request| (request, TimeoutKind::Request));
-        match (per_try, overall) {
-            (Some(per_try), Some(overall)) => Some(if per_try.0 < overall.0 {
-                per_try
-            } else {
-                overall
-            }),
-            (per_try, overall) => per_try.or(overall),
+        let per_try = self.timeouts.attempt.map(|limit| now + limit);
+        match (per_try, self.request()) {
+            (Some(at), request) if request.is_none_or(|request| at < request) => {
+                Some((at, TimeoutKind::Attempt))
+            }
+            (_, request) => Some((request?, TimeoutKind::Request)),
         }
     }
 

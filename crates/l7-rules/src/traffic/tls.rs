@@ -61,11 +61,6 @@ impl TlsSettings {
         }))
     }
 
-    /// Whether a client certificate is presented to the server.
-    pub fn has_client_certificate(&self) -> bool {
-        self.client_cert.is_some()
-    }
-
     /// # Errors
     /// Names the invalid field.
     pub fn compile(wire: &wire::Tls) -> Result<Self, String> {

@@ -104,7 +104,7 @@ pub(crate) fn is_slash(byte: u8) -> bool {
 }
 
 /// The byte that a `%HH` at the start of `bytes` encodes.
-fn escape(bytes: &[u8]) -> Option<u8> {
+pub(crate) fn escape(bytes: &[u8]) -> Option<u8> {
     let [b'%', high, low, ..] = bytes else {
         return None;
     };

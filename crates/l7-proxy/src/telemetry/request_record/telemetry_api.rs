@@ -74,10 +74,8 @@ impl RequestRecord {
     ) -> Option<EvaluatedOverrides> {
         let state = self.telemetry.as_ref()?;
         let overrides = state.telemetry.metrics.as_ref()?;
-        Some(EvaluatedOverrides::evaluate(
-            overrides,
-            &self.attributes(state, flag, error, duration),
-        ))
+        let attrs = self.attributes(state, flag, error, duration);
+        Some(EvaluatedOverrides::evaluate(overrides, &attrs))
     }
 
     /// Writes the access logs and exports the span.
@@ -95,7 +93,7 @@ impl RequestRecord {
             && let Some(collector) = &tracing.collector
         {
             let span = records::build_span(&attrs, span, &self.labels, tracing);
-            let exporters = self.recorder.exporters();
+            let exporters = &self.recorder.exporters;
             exporters.spans.enqueue(Arc::clone(collector), span);
         }
     }

@@ -151,10 +151,9 @@ impl Drop for Lease {
                     meta.dest_state.notify_available(self.key.address);
                 }
             }
-            Sender::Http2 { id: number, .. } => {
-                let number = *number;
+            Sender::Http2 { id, .. } => {
                 self.pool
-                    .update(&self.key, |entry| entry.release_http2(number));
+                    .update(&self.key, |entry| entry.release_http2(*id));
                 meta.dest_state.notify_available(self.key.address);
             }
         }

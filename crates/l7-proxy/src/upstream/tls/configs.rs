@@ -58,9 +58,7 @@ impl TlsConfigCache {
         tls: &TlsSettings,
         namespace: &str,
     ) -> Result<Arc<ClientConfig>, String> {
-        if let Some(ClientCertFiles {
-            namespace: owner, ..
-        }) = &tls.client_cert
+        if let Some(owner) = tls.client_cert.as_ref().map(|files| &files.namespace)
             && !owner.is_empty()
             && **owner != *namespace
         {
@@ -100,16 +98,11 @@ impl TlsConfigCache {
                 cache.clear();
             }
         }
-        let expires = now
-            + if result.is_ok() {
-                CACHE_TTL
-            } else {
-                FAILURE_TTL
-            };
+        let ttl = result.as_ref().map_or(FAILURE_TTL, |_| CACHE_TTL);
         let entry = CacheEntry {
             result: result.clone(),
             digest,
-            expires,
+            expires: now + ttl,
         };
         cache.insert(tls.clone(), entry);
         result.map_err(|reason| reason.to_string())

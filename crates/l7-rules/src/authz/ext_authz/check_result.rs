@@ -93,14 +93,10 @@ impl HeaderMutations {
 }
 
 pub(super) fn apply(edits: &[HeaderOp], headers: &mut HeaderMap) {
-    for HeaderOp {
-        name,
-        value,
-        action,
-    } in edits
-    {
+    for edit in edits {
+        let (name, value) = (&edit.name, &edit.value);
         let is_present = headers.contains_key(name);
-        match action {
+        match edit.action {
             AppendAction::IfAbsent if is_present => {}
             AppendAction::IfPresent if !is_present => {}
             AppendAction::Append => {

@@ -7,7 +7,7 @@ use std::time::UNIX_EPOCH;
 use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::uri::PathAndQuery;
-use http::{Method, StatusCode, Version, response};
+use http::{Method, StatusCode, response};
 use prost::Message as _;
 use proto::auth::check_response::HttpResponse;
 use proto::auth::{self, attribute_context as context};
@@ -17,6 +17,8 @@ use super::{
     CheckCall, CheckError, CheckInput, CheckPeer, CheckResult, DeniedResponse, ExtAuthzConfig,
     HeaderMutations, PARTIAL_BODY,
 };
+use crate::telemetry::format::version_name;
+use crate::validate::path;
 
 const CHECK_PATH: &str = "/envoy.service.auth.v3.Authorization/Check";
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
@@ -94,12 +96,7 @@ fn check_request(config: &ExtAuthzConfig, input: &CheckInput<'_>) -> auth::Check
         host: input.authority.to_owned(),
         scheme,
         size: size.unwrap_or(-1),
-        protocol: match head.version {
-            Version::HTTP_2 => "HTTP/2",
-            Version::HTTP_10 => "HTTP/1.0",
-            _ => "HTTP/1.1",
-        }
-        .to_owned(),
+        protocol: version_name(head.version).to_owned(),
         body,
         raw_body,
     };
@@ -179,22 +176,11 @@ pub(super) fn decode(
 
 /// Percent-decodes a `grpc-message`. Invalid escapes are kept as they are.
 fn percent_decode(text: &str) -> String {
-    let mut parts = text.split('%');
-    let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
-    for part in parts {
-        // `from_str_radix` would accept a sign.
-        let digits = part.get(..2).filter(|digits| !digits.starts_with('+'));
-        let byte = digits.map(|digits| u8::from_str_radix(digits, 16));
-        match byte {
-            Some(Ok(byte)) => {
-                bytes.push(byte);
-                bytes.extend_from_slice(&part.as_bytes()[2..]);
-            }
-            _ => {
-                bytes.push(b'%');
-                bytes.extend_from_slice(part.as_bytes());
-            }
-        }
+    let (mut bytes, mut rest) = (Vec::new(), text.as_bytes());
+    while let Some(&first) = rest.first() {
+        let (byte, length) = path::escape(rest).map_or((first, 1), |byte| (byte, 3));
+        bytes.push(byte);
+        rest = &rest[length..];
     }
     String::from_utf8_lossy(&bytes).into_owned()
 }

@@ -33,16 +33,12 @@ impl JwtLocations {
     ) -> Result<Self, E> {
         let mut locations = Vec::new();
         for location in &rule.headers {
-            locations.push(JwtLocation::Header(
-                name(&location.name)?,
-                location.prefix.as_str().into(),
-            ));
+            let prefix = location.prefix.as_str().into();
+            locations.push(JwtLocation::Header(name(&location.name)?, prefix));
         }
-        let texts = |texts: &'_ [String]| -> Vec<Box<str>> {
-            texts.iter().map(|text| text.as_str().into()).collect()
-        };
-        locations.extend(texts(&rule.params).into_iter().map(JwtLocation::Param));
-        locations.extend(texts(&rule.cookies).into_iter().map(JwtLocation::Cookie));
+        let (params, cookies) = (rule.params.iter(), rule.cookies.iter());
+        locations.extend(params.map(|name| JwtLocation::Param(name.as_str().into())));
+        locations.extend(cookies.map(|name| JwtLocation::Cookie(name.as_str().into())));
         if locations.is_empty() {
             locations.push(JwtLocation::Header(header::AUTHORIZATION, "Bearer ".into()));
             locations.push(JwtLocation::Param("access_token".into()));

@@ -4,7 +4,7 @@
 use identity::jwks::{Algorithm, base64url};
 use serde_json::{Map, Value};
 
-use super::JwtRule;
+use super::{JwtRule, any_string};
 
 /// Maximum length of a JWT, in bytes.
 const MAX_JWT_LEN: usize = 16 << 10;
@@ -85,7 +85,8 @@ pub(super) fn verify(
     if time("exp")?.is_some_and(|until| until < (now - CLOCK_SKEW_SECS) as f64) {
         return Err(JwtError::Expired);
     }
-    if !rule.audiences.is_empty() && !has_audience(&claims, &rule.audiences) {
+    let is_allowed = |text: &str| rule.audiences.iter().any(|audience| **audience == *text);
+    if !rule.audiences.is_empty() && !any_string(claims.get("aud"), is_allowed) {
         return Err(JwtError::Audience);
     }
     let keys = rule.keys.as_ref().map_err(|_| JwtError::JwksUnavailable)?;
@@ -100,18 +101,9 @@ pub(super) fn verify(
     Err(error)
 }
 
-fn has_audience(claims: &Map<String, Value>, audiences: &[Box<str>]) -> bool {
-    let is_allowed = |text: &str| audiences.iter().any(|audience| **audience == *text);
-    match claims.get("aud") {
-        Some(Value::String(text)) => is_allowed(text),
-        Some(Value::Array(list)) => list.iter().filter_map(Value::as_str).any(is_allowed),
-        _ => false,
-    }
-}
-
 fn json_object(bytes: &[u8]) -> Option<Map<String, Value>> {
     match serde_json::from_slice(bytes) {
-        Ok(Value::Object(json_object)) => Some(json_object),
+        Ok(Value::Object(object)) => Some(object),
         _ => None,
     }
 }

@@ -3,7 +3,6 @@
 
 use http::{HeaderName, HeaderValue};
 use proto::waypoint as wire;
-use serde_json::Value;
 use spiffe::SpiffeId;
 
 use super::pattern::{Case, Cidr, Pattern};
@@ -119,12 +118,8 @@ impl Condition {
             Wire::Path => {
                 let mut patterns = texts()?.into_vec();
                 if comparison == Comparison::Equivalents {
-                    patterns.extend(
-                        condition
-                            .patterns
-                            .iter()
-                            .filter_map(Pattern::percent_decoded),
-                    );
+                    let configured = condition.patterns.iter();
+                    patterns.extend(configured.filter_map(Pattern::percent_decoded));
                 }
                 Attribute::Http(HttpAttribute::Path(comparison, patterns.into()))
             }
@@ -276,7 +271,7 @@ impl HttpAttribute {
                 })
             }
             Self::Principal(patterns) => {
-                let claim = |name: &str| request.jwt?.claims.get(name)?.as_str();
+                let claim = |name: &str| request.jwt?.get(name)?.as_str();
                 let issuer = claim("iss").filter(|issuer| !issuer.is_empty());
                 let subject = claim("sub").unwrap_or_default();
                 issuer.is_some_and(|issuer| {
@@ -287,16 +282,8 @@ impl HttpAttribute {
                 })
             }
             Self::Claim(keys, patterns) => {
-                let claims = request.jwt.map(|token| token.claims);
-                let claim = claims.and_then(|claims| jwt::claim(claims, keys));
-                match claim {
-                    Some(Value::String(text)) => matches_any(patterns, text),
-                    Some(Value::Array(list)) => {
-                        let texts = list.iter().filter_map(Value::as_str);
-                        texts.into_iter().any(|text| matches_any(patterns, text))
-                    }
-                    _ => false,
-                }
+                let claim = request.jwt.and_then(|claims| jwt::claim(claims, keys));
+                jwt::any_string(claim, |text| matches_any(patterns, text))
             }
         }
     }
@@ -335,10 +322,8 @@ fn header_matches(
     if comparison == Comparison::Equivalents && request.headers.iter().any(is_match) {
         return true;
     }
-    let mut values = request.headers.get_all(name).iter();
-    let texts = values
-        .by_ref()
-        .map(|value| String::from_utf8_lossy(value.as_bytes()));
+    let values = request.headers.get_all(name).iter();
+    let texts = values.map(|value| String::from_utf8_lossy(value.as_bytes()));
     let texts: Vec<_> = texts.collect();
     match &*texts {
         [] => false,

@@ -69,12 +69,8 @@ pub fn custom_matches<'p>(
     let enforced = all.clone().filter(|policy| !policy.dry_run);
     let dry_run = all.filter(|policy| policy.dry_run);
     enforced.chain(dry_run).filter_map(|policy| {
-        let rule = policy.matching_rule(access)?;
         Some(CustomMatch {
-            rule: RuleRef {
-                policy: &policy.name,
-                rule: rule.index,
-            },
+            rule: policy.matching_rule(access)?,
             authorizer: &policy.authorizer,
             dry_run: policy.dry_run,
         })
@@ -100,17 +96,13 @@ pub fn verdict<'p>(
 }
 
 fn first_match<'p>(
-    mut policies: impl Iterator<Item = &'p Policy>,
+    policies: impl Iterator<Item = &'p Policy>,
     action: Action,
     access: &AccessContext<'_>,
 ) -> Option<RuleRef<'p>> {
-    policies.find_map(|policy| {
-        let rule = (policy.action == action).then(|| policy.matching_rule(access))??;
-        Some(RuleRef {
-            policy: &policy.name,
-            rule: rule.index,
-        })
-    })
+    policies
+        .filter(|policy| policy.action == action)
+        .find_map(|policy| policy.matching_rule(access))
 }
 
 impl Verdict<'_> {

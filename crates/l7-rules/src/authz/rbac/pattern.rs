@@ -30,10 +30,9 @@ pub(crate) enum Case {
 
 impl Pattern {
     pub(crate) fn compile(pattern: &wire::Pattern, case: Case) -> Result<Self, String> {
-        let text = |text: &str| match case {
-            _ if text.is_empty() => Err("empty prefix or suffix".to_owned()),
-            Case::Sensitive => Ok(text.into()),
-            Case::Insensitive => Ok(text.to_ascii_lowercase().into()),
+        let text = |text: &str| match text {
+            "" => Err("empty prefix or suffix".to_owned()),
+            text => Ok(exact_text(text, case)),
         };
         Ok(match &pattern.kind {
             Some(Kind::Exact(exact)) => Self::Exact(exact_text(exact, case)),

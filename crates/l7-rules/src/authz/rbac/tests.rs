@@ -64,7 +64,7 @@ impl TestAccess {
                 authority: self.authority,
                 path: self.path,
                 headers: &headers,
-                jwt: self.claims.as_ref().map(|claims| JwtClaims { claims }),
+                jwt: self.claims.as_ref(),
                 assumption: self.assumption,
             }),
         })

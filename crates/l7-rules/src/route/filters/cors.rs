@@ -72,7 +72,6 @@ pub(crate) enum CorsError {
     /// `*` must be the only entry of its list.
     #[error("* cannot be combined with other {0}")]
     Mixed(&'static str),
-    /// An invalid regex.
     #[error("origin {0:?}: {1}")]
     Pattern(String, PatternError),
     /// Not a valid method or header name.
@@ -160,21 +159,15 @@ impl Cors {
                 let mut response = HeaderMap::new();
                 self.grant(&AllowedOrigin(origin.clone()), &mut response);
                 let requested_headers = headers.get(header::ACCESS_CONTROL_REQUEST_HEADERS);
-                for (name, allowed, requested) in [
-                    (
-                        header::ACCESS_CONTROL_ALLOW_METHODS,
-                        &self.methods,
-                        Some(requested_method),
-                    ),
-                    (
-                        header::ACCESS_CONTROL_ALLOW_HEADERS,
-                        &self.headers,
-                        requested_headers,
-                    ),
-                ] {
-                    if let Some(value) = allowed.header_value(requested, self.credentials) {
-                        response.insert(name, value);
-                    }
+                let credentials = self.credentials;
+                if let Some(value) = self
+                    .methods
+                    .header_value(Some(requested_method), credentials)
+                {
+                    response.insert(header::ACCESS_CONTROL_ALLOW_METHODS, value);
+                }
+                if let Some(value) = self.headers.header_value(requested_headers, credentials) {
+                    response.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, value);
                 }
                 response.insert(header::ACCESS_CONTROL_MAX_AGE, self.max_age.clone());
                 CorsVerdict::Preflight(response)

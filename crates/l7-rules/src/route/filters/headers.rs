@@ -26,22 +26,17 @@ pub(crate) enum HeaderEditError {
     /// Not a valid header name. Pseudo-headers are rejected too.
     #[error("{0:?} is not a valid header name")]
     Name(String),
-    /// The header's value is invalid.
     #[error("the value of {0} contains invalid bytes")]
     Value(HeaderName),
-    /// A hop-by-hop or framing header.
     #[error("{0} is a hop-by-hop or framing header and cannot be modified")]
     Connection(HeaderName),
-    /// The host can only be changed with a URL rewrite.
     #[error("the host header can only be changed with a rewrite")]
     Host,
     /// The header is set by the waypoint and trusted by backends.
     #[error("{0} identifies the client and cannot be modified")]
     Identity(HeaderName),
-    /// A template contains an unsupported variable.
     #[error("the value of {0} has an unknown variable")]
     Variable(HeaderName),
-    /// Conflicting actions on one header.
     #[error("more than one action on {0}")]
     Conflict(HeaderName),
 }

@@ -55,16 +55,13 @@ enum Scheme {
 /// Why a redirect or rewrite is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum LocationError {
-    /// Neither http nor https.
     #[error("scheme {0:?} is neither http nor https")]
     Scheme(String),
     /// Not a valid hostname, or it has a port where none is allowed.
     #[error("{0:?} is not a host")]
     Host(String),
-    /// Not a port.
     #[error("{0} is not a port")]
     Port(u32),
-    /// Not a redirect status code.
     #[error("{0} is not a redirect status code")]
     Status(u32),
     /// Not a valid path, or it has a query or fragment where none is allowed.
@@ -73,7 +70,6 @@ pub(crate) enum LocationError {
     /// The regex or its substitution is invalid.
     #[error("path expression {0:?}: {1}")]
     Expression(String, PatternError),
-    /// A path modifier type that this waypoint does not support.
     #[error("unsupported path modifier type")]
     Unset,
 }
@@ -167,16 +163,13 @@ impl Redirect {
             0 => None,
             port => Some(u16::try_from(port).map_err(|_| LocationError::Port(port))?),
         };
+        let compile_path = |path| PathChange::compile(path, dialect);
         Ok(Self {
             scheme,
             host: parse_host(&redirect.hostname)?.map(Into::into),
             port,
             dialect,
-            path: redirect
-                .path
-                .as_ref()
-                .map(|path| PathChange::compile(path, dialect))
-                .transpose()?,
+            path: redirect.path.as_ref().map(compile_path).transpose()?,
             status,
         })
     }
@@ -242,13 +235,10 @@ impl Rewrite {
             let value = split_host(text).and_then(|_| HeaderValue::from_str(text).ok());
             value.ok_or_else(|| LocationError::Host(text.to_owned()))
         });
+        let compile_path = |path| PathChange::compile(path, dialect);
         Ok(Self {
             host: host.transpose()?,
-            path: rewrite
-                .path
-                .as_ref()
-                .map(|path| PathChange::compile(path, dialect))
-                .transpose()?,
+            path: rewrite.path.as_ref().map(compile_path).transpose()?,
         })
     }
 }
