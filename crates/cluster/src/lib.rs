@@ -29,8 +29,8 @@ pub use api::{Api, WatchSpec};
 pub use client::{Client, Connection, ConnectionError, RequestError};
 pub use directory::Directory;
 pub use kinds::{
-    self, self as object, Batch, Document, Documents, Event, Events, Kind, Object, ObjectKey,
-    Problem, Severity, StatusPatch, check_subdomain, check_yaml, k8s_openapi, read_object,
+    self, Batch, Document, Documents, Event, Events, Kind, Object, ObjectKey, Problem, Severity,
+    StatusPatch, check_subdomain, check_yaml, k8s_openapi, read_object,
 };
 pub use source::{OpenError, Source};
 pub use status::{StatusError, StatusWriter, WriteOutcome};

@@ -382,14 +382,7 @@ impl<'a> Reader<'a> {
     }
 
     fn raw(&self, name: &str) -> Option<&'a str> {
-        let aliases = self
-            .declaration(name)
-            .map_or(&[][..], |variable| variable.aliases);
-        let mut names = std::iter::once(name).chain(aliases.iter().copied());
-        let variables = self.variables;
-        names
-            .find_map(|name| variables.get(name))
-            .map(String::as_str)
+        self.variables.get(name).map(String::as_str)
     }
 
     fn label(&self, name: &str) -> String {

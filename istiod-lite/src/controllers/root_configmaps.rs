@@ -161,7 +161,7 @@ impl Distribution {
 
 #[cfg(test)]
 mod tests {
-    use cluster::object::Resource as _;
+    use cluster::kinds::Resource as _;
     use cluster::{ObjectKey, kinds};
 
     use super::*;

@@ -84,7 +84,7 @@ mod tests {
             variable("RULES", "", "Rules")
                 .flag("rules")
                 .syntax(Syntax::Yaml),
-            variable("WAIT", "5s", "Wait").aliases(&["DELAY"]),
+            variable("WAIT", "5s", "Wait"),
         ],
     };
 
@@ -102,16 +102,16 @@ mod tests {
     }
 
     #[test]
-    fn flags_override_variables_which_override_aliases() {
+    fn flags_override_variables() {
         let arguments = ["--mode=b", "--items=x, y", "--items=z", "--rules", "- r"];
-        let variables = apply(&arguments, &[("MODE", "a"), ("DELAY", "1d")]).unwrap();
+        let variables = apply(&arguments, &[("MODE", "a"), ("WAIT", "1d")]).unwrap();
         let mut reader = Reader::new(DEMO.table, &variables);
         assert_eq!(reader.choice("MODE"), "b");
         assert_eq!(reader.list("ITEMS"), ["x", "y", "z"]);
         assert_eq!(reader.required("RULES"), "- r");
         assert_eq!(reader.duration("WAIT").as_secs(), 86_400);
 
-        let variables = apply(&[], &[("WAIT", "1.5s"), ("DELAY", "1d")]).unwrap();
+        let variables = apply(&[], &[("WAIT", "1.5s")]).unwrap();
         assert_eq!(
             Reader::new(DEMO.table, &variables)
                 .duration("WAIT")
@@ -144,7 +144,7 @@ mod tests {
         let page = exit(&["--help"]).to_string();
         for line in [
             "Mode [possible values: a, b] [env: MODE] [default: a]\n",
-            "Wait [aliases: DELAY] [5s]\n",
+            "Wait [5s]\n",
         ] {
             assert!(page.contains(line), "{page}");
         }

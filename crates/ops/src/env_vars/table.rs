@@ -11,7 +11,6 @@ pub struct Variable {
     pub description: &'static str,
     /// The long flag, without its dashes.
     pub(super) flag: Option<&'static str>,
-    pub(super) aliases: &'static [&'static str],
     pub(super) syntax: Syntax,
 }
 
@@ -44,7 +43,6 @@ pub const fn variable(
         default,
         description,
         flag: None,
-        aliases: &[],
         syntax: Syntax::Text,
     }
 }
@@ -53,12 +51,6 @@ impl Variable {
     /// Adds `--FLAG`, which overrides the variable.
     pub const fn flag(mut self, flag: &'static str) -> Self {
         self.flag = Some(flag);
-        self
-    }
-
-    /// Adds other names for the variable. The first name that is set applies, and the variable's own comes first.
-    pub const fn aliases(mut self, aliases: &'static [&'static str]) -> Self {
-        self.aliases = aliases;
         self
     }
 
@@ -87,7 +79,6 @@ pub fn help<'v>(usage: &str, table: impl IntoIterator<Item = &'v Variable>) -> S
     let (mut options, mut environment) = (String::new(), String::new());
     for variable in table {
         let mut text = variable.description.to_owned();
-        text += &note("aliases: ", &variable.aliases.join(", "));
         text += &note("possible values: ", &variable.choices().join(", "));
         if let Some(flag) = variable.flag {
             text += &note("env: ", variable.name);
