@@ -4,9 +4,9 @@
 //! ```text
 //!  main thread: xDS, certificates, admin, metrics, ZDS        proxy-0 … proxy-n: connections
 //!
-//!  control plane ─► xds_handlers ─► mesh_state ──────────────► route, authorize
+//!  control plane ─► mesh_state ──────────────────────────────► route, authorize
 //!  CA            ─► certificates ────────────────────────────► tunnels
-//!  node agent    ─► zds_client ─► pods ─► proxy ─ listeners ─► outbound, socks5, inbound, passthrough, dns ─► record
+//!  node agent    ─► pods ─► listeners ───────────────────────► proxy ─► telemetry
 //! ```
 
 mod lifecycle;
@@ -81,17 +81,15 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     let workers = Workers::start(config.workers).context("cannot start the proxy workers")?;
     let recorder = Recorder::new(metrics.clone(), workers.count());
     let endpoints = EndpointTracker::new(&metrics);
-    let (upstreams, ipv6) = (
-        Upstreams::read(config.resolv_conf.clone()),
-        config.inpod.ipv6,
-    );
+    let upstreams = Upstreams::read(config.resolv_conf.clone());
+    let ipv6 = config.inpod.ipv6;
     let resolver = config.dns.as_ref().map(|dns| {
         let network = Arc::clone(&config.node.network);
         Resolver::new(dns, Arc::clone(&upstreams), network, ipv6)
     });
     let dns_proxy = config.dns.clone().zip(resolver.clone());
     let dns_proxy = dns_proxy.map(|(dns, resolver)| DnsProxy::new(dns, resolver, metrics.clone()));
-    let hostnames = HostResolver::new(Arc::clone(&upstreams), ipv6, metrics.clone());
+    let host_resolver = HostResolver::new(Arc::clone(&upstreams), ipv6, metrics.clone());
     task::spawn("DNS upstreams", async move { upstreams.watch().await });
     let on_demand = match config.xds_mode {
         XdsMode::OnDemand => Some(OnDemand::new(metrics.clone(), config.config_wait.on_demand)),
@@ -105,7 +103,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         endpoints: Arc::clone(&endpoints),
         workers,
         resolver: resolver.clone(),
-        host_resolver: hostnames,
+        host_resolver,
         on_demand,
         local_pods: LocalPods::default(),
         local_tunnels: LocalTunnels::default(),
@@ -128,7 +126,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     let proxies = Arc::new(Proxies::new(shared, dns_proxy, &metrics));
 
     let predecessors = Arc::<Predecessors>::default();
-    let locator = CollectorResolver {
+    let collectors = CollectorResolver {
         mesh: Arc::clone(&mesh),
         endpoints: Arc::clone(&endpoints),
         network: config.node.network.clone(),
@@ -156,10 +154,10 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     let handlers = xds_handlers(&mesh, &certificates, &recorder, demand);
     let start_xds = |server| bootstrap::start_xds_client(server, node(&config.node), handlers);
     let synced = config.xds.as_ref().map(start_xds).transpose()?;
-    if let Some(dispatcher) = recorder.exporter().take_dispatcher() {
+    if let Some(dispatcher) = recorder.exporter.take_dispatcher() {
         let node = config.node.clone();
         task::spawn("OTLP export", async move {
-            otlp::run(dispatcher, locator, &node).await
+            otlp::run(dispatcher, collectors, &node).await
         });
     }
     let zds = ZdsClient::new(
@@ -303,11 +301,8 @@ async fn expire_series(metrics: Metrics, recorder: Arc<Recorder>) {
 fn load_local(local: &LocalXds) -> anyhow::Result<LocalConfig> {
     let (from, text) = match local {
         LocalXds::File(path) => {
-            let text = std::fs::read_to_string(path);
-            (
-                format!("LOCAL_XDS_PATH {}", path.display()),
-                text.with_context(|| format!("LOCAL_XDS_PATH {}", path.display()))?,
-            )
+            let from = format!("LOCAL_XDS_PATH {}", path.display());
+            (from.clone(), std::fs::read_to_string(path).context(from)?)
         }
         LocalXds::Inline(text) => ("LOCAL_XDS".to_owned(), text.clone()),
     };
@@ -336,6 +331,6 @@ fn xds_handlers(
         Box::new(AuthorizationHandler(move |batch| {
             policies.update(|store| store.apply_policies(batch));
         })),
-        Box::new(AccessLogHandler(Arc::clone(recorder.log_config()))),
+        Box::new(AccessLogHandler(Arc::clone(&recorder.log_config))),
     ]
 }

@@ -65,10 +65,8 @@ pub(crate) enum BindingError {
         agent_uid: PodUid,
         workload_uid: Box<PodUid>,
     },
-    /// The address is not one of the workload's.
     #[error("address {address} does not belong to workload {pod}")]
     UnlistedAddress { address: IpAddr, pod: PodInfo },
-    /// The address belongs to another workload.
     #[error("address {address} belongs to workload {owner}, not to {pod}")]
     AddressConflict {
         address: IpAddr,
@@ -114,12 +112,8 @@ impl EnrolledPod<'_> {
         let (mut address_mismatch, mut uid_mismatch) = (None, None);
         for workload in candidates {
             let by_uid = workload.addresses.is_empty() && workload.pod_uid.is_some();
-            if !by_uid
-                && !workload
-                    .addresses
-                    .iter()
-                    .any(|ip| self.addresses.contains(ip))
-            {
+            let mut addresses = workload.addresses.iter();
+            if !by_uid && !addresses.any(|ip| self.addresses.contains(ip)) {
                 address_mismatch.get_or_insert(workload);
                 continue;
             }
@@ -153,18 +147,11 @@ impl EnrolledPod<'_> {
         address: IpAddr,
     ) -> Result<Arc<Workload>, BindingError> {
         let workload = self.workload(store)?;
-        let pod = || self.info.clone();
         if !workload.addresses.contains(&address) {
-            return Err(BindingError::UnlistedAddress {
-                address,
-                pod: pod(),
-            });
+            return Err(self.unlisted(address));
         }
         if !self.addresses.contains(&address) {
-            return Err(BindingError::UnconfiguredAddress {
-                address,
-                pod: pod(),
-            });
+            return Err(self.unconfigured(address));
         }
         Ok(workload)
     }
@@ -181,10 +168,7 @@ impl EnrolledPod<'_> {
         destination: SocketAddr,
     ) -> Result<Arc<Workload>, BindingError> {
         if destination.port() == OUTBOUND_PORT && !self.addresses.contains(&source) {
-            return Err(BindingError::UnconfiguredAddress {
-                address: source,
-                pod: self.info.clone(),
-            });
+            return Err(self.unconfigured(source));
         }
         self.workload(store)
     }
@@ -223,17 +207,11 @@ impl EnrolledPod<'_> {
         address: IpAddr,
     ) -> Result<Arc<Workload>, BindingError> {
         if !self.addresses.contains(&address) {
-            return Err(BindingError::UnconfiguredAddress {
-                address,
-                pod: self.info.clone(),
-            });
+            return Err(self.unconfigured(address));
         }
         let workload = self.workload(store)?;
         if workload.addresses.is_empty() {
-            return Err(BindingError::UnlistedAddress {
-                address,
-                pod: self.info.clone(),
-            });
+            return Err(self.unlisted(address));
         }
         if !workload.addresses.contains(&address)
             && let Some(owner) = store.workload_by_ip(&workload.network, address)
@@ -245,6 +223,16 @@ impl EnrolledPod<'_> {
             });
         }
         Ok(workload)
+    }
+
+    fn unlisted(&self, address: IpAddr) -> BindingError {
+        let pod = self.info.clone();
+        BindingError::UnlistedAddress { address, pod }
+    }
+
+    fn unconfigured(&self, address: IpAddr) -> BindingError {
+        let pod = self.info.clone();
+        BindingError::UnconfiguredAddress { address, pod }
     }
 }
 

@@ -15,6 +15,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use capture::socket::{Keepalive, TcpTuning};
 use identity::ControlPlaneConfig;
 use identity::tls::KeyExchange;
 use ops::env_vars::Reader;
@@ -200,16 +201,9 @@ pub struct TcpConfig {
     /// Unacknowledged data older than this ends a connection.
     pub user_timeout: Option<Duration>,
     /// For sockets whose peer is in the same pod.
-    pub application: capture::socket::TcpTuning,
+    pub application: TcpTuning,
     /// For HBONE connections.
-    pub tunnel: capture::socket::TcpTuning,
-}
-
-#[derive(Debug, Clone, Copy)]
-pub struct Keepalive {
-    pub idle: Duration,
-    pub interval: Duration,
-    pub retries: u32,
+    pub tunnel: TcpTuning,
 }
 
 /// Whether the baggage of peers is read, and baggage is sent in responses.
@@ -290,9 +284,6 @@ impl Config {
     }
 }
 
-#[cfg(test)]
-mod tests;
-
 impl program::Config for Config {
     const LOG_ALIASES: TargetAliases = &[("ztunnel", &["proxy_core"])];
 
@@ -304,3 +295,6 @@ impl program::Config for Config {
         &self.effective
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -17,7 +17,6 @@ use std::sync::Arc;
 use mesh::Workload;
 use tokio::sync::Semaphore;
 
-use self::answer::Transport;
 use self::message::{Family, Query};
 use self::names::{Client, Decision, Domains};
 use self::upstreams::{SocketContext, Upstreams};
@@ -47,9 +46,9 @@ pub(crate) enum ResolveError {
     #[error("{host} has no {family:?} address")]
     NoAddress { host: String, family: Family },
     #[error(
-        "{host} can't be resolved: {MAX_QUERIES_PER_NODE} queries of this node's pods are in flight"
+        "{0} can't be resolved: {MAX_QUERIES_PER_NODE} queries of this node's pods are in flight"
     )]
-    Busy { host: String },
+    Busy(String),
     #[error("{host} can't be resolved: {error}")]
     Upstream {
         host: String,
@@ -88,66 +87,40 @@ impl Resolver {
         host: &str,
         family: Family,
     ) -> Result<IpAddr, ResolveError> {
-        let query = Query::for_host(host, family.record_type())
-            .ok_or_else(|| ResolveError::InvalidName(host.to_owned()))?;
+        let invalid = || ResolveError::InvalidName(host.to_owned());
+        let query = Query::for_host(host, family.record_type()).ok_or_else(invalid)?;
         let no_address = || ResolveError::NoAddress {
             host: host.to_owned(),
             family,
         };
-        let name = query
-            .host()
-            .ok_or_else(|| ResolveError::InvalidName(host.to_owned()))?;
-        if let Some(address) = self.pick_mesh_address(mesh, workload, &name, family) {
+        let name = query.host().ok_or_else(invalid)?;
+        let (domains, client) = (&self.domains, self.client(&workload.namespace));
+        let picked = names::pick(
+            &mesh.read(),
+            domains,
+            client,
+            &name,
+            family,
+            &mut rand::rng(),
+        );
+        if let Some(address) = picked {
             return address.ok_or_else(no_address);
         }
-        let _permit = self
-            .in_flight
-            .try_acquire()
-            .map_err(|_| ResolveError::Busy {
-                host: host.to_owned(),
-            })?;
-        let forward = async |transport| {
-            let result = self.upstreams.query(sockets, &query, transport).await;
-            result.map_err(|error| ResolveError::Upstream {
-                host: host.to_owned(),
-                error,
-            })
-        };
-        let mut response = forward(Transport::Udp).await?;
-        if message::is_truncated(&response) {
-            response = forward(Transport::Tcp).await?;
-        }
+        let permit = self.in_flight.try_acquire();
+        let _permit = permit.map_err(|_| ResolveError::Busy(host.to_owned()))?;
+        let response = self.upstreams.query_untruncated(sockets, &query).await;
+        let response = response.map_err(|error| ResolveError::Upstream {
+            host: host.to_owned(),
+            error,
+        })?;
         let addresses = message::addresses_in(&response, family);
         addresses.first().copied().ok_or_else(no_address)
     }
 
     /// Decides whether a query from a pod in `namespace` is answered from the mesh or forwarded.
     pub(crate) fn decide(&self, mesh: &MeshState, namespace: &str, query: &Query) -> Decision {
-        names::decide(
-            &mesh.read(),
-            &self.domains,
-            self.client(namespace),
-            query,
-            &mut rand::rng(),
-        )
-    }
-
-    fn pick_mesh_address(
-        &self,
-        mesh: &MeshState,
-        workload: &Workload,
-        name: &str,
-        family: Family,
-    ) -> Option<Option<IpAddr>> {
-        let client = self.client(&workload.namespace);
-        names::pick(
-            &mesh.read(),
-            &self.domains,
-            client,
-            name,
-            family,
-            &mut rand::rng(),
-        )
+        let client = self.client(namespace);
+        names::decide(&mesh.read(), &self.domains, client, query, &mut rand::rng())
     }
 
     fn client<'a>(&'a self, namespace: &'a str) -> Client<'a> {

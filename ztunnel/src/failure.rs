@@ -101,10 +101,8 @@ pub(crate) enum Failure {
 /// A malformed or unsupported SOCKS5 message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Socks5Error {
-    /// The greeting is not SOCKS5.
     #[error("the client begins with byte {0:#04x}, which is not SOCKS version 5")]
     Greeting(u8),
-    /// The offered methods do not include "no authentication".
     #[error("none of the client's {0} methods is \"no authentication\"")]
     Methods(u8),
     /// The message after the greeting is not a SOCKS5 request.
@@ -116,13 +114,10 @@ pub enum Socks5Error {
     /// Not IPv4, a domain name or IPv6.
     #[error("address type {0} is unknown")]
     AddressType(u8),
-    /// The host name has length 0.
     #[error("the host name is empty")]
     EmptyName,
-    /// The host name is not UTF-8.
     #[error("the host name is not UTF-8")]
     InvalidName,
-    /// The port is 0.
     #[error("port 0 is not a valid destination")]
     ZeroPort,
 }
@@ -147,11 +142,9 @@ pub(crate) enum ResponseFlag {
     OtherPod,
     /// The CONNECT request targets a destination that this workload does not serve.
     BadRequest,
-    /// A connection limit was reached.
     Limit,
     /// A name could not be resolved.
     Dns,
-    /// The peer's certificate has been revoked.
     CertRevoked,
 }
 
@@ -184,6 +177,15 @@ impl fmt::Display for ResponseFlag {
 }
 
 impl Failure {
+    /// Whether a log throttle has suppressed this failure's message, so that it is only counted.
+    pub(crate) fn is_suppressed(&self) -> bool {
+        match self {
+            Self::Limit(LimitExceeded { throttle, .. })
+            | Self::ClientHandshake { throttle, .. } => *throttle == ThrottleDecision::Suppress,
+            _ => false,
+        }
+    }
+
     pub(crate) fn flag(&self) -> ResponseFlag {
         match self {
             Self::Denied(..) | Self::PolicyChanged(_) => ResponseFlag::Deny,

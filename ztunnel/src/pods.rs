@@ -14,4 +14,4 @@ mod reuse_tests;
 mod state;
 pub(crate) mod zds;
 
-pub(crate) use self::proxies::{PodState, Proxies};
+pub(crate) use self::proxies::{PodView, Proxies};

@@ -61,7 +61,6 @@ impl ProxyPorts {
         Self(socks5)
     }
 
-    /// Whether `port` is a proxy port.
     pub fn contains(self, port: u16) -> bool {
         use capture::contract::{INBOUND_HBONE_PORT, INBOUND_PLAINTEXT_PORT, OUTBOUND_PORT};
         match port {
@@ -96,7 +95,7 @@ pub struct RouteInput<'a> {
     pub pick_context: PickContext<'a>,
 }
 
-/// The routing decision for an outbound connection.
+/// The routing decision for an outbound connection. `service` is the service that the client addressed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Route {
     /// The destination is outside the mesh: plain TCP to the original destination.
@@ -106,24 +105,18 @@ pub enum Route {
     },
     /// Plain TCP to a known workload.
     Direct {
-        /// The endpoint.
         destination: SocketAddr,
-        /// The destination workload.
         workload: Arc<Workload>,
-        /// The addressed service.
         service: Option<Arc<Service>>,
     },
     /// A tunnel to the destination.
     Hbone {
         /// The address to dial.
         tunnel: SocketAddr,
-        /// The CONNECT authority.
         authority: Authority,
         /// The accepted server identities.
         expected: Arc<[SpiffeId]>,
-        /// The destination workload.
         workload: Arc<Workload>,
-        /// The addressed service.
         service: Option<Arc<Service>>,
     },
     /// A tunnel to the waypoint of the destination.
@@ -134,9 +127,7 @@ pub enum Route {
         authority: Authority,
         /// The accepted server identities.
         expected: Arc<[SpiffeId]>,
-        /// The waypoint.
         waypoint: Arc<Workload>,
-        /// The addressed service.
         service: Option<Arc<Service>>,
     },
     /// Double HBONE: a tunnel to another network's gateway, and inside it a tunnel to the destination.
@@ -147,7 +138,6 @@ pub enum Route {
         authority: Authority,
         /// The accepted identities of the gateway.
         expected: Arc<[SpiffeId]>,
-        /// The gateway.
         gateway: Arc<Workload>,
         /// The accepted identities of the inner tunnel's server; never empty.
         expected_inner: Arc<[SpiffeId]>,
@@ -155,16 +145,13 @@ pub enum Route {
         workload: Arc<Workload>,
         /// The endpoint's target port.
         port: u16,
-        /// The addressed service.
         service: Arc<Service>,
     },
     /// One of the routes above, to a host name that must be resolved first.
     Unresolved(UnresolvedRoute),
     /// The connection must not be opened.
     Rejected {
-        /// The cause.
         reason: RouteError,
-        /// The addressed service.
         service: Option<Arc<Service>>,
     },
 }
@@ -180,47 +167,30 @@ pub enum RouteError {
     EndpointLoop(SocketAddr),
     /// The on-demand lookup of a declared endpoint's address failed.
     #[error("the owner of endpoint {endpoint} is unknown: {cause}")]
-    UnknownOwner {
-        /// The endpoint.
-        endpoint: SocketAddr,
-        /// Why the lookup failed.
-        cause: String,
-    },
-    /// The service has no usable endpoint.
+    UnknownOwner { endpoint: SocketAddr, cause: String },
     #[error("service {service} cannot take the connection: {reason}")]
     NoEndpoint {
-        /// The service.
         service: NamespacedHostname,
-        /// Why no endpoint qualifies.
         reason: NoEndpoint,
     },
-    /// A referenced waypoint or gateway is unknown.
     #[error("{role} {reference} is unknown")]
     UnknownHop {
-        /// Whether it is a waypoint or a gateway.
         role: GatewayRole,
-        /// The reference to it.
         reference: GatewayDestination,
     },
-    /// A waypoint or gateway has no usable endpoint.
     #[error("{role} {reference} cannot take the connection: {reason}")]
     NoHopEndpoint {
-        /// Whether it is a waypoint or a gateway.
         role: GatewayRole,
-        /// The reference to it.
         reference: GatewayDestination,
-        /// Why no endpoint qualifies.
         reason: NoEndpoint,
     },
     /// There is no address to connect to.
     #[error("workload {0} has no address that the service's address families permit")]
     NoAddress(Arc<str>),
-    /// The destination is on another network and has no network gateway.
     #[error("workload {workload} is on network {network:?} and has no network gateway")]
     NoGateway {
         /// The workload's UID.
         workload: Arc<str>,
-        /// The workload's network.
         network: Arc<str>,
     },
     /// The destination is on another network and was addressed by IP, not through a service.
@@ -230,7 +200,6 @@ pub enum RouteError {
     NotAService {
         /// The workload's UID.
         workload: Arc<str>,
-        /// The workload's network.
         network: Arc<str>,
     },
     /// The destination is on another network, and its service lists no identities to verify it against.
@@ -238,9 +207,7 @@ pub enum RouteError {
         "service {service} names no identity that its endpoints on network {network:?} may have"
     )]
     NoIdentities {
-        /// The service.
         service: NamespacedHostname,
-        /// The endpoint's network.
         network: Arc<str>,
     },
     /// The endpoint has only a host name, which did not resolve.
@@ -248,9 +215,7 @@ pub enum RouteError {
     UnresolvedHost {
         /// The workload's UID.
         workload: Arc<str>,
-        /// Its host name.
         host: Arc<str>,
-        /// Why it has no address.
         reason: HostError,
     },
 }
@@ -285,19 +250,12 @@ pub fn route(store: &Store, input: RouteInput<'_>, rng: &mut impl Rng) -> Route 
 }
 
 fn to_destination(store: &Store, input: &RouteInput<'_>, rng: &mut impl Rng) -> Route {
-    let addressed = addressed_service(store, input);
-    let result = decide(store, input, addressed.as_ref(), rng);
-    result.unwrap_or_else(|reason| Route::Rejected {
-        reason,
-        service: addressed,
-    })
-}
-
-/// The service that the connection is addressed to.
-fn addressed_service(store: &Store, input: &RouteInput<'_>) -> Option<Arc<Service>> {
     let (ip, client) = (input.destination.ip(), &*input.source.namespace);
-    let service = store.service_by_vip(input.network, ip, Some(client));
-    service.cloned()
+    let addressed = store.service_by_vip(input.network, ip, Some(client));
+    decide(store, input, addressed, rng).unwrap_or_else(|reason| Route::Rejected {
+        reason,
+        service: addressed.cloned(),
+    })
 }
 
 fn decide(
@@ -355,20 +313,13 @@ fn pick_upstream(
         if service.load_balancer.mode == Mode::Passthrough {
             return Ok(None);
         }
-        return balance::pick(
-            store,
-            service,
-            source,
-            port,
-            PortRule::Defined,
-            input.pick_context,
-            rng,
-        )
-        .map(Some)
-        .map_err(|reason| RouteError::NoEndpoint {
-            service: service.key(),
-            reason,
-        });
+        let (rule, context) = (PortRule::Defined, input.pick_context);
+        return balance::pick(store, service, source, port, rule, context, rng)
+            .map(Some)
+            .map_err(|reason| RouteError::NoEndpoint {
+                service: service.key(),
+                reason,
+            });
     }
     let workload = store.workload_by_ip(&source.network, ip);
     Ok(workload.map(|workload| Upstream {
@@ -420,11 +371,7 @@ fn through_waypoint(
     if hop.workload.network != source.network {
         return through_gateway(store, input, hop, service.as_ref(), rng);
     }
-    // For a waypoint referenced by host name, prefer the address family of the original destination.
-    let family = match &reference.destination {
-        GatewayDestination::Hostname(_) => input.destination.ip(),
-        GatewayDestination::Address(address) => address.address,
-    };
+    let family = preferred_family(reference, input);
     let target = DialTarget::choose(&hop.workload, hop.service.as_deref(), family)?;
     Ok(target.route(family, |ip| Route::Waypoint {
         tunnel: SocketAddr::new(ip, hop.port),
@@ -433,6 +380,14 @@ fn through_waypoint(
         waypoint: hop.workload,
         service,
     }))
+}
+
+/// An address of the family in which to dial a waypoint or gateway: its own, or else the original destination.
+fn preferred_family(reference: &GatewayAddress, input: &RouteInput<'_>) -> IpAddr {
+    match &reference.destination {
+        GatewayDestination::Hostname(_) => input.destination.ip(),
+        GatewayDestination::Address(address) => address.address,
+    }
 }
 
 /// Finds an endpoint of a waypoint or a gateway.
@@ -444,12 +399,8 @@ fn pick_gateway(
     role: GatewayRole,
     rng: &mut impl Rng,
 ) -> Result<Upstream, RouteError> {
-    let RouteInput {
-        source,
-        pick_context,
-        ..
-    } = *input;
-    let found = balance::pick_next_hop(store, reference, source, rule, pick_context, rng);
+    let (source, context) = (input.source, input.pick_context);
+    let found = balance::pick_next_hop(store, reference, source, rule, context, rng);
     found.map_err(|reason| match reason {
         NoNextHop::Unknown => RouteError::UnknownHop {
             role,
@@ -484,7 +435,8 @@ fn is_endpoint_of(workload: &Workload, service: &Service) -> bool {
         .is_some()
 }
 
-fn canonical(address: SocketAddr) -> SocketAddr {
+/// Converts an IPv4-mapped IPv6 address to IPv4.
+pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 

@@ -70,10 +70,13 @@ impl Counters {
 pub(crate) struct Recorder {
     metrics: Metrics,
     cached: HandleCache<Arc<ConnectionLabels>, Counters>,
-    recent_failures: RecentFailures<FailureEntry>,
+    pub recent_failures: RecentFailures<FailureEntry>,
+    /// By [`Reporter`].
     sockets: [Gauge; 2],
-    log_config: Arc<AccessLogConfig>,
-    exporter: Exporter<Arc<Collector>, LogRecord>,
+    /// From the Telemetry API.
+    pub log_config: Arc<AccessLogConfig>,
+    /// Sends access logs to OTLP collectors.
+    pub exporter: Exporter<Arc<Collector>, LogRecord>,
 }
 
 /// The data that opens a record, available once the connection is routed.
@@ -172,25 +175,8 @@ impl Recorder {
         })
     }
 
-    /// The access log configuration from the Telemetry API.
-    pub(crate) fn log_config(&self) -> &Arc<AccessLogConfig> {
-        &self.log_config
-    }
-
-    /// The exporter that sends access logs to OTLP collectors.
-    pub(crate) fn exporter(&self) -> &Exporter<Arc<Collector>, LogRecord> {
-        &self.exporter
-    }
-
-    pub(crate) fn recent_failures(&self) -> &RecentFailures<FailureEntry> {
-        &self.recent_failures
-    }
-
     pub(crate) fn track_socket(&self, reporter: Reporter) -> SocketGuard {
-        let gauge = match reporter {
-            Reporter::Source => &self.sockets[0],
-            Reporter::Destination => &self.sockets[1],
-        };
+        let gauge = &self.sockets[reporter as usize];
         gauge.increment(1.0);
         SocketGuard(gauge.clone())
     }
@@ -215,7 +201,8 @@ impl Recorder {
         record
     }
 
-    /// Counts, logs and lists a connection that failed before its peer was known.
+    /// Counts, logs and lists a connection that failed before its peer was known. A failure whose message is
+    /// suppressed is only counted.
     pub(crate) fn record_rejection(
         &self,
         labels: &ConnectionLabels,
@@ -223,6 +210,9 @@ impl Recorder {
         destination: SocketAddr,
         failure: &Failure,
     ) {
+        if failure.is_suppressed() {
+            return self.count_failure(labels, failure);
+        }
         let fields = access_log::LogFields {
             labels,
             source,
@@ -233,8 +223,7 @@ impl Recorder {
         access_log::log_failed(&fields, failure);
     }
 
-    /// Only counts a rejection, for use when its log message is throttled.
-    pub(crate) fn count_rejection(&self, labels: &ConnectionLabels, failure: &Failure) {
+    fn count_failure(&self, labels: &ConnectionLabels, failure: &Failure) {
         let name = "istio_tcp_connections_failed_total";
         let failed = labels.with_flag(failure.flag(), |labels| self.metrics.counter(name, labels));
         failed.increment(1);
@@ -242,7 +231,7 @@ impl Recorder {
 
     /// Counts a failure and adds it to the recent ones.
     fn record_failure(&self, fields: &access_log::LogFields<'_>, failure: &Failure) {
-        self.count_rejection(fields.labels, failure);
+        self.count_failure(fields.labels, failure);
         let entry = FailureEntry::new(fields.labels, fields.source, fields.destination, failure);
         self.recent_failures.push(entry);
     }
@@ -252,13 +241,11 @@ impl Recorder {
         &self,
         source: SocketAddr,
         listener: SocketAddr,
-        flag: ResponseFlag,
         reason: String,
     ) {
-        let (reporter, recent_failures) = (Reporter::Source, &self.recent_failures);
-        recent_failures.push(FailureEntry::anonymous(
-            reporter, source, listener, flag, reason,
-        ));
+        let (reporter, flag) = (Reporter::Source, ResponseFlag::Dns);
+        let entry = FailureEntry::anonymous(reporter, source, listener, flag, reason);
+        self.recent_failures.push(entry);
     }
 
     /// Releases the counters of idle label sets, so that their series can expire. Call periodically.
@@ -333,28 +320,24 @@ impl ConnectionRecord {
         let metrics = &self.flow.recorder.metrics;
         let closed =
             |labels: &[(&str, &str)]| metrics.counter("istio_tcp_connections_closed_total", labels);
-        self.log_fields()
-            .labels
-            .with_flag(flag, closed)
-            .increment(1);
+        let labels = self.log_fields().labels;
+        labels.with_flag(flag, closed).increment(1);
     }
 
     fn finish(&mut self, result: &Result<(), Failure>) {
         if std::mem::replace(&mut self.closed, true) {
             return;
         }
-        let flag = result
-            .as_ref()
-            .err()
-            .map_or(ResponseFlag::None, Failure::flag);
+        let failure = result.as_ref().err();
+        let flag = failure.map_or(ResponseFlag::None, Failure::flag);
         let recorder = &self.flow.recorder;
         self.count_closed(flag);
-        if let Err(failure) = result
+        if let Some(failure) = failure
             && flag != ResponseFlag::None
         {
             recorder.record_failure(&self.log_fields(), failure);
         }
-        self.emit_access_log(result.as_ref().err(), flag);
+        self.emit_access_log(failure, flag);
     }
 
     /// Writes the access log entry to the local log and the configured collectors. Failures are always logged locally.
@@ -364,12 +347,8 @@ impl ConnectionRecord {
             Reporter::Source => &labels.source,
             Reporter::Destination => &labels.destination,
         };
-        let Some(sinks) = self
-            .flow
-            .recorder
-            .log_config
-            .sinks(labels.reporter, &local.standard.namespace)
-        else {
+        let (recorder, namespace) = (&self.flow.recorder, &local.standard.namespace);
+        let Some(sinks) = recorder.log_config.sinks(labels.reporter, namespace) else {
             return self.log_complete(failure);
         };
         if sinks.local_log || flag != ResponseFlag::None {
@@ -388,12 +367,10 @@ impl ConnectionRecord {
             duration: self.opened_at.elapsed(),
             bytes,
             flag: flag.as_str(),
-            error: failure
-                .map(|failure| error_text::error_text(failure, self.log_fields().labels.reporter)),
+            error: failure.map(|failure| error_text::error_text(failure, labels.reporter)),
         });
         for collector in &sinks.collectors {
-            self.flow
-                .recorder
+            recorder
                 .exporter
                 .enqueue(Arc::clone(collector), record.clone());
         }

@@ -14,14 +14,12 @@ use serde::{Deserialize, Serialize, Serializer};
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct NamespacedHostname {
-    /// The defining namespace.
     pub namespace: Arc<str>,
     /// The full host name.
     pub hostname: Arc<str>,
 }
 
 impl NamespacedHostname {
-    /// Creates a hostname scoped to `namespace`.
     pub fn new(namespace: impl Into<Arc<str>>, hostname: impl Into<Arc<str>>) -> Self {
         Self {
             namespace: namespace.into(),
@@ -58,7 +56,6 @@ impl fmt::Display for NamespacedHostname {
 pub struct NetworkAddress {
     /// The network ID. The empty string is a valid ID.
     pub network: Arc<str>,
-    /// The address.
     pub address: IpAddr,
 }
 
@@ -69,12 +66,10 @@ impl FromStr for NetworkAddress {
     fn from_str(text: &str) -> Result<Self, AddressError> {
         let invalid = || AddressError::Network(text.into());
         let (network, address) = text.rsplit_once('/').ok_or_else(invalid)?;
+        let address: IpAddr = address.parse().map_err(|_| invalid())?;
         Ok(Self {
             network: network.into(),
-            address: address
-                .parse::<IpAddr>()
-                .map_err(|_| invalid())?
-                .to_canonical(),
+            address: address.to_canonical(),
         })
     }
 }
@@ -89,9 +84,7 @@ impl fmt::Display for NetworkAddress {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkCidr {
-    /// The network's id.
     pub network: Arc<str>,
-    /// The range.
     pub cidr: IpNet,
 }
 
@@ -101,7 +94,6 @@ pub struct NetworkCidr {
 pub struct GatewayAddress {
     /// The gateway's hostname or IP address.
     pub destination: GatewayDestination,
-    /// The gateway's HBONE port.
     pub hbone_mtls_port: u16,
 }
 
@@ -159,12 +151,10 @@ impl Ports {
         self.0.iter().copied()
     }
 
-    /// The number of ports.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether no port is defined.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -222,15 +212,12 @@ impl_string_conversions!(NamespacedHostname, NetworkAddress, GatewayDestination)
 /// An error from parsing an address or hostname.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
-    /// Not `namespace/hostname`.
     #[error("{0:?} is not of the form <namespace>/<hostname>")]
     Hostname(String),
-    /// Not `network/address`.
     #[error(
         "{0:?} is not of the form <network>/<IP address> (an empty network is written /<IP address>)"
     )]
     Network(String),
-    /// Neither `network/address` nor `namespace/hostname`.
     #[error("{0:?} is neither <network>/<IP address> nor <namespace>/<hostname>")]
     Gateway(String),
 }

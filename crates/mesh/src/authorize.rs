@@ -83,7 +83,6 @@ impl PolicySet {
 /// The connection attributes that policies match on.
 #[derive(Debug, Clone, Copy)]
 pub struct Connection<'a> {
-    /// The source IP address.
     pub source_ip: IpAddr,
     /// The authenticated peer identity; `None` on a plaintext connection.
     pub identity: Option<&'a SpiffeId>,
@@ -97,20 +96,16 @@ pub struct Connection<'a> {
 /// The authorization decision for a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Decision {
-    /// The connection is allowed.
     Allow {
         /// The ALLOW rule that matched; `None` if no ALLOW policy applies.
         rule: Option<RuleName>,
     },
-    /// The connection is denied.
     Deny {
-        /// Why it is denied.
         reason: DenyReason,
     },
 }
 
 impl Decision {
-    /// Whether the connection is allowed.
     pub fn is_allowed(&self) -> bool {
         matches!(self, Self::Allow { .. })
     }
@@ -175,9 +170,7 @@ impl fmt::Display for DenyReason {
 /// A policy's namespace and name.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct PolicyName {
-    /// The policy's namespace.
     pub namespace: Arc<str>,
-    /// The policy's name.
     pub name: Arc<str>,
 }
 
@@ -199,7 +192,6 @@ impl fmt::Display for PolicyName {
 /// One rule of a policy.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct RuleName {
-    /// The policy.
     pub policy: PolicyName,
     /// The rule's zero-based index in the policy.
     pub rule: usize,
@@ -225,11 +217,9 @@ pub fn authorize(policies: &PolicySet, connection: &Connection<'_>) -> Decision 
         }
     }
     if let Some(policy) = policies.missing.first() {
-        return Decision::Deny {
-            reason: DenyReason::Missing {
-                policy: policy.clone(),
-            },
-        };
+        let policy = policy.clone();
+        let reason = DenyReason::Missing { policy };
+        return Decision::Deny { reason };
     }
     let Some(first) = policies.allow.first() else {
         return Decision::Allow { rule: None };
@@ -311,21 +301,18 @@ fn first_matching_rule<'p>(
     policy: &'p Policy,
     connection: &Connection<'_>,
 ) -> Option<(&'p Rule, RuleName)> {
-    let on_unparsable = match policy.action {
-        Action::Allow => OnUnparsable::NeverMatches,
-        Action::Deny => OnUnparsable::Matches,
-    };
     let connection = &Connection {
         caller: connection
             .caller
             .filter(|_| policy.sources == Sources::PeerAndCaller),
         ..*connection
     };
-    let (index, rule) = policy
-        .rules
-        .iter()
-        .enumerate()
-        .find(|(_, rule)| rule_matches(rule, connection, on_unparsable))?;
+    let matches = |rule: &Rule| match policy.action {
+        Action::Allow if rule.has_unparsable() => false,
+        Action::Allow | Action::Deny => rule_matches(rule, connection),
+    };
+    let mut rules = policy.rules.iter().enumerate();
+    let (index, rule) = rules.find(|(_, rule)| matches(rule))?;
     let name = RuleName {
         policy: PolicyName::from_policy(policy),
         rule: index,
@@ -333,19 +320,7 @@ fn first_matching_rule<'p>(
     Some((rule, name))
 }
 
-/// How an unparsable value is treated.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum OnUnparsable {
-    /// The whole rule never matches.
-    NeverMatches,
-    /// The value counts as matching.
-    Matches,
-}
-
-fn rule_matches(rule: &Rule, connection: &Connection<'_>, on_unparsable: OnUnparsable) -> bool {
-    if on_unparsable == OnUnparsable::NeverMatches && rule.has_unparsable() {
-        return false;
-    }
+fn rule_matches(rule: &Rule, connection: &Connection<'_>) -> bool {
     rule.clauses
         .iter()
         .all(|clause| clause_matches(clause, connection))

@@ -23,14 +23,13 @@ use spiffe::SpiffeId;
 use crate::address::GatewayAddress;
 use crate::endpoint_health::{Endpoint, PickContext};
 use crate::hash::{self, Key};
-use crate::service::{HealthPolicy, LoadBalancer, Mode, Scope, Service};
+use crate::service::{HealthPolicy, Mode, Scope, Service};
 use crate::store::{AddressOwner, Store};
 use crate::workload::{HealthStatus, Workload};
 
 /// A selected endpoint and its target port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Upstream {
-    /// The endpoint.
     pub workload: Arc<Workload>,
     /// The application port.
     pub port: u16,
@@ -50,10 +49,8 @@ pub enum PortRule {
 /// Why a service has no endpoint for a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NoEndpoint {
-    /// No workload backs the service.
     #[error("no workload backs it")]
     Empty,
-    /// The service has endpoints, but none is ready.
     #[error("none of its {0} endpoints is ready")]
     NoneReady(usize),
     /// No ready endpoint is reachable from the source's network.
@@ -62,13 +59,11 @@ pub enum NoEndpoint {
     /// The service does not define the port, or no endpoint maps it.
     #[error("it has no endpoint for port {0}")]
     Port(u16),
-    /// Strict locality load balancing matches no endpoint.
     #[error("none of its endpoints is in the required locality")]
     Locality,
     /// This connection has already tried every endpoint.
     #[error("all of its usable endpoints were tried")]
     AllTried,
-    /// All remaining endpoints have a capacity of zero.
     #[error("all of its usable endpoints have a capacity of 0")]
     NoCapacity,
 }
@@ -123,7 +118,17 @@ pub fn eligible_endpoints<'s>(
             return Err(NoEndpoint::AllTried);
         }
     }
-    filter_strict_locality(candidates, &service.load_balancer, source)
+    let balancer = &service.load_balancer;
+    if balancer.mode == Mode::Strict {
+        candidates.retain(|(workload, _)| {
+            let mut scopes = balancer.routing_preferences.iter();
+            scopes.all(|scope| same_scope(*scope, source, workload))
+        });
+        if candidates.is_empty() {
+            return Err(NoEndpoint::Locality);
+        }
+    }
+    Ok(candidates)
 }
 
 /// Narrows the candidates to the best locality that has endpoints which are not ejected.
@@ -133,11 +138,15 @@ pub fn preferred<'s>(
     source: &Workload,
     ctx: PickContext<'_>,
 ) -> Vec<Candidate<'s>> {
-    best_locality(
-        without_ejected(eligible, ctx),
-        &service.load_balancer,
-        source,
-    )
+    let mut candidates = without_ejected(eligible, ctx);
+    let balancer = &service.load_balancer;
+    if balancer.mode == Mode::Failover {
+        let scopes = &balancer.routing_preferences;
+        let rank = |(workload, _): &Candidate<'_>| locality_rank(scopes, source, workload);
+        let highest = candidates.iter().map(rank).max();
+        candidates.retain(|candidate| Some(rank(candidate)) == highest);
+    }
+    candidates
 }
 
 /// Builds the [`Upstream`] for a picked candidate.
@@ -189,14 +198,9 @@ pub fn pick_next_hop(
 /// The identities that the server may present: the workload's own, and the service's subject alternative names.
 pub fn server_identities(workload: &Workload, service: Option<&Service>) -> Arc<[SpiffeId]> {
     let alt_names = service.map_or(&[][..], |service| &service.subject_alt_names);
-    let own = std::iter::once(&workload.identity);
-    own.chain(
-        alt_names
-            .iter()
-            .filter(|other| **other != workload.identity),
-    )
-    .cloned()
-    .collect()
+    let own = &workload.identity;
+    let others = alt_names.iter().filter(|other| *other != own);
+    std::iter::once(own).chain(others).cloned().collect()
 }
 
 /// The endpoints that are ready, reachable and serve the port, in any locality.
@@ -267,24 +271,6 @@ pub fn target_port(
         .or_else(|| (may_be_undefined && tunnel.is_some_and(|t| t.port.is_some())).then_some(port))
 }
 
-/// In strict mode, keeps only the endpoints that match the source in every routing preference.
-fn filter_strict_locality<'s>(
-    mut candidates: Vec<Candidate<'s>>,
-    balancer: &LoadBalancer,
-    source: &Workload,
-) -> Result<Vec<Candidate<'s>>, NoEndpoint> {
-    if balancer.mode == Mode::Strict {
-        candidates.retain(|(workload, _)| {
-            let mut scopes = balancer.routing_preferences.iter();
-            scopes.all(|scope| same_scope(*scope, source, workload))
-        });
-        if candidates.is_empty() {
-            return Err(NoEndpoint::Locality);
-        }
-    }
-    Ok(candidates)
-}
-
 /// Removes endpoints that are ejected or have no capacity, unless that would leave none.
 pub fn without_ejected<'s>(
     candidates: Vec<Candidate<'s>>,
@@ -303,24 +289,6 @@ pub fn without_ejected<'s>(
     } else {
         healthy
     }
-}
-
-fn best_locality<'s>(
-    mut candidates: Vec<Candidate<'s>>,
-    balancer: &LoadBalancer,
-    source: &Workload,
-) -> Vec<Candidate<'s>> {
-    if balancer.mode == Mode::Failover {
-        let rank =
-            |workload: &Workload| locality_rank(&balancer.routing_preferences, source, workload);
-        let highest = candidates
-            .iter()
-            .map(|(workload, _)| rank(workload))
-            .max()
-            .unwrap_or_default();
-        candidates.retain(|(workload, _)| rank(workload) == highest);
-    }
-    candidates
 }
 
 /// Counts the leading scopes in which client and endpoint match. If the first scope is the network, it outweighs all
@@ -405,7 +373,6 @@ fn weighted_random<'s>(
 /// How an endpoint is reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EndpointAddress {
-    /// At this IP address.
     Ip(IpAddr),
     /// At a hostname that must be resolved.
     Hostname(Arc<str>),
@@ -423,17 +390,9 @@ pub fn choose_address(
     if workload.addresses.contains(&original) {
         return EndpointAddress::Ip(original);
     }
-    let mut accepted = workload
-        .addresses
-        .iter()
-        .copied()
-        .filter(|address| service.is_none_or(|service| service.ip_families.accepts(*address)));
-    let first = accepted.next();
-    let chosen = first
-        .into_iter()
-        .chain(accepted)
-        .find(|address| address.is_ipv4() == original.is_ipv4())
-        .or(first);
+    let is_accepted = |ip: &IpAddr| service.is_none_or(|service| service.ip_families.accepts(*ip));
+    let accepted = workload.addresses.iter().copied().filter(is_accepted);
+    let chosen = accepted.min_by_key(|address| address.is_ipv4() != original.is_ipv4());
     match chosen {
         Some(address) => EndpointAddress::Ip(address),
         None if !workload.hostname.is_empty() => {

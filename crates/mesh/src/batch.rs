@@ -7,6 +7,8 @@
 use std::sync::Arc;
 
 use prost::Message;
+use proto::workload::Address;
+use proto::workload::address::Type;
 
 use crate::from_proto::{self, ConvertError};
 use crate::intern::BatchInterner;
@@ -17,16 +19,23 @@ use crate::workload::Workload;
 /// An encoded xDS resource.
 #[derive(Debug, Clone, Copy)]
 pub struct Update<'a> {
-    /// The resource's name.
     pub name: &'a Arc<str>,
     /// The protobuf-encoded body.
     pub body: &'a [u8],
 }
 
+impl Update<'_> {
+    fn reject(self, error: &ConvertError) -> Rejection {
+        Rejection {
+            name: self.name.to_string(),
+            reason: error.to_string(),
+        }
+    }
+}
+
 /// A resource that was rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rejection {
-    /// The resource's name.
     pub name: String,
     /// The error message, which names the object and the field.
     pub reason: String,
@@ -49,8 +58,6 @@ impl AddressBatch {
         updates: impl IntoIterator<Item = Update<'a>>,
         removed: Vec<String>,
     ) -> (Self, Vec<Rejection>) {
-        use proto::workload::address::Type;
-
         let mut batch = Self {
             removed,
             ..Self::default()
@@ -58,34 +65,36 @@ impl AddressBatch {
         let mut rejections = Vec::new();
         let mut interner = BatchInterner::default();
         for update in updates {
-            let converted =
-                decode::<proto::workload::Address>("Address", update).and_then(|address| {
-                    match address.r#type {
-                        Some(Type::Workload(workload)) => {
-                            let mut workload = from_proto::workload(workload)?;
-                            interner.intern(&mut workload);
-                            // The resource name is the UID, and the xDS client keeps the name anyway: share the
-                            // allocation.
-                            if workload.uid == *update.name {
-                                workload.uid = Arc::clone(update.name);
-                            }
-                            batch.workloads.push(workload);
-                            Ok(())
-                        }
-                        Some(Type::Service(service)) => {
-                            batch.services.push(from_proto::service(service)?);
-                            Ok(())
-                        }
-                        None => Err(ConvertError::new(
-                            format!("Address {}", update.name),
-                            "type",
-                            "is neither a workload nor a service",
-                        )),
-                    }
-                });
-            record_rejection(update, converted, &mut rejections);
+            if let Err(error) = batch.add(update, &mut interner) {
+                rejections.push(update.reject(&error));
+            }
         }
         (batch, rejections)
+    }
+
+    fn add(
+        &mut self,
+        update: Update<'_>,
+        interner: &mut BatchInterner,
+    ) -> Result<(), ConvertError> {
+        match decode::<Address>("Address", update)?.r#type {
+            Some(Type::Workload(workload)) => {
+                let mut workload = from_proto::workload(workload)?;
+                interner.intern(&mut workload);
+                // The resource name is the UID, and the xDS client keeps the name anyway: share the allocation.
+                if workload.uid == *update.name {
+                    workload.uid = Arc::clone(update.name);
+                }
+                self.workloads.push(workload);
+            }
+            Some(Type::Service(service)) => self.services.push(from_proto::service(service)?),
+            None => {
+                let object = format!("Address {}", update.name);
+                let reason = "is neither a workload nor a service";
+                return Err(ConvertError::new(object, "type", reason));
+            }
+        }
+        Ok(())
     }
 }
 
@@ -110,10 +119,10 @@ impl PolicyBatch {
         };
         let mut rejections = Vec::new();
         for update in updates {
-            let converted = decode("Authorization", update)
-                .and_then(from_proto::policy)
-                .map(|policy| batch.policies.push((Arc::clone(update.name), policy)));
-            record_rejection(update, converted, &mut rejections);
+            match decode("Authorization", update).and_then(from_proto::policy) {
+                Ok(policy) => batch.policies.push((Arc::clone(update.name), policy)),
+                Err(error) => rejections.push(update.reject(&error)),
+            }
         }
         (batch, rejections)
     }
@@ -123,17 +132,4 @@ fn decode<M: Message + Default>(kind: &str, update: Update<'_>) -> Result<M, Con
     M::decode(update.body).map_err(|error| {
         ConvertError::new(format!("{kind} {}", update.name), "body", error.to_string())
     })
-}
-
-fn record_rejection(
-    update: Update<'_>,
-    converted: Result<(), ConvertError>,
-    rejections: &mut Vec<Rejection>,
-) {
-    if let Err(error) = converted {
-        rejections.push(Rejection {
-            name: update.name.to_string(),
-            reason: error.to_string(),
-        });
-    }
 }

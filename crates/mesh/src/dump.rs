@@ -10,7 +10,7 @@ use serde::ser::{SerializeMap, SerializeSeq};
 use serde::{Serialize, Serializer};
 
 use crate::address::Ports;
-use crate::policy::{Clause, Enforcement, Match, Policy, Rule, StringMatch, Unparsable, Values};
+use crate::policy::{Enforcement, Match, Policy, Sources, StringMatch, Unparsable, Values};
 use crate::service::{IpFamilies, LoadBalancer, Service};
 use crate::store::Store;
 use crate::workload::{HealthStatus, Workload};
@@ -41,19 +41,13 @@ impl<'a> Dump<'a> {
                 service,
             })
             .collect();
-        services.sort_by(|a, b| {
-            let order = |s: &ServiceDump<'a>| (&s.service.hostname, &s.service.namespace);
-            order(a).cmp(&order(b))
-        });
-        let mut policies: Vec<(&Arc<str>, &Policy)> = store
-            .policies()
-            .map(|(key, policy)| (key, &**policy))
-            .collect();
+        services.sort_by_key(|dump| (&dump.service.hostname, &dump.service.namespace));
+        let mut policies: Vec<_> = store.policies().collect();
         policies.sort_by_key(|(key, _)| *key);
         Self {
             workloads,
             services,
-            policies: policies.into_iter().map(|(_, policy)| policy).collect(),
+            policies: policies.into_iter().map(|(_, policy)| &**policy).collect(),
             staged_services: store
                 .staged()
                 .map(|(key, endpoints)| {
@@ -123,15 +117,12 @@ impl Serialize for Workload {
         map.put_str("canonicalRevision", &self.canonical_revision)?;
         map.put_str("hostname", &self.hostname)?;
         map.put_str("node", &self.node)?;
-        map.put_some("nativeTunnel", self.native_tunnel.then_some(&true))?;
+        map.put_if(self.native_tunnel, "nativeTunnel", true)?;
         map.put_some("applicationTunnel", self.application_tunnel.as_ref())?;
         map.put_list("authorizationPolicies", &self.authorization_policies)?;
         map.put("status", &self.status)?;
         map.put("clusterId", &self.cluster_id)?;
-        map.put_some(
-            "locality",
-            (!self.locality.is_empty()).then_some(&self.locality),
-        )?;
+        map.put_if(!self.locality.is_empty(), "locality", &self.locality)?;
         let services: Vec<_> = self.services.iter().map(|m| &m.service).collect();
         map.put_list("services", &services)?;
         map.put("capacity", &self.capacity)?;
@@ -152,16 +143,11 @@ impl Serialize for Service {
         map.put_some("waypoint", self.waypoint.as_ref())?;
         map.put_list("weightedWaypoints", &self.weighted_waypoints)?;
         let balancer = &self.load_balancer;
-        map.put_some(
-            "loadBalancer",
-            (*balancer != LoadBalancer::default()).then_some(balancer),
-        )?;
+        let is_default = *balancer == LoadBalancer::default();
+        map.put_if(!is_default, "loadBalancer", balancer)?;
         let families = &self.ip_families;
-        map.put_some(
-            "ipFamilies",
-            (*families != IpFamilies::Automatic).then_some(families),
-        )?;
-        map.put_some("canonical", self.canonical.then_some(&true))?;
+        map.put_if(*families != IpFamilies::Automatic, "ipFamilies", families)?;
+        map.put_if(self.canonical, "canonical", true)?;
         map.put("visibility", &self.visibility)?;
         map.end()
     }
@@ -176,22 +162,8 @@ impl Serialize for Policy {
         map.put("action", &self.action)?;
         map.put("rules", &self.rules)?;
         map.put("dryRun", &(self.enforcement == Enforcement::DryRun))?;
-        if self.sources == crate::policy::Sources::Peer {
-            map.put("peerOnly", &true)?;
-        }
+        map.put_if(self.sources == Sources::Peer, "peerOnly", true)?;
         map.end()
-    }
-}
-
-impl Serialize for Rule {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.clauses.serialize(serializer)
-    }
-}
-
-impl Serialize for Clause {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.matches.serialize(serializer)
     }
 }
 
@@ -230,29 +202,19 @@ impl<T: Serialize> Serialize for Values<T> {
 
 impl Serialize for Unparsable {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        single_entry_map(serializer, "Unparsable", &self.0)
+        serializer.collect_map([("Unparsable", &self.0)])
     }
 }
 
 impl Serialize for StringMatch {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
-            Self::Exact(text) => single_entry_map(serializer, "Exact", text),
-            Self::Prefix(text) => single_entry_map(serializer, "Prefix", text),
-            Self::Suffix(text) => single_entry_map(serializer, "Suffix", text),
-            Self::Presence => single_entry_map(serializer, "Presence", &[(); 0]),
+            Self::Exact(text) => serializer.collect_map([("Exact", text)]),
+            Self::Prefix(text) => serializer.collect_map([("Prefix", text)]),
+            Self::Suffix(text) => serializer.collect_map([("Suffix", text)]),
+            Self::Presence => serializer.collect_map([("Presence", &[(); 0])]),
         }
     }
-}
-
-fn single_entry_map<S: Serializer, T: Serialize + ?Sized>(
-    serializer: S,
-    key: &'static str,
-    value: &T,
-) -> Result<S::Ok, S::Error> {
-    let mut map = serializer.serialize_map(Some(1))?;
-    map.serialize_entry(key, value)?;
-    map.end()
 }
 
 /// Writes a JSON object key by key, with helpers that omit empty values.
@@ -267,32 +229,28 @@ impl<S: Serializer> ObjectWriter<S> {
         self.0.serialize_entry(key, value)
     }
 
-    fn put_str(&mut self, key: &str, text: &str) -> Result<(), S::Error> {
-        if text.is_empty() {
-            return Ok(());
+    fn put_if<T: Serialize>(&mut self, is_set: bool, key: &str, value: T) -> Result<(), S::Error> {
+        if is_set {
+            self.put(key, &value)
+        } else {
+            Ok(())
         }
-        self.put(key, text)
+    }
+
+    fn put_str(&mut self, key: &str, text: &str) -> Result<(), S::Error> {
+        self.put_if(!text.is_empty(), key, text)
     }
 
     fn put_some<T: Serialize>(&mut self, key: &str, value: Option<&T>) -> Result<(), S::Error> {
-        match value {
-            Some(value) => self.put(key, value),
-            None => Ok(()),
-        }
+        self.put_if(value.is_some(), key, value)
     }
 
     fn put_list<T: Serialize>(&mut self, key: &str, list: &[T]) -> Result<(), S::Error> {
-        if list.is_empty() {
-            return Ok(());
-        }
-        self.put(key, list)
+        self.put_if(!list.is_empty(), key, list)
     }
 
     fn put_values<T: Serialize>(&mut self, key: &str, values: &Values<T>) -> Result<(), S::Error> {
-        if values.is_empty() {
-            return Ok(());
-        }
-        self.put(key, values)
+        self.put_if(!values.is_empty(), key, values)
     }
 
     fn end(self) -> Result<S::Ok, S::Error> {

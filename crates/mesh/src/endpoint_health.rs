@@ -20,7 +20,6 @@ use std::time::{Duration, Instant};
 /// A workload and port: the unit for which health and load are tracked.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Endpoint {
-    /// The workload's uid.
     pub workload: Arc<str>,
     /// The application port.
     pub port: u16,
@@ -28,17 +27,16 @@ pub struct Endpoint {
 
 /// Ejection times and tracking limits.
 #[derive(Debug, Clone, Copy)]
-pub struct EjectionConfig {
+struct EjectionConfig {
     /// The ejection time after the first failure; it doubles with each consecutive failure.
-    pub base_time: Duration,
-    /// The maximum ejection time.
-    pub max_time: Duration,
+    base_time: Duration,
+    max_time: Duration,
     /// How long a half-open probe may take before another is allowed.
-    pub probe_timeout: Duration,
+    probe_timeout: Duration,
     /// An endpoint's failures are reset if it is not tried for this long after its ejection ends.
-    pub failure_ttl: Duration,
+    failure_ttl: Duration,
     /// The maximum number of failing endpoints tracked. At the limit, the one whose ejection ends first is evicted.
-    pub max_tracked: usize,
+    max_tracked: usize,
 }
 
 impl Default for EjectionConfig {
@@ -74,14 +72,6 @@ pub struct EndpointHealth {
 }
 
 impl EndpointHealth {
-    /// Creates an empty tracker.
-    pub fn new(config: EjectionConfig) -> Self {
-        Self {
-            config,
-            ..Self::default()
-        }
-    }
-
     /// Whether the endpoint is currently ejected.
     pub fn is_ejected(&self, endpoint: &Endpoint, now: Instant) -> bool {
         let failing = self.failing.get(endpoint);
@@ -141,13 +131,9 @@ impl EndpointHealth {
         if previous.is_none() {
             self.evict_if_full(now);
         }
-        let EjectionConfig {
-            base_time,
-            max_time,
-            ..
-        } = self.config;
+        let config = self.config;
         let factor = 1_u32.checked_shl(failures).unwrap_or(u32::MAX);
-        let ejection_time = base_time.saturating_mul(factor).min(max_time);
+        let ejection_time = config.base_time.saturating_mul(factor).min(config.max_time);
         let failing = Ejection {
             failures: failures.saturating_add(1),
             until: now + ejection_time,
@@ -198,7 +184,6 @@ pub struct PickContext<'a> {
     pub health: &'a EndpointHealth,
     /// The endpoints that this connection has already tried.
     pub tried: &'a [Endpoint],
-    /// The current time.
     pub now: Instant,
 }
 

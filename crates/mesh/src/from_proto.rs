@@ -15,7 +15,9 @@ use std::net::IpAddr;
 
 use proto::workload as wire;
 
-use crate::address::{GatewayAddress, GatewayDestination, NamespacedHostname, NetworkAddress};
+use crate::address::{
+    GatewayAddress, GatewayDestination, NamespacedHostname, NetworkAddress, Ports,
+};
 
 pub(crate) use policy::policy;
 pub(crate) use service::service;
@@ -27,9 +29,7 @@ pub(crate) use workload::workload;
 pub struct ConvertError {
     /// The kind and name of the resource.
     pub object: String,
-    /// The invalid field.
     pub field: String,
-    /// What is wrong with it.
     pub reason: String,
 }
 
@@ -100,14 +100,13 @@ fn ip(field: impl fmt::Display, bytes: &[u8]) -> Result<IpAddr, FieldError> {
 
 /// Parses raw address bytes. An IPv4-mapped IPv6 address becomes IPv4.
 fn parse_ip(bytes: &[u8]) -> Result<IpAddr, String> {
-    let address = if let Ok(v4) = <[u8; 4]>::try_from(bytes) {
-        IpAddr::from(v4)
+    if let Ok(v4) = <[u8; 4]>::try_from(bytes) {
+        Ok(IpAddr::from(v4))
     } else if let Ok(v6) = <[u8; 16]>::try_from(bytes) {
-        IpAddr::from(v6).to_canonical()
+        Ok(IpAddr::from(v6).to_canonical())
     } else {
-        return Err(format!("is {} bytes long, not 4 or 16", bytes.len()));
-    };
-    Ok(address)
+        Err(format!("is {} bytes long, not 4 or 16", bytes.len()))
+    }
 }
 
 fn gateway(field: &str, gateway: wire::GatewayAddress) -> Result<GatewayAddress, FieldError> {
@@ -123,10 +122,8 @@ fn gateway(field: &str, gateway: wire::GatewayAddress) -> Result<GatewayAddress,
             address: ip(format_args!("{field}.address.address"), &address.address)?,
         }),
         None => {
-            return Err(FieldError::new(
-                format!("{field}.destination"),
-                "is missing",
-            ));
+            let field = format!("{field}.destination");
+            return Err(FieldError::new(field, "is missing"));
         }
     };
     Ok(GatewayAddress {
@@ -138,10 +135,7 @@ fn gateway(field: &str, gateway: wire::GatewayAddress) -> Result<GatewayAddress,
     })
 }
 
-fn ports(
-    field: impl fmt::Display,
-    ports: Vec<wire::Port>,
-) -> Result<crate::address::Ports, FieldError> {
+fn ports(field: impl fmt::Display, ports: Vec<wire::Port>) -> Result<Ports, FieldError> {
     ports
         .into_iter()
         .enumerate()

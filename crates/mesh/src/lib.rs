@@ -16,7 +16,7 @@
 
 pub mod access_history;
 pub mod address;
-pub mod authorize;
+mod authorize;
 pub mod balance;
 mod batch;
 mod collector;
@@ -40,7 +40,9 @@ pub use address::{
     AddressError, GatewayAddress, GatewayDestination, NamespacedHostname, NetworkAddress,
     NetworkCidr, Ports,
 };
-pub use authorize::{Connection, Decision, DenyReason, DryRun, PolicySet, RuleName, authorize};
+pub use authorize::{
+    Connection, Decision, DenyReason, DryRun, PolicyName, PolicySet, RuleName, authorize,
+};
 pub use balance::{NoEndpoint, PortRule, Upstream};
 pub use batch::{AddressBatch, PolicyBatch, Rejection, Update};
 pub use collector::Collector;

@@ -18,7 +18,7 @@ use crate::address::{NamespacedHostname, Ports};
 use crate::batch::{AddressBatch, PolicyBatch};
 use crate::intern::BatchInterner;
 use crate::pod_uid::PodUid;
-use crate::policy::{Clause, Enforcement, Match, Policy, Rule, StringMatch, Values};
+use crate::policy::{Clause, Enforcement, Match, Policy, Rule, Sources, StringMatch, Values};
 use crate::service::Service;
 use crate::store::{Changes, Store};
 use crate::workload::{
@@ -30,11 +30,8 @@ use entry::{ConfigFile, MatchEntry, PolicyEntry, ServiceEntry, StringEntry, Work
 /// The content of a local file.
 #[derive(Debug, Default)]
 pub struct LocalConfig {
-    /// The workloads.
     pub workloads: Vec<Workload>,
-    /// The services.
     pub services: Vec<Service>,
-    /// The policies.
     pub policies: Vec<Policy>,
 }
 
@@ -51,9 +48,7 @@ pub enum LocalConfigError {
         line: u64,
         /// The entry, such as `workloads[0]`.
         object: String,
-        /// The invalid field.
         field: &'static str,
-        /// What is wrong with it.
         reason: String,
     },
 }
@@ -72,15 +67,9 @@ impl LocalConfig {
     /// Replaces the entire content of `store`.
     pub fn load_into(self, store: &mut Store) -> Changes {
         let old_keys = store.policies().map(|(key, _)| key.to_string()).collect();
-        let old_names = store
-            .workloads()
-            .map(|workload| workload.uid.to_string())
-            .chain(
-                store
-                    .services()
-                    .map(|(service, _)| service.key().to_string()),
-            )
-            .collect();
+        let uids = store.workloads().map(|workload| workload.uid.to_string());
+        let services = store.services().map(|(service, _)| service.key());
+        let old_names = uids.chain(services.map(|key| key.to_string())).collect();
         let removed_policies = store.apply_policies(PolicyBatch {
             removed: old_keys,
             ..PolicyBatch::default()
@@ -122,7 +111,7 @@ fn convert(file: ConfigFile) -> Result<LocalConfig, LocalConfigError> {
     let mut workloads: Vec<Workload> = Vec::with_capacity(file.workloads.len());
     let mut interner = BatchInterner::default();
     for (i, entry) in file.workloads.into_iter().enumerate() {
-        let location = EntryLocation::new(&entry, || format!("workloads[{i}]"));
+        let location = EntryLocation::new(&entry, "workloads", i);
         let mut workload = workload(entry.value, &location)?;
         interner.intern(&mut workload);
         if by_uid.insert(workload.uid.clone(), i).is_some() {
@@ -132,7 +121,7 @@ fn convert(file: ConfigFile) -> Result<LocalConfig, LocalConfigError> {
     }
     let mut services = Vec::with_capacity(file.services.len());
     for (i, mut entry) in file.services.into_iter().enumerate() {
-        let location = EntryLocation::new(&entry, || format!("services[{i}]"));
+        let location = EntryLocation::new(&entry, "services", i);
         let endpoints = std::mem::take(&mut entry.value.endpoints);
         let service = service(entry.value, &location)?;
         for endpoint in endpoints.into_values() {
@@ -146,7 +135,7 @@ fn convert(file: ConfigFile) -> Result<LocalConfig, LocalConfigError> {
     }
     let mut policies = Vec::with_capacity(file.policies.len());
     for (i, entry) in file.policies.into_iter().enumerate() {
-        let location = EntryLocation::new(&entry, || format!("policies[{i}]"));
+        let location = EntryLocation::new(&entry, "policies", i);
         if entry.value.name.is_empty() {
             return Err(location.error("name", "is empty"));
         }
@@ -160,33 +149,29 @@ fn convert(file: ConfigFile) -> Result<LocalConfig, LocalConfigError> {
 }
 
 /// An entry's position in the file, for error messages.
-struct EntryLocation<F> {
+struct EntryLocation {
     line: u64,
-    name: F,
+    list: &'static str,
+    index: usize,
 }
 
-impl<F: Fn() -> String> EntryLocation<F> {
-    fn new<T>(entry: &Spanned<T>, name: F) -> Self {
-        Self {
-            line: entry.referenced.line(),
-            name,
-        }
+impl EntryLocation {
+    fn new<T>(entry: &Spanned<T>, list: &'static str, index: usize) -> Self {
+        let line = entry.referenced.line();
+        Self { line, list, index }
     }
 
     fn error(&self, field: &'static str, reason: impl Into<String>) -> LocalConfigError {
         LocalConfigError::Entry {
             line: self.line,
-            object: (self.name)(),
+            object: format!("{}[{}]", self.list, self.index),
             field,
             reason: reason.into(),
         }
     }
 }
 
-fn workload(
-    entry: WorkloadEntry,
-    location: &EntryLocation<impl Fn() -> String>,
-) -> Result<Workload, LocalConfigError> {
+fn workload(entry: WorkloadEntry, location: &EntryLocation) -> Result<Workload, LocalConfigError> {
     let cluster_id = non_empty(entry.cluster_id.as_deref()).unwrap_or(DEFAULT_CLUSTER);
     let uid = match (&*entry.uid, &*entry.name) {
         ("", "") => {
@@ -259,10 +244,7 @@ fn add_membership(workload: &mut Workload, service: NamespacedHostname, ports: P
     workload.services = services.into();
 }
 
-fn service(
-    entry: ServiceEntry,
-    location: &EntryLocation<impl Fn() -> String>,
-) -> Result<Service, LocalConfigError> {
+fn service(entry: ServiceEntry, location: &EntryLocation) -> Result<Service, LocalConfigError> {
     if entry.namespace.is_empty() {
         return Err(location.error("namespace", "is empty"));
     }
@@ -302,7 +284,7 @@ fn policy(entry: PolicyEntry) -> Policy {
         scope: entry.scope,
         action: entry.action,
         rules: rules.collect(),
-        sources: crate::policy::Sources::default(),
+        sources: Sources::default(),
         enforcement: if entry.dry_run {
             Enforcement::DryRun
         } else {

@@ -18,17 +18,13 @@ use spiffe::SpiffeId;
 /// An authorization policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Policy {
-    /// The policy's name.
     pub name: Arc<str>,
-    /// The policy's namespace.
     pub namespace: Arc<str>,
-    /// Which workloads it applies to.
     pub scope: PolicyScope,
     /// The action on a match.
     pub action: Action,
     /// The policy matches if any rule does. Without rules it never matches.
     pub rules: Vec<Rule>,
-    /// Whether it is enforced or a dry run.
     pub enforcement: Enforcement,
     /// Which identities its source conditions are matched against.
     pub sources: Sources,
@@ -39,9 +35,7 @@ impl Policy {
     pub fn key(&self) -> Arc<str> {
         format!("{}/{}", self.namespace, self.name).into()
     }
-}
 
-impl Policy {
     /// Whether any rule matches on the source identity.
     pub(crate) fn has_identity_conditions(&self) -> bool {
         self.matches().any(Match::has_identity_conditions)
@@ -87,9 +81,7 @@ pub enum PolicyScope {
 /// The action on a match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Action {
-    /// Allow the connection.
     Allow,
-    /// Deny the connection.
     Deny,
 }
 
@@ -106,16 +98,15 @@ pub enum Sources {
 /// Whether a policy is enforced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Enforcement {
-    /// It is enforced.
     Enforced,
     /// It is evaluated and logged only.
     DryRun,
 }
 
 /// Matches if all of its clauses match, or if it has none.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[serde(transparent)]
 pub struct Rule {
-    /// The clauses.
     pub clauses: Vec<Clause>,
 }
 
@@ -130,38 +121,31 @@ impl Rule {
 }
 
 /// Matches if any of its matches does, or if it has none.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[serde(transparent)]
 pub struct Clause {
-    /// The matches.
     pub matches: Vec<Match>,
 }
 
-/// Matches if every non-empty field passes. With no values at all it never matches.
+/// Matches if every non-empty field passes; a `not_` field passes if none of its values matches. With no values at all
+/// it never matches.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Match {
     /// The client's namespace.
     pub namespaces: Values<StringMatch>,
-    /// Not the client's namespace.
     pub not_namespaces: Values<StringMatch>,
     /// The client's identity without its scheme.
     pub principals: Values<StringMatch>,
-    /// Not the client's identity.
     pub not_principals: Values<StringMatch>,
     /// The client's service account.
     pub service_accounts: Values<ServiceAccountMatch>,
-    /// Not the client's service account.
     pub not_service_accounts: Values<ServiceAccountMatch>,
     /// The client's address.
     pub source_ips: Values<IpNet>,
-    /// Not the client's address.
     pub not_source_ips: Values<IpNet>,
-    /// The destination address.
     pub destination_ips: Values<IpNet>,
-    /// Not the destination address.
     pub not_destination_ips: Values<IpNet>,
-    /// The destination port.
     pub destination_ports: Values<u16>,
-    /// Not the destination port.
     pub not_destination_ports: Values<u16>,
     /// Conditions of a type that this version does not support.
     pub unknown: Vec<Unparsable>,
@@ -170,12 +154,7 @@ pub struct Match {
 impl Match {
     /// Whether there is no value at all.
     pub fn is_empty(&self) -> bool {
-        self.namespaces.is_empty()
-            && self.not_namespaces.is_empty()
-            && self.principals.is_empty()
-            && self.not_principals.is_empty()
-            && self.service_accounts.is_empty()
-            && self.not_service_accounts.is_empty()
+        !self.has_identity_conditions()
             && self.source_ips.is_empty()
             && self.not_source_ips.is_empty()
             && self.destination_ips.is_empty()
@@ -194,7 +173,6 @@ impl Match {
             && self.not_service_accounts.is_empty())
     }
 
-    /// Whether any value is unparsable.
     pub fn has_unparsable(&self) -> bool {
         self.namespaces.has_unparsable()
             || self.not_namespaces.has_unparsable()
@@ -215,9 +193,7 @@ impl Match {
 /// The values of one field of a match.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Values<T> {
-    /// The values that were parsed.
     pub parsed: Vec<T>,
-    /// The values that could not be parsed.
     pub unparsable: Vec<Unparsable>,
 }
 
@@ -227,7 +203,6 @@ impl<T> Values<T> {
         self.parsed.is_empty() && self.unparsable.is_empty()
     }
 
-    /// Whether any value is unparsable.
     pub fn has_unparsable(&self) -> bool {
         !self.unparsable.is_empty()
     }
@@ -235,10 +210,7 @@ impl<T> Values<T> {
 
 impl<T> Default for Values<T> {
     fn default() -> Self {
-        Self {
-            parsed: Vec::new(),
-            unparsable: Vec::new(),
-        }
+        Vec::new().into()
     }
 }
 
@@ -277,18 +249,14 @@ impl fmt::Display for Unparsable {
 /// A string matcher.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StringMatch {
-    /// Equals this string.
     Exact(Arc<str>),
-    /// Starts with this string.
     Prefix(Arc<str>),
-    /// Ends with this string.
     Suffix(Arc<str>),
     /// Not empty.
     Presence,
 }
 
 impl StringMatch {
-    /// Whether `text` matches.
     pub fn matches(&self, text: &str) -> bool {
         match self {
             Self::Exact(value) => **value == *text,
@@ -303,8 +271,6 @@ impl StringMatch {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ServiceAccountMatch {
-    /// The service account's namespace.
     pub namespace: Arc<str>,
-    /// The service account's name.
     pub service_account: Arc<str>,
 }

@@ -24,7 +24,6 @@ pub struct Service {
     pub hostname: Arc<str>,
     /// The VIPs; a headless service has none.
     pub vips: Vec<NetworkAddress>,
-    /// The VIP ranges.
     pub cidr_vips: Vec<NetworkCidr>,
     /// Its ports; a target of 0 is a named port, resolved per endpoint.
     pub ports: Ports,
@@ -137,7 +136,6 @@ impl Service {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct WeightedWaypoint {
-    /// The waypoint's address.
     pub destination: GatewayAddress,
     /// Its relative weight.
     pub weight: u32,
@@ -161,17 +159,11 @@ pub struct LoadBalancer {
 /// A topology scope for locality load balancing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Scope {
-    /// The region.
     Region,
-    /// The zone.
     Zone,
-    /// The subzone.
     Subzone,
-    /// The node.
     Node,
-    /// The cluster.
     Cluster,
-    /// The network.
     Network,
 }
 
@@ -192,7 +184,6 @@ pub enum Mode {
 /// Which endpoints receive traffic.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum HealthPolicy {
-    /// Only ready endpoints.
     #[default]
     OnlyHealthy,
     /// All endpoints, ready or not.
@@ -205,13 +196,10 @@ pub enum IpFamilies {
     /// No restriction.
     #[default]
     Automatic,
-    /// IPv4.
     #[serde(rename = "IPv4")]
     V4Only,
-    /// IPv6.
     #[serde(rename = "IPv6")]
     V6Only,
-    /// Both.
     Dual,
 }
 

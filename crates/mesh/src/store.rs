@@ -51,9 +51,7 @@ struct IdentityCounts {
 /// The workload or service that an address or hostname resolves to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AddressOwner {
-    /// One workload.
     Workload(Arc<Workload>),
-    /// A service.
     Service(Arc<Service>),
 }
 
@@ -162,19 +160,9 @@ impl Store {
 
     /// Adds or replaces a policy under the key by which workloads reference it.
     pub fn upsert_policy(&mut self, key: impl Into<Arc<str>>, policy: Policy) -> Changes {
-        let policies_changed = self.policies.insert(key.into(), policy);
-        self.finish(PendingChanges {
-            policies_changed,
-            ..PendingChanges::default()
-        })
-    }
-
-    /// Removes a policy by its key.
-    pub fn remove_policy(&mut self, key: &str) -> Changes {
-        let policies_changed = self.policies.remove(key);
-        self.finish(PendingChanges {
-            policies_changed,
-            ..PendingChanges::default()
+        self.apply_policies(PolicyBatch {
+            policies: vec![(key.into(), policy)],
+            removed: Vec::new(),
         })
     }
 
@@ -348,7 +336,7 @@ impl Store {
 
     /// Only the policies that the workload references itself. No others apply to a waypoint.
     pub fn policies_referenced_by(&self, workload: &Workload) -> PolicySet {
-        self.policies.referenced_by(workload)
+        self.policies.add_referenced(workload, PolicySet::default())
     }
 
     /// Whether the workload's policies reference an identity other than `peer`, so that they need the original client's
@@ -357,20 +345,11 @@ impl Store {
         self.policies.need_caller(workload, peer)
     }
 
-    /// The identities that workloads of this node need certificates for.
-    pub fn local_identities(&self) -> impl Iterator<Item = &SpiffeId> {
-        self.identities
-            .iter()
-            .filter(|(_, counts)| counts.need_cert > 0)
-            .map(|(identity, _)| identity)
-    }
-
     /// All workloads, in no order.
     pub fn workloads(&self) -> impl Iterator<Item = &Arc<Workload>> {
         self.workloads.iter()
     }
 
-    /// The number of workloads.
     pub fn workload_count(&self) -> usize {
         self.workloads.len()
     }
@@ -380,9 +359,8 @@ impl Store {
         self.services.iter()
     }
 
-    /// The number of services.
     pub fn service_count(&self) -> usize {
-        self.services.len()
+        self.services.iter().count()
     }
 
     /// Endpoints whose service has not been received, in no order.
@@ -402,11 +380,8 @@ impl Store {
             // The UID is needed only for local pods. Dropping it saves memory with 50,000 remote pods.
             workload.pod_uid = None;
         }
-        if self
-            .workloads
-            .get(&workload.uid)
-            .is_some_and(|existing| **existing == workload)
-        {
+        let existing = self.workloads.get(&workload.uid);
+        if existing.is_some_and(|existing| **existing == workload) {
             return;
         }
         let uid = workload.uid.clone();
@@ -441,11 +416,8 @@ impl Store {
     }
 
     fn put_service(&mut self, mut service: Service, pending: &mut PendingChanges) {
-        if self
-            .services
-            .get(&service.namespace, &service.hostname)
-            .is_some_and(|existing| **existing == service)
-        {
+        let existing = self.services.get(&service.namespace, &service.hostname);
+        if existing.is_some_and(|existing| **existing == service) {
             return;
         }
         self.interner.intern(&mut service.namespace);
@@ -460,13 +432,10 @@ impl Store {
             return;
         }
         // A UID may contain slashes too. A name with more than one is an unknown workload, never a service.
-        let Some((namespace, hostname)) = name.split_once('/') else {
-            return;
-        };
-        if hostname.contains('/') {
-            return;
-        }
-        if let Some(service) = self.services.remove(namespace, hostname) {
+        if let Some((namespace, hostname)) = name.split_once('/')
+            && !hostname.contains('/')
+            && let Some(service) = self.services.remove(namespace, hostname)
+        {
             pending.services.insert(service.key());
         }
     }

@@ -42,7 +42,6 @@ pub struct Workload {
     pub waypoint: Option<Arc<GatewayAddress>>,
     /// The gateway through which other networks reach it.
     pub network_gateway: Option<Arc<GatewayAddress>>,
-    /// The node it runs on.
     pub node: Arc<str>,
     /// The service name that telemetry groups it by.
     pub canonical_name: Arc<str>,
@@ -62,9 +61,7 @@ pub struct Workload {
     pub authorization_policies: Vec<Arc<str>>,
     /// Whether it is ready to serve.
     pub status: HealthStatus,
-    /// The cluster it runs in.
     pub cluster_id: Arc<str>,
-    /// Its region, zone and subzone.
     pub locality: Arc<Locality>,
     /// Whether it uses the host network.
     pub network_mode: NetworkMode,
@@ -140,7 +137,6 @@ impl Workload {
 /// A workload's membership in a service, with its port mapping.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Membership {
-    /// The service.
     pub service: NamespacedHostname,
     /// Its ports as this workload serves them.
     pub ports: Ports,
@@ -152,7 +148,6 @@ pub enum TunnelProtocol {
     /// Plain TCP.
     #[serde(rename = "TCP")]
     None,
-    /// An HBONE tunnel.
     #[serde(rename = "HBONE")]
     Hbone,
 }
@@ -160,7 +155,6 @@ pub enum TunnelProtocol {
 /// Whether a workload is ready for traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum HealthStatus {
-    /// It is ready.
     Healthy,
     /// It is not ready; used only by services that allow unhealthy endpoints.
     Unhealthy,
@@ -181,11 +175,9 @@ pub enum NetworkMode {
 pub enum WorkloadType {
     /// A Deployment, or anything not listed here.
     Deployment,
-    /// A CronJob.
     CronJob,
     /// A bare pod.
     Pod,
-    /// A Job.
     Job,
 }
 
@@ -222,7 +214,6 @@ pub struct ApplicationTunnel {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum ApplicationProtocol {
-    /// No header.
     None,
     /// A PROXY protocol v2 header.
     Proxy,
@@ -232,7 +223,6 @@ pub enum ApplicationProtocol {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Locality {
-    /// The region.
     pub region: Arc<str>,
     /// The zone within the region.
     pub zone: Arc<str>,

@@ -23,13 +23,11 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use super::AdminState;
-use crate::binding::PodInfo;
 use crate::config::LocalXds;
 use crate::endpoints::EjectedView;
 use crate::hot_restart::DrainReport;
 use crate::limits::PodLimitersView;
-use crate::pods::PodState;
-use crate::proxy::connections::ConnectionsView;
+use crate::pods::PodView;
 use crate::telemetry::FailureEntry;
 
 #[derive(Serialize)]
@@ -41,7 +39,7 @@ struct ConfigDump<'a> {
     version: Version<'a>,
     config: BTreeMap<String, &'a str>,
     certificates: Vec<CertificateDump>,
-    workload_state: BTreeMap<String, PodDump>,
+    workload_state: BTreeMap<String, PodView>,
     /// The servers that non-mesh names are forwarded to; `None` if the DNS proxy is disabled.
     dns_upstreams: Option<Vec<SocketAddr>>,
     #[serde(rename = "refusals")]
@@ -74,14 +72,10 @@ impl StaticConfig {
         };
         let parsed = text.and_then(|text| LocalConfig::parse(&text).map_err(|e| e.to_string()));
         match parsed {
-            Ok(LocalConfig {
-                workloads,
-                services,
-                policies,
-            }) => Self {
-                workloads,
-                policies,
-                services,
+            Ok(local) => Self {
+                workloads: local.workloads,
+                policies: local.policies,
+                services: local.services,
                 error: None,
             },
             Err(error) => Self {
@@ -106,18 +100,6 @@ struct Version<'a> {
 }
 
 #[derive(Serialize)]
-struct PodDump {
-    state: PodState,
-    info: PodInfo,
-    /// Why the pod's connections are rejected.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "unbound")]
-    binding_error: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    connections: Option<ConnectionsView>,
-}
-
-#[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct CertificateDump {
     identity: String,
@@ -137,21 +119,9 @@ struct CertDetails {
 }
 
 pub(super) fn config_dump(admin: &AdminState) -> AdminResponse {
-    let workload_state = admin.proxies.view().into_iter().map(|pod| {
-        let dump = PodDump {
-            state: pod.state,
-            info: pod.info,
-            binding_error: pod.binding_error.map(|error| error.to_string()),
-            connections: pod.connections,
-        };
-        (pod.uid.to_string(), dump)
-    });
-    let mut certificates: Vec<_> = admin
-        .certificates
-        .states()
-        .iter()
-        .map(certificate_dump)
-        .collect();
+    let pods = admin.proxies.view().into_iter();
+    let states = admin.certificates.states();
+    let mut certificates: Vec<_> = states.iter().map(certificate_dump).collect();
     certificates.sort_by(|a, b| a.identity.cmp(&b.identity));
     // Reads a file, so it must not run under the mesh lock.
     let static_config = StaticConfig::load(admin.local.as_ref());
@@ -178,9 +148,9 @@ pub(super) fn config_dump(admin: &AdminState) -> AdminResponse {
             .map(|(name, value)| (camel_case(name), value.as_str()))
             .collect(),
         certificates,
-        workload_state: workload_state.collect(),
+        workload_state: pods.map(|pod| (pod.uid.to_string(), pod)).collect(),
         dns_upstreams: admin.resolver.as_ref().map(|dns| dns.upstreams.servers()),
-        recent_failures: admin.recorder.recent_failures().latest(),
+        recent_failures: admin.recorder.recent_failures.latest(),
         predecessors: admin.predecessors.view(),
         ejected_endpoints: admin.endpoints.ejected(),
         limits: admin.proxies.limits(),

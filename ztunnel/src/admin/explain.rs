@@ -123,7 +123,7 @@ pub(crate) fn explain(
 ) -> Result<Explanation, ExplainError> {
     let source = names::source(ctx, query.source)?;
     let destination = names::destination(ctx, query, &source)?;
-    Ok(path::trace(ctx, &source, &destination))
+    Ok(path::trace(ctx, &source, destination))
 }
 
 impl WorkloadSummary {

@@ -88,18 +88,14 @@ fn notes(admin: &AdminState, store: &Store, explanation: &Explanation) -> Vec<St
         match pod {
             None => notes.push(format!("{} is not served here (yet)", client.workload)),
             Some(pod) => {
-                let binding_error = pod.binding_error.as_ref();
-                notes.extend(
-                    binding_error.map(|error| format!("its connections are refused: {error}")),
-                );
+                if let Some(error) = &pod.binding_error {
+                    notes.push(format!("its connections are refused: {error}"));
+                }
             }
         }
     }
-    for policy in explanation
-        .hops
-        .iter()
-        .flat_map(|hop| &hop.verdict.policies)
-    {
+    let hops = explanation.hops.iter();
+    for policy in hops.flat_map(|hop| &hop.verdict.policies) {
         let stored = store.policy(policy);
         if stored.is_some_and(|p| p.enforcement == mesh::policy::Enforcement::DryRun) {
             notes.push(format!("policy {policy} is in dry run"));

@@ -45,14 +45,9 @@ impl AdminServers {
     /// A port cannot be bound.
     pub(crate) fn open(
         ports: &AdminPorts,
-        all_routes: AdminRoutes,
+        all: AdminRoutes,
         mut inherited: NamedSockets,
     ) -> anyhow::Result<Self> {
-        let AdminRoutes {
-            debug,
-            stats,
-            readiness,
-        } = all_routes;
         let wildcard = |port| {
             [
                 SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)),
@@ -76,11 +71,11 @@ impl AdminServers {
             });
             Ok::<_, anyhow::Error>(())
         };
-        take("admin", &local, debug.clone())?;
+        take("admin", &local, all.debug.clone())?;
         // Optional: the loopback may have no IPv6.
-        let _ = take("admin6", &local6, debug);
-        take("stats", &wildcard(ports.stats), stats)?;
-        take("readiness", &wildcard(ports.readiness), readiness)?;
+        let _ = take("admin6", &local6, all.debug);
+        take("stats", &wildcard(ports.stats), all.stats)?;
+        take("readiness", &wildcard(ports.readiness), all.readiness)?;
         Ok(Self {
             servers,
             running: Mutex::default(),
@@ -156,7 +151,7 @@ mod tests {
             stats: 0,
             readiness: 0,
         };
-        let all_routes = |body: &'static str| {
+        let all = |body: &'static str| {
             let routes = Routes::new().get("/", move |_| ops::admin::text(StatusCode::OK, body));
             AdminRoutes {
                 debug: routes.clone(),
@@ -165,8 +160,8 @@ mod tests {
             }
         };
         let (_end, drain) = ops::shutdown::channel();
-        let first = AdminServers::open(&ports, all_routes("first"), NamedSockets::default())
-            .expect("opens");
+        let first =
+            AdminServers::open(&ports, all("first"), NamedSockets::default()).expect("opens");
         let [admin, stats, readiness] = ["admin", "stats", "readiness"].map(|name| {
             let server = first.servers.iter().find(|server| server.name == name);
             let address = server.expect(name).listener.local_addr();
@@ -177,7 +172,7 @@ mod tests {
 
         let mut inherited = NamedSockets::default();
         first.duplicate_into(&mut inherited).expect("duplicates");
-        let second = AdminServers::open(&ports, all_routes("second"), inherited).expect("opens");
+        let second = AdminServers::open(&ports, all("second"), inherited).expect("opens");
         first.pause();
         second.serve(&drain).expect("serves");
         for port in [admin, stats, readiness] {

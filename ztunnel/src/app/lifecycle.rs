@@ -8,7 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::Context as _;
 use capture::seqpacket::SeqPacket;
 use capture::{Netns, NetnsId};
 use identity::Certificates;
@@ -24,7 +24,8 @@ use tracing::{info, warn};
 use crate::admin::servers::{AdminRoutes, AdminServers};
 use crate::config::{Config, HandoverConfig};
 use crate::hot_restart::{
-    HandoverServer, NamedSockets, Predecessor, Predecessors, Successor, hello, report_drain,
+    HandoverError, HandoverServer, HandoverSource, NamedSockets, Predecessor, Predecessors,
+    Successor, hello, report_drain,
 };
 use crate::mesh_state::MeshState;
 use crate::pods::Proxies;
@@ -133,7 +134,7 @@ impl HotRestart {
         let source = HandoverState {
             proxies: Arc::clone(&state.proxies),
             predecessors: Arc::clone(&self.predecessors),
-            admin_listeners: Arc::clone(&self.admin_servers),
+            admin_servers: Arc::clone(&self.admin_servers),
             end: self.end.clone(),
         };
         let successor = server.until_replaced(&source).await;
@@ -161,13 +162,11 @@ impl HotRestart {
         match predecessor.take_over().await {
             Ok(()) => info!(pid, "took over from the predecessor"),
             // It has exited meanwhile, so there is nothing to take over.
-            Err(crate::hot_restart::HandoverError::Closed) => {
+            Err(HandoverError::Closed) => {
                 warn!(pid, "the predecessor exited before the takeover");
             }
             Err(error) => {
-                return Err(
-                    anyhow!(error).context(format!("process {pid} did not confirm the takeover"))
-                );
+                return Err(error).context(format!("process {pid} did not confirm the takeover"));
             }
         }
         if self.admin_servers.lock().is_none() {
@@ -254,18 +253,18 @@ impl DrainState {
 struct HandoverState {
     proxies: Arc<Proxies>,
     predecessors: Arc<Predecessors>,
-    admin_listeners: SharedAdminServers,
+    admin_servers: SharedAdminServers,
     end: DrainSignal,
 }
 
-impl crate::hot_restart::HandoverSource for HandoverState {
+impl HandoverSource for HandoverState {
     fn listeners(&self, uid: &PodUid, netns: NetnsId) -> io::Result<NamedSockets> {
         self.proxies.listeners(uid, netns)
     }
 
     fn admin_listeners(&self) -> io::Result<NamedSockets> {
         let mut sockets = NamedSockets::default();
-        if let Some(admin_servers) = &*self.admin_listeners.lock() {
+        if let Some(admin_servers) = &*self.admin_servers.lock() {
             admin_servers.duplicate_into(&mut sockets)?;
         }
         self.predecessors
@@ -275,14 +274,14 @@ impl crate::hot_restart::HandoverSource for HandoverState {
 
     fn pause(&self) {
         self.proxies.set_accepting(false);
-        if let Some(admin_servers) = &*self.admin_listeners.lock() {
+        if let Some(admin_servers) = &*self.admin_servers.lock() {
             admin_servers.pause();
         }
     }
 
     fn resume(&self) {
         self.proxies.set_accepting(true);
-        if let Some(admin_servers) = &*self.admin_listeners.lock()
+        if let Some(admin_servers) = &*self.admin_servers.lock()
             && let Err(error) = admin_servers.serve(&self.end)
         {
             warn!(%error, "failed to resume the admin servers");

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ops::env_vars::Reader;
+use proxy_core::config::non_empty;
 
 #[derive(Debug, Clone)]
 pub struct DnsConfig {
@@ -75,10 +76,7 @@ pub(super) fn dns(
 ) -> Option<DnsConfig> {
     let setting = |key: &str| metadata.get(key).and_then(serde_json::Value::as_str);
     let enabled = setting("DNS_CAPTURE").is_none_or(|value| value.eq_ignore_ascii_case("true"));
-    reader.set_effective(
-        "ISTIO_META_DNS_CAPTURE",
-        if enabled { "true" } else { "false" },
-    );
+    reader.set_effective("ISTIO_META_DNS_CAPTURE", &enabled.to_string());
     let default = reader.default_of("ISTIO_META_DNS_PROXY_ADDR");
     let address = setting("DNS_PROXY_ADDR").unwrap_or(default);
     reader.set_effective("ISTIO_META_DNS_PROXY_ADDR", address);
@@ -97,9 +95,7 @@ pub(super) fn dns(
     if cluster_domain.is_empty() {
         reader.add_error("CLUSTER_DOMAIN", "is empty");
     }
-    let preferred_namespace = reader
-        .text("PREFERED_SERVICE_NAMESPACE")
-        .filter(|namespace| !namespace.is_empty());
+    let preferred_namespace = non_empty(reader, "PREFERED_SERVICE_NAMESPACE");
     let tcp_idle_timeout = reader.duration("DNS_TCP_IDLE_TIMEOUT");
     enabled.then(|| DnsConfig {
         tcp_idle_timeout,

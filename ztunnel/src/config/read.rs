@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Parses environment variables into settings, with one function per component.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use capture::socket::{Keepalive, TcpTuning};
 use identity::tls::KeyExchange;
 use identity::{ControlPlaneConfig, TokenSource};
 use ops::env_vars::Reader;
@@ -13,8 +13,8 @@ use proxy_core::config::{Credentials, hbone_engine, non_empty};
 
 use super::proxy_config::ProxyConfig;
 use super::{
-    AppTunnel, ConfigWarnings, DecisionLog, DnsConfig, HandoverConfig, InPodConfig, Ipv6,
-    Keepalive, LocalXds, NodeConfig, OriginalSource, PortReuse, SameNode, TcpConfig, XdsMode,
+    AppTunnel, ConfigWarnings, DecisionLog, DnsConfig, HandoverConfig, InPodConfig, Ipv6, LocalXds,
+    NodeConfig, OriginalSource, PortReuse, SameNode, TcpConfig, XdsMode,
 };
 
 /// Rejects settings that this build does not support. Ignoring them would mislead the user about what the mesh does.
@@ -102,6 +102,8 @@ pub(super) fn node(reader: &mut Reader<'_>, proxy_config: &ProxyConfig) -> NodeC
         .or_else(|| reader.text("CLUSTER_ID"))
         .filter(|id| !id.is_empty())
         .unwrap_or_else(|| "Kubernetes".to_owned());
+    let configured = proxy_config.metadata.clone().into_iter();
+    let configured = configured.map(|(key, value)| (key, value.into()));
     NodeConfig {
         name: non_empty(reader, "NODE_NAME").map(Arc::from),
         network: reader.text("NETWORK").unwrap_or_default().into(),
@@ -112,20 +114,8 @@ pub(super) fn node(reader: &mut Reader<'_>, proxy_config: &ProxyConfig) -> NodeC
         istio_version: reader
             .text("ISTIO_META_ISTIO_VERSION")
             .unwrap_or_else(|| "unknown".to_owned()),
-        metadata: metadata(reader, proxy_config),
+        metadata: configured.chain(reader.metadata()).collect(),
     }
-}
-
-fn metadata(
-    reader: &mut Reader<'_>,
-    proxy_config: &ProxyConfig,
-) -> BTreeMap<String, serde_json::Value> {
-    let mut metadata = BTreeMap::new();
-    for (key, value) in &proxy_config.metadata {
-        metadata.insert(key.clone(), serde_json::Value::String(value.clone()));
-    }
-    metadata.extend(reader.metadata());
-    metadata
 }
 
 pub(super) fn xds(
@@ -187,21 +177,16 @@ pub(super) fn ca(reader: &mut Reader<'_>, credentials: &Credentials<'_>) -> Cont
 }
 
 fn default_control_plane(reader: &mut Reader<'_>) -> String {
-    let in_cluster = reader.text("KUBERNETES_SERVICE_HOST").is_some();
-    if in_cluster {
-        "https://istiod.istio-system.svc:15012"
-    } else {
-        "https://localhost:15012"
+    match reader.text("KUBERNETES_SERVICE_HOST") {
+        Some(_) => "https://istiod.istio-system.svc:15012".to_owned(),
+        None => "https://localhost:15012".to_owned(),
     }
-    .to_owned()
 }
 
 pub(super) fn token(reader: &mut Reader<'_>) -> TokenSource {
     const DEFAULT: &str = "./var/run/secrets/tokens/istio-token";
-    match reader
-        .secret("AUTH_TOKEN")
-        .filter(|token| !token.is_empty())
-    {
+    let token = reader.secret("AUTH_TOKEN");
+    match token.filter(|token| !token.is_empty()) {
         Some(token) if is_token_path(&token) => {
             reader.set_effective("AUTH_TOKEN", &token);
             TokenSource::File(token.into())
@@ -229,9 +214,7 @@ pub(super) fn inpod(reader: &mut Reader<'_>) -> InPodConfig {
         None => OriginalSource::WherePossible,
     };
     InPodConfig {
-        socket: reader
-            .text_or("INPOD_UDS", "/var/run/ztunnel/ztunnel.sock")
-            .into(),
+        socket: reader.text_with_default("INPOD_UDS").into(),
         port_reuse: reader.select_by_bool(
             "INPOD_PORT_REUSE",
             PortReuse::Shared,
@@ -301,18 +284,15 @@ pub(super) fn tcp(reader: &mut Reader<'_>, warnings: &mut ConfigWarnings) -> Tcp
     // The kernel's limits.
     let seconds = Duration::from_secs(1)..=Duration::from_secs(32_767);
     let mut period = |name| warnings.clamp(name, reader.duration(name), &seconds);
+    let (idle, interval) = (period("KEEPALIVE_TIME"), period("KEEPALIVE_INTERVAL"));
+    let probes = reader.number("KEEPALIVE_RETRIES");
+    let probes = warnings.clamp("KEEPALIVE_RETRIES", probes, &(1..=127));
     let keepalive = Keepalive {
-        idle: period("KEEPALIVE_TIME"),
-        interval: period("KEEPALIVE_INTERVAL"),
-        retries: warnings.clamp(
-            "KEEPALIVE_RETRIES",
-            reader.number("KEEPALIVE_RETRIES"),
-            &(1..=127),
-        ),
+        idle,
+        interval,
+        probes,
     };
-    let keepalive_total = keepalive
-        .idle
-        .saturating_add(keepalive.interval.saturating_mul(keepalive.retries));
+    let keepalive_total = idle.saturating_add(interval.saturating_mul(probes));
     TcpConfig {
         user_timeout: reader.select_by_bool("USER_TIMEOUT_ENABLED", Some(keepalive_total), None),
         keepalive: reader.select_by_bool("KEEPALIVE_ENABLED", Some(keepalive), None),
@@ -321,10 +301,10 @@ pub(super) fn tcp(reader: &mut Reader<'_>, warnings: &mut ConfigWarnings) -> Tcp
     }
 }
 
-fn tuning(reader: &mut Reader<'_>, kind: &str) -> capture::socket::TcpTuning {
+fn tuning(reader: &mut Reader<'_>, kind: &str) -> TcpTuning {
     let congestion = reader.text_with_default(&format!("{kind}_CONGESTION_CONTROL"));
     let buffer = reader.number_within(&format!("{kind}_SOCKET_BUFFER"), 0..=1 << 30);
-    capture::socket::TcpTuning {
+    TcpTuning {
         congestion: (congestion != "system").then_some(congestion),
         buffer: (buffer > 0).then_some(buffer as usize),
     }
@@ -385,7 +365,7 @@ pub(super) fn log(reader: &mut Reader<'_>, warnings: &mut ConfigWarnings) -> Log
         }
     };
     LogConfig {
-        filter: ops::logging::expand_bare_targets(&reader.text_or("RUST_LOG", "info")),
+        filter: ops::logging::expand_bare_targets(&reader.text_with_default("RUST_LOG")),
         format,
         // Denials are logged even if the access log is disabled.
         base_directives: "denied=warn",

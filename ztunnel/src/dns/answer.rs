@@ -8,8 +8,8 @@
 use std::net::IpAddr;
 
 use super::message::{
-    self, AUTHORITATIVE, HEADER_LEN, PLAIN_UDP_PAYLOAD, Query, RECURSION_AVAILABLE, Rcode,
-    RecordType,
+    self, AUTHORITATIVE, CLASS_IN, HEADER_LEN, PLAIN_UDP_PAYLOAD, Query, RECURSION_AVAILABLE,
+    Rcode, RecordType,
 };
 
 /// TTL of mesh records, in seconds.
@@ -17,7 +17,6 @@ const TTL: u32 = 30;
 /// The largest UDP datagram. Caps the payload size that a client advertises.
 const MAX_UDP_RESPONSE: usize = 65_507;
 const MAX_TCP_RESPONSE: usize = 65_535;
-const CLASS_IN: u16 = 1;
 /// A compression pointer to the question's name.
 const QUESTION_POINTER: u16 = 0xc000 | HEADER_LEN as u16;
 const EDE_OPTION_CODE: u16 = 15;

@@ -13,9 +13,8 @@ use ops::metrics::Metrics;
 use proxy_core::host_cache::{Answer, HostCache, is_usable};
 use proxy_core::telemetry::WorkloadLabels;
 
-use super::answer::Transport;
 use super::message::{self, Family, Query, Rcode};
-use super::upstreams::{SocketContext, UpstreamError, Upstreams};
+use super::upstreams::{SocketContext, Upstreams};
 use crate::config::Ipv6;
 
 /// Minimum and maximum cache lifetime; the answer's TTL is clamped to this range.
@@ -63,23 +62,23 @@ impl HostResolver {
     /// The name is invalid, has no usable address, or the lookup failed.
     pub(crate) async fn resolve(
         &self,
-        options: SocketContext<'_>,
+        sockets: SocketContext<'_>,
         source: &Workload,
         host: &Arc<str>,
         original: IpAddr,
     ) -> Result<IpAddr, HostError> {
         self.count(source, host);
-        let lookup = || self.query_upstream(options, host);
+        let lookup = || self.query_upstream(sockets, host);
         let address = self.hosts.resolve(host, original, lookup).await?;
         address.ok_or(HostError::NoAddress)
     }
 
-    /// Queries both families concurrently, falling back to TCP for a truncated UDP response.
-    async fn query_upstream(&self, options: SocketContext<'_>, host: &str) -> Answer<HostError> {
-        let v4 = self.query_family(options, host, Family::V4);
+    /// Queries both families concurrently.
+    async fn query_upstream(&self, sockets: SocketContext<'_>, host: &str) -> Answer<HostError> {
+        let v4 = self.query_family(sockets, host, Family::V4);
         let v6 = async {
             match self.ipv6 {
-                Ipv6::Enabled => self.query_family(options, host, Family::V6).await,
+                Ipv6::Enabled => self.query_family(sockets, host, Family::V6).await,
                 Ipv6::Disabled => Ok(Vec::new()),
             }
         };
@@ -98,7 +97,7 @@ impl HostResolver {
 
     async fn query_family(
         &self,
-        options: SocketContext<'_>,
+        sockets: SocketContext<'_>,
         host: &str,
         family: Family,
     ) -> Result<Vec<(IpAddr, Duration)>, HostError> {
@@ -106,12 +105,8 @@ impl HostResolver {
         let host = Some(host).filter(|host| !host.contains('*'));
         let query = host.and_then(|host| Query::for_host(host, family.record_type()));
         let query = query.ok_or(HostError::InvalidName)?;
-        let upstream = |error: UpstreamError| HostError::Upstream(error.to_string().into());
-        let send = |transport| self.upstreams.query(options, &query, transport);
-        let mut response = send(Transport::Udp).await.map_err(upstream)?;
-        if message::is_truncated(&response) {
-            response = send(Transport::Tcp).await.map_err(upstream)?;
-        }
+        let response = self.upstreams.query_untruncated(sockets, &query).await;
+        let response = response.map_err(|error| HostError::Upstream(error.to_string().into()))?;
         match message::rcode_of(&response) {
             Rcode::NO_ERROR => Ok(message::records_in(&response, family)),
             Rcode::NAME_ERROR => Ok(Vec::new()),

@@ -99,7 +99,7 @@ impl RecordType {
     }
 }
 
-const CLASS_IN: u16 = 1;
+pub(super) const CLASS_IN: u16 = 1;
 
 /// A client's EDNS parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -258,12 +258,9 @@ impl Query {
             if !host.is_empty() {
                 host.push('.');
             }
-            host.extend(
-                label
-                    .iter()
-                    .map(|byte| char::from(byte.to_ascii_lowercase())),
-            );
+            host.extend(label.iter().copied().map(char::from));
         }
+        host.make_ascii_lowercase();
         Some(host).filter(|host| !host.is_empty())
     }
 

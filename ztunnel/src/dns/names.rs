@@ -141,12 +141,11 @@ fn search<'a>(
     host: &str,
     lookup: impl Fn(&str) -> Option<(&'a Arc<Service>, MatchKind)> + Copy,
 ) -> Option<ServiceMatch<'a>> {
-    let direct = |(service, _)| ServiceMatch {
-        service,
-        alias_of: None,
-    };
-    if let Some(found) = with_expansions(domains, client, host, lookup) {
-        return Some(direct(found));
+    if let Some((service, _)) = with_expansions(domains, client, host, lookup) {
+        return Some(ServiceMatch {
+            service,
+            alias_of: None,
+        });
     }
     let cluster = &domains.cluster;
     let search_domains = [

@@ -45,8 +45,8 @@ pub(crate) struct SocketContext<'a> {
 pub(crate) struct Upstreams {
     path: PathBuf,
     conf: RwLock<Arc<ResolvConf>>,
-    /// The file's last contents, or the read error.
-    text: Mutex<Result<String, String>>,
+    /// The file's last contents, or the read error. `None` before the first read.
+    text: Mutex<Option<Result<String, String>>>,
     rotation: AtomicUsize,
     demoted: Mutex<Option<Demoted>>,
 }
@@ -71,11 +71,11 @@ impl Upstreams {
         let upstreams = Self {
             path,
             conf: RwLock::new(Arc::new(ResolvConf::parse(""))),
-            text: Mutex::new(Ok(String::new())),
+            text: Mutex::new(None),
             rotation: AtomicUsize::new(0),
             demoted: Mutex::new(None),
         };
-        upstreams.reload(LoadKind::Initial);
+        upstreams.reload();
         Arc::new(upstreams)
     }
 
@@ -83,19 +83,15 @@ impl Upstreams {
     pub(crate) async fn watch(&self) {
         loop {
             tokio::time::sleep(RELOAD_INTERVAL).await;
-            self.reload(LoadKind::Refresh);
+            self.reload();
         }
     }
 
-    fn reload(&self, kind: LoadKind) {
+    fn reload(&self) {
         let text = std::fs::read_to_string(&self.path).map_err(|error| error.to_string());
         let path = self.path.display();
-        {
-            let mut previous = self.text.lock();
-            if *previous == text && kind == LoadKind::Refresh {
-                return;
-            }
-            previous.clone_from(&text);
+        if self.text.lock().replace(text.clone()).as_ref() == Some(&text) {
+            return;
         }
         let conf = match text {
             Ok(text) => ResolvConf::parse(&text),
@@ -154,20 +150,14 @@ impl Upstreams {
                 if limit.is_zero() {
                     break;
                 }
-                let failure =
-                    match timeout(limit, exchange(context, server, query, transport)).await {
-                        Ok(Ok(response)) if is_final(&response) || count == 1 => {
-                            return Ok(response);
-                        }
-                        Ok(Ok(response)) => {
-                            error_response.get_or_insert(response);
-                            continue;
-                        }
-                        Ok(Err(error)) => format!("{server}: {error}"),
-                        Err(_) => format!("{server}: no response within {limit:?}"),
-                    };
-                failures.push(failure);
-                self.demote(&conf, index);
+                match attempt(context, server, query, transport, limit).await {
+                    Ok(response) if is_final(&response) || count == 1 => return Ok(response),
+                    Ok(response) => _ = error_response.get_or_insert(response),
+                    Err(failure) => {
+                        failures.push(failure);
+                        self.demote(&conf, index);
+                    }
+                }
             }
             // Every server was queried once. A server that returned an error code would return it again.
             if error_response.is_some() {
@@ -175,6 +165,19 @@ impl Upstreams {
             }
         }
         error_response.ok_or(UpstreamError::NoResponse(failures))
+    }
+
+    /// Queries over UDP, and again over TCP if the response is truncated.
+    pub(crate) async fn query_untruncated(
+        &self,
+        context: SocketContext<'_>,
+        query: &Query,
+    ) -> Result<Vec<u8>, UpstreamError> {
+        let response = self.query(context, query, Transport::Udp).await?;
+        if message::is_truncated(&response) {
+            return self.query(context, query, Transport::Tcp).await;
+        }
+        Ok(response)
     }
 
     fn first_index(&self, conf: &ResolvConf) -> usize {
@@ -197,12 +200,6 @@ impl Upstreams {
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum LoadKind {
-    Initial,
-    Refresh,
-}
-
 /// Queries a server that the pod chose, once. Retries and failover are up to the pod.
 ///
 /// # Errors
@@ -213,17 +210,8 @@ pub(crate) async fn query_server(
     query: &Query,
     transport: Transport,
 ) -> Result<Vec<u8>, UpstreamError> {
-    let failure = match timeout(
-        SINGLE_SERVER_TIMEOUT,
-        exchange(context, server, query, transport),
-    )
-    .await
-    {
-        Ok(Ok(response)) => return Ok(response),
-        Ok(Err(error)) => format!("{server}: {error}"),
-        Err(_) => format!("{server}: no response within {SINGLE_SERVER_TIMEOUT:?}"),
-    };
-    Err(UpstreamError::NoResponse(vec![failure]))
+    let result = attempt(context, server, query, transport, SINGLE_SERVER_TIMEOUT).await;
+    result.map_err(|failure| UpstreamError::NoResponse(vec![failure]))
 }
 
 /// Whether a response ends the failover. As in the C library's resolver, SERVFAIL, NOTIMP and REFUSED do not.
@@ -234,19 +222,23 @@ fn is_final(response: &[u8]) -> bool {
     )
 }
 
-async fn exchange(
+/// Sends a query to one server and waits up to `limit`. The error names the server.
+async fn attempt(
     context: SocketContext<'_>,
     server: SocketAddr,
     query: &Query,
     transport: Transport,
-) -> io::Result<Vec<u8>> {
+    limit: Duration,
+) -> Result<Vec<u8>, String> {
     let id = rand::random();
     let mut message = query.bytes().to_vec();
     message::set_id(&mut message, id);
-    let mut response = match transport {
-        Transport::Udp => over_udp(context, server, query, id, &message).await?,
-        Transport::Tcp => over_tcp(context, server, query, id, &message).await?,
+    let result = match transport {
+        Transport::Udp => timeout(limit, over_udp(context, server, query, id, &message)).await,
+        Transport::Tcp => timeout(limit, over_tcp(context, server, query, id, &message)).await,
     };
+    let result = result.map_err(|_| format!("{server}: no response within {limit:?}"))?;
+    let mut response = result.map_err(|error| format!("{server}: {error}"))?;
     message::set_id(&mut response, query.id());
     Ok(response)
 }

@@ -3,7 +3,7 @@
 //!
 //! If the old process does not respond, this process opens its own listeners, as if there were no predecessor.
 
-use std::io;
+use std::io::ErrorKind::{ConnectionRefused, NotFound};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,14 +36,7 @@ impl Predecessor {
         let channel = match SeqPacket::connect(path) {
             Ok(channel) => channel,
             // No process ever listened there, or it exited and left the socket behind.
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused
-                ) =>
-            {
-                return Ok(None);
-            }
+            Err(error) if matches!(error.kind(), NotFound | ConnectionRefused) => return Ok(None),
             Err(cause) => {
                 return Err(HandoverError::Io {
                     operation: "connecting",

@@ -66,10 +66,7 @@ pub(crate) fn hello() -> io::Result<Hello> {
             env!("CARGO_PKG_VERSION"),
             build_info::git_revision!()
         ),
-        netns: Some(proto::handover::Netns {
-            dev: netns.dev,
-            ino: netns.ino,
-        }),
+        netns: Some(netns_to_proto(netns)),
     })
 }
 
@@ -80,10 +77,7 @@ pub(super) fn request(kind: request::Kind) -> Vec<u8> {
 pub(super) fn pod(uid: &PodUid, netns: NetnsId) -> request::Kind {
     request::Kind::Pod(Pod {
         uid: uid.to_string(),
-        netns: Some(proto::handover::Netns {
-            dev: netns.dev,
-            ino: netns.ino,
-        }),
+        netns: Some(netns_to_proto(netns)),
     })
 }
 
@@ -220,6 +214,10 @@ pub(super) fn read_report(packet: Packet) -> Result<Report, HandoverError> {
         response::Kind::Report(report) => Ok(report),
         _ => Err(malformed("expected a report")),
     }
+}
+
+fn netns_to_proto(NetnsId { dev, ino }: NetnsId) -> proto::handover::Netns {
+    proto::handover::Netns { dev, ino }
 }
 
 pub(super) fn netns_of(netns: Option<proto::handover::Netns>) -> Option<NetnsId> {

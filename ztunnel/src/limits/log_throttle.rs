@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Messages logged per [`WINDOW`].
+/// The default number of messages logged per [`WINDOW`].
 const MAX_PER_WINDOW: u32 = 5;
 const WINDOW: Duration = Duration::from_secs(1);
 
@@ -20,7 +20,7 @@ pub(crate) enum ThrottleDecision {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct LogThrottle(Mutex<ThrottleState>);
+pub(crate) struct LogThrottle<const MAX: u32 = MAX_PER_WINDOW>(Mutex<ThrottleState>);
 
 #[derive(Debug, Default)]
 struct ThrottleState {
@@ -30,7 +30,7 @@ struct ThrottleState {
     suppressed: u64,
 }
 
-impl LogThrottle {
+impl<const MAX: u32> LogThrottle<MAX> {
     /// Registers an event and decides whether to log it.
     pub(crate) fn check(&self, now: Instant) -> ThrottleDecision {
         let mut state = self.0.lock();
@@ -38,7 +38,7 @@ impl LogThrottle {
             state.window_start = Some(now);
             state.logged = 0;
         }
-        if state.logged < MAX_PER_WINDOW {
+        if state.logged < MAX {
             state.logged += 1;
             let suppressed = std::mem::take(&mut state.suppressed);
             return ThrottleDecision::Log { suppressed };
@@ -54,7 +54,7 @@ mod tests {
 
     #[test]
     fn excess_events_are_suppressed_and_counted_in_the_next_window() {
-        let throttle = LogThrottle::default();
+        let throttle: LogThrottle = LogThrottle::default();
         let start = Instant::now();
         for _ in 0..MAX_PER_WINDOW {
             assert_eq!(

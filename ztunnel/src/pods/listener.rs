@@ -17,9 +17,10 @@ use tracing::{debug, warn};
 
 use super::listener_kind::ListenerKind;
 use crate::limits::{ConnectionPermit, HandshakePermit, LimitExceeded};
-use crate::proxy::context::{PodContext, canonical, reset};
+use crate::proxy::context::{PodContext, reset};
 use crate::proxy::relay::original_destination;
 use crate::proxy::{inbound, outbound, passthrough, socks5};
+use crate::route::canonical;
 
 /// The kind of an accepted connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,36 +77,30 @@ impl Listener {
             Ok(permits) => permits,
             Err(error) => return self.reject_socket(socket, peer, error),
         };
-        let (connection_kind, expected) = match self.classify(&socket) {
-            Ok(connection_kind) => connection_kind,
+        let (kind, expected) = match self.classify(&socket) {
+            Ok(classified) => classified,
             Err(error) => return debug!(%peer, %error, "connection ended before it was served"),
         };
-        let client_worker = (connection_kind == ConnectionKind::Hbone)
-            .then(|| self.pod.shared.local_tunnels.take(peer));
+        let (pod, workers) = (&self.pod, &self.pod.shared.workers);
+        let client_worker =
+            (kind == ConnectionKind::Hbone).then(|| pod.shared.local_tunnels.take(peer));
         let assignment = match client_worker.flatten() {
-            Some(client_worker) => self
-                .pod
-                .shared
-                .workers
-                .assign_apart(self.pod.home, client_worker),
-            None => self.pod.shared.workers.assign(self.pod.home, expected),
+            Some(client_worker) => workers.assign_apart(pod.home, client_worker),
+            None => workers.assign(pod.home, expected),
         };
         let worker = assignment.worker;
-        let moved = match worker == self.pod.home {
+        let moved = match worker == pod.home {
             true => Ok(socket),
             false => socket.into_std().and_then(|socket| {
-                let _runtime_guard = self.pod.shared.workers.enter(worker);
+                let _runtime_guard = workers.enter(worker);
                 TcpStream::from_std(socket)
             }),
         };
         let connection = match moved {
-            Ok(socket) => self.serve_connection(connection_kind, socket, peer, assignment, permits),
+            Ok(socket) => self.serve_connection(kind, socket, peer, assignment, permits),
             Err(error) => return debug!(%peer, %error, "failed to move connection to its worker"),
         };
-        self.pod
-            .shared
-            .workers
-            .spawn(worker, self.pod.tasks.track_future(connection));
+        workers.spawn(worker, pod.tasks.track_future(connection));
     }
 
     /// Determines the kind of an accepted connection and its expected throughput.
@@ -113,18 +108,12 @@ impl Listener {
         let original = || original_destination(socket).map(canonical);
         Ok(match self.kind {
             ListenerKind::Outbound => {
-                let original = original()?;
-                (
-                    ConnectionKind::Outbound(original),
-                    self.pod.hints.expected(original),
-                )
+                let to = original()?;
+                (ConnectionKind::Outbound(to), self.pod.hints.expected(to))
             }
             ListenerKind::Plaintext => {
-                let original = original()?;
-                (
-                    ConnectionKind::Plaintext(original),
-                    self.pod.hints.expected(original),
-                )
+                let to = original()?;
+                (ConnectionKind::Plaintext(to), self.pod.hints.expected(to))
             }
             ListenerKind::Hbone => (ConnectionKind::Hbone, Throughput::High),
             ListenerKind::Socks5 => (ConnectionKind::Socks5, Throughput::Low),

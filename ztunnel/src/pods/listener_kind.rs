@@ -10,7 +10,6 @@ use capture::contract::{INBOUND_HBONE_PORT, INBOUND_PLAINTEXT_PORT, OUTBOUND_POR
 use capture::socket::{AcceptOptions, ListenOptions, OnClose};
 
 use crate::config::{InPodConfig, Ipv6, PortReuse, Socks5, TcpConfig};
-use crate::proxy::context::keepalive;
 use crate::telemetry::Reporter;
 
 /// Which of a pod's listeners accepted a connection.
@@ -57,7 +56,7 @@ impl ListenerKind {
 
     fn accepted_options(self, tcp: &TcpConfig) -> AcceptOptions {
         AcceptOptions {
-            keepalive: tcp.keepalive.map(keepalive),
+            keepalive: tcp.keepalive,
             user_timeout: tcp.user_timeout,
             on_close: match self {
                 // A tunnel signals a clean close in its own protocol.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use capture::{Netns, NetnsId};
+use futures_util::future::OptionFuture;
 use mesh::PodUid;
 use ops::metrics::Metrics;
 use parking_lot::Mutex;
@@ -16,7 +17,7 @@ use tracing::{info, warn};
 
 use super::pod_proxy::PodProxy;
 use super::state::Pod;
-use crate::binding::{BindingError, PodInfo};
+use crate::binding::PodInfo;
 use crate::hot_restart::NamedSockets;
 use crate::limits::PodLimitersView;
 use crate::proxy::connections::ConnectionsView;
@@ -35,13 +36,17 @@ pub(crate) struct ReleaseStatus {
 }
 
 /// A pod as the admin view shows it.
+#[derive(serde::Serialize)]
 pub(crate) struct PodView {
+    #[serde(skip)]
     pub uid: PodUid,
-    pub info: PodInfo,
     pub state: PodState,
+    pub info: PodInfo,
     /// Why its connections are rejected, if the pod does not match the workload of its name.
-    pub binding_error: Option<BindingError>,
+    #[serde(rename = "unbound", skip_serializing_if = "Option::is_none")]
+    pub binding_error: Option<String>,
     /// `None` while the pod is pending.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub connections: Option<ConnectionsView>,
 }
 
@@ -102,7 +107,9 @@ impl Proxies {
         self.shared.local_pods.add(&proxy.context);
         let replaced = self.running.lock().insert(pod.uid.clone(), Arc::new(proxy));
         if let Some(replaced) = replaced {
-            self.abort(&replaced);
+            replaced.stop_accepting();
+            replaced.context.abort_all();
+            self.count_stopped(&replaced);
         }
         Ok(())
     }
@@ -170,10 +177,9 @@ impl Proxies {
         }
     }
 
-    fn abort(&self, proxy: &PodProxy) {
-        proxy.stop_accepting();
-        proxy.context.abort_all();
-        self.count_stopped(proxy);
+    /// The running proxies, for work that must not hold the lock.
+    fn snapshot(&self) -> Vec<Arc<PodProxy>> {
+        self.running.lock().values().cloned().collect()
     }
 
     fn count_stopped(&self, proxy: &PodProxy) {
@@ -187,15 +193,14 @@ impl Proxies {
 
     /// The running pods with their open connections, then the pending pods.
     pub(crate) fn view(&self) -> Vec<PodView> {
-        let running: Vec<_> = self.running.lock().values().cloned().collect();
-        let running = running.into_iter().map(|pod| PodView {
+        let running = self.snapshot().into_iter().map(|pod| PodView {
             uid: pod.context.uid.clone(),
             info: pod.context.info.clone(),
             state: match pod.context.is_leaving() {
                 true => PodState::Draining,
                 false => PodState::Up,
             },
-            binding_error: pod.context.workload().err(),
+            binding_error: pod.context.workload().err().map(|error| error.to_string()),
             connections: Some(pod.context.connections.view()),
         });
         let pending = self.pending.lock().clone();
@@ -221,9 +226,8 @@ impl Proxies {
 
     /// Evaluates dry-run policies against the recent connections of all pods.
     pub(crate) fn dry_run(&self, candidates: &DryRunCandidates) -> DryRunReport {
-        let pods: Vec<_> = self.running.lock().values().cloned().collect();
         let mut report = DryRunReport::default();
-        for pod in pods {
+        for pod in self.snapshot() {
             pod.context.dry_run(candidates, &mut report);
         }
         report
@@ -240,14 +244,8 @@ impl Proxies {
 
     /// How many connections are open in each pod that has any, by namespace and name.
     pub(crate) fn open_connections(&self) -> BTreeMap<String, usize> {
-        let running = self.running.lock();
-        let counts = running.values().map(|pod| {
-            (
-                pod.context.info.to_string(),
-                pod.context.connections.count(),
-            )
-        });
-        counts.filter(|(_, open)| *open > 0).collect()
+        let pods = self.active_pods().into_iter();
+        pods.map(|(pod, open)| (pod.to_string(), open)).collect()
     }
 
     /// Re-authorizes open connections after each policy or workload change. Runs for the lifetime of the process.
@@ -255,36 +253,25 @@ impl Proxies {
         let mut changes = self.shared.mesh.authorization_changes();
         loop {
             changes.borrow_and_update();
-            let pods: Vec<_> = self.running.lock().values().cloned().collect();
+            let pods = self.snapshot();
             let next_check = pods
                 .iter()
                 .filter_map(|pod| pod.context.reauthorize())
                 .min();
-            let recheck = async {
-                match next_check {
-                    Some(at) => sleep_until(at).await,
-                    None => std::future::pending().await,
-                }
-            };
             tokio::select! {
                 changed = changes.changed() => if changed.is_err() { return },
-                () = recheck => {}
+                Some(()) = OptionFuture::from(next_check.map(sleep_until)) => {}
             }
         }
     }
 
     /// Stops accepting, waits up to `limit` for open connections to end, then aborts the rest.
     pub(crate) async fn drain(&self, limit: Duration) {
-        let pods: Vec<_> = self.running.lock().values().cloned().collect();
+        let pods = self.snapshot();
         for pod in &pods {
             pod.stop_accepting();
         }
-        let all_ended = async {
-            for pod in &pods {
-                pod.context.tasks.wait().await;
-            }
-        };
-        if timeout(limit, all_ended).await.is_err() {
+        if timeout(limit, all_ended(&pods)).await.is_err() {
             let open: usize = pods.iter().map(|pod| pod.context.connections.count()).sum();
             warn!(
                 open,
@@ -298,7 +285,7 @@ impl Proxies {
     /// Aborts all connections and waits for their records to close.
     pub(crate) async fn abort_all(&self) {
         const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
-        let pods: Vec<_> = self.running.lock().values().cloned().collect();
+        let pods = self.snapshot();
         // Signal every pod before the first tunnel closes, so that both ends on this node report the right reason.
         for pod in &pods {
             pod.stop_accepting();
@@ -307,11 +294,12 @@ impl Proxies {
         for pod in &pods {
             pod.context.abort_all();
         }
-        let all_closed = async {
-            for pod in &pods {
-                pod.context.tasks.wait().await;
-            }
-        };
-        let _ = timeout(ABORT_TIMEOUT, all_closed).await;
+        let _ = timeout(ABORT_TIMEOUT, all_ended(&pods)).await;
+    }
+}
+
+async fn all_ended(pods: &[Arc<PodProxy>]) {
+    for pod in pods {
+        pod.context.tasks.wait().await;
     }
 }

@@ -232,12 +232,6 @@ impl<N: Clone + PartialEq> Pods<N> {
     }
 }
 
-impl<N: Clone + PartialEq> Default for Pods<N> {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use capture::Netns;
 use capture::seqpacket::SeqPacket;
+use futures_util::future::OptionFuture;
 use mesh::PodUid;
 use ops::health::ReadyHandle;
 use ops::metrics::Metrics;
@@ -167,11 +168,10 @@ impl ZdsClient {
             return error.into();
         }
         loop {
-            let retry_at = self.retry_at;
             let packet = tokio::select! {
                 biased;
                 () = self.drain.requested() => return DisconnectReason::Draining,
-                () = async { match retry_at { Some(at) => sleep_until(at).await, None => std::future::pending().await } } => {
+                Some(()) = OptionFuture::from(self.retry_at.map(sleep_until)) => {
                     self.retry().await;
                     continue;
                 }
@@ -324,12 +324,9 @@ impl ZdsClient {
     fn publish_status(&self) {
         self.active.set(self.pods.running_count() as f64);
         self.pending.set(self.pods.pending_count() as f64);
-        self.proxies.set_pending(
-            self.pods
-                .pending()
-                .map(|pod| (pod.uid.clone(), pod.info.clone()))
-                .collect(),
-        );
+        let pending = self.pods.pending();
+        let pending = pending.map(|pod| (pod.uid.clone(), pod.info.clone()));
+        self.proxies.set_pending(pending.collect());
         if self.pods.is_ready() {
             self.ready.ready();
         } else {

@@ -39,7 +39,7 @@ use tracing::debug;
 use self::abort::UntilAborted;
 use self::binding::AddressCache;
 use self::certificates::RetryingCertificates;
-pub(crate) use self::connect::{CONNECT_TIMEOUT, ConnectTarget, SourceMode, keepalive};
+pub(crate) use self::connect::{CONNECT_TIMEOUT, ConnectTarget, SourceMode};
 pub(crate) use self::local_pods::LocalPods;
 pub(crate) use self::local_tunnels::LocalTunnels;
 use super::connections::{ConnectionTracker, InboundAttributes, StopReason};
@@ -151,10 +151,10 @@ impl PodContext {
             netns,
             addresses,
             started,
-            certificates: Arc::new(RetryingCertificates::new(
-                shared.certificates.clone(),
-                started + shared.settings.config_wait.new_pod,
-            )),
+            certificates: Arc::new(RetryingCertificates {
+                certificates: shared.certificates.clone(),
+                deadline: started + shared.settings.config_wait.new_pod,
+            }),
             connections: ConnectionTracker::new(workers),
             limiters: PodLimiters::new(shared.settings.limits),
             source,
@@ -272,12 +272,6 @@ impl PodContext {
         recorder.record_rejection(&labels, src, dst, failure);
     }
 
-    /// Like [`Self::record_rejection`], but only counts: the log message is throttled.
-    pub(crate) fn count_rejection(&self, reporter: Reporter, failure: &Failure) {
-        let labels = self.rejection_labels(reporter, None);
-        self.shared.recorder.count_rejection(&labels, failure);
-    }
-
     /// Like [`Self::record_rejection`], for a tunnel stream, whose peer is authenticated.
     pub(crate) fn record_stream_rejection(
         &self,
@@ -331,10 +325,8 @@ impl PodContext {
         self.stop_accepting();
         self.connections.stop_all(StopReason::PodGone);
         self.close_pools();
-        if timeout(POD_SHUTDOWN_TIMEOUT, self.tasks.wait())
-            .await
-            .is_err()
-        {
+        let closed = timeout(POD_SHUTDOWN_TIMEOUT, self.tasks.wait()).await;
+        if closed.is_err() {
             debug!(pod = %self.info, "aborting connections that did not close in time");
         }
         self.abort_all();
@@ -368,8 +360,4 @@ impl PodContext {
 /// Closes with RST, so that the client sees an error and not an empty response.
 pub(crate) fn reset(socket: TcpStream) {
     let _ = socket.set_zero_linger();
-}
-
-pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
-    SocketAddr::new(address.ip().to_canonical(), address.port())
 }

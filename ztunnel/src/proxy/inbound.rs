@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::FutureExt as _;
-use futures_util::future::{Either, ready};
+use futures_util::future::{Either, OptionFuture, ready};
 use hbone::wire::MalformedRequest;
 use hbone::{Incoming, ServeError, Server, Stream, TunnelFault};
 use identity::tls;
@@ -24,11 +24,12 @@ use tracing::{Instrument as _, debug, debug_span, info};
 
 use self::connection::{AppConnection, InboundContext};
 use super::baggage::baggage;
-use super::context::{PodContext, canonical};
+use super::context::PodContext;
 use super::relay::until_stopped;
 use crate::config::Baggage;
 use crate::failure::Failure;
-use crate::limits::{HandshakePermit, ThrottleDecision};
+use crate::limits::HandshakePermit;
+use crate::route::canonical;
 use crate::telemetry::{Reporter, Security};
 
 /// Serves one tunnel until it closes.
@@ -44,12 +45,6 @@ pub(crate) async fn serve(
     };
     // The tunnel can be evicted only until its handshake completes.
     let eviction = half_open.as_ref().map(HandshakePermit::evicted);
-    let evicted = async {
-        match eviction {
-            Some(eviction) => eviction.await,
-            None => std::future::pending().await,
-        }
-    };
     let handler = Arc::new(StreamHandler {
         ctx: InboundContext {
             pod: Arc::clone(&pod),
@@ -63,9 +58,9 @@ pub(crate) async fn serve(
     tokio::select! {
         biased;
         result = serve_tunnel(&pod, socket, handler) => if let Err(failure) = result {
-            pod.record_tunnel_failure(peer, local_addr, &failure);
+            pod.record_rejection(Reporter::Destination, peer, local_addr, &failure);
         },
-        () = evicted => pod.record_eviction(peer, local_addr),
+        Some(()) = OptionFuture::from(eviction) => pod.record_eviction(peer, local_addr),
     }
 }
 
@@ -74,20 +69,11 @@ async fn serve_tunnel(
     socket: TcpStream,
     handler: Arc<StreamHandler>,
 ) -> Result<(), Failure> {
-    let InboundContext {
-        peer, local_addr, ..
-    } = handler.ctx;
+    let (peer, local_addr) = (handler.ctx.peer, handler.ctx.local_addr);
     let workload = pod.workload_at(local_addr.ip()).await?;
     let identity = workload.identity.clone();
-    let certificate = match pod.certificate(&identity).await {
-        Ok(certificate) => certificate,
-        Err(error) => {
-            return Err(Failure::Certificate {
-                identity,
-                error: Box::new(error),
-            });
-        }
-    };
+    let certificate = pod.certificate(&identity).await.map_err(Box::new);
+    let certificate = certificate.map_err(|error| Failure::Certificate { identity, error })?;
     let drain = pod.drain_signal().watch();
     let server = Server::new(pod.shared.settings.hbone.clone());
     match server.serve(socket, certificate, handler, drain).await {
@@ -144,16 +130,6 @@ impl PodContext {
         Failure::ClientHandshake {
             reason: error_message(error),
             throttle: self.limiters.handshake_failure_log.check(Instant::now()),
-        }
-    }
-
-    fn record_tunnel_failure(&self, peer: SocketAddr, local_addr: SocketAddr, failure: &Failure) {
-        match failure {
-            Failure::ClientHandshake {
-                throttle: ThrottleDecision::Suppress,
-                ..
-            } => self.count_rejection(Reporter::Destination, failure),
-            _ => self.record_rejection(Reporter::Destination, peer, local_addr, failure),
         }
     }
 }

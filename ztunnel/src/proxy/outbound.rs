@@ -31,7 +31,6 @@ use super::connections::TrackedConnection;
 use super::context::{PodContext, reset};
 use super::relay::until_stopped;
 use crate::dns::hostnames::HostError;
-use crate::dns::upstreams::SocketContext;
 use crate::endpoints::{EndpointGuard, endpoint_of};
 use crate::failure::Failure;
 use crate::route::{self, Route, UnresolvedRoute};
@@ -59,16 +58,15 @@ pub(crate) fn serve(
                 return None;
             }
         };
-        let connection = OutboundConnection {
+        let ctx = OutboundContext {
+            pod: &pod,
             worker,
             peer,
-            destination,
+            original: destination,
             source: &source,
+            trace,
         };
-        let client = ClientSocket::captured(client);
-        OutboundContext::new(&pod, connection, trace)
-            .open(client)
-            .await
+        ctx.open(ClientSocket::captured(client)).await
     };
     let span = debug_span!("outbound", id = format_args!("{trace:032x}"));
     // Once the connection is open, its tracker entry delivers an abort like any other stop.
@@ -81,29 +79,12 @@ pub(crate) fn serve(
     })
 }
 
-/// An outbound connection whose source and destination are known.
-#[derive(Clone, Copy)]
-pub(crate) struct OutboundConnection<'a> {
-    pub worker: WorkerId,
-    /// The source address: one of the pod's, or that of a guest inside the pod.
-    pub peer: SocketAddr,
-    /// The original destination.
-    pub destination: SocketAddr,
-    /// The client workload.
-    pub source: &'a Workload,
-}
-
 /// Routes a connection and relays it until it ends.
-pub(crate) async fn route_and_relay(
-    pod: &Arc<PodContext>,
-    connection: OutboundConnection<'_>,
-    client: ClientSocket,
-) {
-    let ctx = OutboundContext::new(pod, connection, rand::random());
+pub(crate) async fn route_and_relay(ctx: OutboundContext<'_>, client: ClientSocket) {
     let span = debug_span!("outbound", id = format_args!("{:032x}", ctx.trace));
     let task = async {
         if let Some(open) = Box::pin(ctx.open(client)).await {
-            open.relay(Arc::clone(pod)).await;
+            open.relay(Arc::clone(ctx.pod)).await;
         }
     };
     task.instrument(span).await;
@@ -123,29 +104,19 @@ async fn identify(
 }
 
 /// The state used to route and open one outbound connection.
-struct OutboundContext<'a> {
-    pod: &'a Arc<PodContext>,
-    worker: WorkerId,
-    peer: SocketAddr,
+pub(crate) struct OutboundContext<'a> {
+    pub pod: &'a Arc<PodContext>,
+    pub worker: WorkerId,
+    /// The source address: one of the pod's, or that of a guest inside the pod.
+    pub peer: SocketAddr,
     /// The original destination.
-    original: SocketAddr,
-    source: &'a Workload,
+    pub original: SocketAddr,
+    pub source: &'a Workload,
     /// The trace id that correlates the logs of both ends.
-    trace: u128,
+    pub trace: u128,
 }
 
-impl<'a> OutboundContext<'a> {
-    fn new(pod: &'a Arc<PodContext>, connection: OutboundConnection<'a>, trace: u128) -> Self {
-        Self {
-            pod,
-            worker: connection.worker,
-            peer: connection.peer,
-            original: connection.destination,
-            source: connection.source,
-            trace,
-        }
-    }
-
+impl OutboundContext<'_> {
     /// The source address reported to other proxies. Always an address of the workload, because they may authorize by
     /// it.
     fn reported_source(&self) -> Option<SocketAddr> {
@@ -155,11 +126,8 @@ impl<'a> OutboundContext<'a> {
         }
         let ip = addresses
             .iter()
-            .find(|ip| ip.is_ipv4() == self.peer.is_ipv4());
-        Some(SocketAddr::new(
-            *ip.or(addresses.first())?,
-            self.peer.port(),
-        ))
+            .min_by_key(|ip| ip.is_ipv4() != self.peer.is_ipv4())?;
+        Some(SocketAddr::new(*ip, self.peer.port()))
     }
 
     /// Connects upstream. Returns `None` if the connection was rejected or failed, which has been recorded.
@@ -304,12 +272,9 @@ impl<'a> OutboundContext<'a> {
     async fn resolve(&self, unresolved: &UnresolvedRoute) -> Result<IpAddr, HostError> {
         let resolver = &self.pod.shared.host_resolver;
         let (host, original) = (unresolved.host(), unresolved.original());
-        let options = SocketContext {
-            netns: &self.pod.netns,
-            mark: Some(self.pod.shared.settings.inpod.mark),
-        };
+        let sockets = self.pod.dns_sockets();
         // Rarely needed, and large.
-        Box::pin(resolver.resolve(options, self.source, host, original)).await
+        Box::pin(resolver.resolve(sockets, self.source, host, original)).await
     }
 
     fn route_once(&self, tried: &[Endpoint]) -> Route {

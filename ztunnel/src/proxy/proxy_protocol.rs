@@ -37,7 +37,7 @@ impl ProxyHeader<'_> {
     /// would authorize by the proxy's address.
     pub fn encode(&self) -> Vec<u8> {
         let (source, destination) = (self.source.ip(), self.destination.ip());
-        let (family, addresses) = match (source.to_canonical(), destination.to_canonical()) {
+        let (family, mut body) = match (source.to_canonical(), destination.to_canonical()) {
             (IpAddr::V4(source), IpAddr::V4(destination)) => (
                 TCP_OVER_IPV4,
                 [source.octets(), destination.octets()].concat(),
@@ -47,7 +47,6 @@ impl ProxyHeader<'_> {
                 [to_ipv6(source).octets(), to_ipv6(destination).octets()].concat(),
             ),
         };
-        let mut body = addresses;
         body.extend_from_slice(&self.source.port().to_be_bytes());
         body.extend_from_slice(&self.destination.port().to_be_bytes());
         if let Some(identity) = self.identity {
@@ -76,16 +75,12 @@ fn to_ipv6(address: IpAddr) -> Ipv6Addr {
 /// Appends a TLV. A value longer than any valid name (2,048 bytes for a SPIFFE id, 253 for a host) is omitted, because
 /// a truncated name would be a different name.
 fn push_tlv(body: &mut Vec<u8>, kind: u8, value: &str) {
-    const MAX_VALUE_LEN: usize = 2048;
-    let Some(length) = u16::try_from(value.len())
-        .ok()
-        .filter(|length| usize::from(*length) <= MAX_VALUE_LEN)
-    else {
-        return;
-    };
-    body.push(kind);
-    body.extend_from_slice(&length.to_be_bytes());
-    body.extend_from_slice(value.as_bytes());
+    const MAX_VALUE_LEN: u16 = 2048;
+    if let Ok(length @ ..=MAX_VALUE_LEN) = u16::try_from(value.len()) {
+        body.push(kind);
+        body.extend_from_slice(&length.to_be_bytes());
+        body.extend_from_slice(value.as_bytes());
+    }
 }
 
 #[cfg(test)]

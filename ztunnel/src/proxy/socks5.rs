@@ -25,13 +25,14 @@ use tokio::time::timeout;
 use tracing::debug;
 
 use self::handshake::{Handshake, HandshakeProgress, NO_AUTH_REPLY, Target};
-use super::context::{PodContext, canonical};
-use super::outbound::{self, ClientSocket, OutboundConnection};
+use super::context::PodContext;
+use super::outbound::{self, ClientSocket, OutboundContext};
 use super::socks5_reply::{Reply, reply_and_close};
 use crate::binding::BindingError;
 use crate::dns::ResolveError;
 use crate::dns::message::Family;
 use crate::failure::{Failure, Socks5Error};
+use crate::route::canonical;
 use crate::telemetry::Reporter;
 
 pub(crate) async fn serve(
@@ -47,12 +48,8 @@ pub(crate) async fn serve(
         }
     };
     let reject = |destination, failure: &Failure| {
-        pod.record_rejection(
-            Reporter::Source,
-            log_source(&pod, peer),
-            destination,
-            failure,
-        );
+        let source = log_source(&pod, peer);
+        pod.record_rejection(Reporter::Source, source, destination, failure);
     };
     let mut handshake = Handshake::default();
     let limit = pod.shared.settings.socks5_handshake_timeout;
@@ -79,18 +76,16 @@ pub(crate) async fn serve(
         }
     };
     match resolve_request(&pod, peer, &target).await {
-        Ok(ResolvedRequest {
-            source,
-            source_ip,
-            destination,
-        }) => {
-            let connection = OutboundConnection {
+        Ok(request) => {
+            let ctx = OutboundContext {
+                pod: &pod,
                 worker,
-                peer: SocketAddr::new(source_ip, peer.port()),
-                destination,
-                source: &source,
+                peer: SocketAddr::new(request.source_ip, peer.port()),
+                original: request.destination,
+                source: &request.source,
+                trace: rand::random(),
             };
-            outbound::route_and_relay(&pod, connection, ClientSocket::socks5(client)).await;
+            outbound::route_and_relay(ctx, ClientSocket::socks5(client)).await;
         }
         Err(failure) => {
             let destination = match target {
@@ -194,15 +189,12 @@ async fn resolve(pod: &PodContext, source: &Workload, host: &str) -> Result<IpAd
     let Some(resolver) = &pod.shared.resolver else {
         return Err(ResolveError::Disabled(host.to_owned()));
     };
-    let has = |family| {
+    let has = |family: &Family| {
         let mut addresses = source.addresses.iter();
-        addresses.any(|address| Family::of(*address) == family)
+        addresses.any(|address| Family::of(*address) == *family)
     };
     let mut outcome = Err(ResolveError::InvalidName(host.to_owned()));
-    for family in [Family::V4, Family::V6]
-        .into_iter()
-        .filter(|family| has(*family))
-    {
+    for family in [Family::V4, Family::V6].into_iter().filter(has) {
         outcome = resolver
             .resolve(&pod.shared.mesh, pod.dns_sockets(), source, host, family)
             .await;

@@ -35,7 +35,6 @@ pub(crate) enum Reply {
     ConnectionRefused = 5,
     /// The command is not CONNECT.
     CommandNotSupported = 7,
-    /// The address type is unknown.
     AddressTypeNotSupported = 8,
 }
 

@@ -11,10 +11,12 @@ use std::sync::Arc;
 
 use hbone::wire::Authority;
 use mesh::balance::{PortRule, Upstream, server_identities};
-use mesh::{GatewayDestination, Service, Store};
+use mesh::{Service, Store};
 use rand::Rng;
 
-use super::{DialTarget, GatewayRole, Route, RouteError, RouteInput, pick_gateway};
+use super::{
+    DialTarget, GatewayRole, Route, RouteError, RouteInput, pick_gateway, preferred_family,
+};
 
 /// Routes to an endpoint or waypoint that is on a different network than the source.
 pub(super) fn through_gateway(
@@ -51,10 +53,7 @@ pub(super) fn through_gateway(
     }
     let role = GatewayRole::NetworkGateway;
     let hop = pick_gateway(store, reference, input, PortRule::Defined, role, rng)?;
-    let family = match &reference.destination {
-        GatewayDestination::Hostname(_) => input.destination.ip(),
-        GatewayDestination::Address(address) => address.address,
-    };
+    let family = preferred_family(reference, input);
     let target = DialTarget::choose(&hop.workload, hop.service.as_deref(), family)?;
     let expected_inner = serving.subject_alt_names.iter().cloned().collect();
     let authority = Authority::Host(

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use hbone::wire::Authority;
 use http::StatusCode;
 use mesh::workload::ApplicationProtocol;
-use mesh::{AddressOwner, GatewayAddress, Service, Store, Workload, balance};
+use mesh::{AddressOwner, GatewayAddress, Ports, Service, Store, Workload, balance};
 use spiffe::SpiffeId;
 
 use super::{ProxyPorts, is_endpoint_of};
@@ -19,7 +19,6 @@ pub enum InboundRouteError {
     /// The authority belongs to another workload.
     #[error("{authority} is neither this workload's address ({local_ip}) nor behind its waypoint")]
     WrongDestination {
-        /// The requested authority.
         authority: SocketAddr,
         /// The pod address that the tunnel connected to.
         local_ip: IpAddr,
@@ -27,14 +26,8 @@ pub enum InboundRouteError {
     /// No service of this name is visible to this workload.
     #[error("no service {0:?} is known here")]
     UnknownHost(String),
-    /// The service does not have the port.
     #[error("service {host:?} has no port {port} here")]
-    NoPort {
-        /// The service's name.
-        host: String,
-        /// The port.
-        port: u16,
-    },
+    NoPort { host: String, port: u16 },
     /// The connection would loop back to this proxy.
     #[error("port {0} is a port of this pod's own proxy")]
     Loop(u16),
@@ -237,11 +230,8 @@ pub fn destination_service(
         named_host.and_then(|host| candidates.iter().find(|service| *service.hostname == *host));
     let has_port = |service: &&Arc<Service>| {
         let endpoint_ports = local.ports_for(&service.namespace, &service.hostname);
-        let mut targets = service.ports.iter().chain(
-            endpoint_ports
-                .into_iter()
-                .flat_map(|endpoint_ports| endpoint_ports.iter()),
-        );
+        let endpoint_ports = endpoint_ports.into_iter().flat_map(Ports::iter);
+        let mut targets = service.ports.iter().chain(endpoint_ports);
         targets.any(|(_, target)| target == port)
     };
     by_name

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use hbone::wire::Authority;
 use mesh::service::Mode;
-use mesh::{AddressOwner, GatewayAddress, GatewayDestination, Store, Workload};
+use mesh::{AddressOwner, GatewayAddress, GatewayDestination, NamespacedHostname, Store, Workload};
 
 use super::{RouteInput, canonical};
 
@@ -63,6 +63,11 @@ impl RequiredKeys {
         self.0.insert(key, state);
     }
 
+    fn add_service(&mut self, store: &Store, key: &NamespacedHostname) {
+        let present = store.service(&key.namespace, &key.hostname).is_some();
+        self.add(key.to_string(), present);
+    }
+
     fn add_address(&mut self, store: &Store, network: &str, ip: IpAddr) {
         let present = store.find(network, ip, None).is_some();
         self.add(format!("{network}/{ip}"), present);
@@ -77,16 +82,14 @@ impl RequiredKeys {
         network: &str,
         client: Option<&str>,
     ) {
+        let owner = store.gateway(&reference.destination, client);
         match &reference.destination {
-            GatewayDestination::Hostname(host) => {
-                let present = store.gateway(&reference.destination, client).is_some();
-                self.add(host.to_string(), present);
-            }
+            GatewayDestination::Hostname(host) => self.add(host.to_string(), owner.is_some()),
             GatewayDestination::Address(addr) => {
                 self.add_address(store, &addr.network, addr.address)
             }
         }
-        match store.gateway(&reference.destination, client) {
+        match owner {
             Some(AddressOwner::Service(service)) => {
                 self.add_gateways(store, store.endpoints(&service), network, client)
             }
@@ -121,13 +124,7 @@ impl RequiredKeys {
         network: &str,
         client: Option<&str>,
     ) {
-        let known = match &reference.destination {
-            GatewayDestination::Hostname(host) => self.0.contains_key(&host.to_string()),
-            GatewayDestination::Address(addr) => self
-                .0
-                .contains_key(&format!("{}/{}", addr.network, addr.address)),
-        };
-        if !known {
+        if !self.0.contains_key(&reference.destination.to_string()) {
             self.add_reference(store, reference, network, client);
         }
     }
@@ -160,10 +157,7 @@ pub(crate) fn outbound(store: &Store, input: &RouteInput<'_>) -> RequiredKeys {
     keys.add_gateways(store, endpoints, &source.network, client);
     if !matches!(addressed, Some(AddressOwner::Service(_))) {
         // A connection addressed to a workload uses that workload's waypoint.
-        for waypoint in endpoints
-            .iter()
-            .filter_map(|endpoint| endpoint.waypoint.as_ref())
-        {
+        for waypoint in endpoints.iter().flat_map(|endpoint| &endpoint.waypoint) {
             keys.add_once(store, waypoint, &source.network, client);
         }
     }
@@ -183,10 +177,7 @@ pub(crate) fn inbound(
         Authority::Host(host, _) => {
             let services = local.services.iter().map(|membership| &membership.service);
             for service in services.filter(|service| service.hostname.eq_ignore_ascii_case(host)) {
-                let present = store
-                    .service(&service.namespace, &service.hostname)
-                    .is_some();
-                keys.add(service.to_string(), present);
+                keys.add_service(store, service);
             }
         }
         Authority::Addr(requested) => {
@@ -223,10 +214,7 @@ pub(crate) fn telemetry(
     let mut keys = RequiredKeys::default();
     keys.add_address(store, network, source.to_canonical());
     for service in local.services.iter().map(|membership| &membership.service) {
-        let present = store
-            .service(&service.namespace, &service.hostname)
-            .is_some();
-        keys.add(service.to_string(), present);
+        keys.add_service(store, service);
     }
     keys
 }

@@ -67,15 +67,8 @@ impl CollectorResolver {
             SpiffeId::new(&TrustDomain::default(), "-", "-").map_err(|e| e.to_string())?;
         let mut source = Workload::new("", "", placeholder);
         source.network = self.network.clone();
-        let rule = PortRule::Defined;
-        let all = eligible_endpoints(
-            &store,
-            service,
-            &source,
-            collector.port,
-            rule,
-            context.tried,
-        );
+        let (port, rule) = (collector.port, PortRule::Defined);
+        let all = eligible_endpoints(&store, service, &source, port, rule, &[]);
         let mut endpoints = all.map_err(|error| format!("{}: {error}", collector.hostname))?;
         endpoints.retain(|(workload, _)| workload.network == self.network);
         if endpoints.is_empty() {

@@ -108,7 +108,7 @@ fn a_failure_is_counted_under_its_flag_and_listed_with_its_reason() {
         fixture.sum("istio_tcp_connections_failed_total", "CONNECT"),
         1
     );
-    let latest = fixture.recorder.recent_failures().latest();
+    let latest = fixture.recorder.recent_failures.latest();
     assert_eq!(latest.len(), 1);
     assert!(
         latest[0].reason.contains("10.0.0.2:8080"),
@@ -212,7 +212,7 @@ fn recent_failures_are_bounded() {
             .open(fixture.worker, connection_info(Reporter::Source))
             .close(Err(refused()));
     }
-    assert_eq!(fixture.recorder.recent_failures().latest().len(), 256);
+    assert_eq!(fixture.recorder.recent_failures.latest().len(), 256);
 }
 
 #[test]
@@ -269,11 +269,10 @@ async fn access_log_is_exported_to_the_collectors_of_its_direction() {
         version: String::new(),
         body: logs.encode_to_vec().into(),
     };
-    let mut handler =
-        access_log_config::AccessLogHandler(Arc::clone(fixture.recorder.log_config()));
+    let mut handler = access_log_config::AccessLogHandler(Arc::clone(&fixture.recorder.log_config));
     assert!(xds::Handler::apply(&mut handler, vec![resource], Vec::new()).is_empty());
     let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
-    let outgoing = fixture.recorder.exporter().take_dispatcher().expect("once");
+    let outgoing = fixture.recorder.exporter.take_dispatcher().expect("once");
     tokio::spawn(outgoing.run(move |_: &Arc<Collector>| FakeCollector(sender.clone())));
 
     let open = |reporter| {

@@ -185,3 +185,12 @@ proptest! {
         }
     }
 }
+
+impl EndpointHealth {
+    fn new(config: EjectionConfig) -> Self {
+        Self {
+            config,
+            ..Self::default()
+        }
+    }
+}

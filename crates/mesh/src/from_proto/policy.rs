@@ -8,14 +8,11 @@ use proto::security as wire;
 
 use super::{ConvertError, FieldError, parse_enum, parse_ip, required};
 use crate::policy::{
-    Action, Clause, Enforcement, Match, Policy, PolicyScope, Rule, ServiceAccountMatch,
+    Action, Clause, Enforcement, Match, Policy, PolicyScope, Rule, ServiceAccountMatch, Sources,
     StringMatch, Unparsable, Values,
 };
 
 /// Converts a policy. An invalid match value is kept as unparsable.
-///
-/// # Errors
-/// Names the invalid field.
 pub(crate) fn policy(wire: wire::Authorization) -> Result<Policy, ConvertError> {
     let object = format!("Authorization {}/{}", wire.namespace, wire.name);
     convert(wire).map_err(|error| error.for_object(object))
@@ -40,9 +37,9 @@ fn convert(wire: wire::Authorization) -> Result<Policy, FieldError> {
             Enforcement::Enforced
         },
         sources: if wire.peer_only {
-            crate::policy::Sources::Peer
+            Sources::Peer
         } else {
-            crate::policy::Sources::PeerAndCaller
+            Sources::PeerAndCaller
         },
         name: wire.name.into(),
         namespace: wire.namespace.into(),

@@ -11,10 +11,6 @@ use crate::service::{
     WeightedWaypoint,
 };
 
-/// Converts a service.
-///
-/// # Errors
-/// Names the invalid field.
 pub(crate) fn service(wire: wire::Service) -> Result<Service, ConvertError> {
     let object = format!("Service {}/{}", wire.namespace, wire.hostname);
     convert(wire).map_err(|error| error.for_object(object))

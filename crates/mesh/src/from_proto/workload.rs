@@ -14,10 +14,6 @@ use crate::workload::{
     Locality, Membership, NetworkMode, TunnelProtocol, Workload, WorkloadType,
 };
 
-/// Converts a workload.
-///
-/// # Errors
-/// Names the invalid field.
 pub(crate) fn workload(wire: wire::Workload) -> Result<Workload, ConvertError> {
     let uid = Arc::from(&*wire.uid);
     convert(wire, &uid).map_err(|error| error.for_object(format!("Workload {uid}")))

@@ -17,9 +17,8 @@ use crate::workload::{
     ApplicationTunnel, HealthStatus, Locality, NetworkMode, TunnelProtocol, WorkloadType,
 };
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-#[derive(Default)]
 pub(super) struct ConfigFile {
     pub(super) workloads: Vec<Spanned<WorkloadEntry>>,
     pub(super) policies: Vec<Spanned<PolicyEntry>>,
@@ -38,23 +37,16 @@ pub(super) struct WorkloadEntry {
     pub(super) pod_uid: String,
     #[serde(default)]
     pub(super) name: String,
-    #[serde(default)]
     pub(super) trust_domain: Option<String>,
-    #[serde(default)]
     pub(super) service_account: Option<String>,
-    #[serde(default)]
     pub(super) protocol: Option<TunnelProtocol>,
-    #[serde(default)]
     pub(super) network_mode: Option<NetworkMode>,
     #[serde(default)]
     pub(super) network: String,
-    #[serde(default)]
     pub(super) waypoint: Option<Arc<GatewayAddress>>,
-    #[serde(default)]
     pub(super) network_gateway: Option<Arc<GatewayAddress>>,
     #[serde(default)]
     pub(super) workload_name: String,
-    #[serde(default)]
     pub(super) workload_type: Option<WorkloadType>,
     #[serde(default)]
     pub(super) canonical_name: String,
@@ -66,17 +58,13 @@ pub(super) struct WorkloadEntry {
     pub(super) node: String,
     #[serde(default)]
     pub(super) native_tunnel: bool,
-    #[serde(default)]
     pub(super) application_tunnel: Option<ApplicationTunnel>,
     #[serde(default)]
     pub(super) authorization_policies: Vec<Arc<str>>,
-    #[serde(default)]
     pub(super) status: Option<HealthStatus>,
-    #[serde(default)]
     pub(super) cluster_id: Option<String>,
     #[serde(default)]
     pub(super) locality: Locality,
-    #[serde(default)]
     pub(super) capacity: Option<u32>,
 }
 
@@ -94,7 +82,6 @@ pub(super) struct ServiceEntry {
     pub(super) endpoints: BTreeMap<String, EndpointEntry>,
     #[serde(default)]
     pub(super) subject_alt_names: Vec<SpiffeId>,
-    #[serde(default)]
     pub(super) waypoint: Option<Arc<GatewayAddress>>,
     #[serde(default)]
     pub(super) weighted_waypoints: Vec<WeightedWaypoint>,

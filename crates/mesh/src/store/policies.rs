@@ -23,11 +23,8 @@ pub(super) struct PolicyIndex {
 impl PolicyIndex {
     /// Adds or replaces a policy. Returns whether anything changed.
     pub(super) fn insert(&mut self, key: Arc<str>, policy: Policy) -> bool {
-        if self
-            .by_key
-            .get(&key)
-            .is_some_and(|existing| **existing == policy)
-        {
+        let existing = self.by_key.get(&key);
+        if existing.is_some_and(|existing| **existing == policy) {
             return false;
         }
         self.remove(&key);
@@ -72,29 +69,18 @@ impl PolicyIndex {
     /// All policies that apply to connections to a workload.
     pub(super) fn for_workload(&self, workload: &Workload) -> PolicySet {
         let mut set = PolicySet::default();
-        for policy in self.global.values() {
-            set.add(policy);
-        }
-        for policy in self
-            .by_namespace
-            .get(&workload.namespace)
-            .into_iter()
+        let scoped = self.by_namespace.get(&workload.namespace);
+        for policy in std::iter::once(&self.global)
+            .chain(scoped)
             .flat_map(BTreeMap::values)
         {
             set.add(policy);
         }
-        for key in &workload.authorization_policies {
-            match self.by_key.get(key) {
-                Some(policy) => set.add(policy),
-                None => set.missing.push(key.clone()),
-            }
-        }
-        set
+        self.add_referenced(workload, set)
     }
 
-    /// The policies that a workload references itself.
-    pub(super) fn referenced_by(&self, workload: &Workload) -> PolicySet {
-        let mut set = PolicySet::default();
+    /// Adds the policies that a workload references itself.
+    pub(super) fn add_referenced(&self, workload: &Workload, mut set: PolicySet) -> PolicySet {
         for key in &workload.authorization_policies {
             match self.by_key.get(key) {
                 Some(policy) => set.add(policy),

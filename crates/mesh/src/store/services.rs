@@ -25,7 +25,6 @@ pub(super) struct ServiceIndex {
     vips: HashMap<Arc<str>, HashMap<IpAddr, Vec<Arc<Service>>>>,
     /// By network; ordered by namespace and host.
     ranges: HashMap<Arc<str>, Vec<(IpNet, Arc<Service>)>>,
-    count: usize,
 }
 
 /// The service and endpoints of a hostname in one namespace.
@@ -46,8 +45,8 @@ impl ServiceIndex {
     /// Adds or replaces a service, keeping its existing endpoints.
     pub(super) fn insert(&mut self, service: &Arc<Service>) {
         self.remove(&service.namespace, &service.hostname);
-        self.host_mut(&service.namespace, &service.hostname).service = Some(service.clone());
-        self.count += 1;
+        let host = self.host_or_insert(&service.namespace, &service.hostname);
+        host.service = Some(service.clone());
         for vip in &service.vips {
             let network = self.vips.entry(vip.network.clone()).or_default();
             insert_service(network.entry(vip.address).or_default(), service);
@@ -63,12 +62,7 @@ impl ServiceIndex {
 
     /// Removes a service. Its endpoints are kept in case it is added again.
     pub(super) fn remove(&mut self, namespace: &str, hostname: &str) -> Option<Arc<Service>> {
-        let hosts = self.hosts.get_mut(hostname)?;
-        let index = hosts
-            .iter()
-            .position(|host| *host.namespace == *namespace)?;
-        let service = hosts[index].service.take()?;
-        self.count -= 1;
+        let service = self.host_mut(namespace, hostname)?.service.take()?;
         self.drop_unused(namespace, hostname);
         for vip in &service.vips {
             let Some(network) = self.vips.get_mut(&vip.network) else {
@@ -98,7 +92,8 @@ impl ServiceIndex {
     /// Adds a workload as an endpoint of each service that it lists.
     pub(super) fn attach(&mut self, workload: &Arc<Workload>) {
         for membership in workload.services.iter() {
-            let host = self.host_mut(&membership.service.namespace, &membership.service.hostname);
+            let key = &membership.service;
+            let host = self.host_or_insert(&key.namespace, &key.hostname);
             sorted::insert(&mut host.endpoints, workload);
         }
     }
@@ -106,17 +101,10 @@ impl ServiceIndex {
     /// Undoes [`Self::attach`].
     pub(super) fn detach(&mut self, workload: &Workload) {
         for membership in workload.services.iter() {
-            let NamespacedHostname {
-                namespace,
-                hostname,
-            } = &membership.service;
-            if let Some(host) = self
-                .hosts
-                .get_mut(hostname)
-                .and_then(|hosts| hosts.iter_mut().find(|host| host.namespace == *namespace))
-            {
+            let key = &membership.service;
+            if let Some(host) = self.host_mut(&key.namespace, &key.hostname) {
                 sorted::remove(&mut host.endpoints, &workload.uid);
-                self.drop_unused(namespace, hostname);
+                self.drop_unused(&key.namespace, &key.hostname);
             }
         }
     }
@@ -209,16 +197,17 @@ impl ServiceIndex {
         })
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.count
-    }
-
     fn host(&self, namespace: &str, hostname: &str) -> Option<&HostEntry> {
         let hosts = self.hosts.get(hostname)?;
         hosts.iter().find(|host| *host.namespace == *namespace)
     }
 
-    fn host_mut(&mut self, namespace: &Arc<str>, hostname: &Arc<str>) -> &mut HostEntry {
+    fn host_mut(&mut self, namespace: &str, hostname: &str) -> Option<&mut HostEntry> {
+        let hosts = self.hosts.get_mut(hostname)?;
+        hosts.iter_mut().find(|host| *host.namespace == *namespace)
+    }
+
+    fn host_or_insert(&mut self, namespace: &Arc<str>, hostname: &Arc<str>) -> &mut HostEntry {
         let hosts = self.hosts.entry(hostname.clone()).or_default();
         let index = match hosts.binary_search_by(|host| host.namespace.cmp(namespace)) {
             Ok(index) => index,

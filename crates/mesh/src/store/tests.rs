@@ -595,3 +595,20 @@ fn equal_strings_and_identities_are_interned() {
     ));
     assert_eq!(a.identity.as_str().as_ptr(), b.identity.as_str().as_ptr());
 }
+
+impl Store {
+    pub(crate) fn remove_policy(&mut self, key: &str) -> Changes {
+        self.apply_policies(PolicyBatch {
+            policies: Vec::new(),
+            removed: vec![key.to_owned()],
+        })
+    }
+
+    /// The identities that workloads of this node need certificates for.
+    pub(crate) fn local_identities(&self) -> impl Iterator<Item = &SpiffeId> {
+        self.identities
+            .iter()
+            .filter(|(_, counts)| counts.need_cert > 0)
+            .map(|(identity, _)| identity)
+    }
+}

@@ -56,15 +56,11 @@ impl Client {
 
 /// A string value, truncated to `MAX_STRING_BYTES`.
 pub fn string_value(value: &str) -> AnyValue {
-    let mut end = value.len().min(MAX_STRING_BYTES);
-    while !value.is_char_boundary(end) {
-        end -= 1;
-    }
+    let end = value.floor_char_boundary(MAX_STRING_BYTES);
     let value = Some(Value::StringValue(value[..end].to_owned()));
     AnyValue { value }
 }
 
-/// A string attribute.
 pub fn string_attr(key: &str, value: &str) -> KeyValue {
     KeyValue {
         key: key.to_owned(),
@@ -72,7 +68,6 @@ pub fn string_attr(key: &str, value: &str) -> KeyValue {
     }
 }
 
-/// An integer attribute.
 pub fn int_attr(key: &str, value: u64) -> KeyValue {
     let value = Some(Value::IntValue(i64::try_from(value).unwrap_or(i64::MAX)));
     KeyValue {
@@ -95,10 +90,8 @@ impl ExportClient<Span> for Client {
                 scope_spans: vec![ScopeSpans { spans }],
             }],
         };
-        match TraceServiceClient::new(self.channel.clone())
-            .export(request)
-            .await
-        {
+        let mut client = TraceServiceClient::new(self.channel.clone());
+        match client.export(request).await {
             Ok(response) => {
                 let partial = response.into_inner().partial_success.unwrap_or_default();
                 accepted(partial.rejected_spans, partial.error_message)
@@ -116,10 +109,8 @@ impl ExportClient<LogRecord> for Client {
                 scope_logs: vec![ScopeLogs { log_records }],
             }],
         };
-        match LogsServiceClient::new(self.channel.clone())
-            .export(request)
-            .await
-        {
+        let mut client = LogsServiceClient::new(self.channel.clone());
+        match client.export(request).await {
             Ok(response) => {
                 let partial = response.into_inner().partial_success.unwrap_or_default();
                 accepted(partial.rejected_log_records, partial.error_message)

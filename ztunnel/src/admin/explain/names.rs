@@ -4,7 +4,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use mesh::{AddressOwner, Service, Workload};
+use mesh::{Service, Workload};
 
 use super::{ExplainContext, ExplainQuery};
 
@@ -50,11 +50,7 @@ pub(super) fn destination(
     query: ExplainQuery<'_>,
     source: &Workload,
 ) -> Result<SocketAddr, ExplainError> {
-    let ExplainQuery {
-        destination: text,
-        port,
-        ..
-    } = query;
+    let (text, port) = (query.destination, query.port);
     let port_of = |service: Option<&Service>| {
         let ports: Vec<u16> = service
             .into_iter()
@@ -79,11 +75,8 @@ pub(super) fn destination(
     if let Ok(ip) = text.parse::<IpAddr>() {
         let ip = ip.to_canonical();
         let client = Some(&*source.namespace);
-        let service = match ctx.store.find(ctx.network, ip, client) {
-            Some(AddressOwner::Service(service)) => Some(service),
-            _ => None,
-        };
-        return Ok(SocketAddr::new(ip, port_of(service.as_deref())?));
+        let service = ctx.store.service_by_vip(ctx.network, ip, client);
+        return Ok(SocketAddr::new(ip, port_of(service.map(Arc::as_ref))?));
     }
     let unknown = || ExplainError::Destination(text.to_owned());
     if let Some(service) = service(ctx, text, source) {

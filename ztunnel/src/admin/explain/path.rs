@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use mesh::balance::{self, PortRule};
 use mesh::workload::TunnelProtocol;
-use mesh::{AddressOwner, Endpoint, PickContext, Service, Workload};
+use mesh::{PickContext, Service, Upstream, Workload};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use spiffe::SpiffeId;
@@ -24,23 +24,19 @@ pub(super) fn is_in_mesh(workload: &Workload) -> bool {
 pub(super) fn trace(
     ctx: ExplainContext<'_>,
     source: &Arc<Workload>,
-    destination: &SocketAddr,
+    destination: SocketAddr,
 ) -> Explanation {
     let tracer = PathTracer {
         ctx,
         source,
-        destination: *destination,
+        destination,
     };
-    let addressed = match ctx
-        .store
-        .find(ctx.network, destination.ip(), Some(&source.namespace))
-    {
-        Some(AddressOwner::Service(service)) => Some(service),
-        _ => None,
-    };
+    let addressed =
+        ctx.store
+            .service_by_vip(ctx.network, destination.ip(), Some(&source.namespace));
     let traced = match is_in_mesh(source) {
         true => tracer.mesh_path(),
-        false => tracer.uncaptured_path(addressed.as_ref()),
+        false => tracer.uncaptured_path(addressed),
     };
     let (hops, route_error) = match traced {
         Ok(hops) => (hops, None),
@@ -51,7 +47,7 @@ pub(super) fn trace(
     Explanation {
         source: WorkloadSummary::new(ctx, source),
         service: addressed.map(|service| service.key().to_string()),
-        destination: *destination,
+        destination,
         allowed: route_error.is_none() && denied.is_none(),
         reason: route_error.or(deciding).unwrap_or_default(),
         hops,
@@ -65,19 +61,34 @@ struct PathTracer<'a> {
 }
 
 impl PathTracer<'_> {
-    /// The source address, of the destination's family if the workload has one.
     fn source_ip(&self) -> IpAddr {
-        let addresses = &self.source.addresses;
-        let same_family = |ip: &&IpAddr| ip.is_ipv4() == self.destination.is_ipv4();
-        let found = addresses.iter().find(same_family).or(addresses.first());
-        found.copied().unwrap_or(IpAddr::from([0, 0, 0, 0]))
+        address_towards(self.source, self.destination.ip()).unwrap_or(IpAddr::from([0, 0, 0, 0]))
     }
 
-    fn pick_context<'t>(&'t self, tried: &'t [Endpoint]) -> PickContext<'t> {
+    fn pick_context(&self) -> PickContext<'_> {
         PickContext {
             health: self.ctx.health,
-            tried,
+            tried: &[],
             now: self.ctx.now,
+        }
+    }
+
+    /// Picks an endpoint for `client`, with a fixed seed so that an explanation is repeatable.
+    fn pick(&self, service: &Arc<Service>, client: &Workload) -> Result<Upstream, String> {
+        let (store, context) = (self.ctx.store, self.pick_context());
+        let (port, rule) = (self.destination.port(), PortRule::Defined);
+        let mut rng = StdRng::seed_from_u64(0);
+        balance::pick(store, service, client, port, rule, context, &mut rng)
+            .map_err(|reason| format!("service {}: {reason}", service.key()))
+    }
+
+    /// A tunneled connection from the source, as policies see it.
+    fn authenticated(&self, destination: SocketAddr) -> mesh::Connection<'_> {
+        mesh::Connection {
+            source_ip: self.source_ip(),
+            identity: Some(&self.source.identity),
+            caller: None,
+            destination,
         }
     }
 
@@ -89,20 +100,7 @@ impl PathTracer<'_> {
         let store = self.ctx.store;
         let (workload, to) = match addressed {
             Some(service) => {
-                let port = self.destination.port();
-                let rule = PortRule::Defined;
-                let mut rng = StdRng::seed_from_u64(0);
-                let picked = balance::pick(
-                    store,
-                    service,
-                    self.source,
-                    port,
-                    rule,
-                    self.pick_context(&[]),
-                    &mut rng,
-                );
-                let picked =
-                    picked.map_err(|reason| format!("service {}: {reason}", service.key()))?;
+                let picked = self.pick(service, self.source)?;
                 let ip = picked.workload.addresses.first().copied();
                 let ip = ip.ok_or_else(|| format!("{} has no address", picked.workload.uid))?;
                 (Some(picked.workload), SocketAddr::new(ip, picked.port))
@@ -122,10 +120,8 @@ impl PathTracer<'_> {
     /// A plaintext hop to a workload. If the workload is in the mesh, its node enforces policy.
     fn plaintext_hop(&self, workload: &Arc<Workload>, to: SocketAddr) -> ExplainedHop {
         let connection = mesh::Connection {
-            source_ip: self.source_ip(),
             identity: None,
-            caller: None,
-            destination: to,
+            ..self.authenticated(to)
         };
         ExplainedHop {
             server: Some(WorkloadSummary::new(self.ctx, workload)),
@@ -147,7 +143,7 @@ impl PathTracer<'_> {
             destination: self.destination,
             network: self.ctx.network,
             proxy_ports: self.ctx.proxy_ports,
-            pick_context: self.pick_context(&[]),
+            pick_context: self.pick_context(),
         };
         let mut rng = StdRng::seed_from_u64(0);
         match route::route(self.ctx.store, connection, &mut rng) {
@@ -165,12 +161,7 @@ impl PathTracer<'_> {
                 workload,
                 ..
             } => {
-                let connection = mesh::Connection {
-                    source_ip: self.source_ip(),
-                    identity: Some(&self.source.identity),
-                    caller: None,
-                    destination: SocketAddr::new(tunnel.ip(), authority.port()),
-                };
+                let connection = self.authenticated(SocketAddr::new(tunnel.ip(), authority.port()));
                 let policies = self.ctx.store.policies_for(&workload);
                 let hop = TunnelHop {
                     client: &self.source.identity,
@@ -179,11 +170,8 @@ impl PathTracer<'_> {
                     authority: authority.to_string(),
                     expected: &expected,
                 };
-                Ok(vec![hop.explain(
-                    self.ctx,
-                    "endpoint",
-                    PolicyVerdict::evaluate(&policies, &connection),
-                )])
+                let verdict = PolicyVerdict::evaluate(&policies, &connection);
+                Ok(vec![hop.explain(self.ctx, "endpoint", verdict)])
             }
             Route::Waypoint {
                 tunnel,
@@ -193,12 +181,7 @@ impl PathTracer<'_> {
                 service,
             } => {
                 let policies = self.ctx.store.policies_referenced_by(&waypoint);
-                let connection = mesh::Connection {
-                    source_ip: self.source_ip(),
-                    identity: Some(&self.source.identity),
-                    caller: None,
-                    destination: self.destination,
-                };
+                let connection = self.authenticated(self.destination);
                 let hop = TunnelHop {
                     client: &self.source.identity,
                     server: &waypoint,
@@ -251,18 +234,7 @@ impl PathTracer<'_> {
         let store = self.ctx.store;
         let (workload, port) = match service {
             Some(service) => {
-                let mut rng = StdRng::seed_from_u64(0);
-                let picked = balance::pick(
-                    store,
-                    service,
-                    waypoint,
-                    self.destination.port(),
-                    PortRule::Defined,
-                    self.pick_context(&[]),
-                    &mut rng,
-                );
-                let picked =
-                    picked.map_err(|reason| format!("service {}: {reason}", service.key()))?;
+                let picked = self.pick(service, waypoint)?;
                 (picked.workload, picked.port)
             }
             None => {
@@ -275,13 +247,8 @@ impl PathTracer<'_> {
         let waypoint_ip = waypoint.addresses.first().copied();
         let waypoint_ip =
             waypoint_ip.ok_or_else(|| format!("waypoint {} has no address", waypoint.uid))?;
-        let same_family = |ip: &&IpAddr| ip.is_ipv4() == waypoint_ip.is_ipv4();
-        let ip = workload
-            .addresses
-            .iter()
-            .find(same_family)
-            .or(workload.addresses.first());
-        let ip = *ip.ok_or_else(|| format!("{} has no address", workload.uid))?;
+        let ip = address_towards(&workload, waypoint_ip);
+        let ip = ip.ok_or_else(|| format!("{} has no address", workload.uid))?;
         let to = SocketAddr::new(ip, port);
         if !is_in_mesh(&workload) {
             return Ok(ExplainedHop {
@@ -316,6 +283,12 @@ impl PathTracer<'_> {
             ..hop.explain(self.ctx, "endpoint", verdict)
         })
     }
+}
+
+/// The workload's first address of the family of `peer`, or else its first.
+fn address_towards(workload: &Workload, peer: IpAddr) -> Option<IpAddr> {
+    let addresses = workload.addresses.iter().copied();
+    addresses.min_by_key(|ip| ip.is_ipv4() != peer.is_ipv4())
 }
 
 /// A plaintext hop to a destination unknown to the mesh.

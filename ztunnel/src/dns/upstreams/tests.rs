@@ -81,7 +81,7 @@ fn upstreams(servers: &[SocketAddr], attempts: u32) -> Upstreams {
     Upstreams {
         path: "/x/resolv.conf".into(),
         conf: RwLock::new(Arc::new(conf)),
-        text: Mutex::new(Ok(String::new())),
+        text: Mutex::new(None),
         rotation: AtomicUsize::new(0),
         demoted: Mutex::new(None),
     }
@@ -295,13 +295,13 @@ async fn resolv_conf_is_reloaded_when_it_changes() {
     };
     assert_eq!(servers(), ["10.0.0.1:53"]);
     std::fs::write(&path, "nameserver 10.0.0.2\nnameserver 127.0.0.53\n").unwrap();
-    upstreams.reload(LoadKind::Refresh);
+    upstreams.reload();
     assert_eq!(servers(), ["10.0.0.2:53"]);
     // If the file is briefly missing, the previous servers are kept.
     std::fs::remove_file(&path).unwrap();
-    upstreams.reload(LoadKind::Refresh);
+    upstreams.reload();
     assert_eq!(servers(), ["10.0.0.2:53"]);
     std::fs::write(&path, "").unwrap();
-    upstreams.reload(LoadKind::Refresh);
+    upstreams.reload();
     assert_eq!(servers(), [""; 0]);
 }

@@ -81,7 +81,7 @@ pub(super) fn decode(packet: Packet) -> Result<Message, MessageError> {
     }
     match payload {
         workload_request::Payload::Add(add) => {
-            uid(&add.uid)?;
+            let uid = uid(&add.uid)?;
             let info = add
                 .workload_info
                 .ok_or_else(|| MessageError::NoInfo(add.uid.clone()))?;
@@ -95,11 +95,7 @@ pub(super) fn decode(packet: Packet) -> Result<Message, MessageError> {
                 namespace: info.namespace.into(),
                 service_account: info.service_account.into(),
             };
-            Ok(Message::Add(Pod {
-                uid: uid(&add.uid)?,
-                info,
-                netns,
-            }))
+            Ok(Message::Add(Pod { uid, info, netns }))
         }
         workload_request::Payload::Keep(keep) => Ok(Message::Keep(uid(&keep.uid)?)),
         workload_request::Payload::Del(del) => Ok(Message::Delete(uid(&del.uid)?)),

@@ -8,7 +8,7 @@ use spiffe::SpiffeId;
 
 use super::PodContext;
 use crate::failure::Failure;
-use crate::limits::{ConnectionPermit, LimitExceeded, ThrottleDecision};
+use crate::limits::{ConnectionPermit, LimitExceeded};
 use crate::telemetry::{Reporter, Security};
 
 impl PodContext {
@@ -29,14 +29,8 @@ impl PodContext {
         match self.limiters.connections.try_acquire(Instant::now()) {
             Ok(permit) => Some(permit),
             Err(error) => {
-                let identity = Some((identity, security));
-                self.record_limit_exceeded(
-                    Reporter::Destination,
-                    peer,
-                    local_addr,
-                    identity,
-                    error,
-                );
+                let (reporter, identity) = (Reporter::Destination, Some((identity, security)));
+                self.record_limit_exceeded(reporter, peer, local_addr, identity, error);
                 None
             }
         }
@@ -52,12 +46,8 @@ impl PodContext {
     ) {
         let reason = error.kind.label();
         metrics::counter!("culvert_connections_refused_total", "reason" => reason).increment(1);
-        let failure = Failure::Limit(error);
         let labels = self.rejection_labels(reporter, identity);
         let recorder = &self.shared.recorder;
-        match error.throttle {
-            ThrottleDecision::Log { .. } => recorder.record_rejection(&labels, src, dst, &failure),
-            ThrottleDecision::Suppress => recorder.count_rejection(&labels, &failure),
-        }
+        recorder.record_rejection(&labels, src, dst, &Failure::Limit(error));
     }
 }

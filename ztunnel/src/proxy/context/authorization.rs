@@ -44,14 +44,14 @@ impl PodContext {
                 }
                 continue;
             }
-            self.log_decision(attrs, &decision);
+            let text = verdict_text(&decision, attrs.identity.as_ref());
+            self.log_decision(attrs, &text);
             // Log once per connection, however often it was evaluated.
             for dry_run in &dry_runs {
                 info!(src = %attrs.source_ip, dst = %attrs.destination, "{dry_run}");
                 count_dry_run(dry_run);
             }
             self.record_recent(attrs);
-            let text = verdict_text(&decision, attrs.identity.as_ref());
             return match decision {
                 Decision::Allow { .. } => Ok(text),
                 Decision::Deny { reason } => Err(Failure::Denied(Box::new(reason), text)),
@@ -84,12 +84,8 @@ impl PodContext {
 
     fn record_recent(&self, attrs: &InboundAttributes) {
         let mut recent = self.recent.lock();
-        recent.record(
-            current_minute(),
-            attrs,
-            |existing| existing == attrs,
-            || attrs.clone(),
-        );
+        let is_match = |existing: &_| existing == attrs;
+        recent.record(current_minute(), attrs, is_match, || attrs.clone());
     }
 
     /// Adds to `report` how each candidate policy that applies to this pod would affect its recent connections if
@@ -145,16 +141,14 @@ impl PodContext {
         })
     }
 
-    fn log_decision(&self, attrs: &InboundAttributes, decision: &Decision) {
+    fn log_decision(&self, attrs: &InboundAttributes, decision: &str) {
         let identity = attrs.identity.as_ref().map(spiffe::SpiffeId::as_str);
         let claimed = attrs.claimed_caller.as_ref().map(spiffe::SpiffeId::as_str);
         let (src, dst) = (attrs.source_ip, attrs.destination);
         match self.shared.settings.decisions {
-            DecisionLog::Info => {
-                info!(%src, %dst, identity, claimed, decision = &*verdict_text(decision, attrs.identity.as_ref()), "policy decision")
-            }
+            DecisionLog::Info => info!(%src, %dst, identity, claimed, decision, "policy decision"),
             DecisionLog::Debug => {
-                debug!(%src, %dst, identity, claimed, decision = &*verdict_text(decision, attrs.identity.as_ref()), "policy decision")
+                debug!(%src, %dst, identity, claimed, decision, "policy decision")
             }
         }
     }
@@ -185,18 +179,13 @@ impl PodContext {
             }
             let decision = mesh::authorize(&policies, &self.policy_input(attrs, &workload));
             let waiting = missing_deadline.is_some_and(|until| now < until);
-            match &decision {
+            let verdict = verdict_text(&decision, attrs.identity.as_ref());
+            match decision {
                 Decision::Deny {
                     reason: DenyReason::Missing { .. },
-                } if waiting => {
-                    ReauthResult::Keep(verdict_text(&decision, attrs.identity.as_ref()))
-                }
-                Decision::Deny { .. } => {
-                    ReauthResult::Stop(verdict_text(&decision, attrs.identity.as_ref()))
-                }
-                Decision::Allow { .. } => {
-                    ReauthResult::Keep(verdict_text(&decision, attrs.identity.as_ref()))
-                }
+                } if waiting => ReauthResult::Keep(verdict),
+                Decision::Deny { .. } => ReauthResult::Stop(verdict),
+                Decision::Allow { .. } => ReauthResult::Keep(verdict),
             }
         });
         if stopped > 0 {
@@ -212,12 +201,8 @@ fn count_dry_run(dry_run: &mesh::DryRun) {
         mesh::DryRun::WouldAllow(rule) => (Some(rule), "allowed"),
         mesh::DryRun::WouldNotAllow => (None, "denied"),
     };
-    let policy = matched
-        .map(|matched| matched.policy.to_string())
-        .unwrap_or_default();
-    let rule = matched
-        .map(|matched| matched.rule.to_string())
-        .unwrap_or_default();
+    let labels = matched.map(|name| (name.policy.to_string(), name.rule.to_string()));
+    let (policy, rule) = labels.unwrap_or_default();
     metrics::counter!(
         "culvert_authorization_decisions_total",
         "mode" => "dry-run", "policy" => policy, "result" => result, "rule" => rule,

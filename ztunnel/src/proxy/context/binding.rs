@@ -177,15 +177,12 @@ impl PodContext {
         bind: impl Fn(EnrolledPod<'_>, &Store) -> Result<T, BindingError>,
     ) -> Result<T, BindingError> {
         let bind_with = |addresses: &BTreeSet<IpAddr>| {
-            let (uid, info) = (&self.uid, &self.info);
-            bind(
-                EnrolledPod {
-                    uid,
-                    info,
-                    addresses,
-                },
-                &self.shared.mesh.read(),
-            )
+            let pod = EnrolledPod {
+                uid: &self.uid,
+                info: &self.info,
+                addresses,
+            };
+            bind(pod, &self.shared.mesh.read())
         };
         let addresses = self.addresses.not_older_than(ADDRESS_TTL);
         match bind_with(&addresses) {

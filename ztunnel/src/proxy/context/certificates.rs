@@ -13,18 +13,9 @@ use tokio::time::{Instant, sleep_until};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct RetryingCertificates {
-    certificates: Certificates,
+    pub(super) certificates: Certificates,
     /// After this deadline an error is final.
-    deadline: Instant,
-}
-
-impl RetryingCertificates {
-    pub(super) fn new(certificates: Certificates, deadline: Instant) -> Self {
-        Self {
-            certificates,
-            deadline,
-        }
-    }
+    pub(super) deadline: Instant,
 }
 
 impl CertificateSource for RetryingCertificates {

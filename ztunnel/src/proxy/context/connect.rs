@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::{PodContext, StartError, socket_pool};
-use crate::config::{InPodConfig, Keepalive, OriginalSource, TcpConfig};
+use crate::config::{InPodConfig, OriginalSource, TcpConfig};
 use crate::failure::Failure;
 
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -75,18 +75,15 @@ impl PodContext {
             let (stream, connecting) = self.start_connecting(to, target)?;
             match (connecting, target) {
                 (ConnectStatus::Done, _) => return Ok(stream),
-                (
-                    ConnectStatus::InProgress,
-                    ConnectTarget::Application {
-                        source: Some(_client_ip),
-                    },
-                ) => match timeout(retry_timeout, stream.writable()).await {
-                    Ok(writable) => writable?,
-                    Err(_) => {
-                        retry_timeout *= 2;
-                        continue;
+                (ConnectStatus::InProgress, ConnectTarget::Application { source: Some(_) }) => {
+                    match timeout(retry_timeout, stream.writable()).await {
+                        Ok(writable) => writable?,
+                        Err(_) => {
+                            retry_timeout *= 2;
+                            continue;
+                        }
                     }
-                },
+                }
                 (ConnectStatus::InProgress, _) => stream.writable().await?,
             }
             return match stream.take_error()? {
@@ -175,17 +172,9 @@ impl PodContext {
 /// Best effort: a connection without these timeouts is better than none.
 fn set_timeouts(socket: &impl std::os::fd::AsFd, tcp: &TcpConfig) {
     if let Some(settings) = tcp.keepalive {
-        let _ = capture::socket::set_keepalive(socket, keepalive(settings));
+        let _ = capture::socket::set_keepalive(socket, settings);
     }
     if let Some(limit) = tcp.user_timeout {
         let _ = capture::socket::set_user_timeout(socket, limit);
-    }
-}
-
-pub(crate) fn keepalive(settings: Keepalive) -> capture::socket::Keepalive {
-    capture::socket::Keepalive {
-        idle: settings.idle,
-        interval: settings.interval,
-        probes: settings.retries,
     }
 }

@@ -8,7 +8,7 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use tracing::warn;
 
-use super::telemetry::{FailedQuery, QueryLabels, ResponseSource};
+use super::telemetry::{QueryLabels, ResponseSource};
 use super::{DnsProxy, MAX_QUERIES_PER_POD};
 use crate::dns::MAX_QUERIES_PER_NODE;
 use crate::dns::answer::{self, ExtendedError, Transport};
@@ -102,65 +102,35 @@ impl DnsProxy {
         };
         let labels = QueryLabels::new(&query, transport, Some(&workload));
         self.telemetry.record_request(&labels);
-        let decision = self
-            .resolver
-            .decide(&pod.shared.mesh, &workload.namespace, &query);
-        match decision {
+        let (mesh, telemetry) = (&pod.shared.mesh, &self.telemetry);
+        let scope = match self.resolver.decide(mesh, &workload.namespace, &query) {
             Decision::Answer(answer) => {
-                let endpoints = answer.addresses.len();
-                self.telemetry.record_response(
-                    &pod.info,
-                    &query,
-                    Rcode::NO_ERROR,
-                    endpoints,
-                    ResponseSource::Mesh,
-                );
-                Some(answer::answer(&query, transport, &answer))
+                let (endpoints, source) = (answer.addresses.len(), ResponseSource::Mesh);
+                telemetry.record_response(&pod.info, &query, Rcode::NO_ERROR, endpoints, source);
+                return Some(answer::answer(&query, transport, &answer));
             }
-            Decision::Forward(scope) => {
-                if let Some(server) = self.custom_server(pod, origin) {
-                    let result = self
-                        .forward(pod, origin, Some(server), &query, &labels)
-                        .await;
-                    return Some(match result {
-                        Ok(response) => self.finish_forwarded(
-                            pod,
-                            &query,
-                            response,
-                            scope,
-                            ResponseSource::Upstream,
-                        ),
-                        Err(response) => response,
-                    });
-                }
-                let cached = cache.lock().get(&query, transport, Instant::now());
-                if let Some(response) = cached {
-                    return Some(self.finish_forwarded(
-                        pod,
-                        &query,
-                        response,
-                        scope,
-                        ResponseSource::Cache,
-                    ));
-                }
-                let result = self.forward(pod, origin, None, &query, &labels).await;
-                Some(match result {
-                    Ok(response) => {
-                        cache
-                            .lock()
-                            .insert(&query, transport, &response, Instant::now());
-                        self.finish_forwarded(
-                            pod,
-                            &query,
-                            response,
-                            scope,
-                            ResponseSource::Upstream,
-                        )
-                    }
-                    Err(response) => response,
-                })
-            }
+            Decision::Forward(scope) => scope,
+        };
+        let server = self.custom_server(pod, origin);
+        // The cache holds only the responses of the node's upstreams.
+        let cache = server.is_none().then_some(cache);
+        let cached = cache.and_then(|cache| cache.lock().get(&query, transport, Instant::now()));
+        if let Some(response) = cached {
+            let source = ResponseSource::Cache;
+            return Some(self.finish_forwarded(pod, &query, response, scope, source));
         }
+        let response = match self.forward(pod, transport, server, &query, &labels).await {
+            Ok(response) => response,
+            Err(error) => {
+                return Some(self.fail(pod, origin, &query, &QueryFailure::Upstream(error)));
+            }
+        };
+        if let Some(cache) = cache {
+            cache
+                .lock()
+                .insert(&query, transport, &response, Instant::now());
+        }
+        Some(self.finish_forwarded(pod, &query, response, scope, ResponseSource::Upstream))
     }
 
     /// The server that the pod addressed, unless it is one of the node's upstreams or this proxy itself.
@@ -195,41 +165,29 @@ impl DnsProxy {
         response
     }
 
-    /// Forwards a query. Returns the upstream response, or a SERVFAIL response as the error if none arrived.
+    /// Forwards a query to `server`, or else to the node's upstreams, and records the upstream metrics.
     async fn forward(
         &self,
         pod: &PodContext,
-        origin: QueryOrigin,
+        transport: Transport,
         server: Option<SocketAddr>,
         query: &Query,
         labels: &QueryLabels,
-    ) -> Result<Vec<u8>, Vec<u8>> {
+    ) -> Result<Vec<u8>, UpstreamError> {
         self.telemetry.record_forward(labels);
         let start = Instant::now();
+        let (sockets, upstreams) = (pod.dns_sockets(), &self.resolver.upstreams);
         let result = match server {
-            Some(server) => query_server(pod.dns_sockets(), server, query, origin.transport).await,
-            None => {
-                self.resolver
-                    .upstreams
-                    .query(pod.dns_sockets(), query, origin.transport)
-                    .await
-            }
+            Some(server) => query_server(sockets, server, query, transport).await,
+            None => upstreams.query(sockets, query, transport).await,
         };
         self.telemetry
             .record_upstream_duration(labels, start.elapsed());
-        match result {
-            Ok(response) => {
-                let rcode = message::rcode_of(&response);
-                if ![Rcode::NO_ERROR, Rcode::NAME_ERROR].contains(&rcode) {
-                    self.telemetry.record_upstream_failure(labels);
-                }
-                Ok(response)
-            }
-            Err(error) => {
-                self.telemetry.record_upstream_failure(labels);
-                Err(self.fail(pod, origin, query, &QueryFailure::Upstream(error)))
-            }
+        let rcode = result.as_deref().map(message::rcode_of);
+        if !matches!(rcode, Ok(Rcode::NO_ERROR | Rcode::NAME_ERROR)) {
+            self.telemetry.record_upstream_failure(labels);
         }
+        result
     }
 
     fn fail(
@@ -239,7 +197,8 @@ impl DnsProxy {
         query: &Query,
         error: &QueryFailure,
     ) -> Vec<u8> {
-        self.record_failure(pod, origin, Some(query), error);
+        self.telemetry
+            .record_failure(pod, origin, Some(query), error);
         let rcode = error.rcode().unwrap_or(Rcode::SERVER_FAILURE);
         let reason = error.to_string();
         answer::error_response(
@@ -262,24 +221,8 @@ impl DnsProxy {
         if let Ok(query) = Query::parse(message) {
             return Some(self.fail(pod, origin, &query, &error));
         }
-        self.record_failure(pod, origin, None, &error);
+        self.telemetry.record_failure(pod, origin, None, &error);
         let rcode = error.rcode()?;
         message::header_only_response(message, rcode)
-    }
-
-    fn record_failure(
-        &self,
-        pod: &PodContext,
-        origin: QueryOrigin,
-        query: Option<&Query>,
-        error: &QueryFailure,
-    ) {
-        let failed = FailedQuery {
-            query,
-            peer: origin.peer,
-            listener: origin.listener,
-        };
-        self.telemetry
-            .record_failure(&pod.shared.recorder, &pod.info, failed, error);
     }
 }

@@ -35,6 +35,7 @@ use crate::proxy::context::PodContext;
 const RECV_ERROR_DELAY: Duration = Duration::from_millis(100);
 
 /// DNS sockets that are bound inside a pod but not served yet.
+#[derive(Default)]
 pub(crate) struct Listeners {
     udp: Vec<StdUdpSocket>,
     tcp: Vec<StdListener>,
@@ -50,10 +51,7 @@ pub(crate) fn listen(
     inpod: &InPodConfig,
 ) -> io::Result<Listeners> {
     let reuse_port = inpod.port_reuse == PortReuse::Shared;
-    let mut listeners = Listeners {
-        udp: Vec::new(),
-        tcp: Vec::new(),
-    };
+    let mut listeners = Listeners::default();
     for address in listen.addresses() {
         if address.is_ipv6() && inpod.ipv6 == Ipv6::Disabled {
             continue;
@@ -124,6 +122,11 @@ impl PodDnsServer {
         })
     }
 
+    async fn respond(&self, origin: QueryOrigin, message: &[u8]) -> Option<Vec<u8>> {
+        let (pod, cache) = (&self.pod, &self.cache);
+        self.proxy.respond(pod, cache, origin, message).await
+    }
+
     async fn serve_udp(self: Arc<Self>, socket: StdUdpSocket) {
         let usable = UdpSocket::from_std(socket).and_then(|socket| {
             let address = socket.local_addr()?;
@@ -187,11 +190,7 @@ impl PodDnsServer {
         let (server, socket, message) = (Arc::clone(self), Arc::clone(socket), message.to_vec());
         self.pod.spawn(async move {
             let _permits = permits;
-            let response = server
-                .proxy
-                .respond(&server.pod, &server.cache, origin, &message)
-                .await;
-            if let Some(response) = response
+            if let Some(response) = server.respond(origin, &message).await
                 && let Err(error) = socket.send_to(&response, peer).await
             {
                 debug!(%peer, %error, "failed to send a DNS response");
@@ -207,11 +206,8 @@ impl PodDnsServer {
         let drain = self.pod.drain_signal();
         let connection = |socket, peer| {
             let server = Arc::clone(&self);
-            async move {
-                let pod = Arc::clone(&server.pod);
-                pod.until_aborted(server.serve_connection(socket, peer))
-                    .await;
-            }
+            self.pod
+                .until_aborted(server.serve_connection(socket, peer))
         };
         let served =
             ops::serve::serve(listener, "dns", MAX_CONNECTIONS_PER_POD, drain, connection).await;
@@ -271,11 +267,7 @@ impl PodDnsServer {
                     let (server, responses) = (Arc::clone(&self), responses.clone());
                     in_flight.spawn(async move {
                         let _permits = permits;
-                        let lookup =
-                            server
-                                .proxy
-                                .respond(&server.pod, &server.cache, origin, &message);
-                        if let Some(response) = lookup.await {
+                        if let Some(response) = server.respond(origin, &message).await {
                             let _closed = responses.send(response).await;
                         }
                     });

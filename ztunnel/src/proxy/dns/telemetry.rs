@@ -1,22 +1,20 @@
 // SPDX-License-Identifier: Apache-2.0
 //! DNS proxy telemetry: Istio's `istio_dns_*` metrics, a debug log per lookup, and a rate-limited warning per failure.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mesh::Workload;
 use ops::metrics::Metrics;
-use parking_lot::Mutex;
 use proxy_core::telemetry::or_unknown;
 use tracing::{debug, warn};
 
-use super::lookup::QueryFailure;
+use super::lookup::{QueryFailure, QueryOrigin};
 use crate::binding::PodInfo;
 use crate::dns::answer::Transport;
 use crate::dns::message::{Query, Rcode};
-use crate::failure::ResponseFlag;
-use crate::telemetry::Recorder;
+use crate::limits::{LogThrottle, ThrottleDecision};
+use crate::proxy::context::PodContext;
 
 const REQUESTS: &str = "istio_dns_requests_total";
 const UPSTREAM_REQUESTS: &str = "istio_dns_upstream_requests_total";
@@ -49,13 +47,7 @@ const MAX_WARNINGS_PER_SECOND: u32 = 10;
 
 pub(super) struct DnsTelemetry {
     metrics: Metrics,
-    warnings: Mutex<WarningThrottle>,
-}
-
-struct WarningThrottle {
-    window_start: Instant,
-    logged: u32,
-    suppressed: u32,
+    warnings: LogThrottle<MAX_WARNINGS_PER_SECOND>,
 }
 
 /// The metric labels of one lookup.
@@ -106,11 +98,7 @@ impl DnsTelemetry {
         metrics.buckets(UPSTREAM_DURATION, &[0.0005, 0.001, 0.01, 0.1, 1.0, 5.0]);
         Self {
             metrics,
-            warnings: Mutex::new(WarningThrottle {
-                window_start: Instant::now(),
-                logged: 0,
-                suppressed: 0,
-            }),
+            warnings: LogThrottle::default(),
         }
     }
 
@@ -163,23 +151,24 @@ impl DnsTelemetry {
     /// Counts and logs a failed query.
     pub(super) fn record_failure(
         &self,
-        recorder: &Recorder,
-        pod: &PodInfo,
-        failed: FailedQuery<'_>,
+        context: &PodContext,
+        origin: QueryOrigin,
+        query: Option<&Query>,
         failure: &QueryFailure,
     ) {
         self.metrics
             .counter(REFUSED, &[("reason", failure.label())])
             .increment(1);
+        let (pod, recorder) = (&context.info, &context.shared.recorder);
         let reason = failure.to_string();
-        let domain = failed.query.map(Query::display_name);
+        let domain = query.map(Query::display_name);
         let rcode = failure.rcode().map_or("none", Rcode::name);
         debug!(
             target: "dns",
             {
                 src.workload = &*pod.name,
                 src.namespace = &*pod.namespace,
-                query = failed.query.map(|query| query.record_type.label()),
+                query = query.map(|query| query.record_type.label()),
                 domain,
                 result = rcode,
                 endpoints = 0,
@@ -187,7 +176,7 @@ impl DnsTelemetry {
             },
             "lookup"
         );
-        if let Some(suppressed) = self.admit_warning(Instant::now()) {
+        if let ThrottleDecision::Log { suppressed } = self.warnings.check(Instant::now()) {
             warn!(
                 {
                     src.workload = &*pod.name,
@@ -201,31 +190,8 @@ impl DnsTelemetry {
             );
         }
         let detail = domain.map_or(reason.clone(), |domain| format!("{domain} {reason}"));
-        recorder.record_dns_failure(failed.peer, failed.listener, ResponseFlag::Dns, detail);
+        recorder.record_dns_failure(origin.peer, origin.listener, detail);
     }
-
-    /// Rate-limits warnings. If one may be logged now, returns how many were suppressed before it.
-    fn admit_warning(&self, now: Instant) -> Option<u32> {
-        let mut warnings = self.warnings.lock();
-        if now.saturating_duration_since(warnings.window_start) >= Duration::from_secs(1) {
-            warnings.window_start = now;
-            warnings.logged = 0;
-        }
-        if warnings.logged >= MAX_WARNINGS_PER_SECOND {
-            warnings.suppressed = warnings.suppressed.saturating_add(1);
-            return None;
-        }
-        warnings.logged += 1;
-        Some(std::mem::take(&mut warnings.suppressed))
-    }
-}
-
-/// A failed query and its addresses. `query` is `None` if the message could not be parsed.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct FailedQuery<'a> {
-    pub(super) query: Option<&'a Query>,
-    pub(super) peer: SocketAddr,
-    pub(super) listener: SocketAddr,
 }
 
 #[cfg(test)]
@@ -235,19 +201,22 @@ mod tests {
     #[test]
     fn warnings_are_rate_limited_and_report_the_suppressed_count() {
         let telemetry = DnsTelemetry::new(Metrics::default());
-        let start = telemetry.warnings.lock().window_start;
+        let start = Instant::now();
         for _ in 0..MAX_WARNINGS_PER_SECOND {
-            assert_eq!(telemetry.admit_warning(start), Some(0));
+            assert_eq!(
+                telemetry.warnings.check(start),
+                ThrottleDecision::Log { suppressed: 0 }
+            );
         }
-        assert_eq!(telemetry.admit_warning(start), None);
-        assert_eq!(telemetry.admit_warning(start), None);
+        assert_eq!(telemetry.warnings.check(start), ThrottleDecision::Suppress);
+        assert_eq!(telemetry.warnings.check(start), ThrottleDecision::Suppress);
         assert_eq!(
-            telemetry.admit_warning(start + Duration::from_secs(1)),
-            Some(2)
+            telemetry.warnings.check(start + Duration::from_secs(1)),
+            ThrottleDecision::Log { suppressed: 2 }
         );
         assert_eq!(
-            telemetry.admit_warning(start + Duration::from_secs(1)),
-            Some(0)
+            telemetry.warnings.check(start + Duration::from_secs(1)),
+            ThrottleDecision::Log { suppressed: 0 }
         );
     }
 }

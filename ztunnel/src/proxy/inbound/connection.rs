@@ -13,7 +13,7 @@ use std::fmt::Display;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
-use hbone::wire::{ConnectRequest, Forwarded};
+use hbone::wire::ConnectRequest;
 use http::StatusCode;
 use mesh::{Service, Workload};
 use ops::workers::WorkerId;
@@ -60,17 +60,12 @@ struct RoutedConnection {
 /// A connection that policy allows.
 pub(crate) struct AuthorizedConnection {
     peer: SocketAddr,
-    target: AppTarget,
+    workload: Arc<Workload>,
+    proxy_info: Option<ProxyHeaderInfo>,
     attrs: InboundAttributes,
     record: ConnectionRecord,
     tracked: TrackedConnection,
     permit: ConnectionPermit,
-}
-
-/// The routing result that is still needed after authorization.
-struct AppTarget {
-    workload: Arc<Workload>,
-    proxy_info: Option<ProxyHeaderInfo>,
 }
 
 /// A connection that is established to the application.
@@ -157,10 +152,8 @@ impl InboundContext {
         }
         Ok(AuthorizedConnection {
             peer: self.peer,
-            target: AppTarget {
-                workload,
-                proxy_info,
-            },
+            workload,
+            proxy_info,
             attrs,
             record,
             tracked,
@@ -237,12 +230,9 @@ impl InboundContext {
             .network
             .as_ref()
             .is_some_and(|network| !network.eq_ignore_ascii_case(&settings.network));
-        let known = if other_network {
-            None
-        } else {
-            store.workload_by_ip(&settings.network, self.peer.ip())
-        };
-        if let Some(workload) = known {
+        if !other_network
+            && let Some(workload) = store.workload_by_ip(&settings.network, self.peer.ip())
+        {
             return PeerLabels::from_workload(workload);
         }
         match (&request.baggage, settings.baggage) {
@@ -263,23 +253,16 @@ impl AuthorizedConnection {
             connected = self.connect_app(pod) => connected,
             cancelled = cancelled => Err(Failure::Relay(format!("the client cancelled while connecting: {cancelled}"))),
         };
-        let Self {
-            target,
-            record,
-            tracked,
-            permit,
-            ..
-        } = self;
         match connected {
             Ok(application) => Ok(AppConnection {
                 application,
-                workload: target.workload,
-                record,
-                tracked,
-                _permit: permit,
+                workload: self.workload,
+                record: self.record,
+                tracked: self.tracked,
+                _permit: self.permit,
             }),
             Err(failure) => {
-                record.close(Err(failure));
+                self.record.close(Err(failure));
                 Err(StatusCode::SERVICE_UNAVAILABLE)
             }
         }
@@ -288,7 +271,7 @@ impl AuthorizedConnection {
     /// Opens the socket to the application and writes the PROXY protocol header if it expects one.
     async fn connect_app(&self, pod: &PodContext) -> Result<TcpStream, Failure> {
         let to = self.attrs.destination;
-        let Some(proxy_info) = &self.target.proxy_info else {
+        let Some(proxy_info) = &self.proxy_info else {
             return pod.connect_to_app(to, self.peer.ip()).await;
         };
         // Such an application may listen only on loopback, so that other clients cannot forge the header.
@@ -318,8 +301,5 @@ impl AuthorizedConnection {
 }
 
 fn forwarded_host(request: &ConnectRequest) -> Option<&str> {
-    request
-        .forwarded
-        .as_ref()
-        .and_then(|Forwarded { host, .. }| host.as_deref())
+    request.forwarded.as_ref()?.host.as_deref()
 }

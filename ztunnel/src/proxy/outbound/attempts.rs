@@ -75,7 +75,7 @@ impl<'a> ConnectAttempts<'a> {
                 self.update_record(hop.connection_info(self.ctx, None));
             }
             let (failure, next) = match self.attempt(&hop).await {
-                Ok((established, guard)) => break Ok((established, guard)),
+                Ok(connected) => break Ok(connected),
                 Err(error) => error,
             };
             self.last_flag = failure.flag();
@@ -86,21 +86,19 @@ impl<'a> ConnectAttempts<'a> {
             debug!(src = %ctx.peer, failed = %hop.to, next = %next.to, error = %failure, "trying another endpoint");
             let service = next.service.as_ref();
             let service = service.map_or("unknown", |service| &service.hostname);
-            ctx.pod
-                .shared
-                .endpoints
-                .count_retry(service, cause.as_str());
+            let endpoints = &ctx.pod.shared.endpoints;
+            endpoints.count_retry(service, cause.as_str());
             tracked.set_hop(next.view(ctx));
             hop = next;
         };
         let (verified_peer, outcome) = match outcome {
-            Ok((
-                Established {
-                    upstream,
-                    verified_peer,
-                },
-                guard,
-            )) => (verified_peer, Ok(ConnectedUpstream { upstream, guard })),
+            Ok((established, guard)) => {
+                let upstream = established.upstream;
+                (
+                    established.verified_peer,
+                    Ok(ConnectedUpstream { upstream, guard }),
+                )
+            }
             Err(failure) => (None, Err(failure)),
         };
         if !hop.is_peer_known() {

@@ -8,8 +8,9 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
 use crate::failure::Failure;
-use crate::proxy::context::{canonical, reset};
+use crate::proxy::context::reset;
 use crate::proxy::socks5_reply::{Reply, reply_and_close};
+use crate::route::canonical;
 
 /// An application socket that waits for its upstream connection.
 pub(crate) struct ClientSocket {

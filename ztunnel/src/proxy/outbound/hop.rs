@@ -207,11 +207,8 @@ impl Hop {
 
     /// Whether the hop leads to an endpoint that has not been tried.
     pub(super) fn is_untried(&self, tried: &[Endpoint]) -> bool {
-        let endpoints = self.endpoint.iter().chain(&self.inner_endpoint);
-        self.endpoint.is_some()
-            && !endpoints
-                .into_iter()
-                .any(|endpoint| tried.contains(endpoint))
+        let mut endpoints = self.endpoint.iter().chain(&self.inner_endpoint);
+        self.endpoint.is_some() && !endpoints.any(|endpoint| tried.contains(endpoint))
     }
 
     /// Whether the final peer is known before connecting. A record must not name any other peer.

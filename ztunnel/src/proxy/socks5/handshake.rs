@@ -34,7 +34,6 @@ const NO_ACCEPTABLE_METHOD: [u8; 2] = [VERSION, 0xff];
 /// The destination that a client requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Target {
-    /// An address.
     Address(SocketAddr),
     /// A host name, not yet validated, and a port.
     Host(Box<str>, u16),
@@ -43,7 +42,6 @@ pub enum Target {
 /// The state of the handshake after a read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HandshakeProgress {
-    /// More bytes are needed.
     NeedMore,
     /// The client waits for [`NO_AUTH_REPLY`].
     MethodSelected,
