@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use http::Method;
 use parking_lot::Mutex;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::admin::Admin;
@@ -52,6 +53,12 @@ impl Baseline {
 
     /// Deletes what earlier users have left, and waits until the server's caches agree.
     pub(super) async fn restore(&self, server: &Server, admin: &Admin) -> Result<()> {
+        let path = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicybindings";
+        let bindings = admin.call(Method::GET, path, None).await?;
+        if bindings["items"][0].is_object() {
+            server.delete_created_after(self.version).await?;
+            wait_for_admission_reload(admin).await?;
+        }
         let deadline = Instant::now() + HANG_TIMEOUT;
         loop {
             // Repeated, because the server may write an object back before it sees that its owner is gone.
@@ -67,6 +74,47 @@ impl Baseline {
             );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
+    }
+}
+
+/// Waits until deleted admission policies are no longer enforced. The server reloads its policies once a second and
+/// does not report it, so this adds a policy that denies one unique name and waits for that denial.
+async fn wait_for_admission_reload(admin: &Admin) -> Result<()> {
+    let name = format!("probe-{}", rand::random::<u64>());
+    let object = |kind: &str, spec: Value| {
+        let version = "admissionregistration.k8s.io/v1";
+        json!({"apiVersion": version, "kind": kind, "metadata": {"name": name}, "spec": spec})
+    };
+    let policy = json!({
+        "matchConstraints": {"resourceRules": [{
+            "apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"],
+            "resources": ["namespaces"], "resourceNames": [name],
+        }]},
+        "validations": [{"expression": "false"}],
+    });
+    let binding = json!({"policyName": name, "validationActions": ["Deny"]});
+    admin
+        .put(&object("ValidatingAdmissionPolicy", policy))
+        .await?;
+    admin
+        .put(&object("ValidatingAdmissionPolicyBinding", binding))
+        .await?;
+
+    let namespace = json!({"metadata": {"name": name}});
+    let deadline = Instant::now() + HANG_TIMEOUT;
+    loop {
+        let body = Some(("application/json", &namespace));
+        match admin
+            .call(Method::POST, "/api/v1/namespaces?dryRun=All", body)
+            .await
+        {
+            Err(error) if error.to_string().contains(&format!("Policy '{name}'")) => return Ok(()),
+            result => ensure!(
+                Instant::now() < deadline,
+                "{name} is not denied: {result:?}"
+            ),
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
