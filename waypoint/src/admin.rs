@@ -52,11 +52,14 @@ pub(crate) fn routes(
         total: for_drain.connections.count(),
         by_pod: None,
     };
-    let effective = config.effective.clone();
+    let effective_config = config.effective.clone();
     proxy_core::admin::routes(INDEX, logs, shutdown, config.drain_deadline, open)
-        .any("/config_dump", move |_| config_dump(&for_dump, &effective))
+        .any("/config_dump", move |_| {
+            config_dump(&for_dump, &effective_config)
+        })
         .get("/debug/rules", move |_| {
-            json(&BTreeMap::from(for_rules.recorder.rule_counters()))
+            let telemetry = &for_rules.recorder;
+            json(&BTreeMap::from(telemetry.rule_counters()))
         })
         .get("/debug/requests", move |request| {
             stream_requests(&for_requests, &request)
@@ -75,7 +78,8 @@ struct ConfigDump<'a> {
     #[serde(flatten)]
     mesh: mesh::dump::Dump<'a>,
     /// The protocol of each service port that this waypoint serves.
-    served: BTreeMap<String, BTreeMap<u16, String>>,
+    #[serde(rename = "served")]
+    port_protocols: BTreeMap<String, BTreeMap<u16, String>>,
     /// Invalid or unsupported configuration, with the reasons.
     problems: Vec<String>,
     config: &'a BTreeMap<String, String>,
@@ -84,7 +88,7 @@ struct ConfigDump<'a> {
     connections: ConnectionStats,
     /// Currently ejected endpoints, with the reasons.
     ejected_endpoints: Vec<EjectedEndpoint>,
-    /// The latest failures, oldest first.
+    /// The latest failures, oldest first. The JSON key is released and must not change.
     #[serde(rename = "refusals")]
     recent_failures: Vec<FailureEntry>,
 }
@@ -93,6 +97,7 @@ struct ConfigDump<'a> {
 #[serde(rename_all = "camelCase")]
 struct ConnectionStats {
     open: usize,
+    /// The connection limit. The JSON key is released and must not change.
     #[serde(rename = "most")]
     max: usize,
     upstream_tunnels: usize,
@@ -118,32 +123,36 @@ fn config_dump(proxy: &Proxy, config: &BTreeMap<String, String>) -> AdminRespons
     });
     let certificates = certificates.collect();
     let (upstream_tunnels, upstream_streams) = proxy.tunnels_and_streams();
-    // The lock blocks config updates, and requests queue behind those, so hold it briefly.
-    let (served, settings) = {
+    // The lock blocks config updates, and requests queue behind those, so the problems are collected outside it.
+    let (services, settings) = {
         let state = proxy.state.read();
-        let served = state.served.iter();
-        let served = served.map(|(name, served)| (name.to_string(), Arc::clone(served)));
-        (served.collect::<Vec<_>>(), state.settings.clone())
+        let services = state.served.iter();
+        let services = services.map(|(name, service)| (name.to_string(), Arc::clone(service)));
+        (services.collect::<Vec<_>>(), state.settings.clone())
     };
-    let problems = served.iter().flat_map(|(_, service)| {
+    let problems = services.iter().flat_map(|(_, service)| {
         let problems = service.problems();
         problems.map(|(rule, problem)| format!("{rule}: {problem}"))
     });
     let global_rules = settings.iter().flat_map(|settings| &settings.jwt_rules);
-    let service_rules = served.iter().flat_map(|(_, service)| service.jwt_rules());
+    let service_rules = services.iter().flat_map(|(_, service)| service.jwt_rules());
     let jwt_problems = global_rules
         .chain(service_rules)
         .flat_map(JwtRule::problems);
-    let rejected: Vec<_> = proxy.state.read().rejected.values().cloned().collect();
-    let problems = problems.chain(jwt_problems).chain(rejected).collect();
-    let served = served.into_iter();
-    let served = served
-        .map(|(name, served)| (name, port_protocols(&served)))
+    let rejection_reasons: Vec<_> = proxy.state.read().rejected.values().cloned().collect();
+    let problems = problems
+        .chain(jwt_problems)
+        .chain(rejection_reasons)
         .collect();
+    let protocols = services
+        .into_iter()
+        .map(|(name, service)| (name, port_protocols(&service)))
+        .collect();
+    // The mesh dump borrows from the state, so this lock is held until the JSON is serialized.
     let state = proxy.state.read();
     json(&ConfigDump {
         mesh: mesh::dump::Dump::new(&state.mesh),
-        served,
+        port_protocols: protocols,
         problems,
         config,
         certificates,
@@ -158,21 +167,22 @@ fn config_dump(proxy: &Proxy, config: &BTreeMap<String, String>) -> AdminRespons
     })
 }
 
-/// Streams completed requests that match the query's filter.
+/// Subscribes the client to the request tap, which streams the completed requests that match the query.
 fn stream_requests(proxy: &Proxy, request: &AdminRequest) -> AdminResponse {
-    let filter = match TapParams::parse(&request.query) {
-        Ok(filter) => filter,
+    let params = match TapParams::parse(&request.query) {
+        Ok(params) => params,
         Err(error) => return text(StatusCode::BAD_REQUEST, format!("{error}\n")),
     };
-    let limit = filter.duration;
-    match proxy.recorder.taps().subscribe(filter) {
-        Some(receiver) => stream_lines("application/jsonl", receiver, limit),
+    let duration = params.duration;
+    match proxy.recorder.taps().subscribe(params) {
+        Some(receiver) => stream_lines("application/jsonl", receiver, duration),
+        // The tap is at its limit of subscribers.
         None => text(StatusCode::TOO_MANY_REQUESTS, "too many watchers\n"),
     }
 }
 
-fn port_protocols(served: &Service) -> BTreeMap<u16, String> {
-    let ports = served.ports();
+fn port_protocols(service: &Service) -> BTreeMap<u16, String> {
+    let ports = service.ports();
     ports
         .map(|(number, port)| (number, format!("{:?}", port.protocol)))
         .collect()

@@ -43,6 +43,10 @@ impl RequestArgs {
             percent_encode(&self.method),
             percent_encode(&self.path),
         );
+        // Older ztunnels do not report it.
+        if let Some(ip) = response["sourceIp"].as_str() {
+            let _written = write!(path, "&ip={}", percent_encode(ip));
+        }
         let is_host = |header: &String| {
             let name = header.split(':').next().unwrap_or_default();
             name.trim().eq_ignore_ascii_case("host")
@@ -74,21 +78,13 @@ impl RequestArgs {
             ("  dry run", "dryRun"),
         ] {
             if let Some(value) = verdict.get(key) {
-                line(name, text(value));
+                line(name, with_plain_rule_numbers(&text(value)));
             }
         }
         for note in items(verdict, "notes") {
             line("  note", text(note));
         }
-        let reason = text(&verdict["why"]);
-        line(
-            "  verdict",
-            match allowed(verdict) {
-                // The reason already states that it is allowed.
-                true => reason,
-                false => format!("{}: {reason}", verdict_label(verdict)),
-            },
-        );
+        line("  verdict", verdict_text(verdict));
         lines
     }
 }
@@ -110,11 +106,26 @@ pub(crate) fn best_response(
     }
     match (other, failed) {
         (Some(response), _) => Ok(response),
-        (None, Some(error)) => Err(error),
+        (None, Some(error)) => Err(without_http_details(error)),
         (None, None) => Err(admin::Error {
             target: "explain".to_owned(),
             cause: "no ztunnel was specified".to_owned(),
         }),
+    }
+}
+
+/// A ztunnel responds 404 to a source or destination that it cannot resolve. Only its message concerns the user.
+fn without_http_details(error: admin::Error) -> admin::Error {
+    match error.cause.split_once(" 404 Not Found: ") {
+        Some((_, message))
+            if message.starts_with("source") || message.starts_with("destination") =>
+        {
+            admin::Error {
+                target: "explain".to_owned(),
+                cause: message.to_owned(),
+            }
+        }
+        _ => error,
     }
 }
 
@@ -137,7 +148,9 @@ pub(crate) fn table(response: &Value) -> String {
     );
     for (number, hop) in items(response, "hops").iter().enumerate() {
         let server = match hop.get("server") {
-            Some(server) => format!("{} {}", text(&hop["to"]), peer(server)),
+            Some(server) if hop["to"] == "endpoint" => format!("endpoint {}", peer(server)),
+            // Waypoints and gateways are part of the mesh, although their traffic is not captured.
+            Some(server) => format!("{} {}", text(&hop["to"]), name_and_node(server)),
             None => text(&hop["to"]),
         };
         line(
@@ -162,10 +175,7 @@ pub(crate) fn table(response: &Value) -> String {
             line("  expects", text(expected));
         }
         let verdict = &hop["verdict"];
-        line(
-            "  verdict",
-            format!("{}: {}", verdict_label(verdict), text(&verdict["why"])),
-        );
+        line("  verdict", verdict_text(verdict));
         for policy in items(verdict, "policies") {
             line("  evaluated", text(policy));
         }
@@ -187,26 +197,44 @@ pub(crate) fn result(connection: &Value, requests: &[Value], unchecked: Option<&
     };
     let unchecked = unchecked.filter(|_| allowed(verdict));
     let unchecked = unchecked.map(|skipped| format!("; not checked: {skipped}"));
-    let (label, reason) = (verdict_label(verdict), text(&verdict["why"]));
     format!(
-        "result       {label}: {reason}{}\n",
+        "result       {}{}\n",
+        verdict_text(verdict),
         unchecked.unwrap_or_default()
     )
 }
 
-fn verdict_label(verdict: &Value) -> &'static str {
+fn verdict_text(verdict: &Value) -> String {
+    let reason = with_plain_rule_numbers(&text(&verdict["why"]));
     match allowed(verdict) {
-        true => "allowed",
-        false => "NOT ALLOWED",
+        true if reason.starts_with("allowed") => reason,
+        true => format!("allowed: {reason}"),
+        false => format!("NOT ALLOWED: {reason}"),
     }
 }
 
-fn peer(peer: &Value) -> String {
+/// Rewrites ztunnel's `rule[0]` and a route's `rule #0` as `rule 0`.
+fn with_plain_rule_numbers(reason: &str) -> String {
+    let reason = reason.replace(" rule #", " rule ");
+    let mut parts = reason.split(" rule[");
+    let mut plain = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let _written = write!(plain, " rule {}", part.replacen(']', "", 1));
+    }
+    plain
+}
+
+fn name_and_node(peer: &Value) -> String {
     let mut line = text(&peer["workload"]);
     let node = text(&peer["node"]);
     if !node.is_empty() {
         let _written = write!(line, " on {node}");
     }
+    line
+}
+
+fn peer(peer: &Value) -> String {
+    let line = name_and_node(peer);
     match peer["inMesh"] == true {
         true => line + ", in the mesh",
         false => line + ", not in the mesh",
@@ -297,6 +325,9 @@ mod tests {
                  &method=POST&path=/a%3Fb%3Dc%20d&header=host:%20db.shop:5432&header=x-canary:%20yes"
             )
         );
+        response["sourceIp"] = "10.0.0.1".into();
+        let path = request.query_path(&response, "db").unwrap();
+        assert!(path.contains("&ip=10.0.0.1&"), "{path}");
         let verdict = json!({
             "allowed": false, "why": "denied by policy shop/no rule 0", "asks": ["opa by policy shop/ask rule 1"],
             "notes": ["no ip was given"],
@@ -321,9 +352,9 @@ destination  shop/db.shop.svc.cluster.local at 10.96.0.2:5432
 hop 1        hbone to endpoint shop/db-1, in the mesh at 10.0.0.2:15008
   as         spiffe://c/ns/shop/sa/web
   expects    spiffe://c/ns/shop/sa/db
-  verdict    NOT ALLOWED: denied by policy shop/no rule[0]
+  verdict    NOT ALLOWED: denied by policy shop/no rule 0
   evaluated  shop/no
-result       NOT ALLOWED: denied by policy shop/no rule[0]
+result       NOT ALLOWED: denied by policy shop/no rule 0
 "
         );
     }
@@ -361,6 +392,33 @@ result       NOT ALLOWED: denied by policy shop/no rule[0]
             explanation(false)
         );
         assert_eq!(best_response(vec![failed()]).unwrap_err().cause, "refused");
+    }
+
+    #[test]
+    fn a_waypoint_is_not_called_outside_the_mesh() {
+        let mut response = explanation(true);
+        response["hops"][0]["to"] = "waypoint".into();
+        response["hops"][0]["server"] = json!({"workload": "shop/wp", "inMesh": false});
+        let lines = table(&response);
+        assert!(lines.contains("to waypoint shop/wp at "), "{lines}");
+    }
+
+    #[test]
+    fn a_verdict_is_stated_once_and_rules_have_one_notation() {
+        let verdict = json!({"allowed": true, "why": "allowed by policy shop/a rule[12]"});
+        assert_eq!(verdict_text(&verdict), "allowed by policy shop/a rule 12");
+        let route = with_plain_rule_numbers("HTTPRoute shop/r rule #0");
+        assert_eq!(route, "HTTPRoute shop/r rule 0");
+    }
+
+    #[test]
+    fn an_unknown_name_is_reported_without_the_url_and_status() {
+        let error = admin::Error {
+            target: "http://a:1/debug/explain".to_owned(),
+            cause: "HTTP/1.0 404 Not Found: destination \"x\": unknown".to_owned(),
+        };
+        let error = best_response(vec![Err(error)]).unwrap_err();
+        assert_eq!(error.to_string(), "explain: destination \"x\": unknown");
     }
 
     #[test]

@@ -56,7 +56,7 @@ struct Explanation {
     /// The destination. Of several weighted backends, a random one is shown.
     #[serde(rename = "leadsTo", skip_serializing_if = "Option::is_none")]
     destination: Option<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    /// Caveats. The key is present even if there are none.
     notes: Vec<&'static str>,
 }
 
@@ -257,6 +257,12 @@ fn evaluate(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn notes_are_present_even_if_empty() {
+        let response = serde_json::to_value(Explanation::default()).unwrap();
+        assert!(response["notes"].is_array());
+    }
 
     #[test]
     fn query_is_parsed_and_errors_name_the_parameter() {

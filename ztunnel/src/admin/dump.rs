@@ -42,6 +42,7 @@ struct ConfigDump<'a> {
     workload_state: BTreeMap<String, PodView>,
     /// The servers that non-mesh names are forwarded to; `None` if the DNS proxy is disabled.
     dns_upstreams: Option<Vec<SocketAddr>>,
+    /// The JSON key is released and must not change.
     #[serde(rename = "refusals")]
     recent_failures: Vec<FailureEntry>,
     /// Old processes that are still draining after a hot restart.

@@ -8,7 +8,7 @@
 mod names;
 mod path;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use mesh::{Decision, EndpointHealth, PolicySet, Store, Workload};
 use serde::Serialize;
@@ -30,7 +30,7 @@ pub(crate) struct ExplainContext<'a> {
 /// The connection to explain.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ExplainQuery<'q> {
-    /// "namespace/pod", or an address.
+    /// "namespace/pod", "namespace/deploy/name", or an address.
     pub source: &'q str,
     /// A service name as a client would use it, an address, or "namespace/pod".
     pub destination: &'q str,
@@ -43,6 +43,8 @@ pub(crate) struct ExplainQuery<'q> {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Explanation {
     pub source: WorkloadSummary,
+    /// The address that the client connects from.
+    pub source_ip: IpAddr,
     /// The addressed service, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
@@ -86,7 +88,8 @@ pub(crate) struct ExplainedHop {
     pub to: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub server: Option<WorkloadSummary>,
-    pub address: SocketAddr,
+    /// IP:PORT, or HOST:PORT if the proxy resolves the host when it connects.
+    pub address: String,
     /// The CONNECT authority.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub authority: Option<String>,

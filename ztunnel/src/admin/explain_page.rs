@@ -2,6 +2,7 @@
 //! `/debug/explain?source=&destination=&port=`: predicts the route and policy decision for a connection from the
 //! current state.
 
+use std::net::SocketAddr;
 use std::time::Instant;
 
 use http::StatusCode;
@@ -99,6 +100,11 @@ fn notes(admin: &AdminState, store: &Store, explanation: &Explanation) -> Vec<St
         let stored = store.policy(policy);
         if stored.is_some_and(|p| p.enforcement == mesh::policy::Enforcement::DryRun) {
             notes.push(format!("policy {policy} is in dry run"));
+        }
+    }
+    for hop in &explanation.hops {
+        if hop.address.parse::<SocketAddr>().is_err() {
+            notes.push(format!("the DNS lookup for {} is not checked", hop.address));
         }
     }
     if explanation.hops.iter().any(|hop| hop.to == "waypoint") {

@@ -11,11 +11,15 @@ use super::{ExplainContext, ExplainQuery};
 /// A part of the query that cannot be resolved.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ExplainError {
-    #[error("source {0:?}: no such workload; use NAMESPACE/POD or an address")]
+    #[error(
+        "source {0:?}: no such workload; use NAMESPACE/POD, NAMESPACE/deploy/NAME or an address"
+    )]
     Source(String),
     #[error("source {0:?} has no address")]
     NoAddress(String),
-    #[error("destination {0:?}: no such service or workload")]
+    #[error(
+        "destination {0:?}: no such service or workload; for an external host, use its address"
+    )]
     Destination(String),
     #[error("destination {destination:?} needs a port; it has {ports}")]
     Port { destination: String, ports: String },
@@ -39,8 +43,17 @@ fn workload(ctx: ExplainContext<'_>, text: &str) -> Option<Arc<Workload>> {
         return Some(found.clone());
     }
     let (namespace, name) = text.split_once('/')?;
-    let mut all = ctx.store.workloads();
-    all.find(|workload| *workload.namespace == *namespace && *workload.name == *name)
+    let is_named = |workload: &Workload| match name.split_once('/') {
+        None => *workload.name == *name,
+        Some(("deploy" | "deployment" | "sts" | "statefulset" | "ds" | "daemonset", owner)) => {
+            *workload.workload_name == *owner && !workload.addresses.is_empty()
+        }
+        Some(_) => false,
+    };
+    // The first by name, so that all ztunnels pick the same pod.
+    let all = ctx.store.workloads();
+    all.filter(|workload| *workload.namespace == *namespace && is_named(workload))
+        .min_by(|a, b| a.name.cmp(&b.name))
         .cloned()
 }
 

@@ -1,10 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Traces the path of a connection hop by hop, up to the first hop that denies it.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use mesh::balance::{self, PortRule};
+use mesh::service::Mode;
 use mesh::workload::TunnelProtocol;
 use mesh::{PickContext, Service, Upstream, Workload};
 use rand::SeedableRng as _;
@@ -15,6 +16,9 @@ use super::{ExplainContext, ExplainedHop, Explanation, PolicyVerdict, WorkloadSu
 use crate::route::{self, Route, RouteInput};
 
 const NO_POLICIES_OUTSIDE: &str = "no mesh policy applies: the destination is outside the mesh";
+
+/// Stands for the address of a host name, as in an unresolved route.
+const UNRESOLVED_IP: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
 /// Whether the workload's connections are captured.
 pub(super) fn is_in_mesh(workload: &Workload) -> bool {
@@ -34,18 +38,17 @@ pub(super) fn trace(
     let addressed =
         ctx.store
             .service_by_vip(ctx.network, destination.ip(), Some(&source.namespace));
+    let mut hops = Vec::new();
     let traced = match is_in_mesh(source) {
-        true => tracer.mesh_path(),
-        false => tracer.uncaptured_path(addressed),
+        true => tracer.follow(tracer.route(), &mut hops),
+        false => tracer.uncaptured_hop(addressed).map(|hop| hops.push(hop)),
     };
-    let (hops, route_error) = match traced {
-        Ok(hops) => (hops, None),
-        Err(reason) => (Vec::new(), Some(reason)),
-    };
+    let route_error = traced.err();
     let denied = hops.iter().find(|hop| !hop.verdict.allowed);
     let deciding = denied.or(hops.last()).map(|hop| hop.verdict.reason.clone());
     Explanation {
         source: WorkloadSummary::new(ctx, source),
+        source_ip: tracer.source_ip(),
         service: addressed.map(|service| service.key().to_string()),
         destination,
         allowed: route_error.is_none() && denied.is_none(),
@@ -82,6 +85,13 @@ impl PathTracer<'_> {
             .map_err(|reason| format!("service {}: {reason}", service.key()))
     }
 
+    /// Whether the service is a ServiceEntry whose connections go to the address that the client dialled.
+    fn is_passthrough(&self, service: &Arc<Service>) -> bool {
+        service.load_balancer.mode == Mode::Passthrough
+            && !service.is_kubernetes()
+            && self.ctx.store.endpoints(service).is_empty()
+    }
+
     /// A tunneled connection from the source, as policies see it.
     fn authenticated(&self, destination: SocketAddr) -> mesh::Connection<'_> {
         mesh::Connection {
@@ -93,12 +103,9 @@ impl PathTracer<'_> {
     }
 
     /// The path of an uncaptured client: it bypasses waypoints, and the cluster picks any endpoint of a service.
-    fn uncaptured_path(
-        &self,
-        addressed: Option<&Arc<Service>>,
-    ) -> Result<Vec<ExplainedHop>, String> {
+    fn uncaptured_hop(&self, addressed: Option<&Arc<Service>>) -> Result<ExplainedHop, String> {
         let store = self.ctx.store;
-        let (workload, to) = match addressed {
+        let (workload, to) = match addressed.filter(|service| !self.is_passthrough(service)) {
             Some(service) => {
                 let picked = self.pick(service, self.source)?;
                 let ip = picked.workload.addresses.first().copied();
@@ -111,10 +118,10 @@ impl PathTracer<'_> {
                 (found.cloned(), self.destination)
             }
         };
-        Ok(vec![match workload {
+        Ok(match workload {
             Some(workload) => self.plaintext_hop(&workload, to),
             None => external_hop(to),
-        }])
+        })
     }
 
     /// A plaintext hop to a workload. If the workload is in the mesh, its node enforces policy.
@@ -136,7 +143,7 @@ impl PathTracer<'_> {
         }
     }
 
-    fn mesh_path(&self) -> Result<Vec<ExplainedHop>, String> {
+    fn route(&self) -> Route {
         let connection = RouteInput {
             source: self.source,
             source_ip: self.source_ip(),
@@ -146,14 +153,19 @@ impl PathTracer<'_> {
             pick_context: self.pick_context(),
         };
         let mut rng = StdRng::seed_from_u64(0);
-        match route::route(self.ctx.store, connection, &mut rng) {
-            Route::Passthrough { destination } => Ok(vec![external_hop(destination)]),
+        route::route(self.ctx.store, connection, &mut rng)
+    }
+
+    /// Appends the hops of a route. On an error, `hops` has those that the connection passes first.
+    fn follow(&self, route: Route, hops: &mut Vec<ExplainedHop>) -> Result<(), String> {
+        match route {
+            Route::Passthrough { destination } => hops.push(external_hop(destination)),
             // A destination outside the mesh enforces no policy.
             Route::Direct {
                 destination,
                 workload,
                 ..
-            } => Ok(vec![self.plaintext_hop(&workload, destination)]),
+            } => hops.push(self.plaintext_hop(&workload, destination)),
             Route::Hbone {
                 tunnel,
                 authority,
@@ -171,7 +183,7 @@ impl PathTracer<'_> {
                     expected: &expected,
                 };
                 let verdict = PolicyVerdict::evaluate(&policies, &connection);
-                Ok(vec![hop.explain(self.ctx, "endpoint", verdict)])
+                hops.push(hop.explain(self.ctx, "endpoint", verdict));
             }
             Route::Waypoint {
                 tunnel,
@@ -191,11 +203,10 @@ impl PathTracer<'_> {
                 };
                 let verdict = PolicyVerdict::evaluate(&policies, &connection);
                 let allowed = verdict.allowed;
-                let mut hops = vec![hop.explain(self.ctx, "waypoint", verdict)];
+                hops.push(hop.explain(self.ctx, "waypoint", verdict));
                 if allowed {
                     hops.push(self.hop_after_waypoint(&waypoint, service.as_ref())?);
                 }
-                Ok(hops)
             }
             Route::Gateway {
                 tunnel,
@@ -215,14 +226,18 @@ impl PathTracer<'_> {
                 let verdict = PolicyVerdict::no_policy(
                     "policy is enforced by the proxies of the other network; query them",
                 );
-                Ok(vec![hop.explain(self.ctx, "gateway", verdict)])
+                hops.push(hop.explain(self.ctx, "gateway", verdict));
             }
-            Route::Unresolved(unresolved) => Err(format!(
-                "the endpoint address requires DNS resolution: {}",
-                unresolved.host()
-            )),
-            Route::Rejected { reason, .. } => Err(reason.to_string()),
+            Route::Unresolved(unresolved) => {
+                let traced = self.follow(unresolved.route().clone(), hops);
+                if let Some(hop) = hops.first_mut() {
+                    show_host(hop, unresolved.host());
+                }
+                traced?;
+            }
+            Route::Rejected { reason, .. } => return Err(reason.to_string()),
         }
+        Ok(())
     }
 
     /// The hop from the waypoint to the endpoint, assuming that no L7 route selects another backend.
@@ -233,6 +248,14 @@ impl PathTracer<'_> {
     ) -> Result<ExplainedHop, String> {
         let store = self.ctx.store;
         let (workload, port) = match service {
+            Some(service) if self.is_passthrough(service) => {
+                let port = self.destination.port();
+                let Some(target) = service.ports.target(port) else {
+                    return Err(format!("service {} has no port {port}", service.key()));
+                };
+                let port = if target == 0 { port } else { target };
+                return Ok(external_hop(SocketAddr::new(self.destination.ip(), port)));
+            }
             Some(service) => {
                 let picked = self.pick(service, waypoint)?;
                 (picked.workload, picked.port)
@@ -248,14 +271,13 @@ impl PathTracer<'_> {
         let waypoint_ip =
             waypoint_ip.ok_or_else(|| format!("waypoint {} has no address", waypoint.uid))?;
         let ip = address_towards(&workload, waypoint_ip);
+        let ip = ip.or((!workload.hostname.is_empty()).then_some(UNRESOLVED_IP));
         let ip = ip.ok_or_else(|| format!("{} has no address", workload.uid))?;
         let to = SocketAddr::new(ip, port);
         if !is_in_mesh(&workload) {
-            return Ok(ExplainedHop {
-                server: Some(WorkloadSummary::new(self.ctx, &workload)),
-                to: "endpoint",
-                ..external_hop(to)
-            });
+            let mut hop = self.plaintext_hop(&workload, to);
+            show_host(&mut hop, &workload.hostname);
+            return Ok(hop);
         }
         // The waypoint names the original client only if a policy needs it, and only the pod's own waypoint is trusted.
         let needs_caller = store.policies_need_caller(&workload, &waypoint.identity);
@@ -278,10 +300,20 @@ impl PathTracer<'_> {
             authority: to.to_string(),
             expected: &expected,
         };
-        Ok(ExplainedHop {
-            on_behalf_of: connection.caller.map(ToString::to_string),
-            ..hop.explain(self.ctx, "endpoint", verdict)
-        })
+        let mut hop = hop.explain(self.ctx, "endpoint", verdict);
+        hop.on_behalf_of = connection.caller.map(ToString::to_string);
+        show_host(&mut hop, &workload.hostname);
+        Ok(hop)
+    }
+}
+
+/// Replaces [`UNRESOLVED_IP`] in the hop's addresses with the host name.
+fn show_host(hop: &mut ExplainedHop, host: &str) {
+    let placeholder = format!("{UNRESOLVED_IP}:");
+    for address in hop.authority.iter_mut().chain([&mut hop.address]) {
+        if let Some(port) = address.strip_prefix(placeholder.as_str()) {
+            *address = format!("{host}:{port}");
+        }
     }
 }
 
@@ -299,7 +331,7 @@ fn external_hop(to: SocketAddr) -> ExplainedHop {
         on_behalf_of: None,
         to: "outside",
         server: None,
-        address: to,
+        address: to.to_string(),
         authority: None,
         expected: Vec::new(),
         cipher: None,
@@ -329,7 +361,7 @@ impl TunnelHop<'_> {
             on_behalf_of: None,
             to,
             server: Some(WorkloadSummary::new(ctx, self.server)),
-            address: self.address,
+            address: self.address.to_string(),
             authority: Some(self.authority),
             expected: self.expected.iter().map(ToString::to_string).collect(),
             cipher: Some(identity::tls::describe_preferred()),

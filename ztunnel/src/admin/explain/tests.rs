@@ -147,18 +147,65 @@ fn check(store: &Store, source: &str, expected: &[&str], allowed: bool, reason: 
 
 #[test]
 fn endpoint_without_an_address_is_reported_by_its_host_name() {
-    let mut store = store(&[], false);
-    let mut server = pod("server", "10.0.0.2", Some(HOST));
-    server.addresses.clear();
-    server.hostname = "db.example.com".into();
-    store.upsert_workload(server);
-    let explanation = run_explain(&store, "shop/client", "cart").unwrap();
-    assert_eq!(
-        explanation.reason,
-        "the endpoint address requires DNS resolution: db.example.com"
-    );
+    let last = "hbone endpoint shop/server db.example.com:15008";
+    for (with_waypoint, hops) in [(false, vec![last]), (true, vec![WAYPOINT_HOP, last])] {
+        let mut store = store(&[], with_waypoint);
+        let mut server = pod("server", "10.0.0.2", Some(HOST));
+        server.addresses.clear();
+        server.hostname = "db.example.com".into();
+        store.upsert_workload(server);
+        let reason = "no ALLOW policy applies";
+        check(&store, "shop/client", &hops, true, reason);
+    }
 }
 
+#[test]
+fn address_in_a_range_passes_the_waypoint_and_keeps_its_destination() {
+    let mut store = store(&[], true);
+    let cart = store.service_by_host(HOST, None).unwrap();
+    let mut rest = Service::new("shop", "rest.invalid");
+    rest.waypoint.clone_from(&cart.waypoint);
+    rest.cidr_vips = vec![mesh::NetworkCidr {
+        network: "".into(),
+        cidr: "0.0.0.0/0".parse().unwrap(),
+    }];
+    rest.ports = [(443, 443)].into_iter().collect();
+    rest.load_balancer.mode = mesh::service::Mode::Passthrough;
+    store.upsert_service(rest);
+    for (source, expected) in [
+        ("shop/client", vec!["10.0.0.8:15008", "192.0.2.1:443"]),
+        ("shop/plain", vec!["192.0.2.1:443"]),
+    ] {
+        let explanation = run_explain(&store, source, "192.0.2.1").unwrap();
+        let addresses: Vec<&str> = explanation.hops.iter().map(|hop| &*hop.address).collect();
+        assert_eq!(addresses, expected);
+        assert!(explanation.allowed, "{}", explanation.reason);
+    }
+}
+
+#[test]
+fn waypoint_stays_on_the_path_if_the_service_has_no_endpoint() {
+    let mut store = store(&[], true);
+    store.upsert_workload(pod("server", "10.0.0.2", None));
+    let reason = format!("service shop/{HOST}: no workload backs it");
+    check(&store, "shop/client", &[WAYPOINT_HOP], false, &reason);
+}
+
+#[test]
+fn deployment_stands_for_its_first_pod() {
+    let mut store = store(&[], false);
+    for (name, address) in [("web-2", "10.0.1.2"), ("web-1", "10.0.1.1")] {
+        let mut replica = pod(name, address, None);
+        replica.workload_name = "web".into();
+        store.upsert_workload(replica);
+    }
+    let explanation = run_explain(&store, "shop/deploy/web", "cart").unwrap();
+    assert_eq!(explanation.source.workload, "shop/web-1");
+    assert_eq!(explanation.source_ip.to_string(), "10.0.1.1");
+    assert!(run_explain(&store, "shop/svc/web", "cart").is_err());
+}
+
+const WAYPOINT_HOP: &str = "hbone waypoint shop/wp 10.0.0.8:15008";
 const DIRECT_HOP: &str = "hbone endpoint shop/server 10.0.0.2:15008";
 
 #[test]
