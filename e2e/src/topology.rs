@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The lab's topology: its nodes, their names and their addresses. Pure.
+//! The lab's topology: its nodes, their names and their addresses. No I/O.
 //!
 //! ```text
 //!   node a  10.77.1.1 (pods 10.77.1.0/24)          node b  10.77.2.1 (pods 10.77.2.0/24)

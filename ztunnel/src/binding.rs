@@ -1,16 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Pod-to-workload binding: verifies that a pod is the workload whose identity and policies it would use. Pure.
+//! Pod-to-workload binding: verifies that a pod is the workload whose identity and policies it would use. No I/O.
 //!
 //! Three sources describe a pod, and they must agree:
 //!
 //! ```text
-//!  node agent     name, namespace, service account, UID ──┐            ┌── network namespace
-//!  control plane  name, namespace, service account, UID ──┘ addresses ─┤
-//!  kernel                                                              └── addresses of its interfaces
+//!  source         name, namespace, service account  pod UID  IP addresses
+//!  node agent     yes                               yes      -
+//!  control plane  yes                               optional those of the workload
+//!  kernel         -                                 -        those in the pod's network namespace
 //! ```
-//! istiod sends no pod UID, so a pod cannot be distinguished from an earlier one with the same name, service account
-//! and address. A workload without an address yet, as during a `postStart` hook, is bound by its UID alone, and only as
-//! a client.
+//! The workload's pod UID is a Culvert extension that istiod-lite sends and Istio's istiod does not. Without it, a pod
+//! cannot be distinguished from an earlier one with the same name, service account and address. With it, a workload
+//! that has no address yet, as during a `postStart` hook, is bound without the address check, but only as a client.
 //!
 //! The checks use the current state and the connection's source or destination address. They catch a network namespace
 //! added under the wrong name, a stale workload for a reused name or address, and another workload's address, before
@@ -46,8 +47,8 @@ pub(crate) enum BindingError {
     /// The control plane has no workload with this name and service account on this node.
     #[error("workload {0} is not known to the mesh on this node")]
     UnknownWorkload(PodInfo),
-    /// The workload has other addresses: it is an earlier or later pod of that name, or the network namespace is
-    /// another pod's.
+    /// The workload has other addresses: it is an earlier or later pod of that name, or the network namespace that
+    /// the node agent sent ("handed over") with the pod over ZDS is another pod's.
     #[error(
         "the network namespace handed over as pod {pod} has none of the addresses of that workload ({addresses})"
     )]
@@ -141,7 +142,7 @@ impl EnrolledPod<'_> {
     ///
     /// # Errors
     /// No workload matches, or the address is not both the workload's and configured in the pod.
-    pub(crate) fn workload_at(
+    pub(crate) fn workload_for_address(
         &self,
         store: &Store,
         address: IpAddr,
@@ -157,16 +158,19 @@ impl EnrolledPod<'_> {
     }
 
     /// Returns the pod's workload, for an outbound connection. The source may be an address that the control plane does
-    /// not list: that of a second interface, or of a guest behind a rerouted one.
+    /// not list: that of a second interface, or of a VM or nested container in the pod, whose traffic is captured
+    /// through `istio.io/reroute-virtual-interfaces`.
     ///
     /// # Errors
     /// No workload matches, or a client outside the pod connected directly to the outbound listener.
-    pub(crate) fn workload_from(
+    pub(crate) fn workload_for_outbound(
         &self,
         store: &Store,
         source: IpAddr,
         destination: SocketAddr,
     ) -> Result<Arc<Workload>, BindingError> {
+        // A redirected connection keeps its original destination, so the listener's own port means that the client
+        // dialled the listener itself.
         if destination.port() == OUTBOUND_PORT && !self.addresses.contains(&source) {
             return Err(self.unconfigured(source));
         }
@@ -174,11 +178,11 @@ impl EnrolledPod<'_> {
     }
 
     /// Returns the pod's workload and a source address that both the workload and the pod have, preferably of the
-    /// destination's IP family.
+    /// destination's IP family. For SOCKS5, whose clients connect over loopback and so have no usable source address.
     ///
     /// # Errors
     /// No workload matches, or it shares no address with the pod.
-    pub(crate) fn workload_towards(
+    pub(crate) fn workload_and_source_ip(
         &self,
         store: &Store,
         destination: IpAddr,

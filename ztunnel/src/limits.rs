@@ -136,6 +136,7 @@ impl Drop for ConnectionPermit {
 #[derive(Debug, Serialize)]
 pub(crate) struct LimiterView {
     pub open: usize,
+    /// The JSON key is released and must not change.
     #[serde(rename = "most")]
     pub limit: usize,
     #[serde(rename = "refused")]

@@ -106,7 +106,7 @@ fn the_replicas_config_map_keeps_every_field_and_names_roots_as_before() {
     let entries = stored["data"].as_object().unwrap();
 
     // Replicas of two releases compare roots by these ids.
-    let id = |material: CaMaterial| json!(open(&material).trust().signer.id());
+    let id = |material: CaMaterial| json!(open(&material).trust_config().signing_root.id());
     let self_signed = id(secret("istio-ca-secret").0.or_self_signed());
     let plugged_in = id(secret("cacerts").0);
     let mut signers = Vec::new();

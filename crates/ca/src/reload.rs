@@ -221,7 +221,7 @@ impl ReloadableCa {
         }
         let certs = self.issued.in_use(now, is_authorized);
         let replicas = self.replicas.lock().peers(now, Instant::now());
-        let (before, after) = (active.trust(), target.trust());
+        let (before, after) = (active.trust_config(), target.trust_config());
         let step = rotation::step(before, after, &certs, &replicas, Instant::now())
             .map_err(|swapped| format!("{}: {swapped}", target.signing.chain.location))?;
         let signer = match step.signer {

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Root certificate rotation: decides which steps are safe to take now. Pure.
+//! Root certificate rotation: decides which steps are safe to take now. No I/O.
 //!
 //! ```text
 //!  desired files                        takes effect
@@ -91,7 +91,7 @@ impl RootCert {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TrustConfig<'a> {
     /// The root that its certificates chain to.
-    pub(crate) signer: &'a TrustAnchor,
+    pub(crate) signing_root: &'a TrustAnchor,
     pub(crate) roots: &'a [RootCert],
 }
 
@@ -236,16 +236,16 @@ pub(crate) fn step(
     }
     let mut blocked = Vec::new();
     let mut signer = SignerChoice::Desired;
-    if desired.signer != active.signer {
+    if desired.signing_root != active.signing_root {
         let local = certs
             .iter()
-            .filter(|cert| !cert.trusts(desired.signer, now))
+            .filter(|cert| !cert.trusts(desired.signing_root, now))
             .map(IssuedCert::label);
         let (count, untrusting) =
-            collect_blockers(local, peers, |peer| peer.not_trusting(desired.signer));
+            collect_blockers(local, peers, |peer| peer.not_trusting(desired.signing_root));
         if !untrusting.is_empty() {
             signer = SignerChoice::Active;
-            let root = desired.root(desired.signer);
+            let root = desired.root(desired.signing_root);
             blocked.push(BlockedStep {
                 kind: StepKind::SwitchSigner,
                 root: root.map(RootCert::label).unwrap_or_default(),
@@ -255,8 +255,8 @@ pub(crate) fn step(
         }
     }
     let signing_root = match signer {
-        SignerChoice::Desired => desired.signer,
-        SignerChoice::Active => active.signer,
+        SignerChoice::Desired => desired.signing_root,
+        SignerChoice::Active => active.signing_root,
     };
     let mut roots = desired.roots.to_vec();
     for root in removed {
@@ -348,7 +348,7 @@ mod tests {
             [roots(active.1), roots(desired.1)],
         );
         let [before, after] = [0, 1].map(|side: usize| TrustConfig {
-            signer: &signers[side],
+            signing_root: &signers[side],
             roots: &bundles[side],
         });
         let step = step(before, after, certs, &no_peers(), Instant::now()).unwrap();
@@ -456,7 +456,7 @@ mod tests {
         let (old, new) = (anchor("old"), anchor("new"));
         let bundles = [roots(&["old"]), roots(&["old", "new"]), roots(&["new"])];
         let trust = |signer, bundle: usize| TrustConfig {
-            signer,
+            signing_root: signer,
             roots: &bundles[bundle],
         };
         let check = |before, after, expected: &[StepKind]| {
@@ -476,7 +476,7 @@ mod tests {
         let ((old_signer, old), (new_signer, new)) = (trust("old", old), trust("new", new));
         let [before, after] =
             [(&old_signer, &old), (&new_signer, &new)].map(|(signer, roots)| TrustConfig {
-                signer,
+                signing_root: signer,
                 roots: &roots[..],
             });
         let error = step(before, after, &[], &no_peers(), Instant::now()).unwrap_err();

@@ -2,12 +2,12 @@
 //! Signs certificates. The CA takes only the public key from a CSR and sets all other fields itself.
 //!
 //! ```text
-//!  directory ─┐                                    ┌─► sign: CSR + identity → leaf, intermediates, roots
-//!             ├─► material ─► chain (validated) ─► Ca
-//!  Secret ────┘                                    └─► issue_serving: our own TLS certificate
+//!  directory ─┐                                                      ┌─► sign: CSR + identity → certificate chain
+//!             ├─► CaMaterial (PEM files) ─► CertChain (validated) ─► Ca
+//!  Secret ────┘                                                      └─► issue_serving: istiod-lite's TLS certificate
 //! ```
 //!
-//! Requests are authorized beforehand, in `authenticate`; this module signs for any identity that it is given.
+//! Requests are authorized beforehand, in [`crate::authenticate`]; this module signs for any identity that it is given.
 
 pub(crate) mod chain;
 mod csr;
@@ -44,7 +44,7 @@ const CLOCK_SKEW: Duration = Duration::from_secs(120);
 
 pub(crate) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// How long our own TLS certificate is valid.
+/// How long istiod-lite's TLS serving certificate is valid.
 const SERVING_TTL: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 
 /// A warning is logged if the CA expires within this time.
@@ -114,12 +114,11 @@ pub enum CaError {
 }
 
 impl CaError {
-    /// Whether the API server rejected the request with a 4xx status.
+    /// Whether the API server rejected the request with a 4xx status other than 429, which is transient.
     pub(crate) fn is_rejection(&self) -> bool {
         let Self::Secret { error, .. } = self else {
             return false;
         };
-        // 429 is transient.
         error
             .code()
             .is_some_and(|code| (400..500).contains(&code) && code != 429)
@@ -164,7 +163,7 @@ impl SignError {
     }
 
     /// Whether the CA itself is outside its validity period.
-    pub fn is_signer_validity(&self) -> bool {
+    pub fn is_ca_outside_validity(&self) -> bool {
         matches!(self, Self::SignerExpired(_) | Self::SignerNotYetValid(_))
     }
 }
@@ -210,7 +209,9 @@ pub(crate) struct SigningChain {
 
 /// The roots that are distributed to clients.
 pub(crate) struct RootBundle {
+    /// The root certificates.
     pub(crate) roots: Vec<RootCert>,
+    /// The subject and public key of each of `roots`. A root that is reissued with the same key keeps its anchor.
     pub(crate) anchors: Arc<BTreeSet<TrustAnchor>>,
     pem: String,
 }
@@ -250,12 +251,12 @@ impl Ca {
         now: SystemTime,
     ) -> Result<Self, CaError> {
         let directory = open_or_create(state, trust_domain, now)?;
-        Self::plugged_in(&directory, lifetimes, now)
+        Self::from_directory(&directory, lifetimes, now)
     }
 
-    /// Opens a plugged-in CA: `ca-cert.pem`, `ca-key.pem`, `root-cert.pem`, `cert-chain.pem`, or `tls.crt`, `tls.key`,
-    /// `ca.crt` (Istio page "Plug in CA Certificates").
-    pub fn plugged_in(
+    /// Opens a plugged-in or self-managed CA from its files: `ca-cert.pem`, `ca-key.pem`, `root-cert.pem`,
+    /// `cert-chain.pem`, or `tls.crt`, `tls.key`, `ca.crt` (Istio page "Plug in CA Certificates").
+    pub fn from_directory(
         directory: &Path,
         lifetimes: CertLifetimes,
         now: SystemTime,
@@ -265,7 +266,7 @@ impl Ca {
         Ok(ca)
     }
 
-    /// As [`Self::plugged_in`], without checking the validity period.
+    /// As [`Self::from_directory`], without checking the validity period.
     pub(crate) fn load(material: &CaMaterial, lifetimes: CertLifetimes) -> Result<Self, CaError> {
         let (chain, key) = chain::load(material)?;
         let location = chain.path.clone();
@@ -298,9 +299,10 @@ impl Ca {
         self.signing.chain.check_validity(now)
     }
 
-    pub(crate) fn trust(&self) -> TrustConfig<'_> {
+    /// The root that this CA signs under and the roots that it distributes, which root rotation compares.
+    pub(crate) fn trust_config(&self) -> TrustConfig<'_> {
         TrustConfig {
-            signer: &self.signing.chain.root,
+            signing_root: &self.signing.chain.root,
             roots: &self.bundle.roots,
         }
     }
@@ -353,7 +355,7 @@ impl Ca {
         Ok((pems, self.not_after().min(now + ttl)))
     }
 
-    /// Issues our own TLS serving certificate, with a new key.
+    /// Issues istiod-lite's TLS serving certificate, with a new key.
     pub fn issue_serving(
         &self,
         names: &[ServingName],
@@ -443,7 +445,8 @@ impl Ca {
         params.signed_by(key, &self.signing.issuer)
     }
 
-    /// Issues one certificate and verifies it against the CA's, to fail at load time rather than in every handshake.
+    /// Issues one certificate and verifies it against the CA's signing certificate, to fail at load time rather than in
+    /// every handshake.
     fn self_test(&self) -> Result<(), CaError> {
         let SigningChain { issuer, chain } = &*self.signing;
         let fail = |reason: String| CaError::SelfTest {

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Resolves the authority that the client dialled to a destination and checks that it is bound to this waypoint. Pure.
+//! Resolves the authority that the client dialled to a destination and checks that it is bound to this waypoint.
+//! No I/O.
 //!
 //! ```text
 //!  authority ─► workload IP ─────────────► bound to this waypoint? ─► Workload: authorize, then forward directly

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Protocol detection from a client's first bytes. Pure.
+//! Protocol detection from a client's first bytes. No I/O.
 
 pub mod sni;
 

@@ -65,7 +65,7 @@ impl Pattern {
         }
         // Compile it unanchored first, to reject input such as `a)|(b` that is valid only inside these parentheses.
         let anchored = format!(r"\A(?:{expression})\z");
-        let compiled = budget::compile(&anchored, |size| {
+        let compiled = budget::compile_within_budget(&anchored, |size| {
             build(expression, size)?;
             build(&anchored, size)
         });
@@ -90,7 +90,7 @@ impl Substitution {
                 return Err(PatternError::TooLong(length));
             }
         }
-        let expression = budget::compile(expression, |size| build(expression, size))?;
+        let expression = budget::compile_within_budget(expression, |size| build(expression, size))?;
         let groups = expression.captures_len();
         let mut parts = Vec::new();
         let mut literal = String::new();

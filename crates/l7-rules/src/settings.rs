@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Waypoint-wide settings, compiled from [`proto::waypoint::Waypoint`]. Pure.
+//! Waypoint-wide settings, compiled from [`proto::waypoint::Waypoint`]. No I/O.
 //!
 //! If any part is invalid or unsupported, the whole resource is rejected.
 

@@ -236,8 +236,8 @@ fn check_framing(headers: &HeaderMap) -> Result<(), InvalidRequest> {
 
 /// The tokens of all `Connection` headers.
 fn connection_tokens(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
-    let lines = headers.get_all(header::CONNECTION).iter();
-    let tokens = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
+    let values = headers.get_all(header::CONNECTION).iter();
+    let tokens = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
     tokens
         .map(<[u8]>::trim_ascii)
         .filter(|token| !token.is_empty())
@@ -274,8 +274,8 @@ pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
     let listed: Vec<_> = connection_tokens(headers)
         .filter_map(|token| HeaderName::from_bytes(token).ok())
         .collect();
-    let lines = headers.get_all(header::TE).iter();
-    let mut codings = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
+    let values = headers.get_all(header::TE).iter();
+    let mut codings = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
     let keeps_trailers =
         codings.any(|coding| coding.trim_ascii().eq_ignore_ascii_case(b"trailers"));
     for name in listed.iter().chain(&HOP_BY_HOP) {
@@ -294,8 +294,8 @@ pub(crate) fn cookie_values<'h>(
     headers: &'h HeaderMap,
     name: &str,
 ) -> impl Iterator<Item = &'h [u8]> {
-    let lines = headers.get_all(header::COOKIE).iter();
-    let cookies = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
+    let values = headers.get_all(header::COOKIE).iter();
+    let cookies = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b';'));
     cookies.take(MAX_COOKIES).filter_map(|cookie| {
         let value = cookie.trim_ascii().strip_prefix(name.as_bytes())?;
         value.strip_prefix(b"=")

@@ -101,14 +101,14 @@ pub fn json(value: &impl serde::Serialize) -> AdminResponse {
     }
 }
 
-/// Builds a response that streams `lines` for at most `limit`. The headers are sent without waiting for the first line.
+/// Builds a response that streams `lines` for at most `duration`. The headers do not wait for the first line.
 pub fn stream_lines(
     content_type: &'static str,
     lines: mpsc::Receiver<Bytes>,
-    limit: Duration,
+    duration: Duration,
 ) -> AdminResponse {
     let response = build_response(StatusCode::OK, content_type, Bytes::new());
-    response.map(|_| AdminBody::lines(lines, limit))
+    response.map(|_| AdminBody::lines(lines, duration))
 }
 
 /// The routing table of one admin server.

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Exponential backoff between streams. Pure.
+//! Exponential backoff between streams. No I/O.
 //!
 //! The delay doubles after each stream without a response. A stream with a response resets it, but to a minimum that
 //! itself doubles while such streams are short-lived, so a server that responds and then fails is not hammered either.

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Incremental decoder for gRPC-framed delta xDS responses, one protobuf field at a time. Pure.
+//! Incremental decoder for gRPC-framed delta xDS responses, one protobuf field at a time. No I/O.
 //!
 //! The first response contains the whole mesh. Decoded as one message, it would stay in memory next to everything built
 //! from it, and the gRPC library would keep a buffer of that size for the lifetime of the stream.

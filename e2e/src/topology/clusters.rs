@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Cluster layouts: both nodes in one cluster, or two clusters on separate networks. Pure.
+//! Cluster layouts: both nodes in one cluster, or two clusters on separate networks. No I/O.
 //!
 //! ```text
 //!   one-cluster                          two-networks

@@ -75,7 +75,7 @@ impl CsrError {
                 Status::invalid_argument(error.to_string())
             }
             // The caller is authorized, so it may learn that the CA is at fault.
-            Self::Sign { error, .. } if error.is_signer_validity() => {
+            Self::Sign { error, .. } if error.is_ca_outside_validity() => {
                 Status::new(error.code(), error.to_string())
             }
             Self::Sign { error, .. } => {

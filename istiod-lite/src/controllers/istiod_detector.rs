@@ -174,7 +174,7 @@ impl LeaderLock {
     }
 }
 
-/// When each lock last changed. Pure.
+/// When each lock last changed. No I/O.
 #[derive(Debug)]
 struct LockHistory {
     takeover_delay: Duration,

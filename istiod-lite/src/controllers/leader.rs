@@ -291,7 +291,7 @@ enum LeaseAction {
     Acquire { transitions: i32 },
 }
 
-/// The last seen resource version of another holder's Lease, and when it was first seen. Pure.
+/// The last seen resource version of another holder's Lease, and when it was first seen. No I/O.
 #[derive(Debug, Default)]
 struct ObservedLease(Option<(String, Instant)>);
 

@@ -90,7 +90,7 @@ async fn write(client: &Client, namespace: &str, roots: &str) -> Result<(), clus
     client.apply(&path, FIELD_MANAGER, &object).await.map(drop)
 }
 
-/// The namespaces, and the roots that each currently has. Pure.
+/// The namespaces, and the roots that each currently has. No I/O.
 #[derive(Debug, Default)]
 struct Distribution {
     namespaces: BTreeSet<String>,

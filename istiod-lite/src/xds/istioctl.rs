@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The debug types that istioctl requests over state-of-the-world xDS. Pure.
+//! The debug types that istioctl requests over state-of-the-world xDS. No I/O.
 //!
 //! As in istiod, a caller outside the root namespace sees only the proxies of its own namespace, and no debug page.
 

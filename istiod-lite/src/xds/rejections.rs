@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Which resources a client has rejected (NACK), until it is sent a newer version. Pure.
+//! Which resources a client has rejected (NACK), until it is sent a newer version. No I/O.
 //!
 //! The protocol has one error message for a whole response. Proxies write it as `name: reason; name: reason`.
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Converts a Kubernetes Pod to the agent's model of it. Pure.
+//! Converts a Kubernetes Pod to the agent's model of it. No I/O.
 
 use cluster::kinds::Pod as KubernetesPod;
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Decides whether a pod is enrolled in the mesh, and gives the reason if not. Pure.
+//! Decides whether a pod is enrolled in the mesh, and gives the reason if not. No I/O.
 //!
 //! By default the label `istio.io/dataplane-mode` on the pod or its namespace decides. Other selectors can be
 //! configured in Istio's format.

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Verifies that a network namespace belongs to a pod. Pure.
+//! Verifies that a network namespace belongs to a pod. No I/O.
 //!
 //! The namespace must have all of the pod's IPs, and must not be the host's or another running pod's. Enrolling a pod
 //! with another pod's namespace would give that pod the wrong identity, so every enrolment requires this check.

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The agent's desired and actual state, and the next [`Step`] from one to the other. Pure.
+//! The agent's desired and actual state, and the next [`Step`] from one to the other. No I/O.
 //!
 //! The inputs are pods, namespaces, sandboxes, step results, ztunnel's ACKs and the time. It also computes the pods
 //! that ztunnel should serve and the members of the host's probe sets. It is level-triggered: there is no work queue,

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Preflight checks of node and CNI settings. Pure.
+//! Preflight checks of node and CNI settings. No I/O.
 
 use std::collections::BTreeMap;
 

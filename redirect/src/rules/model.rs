@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A model of nftables tables, chains and rules, in which plans are written. `Display` prints nft syntax. Pure.
+//! A model of nftables tables, chains and rules, in which plans are written. `Display` prints nft syntax. No I/O.
 
 use std::fmt;
 use std::net::IpAddr;

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Builds the capture plan: the nftables rules and routes for a pod's options. Pure.
+//! Builds the capture plan: the nftables rules and routes for a pod's options. No I/O.
 //!
 //! In a pod:
 //! ```text

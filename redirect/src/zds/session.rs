@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! State machine for one ZDS connection: picks the next request to a ztunnel. Pure.
+//! State machine for one ZDS connection: picks the next request to a ztunnel. No I/O.
 //!
 //! Nothing is queued. The next request is always the first difference between the desired pods and those that this
 //! ztunnel has ACKed.

@@ -71,7 +71,7 @@ impl Case<'_> {
 
     #[track_caller]
     fn assert_identity_at(&self, from: &str, expected: &str) {
-        let found = self.run(|enrolled, store| enrolled.workload_at(store, ip(from)));
+        let found = self.run(|enrolled, store| enrolled.workload_for_address(store, ip(from)));
         assert_eq!(found, expected, "from {from}");
     }
 
@@ -181,7 +181,9 @@ fn only_the_outbound_port_itself_is_closed_to_sources_outside_the_pod() {
         addresses: &["10.0.0.1", "169.254.172.2"],
     };
     let outbound = |from: &str, to: &str| {
-        case.run(|enrolled, store| enrolled.workload_from(store, ip(from), to.parse().unwrap()))
+        case.run(|enrolled, store| {
+            enrolled.workload_for_outbound(store, ip(from), to.parse().unwrap())
+        })
     };
     assert_eq!(outbound("169.254.172.2", "198.51.100.1:80"), "yes");
     assert_eq!(outbound("192.168.122.2", "10.96.0.1:80"), "yes");
@@ -200,10 +202,10 @@ fn a_workload_without_addresses_is_bound_by_its_uid_and_only_as_a_client() {
             addresses: &["10.0.0.1"],
         };
         let (own, to) = (ip("10.0.0.1"), "10.96.0.1:80".parse().unwrap());
-        let outbound = case.run(|enrolled, store| enrolled.workload_from(store, own, to));
+        let outbound = case.run(|enrolled, store| enrolled.workload_for_outbound(store, own, to));
         assert_eq!(outbound == "yes", client, "{uid}: {outbound}");
         assert_ne!(
-            case.run(|enrolled, store| enrolled.workload_at(store, own)),
+            case.run(|enrolled, store| enrolled.workload_for_address(store, own)),
             "yes"
         );
         assert_ne!(
@@ -211,7 +213,7 @@ fn a_workload_without_addresses_is_bound_by_its_uid_and_only_as_a_client() {
             "yes"
         );
         assert_ne!(
-            case.run(|enrolled, store| enrolled.workload_towards(store, own)),
+            case.run(|enrolled, store| enrolled.workload_and_source_ip(store, own)),
             "yes"
         );
     }
@@ -226,7 +228,7 @@ fn the_source_address_is_the_pods_and_prefers_the_destinations_family() {
             info: &pod("web", "web"),
             addresses: &addresses.iter().map(|text| ip(text)).collect(),
         };
-        let found = enrolled.workload_towards(&store, ip(to));
+        let found = enrolled.workload_and_source_ip(&store, ip(to));
         found
             .map(|(_, own)| own.to_string())
             .map_err(|error| error.to_string())

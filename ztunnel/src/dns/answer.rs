@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Encodes the responses that ztunnel generates itself: mesh addresses, NODATA and errors. Pure.
+//! Encodes the responses that ztunnel generates itself: mesh addresses, NODATA and errors. No I/O.
 //!
 //! The question is echoed as sent. Records beyond the client's size limit are omitted and TC is set, so that the client
 //! retries over TCP (RFC 2181 §9). An EDNS client gets an OPT record, which for errors includes an Extended DNS Error

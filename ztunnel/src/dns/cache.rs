@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Per-pod cache of upstream DNS responses. Pure.
+//! Per-pod cache of upstream DNS responses. No I/O.
 //!
 //! The key is the transport and the query's bytes without the ID. TTLs in a cached response are reduced by its age (RFC
 //! 1035 §3.2.1). Negative responses are cached per RFC 2308 §5. Truncated, failed and malformed responses are not

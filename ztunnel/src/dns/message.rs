@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Minimal DNS message parser (RFC 1035 §4, RFC 6891, RFC 9619). Pure.
+//! Minimal DNS message parser (RFC 1035 §4, RFC 6891, RFC 9619). No I/O.
 //!
 //! It validates the question and EDNS record of a [`Query`], matches responses to queries, and extracts addresses and
 //! TTLs. All other bytes pass through unchanged. Input is untrusted: compression pointers are skipped, never followed,

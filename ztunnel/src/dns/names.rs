@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Resolves a queried name to a mesh service and its addresses, for a given client. Pure.
+//! Resolves a queried name to a mesh service and its addresses, for a given client. No I/O.
 //!
 //! Candidate names are tried in a fixed order, and the first that matches a service wins:
 //!

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Parses resolv.conf(5) into the upstream servers and query options. Pure.
+//! Parses resolv.conf(5) into the upstream servers and query options. No I/O.
 //!
 //! The search list is ignored: names are forwarded as queried. Unusable servers are skipped, with a reason.
 

@@ -25,8 +25,9 @@ pub(crate) struct LogThrottle<const MAX: u32 = MAX_PER_WINDOW>(Mutex<ThrottleSta
 #[derive(Debug, Default)]
 struct ThrottleState {
     window_start: Option<Instant>,
-    /// In the current window.
+    /// Events logged in the current window.
     logged: u32,
+    /// Events suppressed since the last logged one, in any window.
     suppressed: u64,
 }
 

@@ -290,7 +290,7 @@ impl Simulation {
             .into(),
         };
         let plaintext = enrolled.workload_for_plaintext(&self.store, address).ok();
-        let workload = enrolled.workload_at(&self.store, address).ok();
+        let workload = enrolled.workload_for_address(&self.store, address).ok();
         if let Some(plaintext) = plaintext {
             self.check(&plaintext, actual);
         }
@@ -395,7 +395,7 @@ proptest! {
         let (configured, at) = (address_of(address), address_of(at));
         let info = pod(&name_of(name), &account_of(account));
         let enrolled = EnrolledPod { uid: &"u1".into(), info: &info, addresses: &[configured].into() };
-        let uses = [enrolled.workload_at(&store, at), enrolled.workload_for_plaintext(&store, at)];
+        let uses = [enrolled.workload_for_address(&store, at), enrolled.workload_for_plaintext(&store, at)];
         for used in uses.into_iter().flatten() {
             prop_assert_eq!(configured, at);
             prop_assert!(used.addresses.contains(&at));

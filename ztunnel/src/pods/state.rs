@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The ZDS pod state machine: decides which pod proxies to start and stop. Pure.
+//! The ZDS pod state machine: decides which pod proxies to start and stop. No I/O.
 //!
 //! Its inputs are the node agent's messages, in order, and the result of each start. It uses no socket and no clock;
 //! `N` is a comparable handle of a network namespace.

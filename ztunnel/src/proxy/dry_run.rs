@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Policy dry run: reports how a policy would have affected the connections of the last few minutes. Pure.
+//! Policy dry run: reports how a policy would have affected the connections of the last few minutes. No I/O.
 //!
 //! Each pod keeps the policy-relevant attributes of its recent connections: peer identity, original client, source
 //! address and port. They are evaluated twice, with the current policies and with the candidate enforced. The report

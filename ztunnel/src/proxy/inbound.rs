@@ -70,7 +70,7 @@ async fn serve_tunnel(
     handler: Arc<StreamHandler>,
 ) -> Result<(), Failure> {
     let (peer, local_addr) = (handler.ctx.peer, handler.ctx.local_addr);
-    let workload = pod.workload_at(local_addr.ip()).await?;
+    let workload = pod.workload_for_address(local_addr.ip()).await?;
     let identity = workload.identity.clone();
     let certificate = pod.certificate(&identity).await.map_err(Box::new);
     let certificate = certificate.map_err(|error| Failure::Certificate { identity, error })?;

@@ -100,7 +100,7 @@ async fn identify(
     if pod.proxy_ports().is_loop(destination, &[peer.ip()]) {
         return Err(Failure::Loop(destination));
     }
-    pod.workload_from(peer.ip(), destination).await
+    pod.workload_for_outbound(peer.ip(), destination).await
 }
 
 /// The state used to route and open one outbound connection.

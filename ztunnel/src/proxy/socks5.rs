@@ -157,7 +157,7 @@ async fn resolve_request(
         Target::Address(address) => address.ip(),
         Target::Host(..) => peer.ip(),
     };
-    let (source, source_ip) = pod.workload_towards(towards).await?;
+    let (source, source_ip) = pod.workload_and_source_ip(towards).await?;
     if !peer.ip().is_loopback() && !source.addresses.contains(&peer.ip()) {
         let foreign = BindingError::UnlistedAddress {
             address: peer.ip(),
@@ -172,7 +172,7 @@ async fn resolve_request(
     // A host name may resolve to the other address family.
     let source_ip = match source_ip.is_ipv4() == destination.is_ipv4() {
         true => source_ip,
-        false => pod.workload_towards(destination.ip()).await?.1,
+        false => pod.workload_and_source_ip(destination.ip()).await?.1,
     };
     if pod.proxy_ports().is_loop(destination, &[source_ip]) {
         return Err(Failure::Loop(destination));

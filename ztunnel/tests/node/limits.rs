@@ -58,12 +58,12 @@ async fn a_pod_at_its_connection_limit_refuses_connections_until_some_close() {
     let limiter = &body["limits"]["default/server"]["connections"];
     assert_eq!(limiter["most"], 4);
     assert!(limiter["refused"].as_u64() > Some(0), "{limiter}");
-    let refusals = body["refusals"].as_array().unwrap();
+    let failures = body["refusals"].as_array().unwrap();
     assert!(
-        refusals
+        failures
             .iter()
-            .any(|refusal| refusal["flag"] == "LIMIT" && refusal["srcIdentity"] == CLIENT_ID),
-        "{refusals:?}"
+            .any(|failure| failure["flag"] == "LIMIT" && failure["srcIdentity"] == CLIENT_ID),
+        "{failures:?}"
     );
     drop(open);
     node.eventually("connections are accepted again", |node| {

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Control plane checks: CA status, configuration errors and xDS sync status, from the replicas' debug pages. Pure.
+//! Control plane checks: CA status, configuration errors and xDS sync status, from the replicas' debug pages. No I/O.
 
 use serde_json::Value;
 

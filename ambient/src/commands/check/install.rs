@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Checks that each component of the mesh is installed and ready, from its Kubernetes objects. Pure.
+//! Checks that each component of the mesh is installed and ready, from its Kubernetes objects. No I/O.
 
 use serde_json::Value;
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Node checks: each node's preflight report, and version skew among the mesh's pods. Pure.
+//! Node checks: each node's preflight report, and version skew among the mesh's pods. No I/O.
 
 use std::collections::BTreeMap;
 

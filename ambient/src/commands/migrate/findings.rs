@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Finds the objects that work under Istio but fail or behave differently under Culvert. Pure.
+//! Finds the objects that work under Istio but fail or behave differently under Culvert. No I/O.
 
 use std::collections::BTreeSet;
 

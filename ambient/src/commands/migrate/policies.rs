@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Valid resources that Culvert enforces differently from Istio's ambient mode. Pure.
+//! Valid resources that Culvert enforces differently from Istio's ambient mode. No I/O.
 
 use cluster::Document;
 use serde_json::Value;

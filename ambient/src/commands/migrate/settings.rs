@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Finds settings of Istio's components that Culvert's install must repeat or cannot support. Pure.
+//! Finds settings of Istio's components that Culvert's install must repeat or cannot support. No I/O.
 
 use cluster::Document;
 use serde_json::{Value, json};

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Builds a waypoint's Gateway (class `istio-waypoint`) and reads its status. Pure.
+//! Builds a waypoint's Gateway (class `istio-waypoint`) and reads its status. No I/O.
 
 use clap::ValueEnum;
 use serde_json::{Value, json};

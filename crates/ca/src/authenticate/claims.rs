@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Validates the claims of a JWT whose signature is verified: issuer, audience, validity period and pod binding. Pure.
+//! Validates the claims of a JWT whose signature is verified: issuer, audience, validity period and pod binding.
+//! No I/O.
 //!
 //! The format is that of Kubernetes' bound service account tokens (page "Managing Service Accounts").
 

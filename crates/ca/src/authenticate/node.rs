@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Authorizes certificate requests. A caller may request its own identity; a node proxy may also impersonate the pods
-//! on its node. Pure.
+//! on its node. No I/O.
 //!
 //! Stricter than Istio: a foreign trust domain, a terminated pod and a token that names another node than its pod's are
 //! denied.

@@ -91,7 +91,7 @@ struct User {
     extra: BTreeMap<String, Vec<String>>,
 }
 
-/// Validates a TokenReview's status and extracts the caller. Pure.
+/// Validates a TokenReview's status and extracts the caller. No I/O.
 fn parse_status(status: ReviewStatus, expected: &[String]) -> Result<Caller, ReviewError> {
     if !status.authenticated {
         return Err(ReviewError::Rejected(status.error));

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The records that replicas share about the certificates they have issued, so that none takes a root rotation step
-//! that another replica's clients are not ready for. Pure.
+//! that another replica's clients are not ready for. No I/O.
 //!
 //! A replica's certificates count until they expire, even after the replica is gone. Its own signer and roots count
 //! only while its heartbeat changes.

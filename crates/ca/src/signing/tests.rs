@@ -372,7 +372,7 @@ fn plugged_in(files: &[(&str, String)]) -> Result<Ca, CaError> {
     for (name, text) in files {
         fs::write(directory.path().join(name), text).unwrap();
     }
-    Ca::plugged_in(directory.path(), CertLifetimes::default(), now())
+    Ca::from_directory(directory.path(), CertLifetimes::default(), now())
 }
 
 #[test]

@@ -95,10 +95,10 @@ impl Baggage {
     }
 
     /// Merges header lines; later values win. `None` if there are no lines, or if one is not ASCII or too long.
-    pub(super) fn from_headers<'h>(lines: impl Iterator<Item = &'h HeaderValue>) -> Option<Self> {
+    pub(super) fn from_headers<'h>(values: impl Iterator<Item = &'h HeaderValue>) -> Option<Self> {
         let mut merged: Option<Self> = None;
-        for line in lines.take(MAX_LINES) {
-            merged.get_or_insert_default().merge(header_str(line)?);
+        for value in values.take(MAX_LINES) {
+            merged.get_or_insert_default().merge(header_str(value)?);
         }
         merged
     }

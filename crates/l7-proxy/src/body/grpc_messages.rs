@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Counts the gRPC messages and bytes in a streamed body. Pure.
+//! Counts the gRPC messages and bytes in a streamed body. No I/O.
 //!
 //! Each message starts with one flag byte and a 4-byte length (gRPC over HTTP/2, "Length-Prefixed-Message"), regardless
 //! of frame boundaries.

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Percent-encodes the characters that clients leave raw in an HTTP/1 request target and that the `http` crate refuses:
-//! `<` and `>`, a backtick in the path, and `"` in the query. Pure.
+//! `<` and `>`, a backtick in the path, and `"` in the query. No I/O.
 
 use bytes::Bytes;
 

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Authorization of cross-namespace routes. A route is cross-namespace if it is in another namespace than its parent
-//! service, or if its namespace shares this waypoint and a backend is outside that namespace. Pure.
+//! service, or if its namespace shares this waypoint and a backend is outside that namespace. No I/O.
 //!
 //! A backend sees the waypoint's identity, so a cross-namespace route could lend that identity to its clients. It must give them
 //! only what they would get by calling the backend themselves:

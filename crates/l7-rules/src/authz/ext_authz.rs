@@ -31,10 +31,11 @@ pub const MAX_RESPONSE_BYTES: usize = 64 << 10;
 /// Maximum bytes of a request body that are buffered for a check.
 const MAX_BUFFERED_BYTES: u32 = 1 << 20;
 
-/// Envoy's default.
+/// Istio's default for an ext_authz extension provider. Envoy's own default, 200 ms, does not apply.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// An ext_authz provider that CUSTOM policies refer to by name.
+/// An external authorization service. Istio calls it a provider: an entry of `meshConfig.extensionProviders`, which
+/// CUSTOM policies refer to by name.
 #[derive(Debug)]
 pub struct Authorizer {
     pub name: Box<str>,
@@ -45,7 +46,8 @@ pub struct Authorizer {
 /// How to call an authorizer.
 #[derive(Debug)]
 pub struct ExtAuthzConfig {
-    /// Empty: any namespace that has the hostname.
+    /// The namespace of the authorizer's service. If empty: the waypoint's own if it has the hostname, or else the only
+    /// one that has it. If several others have it, the check ends in an error.
     pub namespace: Box<str>,
     pub hostname: Box<str>,
     pub port: u16,
@@ -57,7 +59,7 @@ pub struct ExtAuthzConfig {
     protocol: Protocol,
 }
 
-/// What happens to a request when the check fails.
+/// What happens to a request when the check ends in an error, such as a timeout, rather than in an allow or a deny.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnError {
     FailOpen,
@@ -68,9 +70,10 @@ pub enum OnError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BodyLimit {
     pub max_bytes: usize,
-    /// Whether a longer body may be truncated.
+    /// Whether a longer body is truncated. If not, the request gets a 413.
     pub allow_partial: bool,
-    as_bytes: bool,
+    /// gRPC only: sends the body in `raw_body` rather than as UTF-8 text in `body` (Istio's `packAsBytes`).
+    pack_as_bytes: bool,
 }
 
 #[derive(Debug)]
@@ -124,7 +127,8 @@ const PARTIAL_BODY: HeaderName = HeaderName::from_static("x-envoy-auth-partial-b
 impl Authorizer {
     /// Compiles an authorizer. An invalid configuration is kept as an error, and requests that need it are denied.
     pub fn compile(authorizer: &wire::Authorizer) -> Self {
-        let config = match authorizer.invalid.as_str() {
+        let invalid_reason = authorizer.invalid.as_str();
+        let config = match invalid_reason {
             "" => ExtAuthzConfig::compile(authorizer).map_err(Into::into),
             reason => Err(reason.into()),
         };
@@ -163,7 +167,7 @@ impl ExtAuthzConfig {
             max_bytes @ 1..=MAX_BUFFERED_BYTES => Ok(BodyLimit {
                 max_bytes: max_bytes as usize,
                 allow_partial: body.allow_partial,
-                as_bytes: body.as_bytes,
+                pack_as_bytes: body.as_bytes,
             }),
             max_bytes => Err(format!(
                 "cannot buffer {max_bytes} bytes of the request body"

@@ -82,11 +82,11 @@ impl JwtRule {
             let name = header("claim_headers", &output.header)?;
             Ok((name, output.claim.as_str().into()))
         });
-        let texts = |texts: &[String]| texts.iter().map(|text| text.as_str().into()).collect();
+        let boxed = |list: &[String]| list.iter().map(|item| item.as_str().into()).collect();
         Ok(Self {
             resource: rule.of.as_str().into(),
             issuer: rule.issuer.as_str().into(),
-            audiences: texts(&rule.audiences),
+            audiences: boxed(&rule.audiences),
             keys: parse_keys(rule),
             locations: JwtLocations::compile(rule, |name| header("headers", name))?,
             forward: rule.forward,
@@ -94,7 +94,7 @@ impl JwtRule {
                 .map(|name| header("payload_header", name))
                 .transpose()?,
             claim_headers: claims.collect::<Result<_, JwtRuleError>>()?,
-            space_delimited: texts(&rule.space_delimited),
+            space_delimited: boxed(&rule.space_delimited),
         })
     }
 

@@ -185,16 +185,16 @@ impl ValueMatcher {
         if *name == header::HOST {
             return self.matches(request.authority.as_bytes());
         }
-        let mut lines = request.headers.get_all(name).iter();
-        let Some(first) = lines.next() else {
+        let mut values = request.headers.get_all(name).iter();
+        let Some(first) = values.next() else {
             return false;
         };
-        match lines.next() {
+        match values.next() {
             None => self.matches(first.as_bytes()),
             Some(second) => {
-                let lines = [first, second].into_iter().chain(lines);
-                let lines: Vec<_> = lines.map(HeaderValue::as_bytes).collect();
-                self.matches(&lines.join(&b','))
+                let values = [first, second].into_iter().chain(values);
+                let values: Vec<_> = values.map(HeaderValue::as_bytes).collect();
+                self.matches(&values.join(&b','))
             }
         }
     }

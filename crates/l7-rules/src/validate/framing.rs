@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Strict HTTP/1.1 framing validation, against request smuggling. Finds the request boundaries in the raw bytes. Pure.
+//! Strict HTTP/1.1 framing validation, against request smuggling. Finds the request boundaries in the raw bytes.
+//! No I/O.
 //!
 //! It takes the client's bytes as they arrive and yields one result per request head. hyper is lenient (it accepts a
 //! repeated `Content-Length`, and a bare LF as a line ending) where other proxies or servers may parse differently, so

@@ -24,9 +24,9 @@ enum Kind {
 }
 
 impl AdminBody {
-    /// A streaming body that ends when the sender is dropped or after `limit`.
-    pub(super) fn lines(lines: mpsc::Receiver<Bytes>, limit: Duration) -> Self {
-        Self(Kind::Lines(lines, Box::pin(sleep(limit))))
+    /// A streaming body that ends when the sender is dropped or after `duration`.
+    pub(super) fn lines(lines: mpsc::Receiver<Bytes>, duration: Duration) -> Self {
+        Self(Kind::Lines(lines, Box::pin(sleep(duration))))
     }
 
     /// Returns the buffered body.
@@ -57,7 +57,7 @@ impl Body for AdminBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let next = match &mut self.get_mut().0 {
             Kind::Full(bytes) => Some(std::mem::take(bytes)).filter(|bytes| !bytes.is_empty()),
-            Kind::Lines(lines, limit) => match limit.as_mut().poll(cx) {
+            Kind::Lines(lines, deadline) => match deadline.as_mut().poll(cx) {
                 Poll::Ready(()) => None,
                 Poll::Pending => ready!(lines.poll_recv(cx)),
             },

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Suppresses and counts repeated warnings. Pure: the caller passes the time.
+//! Suppresses and counts repeated warnings. No I/O: the caller passes the time.
 //!
 //! ```text
 //!  first BURST in a window ─► written at once

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Allocates cluster IPs for Services that specify none. Pure.
+//! Allocates cluster IPs for Services that specify none. No I/O.
 //!
 //! They come from 10.96.128.0/17 and fd96::8000/113, which leaves the lower addresses to manifests that choose their own.
 //! The search starts at a hash of the name, so a Service gets the same address in every lab.

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Runs the control plane's waypoint controller on a snapshot. Pure.
+//! Runs the control plane's waypoint controller on a snapshot. No I/O.
 //!
 //! A Gateway whose manifest has `status.addresses` is skipped: its waypoint is deployed manually.
 

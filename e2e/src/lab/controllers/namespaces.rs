@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Creates Namespaces, their `default` ServiceAccount and the root certificate ConfigMap. Pure.
+//! Creates Namespaces, their `default` ServiceAccount and the root certificate ConfigMap. No I/O.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Schedules pods that have no node. Pure. Supports `nodeSelector`; ignores affinities, taints and resources.
+//! Schedules pods that have no node. No I/O. Supports `nodeSelector`; ignores affinities, taints and resources.
 
 use serde_json::{Value, json};
 

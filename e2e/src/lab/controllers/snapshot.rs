@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The objects of a cluster as JSON, and the operations that the controllers share. Pure.
+//! The objects of a cluster as JSON, and the operations that the controllers share. No I/O.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The pods of Deployments, StatefulSets and DaemonSets. Pure.
+//! The pods of Deployments, StatefulSets and DaemonSets. No I/O.
 //!
 //! A pod is replaced only when it is deleted or its template changes, never because it fails. Terminating pods count
 //! towards [`MAX_PODS`].

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The ready endpoints of Services, as DNS records and as routes. Pure.
+//! The ready endpoints of Services, as DNS records and as routes. No I/O.
 //!
 //! A Service with a selector gets its endpoints from pods, and any other from its EndpointSlices.
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! SSRF protection: the addresses that a JWKS may not be fetched from. Pure.
+//! SSRF protection: the addresses that a JWKS may not be fetched from. No I/O.
 //!
 //! The author of a RequestAuthentication chooses an address that this process connects to, from inside the cluster and
 //! with its network access. Host-local addresses and cloud metadata services are therefore forbidden.

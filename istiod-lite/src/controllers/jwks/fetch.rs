@@ -347,10 +347,10 @@ impl Drop for AbortOnDrop {
 
 /// `max-age` (RFC 9111 §5.2.2.1).
 fn max_age(headers: &HeaderMap) -> Option<Duration> {
-    let lines = headers.get_all(header::CACHE_CONTROL).iter();
-    let directives = lines
-        .filter_map(|line| line.to_str().ok())
-        .flat_map(|line| line.split(','));
+    let values = headers.get_all(header::CACHE_CONTROL).iter();
+    let directives = values
+        .filter_map(|value| value.to_str().ok())
+        .flat_map(|value| value.split(','));
     let mut ages = directives.filter_map(|directive| {
         let (name, value) = directive.trim().split_once('=')?;
         let is_age = name.eq_ignore_ascii_case("max-age");

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The refresh and retry schedule for JWKS fetches. Pure: the caller passes the time.
+//! The refresh and retry schedule for JWKS fetches. No I/O: the caller passes the time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

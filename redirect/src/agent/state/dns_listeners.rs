@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Tracks which pods have a DNS listener. Pure.
+//! Tracks which pods have a DNS listener. No I/O.
 //!
 //! Redirecting DNS to a closed port would break name resolution, and not every ztunnel has a DNS proxy: it may be
 //! disabled, or the version may differ. So DNS is captured only after a listener is seen. The check runs when a ztunnel

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! State machine for gracefully removing a running pod from the mesh. Pure.
+//! State machine for gracefully removing a running pod from the mesh. No I/O.
 //!
 //! ztunnel's drain reports and the time determine the stage, which decides what is still captured and whether ztunnel
 //! keeps the pod. Open connections keep working, and inbound policy is enforced until the control plane marks the pod

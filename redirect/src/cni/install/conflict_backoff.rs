@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Backoff for the installer when another process keeps overwriting the CNI configuration. Pure.
+//! Backoff for the installer when another process keeps overwriting the CNI configuration. No I/O.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

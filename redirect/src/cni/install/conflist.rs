@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Computes the changes to the CNI configuration directory that make the runtime call our plugin for every pod. Pure.
+//! Computes the changes to the CNI configuration directory that make the runtime call our plugin for every pod. No I/O.
 //!
 //! Like a container runtime, it treats the first valid file in name order as the primary configuration. There are three
 //! modes:

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Finds and removes user-defined chains in a table of legacy iptables. Pure.
+//! Finds and removes user-defined chains in a table of legacy iptables. No I/O.
 //!
 //! A table is a sequence of entries. An entry with the target `ERROR` starts a user-defined chain, which ends with an
 //! implicit `RETURN`; a last `ERROR` ends the table. A jump is a standard target whose verdict is an offset in the table.

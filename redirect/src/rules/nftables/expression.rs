@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Lowers rules to nftables expressions, the kernel's register-based form of a rule. Pure.
+//! Lowers rules to nftables expressions, the kernel's register-based form of a rule. No I/O.
 //!
 //! [`lower`] translates a rule, [`Expression::encode`] writes an expression to a netlink message, and [`matches_dump`]
 //! compares a rule with the kernel's dump. Constants are from linux/netfilter/nf_tables.h.

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The host's part of the plan: tags or SNATs the kubelet's connections to captured pods. Pure.
+//! The host's part of the plan: tags or SNATs the kubelet's connections to captured pods. No I/O.
 
 use capture::contract::{NAT_TABLE, PROBE_SET_V4, PROBE_SET_V6};
 

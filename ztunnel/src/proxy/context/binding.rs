@@ -73,8 +73,11 @@ impl PodContext {
     }
 
     /// Like [`Self::workload`], for a stream of a tunnel that terminates at `address`.
-    pub(crate) fn try_workload_at(&self, address: IpAddr) -> Result<Arc<Workload>, BindingError> {
-        self.try_bind(|pod, store| pod.workload_at(store, address))
+    pub(crate) fn try_workload_for_address(
+        &self,
+        address: IpAddr,
+    ) -> Result<Arc<Workload>, BindingError> {
+        self.try_bind(|pod, store| pod.workload_for_address(store, address))
     }
 
     /// Waits for the pod's workload. Uses the short timeout even for a new pod, because DNS clients give up sooner than
@@ -88,18 +91,21 @@ impl PodContext {
     }
 
     /// The pod's workload, provided that it owns `address`, at which a connection will use its identity.
-    pub(crate) async fn workload_at(&self, address: IpAddr) -> Result<Arc<Workload>, Failure> {
-        self.bind_or_wait(|pod, store| pod.workload_at(store, address))
+    pub(crate) async fn workload_for_address(
+        &self,
+        address: IpAddr,
+    ) -> Result<Arc<Workload>, Failure> {
+        self.bind_or_wait(|pod, store| pod.workload_for_address(store, address))
             .await
     }
 
     /// The pod's workload, for an outbound connection.
-    pub(crate) async fn workload_from(
+    pub(crate) async fn workload_for_outbound(
         &self,
         source: IpAddr,
         destination: SocketAddr,
     ) -> Result<Arc<Workload>, Failure> {
-        self.bind_or_wait(|pod, store| pod.workload_from(store, source, destination))
+        self.bind_or_wait(|pod, store| pod.workload_for_outbound(store, source, destination))
             .await
     }
 
@@ -114,11 +120,11 @@ impl PodContext {
 
     /// The pod's workload and a source address towards `destination`, for a loopback connection, which has no usable
     /// source address.
-    pub(crate) async fn workload_towards(
+    pub(crate) async fn workload_and_source_ip(
         &self,
         destination: IpAddr,
     ) -> Result<(Arc<Workload>, IpAddr), Failure> {
-        self.bind_or_wait(|pod, store| pod.workload_towards(store, destination))
+        self.bind_or_wait(|pod, store| pod.workload_and_source_ip(store, destination))
             .await
     }
 

@@ -37,7 +37,7 @@ impl LocalPods {
                 .upgrade()
         };
         let pod = found.filter(|pod| pod.is_accepting())?;
-        let bound = pod.try_workload_at(address).ok()?;
+        let bound = pod.try_workload_for_address(address).ok()?;
         (bound.uid == workload.uid).then_some(pod)
     }
 }

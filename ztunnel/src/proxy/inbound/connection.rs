@@ -196,7 +196,7 @@ impl InboundContext {
         let pod = &self.pod;
         // The pod's workload may have changed since the tunnel was established.
         let workload = pod
-            .try_workload_at(self.local_addr.ip())
+            .try_workload_for_address(self.local_addr.ip())
             .map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.into()))?;
         let reject =
             |error: route::InboundRouteError| (error.status(), Failure::InboundRejected(error));

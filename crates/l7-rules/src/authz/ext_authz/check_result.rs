@@ -20,9 +20,9 @@ pub enum CheckResult {
 pub struct HeaderMutations {
     pub(super) remove: Vec<HeaderName>,
     /// Applied to the request.
-    pub(super) upstream: Vec<HeaderOp>,
+    pub(super) upstream: Vec<HeaderMutation>,
     /// Applied to the upstream's response.
-    pub(super) downstream: Vec<HeaderOp>,
+    pub(super) downstream: Vec<HeaderMutation>,
 }
 
 /// The response that a denied client receives.
@@ -35,7 +35,7 @@ pub struct DeniedResponse {
 
 /// One header mutation.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct HeaderOp {
+pub(super) struct HeaderMutation {
     pub(super) name: HeaderName,
     pub(super) value: HeaderValue,
     pub(super) action: AppendAction,
@@ -73,8 +73,12 @@ impl HeaderMutations {
         let replaced = self
             .upstream
             .iter()
-            .filter(|edit| edit.action == AppendAction::Set);
-        for name in self.remove.iter().chain(replaced.map(|edit| &edit.name)) {
+            .filter(|mutation| mutation.action == AppendAction::Set);
+        for name in self
+            .remove
+            .iter()
+            .chain(replaced.map(|mutation| &mutation.name))
+        {
             validate::remove_header(request, name);
         }
         apply(&self.upstream, request);
@@ -82,7 +86,7 @@ impl HeaderMutations {
 
     /// The request headers that it writes or removes.
     pub fn request_headers(&self) -> impl Iterator<Item = &HeaderName> {
-        let written = self.upstream.iter().map(|edit| &edit.name);
+        let written = self.upstream.iter().map(|mutation| &mutation.name);
         written.chain(&self.remove)
     }
 
@@ -92,11 +96,11 @@ impl HeaderMutations {
     }
 }
 
-pub(super) fn apply(edits: &[HeaderOp], headers: &mut HeaderMap) {
-    for edit in edits {
-        let (name, value) = (&edit.name, &edit.value);
+pub(super) fn apply(mutations: &[HeaderMutation], headers: &mut HeaderMap) {
+    for mutation in mutations {
+        let (name, value) = (&mutation.name, &mutation.value);
         let is_present = headers.contains_key(name);
-        match edit.action {
+        match mutation.action {
             AppendAction::IfAbsent if is_present => {}
             AppendAction::IfPresent if !is_present => {}
             AppendAction::Append => {
@@ -110,7 +114,7 @@ pub(super) fn apply(edits: &[HeaderOp], headers: &mut HeaderMap) {
     }
 }
 
-impl HeaderOp {
+impl HeaderMutation {
     /// Validates a mutation requested by the authorizer. Reserved headers are rejected.
     pub(super) fn parse(
         name: &str,

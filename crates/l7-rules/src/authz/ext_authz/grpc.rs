@@ -12,7 +12,7 @@ use prost::Message as _;
 use proto::auth::check_response::HttpResponse;
 use proto::auth::{self, attribute_context as context};
 
-use super::check_result::{AppendAction, HeaderOp};
+use super::check_result::{AppendAction, HeaderMutation};
 use super::{
     CheckCall, CheckError, CheckInput, CheckPeer, CheckResult, DeniedResponse, ExtAuthzConfig,
     HeaderMutations, PARTIAL_BODY,
@@ -73,16 +73,16 @@ fn check_request(config: &ExtAuthzConfig, input: &CheckInput<'_>) -> auth::Check
     .map(|(name, value)| (name.to_owned(), value.to_owned()))
     .into();
     for name in head.headers.keys().filter(|name| **name != header::HOST) {
-        let lines = head.headers.get_all(name).iter();
-        let lines: Vec<_> = lines
+        let values = head.headers.get_all(name).iter();
+        let values: Vec<_> = values
             .map(|value| String::from_utf8_lossy(value.as_bytes()))
             .collect();
-        headers.insert(name.to_string(), lines.join(","));
+        headers.insert(name.to_string(), values.join(","));
     }
     let (mut body, mut raw_body) = (String::new(), Vec::new());
     if let (Some(buffered), Some(limit)) = (input.body, config.body) {
         headers.insert(PARTIAL_BODY.to_string(), (!buffered.complete).to_string());
-        match limit.as_bytes {
+        match limit.pack_as_bytes {
             true => raw_body = buffered.bytes.to_vec(),
             false => body = String::from_utf8_lossy(&buffered.bytes).into_owned(),
         }
@@ -200,8 +200,8 @@ fn from_proto(response: auth::CheckResponse) -> Result<CheckResult, CheckError> 
                 remove: remove
                     .filter(|name| !super::is_reserved_header(name))
                     .collect(),
-                upstream: header_ops(&ok.headers)?,
-                downstream: header_ops(&ok.response_headers_to_add)?,
+                upstream: header_mutations(&ok.headers)?,
+                downstream: header_mutations(&ok.response_headers_to_add)?,
             }))
         }
         (true, Some(HttpResponse::DeniedResponse(_))) => {
@@ -216,7 +216,7 @@ fn from_proto(response: auth::CheckResponse) -> Result<CheckResult, CheckError> 
             };
             let status = status.ok().filter(|status| !status.is_informational());
             let mut headers = HeaderMap::new();
-            super::check_result::apply(&header_ops(&denied.headers)?, &mut headers);
+            super::check_result::apply(&header_mutations(&denied.headers)?, &mut headers);
             Ok(CheckResult::Denied(DeniedResponse {
                 status: status.ok_or(CheckError::Malformed("invalid HTTP status code"))?,
                 headers,
@@ -231,9 +231,11 @@ fn from_proto(response: auth::CheckResponse) -> Result<CheckResult, CheckError> 
     }
 }
 
-fn header_ops(options: &[auth::HeaderValueOption]) -> Result<Vec<HeaderOp>, CheckError> {
+fn header_mutations(
+    options: &[auth::HeaderValueOption],
+) -> Result<Vec<HeaderMutation>, CheckError> {
     use auth::header_value_option::HeaderAppendAction as Action;
-    let edit = |option: &auth::HeaderValueOption| {
+    let mutation = |option: &auth::HeaderValueOption| {
         let missing = || CheckError::Header(String::new());
         let header = option.header.as_ref().ok_or_else(missing)?;
         let value = match header.raw_value.as_slice() {
@@ -250,7 +252,7 @@ fn header_ops(options: &[auth::HeaderValueOption]) -> Result<Vec<HeaderOp>, Chec
             (None, Action::AddIfAbsent) => AppendAction::IfAbsent,
             (None, Action::OverwriteIfExists) => AppendAction::IfPresent,
         };
-        HeaderOp::parse(&header.key, value, action)
+        HeaderMutation::parse(&header.key, value, action)
     };
-    options.iter().map(edit).collect()
+    options.iter().map(mutation).collect()
 }

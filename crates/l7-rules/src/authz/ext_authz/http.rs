@@ -8,7 +8,7 @@ use http::uri::PathAndQuery;
 use http::{StatusCode, response};
 use proto::waypoint as wire;
 
-use super::check_result::{AppendAction, HeaderOp};
+use super::check_result::{AppendAction, HeaderMutation};
 use super::{
     CheckCall, CheckError, CheckInput, CheckResult, DeniedResponse, HeaderMutations, PARTIAL_BODY,
     is_reserved_header,
@@ -21,15 +21,20 @@ const HEADERS_TO_REMOVE: HeaderName = HeaderName::from_static("x-envoy-auth-head
 #[derive(Debug)]
 pub(super) struct HttpCheckConfig {
     path_prefix: Box<str>,
+    /// The client's headers that the check includes, besides `Authorization`.
     request_headers: HeaderNameMatcher,
-    added: Box<[(HeaderName, HeaderValue)]>,
+    /// Fixed headers that are set on every check (Istio's `includeAdditionalHeadersInCheck`).
+    additional_headers: Box<[(HeaderName, HeaderValue)]>,
+    /// The authorizer's response headers that are set on an allowed request to the upstream.
     upstream_on_allow: HeaderNameMatcher,
-    /// `None`: all headers are forwarded.
+    /// The authorizer's response headers that a denied client receives. `None`: all of them.
     downstream_on_deny: Option<HeaderNameMatcher>,
+    /// The authorizer's response headers that are appended to the upstream's response to an allowed client.
     downstream_on_allow: HeaderNameMatcher,
 }
 
-/// Matches header names, ignoring case.
+/// Matches header names, ignoring case. Reuses the string matcher of RBAC, which has the same exact, prefix and suffix
+/// forms.
 #[derive(Debug)]
 struct HeaderNameMatcher(Box<[Pattern]>);
 
@@ -48,7 +53,7 @@ impl HeaderNameMatcher {
 
 impl HttpCheckConfig {
     pub(super) fn compile(http: &wire::HttpAuthorizer) -> Result<Self, String> {
-        let added = http.added_headers.iter().map(|added| {
+        let additional = http.added_headers.iter().map(|added| {
             let (name, value) = (added.name.parse::<HeaderName>(), added.value.parse());
             match (name, value) {
                 (Ok(name), Ok(value)) => Ok((name, value)),
@@ -59,7 +64,7 @@ impl HttpCheckConfig {
         Ok(Self {
             path_prefix: http.path_prefix.as_str().into(),
             request_headers: HeaderNameMatcher::compile(&http.request_headers)?,
-            added: added.collect::<Result<_, String>>()?,
+            additional_headers: additional.collect::<Result<_, String>>()?,
             upstream_on_allow: HeaderNameMatcher::compile(&http.upstream_on_allow)?,
             downstream_on_deny: (!http.downstream_on_deny.is_empty()).then_some(on_deny),
             downstream_on_allow: HeaderNameMatcher::compile(&http.downstream_on_allow)?,
@@ -78,7 +83,7 @@ impl HttpCheckConfig {
                 headers.append(name, value.clone());
             }
         }
-        for (name, value) in &self.added {
+        for (name, value) in &self.additional_headers {
             headers.insert(name, value.clone());
         }
         headers.insert(header::HOST, host);
@@ -104,7 +109,7 @@ impl HttpCheckConfig {
         if head.status.is_server_error() || head.status.is_informational() {
             return Err(CheckError::Status(head.status.as_u16()));
         }
-        let lines = || {
+        let response_headers = || {
             head.headers
                 .iter()
                 .filter(|(name, _)| !is_reserved_header(name))
@@ -117,7 +122,7 @@ impl HttpCheckConfig {
                         || names.matches(name)
                 }
             };
-            let forwarded = lines().filter(|(name, _)| is_forwarded(name));
+            let forwarded = response_headers().filter(|(name, _)| is_forwarded(name));
             return Ok(CheckResult::Denied(DeniedResponse {
                 status: head.status,
                 headers: forwarded
@@ -127,14 +132,16 @@ impl HttpCheckConfig {
             }));
         }
         let removed = head.headers.get_all(HEADERS_TO_REMOVE).iter();
-        let removed = removed.filter_map(|line| line.to_str().ok());
-        let removed = removed.flat_map(|line| line.split(','));
+        let removed = removed.filter_map(|value| value.to_str().ok());
+        let removed = removed.flat_map(|value| value.split(','));
         let removed = removed.filter_map(|name| name.trim().parse::<HeaderName>().ok());
-        let mut upstream: Vec<HeaderOp> = Vec::new();
-        for (name, value) in lines().filter(|(name, _)| self.upstream_on_allow.matches(name)) {
+        let mut upstream: Vec<HeaderMutation> = Vec::new();
+        for (name, value) in
+            response_headers().filter(|(name, _)| self.upstream_on_allow.matches(name))
+        {
             // The authorizer's values for a name, taken together, replace the client's.
-            let is_first = upstream.iter().all(|edit| edit.name != *name);
-            upstream.push(HeaderOp {
+            let is_first = upstream.iter().all(|mutation| mutation.name != *name);
+            upstream.push(HeaderMutation {
                 name: name.clone(),
                 value: value.clone(),
                 action: if is_first {
@@ -144,12 +151,13 @@ impl HttpCheckConfig {
                 },
             });
         }
-        let downstream = lines().filter(|(name, _)| self.downstream_on_allow.matches(name));
+        let downstream =
+            response_headers().filter(|(name, _)| self.downstream_on_allow.matches(name));
         Ok(CheckResult::Allowed(HeaderMutations {
             remove: removed.filter(|name| !is_reserved_header(name)).collect(),
             upstream,
             downstream: downstream
-                .map(|(name, value)| HeaderOp {
+                .map(|(name, value)| HeaderMutation {
                     name: name.clone(),
                     value: value.clone(),
                     action: AppendAction::Append,

@@ -5,7 +5,7 @@ use http::header::{self, HeaderMap, HeaderName};
 use proto::waypoint as wire;
 
 /// Maximum number of JWTs per rule in one request; clients normally send one. A request with more is rejected, because
-/// the extra tokens would pass unverified.
+/// extraction stops at the limit: further tokens would stay in the request and reach the upstream unverified.
 pub(super) const MAX_TOKENS: usize = 8;
 
 #[derive(Debug)]
@@ -19,22 +19,26 @@ enum JwtLocation {
     Cookie(Box<str>),
 }
 
-/// An unverified token and, if it came from a header of its own, that header's name.
+/// A token that is not verified yet.
 #[derive(Debug, Clone)]
 pub(super) struct ExtractedJwt {
     pub(super) token: String,
+    /// The header to remove after verification, unless the rule sets `forwardOriginalToken`. `None` for a token from a
+    /// query parameter or a cookie, which is never removed.
     pub(super) header: Option<HeaderName>,
 }
 
 impl JwtLocations {
+    /// Compiles the locations of `rule`, which is one entry of a RequestAuthentication's `jwtRules`.
     pub(super) fn compile<E>(
         rule: &wire::TokenRule,
-        name: impl Fn(&str) -> Result<HeaderName, E>,
+        parse_header_name: impl Fn(&str) -> Result<HeaderName, E>,
     ) -> Result<Self, E> {
         let mut locations = Vec::new();
         for location in &rule.headers {
             let prefix = location.prefix.as_str().into();
-            locations.push(JwtLocation::Header(name(&location.name)?, prefix));
+            let name = parse_header_name(&location.name)?;
+            locations.push(JwtLocation::Header(name, prefix));
         }
         let (params, cookies) = (rule.params.iter(), rule.cookies.iter());
         locations.extend(params.map(|name| JwtLocation::Param(name.as_str().into())));
@@ -49,7 +53,7 @@ impl JwtLocations {
     /// Extracts the tokens at these locations. Stops at [`MAX_TOKENS`] + 1, so that the caller can detect an excess.
     pub(super) fn extract(&self, headers: &HeaderMap, query: Option<&str>) -> Vec<ExtractedJwt> {
         let tokens = self.0.iter().flat_map(|location| -> Vec<ExtractedJwt> {
-            let texts = |name: &HeaderName| {
+            let header_values = |name: &HeaderName| {
                 let values = headers.get_all(name).iter();
                 values.filter_map(|value| value.to_str().ok())
             };
@@ -58,8 +62,8 @@ impl JwtLocations {
                 header: None,
             };
             match location {
-                JwtLocation::Header(name, prefix) => texts(name)
-                    .filter_map(|text| text.strip_prefix(&**prefix))
+                JwtLocation::Header(name, prefix) => header_values(name)
+                    .filter_map(|value| value.strip_prefix(&**prefix))
                     .map(|token| ExtractedJwt {
                         token: token.trim().to_owned(),
                         header: Some(name.clone()),
@@ -72,7 +76,7 @@ impl JwtLocations {
                     matching.map(|(_, token)| without_header(token)).collect()
                 }
                 JwtLocation::Cookie(name) => {
-                    let pairs = texts(&header::COOKIE).flat_map(|line| line.split(';'));
+                    let pairs = header_values(&header::COOKIE).flat_map(|value| value.split(';'));
                     let pairs = pairs.filter_map(|pair| pair.trim().split_once('='));
                     let matching = pairs.filter(|(key, _)| *key == &**name);
                     matching.map(|(_, token)| without_header(token)).collect()

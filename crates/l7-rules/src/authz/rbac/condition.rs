@@ -323,9 +323,9 @@ fn header_matches(
         return true;
     }
     let values = request.headers.get_all(name).iter();
-    let texts = values.map(|value| String::from_utf8_lossy(value.as_bytes()));
-    let texts: Vec<_> = texts.collect();
-    match &*texts {
+    let values = values.map(|value| String::from_utf8_lossy(value.as_bytes()));
+    let values: Vec<_> = values.collect();
+    match &*values {
         [] => false,
         [value] => matches(value),
         values => matches(&values.join(",")),

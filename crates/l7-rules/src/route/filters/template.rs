@@ -3,7 +3,7 @@
 
 use http::{HeaderName, HeaderValue, header};
 use proto::waypoint::header_template::part::Kind;
-use proto::waypoint::header_template::{self as wire, Variable};
+use proto::waypoint::header_template::{self, Variable};
 use spiffe::SpiffeId;
 
 use crate::route::{DownstreamInfo, PseudoHeader, RouteRequest};
@@ -24,8 +24,8 @@ enum Part {
 
 impl Template {
     /// Returns `None` if a part is unsupported.
-    pub(super) fn compile(parts: &[wire::Part]) -> Option<Self> {
-        let part = |part: &wire::Part| {
+    pub(super) fn compile(parts: &[header_template::Part]) -> Option<Self> {
+        let part = |part: &header_template::Part| {
             Some(match part.kind.as_ref()? {
                 Kind::Text(text) => Part::Text(text.as_str().into()),
                 Kind::Variable(number) => Part::Variable(Variable::try_from(*number).ok()?),
@@ -41,7 +41,8 @@ impl Template {
         parts.iter().map(part).collect::<Option<_>>().map(Self)
     }
 
-    /// None if the value is empty or too long.
+    /// Returns `None` if the value is empty, too long or not a valid header value. Also if a variable needs the
+    /// client's connection and there is none, as in the synthetic requests of `/debug/explain`.
     pub(super) fn expand(&self, request: &RouteRequest<'_>) -> Option<HeaderValue> {
         let mut value = Vec::new();
         for part in &self.0 {
@@ -49,9 +50,9 @@ impl Template {
                 Part::Text(text) => value.extend(text.as_bytes()),
                 Part::Pseudo(pseudo) => value.extend(pseudo.value(request).as_bytes()),
                 Part::Header(name) => {
-                    let lines = request.headers.get_all(name).iter();
-                    let lines: Vec<_> = lines.map(HeaderValue::as_bytes).collect();
-                    value.extend(lines.join(&b','));
+                    let header_values = request.headers.get_all(name).iter();
+                    let header_values: Vec<_> = header_values.map(HeaderValue::as_bytes).collect();
+                    value.extend(header_values.join(&b','));
                 }
                 Part::Variable(variable) => {
                     value.extend(variable_value(*variable, request.downstream?).as_bytes())
@@ -67,6 +68,8 @@ impl Template {
     }
 }
 
+/// As in Envoy, `remote` is the client's address. `local` is the address that the client dialled, such as a Service's
+/// VIP, not the waypoint's own.
 fn variable_value(variable: Variable, downstream: DownstreamInfo<'_>) -> String {
     let DownstreamInfo {
         mut remote,

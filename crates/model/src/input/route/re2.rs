@@ -1,21 +1,24 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Rewrites RE2 syntax that the `regex` crate rejects.
 //!
-//! The result matches the same strings and has the same capture groups, in the syntax that a waypoint compiles.
-//! Anything invalid in RE2 is copied, so that the parser reports it.
+//! A rewritten expression matches the same strings as in RE2 and has the same capture groups. Anything invalid in RE2
+//! is copied, so that the parser reports it.
+//!
+//! An expression that the crate accepts as written is not rewritten, and keeps the crate's meaning even where RE2's
+//! differs: `[a-z&&[^x]]` is an intersection, and `\<` is a word boundary.
 
-use super::values;
+use super::values::{compile as compile_regex, regex_error};
 
 /// The longest expression that a waypoint accepts, in bytes.
 const MAX_LENGTH: usize = 4096;
 
 /// The expression to send to a waypoint. One that compiles as written is not changed.
 pub(crate) fn translate(text: &str) -> Result<String, String> {
-    if values::compile(text).is_ok() {
+    if compile_regex(text).is_ok() {
         return Ok(text.to_owned());
     }
     let rewritten = rewrite(text);
-    values::compile(&rewritten).map_err(|error| values::regex_error(text, &error))?;
+    compile_regex(&rewritten).map_err(|error| regex_error(text, &error))?;
     if rewritten.len() > MAX_LENGTH {
         return Err(format!(
             "the expression {text:?} is longer than {MAX_LENGTH} bytes once its literals are escaped"
@@ -52,7 +55,7 @@ fn class<'a>(mut rest: &'a str, out: &mut String) -> &'a str {
         out.push('^');
         rest = after;
     }
-    // The first member may be `]`.
+    // Each pass reads a member before it checks for the closing `]`, because a `]` in first position is a literal.
     while !rest.is_empty() {
         let named = rest.strip_prefix("[:").and_then(|name| name.find(":]"));
         if let Some(length) = named {
@@ -91,7 +94,8 @@ fn push_member(token: &str, out: &mut String) {
 }
 
 fn push_token(token: &str, out: &mut String) {
-    // A single digit other than 0 would be a backreference.
+    // The `regex` crate has no octal escapes, so they become hexadecimal. Two kinds are copied, and so rejected:
+    // `\1` to `\7`, which are backreferences, and values above 0x7F, which RE2 reads as a code point, not a byte.
     let octal = token
         .strip_prefix('\\')
         .filter(|digits| digits.len() > 1 || *digits == "0")
@@ -99,6 +103,7 @@ fn push_token(token: &str, out: &mut String) {
         .filter(u8::is_ascii);
     match (token, octal) {
         (_, Some(byte)) => out.push_str(&format!(r"\x{byte:02X}")),
+        // Literals in RE2, but word boundaries in the `regex` crate.
         (r"\<", _) => out.push_str(r"\x3C"),
         (r"\>", _) => out.push_str(r"\x3E"),
         _ => out.push_str(token),
@@ -135,6 +140,7 @@ fn is_repetition(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::input::route::values;
 
     #[test]
     fn re2_forms_match_what_they_match_in_re2() {

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Renders the Kubernetes objects of a waypoint from its Gateway and the controller's settings. Pure.
+//! Renders the Kubernetes objects of a waypoint from its Gateway and the controller's settings. No I/O.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

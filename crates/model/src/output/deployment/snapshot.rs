@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! One pass of the waypoint controller over a whole cluster, for callers without an API server. Pure.
+//! One pass of the waypoint controller over a whole cluster, for callers without an API server. No I/O.
 
 use k8s_openapi::jiff::Timestamp;
 use kinds::{Batch, Kind, Object};

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The waypoint controller's cache of Gateways and managed objects, and the reconcile logic. Pure.
+//! The waypoint controller's cache of Gateways and managed objects, and the reconcile logic. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

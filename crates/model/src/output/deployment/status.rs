@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Computes the status of Gateways and GatewayClasses. An unchanged status is not written again. Pure.
+//! Computes the status of Gateways and GatewayClasses. An unchanged status is not written again. No I/O.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
