@@ -14,6 +14,15 @@ pub const WAYPOINT_SERVICE_TYPE_URL: &str = "type.googleapis.com/culvert.waypoin
 /// Type URL of [`waypoint::Waypoint`] resources.
 pub const WAYPOINT_TYPE_URL: &str = "type.googleapis.com/culvert.waypoint.Waypoint";
 
+/// Type URL of [`waypoint::Gateway`] resources.
+pub const GATEWAY_TYPE_URL: &str = "type.googleapis.com/culvert.waypoint.Gateway";
+
+/// Type URL of [`waypoint::GatewayRoute`] resources.
+pub const GATEWAY_ROUTE_TYPE_URL: &str = "type.googleapis.com/culvert.waypoint.GatewayRoute";
+
+/// Type URL of [`waypoint::GatewaySecret`] resources.
+pub const GATEWAY_SECRET_TYPE_URL: &str = "type.googleapis.com/culvert.waypoint.GatewaySecret";
+
 /// Type URL of [`telemetry::ConnectionLogs`] resources.
 pub const CONNECTION_LOGS_TYPE_URL: &str = "type.googleapis.com/culvert.telemetry.ConnectionLogs";
 
