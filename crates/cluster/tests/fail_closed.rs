@@ -69,6 +69,7 @@ async fn no_status_or_metadata_invalidates_an_object_of_any_kind() {
         let documents = Kind::ALL.iter().map(|kind| {
             let version = format!("{}/{}", kind.group(), kind.versions()[0]);
             let version = version.trim_start_matches('/');
+            let kind = kind.name();
             format!(
                 "---\napiVersion: {version}\nkind: {kind}\nstatus: {status}\n\
                  metadata: {{name: a, generation: x, creationTimestamp: 1, labels: {{v: 1}}}}\n"

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use crate::istio::destination_rule::DestinationRuleSpec;
 use crate::istio::extension::{RequestAuthenticationSpec, TelemetrySpec, WasmPluginSpec};
+use crate::istio::istio_gateway::IstioGatewaySpec;
 use crate::istio::virtual_service::VirtualServiceSpec;
 use crate::istio::{
     AuthorizationPolicySpec, PeerAuthenticationSpec, ServiceEntryAddress, ServiceEntrySpec,
@@ -42,7 +43,7 @@ const MESH_HEADER: &str = "\
 
 const TRAFFIC_HEADER: &str = "\
 # SPDX-License-Identifier: Apache-2.0
-# CRDs for the Istio kinds that configure waypoints. Generated from the types in crates/kinds, and checked by a test
+# CRDs for the Istio kinds that configure L7 proxies. Generated from the types in crates/kinds, and checked by a test
 # there: `BLESS=1 cargo test -p kinds definitions` writes this file.
 #
 # Unknown fields are preserved: pruning one could change the meaning of a rule. The control plane counts an unknown field
@@ -150,6 +151,12 @@ fn traffic_crds() -> Vec<Crd> {
             )
         },
         Crd::new(
+            Kind::IstioGateway,
+            "Ports, hosts and TLS settings of an ingress gateway",
+            "gw",
+            IstioGatewaySpec::schema(),
+        ),
+        Crd::new(
             Kind::RequestAuthentication,
             "JWT authentication of requests",
             "ra",
@@ -236,8 +243,8 @@ impl Crd {
             "spec": {
                 "group": group, "scope": "Namespaced",
                 "names": {
-                    "kind": self.kind.as_str(), "listKind": format!("{}List", self.kind),
-                    "plural": plural, "singular": self.kind.as_str().to_lowercase(),
+                    "kind": self.kind.name(), "listKind": format!("{}List", self.kind.name()),
+                    "plural": plural, "singular": self.kind.name().to_lowercase(),
                     "shortNames": [self.short_name],
                     "categories": ["istio-io", group.replace('.', "-")],
                 },

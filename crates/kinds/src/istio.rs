@@ -3,6 +3,7 @@
 
 pub mod destination_rule;
 pub mod extension;
+pub mod istio_gateway;
 mod policy;
 mod service_entry;
 mod unsupported;
@@ -10,6 +11,7 @@ pub mod virtual_service;
 
 pub use destination_rule::DestinationRule;
 pub use extension::{JwtRule, RequestAuthentication, Telemetry, WasmPlugin};
+pub use istio_gateway::IstioGateway;
 pub use policy::*;
 pub use service_entry::*;
 pub use unsupported::*;

@@ -6,7 +6,7 @@
 //!
 //! | modules | job |
 //! |---|---|
-//! | `kubernetes`, `gateway_api`, `istio` | the API types, all exported from the crate root |
+//! | `kubernetes`, `secret`, `gateway_api`, `istio` | the API types, all exported from the crate root |
 //! | `open_enum`, `defect` | how those types keep unknown values, and record what was dropped |
 //! | `object`, `packed` | the table of kinds, keys, and an object of any kind, typed or compact |
 //! | `event`, [`problem`], `status_patch` | what a source publishes, and what a controller writes back |
@@ -28,6 +28,7 @@ mod packed;
 pub mod parse;
 pub mod problem;
 mod schema;
+mod secret;
 mod status_patch;
 mod tree;
 
@@ -42,4 +43,5 @@ pub use object::{Kind, Object, ObjectKey, Resource, Scope};
 pub use packed::{Fingerprint, PackedObject};
 pub use parse::{check_subdomain, check_yaml, read_object};
 pub use problem::{Problem, Severity};
+pub use secret::Secret;
 pub use status_patch::StatusPatch;

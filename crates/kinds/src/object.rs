@@ -14,6 +14,7 @@ use crate::defect::Defect;
 use crate::gateway_api::*;
 use crate::istio::*;
 use crate::kubernetes::*;
+use crate::secret::Secret;
 
 /// Identifies an object: at most one with this key exists at a time.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -125,8 +126,9 @@ macro_rules! status {
 }
 
 macro_rules! objects {
-    (all { $( $kind:ident, $($row:tt),+; )+ } advisory { $( $advisory:ident, $($advisory_row:tt),+; )+ }) => {
-        objects! { $( $kind, $($row),+; )+ $( $advisory, $($advisory_row),+; )+ }
+    (all { $( $kind:ident, $($row:tt),+; )+ } advisory { $( $advisory:ident, $($advisory_row:tt),+; )+ }
+     by_name { $($by_name:tt)+ }) => {
+        objects! { $( $kind, $($row),+; )+ $( $advisory, $($advisory_row),+; )+ $($by_name)+ }
 
         impl Kind {
             /// The kinds that configure the mesh or a cluster's workloads.
@@ -250,6 +252,7 @@ objects! {
         EndpointSlice, "endpointslices", Namespace, without_status, "discovery.k8s.io", ["v1"];
         GatewayClass, "gatewayclasses", Cluster, with_status, "gateway.networking.k8s.io", ["v1", "v1beta1"];
         Gateway, "gateways", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1beta1"];
+        ListenerSet, "listenersets", Namespace, with_status, "gateway.networking.k8s.io", ["v1"];
         ServiceEntry, "serviceentries", Namespace, with_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
         WorkloadEntry, "workloadentries", Namespace, with_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
         ReferenceGrant, "referencegrants", Namespace, without_status, "gateway.networking.k8s.io", ["v1", "v1beta1"];
@@ -261,6 +264,7 @@ objects! {
         PeerAuthentication, "peerauthentications", Namespace, with_status, "security.istio.io", ["v1", "v1beta1"];
         AuthorizationPolicy, "authorizationpolicies", Namespace, with_status, "security.istio.io", ["v1", "v1beta1"];
         DestinationRule, "destinationrules", Namespace, with_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
+        IstioGateway, "gateways", Namespace, with_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
         VirtualService, "virtualservices", Namespace, with_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
         RequestAuthentication, "requestauthentications", Namespace, with_status, "security.istio.io", ["v1", "v1beta1"];
         Telemetry, "telemetries", Namespace, with_status, "telemetry.istio.io", ["v1", "v1alpha1"];
@@ -269,11 +273,14 @@ objects! {
     advisory {
         NetworkPolicy, "networkpolicies", Namespace, without_status, "networking.k8s.io", ["v1"];
         EnvoyFilter, "envoyfilters", Namespace, without_status, "networking.istio.io", ["v1alpha3"];
-        IstioGateway, "gateways", Namespace, without_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
         ProxyConfig, "proxyconfigs", Namespace, without_status, "networking.istio.io", ["v1beta1"];
         Sidecar, "sidecars", Namespace, without_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
         WorkloadGroup, "workloadgroups", Namespace, without_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
         TrafficExtension, "trafficextensions", Namespace, without_status, "extensions.istio.io", ["v1alpha1"];
+    }
+    // In neither list: only the objects that a gateway refers to are read from an API server.
+    by_name {
+        Secret, "secrets", Namespace, without_status, "", ["v1"];
     }
 }
 
@@ -305,6 +312,7 @@ macro_rules! defects {
 defects!(
     AuthorizationPolicy,
     DestinationRule,
+    IstioGateway,
     PeerAuthentication,
     RequestAuthentication,
     ServiceEntry,
@@ -318,7 +326,15 @@ impl Kind {
     /// The supported kind with this API group and `kind` field, if any.
     pub fn find(group: &str, name: &str) -> Option<Self> {
         let mut kinds = Self::ALL.iter().chain(Self::ADVISORY).copied();
-        kinds.find(|kind| kind.group() == group && kind.as_str().split('.').next() == Some(name))
+        kinds.find(|kind| kind.group() == group && kind.name() == name)
+    }
+
+    /// The `kind` field of its objects. Two groups have a `Gateway`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::IstioGateway => "Gateway",
+            _ => self.as_str(),
+        }
     }
 
     /// The kind in [`Self::ALL`] with this name.
@@ -361,6 +377,7 @@ impl Kind {
                 | Self::AuthorizationPolicy
                 | Self::PeerAuthentication
                 | Self::DestinationRule
+                | Self::IstioGateway
                 | Self::VirtualService
                 | Self::RequestAuthentication
                 | Self::Telemetry

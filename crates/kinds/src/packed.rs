@@ -12,7 +12,7 @@ use crate::object::{Kind, Object, Resource as _, with_type};
 #[derive(Clone, Debug, PartialEq)]
 pub struct PackedObject(Repr);
 
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, PartialEq)]
 enum Repr {
     Json {
         kind: Kind,
@@ -20,6 +20,13 @@ enum Repr {
     },
     /// Used if the JSON would not round-trip.
     Decoded(Object),
+}
+
+/// Prints the decoded object, whose own `Debug` hides a Secret's values.
+impl std::fmt::Debug for Repr {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        PackedObject(self.clone()).unpack().fmt(f)
+    }
 }
 
 /// A 128-bit hash of an object's contents, for change detection.

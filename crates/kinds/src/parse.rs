@@ -19,6 +19,7 @@ use crate::defect::{Defect, Loss};
 use crate::object::{Kind, Object, ObjectKey, with_type};
 use crate::packed::PackedObject;
 use crate::problem::{Problem, Severity};
+use crate::secret::TLS_KEYS;
 use crate::tree::{self, DecodeError, Documents, Node, Step, SyntaxError, Value, decode};
 
 pub use crate::tree::MAX_COPIED_BYTES;
@@ -352,6 +353,9 @@ impl DocumentReader<'_> {
         }
         match known::classify(api_version, kind_name) {
             KindSupport::Supported(kind) => self.read_supported(node, path, kind),
+            KindSupport::Ignored if kind_name == "Secret" && has_tls_key(node) => {
+                self.read_supported(node, path, Kind::Secret);
+            }
             KindSupport::Ignored => {}
             KindSupport::UnknownVersion(kind) => {
                 let reason = format!(
@@ -450,6 +454,13 @@ impl DocumentReader<'_> {
             Format::Json => None,
         }
     }
+}
+
+/// Whether a Secret holds a certificate or a key that a gateway could use.
+fn has_tls_key(secret: &Node<'_>) -> bool {
+    let sections = ["data", "stringData"].into_iter();
+    let mut sections = sections.filter_map(|name| secret.field(name));
+    sections.any(|values| TLS_KEYS.iter().any(|key| values.field(key).is_some()))
 }
 
 fn type_of<'n>(

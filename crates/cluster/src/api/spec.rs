@@ -127,6 +127,7 @@ mod tests {
             [
                 &Kind::GatewayClass,
                 &Kind::Gateway,
+                &Kind::ListenerSet,
                 &Kind::ServiceEntry,
                 &Kind::WorkloadEntry,
                 &Kind::ReferenceGrant,
@@ -138,6 +139,7 @@ mod tests {
                 &Kind::PeerAuthentication,
                 &Kind::AuthorizationPolicy,
                 &Kind::DestinationRule,
+                &Kind::IstioGateway,
                 &Kind::VirtualService,
                 &Kind::RequestAuthentication,
                 &Kind::Telemetry,

@@ -54,7 +54,7 @@ pub(super) fn open(
     let (client, projection) = (client.clone(), spec.projection);
     let send = move |request| send(client.clone(), request, projection, watching.clone());
     let client = kube::Client::new(tower::service_fn(send), "");
-    let kind = GroupVersionKind::gvk(spec.kind.group(), version, spec.kind.as_str());
+    let kind = GroupVersionKind::gvk(spec.kind.group(), version, spec.kind.name());
     let resource = ApiResource::from_gvk_with_plural(&kind, spec.kind.plural());
     let api = match &spec.namespace {
         Some(namespace) => kube::Api::namespaced_with(client, namespace, &resource),

@@ -126,7 +126,7 @@ async fn apply_status(
             group => format!("{group}/{version}"),
         };
         let body = json!({
-            "apiVersion": api_version, "kind": kind.as_str(), "metadata": metadata, "status": status,
+            "apiVersion": api_version, "kind": kind.name(), "metadata": metadata, "status": status,
         });
         let path = format!("{path}/status");
         if let Some((outcome, updated)) =

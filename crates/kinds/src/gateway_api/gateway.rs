@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Gateway and GatewayClass of the Gateway API, which define waypoints and network gateways.
+//! Gateway, ListenerSet and GatewayClass of the Gateway API, which define waypoints, ingress and network gateways.
 
 use std::collections::BTreeMap;
 
@@ -22,6 +22,74 @@ pub struct GatewaySpec {
     pub listeners: Vec<Listener>,
     pub addresses: Vec<GatewayAddress>,
     pub infrastructure: Option<GatewayInfrastructure>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub allowed_listeners: Option<AllowedListeners>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tls: Option<GatewayTls>,
+    /// `All` or `None` (when absent): whether routes with `useDefaultGateways` attach.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub default_scope: Option<String>,
+}
+
+/// The ListenerSets that may attach to a Gateway.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct AllowedListeners {
+    /// Here `from` may also be `None`, which is the default.
+    pub namespaces: Option<RouteNamespaces>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct GatewayTls {
+    pub backend: Option<GatewayBackendTls>,
+    pub frontend: Option<FrontendTls>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct GatewayBackendTls {
+    pub client_certificate_ref: Option<ObjectReference>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct FrontendTls {
+    pub default: PortTls,
+    pub per_port: Vec<PortTlsOverride>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct PortTlsOverride {
+    pub port: i32,
+    pub tls: PortTls,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct PortTls {
+    pub validation: Option<FrontendValidation>,
+}
+
+/// How client certificates are validated.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct FrontendValidation {
+    pub ca_certificate_refs: Vec<ObjectReference>,
+    /// `AllowValidOnly` (when absent) or `AllowInsecureFallback`.
+    pub mode: Option<String>,
+}
+
+/// A reference to a Secret, a ConfigMap or a parent Gateway. The defaults of `group` and `kind` depend on the field.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ObjectReference {
+    pub group: Option<String>,
+    pub kind: Option<String>,
+    /// The referring object's namespace when absent.
+    pub namespace: Option<String>,
+    pub name: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -52,13 +120,18 @@ pub struct Listener {
     pub protocol: String,
     pub tls: Option<ListenerTls>,
     pub allowed_routes: Option<AllowedRoutes>,
+    /// Filters for all requests, such as external authorization, as raw JSON.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub filters: Option<serde_json::Value>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(rename_all = "camelCase", default)]
 pub struct ListenerTls {
     /// `Terminate` when absent.
     pub mode: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub certificate_refs: Vec<ObjectReference>,
     pub options: BTreeMap<String, String>,
 }
 
@@ -66,6 +139,16 @@ pub struct ListenerTls {
 #[serde(default)]
 pub struct AllowedRoutes {
     pub namespaces: Option<RouteNamespaces>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub kinds: Vec<RouteGroupKind>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RouteGroupKind {
+    /// `gateway.networking.k8s.io` when absent.
+    pub group: Option<String>,
+    pub kind: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -83,12 +166,41 @@ pub struct GatewayAddress {
     #[serde(rename = "type", skip_serializing_if = "Option::is_none")]
     pub address_type: Option<String>,
     pub value: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub routability: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(rename_all = "camelCase", default)]
 pub struct GatewayStatus {
     pub addresses: Vec<GatewayAddress>,
+    pub conditions: Vec<Condition>,
+    /// The status of each listener, as raw JSON.
+    pub listeners: Vec<serde_json::Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub attached_listener_sets: Option<i32>,
+}
+
+/// More listeners for a Gateway.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ListenerSet {
+    pub metadata: ObjectMeta,
+    pub spec: ListenerSetSpec,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub status: Option<ListenerSetStatus>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ListenerSetSpec {
+    pub parent_ref: ObjectReference,
+    pub listeners: Vec<Listener>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ListenerSetStatus {
     pub conditions: Vec<Condition>,
     /// The status of each listener, as raw JSON.
     pub listeners: Vec<serde_json::Value>,
@@ -116,5 +228,7 @@ pub struct GatewayClassStatus {
 #[serde(rename_all = "camelCase", default)]
 pub struct GatewayClassSpec {
     pub controller_name: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub parameters_ref: Option<ObjectReference>,
     pub description: Option<String>,
 }

@@ -17,7 +17,6 @@ macro_rules! metadata_only {
 
 metadata_only!(
     EnvoyFilter,
-    IstioGateway,
     ProxyConfig,
     Sidecar,
     TrafficExtension,

@@ -58,7 +58,7 @@ const IGNORED_KINDS: &[(&str, &[&str])] = &[
     ),
     ("coordination.k8s.io", &["Lease"]),
     ("events.k8s.io", &["Event"]),
-    ("gateway.networking.k8s.io", &["ListenerSet", "UDPRoute"]),
+    ("gateway.networking.k8s.io", &["UDPRoute"]),
     ("networking.k8s.io", &["Ingress", "IngressClass"]),
     (
         "rbac.authorization.k8s.io",
@@ -102,6 +102,6 @@ pub(crate) fn classify(api_version: &str, name: &str) -> KindSupport {
 /// Whether any group has a kind of this name.
 pub(crate) fn is_kind_name(name: &str) -> bool {
     let mut supported = Kind::ALL.iter().chain(Kind::ADVISORY);
-    supported.any(|kind| kind.as_str() == name)
+    supported.any(|kind| kind.name() == name)
         || IGNORED_KINDS.iter().any(|(_, names)| names.contains(&name))
 }

@@ -156,3 +156,18 @@ spec:
     rules: [{prefix: /admin, method: GET}]
   vmConfig: {env: [{name: TRUST_DOMAIN, value: cluster.local}]}
   match: [{mode: SERVER, ports: [{number: 8080}]}]
+---
+apiVersion: networking.istio.io/v1
+kind: Gateway
+metadata:
+  name: bookinfo-gateway
+spec:
+  selector:
+    istio: ingressgateway
+  servers:
+  - port: {number: 80, name: http, protocol: HTTP}
+    hosts: ["*"]
+    tls: {httpsRedirect: true}
+  - port: {number: 443, name: https, protocol: HTTPS}
+    hosts: [./bookinfo.example.com]
+    tls: {mode: SIMPLE, credentialName: bookinfo, minProtocolVersion: TLSV1_3}

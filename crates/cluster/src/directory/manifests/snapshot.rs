@@ -2,7 +2,8 @@
 //! On-disk snapshots of the last valid objects of each manifest file, for use after a restart.
 //!
 //! Each manifest file has one snapshot, named by a hash of its path. Each line is a kind, a space and an object as
-//! JSON. One more file holds the precedence of duplicate definitions. Only the owner can read the files.
+//! JSON. The kinds that the first release cannot load are in a second file beside it. Secrets are never saved.
+//! One more file holds the precedence of duplicate definitions. Only the owner can read the files.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, DirBuilder, OpenOptions};
@@ -18,6 +19,9 @@ use kinds::{Kind, PackedObject};
 /// For each object that several files define, those files. The first one wins.
 pub(super) type Precedence = BTreeMap<String, Vec<String>>;
 
+/// The kinds of the second file.
+const LATER_KINDS: [Kind; 2] = [Kind::ListenerSet, Kind::IstioGateway];
+
 #[derive(Debug)]
 pub(crate) struct SnapshotStore {
     directory: PathBuf,
@@ -32,7 +36,12 @@ impl SnapshotStore {
 
     /// The objects saved for a manifest file. None if there are none, or if any of them is damaged.
     pub(super) fn load(&self, manifest: &Path) -> Option<Vec<PackedObject>> {
-        let text = fs::read_to_string(self.path(manifest)).ok()?;
+        let read = |path| match fs::read_to_string(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Some(String::new()),
+            text => text.ok(),
+        };
+        let [first, second] = self.paths(manifest).map(read);
+        let text = Some(first? + &second?).filter(|text| !text.is_empty())?;
         let objects = text.lines().map(|line| {
             let (kind, json) = line.split_once(' ')?;
             PackedObject::from_json(Kind::from_name(kind)?, json.as_bytes())
@@ -46,14 +55,21 @@ impl SnapshotStore {
         manifest: &Path,
         objects: impl Iterator<Item = (Kind, &'o PackedObject)>,
     ) -> io::Result<()> {
-        let mut text = Vec::new();
+        let mut texts = [Vec::new(), Vec::new()];
         // Advisory kinds enforce nothing, and an earlier release could not load a snapshot that holds one.
-        for (kind, object) in objects.filter(|(kind, _)| !kind.is_advisory()) {
+        for (kind, object) in objects.filter(|(kind, _)| Kind::ALL.contains(kind)) {
+            let text = &mut texts[usize::from(LATER_KINDS.contains(&kind))];
             write!(text, "{kind} ")?;
             text.extend_from_slice(&object.json());
             text.push(b'\n');
         }
-        self.write(&self.path(manifest), &text)
+        let [first, second] = self.paths(manifest);
+        let first = self.write(&first, &texts[0]);
+        if first.is_err() {
+            // Half a snapshot must not pass for a whole one.
+            return remove(&second).and(first);
+        }
+        self.write(&second, &texts[1])
     }
 
     /// The saved precedence. It is empty if there is none, or if it is damaged.
@@ -91,7 +107,9 @@ impl SnapshotStore {
 
     /// Removes all files except the precedence and the snapshots of these manifests.
     pub(super) fn retain<'p>(&self, manifests: impl Iterator<Item = &'p Path>) -> io::Result<()> {
-        let mut wanted: HashSet<PathBuf> = manifests.map(|manifest| self.path(manifest)).collect();
+        let mut wanted: HashSet<PathBuf> = manifests
+            .flat_map(|manifest| self.paths(manifest))
+            .collect();
         wanted.insert(self.precedence_path());
         let entries = match fs::read_dir(&self.directory) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -116,6 +134,12 @@ impl SnapshotStore {
         options.write(true).create(true).truncate(true).mode(0o600);
         options.open(&temporary)?.write_all(text)?;
         fs::rename(&temporary, path)
+    }
+
+    /// The two files of a manifest's snapshot.
+    fn paths(&self, manifest: &Path) -> [PathBuf; 2] {
+        let first = self.path(manifest);
+        [first.clone(), first.with_extension("2")]
     }
 
     fn path(&self, manifest: &Path) -> PathBuf {

@@ -57,6 +57,14 @@ pub(super) fn for_kind(kind: Kind) -> Vec<Rule> {
         Kind::WorkloadEntry => rules.endpoint(""),
         Kind::DestinationRule => rules.destination_rule(),
         Kind::VirtualService => rules.virtual_service(),
+        Kind::IstioGateway => rules
+            .required(".servers[]", &["port", "hosts"])
+            .required(".servers[].port", &["number", "protocol", "name"])
+            .non_empty(".servers[].hosts")
+            .one_of(
+                ".servers[].tls",
+                &["credentialName", "credentialNames", "tlsCertificates"],
+            ),
         Kind::Telemetry => rules.attachment().telemetry(),
         Kind::WasmPlugin => rules.attachment().required("", &["url"]),
         _ => &mut rules,
