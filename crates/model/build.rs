@@ -3,10 +3,11 @@
 
 use std::path::PathBuf;
 
-const SCHEMAS: [&str; 4] = [
+const SCHEMAS: [&str; 5] = [
     "istio/workload.proto",
     "istio/security.proto",
     "mesh/waypoint.proto",
+    "mesh/gateway.proto",
     "mesh/connection_logs.proto",
 ];
 

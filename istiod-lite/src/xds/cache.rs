@@ -27,13 +27,20 @@ const RESOURCE_OVERHEAD_BYTES: usize = 256;
 const MAX_IDLE_WAYPOINTS: usize = 1024;
 
 /// The current state of a resource.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct CachedResource {
     /// Its version.
     pub version: ResourceVersion,
     /// The serialized resource.
     pub body: Bytes,
     changed_at: u64,
+}
+
+/// Omits the body, which may hold a private key.
+impl std::fmt::Debug for CachedResource {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "CachedResource({})", self.version)
+    }
 }
 
 impl CachedResource {
@@ -158,15 +165,17 @@ impl ResourceTable {
     }
 }
 
-/// The tables of a per-waypoint type.
+/// The tables of one type.
 #[derive(Debug, Default)]
-struct WaypointTables {
+struct TypeTables {
+    /// For a per-gateway type, the table of each waypoint or ingress gateway.
     tables: BTreeMap<NamespacedName, ResourceTable>,
-    /// Used for waypoints without a table. Its horizon is the generation at which a table was last evicted.
-    empty: ResourceTable,
+    /// What all other clients receive. For a per-gateway type it is empty, and its horizon is the generation at which a
+    /// table was last evicted.
+    shared: ResourceTable,
 }
 
-impl WaypointTables {
+impl TypeTables {
     fn apply(
         &mut self,
         generation: u64,
@@ -174,7 +183,7 @@ impl WaypointTables {
         name: Arc<str>,
         body: Option<Bytes>,
     ) {
-        let horizon = self.empty.horizon;
+        let horizon = self.shared.horizon;
         let table = self
             .tables
             .entry(waypoint)
@@ -193,7 +202,7 @@ impl WaypointTables {
             });
             if let Some(waypoint) = oldest.map(|(waypoint, _)| waypoint.clone()) {
                 self.tables.remove(&waypoint);
-                self.empty.horizon = generation;
+                self.shared.horizon = generation;
             }
         }
     }
@@ -203,11 +212,7 @@ impl WaypointTables {
 #[derive(Debug, Default)]
 pub struct ResourceTables {
     generation: u64,
-    addresses: ResourceTable,
-    authorizations: ResourceTable,
-    connection_logs: ResourceTable,
-    waypoints: WaypointTables,
-    waypoint_services: WaypointTables,
+    types: [TypeTables; ResourceType::ALL.len()],
     /// Built when the first on-demand client connects, and maintained from then on.
     lookup: Option<AddressIndex>,
 }
@@ -225,20 +230,12 @@ impl ResourceTables {
 
     /// The resources of a type that all clients receive.
     pub fn table(&self, kind: ResourceType) -> &ResourceTable {
-        match kind {
-            ResourceType::Address => &self.addresses,
-            ResourceType::Authorization => &self.authorizations,
-            ResourceType::Waypoint => &self.waypoints.empty,
-            ResourceType::WaypointService => &self.waypoint_services.empty,
-            ResourceType::ConnectionLogs => &self.connection_logs,
-        }
+        &self.types[kind as usize].shared
     }
 
     /// The resources of a type that an instance of this waypoint receives.
     pub fn for_waypoint(&self, kind: ResourceType, waypoint: &NamespacedName) -> &ResourceTable {
-        let own = self
-            .waypoint_tables(kind)
-            .and_then(|all| all.tables.get(waypoint));
+        let own = self.types[kind as usize].tables.get(waypoint);
         own.unwrap_or_else(|| self.table(kind))
     }
 
@@ -247,19 +244,7 @@ impl ResourceTables {
         &self,
         kind: ResourceType,
     ) -> impl Iterator<Item = (&NamespacedName, &ResourceTable)> {
-        self.waypoint_tables(kind)
-            .into_iter()
-            .flat_map(|all| &all.tables)
-    }
-
-    fn waypoint_tables(&self, kind: ResourceType) -> Option<&WaypointTables> {
-        match kind {
-            ResourceType::Address | ResourceType::Authorization | ResourceType::ConnectionLogs => {
-                None
-            }
-            ResourceType::Waypoint => Some(&self.waypoints),
-            ResourceType::WaypointService => Some(&self.waypoint_services),
-        }
+        self.types[kind as usize].tables.iter()
     }
 }
 
@@ -304,24 +289,12 @@ impl XdsCache {
                         None => lookup.remove(&name),
                     }
                 }
-                match (kind, waypoint) {
-                    (ResourceType::Address, _) => tables.addresses.apply(generation, name, body),
-                    (ResourceType::Authorization, _) => {
-                        tables.authorizations.apply(generation, name, body);
-                    }
-                    (ResourceType::ConnectionLogs, _) => {
-                        tables.connection_logs.apply(generation, name, body);
-                    }
-                    (ResourceType::Waypoint, Some(waypoint)) => {
-                        tables.waypoints.apply(generation, waypoint, name, body);
-                    }
-                    (ResourceType::WaypointService, Some(waypoint)) => {
-                        tables
-                            .waypoint_services
-                            .apply(generation, waypoint, name, body);
-                    }
-                    // A per-waypoint resource without a waypoint has no recipient.
-                    (ResourceType::Waypoint | ResourceType::WaypointService, None) => {}
+                let tables = &mut tables.types[kind as usize];
+                match (kind.is_per_gateway(), waypoint) {
+                    (false, _) => tables.shared.apply(generation, name, body),
+                    (true, Some(waypoint)) => tables.apply(generation, waypoint, name, body),
+                    // A per-gateway resource without a gateway has no recipient.
+                    (true, None) => {}
                 }
             }
             generation
@@ -342,7 +315,7 @@ impl XdsCache {
         let mut tables = self.tables.write();
         if tables.lookup.is_none() {
             let mut lookup = AddressIndex::default();
-            for (name, entry) in tables.addresses.iter() {
+            for (name, entry) in tables.table(ResourceType::Address).iter() {
                 lookup.insert(name, &entry.body);
             }
             tables.lookup = Some(lookup);

@@ -413,7 +413,7 @@ impl ClientStream {
         let is_system = self.service.index.read().root_namespace() == self.caller.namespace;
         let tables = self.service.cache.read();
         let table = match (kind, self.session.waypoint()) {
-            (ResourceType::Waypoint | ResourceType::WaypointService, Some(waypoint)) => {
+            (_, Some(waypoint)) if kind.is_per_gateway() => {
                 let mut own = tables.waypoints(kind);
                 own.find_map(|(name, table)| (name == waypoint).then_some(table))
             }

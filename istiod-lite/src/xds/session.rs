@@ -10,7 +10,8 @@
 //!
 //! Turns requests and the published tables into the next responses. One push is in flight at a time. Within a push, new
 //! policies go before the workloads that may reference them, and removed policies after; that is why the first workload
-//! response waits for the client's policy subscription. A waypoint's per-service configuration goes after the services.
+//! response waits for the client's policy subscription. Likewise, a gateway's keys are added before its listeners and
+//! removed after them. Routes and per-service configuration go after the services.
 //!
 //! The client's resources are not tracked by name: they follow from the generation last sent, and from the versions
 //! that it lists when it reconnects.
@@ -34,14 +35,16 @@ use super::cache::{ResourceTable, ResourceTables, TooFarBehind};
 /// How many names a client may subscribe to, for each type.
 const MAX_NAMES: usize = 100_000;
 
+/// Types whose removals are sent last, if the push also changes the type that references them.
+const REFERENCES: [(ResourceType, ResourceType); 2] = [
+    (ResourceType::Authorization, ResourceType::Address),
+    (ResourceType::GatewaySecret, ResourceType::Gateway),
+];
+
 /// The protocol state of one client.
 #[derive(Debug, Default)]
 pub struct Session {
-    addresses: Subscription,
-    authorizations: Subscription,
-    waypoint_config: Subscription,
-    services: Subscription,
-    connection_logs: Subscription,
+    subscriptions: [Subscription; ResourceType::ALL.len()],
     in_flight: BTreeMap<String, SentResponse>,
     nonces: u64,
     policy_wait: PolicyWait,
@@ -49,6 +52,15 @@ pub struct Session {
     node: Option<String>,
     /// The waypoint that the client is an instance of, if any.
     waypoint: Option<NamespacedName>,
+    key_access: KeyAccess,
+}
+
+/// Whether a client may receive the private keys of its gateway.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum KeyAccess {
+    #[default]
+    Denied,
+    Granted,
 }
 
 /// Whether workloads wait for a subscription to policies.
@@ -148,6 +160,22 @@ impl Session {
         }
     }
 
+    /// Sets whether the client receives private keys. Returns whether a subscription to them is now out of date, so
+    /// that the client has to reconnect.
+    pub fn set_key_access(&mut self, access: KeyAccess) -> bool {
+        let secrets = &self.subscriptions[ResourceType::GatewaySecret as usize];
+        mem::replace(&mut self.key_access, access) != access && secrets.generation > 0
+    }
+
+    /// Whether the client has subscribed to a type.
+    pub fn subscribes_to(&self, kind: ResourceType) -> bool {
+        self.subscriptions[kind as usize].interest.is_some()
+    }
+
+    fn addresses(&self) -> &Subscription {
+        &self.subscriptions[ResourceType::Address as usize]
+    }
+
     /// The waypoint that the client is an instance of.
     pub fn waypoint(&self) -> Option<&NamespacedName> {
         self.waypoint.as_ref()
@@ -156,7 +184,7 @@ impl Session {
     /// Whether the client subscribes to workloads and services on demand, so that [`Self::push`] needs the on-demand
     /// index.
     pub fn is_on_demand(&self) -> bool {
-        let interest = self.addresses.interest.as_ref();
+        let interest = self.addresses().interest.as_ref();
         interest.is_some_and(|interest| interest.wildcard == Wildcard::Unsubscribed)
     }
 
@@ -210,8 +238,8 @@ impl Session {
     /// Whether the first workload response is waiting for a policy subscription.
     pub fn waits_for_policies(&self) -> bool {
         self.policy_wait == PolicyWait::Waiting
-            && self.authorizations.interest.is_none()
-            && matches!(self.addresses.pending, PendingResponse::Initial(_))
+            && !self.subscribes_to(ResourceType::Authorization)
+            && matches!(self.addresses().pending, PendingResponse::Initial(_))
     }
 
     /// Stops waiting for a policy subscription, which this client may never send.
@@ -230,17 +258,10 @@ impl Session {
         if !self.is_idle() || tables.generation() == 0 {
             return 0;
         }
-        let size =
-            |kind, subscription: &Subscription| subscription.max_push_size(tables.table(kind));
-        size(ResourceType::Address, &self.addresses)
-            + size(ResourceType::Authorization, &self.authorizations)
-            + size(ResourceType::ConnectionLogs, &self.connection_logs)
-            + self
-                .waypoint_config
-                .max_push_size(self.waypoint_table(ResourceType::Waypoint, tables))
-            + self
-                .services
-                .max_push_size(self.waypoint_table(ResourceType::WaypointService, tables))
+        let size = |kind: ResourceType| {
+            self.subscriptions[kind as usize].max_push_size(self.table(kind, tables))
+        };
+        ResourceType::ALL.into_iter().map(size).sum()
     }
 
     /// Builds the next push. It is empty while one is in flight or the client is up to date.
@@ -252,79 +273,37 @@ impl Session {
             return Ok(Push::default());
         }
         let generation = tables.generation();
-        let node = self.node.clone();
-        let view = TypeView {
-            table: tables.table(ResourceType::Authorization),
-            lookup: None,
-            node: None,
-        };
-        let policies = self.authorizations.take_delta(view, generation)?;
-        let addresses = if self.waits_for_policies() {
-            None
-        } else {
+        let mut deltas: Vec<(ResourceType, Delta<'_>)> = Vec::new();
+        for kind in ResourceType::ALL {
+            let is_address = kind == ResourceType::Address;
+            if is_address && self.waits_for_policies() {
+                continue;
+            }
             let view = TypeView {
-                table: tables.table(ResourceType::Address),
-                lookup: tables.lookup(),
-                node: node.as_deref(),
+                table: self.table(kind, tables),
+                lookup: tables.lookup().filter(|_| is_address),
+                node: self.node.as_deref(),
             };
-            self.addresses.take_delta(view, generation)?
-        };
-        let view = TypeView {
-            table: self.waypoint_table(ResourceType::Waypoint, tables),
-            lookup: None,
-            node: None,
-        };
-        let waypoint_config = self.waypoint_config.take_delta(view, generation)?;
-        let view = TypeView {
-            table: self.waypoint_table(ResourceType::WaypointService, tables),
-            lookup: None,
-            node: None,
-        };
-        let services = self.services.take_delta(view, generation)?;
-        let view = TypeView {
-            table: tables.table(ResourceType::ConnectionLogs),
-            lookup: None,
-            node: None,
-        };
-        let logs = self.connection_logs.take_delta(view, generation)?;
-        let mut push = Push::default();
-        let mut removed_policies = None;
-        if let Some(mut delta) = policies {
-            if addresses.is_some() && !delta.removed.is_empty() {
-                let removed = mem::take(&mut delta.removed);
-                removed_policies = Some(Delta {
-                    removed,
+            let delta = self.subscriptions[kind as usize].take_delta(view, generation)?;
+            deltas.extend(delta.map(|delta| (kind, delta)));
+        }
+        for (referenced, referrer) in REFERENCES {
+            let position = |wanted| deltas.iter().position(|(kind, _)| *kind == wanted);
+            if let Some(at) = position(referrer).and(position(referenced))
+                && !deltas[at].1.removed.is_empty()
+            {
+                let removals = Delta {
+                    removed: mem::take(&mut deltas[at].1.removed),
                     ..Delta::default()
-                });
-            }
-            if !delta.is_empty() || delta.must_respond || removed_policies.is_none() {
-                self.add_response(
-                    ResourceType::Authorization,
-                    delta,
-                    tables.generation(),
-                    &mut push,
-                );
+                };
+                deltas.push((referenced, removals));
             }
         }
-        if let Some(delta) = addresses {
-            self.add_response(ResourceType::Address, delta, tables.generation(), &mut push);
-        }
-        if let Some(delta) = waypoint_config {
-            self.add_response(ResourceType::Waypoint, delta, generation, &mut push);
-        }
-        if let Some(delta) = services {
-            self.add_response(ResourceType::WaypointService, delta, generation, &mut push);
-        }
-        if let Some(delta) = logs {
-            self.add_response(ResourceType::ConnectionLogs, delta, generation, &mut push);
-        }
-        if let Some(delta) = removed_policies {
-            self.add_response(
-                ResourceType::Authorization,
-                delta,
-                tables.generation(),
-                &mut push,
-            );
+        let mut push = Push::default();
+        for (kind, delta) in deltas {
+            if !delta.is_empty() || delta.must_respond {
+                self.add_response(kind, delta, generation, &mut push);
+            }
         }
         Ok(push)
     }
@@ -369,18 +348,13 @@ impl Session {
     }
 
     fn subscription(&mut self, kind: ResourceType) -> &mut Subscription {
-        match kind {
-            ResourceType::Address => &mut self.addresses,
-            ResourceType::Authorization => &mut self.authorizations,
-            ResourceType::Waypoint => &mut self.waypoint_config,
-            ResourceType::WaypointService => &mut self.services,
-            ResourceType::ConnectionLogs => &mut self.connection_logs,
-        }
+        &mut self.subscriptions[kind as usize]
     }
 
     /// The state of each subscription.
     pub fn report(&self) -> BTreeMap<&'static str, TypeReport> {
-        let entry = |kind: ResourceType, subscription: &Subscription| {
+        let entry = |kind: ResourceType| {
+            let subscription = &self.subscriptions[kind as usize];
             let subscribed = match &subscription.interest {
                 None => String::new(),
                 Some(Interest {
@@ -397,24 +371,16 @@ impl Session {
                 },
             )
         };
-        BTreeMap::from([
-            entry(ResourceType::Address, &self.addresses),
-            entry(ResourceType::Authorization, &self.authorizations),
-            entry(ResourceType::Waypoint, &self.waypoint_config),
-            entry(ResourceType::WaypointService, &self.services),
-            entry(ResourceType::ConnectionLogs, &self.connection_logs),
-        ])
+        ResourceType::ALL.map(entry).into()
     }
 
-    /// The table of the client's waypoint; an empty one if the client is not a waypoint.
-    fn waypoint_table<'a>(
-        &self,
-        kind: ResourceType,
-        tables: &'a ResourceTables,
-    ) -> &'a ResourceTable {
+    /// The resources of a type that the client may receive.
+    fn table<'a>(&self, kind: ResourceType, tables: &'a ResourceTables) -> &'a ResourceTable {
+        let is_allowed =
+            kind != ResourceType::GatewaySecret || self.key_access == KeyAccess::Granted;
         match &self.waypoint {
-            Some(waypoint) => tables.for_waypoint(kind, waypoint),
-            None => tables.table(kind),
+            Some(waypoint) if is_allowed => tables.for_waypoint(kind, waypoint),
+            _ => tables.table(kind),
         }
     }
 

@@ -14,8 +14,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use proto::{
-    ADDRESS_TYPE_URL, AUTHORIZATION_TYPE_URL, CONNECTION_LOGS_TYPE_URL, WAYPOINT_SERVICE_TYPE_URL,
-    WAYPOINT_TYPE_URL,
+    ADDRESS_TYPE_URL, AUTHORIZATION_TYPE_URL, CONNECTION_LOGS_TYPE_URL, GATEWAY_ROUTE_TYPE_URL,
+    GATEWAY_SECRET_TYPE_URL, GATEWAY_TYPE_URL, WAYPOINT_SERVICE_TYPE_URL, WAYPOINT_TYPE_URL,
 };
 use xxhash_rust::xxh64::xxh64;
 
@@ -34,17 +34,34 @@ pub enum ResourceType {
     WaypointService,
     /// Access log configuration for node proxies.
     ConnectionLogs,
+    /// A certificate and its private key. Sent only to a gateway that references it.
+    GatewaySecret,
+    /// The listeners of an ingress gateway. Sent only to that gateway.
+    Gateway,
+    /// A route on one port of an ingress gateway. Sent only to that gateway.
+    GatewayRoute,
 }
 
 impl ResourceType {
-    /// All served types.
-    pub const ALL: [Self; 5] = [
-        Self::Address,
+    /// All served types, each after those that it may reference.
+    pub const ALL: [Self; 8] = [
         Self::Authorization,
+        Self::Address,
         Self::Waypoint,
         Self::WaypointService,
         Self::ConnectionLogs,
+        Self::GatewaySecret,
+        Self::Gateway,
+        Self::GatewayRoute,
     ];
+
+    /// Whether each resource of this type belongs to one waypoint or ingress gateway.
+    pub fn is_per_gateway(self) -> bool {
+        !matches!(
+            self,
+            Self::Address | Self::Authorization | Self::ConnectionLogs
+        )
+    }
 
     /// The type that a URL names.
     pub fn from_url(url: &str) -> Option<Self> {
@@ -58,6 +75,9 @@ impl ResourceType {
             Self::Waypoint => WAYPOINT_TYPE_URL,
             Self::WaypointService => WAYPOINT_SERVICE_TYPE_URL,
             Self::ConnectionLogs => CONNECTION_LOGS_TYPE_URL,
+            Self::GatewaySecret => GATEWAY_SECRET_TYPE_URL,
+            Self::Gateway => GATEWAY_TYPE_URL,
+            Self::GatewayRoute => GATEWAY_ROUTE_TYPE_URL,
         }
     }
 
@@ -69,6 +89,9 @@ impl ResourceType {
             Self::Waypoint => "waypoint",
             Self::WaypointService => "waypoint_service",
             Self::ConnectionLogs => "connection_logs",
+            Self::GatewaySecret => "gateway_secret",
+            Self::Gateway => "gateway",
+            Self::GatewayRoute => "gateway_route",
         }
     }
 }
@@ -95,7 +118,7 @@ impl fmt::Display for ResourceVersion {
 pub struct ResourceKey {
     /// Its type.
     pub kind: ResourceType,
-    /// The waypoint that receives it, or `None` if all clients do.
+    /// The waypoint or ingress gateway that receives it, or `None` if all clients do.
     pub waypoint: Option<NamespacedName>,
     pub name: Arc<str>,
 }
@@ -115,12 +138,20 @@ impl ResourceKey {
 }
 
 /// An update or removal of one resource.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct ResourceChange {
     /// The resource that changed.
     pub key: ResourceKey,
     /// The serialized resource, or `None` for a removal.
     pub body: Option<Bytes>,
+}
+
+/// Omits the body, which may hold a private key.
+impl fmt::Debug for ResourceChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let version = self.body.as_deref().map(ResourceVersion::from_body);
+        write!(f, "{:?}: {version:?}", self.key)
+    }
 }
 
 /// The reason for each rejected resource.

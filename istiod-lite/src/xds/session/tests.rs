@@ -81,13 +81,8 @@ impl Client {
 
 fn summarize(response: &DeltaDiscoveryResponse) -> Summary {
     let label = match ResourceType::from_url(&response.type_url) {
-        Some(ResourceType::Address) => "address",
-        Some(
-            kind @ (ResourceType::Waypoint
-            | ResourceType::WaypointService
-            | ResourceType::ConnectionLogs),
-        ) => kind.label(),
         Some(ResourceType::Authorization) | None => "policy",
+        Some(kind) => kind.label(),
     };
     let names = response.resources.iter().map(|r| r.name.clone()).collect();
     (label, names, response.removed_resources.clone())
@@ -471,4 +466,46 @@ fn a_reconnecting_waypoint_gets_only_the_differences() {
         client.settle(),
         [("waypoint_service", names(&["x/t"]), names(&["x/u"]))]
     );
+}
+
+#[test]
+fn keys_need_access_and_are_added_before_listeners_and_removed_after_them() {
+    use ResourceType::{Gateway, GatewayRoute, GatewaySecret};
+    let change = |kind, gateway, name, body| {
+        let mut change = waypoint_change(gateway, name, body);
+        change.key.kind = kind;
+        change
+    };
+    let mut client = instance(Some("a"));
+    client.cache.publish(vec![
+        change(GatewaySecret, "a", "x/old", Some("1")),
+        change(GatewaySecret, "b", "x/foreign", Some("1")),
+    ]);
+    client.settle();
+    client.subscribe(GatewaySecret);
+    assert_eq!(client.settle(), [("gateway_secret", vec![], vec![])]);
+    assert!(client.session.set_key_access(KeyAccess::Granted));
+
+    client.session = Session::new(None, Some(NamespacedName::new("x", "a")));
+    assert!(!client.session.set_key_access(KeyAccess::Granted));
+    for kind in [GatewayRoute, Gateway, GatewaySecret] {
+        client.subscribe(kind);
+    }
+    assert_eq!(
+        client.settle()[0],
+        ("gateway_secret", names(&["x/old"]), vec![])
+    );
+    client.cache.publish(vec![
+        change(GatewayRoute, "a", "route", Some("1")),
+        change(GatewaySecret, "a", "x/old", None),
+        change(Gateway, "a", "x/a", Some("1")),
+        change(GatewaySecret, "a", "x/new", Some("1")),
+    ]);
+    let expected = [
+        ("gateway_secret", names(&["x/new"]), vec![]),
+        ("gateway", names(&["x/a"]), vec![]),
+        ("gateway_route", names(&["route"]), vec![]),
+        ("gateway_secret", vec![], names(&["x/old"])),
+    ];
+    assert_eq!(client.settle(), expected);
 }

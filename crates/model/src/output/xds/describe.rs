@@ -158,6 +158,10 @@ fn adjust(message: &str, value: &mut Value) {
                 value["keyBytes"] = keys.len().into();
             }
         }
+        "waypoint.GatewaySecret" => {
+            let chain = take_text(value, "/chain");
+            *value = json!({ "certificates": chain.matches("BEGIN CERTIFICATE").count() });
+        }
         "waypoint.Tls" => {
             if let Some(Value::String(pem)) = take(value, "/givenAuthorities") {
                 value["inlineCaCertificates"] = pem.matches("BEGIN CERTIFICATE").count().into();
