@@ -42,6 +42,7 @@ use kinds::{Event, Kind, ObjectKey, ServiceEntryAddress};
 use self::changes::ChangeCollector;
 use self::discovery::DiscoveryFilter;
 pub use self::findings::{AffectedTraffic, Findings};
+use self::gateway_api::routes::Use;
 use self::intern::Interner;
 use self::istio::service_entry::allocate::Allocator;
 use self::links::{link, unlink};
@@ -72,7 +73,10 @@ enum DirtyKey {
     Policy(NamespacedName),
     /// The configuration for the waypoint instances of a Gateway.
     Waypoint(NamespacedName),
-    /// The status of a route. Its rules are derived with its parent services.
+    /// The listeners and certificates of an ingress gateway.
+    Ingress(NamespacedName),
+    /// The status of a route, and its resources for ingress gateways. Its rules for waypoints are derived with its parent
+    /// services.
     Route(RouteId),
     /// The status of a DestinationRule.
     DestinationRule(NamespacedName),
@@ -102,8 +106,10 @@ struct Derived {
     waypoint_resources: Vec<(ResourceType, NamespacedName, String, Bytes)>,
     /// The object's status conditions.
     conditions: Vec<Condition>,
-    /// A route's status for each parent service.
+    /// A route's status for each parent.
     parents: Vec<ParentStatus>,
+    /// The listeners and backends that a route uses at ingress gateways.
+    uses: BTreeSet<Use>,
     /// Problems that depend on other objects.
     problems: Vec<Problem>,
     /// The Gateways that the derivation looked up, including missing ones.
@@ -119,6 +125,8 @@ pub struct Changes {
     pub resources: Vec<ResourceChange>,
     /// Objects whose conditions may have to be written.
     pub conditions: BTreeSet<ObjectKey>,
+    /// The Gateways whose [`Index::gateway_report`] has changed.
+    pub gateways: BTreeSet<NamespacedName>,
 }
 
 impl Changes {
@@ -129,6 +137,7 @@ impl Changes {
         drop(keys);
         self.resources.extend(later.resources);
         self.conditions.extend(later.conditions);
+        self.gateways.extend(later.gateways);
         self
     }
 }
@@ -160,6 +169,8 @@ pub struct Index {
     /// Services whose routes, and hosts whose entries, are all dirty. They are expanded once for each batch of events.
     dirty_parents: BTreeSet<ParentKey>,
     dirty_hosts: BTreeSet<Arc<str>>,
+    /// The gateways whose listeners must be resolved again, before any key is derived.
+    dirty_gateways: BTreeSet<NamespacedName>,
     /// Why a proxy rejected (NACKed) a key's resource.
     rejections: BTreeMap<DirtyKey, String>,
     /// Policies that the connected ztunnels evaluate differently, with an explanation.
@@ -206,6 +217,7 @@ impl Index {
             dirty: BTreeSet::new(),
             dirty_parents: BTreeSet::new(),
             dirty_hosts: BTreeSet::new(),
+            dirty_gateways: BTreeSet::new(),
             rejections: BTreeMap::new(),
             caller_dependent: BTreeMap::new(),
             resources: HashMap::new(),
@@ -310,6 +322,7 @@ impl Index {
     fn derive_all(&mut self, mut changes: Changes) -> Changes {
         changes.conditions.extend(self.allocate());
         self.dirty.extend(self.store.addresses.take_affected());
+        self.resolve_dirty_gateways();
         self.mark_host_conditions();
         self.expand_dirty_hosts();
         self.expand_dirty_parents();
@@ -321,6 +334,9 @@ impl Index {
             self.report_rejection(&key, &mut derived);
             self.track_gateways(&key, derived.gateways);
             self.track_required_waypoints(&key, derived.required_waypoints);
+            if let DirtyKey::Route(id) = &key {
+                self.track_uses(id, derived.uses);
+            }
             if let Some(object) = key.object() {
                 replace_values(&mut self.conflicts, &object, derived.problems);
                 if replace_values(&mut self.conditions, &object, derived.conditions)
@@ -339,6 +355,7 @@ impl Index {
             self.diff(key, shared.chain(per_waypoint), &mut collector);
         }
         changes.resources = collector.finish();
+        changes.gateways = self.update_reports();
         changes
     }
 
@@ -467,7 +484,7 @@ impl Index {
         derived.chain(unknown).cloned().collect()
     }
 
-    /// The desired status of a route, for each parent service.
+    /// The desired status of a route, for each parent.
     pub fn parents(&self, object: &ObjectKey) -> &[ParentStatus] {
         self.parents.get(object).map_or(&[], Vec::as_slice)
     }
@@ -515,6 +532,7 @@ impl DirtyKey {
             | Self::Slice(_)
             | Self::Network(_)
             | Self::Waypoint(_)
+            | Self::Ingress(_)
             | Self::ConnectionLogs(_)
             | Self::StaticStrict
             | Self::RequireWaypoint(_) => return None,

@@ -10,6 +10,10 @@ pub(crate) const REDIRECTION: &str = "ambient.istio.io/redirection";
 pub(crate) const DATAPLANE_MODE: &str = "istio.io/dataplane-mode";
 /// The GatewayClass of waypoints.
 pub(crate) const WAYPOINT_CLASS: &str = "istio-waypoint";
+/// The default GatewayClass of ingress gateways.
+pub const GATEWAY_CLASS: &str = "istio";
+/// The controller name of ingress GatewayClasses, and of the status entries for their Gateways.
+pub const GATEWAY_CONTROLLER: &str = "istio.io/gateway-controller";
 /// Label: `http` means that the pod terminates HBONE itself.
 pub(crate) const TUNNEL: &str = "networking.istio.io/tunnel";
 /// Label: which waypoint an object's traffic goes through, or `none`.

@@ -2,12 +2,15 @@
 //! Incremental indexing: after any sequence of events the index equals one built from scratch, and it emits no
 //! redundant change.
 
+#[path = "incremental/ingress.rs"]
+mod ingress;
+
 use std::collections::BTreeMap;
 
 use kinds::{Event, Kind, Object, ObjectKey};
-use model::Mesh;
 use model::index::{Changes, Index};
 use model::output::xds::{ResourceKey, ResourceType};
+use model::{Mesh, NamespacedName};
 use proptest::prelude::*;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -616,6 +619,50 @@ fn event() -> impl Strategy<Value = Event> {
     prop_oneof![3 => applied.prop_map(Event::Applied), 1 => deletion()]
 }
 
+/// Checks after each batch that the index equals one built from scratch.
+fn check_against_rebuild(batches: Vec<Vec<Event>>) -> Result<(), TestCaseError> {
+    let mut index = Index::new(mesh());
+    let mut client = ClientState::default();
+    let (mut objects, mut reports) = (BTreeMap::new(), BTreeMap::new());
+    for batch in batches {
+        for event in &batch {
+            match event {
+                Event::Applied(object) => {
+                    objects.insert(object.key(), object.clone());
+                }
+                Event::Deleted(key) => {
+                    objects.remove(key);
+                }
+            }
+        }
+        let changes = index.apply(batch);
+        for name in &changes.gateways {
+            let report = index.gateway_report(name);
+            prop_assert_ne!(reports.remove(name), report.clone());
+            reports.extend(report.map(|report| (name.clone(), report)));
+        }
+        client.apply(changes);
+        let mut scratch = Index::new(mesh());
+        let mut expected = ClientState::default();
+        let all = scratch.apply(objects.values().cloned().map(Event::Applied));
+        let report = |name: &NamespacedName| Some((name.clone(), scratch.gateway_report(name)?));
+        prop_assert_eq!(&reports, &all.gateways.iter().filter_map(report).collect());
+        prop_assert_eq!(index.referenced_secrets(), scratch.referenced_secrets());
+        prop_assert_eq!(index.referenced_bundles(), scratch.referenced_bundles());
+        expected.apply(all);
+        prop_assert_eq!(&client, &expected);
+        for key in objects.keys() {
+            prop_assert_eq!(index.conditions(key), scratch.conditions(key));
+            prop_assert_eq!(index.parents(key), scratch.parents(key));
+        }
+        prop_assert!(index.problems().eq(scratch.problems()));
+    }
+    // Deleting every object removes every resource.
+    client.apply(index.apply(objects.into_keys().map(Event::Deleted)));
+    prop_assert_eq!(client, ClientState::default());
+    Ok(())
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 256, ..ProptestConfig::default() })]
 
@@ -623,30 +670,7 @@ proptest! {
     fn an_index_fed_by_events_equals_one_built_from_scratch(
         batches in prop::collection::vec(prop::collection::vec(event(), 1..5), 1..24),
     ) {
-        let mut index = Index::new(mesh());
-        let mut client = ClientState::default();
-        let mut objects = BTreeMap::new();
-        for batch in batches {
-            for event in &batch {
-                match event {
-                    Event::Applied(object) => { objects.insert(object.key(), object.clone()); }
-                    Event::Deleted(key) => { objects.remove(key); }
-                }
-            }
-            client.apply(index.apply(batch));
-            let mut scratch = Index::new(mesh());
-            let mut expected = ClientState::default();
-            expected.apply(scratch.apply(objects.values().cloned().map(Event::Applied)));
-            prop_assert_eq!(&client, &expected);
-            for key in objects.keys() {
-                prop_assert_eq!(index.conditions(key), scratch.conditions(key));
-                prop_assert_eq!(index.parents(key), scratch.parents(key));
-            }
-            prop_assert!(index.problems().eq(scratch.problems()));
-        }
-        // Deleting every object removes every resource.
-        client.apply(index.apply(objects.into_keys().map(Event::Deleted)));
-        prop_assert_eq!(client, ClientState::default());
+        check_against_rebuild(batches)?;
     }
 }
 

@@ -12,8 +12,9 @@ use std::path::Path;
 
 use cluster::Directory;
 use model::index::Index;
+use model::input::gateway_api::report::{GatewayReport, ListenerReport};
 use model::output::xds::describe;
-use model::{Mesh, VipRanges};
+use model::{Condition, Mesh, NamespacedName, VipRanges};
 use serde_json::{Value, json};
 
 fn mesh() -> Mesh {
@@ -27,9 +28,59 @@ fn mesh() -> Mesh {
     }
 }
 
+/// Fills in a new certificate, its key, and a key that does not belong to it.
+fn with_key_pair(manifest: &str) -> String {
+    let pair = || rcgen::generate_simple_self_signed(["shop.com".to_owned()]).expect("a key");
+    let (own, other) = (pair(), pair());
+    [
+        ("$CERTIFICATE", own.cert.pem()),
+        ("$KEY", own.signing_key.serialize_pem()),
+        ("$OTHER_KEY", other.signing_key.serialize_pem()),
+        (
+            "$AUTHORITY",
+            include_str!("support/authority.pem").to_owned(),
+        ),
+    ]
+    .iter()
+    .fold(manifest.to_owned(), |text, (name, pem)| {
+        text.replace(name, &json!(pem).to_string())
+    })
+}
+
+fn print_report(text: &mut String, name: &NamespacedName, report: &GatewayReport) {
+    let mut print = |title: String, conditions: &[Condition], listeners: &[ListenerReport]| {
+        let of_listeners = listeners.iter().map(|listener| {
+            let (name, kinds) = (&listener.name, &listener.supported_kinds);
+            let title = format!("listener {name}: {} of {kinds:?}", listener.attached_routes);
+            (title, &listener.conditions[..])
+        });
+        for (title, conditions) in [(title, conditions)].into_iter().chain(of_listeners) {
+            let _ = writeln!(text, "{title}");
+            for condition in conditions {
+                let Condition {
+                    kind,
+                    verdict,
+                    reason,
+                    message,
+                } = condition;
+                let line = format!("  {kind}: {verdict:?}, {reason} {message}");
+                let _ = writeln!(text, "{}", line.trim_end());
+            }
+        }
+    };
+    let (ports, sets) = (report.ports.keys(), report.attached_listener_sets);
+    let title = format!("--- report of Gateway {name}: ports {ports:?}, {sets} sets");
+    print(title, &report.conditions, &report.listeners);
+    for set in &report.listener_sets {
+        let title = format!("--- report of ListenerSet {}", set.name);
+        print(title, &set.conditions, &set.listeners);
+    }
+}
+
 async fn translated(manifest: &Path) -> String {
     let directory = tempfile::tempdir().expect("a directory");
-    fs::copy(manifest, directory.path().join("cluster.yaml")).expect("copied");
+    let text = with_key_pair(&fs::read_to_string(manifest).expect("read"));
+    fs::write(directory.path().join("cluster.yaml"), text).expect("written");
     let mut source = Directory::open(directory.path()).expect("opened");
     let batch = source.next().await;
     let mut index = Index::new(mesh());
@@ -76,6 +127,13 @@ async fn translated(manifest: &Path) -> String {
             let (host, value) = (&address.host, &address.value);
             let _ = writeln!(text, "--- address for {object}\n{host}: {value}");
         }
+    }
+    for name in &changes.gateways {
+        let report = index.gateway_report(name).expect("a report");
+        print_report(&mut text, name, &report);
+    }
+    for secret in index.referenced_secrets() {
+        let _ = writeln!(text, "--- referenced Secret {secret}");
     }
     for (object, problem) in index.problems() {
         let _ = writeln!(text, "--- problem of {object}\n{problem}");

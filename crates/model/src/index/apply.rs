@@ -5,7 +5,7 @@ use kinds::{Event, Kind, Object, ObjectKey};
 
 use super::Index;
 use super::store::{ObservedStatus, StatusTarget};
-use crate::input::gateway_api::{backend_tls, gateway, routes};
+use crate::input::gateway_api::{attachment, backend_tls, gateway, ingress, routes};
 use crate::input::istio::selector::WorkloadScope;
 use crate::input::istio::{
     authorization_policy, destination_rule, mesh_config, peer_authentication,
@@ -60,13 +60,8 @@ impl Index {
     }
 
     fn apply_object(&mut self, object: &Object) -> Option<ObjectKey> {
-        let key = object.key();
         let name = NamespacedName::new(self.interner.intern_str(object.namespace()), object.name());
-        let route_id = || RouteId {
-            kind: key.kind,
-            name: name.clone(),
-        };
-        let mut problems = Vec::new();
+        let (mut problems, mut route) = (Vec::new(), None);
         match object {
             Object::Namespace(o) => self.set_namespace(&name.name, namespace::parse(o)),
             Object::Node(o) => self.set_node(&name.name, namespace::parse_node(o)),
@@ -98,8 +93,15 @@ impl Index {
             }
             Object::Gateway(o) => {
                 self.set_gateway(&name, Some(take_value(gateway::parse(o), &mut problems)));
+                self.set_ingress(&name, Some(ingress::parse(o)));
             }
+            Object::ListenerSet(o) => {
+                self.set_listener_set(&name, ingress::parse_set(o), o.status.clone());
+            }
+            Object::ReferenceGrant(o) => self.set_grant(&name, Some(o.spec.clone())),
+            Object::Secret(o) => self.set_secret(&name, Some(o)),
             Object::GatewayClass(o) => {
+                self.set_class_controller(&name.name, Some(&o.spec.controller_name));
                 let class = take_value(gateway::parse_class(o), &mut problems);
                 self.set_class(&name.name, Some(class));
             }
@@ -129,10 +131,10 @@ impl Index {
                 }
                 self.set_peer_authentication(&name, Some(value));
             }
-            Object::HTTPRoute(o) => self.apply_route(&route_id(), routes::http(o), &mut problems),
-            Object::GRPCRoute(o) => self.apply_route(&route_id(), routes::grpc(o), &mut problems),
-            Object::TLSRoute(o) => self.apply_route(&route_id(), routes::tls(o), &mut problems),
-            Object::TCPRoute(o) => self.apply_route(&route_id(), routes::tcp(o), &mut problems),
+            Object::HTTPRoute(o) => route = Some(routes::http(o)),
+            Object::GRPCRoute(o) => route = Some(routes::grpc(o)),
+            Object::TLSRoute(o) => route = Some(routes::tls(o)),
+            Object::TCPRoute(o) => route = Some(routes::tcp(o)),
             Object::BackendTLSPolicy(o) => {
                 let parsed = backend_tls::parse(o);
                 self.set_tls_policy(&name, Some(take_value(parsed, &mut problems)));
@@ -148,9 +150,25 @@ impl Index {
                 let parsed = wasm_plugin::parse(o, &self.mesh.root_namespace);
                 self.set_plugin(&name, Some(take_value(parsed, &mut problems)));
             }
-            Object::NetworkPolicy(o) => self.set_network_policy(name, network_policy::parse(o)),
+            Object::NetworkPolicy(o) => {
+                self.set_network_policy(name.clone(), network_policy::parse(o))
+            }
             _ => {}
         }
+        if let Some(route) = route {
+            let id = RouteId {
+                kind: object.kind(),
+                name,
+            };
+            self.apply_route(&id, route, &mut problems);
+            self.set_attachment(&id, attachment::parse(object));
+        }
+        self.record_object(object, problems)
+    }
+
+    /// Records an object's problems and current status. Returns its key if its status may need an update.
+    fn record_object(&mut self, object: &Object, mut problems: Vec<Problem>) -> Option<ObjectKey> {
+        let key = object.key();
         super::replace_values(&mut self.lints, &key, lints::check(object));
         // Security kinds report their defects themselves, together with the effect.
         if !key.kind.is_security() {
@@ -183,14 +201,25 @@ impl Index {
                 self.apply_mesh_config(&name.name, None);
             }
             Kind::ConfigMap => self.apply_bundle(&name, None),
-            Kind::Gateway => self.set_gateway(&name, None),
-            Kind::GatewayClass => self.set_class(&name.name, None),
+            Kind::Gateway => {
+                self.set_gateway(&name, None);
+                self.set_ingress(&name, None);
+            }
+            Kind::ListenerSet => self.set_listener_set(&name, None, None),
+            Kind::ReferenceGrant => self.set_grant(&name, None),
+            Kind::Secret => self.set_secret(&name, None),
+            Kind::GatewayClass => {
+                self.set_class(&name.name, None);
+                self.set_class_controller(&name.name, None);
+            }
             Kind::AuthorizationPolicy => self.set_policy(&name, None),
             Kind::RequestAuthentication => self.set_authentication(&name, None),
             Kind::Telemetry => self.set_telemetry(&name, None),
             Kind::PeerAuthentication => self.set_peer_authentication(&name, None),
             kind @ (Kind::HTTPRoute | Kind::GRPCRoute | Kind::TLSRoute | Kind::TCPRoute) => {
-                self.set_route(&RouteId { kind, name }, None);
+                let id = RouteId { kind, name };
+                self.set_route(&id, None);
+                self.set_attachment(&id, None);
             }
             Kind::BackendTLSPolicy => self.set_tls_policy(&name, None),
             Kind::VirtualService => self.set_virtual_service(&name, None, &mut Vec::new()),

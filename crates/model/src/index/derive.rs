@@ -21,6 +21,7 @@ impl Index {
             DirtyKey::Network(name) => self.derive_network(name),
             DirtyKey::Policy(name) => self.derive_policy(name),
             DirtyKey::Waypoint(name) => self.derive_waypoint(name),
+            DirtyKey::Ingress(name) => self.derive_ingress(name),
             DirtyKey::PeerAuthentication(name) => self.derive_peer_authentication(name),
             DirtyKey::Route(id) => self.derive_route(id, siblings),
             DirtyKey::DestinationRule(name) => self.derive_destination_rule(name),

@@ -20,7 +20,6 @@ use crate::input::gateway_api::gateway::{Gateway, Readiness};
 use crate::input::istio::selector::WorkloadScope;
 use crate::input::istio::target_refs::{Target, TargetKey};
 use crate::input::kubernetes::pod::PodPhase;
-use crate::input::lints::NO_INGRESS;
 use crate::input::route::{Host, ParentKey, RouteId};
 use crate::input::waypoint::WaypointChoice;
 use crate::input::waypoint::binding::DestinationKind;
@@ -80,6 +79,7 @@ impl Index {
         }
         self.check_service_accounts(&mut findings);
         self.check_tls_policies(&mut findings);
+        self.check_ingress(&mut findings);
         self.check_network_policies(&mut findings);
         findings
     }
@@ -111,7 +111,9 @@ impl Index {
     /// A Gateway that has an address, or another product's class, belongs to another controller and is not reported.
     fn unsupported_class(&self, gateway: &Gateway) -> Option<String> {
         let (class, waypoint) = (gateway.class.as_str(), wellknown::WAYPOINT_CLASS);
-        if gateway.readiness == Readiness::Ready || [waypoint, "istio-remote"].contains(&class) {
+        if gateway.readiness == Readiness::Ready
+            || [waypoint, wellknown::GATEWAY_CLASS, "istio-remote"].contains(&class)
+        {
             return None;
         }
         let is_hbone = gateway
@@ -119,8 +121,10 @@ impl Index {
             .iter()
             .any(|listener| listener.protocol == "HBONE");
         let is_unknown = !self.store.classes.contains_key(class);
-        if ["istio", "istio-east-west"].contains(&class) {
-            Some(format!("class {class:?} is not served: {NO_INGRESS}"))
+        if class == "istio-east-west" {
+            Some(format!(
+                "class {class:?} is not served: this Gateway needs istiod"
+            ))
         } else {
             (is_unknown && (is_hbone || class.starts_with("istio"))).then(|| {
                 format!("there is no GatewayClass {class:?}; a waypoint has the class {waypoint}")

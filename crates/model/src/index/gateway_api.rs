@@ -3,3 +3,10 @@
 
 mod backend_tls;
 mod gateway;
+mod ingress;
+mod listeners;
+mod references;
+mod reports;
+pub(super) mod routes;
+
+pub(super) use self::ingress::IngressStore;

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Routes of all kinds in the index. A route change marks its parent services, from which the waypoint configuration is
-//! derived; a route key derives only the status.
+//! derived; a route key derives the status, and the resources for ingress gateways.
 
 mod cross_namespace;
 pub(crate) mod siblings;
@@ -253,19 +253,7 @@ impl Index {
         siblings: &mut SiblingCache,
     ) -> Option<Derived> {
         let route = self.route(id)?;
-        let targets = route.targets().filter_map(|(traffic, target)| {
-            let resolved = self.resolve(id, &target.reference, (None, traffic));
-            let error = resolved.err()?;
-            Some((target.field.clone(), error))
-        });
-        let extensions = route.extensions().map(|(field, name)| {
-            let message = format!("{name} is not a known extension");
-            (
-                field.to_owned(),
-                ResolveError::new(ResolveError::INVALID_KIND, message),
-            )
-        });
-        let unresolved: Vec<_> = targets.chain(extensions).collect();
+        let unresolved = tables::unresolved(id, route, self);
         let mut derived = Derived::default();
         if id.kind == Kind::VirtualService {
             derived.conditions = self
@@ -308,6 +296,7 @@ impl Index {
                 conditions,
             });
         }
+        self.derive_gateway_route(id, route, &mut derived);
         Some(derived)
     }
 

@@ -10,7 +10,7 @@ use kinds::{Kind, ObjectKey};
 
 use super::{Index, StatusTarget};
 use crate::input::route::status;
-use crate::input::route::status::{ParentStatus, StatusEntries};
+use crate::input::route::status::StatusEntries;
 use crate::status::{Condition, OWNED_TYPES, is_owned};
 
 /// A status update for one object.
@@ -75,8 +75,7 @@ pub fn compute_updates(
 ) -> Vec<StatusUpdate> {
     let update_for = |object: &ObjectKey| {
         if let Some(list) = object.kind.controller_status_list() {
-            let desired = index.parents(object);
-            return route_update((object, list), desired, index.status_target(object), now);
+            return route_update(index, object, list, now);
         }
         let desired = DesiredStatus {
             conditions: &index.conditions(object),
@@ -88,16 +87,24 @@ pub fn compute_updates(
 }
 
 fn route_update(
-    (object, list): (&ObjectKey, &'static str),
-    desired: &[ParentStatus],
-    target: Option<&StatusTarget>,
+    index: &Index,
+    object: &ObjectKey,
+    list: &'static str,
     now: Timestamp,
 ) -> Option<StatusUpdate> {
     let object = object.clone();
-    let Some(target) = target else {
+    let Some(target) = index.status_target(&object) else {
         return Some(StatusUpdate::Deleted { object });
     };
-    let entries = status::entries(list, desired, &target.parents, target.generation, now)?;
+    let namespace = object.namespace.as_deref().unwrap_or_default();
+    let entries = status::entries(
+        list,
+        index.parents(&object),
+        &target.parents,
+        target.generation,
+        now,
+        |parent| index.is_managed_elsewhere(parent, namespace),
+    )?;
     if entries.own.is_empty() && entries.others.is_empty() {
         return Some(StatusUpdate::Remove { object });
     }

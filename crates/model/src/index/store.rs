@@ -7,6 +7,7 @@ use std::sync::Arc;
 use kinds::{Kind, Object, ObjectKey};
 
 use super::addresses::AddressClaims;
+use super::gateway_api::IngressStore;
 use super::hosts::Claimants;
 use super::label_index::{LabelIndex, SelectorIndex};
 use crate::input::gateway_api::backend_tls::BackendTls;
@@ -83,6 +84,7 @@ pub(super) struct Store {
     pub(super) network_policies: BTreeMap<NamespacedName, NetworkPolicy>,
     /// The claims on each IP address.
     pub(super) addresses: AddressClaims,
+    pub(super) ingress: IngressStore,
 }
 
 /// A namespace and its objects. Objects may arrive before the Namespace itself.

@@ -2,8 +2,9 @@
 //! BackendTLSPolicies and their CA bundles in the index: what a change marks dirty, the TLS origination settings of a
 //! service port, and the status of a policy.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use kinds::{Kind, ParentReference};
 use proto::waypoint as wire;
 
 use crate::index::links::relink;
@@ -50,6 +51,7 @@ impl Index {
         if replace(&mut self.store.bundles, name, bundle.clone()) == bundle {
             return;
         }
+        self.mark_gateways_referencing(|referenced| referenced.bundles.contains(name));
         let policies = self.store.tls_policies.iter();
         let dependents = policies.filter(|(_, policy)| policy.bundles().any(|used| used == name));
         let dependents: Vec<(NamespacedName, Vec<ParentKey>)> = dependents
@@ -63,10 +65,16 @@ impl Index {
         }
     }
 
-    /// The ConfigMaps that policies reference.
+    /// The ConfigMaps that policies and ingress gateways reference.
     pub fn referenced_bundles(&self) -> BTreeSet<NamespacedName> {
         let policies = self.store.tls_policies.values();
-        policies.flat_map(BackendTls::bundles).cloned().collect()
+        let gateways = self.store.ingress.resolved.values();
+        let of_gateways = gateways.flat_map(|gateway| &gateway.referenced.bundles);
+        policies
+            .flat_map(BackendTls::bundles)
+            .chain(of_gateways)
+            .cloned()
+            .collect()
     }
 
     /// Marks the status of the BackendTLSPolicies for a service.
@@ -74,6 +82,16 @@ impl Index {
         let policies = self.store.tls_policies_by_target.get(key);
         let policies = policies.into_iter().flatten().cloned();
         self.dirty.extend(policies.map(DirtyKey::TlsPolicy));
+    }
+
+    /// Marks the status of the BackendTLSPolicies for the services that have a host.
+    pub(super) fn mark_tls_policies_of_host(&mut self, host: &str) {
+        let service = self.parse_service_host(host).map(ParentKey::Service);
+        let entries = self.claimants(host);
+        let entries = entries.map(|(name, _)| ParentKey::ServiceEntry(name.clone()));
+        for key in service.into_iter().chain(entries).collect::<Vec<_>>() {
+            self.mark_tls_policies_for(&key);
+        }
     }
 
     /// Marks a service, its BackendTLSPolicies and the routes to it.
@@ -212,12 +230,35 @@ impl Index {
                 status::refs_unresolved(reason, summarize(&messages))
             }
         };
-        let parents = policy.targets.iter().map(|target| ParentStatus {
-            reference: target.reference.clone(),
-            conditions: vec![self.tls_accepted(name, policy, target), refs.clone()],
-        });
+        let status = |reference, accepted| ParentStatus {
+            reference,
+            conditions: vec![accepted, refs.clone()],
+        };
+        let (mut parents, mut gateways) = (Vec::new(), BTreeMap::new());
+        for target in &policy.targets {
+            let accepted = self.tls_accepted(name, policy, target);
+            let hosts = target.key.iter().flat_map(|key| self.hostnames_of(key));
+            // A Gateway's entry shows the first of its targets that is not accepted.
+            for gateway in hosts.flat_map(|host| self.gateways_using(host)) {
+                let shown = gateways.entry(gateway).or_insert_with(|| accepted.clone());
+                if shown.verdict == Verdict::True {
+                    shown.clone_from(&accepted);
+                }
+            }
+            parents.push(status(target.reference.clone(), accepted));
+        }
+        parents.extend(gateways.into_iter().map(|(gateway, accepted)| {
+            let reference = ParentReference {
+                group: Some(Kind::Gateway.group().to_owned()),
+                kind: Some(Kind::Gateway.name().to_owned()),
+                namespace: Some(gateway.namespace.to_string()),
+                name: gateway.name.to_string(),
+                ..ParentReference::default()
+            };
+            status(reference, accepted)
+        }));
         Some(Derived {
-            parents: parents.collect(),
+            parents,
             ..Derived::default()
         })
     }

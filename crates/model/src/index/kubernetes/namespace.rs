@@ -23,6 +23,7 @@ impl Index {
             mark_namespace(name, ns, &mut dirty);
             self.dirty.extend(dirty);
             self.mark_routes_in(name);
+            self.mark_ingress_in(name);
         }
         if affects_all {
             let mut dirty = BTreeSet::new();

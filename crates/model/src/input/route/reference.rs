@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use kinds::check_subdomain;
+use kinds::{Kind, check_subdomain};
 use serde_json::json;
 
 use super::Host;
@@ -52,7 +52,7 @@ pub(crate) struct Parent {
 }
 
 impl Parent {
-    /// Parses a parent reference. Returns None for kinds other than services, which belong to other controllers.
+    /// Parses a parent reference. Returns None for kinds other than services.
     fn parse(reference: &kinds::ParentReference, namespace: &Arc<str>) -> Option<Self> {
         let group = reference.group.as_deref().unwrap_or(GATEWAY_GROUP);
         let kind = reference.kind.as_deref().unwrap_or("Gateway");
@@ -78,6 +78,16 @@ impl Parent {
         let port_filter = self.reference.port;
         section.is_none_or(|name| name.is_empty() || *name == port.name)
             && port_filter.is_none_or(|number| number == i64::from(port.port))
+    }
+}
+
+/// The kind of a parent, if it is a Gateway or a ListenerSet.
+pub(crate) fn gateway_kind(reference: &kinds::ParentReference) -> Option<Kind> {
+    let group = reference.group.as_deref().unwrap_or(GATEWAY_GROUP);
+    match (group, reference.kind.as_deref()) {
+        (GATEWAY_GROUP, None | Some("Gateway")) => Some(Kind::Gateway),
+        (GATEWAY_GROUP, Some("ListenerSet")) => Some(Kind::ListenerSet),
+        _ => None,
     }
 }
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Gateway API route status: one entry of conditions per parent service.
+//! Gateway API route status: one entry of conditions per parent.
 //!
 //! Several controllers share the status, so other controllers' entries are never changed.
 
@@ -9,6 +9,7 @@ use kinds::ParentReference;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::reference::gateway_kind;
 use super::tables::AttachedRoute;
 use super::{ErrorReason, Parent, ResolveError, Route, RouteError, RouteId, tables, tcp_ports};
 use crate::input::kubernetes::service::ServicePort;
@@ -37,6 +38,7 @@ const MAX_ANCESTORS: usize = 16;
 /// The name of the list in a policy's status, and of the reference in its entries.
 const ANCESTORS: &str = "ancestors";
 const ANCESTOR_REF: &str = "ancestorRef";
+const PARENT_REF: &str = "parentRef";
 
 /// A route's desired status for one parent.
 #[derive(Debug, Clone, PartialEq)]
@@ -57,7 +59,7 @@ pub(crate) struct ParentService<'a> {
     pub routes: &'a [AttachedRoute<'a>],
 }
 
-/// Computes a route's conditions for one parent.
+/// Computes a route's conditions for one parent service.
 pub(crate) fn conditions(
     id: &RouteId,
     route: &Route,
@@ -65,13 +67,24 @@ pub(crate) fn conditions(
     service: Option<ParentService<'_>>,
     unresolved: &[(String, ResolveError)],
 ) -> Vec<Condition> {
-    let (accepted, partially) = match check_attachment(id, parent, service) {
-        Err((reason, message)) => (condition(ACCEPTED, Verdict::False, reason, message), None),
-        Ok(()) => rule_conditions(route),
+    let refusal = check_attachment(id, parent, service).err();
+    let mut conditions = parent_conditions(route, refusal, unresolved);
+    conditions.push(waypoints(service));
+    conditions
+}
+
+/// The conditions that a route has for any kind of parent, given the reason and the message if it cannot attach.
+pub(crate) fn parent_conditions(
+    route: &Route,
+    refusal: Option<(&'static str, String)>,
+    unresolved: &[(String, ResolveError)],
+) -> Vec<Condition> {
+    let (accepted, partially) = match refusal {
+        Some((reason, message)) => (condition(ACCEPTED, Verdict::False, reason, message), None),
+        None => rule_conditions(route),
     };
     let mut conditions = vec![accepted, refs(unresolved)];
     conditions.extend(partially);
-    conditions.push(waypoints(service));
     conditions
 }
 
@@ -229,10 +242,24 @@ pub(crate) fn entries(
     current: &[Value],
     generation: Option<i64>,
     now: Timestamp,
+    is_managed_elsewhere: impl Fn(&ParentReference) -> bool,
 ) -> Option<StatusEntries> {
-    let (own, others): (Vec<&Value>, Vec<&Value>) = current.iter().partition(|entry| {
-        entry.get("controllerName").and_then(Value::as_str) == Some(wellknown::MESH_CONTROLLER)
-    });
+    let (own, others): (Vec<&Value>, Vec<&Value>) =
+        current
+            .iter()
+            .partition(|entry| match entry["controllerName"].as_str() {
+                Some(wellknown::MESH_CONTROLLER) => true,
+                Some(wellknown::GATEWAY_CONTROLLER) => {
+                    let key = if list == ANCESTORS {
+                        ANCESTOR_REF
+                    } else {
+                        PARENT_REF
+                    };
+                    ParentReference::deserialize(&entry[key])
+                        .is_ok_and(|parent| !is_managed_elsewhere(&parent))
+                }
+                _ => false,
+            });
     let own: Vec<Option<ParentEntry>> = own
         .into_iter()
         .map(|entry| ParentEntry::deserialize(swap_ref_key(list, entry.clone())).ok())
@@ -242,9 +269,10 @@ pub(crate) fn entries(
         _ => MAX_PARENTS,
     };
     let capacity = max.saturating_sub(others.len());
-    let (included, omitted) = desired.split_at(desired.len().min(capacity));
-    let mut desired = included.to_vec();
-    if let (Some(last), [_, ..]) = (desired.last_mut(), omitted) {
+    let mut desired = desired.to_vec();
+    desired.retain(|parent| !is_managed_elsewhere(&parent.reference));
+    let omitted = desired.split_off(desired.len().min(capacity));
+    if let (Some(last), [_, ..]) = (desired.last_mut(), &omitted[..]) {
         last.note_omitted(omitted.len());
     }
     let existing = |reference: &ParentReference| {
@@ -272,7 +300,6 @@ pub(crate) fn entries(
 /// Swaps the keys `ancestorRef` and `parentRef` in a policy's entry, so that it can be handled like a route's. Leaves a
 /// route's entry unchanged.
 fn swap_ref_key(list: &str, mut entry: Value) -> Value {
-    const PARENT_REF: &str = "parentRef";
     if list == ANCESTORS
         && let Some(fields) = entry.as_object_mut()
     {
@@ -330,163 +357,14 @@ impl ParentEntry {
         let added = added.filter(|condition| !OWNED_TYPES.contains(&condition.type_.as_str()));
         Self {
             parent_ref: desired.reference.clone(),
-            controller_name: wellknown::MESH_CONTROLLER.to_owned(),
+            controller_name: match gateway_kind(&desired.reference) {
+                Some(_) => wellknown::GATEWAY_CONTROLLER.to_owned(),
+                None => wellknown::MESH_CONTROLLER.to_owned(),
+            },
             conditions: updated.chain(added.cloned()).collect(),
         }
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn now() -> Timestamp {
-        Timestamp::from_second(1_700_000_000).expect("a time")
-    }
-
-    fn desired(verdict: Verdict) -> ParentStatus {
-        ParentStatus {
-            reference: ParentReference {
-                group: Some(String::new()),
-                kind: Some("Service".into()),
-                name: "echo".into(),
-                ..ParentReference::default()
-            },
-            conditions: vec![condition(ACCEPTED, verdict, ACCEPTED, "")],
-        }
-    }
-
-    fn foreign() -> Value {
-        json!({"parentRef": {"name": "gate"}, "controllerName": "example.com/other",
-               "conditions": [{"type": "Accepted", "later": 1}]})
-    }
-
-    #[test]
-    fn entries_of_other_controllers_are_preserved() {
-        let written = entries(
-            "parents",
-            &[desired(Verdict::True)],
-            &[foreign()],
-            Some(3),
-            now(),
-        )
-        .expect("an update");
-        assert_eq!(written.others, [foreign()]);
-        let [own] = &written.own[..] else {
-            panic!("{written:?}")
-        };
-        assert_eq!(own["controllerName"], "istio.io/mesh-controller");
-        assert_eq!(
-            own["parentRef"],
-            json!({"group": "", "kind": "Service", "name": "echo"})
-        );
-        assert_eq!(own["conditions"][0]["observedGeneration"], 3);
-        let current = [foreign(), own.clone()];
-        assert_eq!(
-            entries(
-                "parents",
-                &[desired(Verdict::True)],
-                &current,
-                Some(3),
-                now()
-            ),
-            None
-        );
-        let gone = entries("parents", &[], &current, Some(3), now()).expect("an update");
-        assert_eq!((gone.own.len(), gone.others), (0, vec![foreign()]));
-    }
-
-    #[test]
-    fn the_last_entry_counts_the_parents_that_do_not_fit() {
-        let parent = |number: usize| ParentStatus {
-            reference: ParentReference {
-                name: format!("echo-{number}"),
-                ..ParentReference::default()
-            },
-            ..desired(Verdict::True)
-        };
-        let all: Vec<_> = (0..MAX_PARENTS + 2).map(parent).collect();
-        let written = entries("parents", &all, &[foreign()], Some(1), now()).expect("an update");
-        assert_eq!(written.own.len(), MAX_PARENTS - 1);
-        let message = |entry: &Value| entry["conditions"][0]["message"].clone();
-        assert_eq!(
-            message(&written.own[MAX_PARENTS - 2]),
-            "3 more parents are omitted: the status list is full"
-        );
-        assert_eq!(message(&written.own[0]), "");
-        let current: Vec<_> = written.own.iter().chain(&written.others).cloned().collect();
-        assert_eq!(
-            entries("parents", &all, &current, Some(1), now()),
-            None,
-            "no further update"
-        );
-    }
-
-    #[test]
-    fn a_new_generation_is_written_and_the_transition_time_changes_only_with_the_status() {
-        let first =
-            entries("parents", &[desired(Verdict::True)], &[], Some(1), now()).expect("an update");
-        let later = Timestamp::from_second(1_700_000_100).expect("a time");
-        let bumped = entries(
-            "parents",
-            &[desired(Verdict::True)],
-            &first.own,
-            Some(2),
-            later,
-        )
-        .expect("an update");
-        let read =
-            |entries: &StatusEntries, field: &str| entries.own[0]["conditions"][0][field].clone();
-        assert_eq!(read(&bumped, "observedGeneration"), 2);
-        assert_eq!(
-            read(&bumped, "lastTransitionTime"),
-            read(&first, "lastTransitionTime")
-        );
-        let flipped = entries(
-            "parents",
-            &[desired(Verdict::False)],
-            &first.own,
-            Some(1),
-            later,
-        )
-        .expect("an update");
-        assert_ne!(
-            read(&flipped, "lastTransitionTime"),
-            read(&first, "lastTransitionTime")
-        );
-    }
-
-    #[test]
-    fn a_foreign_condition_in_our_entry_is_preserved() {
-        let mut first =
-            entries("parents", &[desired(Verdict::True)], &[], Some(1), now()).expect("an update");
-        let added = json!({"type": "example.com/Checked", "status": "True", "reason": "Yes", "message": "",
-                           "lastTransitionTime": "2024-01-01T00:00:00Z"});
-        first.own[0]["conditions"]
-            .as_array_mut()
-            .expect("a list")
-            .push(added);
-        assert_eq!(
-            entries(
-                "parents",
-                &[desired(Verdict::True)],
-                &first.own,
-                Some(1),
-                now()
-            ),
-            None
-        );
-        let flipped = entries(
-            "parents",
-            &[desired(Verdict::False)],
-            &first.own,
-            Some(1),
-            now(),
-        )
-        .expect("an update");
-        assert_eq!(
-            flipped.own[0]["conditions"][1]["type"],
-            "example.com/Checked"
-        );
-    }
-}
+mod tests;

@@ -6,6 +6,7 @@ mod virtual_services;
 use std::collections::BTreeMap;
 
 use proto::waypoint as wire;
+use proto::waypoint::gateway_route::Route as WireRoute;
 
 use super::{
     Backend, BackendRef, Filter, HttpRule, Parent, Reachability, Reference, ResolveError, Route,
@@ -234,57 +235,85 @@ fn table(
         ..wire::RouteTable::default()
     };
     for attached in routes {
-        let route_resolver = RouteResolver {
-            id: attached.id,
-            port,
-            resolver,
-        };
-        let (namespace, name) = (
-            attached.id.name.namespace.to_string(),
-            attached.id.name.name.to_string(),
-        );
-        let created = attached.route.created;
-        match &attached.route.rules {
-            Rules::Http(rules) => table.http.push(wire::HttpRoute {
-                rate_limit: attached.route.rate_limit.clone(),
-                kind: attached.id.kind.as_str().to_owned(),
-                namespace,
-                name,
-                created,
-                rules: rules
-                    .iter()
-                    .filter(|rule| rule.reachability == Reachability::Reachable)
-                    .map(|rule| route_resolver.rule(rule))
-                    .collect(),
-            }),
-            Rules::Tls {
-                hostnames,
-                backends,
-            } => table.tls.push(wire::TlsRoute {
-                namespace,
-                name,
-                created,
-                hostnames: hostnames.clone(),
-                backends: route_resolver.l4_route_backends(attached.route, backends),
-            }),
-            Rules::Tcp(backends) => table.tcp.push(wire::TcpRoute {
-                namespace,
-                name,
-                created,
-                backends: route_resolver.l4_route_backends(attached.route, backends),
-            }),
-            // VirtualServices attach by host, and get their own tables.
-            Rules::VirtualService(_) => {}
+        match route(attached.id, attached.route, port, resolver) {
+            Some(WireRoute::Http(route)) => table.http.push(route),
+            Some(WireRoute::Tls(route)) => table.tls.push(route),
+            Some(WireRoute::Tcp(route)) => table.tcp.push(route),
+            None => {}
         }
     }
     table
 }
 
-/// Resolves the references of one route for one service port.
-struct RouteResolver<'a, R> {
-    id: &'a RouteId,
+/// Resolves a Gateway API route for clients of a port. `None` for a VirtualService, which attaches by host.
+pub(crate) fn route(
+    id: &RouteId,
+    route: &Route,
     port: u16,
-    resolver: &'a R,
+    resolver: &impl Resolver,
+) -> Option<WireRoute> {
+    let route_resolver = RouteResolver { id, port, resolver };
+    let (namespace, name) = (id.name.namespace.to_string(), id.name.name.to_string());
+    let created = route.created;
+    Some(match &route.rules {
+        Rules::Http(rules) => WireRoute::Http(wire::HttpRoute {
+            rate_limit: route.rate_limit.clone(),
+            kind: id.kind.as_str().to_owned(),
+            namespace,
+            name,
+            created,
+            rules: rules
+                .iter()
+                .filter(|rule| rule.reachability == Reachability::Reachable)
+                .map(|rule| route_resolver.rule(rule))
+                .collect(),
+        }),
+        Rules::Tls {
+            hostnames,
+            backends,
+        } => WireRoute::Tls(wire::TlsRoute {
+            namespace,
+            name,
+            created,
+            hostnames: hostnames.clone(),
+            backends: route_resolver.l4_route_backends(route, backends),
+        }),
+        Rules::Tcp(backends) => WireRoute::Tcp(wire::TcpRoute {
+            namespace,
+            name,
+            created,
+            backends: route_resolver.l4_route_backends(route, backends),
+        }),
+        Rules::VirtualService(_) => return None,
+    })
+}
+
+/// The field path and the error of each reference of a route that cannot be resolved.
+pub(crate) fn unresolved(
+    id: &RouteId,
+    route: &Route,
+    resolver: &impl Resolver,
+) -> Vec<(String, ResolveError)> {
+    let targets = route.targets().filter_map(|(traffic, target)| {
+        let resolved = resolver.resolve(id, &target.reference, (None, traffic));
+        let error = resolved.err()?;
+        Some((target.field.clone(), error))
+    });
+    let extensions = route.extensions().map(|(field, name)| {
+        let message = format!("{name} is not a known extension");
+        (
+            field.to_owned(),
+            ResolveError::new(ResolveError::INVALID_KIND, message),
+        )
+    });
+    targets.chain(extensions).collect()
+}
+
+/// Resolves the references of one route for one service port.
+pub(crate) struct RouteResolver<'a, R> {
+    pub id: &'a RouteId,
+    pub port: u16,
+    pub resolver: &'a R,
 }
 
 impl<R: Resolver> RouteResolver<'_, R> {
@@ -297,7 +326,7 @@ impl<R: Resolver> RouteResolver<'_, R> {
             .resolve(self.id, &target.reference, (Some(self.port), traffic))
     }
 
-    fn rule(&self, rule: &HttpRule) -> wire::HttpRule {
+    pub(crate) fn rule(&self, rule: &HttpRule) -> wire::HttpRule {
         if !rule.message.invalid.is_empty() {
             return rule.message.clone();
         }
@@ -357,7 +386,11 @@ impl<R: Resolver> RouteResolver<'_, R> {
         self.tcp_backends(invalid, backends)
     }
 
-    fn tcp_backends(&self, invalid: String, backends: &[Backend]) -> Vec<wire::TcpBackend> {
+    pub(crate) fn tcp_backends(
+        &self,
+        invalid: String,
+        backends: &[Backend],
+    ) -> Vec<wire::TcpBackend> {
         use wire::tcp_backend::Target;
         let error = if !invalid.is_empty() {
             Some(invalid)

@@ -1,13 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Translates a TLSRoute or TCPRoute. Each has one rule, which routes whole connections.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
-use kinds::{Kind, L4RouteSpec, ObjectMeta, check_subdomain};
+use kinds::{Kind, L4RouteSpec, ObjectMeta};
 
 use super::filters::{FilterContext, PrefixMatch};
 use super::http::backends;
+use crate::input::gateway_api::listener::parse_hostname;
 use crate::input::route::{Backend, Route, RouteErrors, Rules, reference};
 use crate::object::{created, namespace_of};
 
@@ -94,15 +94,13 @@ fn hostnames(texts: &[String], errors: &mut RouteErrors) -> Vec<String> {
     }
     let mut parsed = Vec::new();
     for (position, text) in texts.iter().take(MAX_HOSTNAMES).enumerate() {
-        let host = text.to_ascii_lowercase();
-        let name = host.strip_prefix("*.").unwrap_or(&host);
-        if name.parse::<IpAddr>().is_ok() || check_subdomain(name).is_err() {
-            errors.add(
+        match parse_hostname(text) {
+            None => errors.add(
                 format!("{FIELD}[{position}]"),
                 format!("{text:?} is not a valid server name"),
-            );
-        } else if !parsed.contains(&host) {
-            parsed.push(host);
+            ),
+            Some(host) if parsed.contains(&host) => {}
+            Some(host) => parsed.push(host),
         }
     }
     parsed

@@ -71,11 +71,11 @@ pub(crate) fn retry(
     let attempts = match spec.attempts {
         None => DEFAULT_ATTEMPTS,
         Some(value) => match u32::try_from(value) {
-            Ok(attempts @ 1..) => attempts.min(MAX_ATTEMPTS),
-            _ => {
+            Ok(attempts) => attempts.min(MAX_ATTEMPTS),
+            Err(_) => {
                 errors.add(
                     format!("{at}.attempts"),
-                    format!("{value} is not at least 1"),
+                    format!("{value} is not a number of retries"),
                 );
                 0
             }
@@ -236,14 +236,15 @@ mod tests {
             parse(json!({"attempts": 100_000}), &mut errors).attempts,
             100
         );
+        assert_eq!(parse(json!({"attempts": 0}), &mut errors).attempts, 0);
         assert!(errors.0.is_empty());
         let reported = errors_of(|errors| {
-            parse(json!({"attempts": 0, "codes": [200, 600]}), errors);
+            parse(json!({"attempts": -1, "codes": [200, 600]}), errors);
         });
         assert_eq!(
             reported,
             [
-                "r.retry.attempts: 0 is not at least 1",
+                "r.retry.attempts: -1 is not a number of retries",
                 "r.retry.codes[0]: 200 is not a status from 400 to 599",
                 "r.retry.codes[1]: 600 is not a status from 400 to 599",
             ]
