@@ -314,9 +314,14 @@ impl Index {
         self.derive_all(Changes::default())
     }
 
-    /// Replaces the Gateways that are listed among the problems because they are not managed here.
-    pub fn set_unmanaged(&mut self, gateways: Vec<(ObjectKey, Problem)>) {
+    /// Replaces the Gateways that are listed among the problems because they are not managed here. Status entries for
+    /// them are left alone, so all objects that have such entries are returned as changed.
+    pub fn set_unmanaged(&mut self, gateways: Vec<(ObjectKey, Problem)>) -> Changes {
         self.unmanaged = gateways;
+        Changes {
+            conditions: self.parents.keys().cloned().collect(),
+            ..Changes::default()
+        }
     }
 
     fn derive_all(&mut self, mut changes: Changes) -> Changes {
