@@ -16,7 +16,7 @@ mod watcher;
 
 use std::time::Duration;
 
-use kinds::Batch;
+use kinds::{Batch, Kind};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -88,7 +88,7 @@ async fn run(client: Client, specs: Vec<WatchSpec>, batches: mpsc::Sender<Batch>
             () = batches.closed() => return,
             Some((kind, update)) = updates.recv() => {
                 cache.apply(kind, update);
-                debounce.on_change(Instant::now());
+                debounce.on_change(kind, Instant::now());
             }
             permit = async { tokio::time::sleep_until(debounce.deadline()).await; batches.reserve().await },
                 if cache.has_pending() =>
@@ -113,6 +113,8 @@ struct Debounce {
     published: Option<Instant>,
     first: Option<Instant>,
     last: Option<Instant>,
+    /// The first change of a route. Later changes, such as the status of other routes, do not delay it.
+    route: Option<Instant>,
 }
 
 impl Debounce {
@@ -123,7 +125,17 @@ impl Debounce {
         }
     }
 
-    fn on_change(&mut self, now: Instant) {
+    fn on_change(&mut self, kind: Kind, now: Instant) {
+        if matches!(
+            kind,
+            Kind::HTTPRoute
+                | Kind::GRPCRoute
+                | Kind::TLSRoute
+                | Kind::TCPRoute
+                | Kind::VirtualService
+        ) {
+            self.route.get_or_insert(now);
+        }
         self.first.get_or_insert(now);
         self.last = Some(now);
     }
@@ -137,7 +149,9 @@ impl Debounce {
             {
                 first
             }
-            (Some(first), Some(last)) => (first + MAX_BATCH_DELAY).min(last + DEBOUNCE_DELAY),
+            (Some(first), Some(last)) => {
+                (first + MAX_BATCH_DELAY).min(self.route.unwrap_or(last) + DEBOUNCE_DELAY)
+            }
             _ => Instant::now(),
         }
     }
@@ -157,7 +171,7 @@ mod tests {
             });
             changes
                 .iter()
-                .for_each(|change| debounce.on_change(moment(*change)));
+                .for_each(|change| debounce.on_change(Kind::Pod, moment(*change)));
             (debounce.deadline() - start).as_millis()
         };
         // The first change, and changes soon after a batch, are debounced.
@@ -166,5 +180,11 @@ mod tests {
         assert_eq!(deadline(Some(90), &[100, 103]), 108);
         assert_eq!(deadline(Some(90), &(100..200).collect::<Vec<_>>()), 150);
         assert_eq!(deadline(Some(50), &[100]), 100);
+
+        let mut routes = Debounce::published_at(start);
+        for millis in 1..5 {
+            routes.on_change(Kind::HTTPRoute, start + Duration::from_millis(millis));
+        }
+        assert_eq!((routes.deadline() - start).as_millis(), 6);
     }
 }
