@@ -19,6 +19,9 @@ image:
 # Whether the chart installs the CRDs of Istio's kinds. Set to false to keep Istio's own CRDs.
 crds: true
 
+# Whether the control plane deploys and configures ingress gateways. With false, it cannot read Secrets other than its CA's.
+ingress: true
+
 # Revisions (istio.io/rev) by which Gateways and Istio resources select this control plane. Default: `default`.
 revision: ""
 # Install beside Istio, with names that end in -culvert (docs/guides/migrating-from-istio.md). `auto` does so when the first

@@ -12,7 +12,7 @@ use ca::authenticate::{JwksAuthenticator, NodeAuthorizer, TokenSource};
 use ca::signing::CaMaterial;
 use ca::{CaSource, ReloadableCa, SecretPoller, signing};
 use model::index::{Index, Startup};
-use model::output::deployment::WaypointSettings;
+use model::output::deployment::{Reconciler, WaypointSettings};
 use ops::health::Readiness;
 use ops::metrics::Metrics;
 use ops::shutdown::DrainSignal;
@@ -95,8 +95,10 @@ pub async fn start(
         xds_cache: Arc::new(XdsCache::default()),
         source_problems: Arc::default(),
         connections: Arc::default(),
+        gateways_changed: Arc::default(),
+        status_queue: Arc::default(),
     };
-    let source = cluster.source(&config.installation, &config.ca.state_dir)?;
+    let source = cluster.source(&config)?;
     let namespace = &config.installation.namespace;
     let (deployed, istiod) = match cluster.client() {
         None => (config.installation.clone(), None),
@@ -119,7 +121,7 @@ pub async fn start(
         state.clone(),
         (status_sink, fetcher),
         cluster.client(),
-        config.poll_interval,
+        &config,
         cluster_ready,
         drain.clone(),
     );
@@ -202,9 +204,17 @@ pub async fn start(
             revisions: config.revisions.clone(),
             root_namespace: namespace.clone(),
         };
-        let (writers, index) = ((leadership, istiod), Arc::clone(&state.index));
-        let controller = gateways::run(source, client, settings, writers, index, drain.clone());
-        task::spawn("waypoint deployments", controller);
+        let reconciler = match config.ingress {
+            true => Reconciler::new(settings).with_ingress(),
+            false => Reconciler::new(settings),
+        };
+        let index = (
+            Arc::clone(&state.index),
+            Arc::clone(&state.gateways_changed),
+        );
+        let writers = (leadership, istiod, Arc::clone(&state.status_queue));
+        let controller = gateways::run(source, client, reconciler, writers, index, drain.clone());
+        task::spawn("gateway deployments", controller);
     }
     let incoming = serving::incoming(
         listener,
@@ -272,9 +282,7 @@ impl ServerHandle {
 /// explicitly.
 async fn new_index(config: &mut Config, cluster: &ClusterBackend) -> anyhow::Result<Index> {
     let installation = config.installation.clone();
-    let mesh_config = cluster
-        .mesh_config(&installation, &config.ca.state_dir)
-        .await?;
+    let mesh_config = cluster.mesh_config(config).await?;
     if let Some(domain) = &mesh_config.settings.trust_domain
         && !config.trust_domain_is_set
     {
@@ -282,6 +290,10 @@ async fn new_index(config: &mut Config, cluster: &ClusterBackend) -> anyhow::Res
         config.mesh.trust_domain = domain.clone();
     }
     let index = Index::new(config.mesh.clone()).with_revisions(config.revisions.clone());
+    let index = match config.ingress {
+        true => index,
+        false => index.without_ingress(),
+    };
     Ok(index.with_startup(Startup {
         installation,
         config: mesh_config,

@@ -12,25 +12,25 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::{Batch, Client, Event, ObjectKey, Source, StatusWriter};
-use model::NamespacedName;
-use model::index::status::{StatusUpdate, compute_updates};
+use cluster::{Batch, Client, Event, Kind, ObjectKey, Source, StatusWriter};
+use futures_util::{StreamExt as _, stream};
+use model::index::status::compute_updates;
 use model::index::{Changes, Index};
 use model::input::istio::request_authentication::JwksSource;
 use model::output::xds::ResourceType;
 use ops::health::ReadyHandle;
 use ops::shutdown::DrainSignal;
 use ops::task;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 
 use crate::clock::now;
-use crate::controllers::ca_bundles::CaBundle;
+use crate::config::Config;
 use crate::controllers::jwks::{JwksFetcher, JwksUpdate};
 use crate::controllers::leader::Leadership;
-use crate::controllers::status::write_all;
-use crate::controllers::{ca_bundles, jwks};
+use crate::controllers::status::{StatusQueue, write_all};
+use crate::controllers::{jwks, references};
 use crate::xds::cache::XdsCache;
 use crate::xds::connections::Connections;
 
@@ -40,9 +40,24 @@ const DEBOUNCE_AFTER: Duration = Duration::from_millis(15);
 /// because it is atomic and usually comes alone. Directory events are always debounced, because files are written one
 /// by one.
 const DEBOUNCE_MAX: Duration = Duration::from_millis(50);
-/// How long startup waits for JWKS, and again for the CA bundles that policies reference, so that waypoints are not
-/// first sent a configuration without them.
+/// The kinds that are not debounced.
+const ROUTE_KINDS: [Kind; 5] = [
+    Kind::HTTPRoute,
+    Kind::GRPCRoute,
+    Kind::TLSRoute,
+    Kind::TCPRoute,
+    Kind::VirtualService,
+];
+/// How long startup waits for JWKS, and again for the referenced CA bundles and Secrets, so that proxies are not first
+/// sent a configuration without them.
 const INITIAL_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a change waits for the objects that it newly references, so that a listener that switches to another
+/// certificate is never sent without one.
+const REFERENCE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Status updates are computed in chunks of this many objects, so that the index is locked only briefly.
+const STATUS_CHUNK: usize = 16;
+/// How many chunks are written to an API server at the same time.
+const CONCURRENT_STATUS_WRITES: usize = 4;
 /// Retry interval for status updates that could not be written, for example on a full disk or while another replica is
 /// the leader.
 const STATUS_RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -60,6 +75,9 @@ pub struct SharedState {
     pub source_problems: Arc<RwLock<Vec<cluster::Problem>>>,
     /// The open xDS streams.
     pub connections: Arc<Connections>,
+    /// Signals that the index has a new report on an ingress Gateway.
+    pub gateways_changed: Arc<Notify>,
+    pub(crate) status_queue: Arc<StatusQueue>,
 }
 
 /// Applies cluster events to the index until shutdown.
@@ -67,13 +85,14 @@ pub struct SharedState {
 pub struct Controller {
     source: Source,
     state: SharedState,
-    queue: Arc<StatusQueue>,
     reported: BTreeSet<String>,
     jwks_sources: watch::Sender<BTreeSet<JwksSource>>,
     jwks_rx: mpsc::Receiver<JwksUpdate>,
-    /// The CA bundle ConfigMaps to poll from the API server.
-    bundle_names: watch::Sender<BTreeSet<NamespacedName>>,
-    bundles: mpsc::Receiver<(NamespacedName, CaBundle)>,
+    /// The objects to poll. Without an API server, it has no receiver.
+    referenced: watch::Sender<BTreeSet<ObjectKey>>,
+    references: mpsc::Receiver<references::Update>,
+    /// The control plane's own namespace.
+    namespace: String,
 }
 
 /// The status writer, and the leadership that decides whether this replica may use it.
@@ -83,50 +102,45 @@ pub struct StatusSink {
     pub leadership: Leadership,
 }
 
-/// Work queue of objects whose status may need an update.
-#[derive(Debug, Default)]
-struct StatusQueue {
-    pending: Mutex<BTreeSet<ObjectKey>>,
-    notify: Notify,
-}
-
 impl Controller {
-    /// Spawns the controller loop, the JWKS and CA bundle fetchers, and the status writer.
+    /// Spawns the controller loop, the fetchers of JWKS and referenced objects, and the status writer.
     pub fn start(
         source: Source,
         state: SharedState,
         (sink, fetcher): (StatusSink, JwksFetcher),
         client: Option<Client>,
-        poll_interval: Duration,
+        config: &Config,
         ready: ReadyHandle,
         drain: DrainSignal,
     ) {
-        let queue = Arc::new(StatusQueue::default());
         let (jwks_sources, sources_rx) = watch::channel(BTreeSet::new());
         // The controller drains this quickly, and a fetcher can wait.
         let (jwks_tx, jwks_rx) = mpsc::channel(16);
         let fetch = jwks::run(sources_rx, jwks_tx, fetcher, drain.clone());
         task::spawn("JWKS fetcher", fetch);
-        let (bundle_names, names) = watch::channel(BTreeSet::new());
-        let (bundle_tx, bundles) = mpsc::channel(16);
+        let (referenced, wanted) = watch::channel(BTreeSet::new());
+        let (updates, references) = mpsc::channel(16);
+        // Status files of different objects share directories, which a concurrent removal could delete.
+        let concurrency = client.as_ref().map_or(1, |_| CONCURRENT_STATUS_WRITES);
         if let Some(client) = client {
-            let fetch = ca_bundles::run(names, bundle_tx, client, poll_interval, drain.clone());
-            task::spawn("CA bundles", fetch);
+            let fetch =
+                references::run(wanted, updates, client, config.poll_interval, drain.clone());
+            task::spawn("referenced objects", fetch);
         }
         let controller = Self {
             source,
             state: state.clone(),
-            queue: Arc::clone(&queue),
             reported: BTreeSet::new(),
             jwks_sources,
             jwks_rx,
-            bundle_names,
-            bundles,
+            referenced,
+            references,
+            namespace: config.installation.namespace.clone(),
         };
         let synced = Arc::new(Notify::new());
         let running = controller.run(ready, Arc::clone(&synced), drain.clone());
         task::spawn("controller", running);
-        let writing = write_conditions(state, queue, sink, synced, drain);
+        let writing = write_conditions(state, (sink, concurrency), synced, drain);
         task::spawn("status writer", writing);
     }
 
@@ -136,8 +150,8 @@ impl Controller {
         };
         let changes = self.state.index.write().apply(batch.events);
         let jwks_changes = self.initial_jwks().await;
-        let bundle_changes = self.initial_bundles().await;
-        let changes = changes.merge(jwks_changes).merge(bundle_changes);
+        let changes = changes.merge(jwks_changes);
+        let changes = self.with_references(changes, INITIAL_FETCH_TIMEOUT).await;
         self.publish(changes, batch.problems);
         let counts = {
             let tables = self.state.xds_cache.read();
@@ -172,8 +186,9 @@ impl Controller {
                     self.publish(changes, problems);
                     continue;
                 }
-                Some((name, bundle)) = self.bundles.recv() => {
-                    let changes = self.state.index.write().set_bundle(&name, bundle);
+                Some(update) = self.references.recv() => {
+                    let changes = update.apply(&mut self.state.index.write());
+                    let changes = self.with_references(changes, REFERENCE_TIMEOUT).await;
                     let problems = self.state.source_problems.read().clone();
                     self.publish(changes, problems);
                     continue;
@@ -198,7 +213,7 @@ impl Controller {
             };
             let changes = self.state.index.write().apply(batch.events);
             self.request_jwks();
-            self.request_bundles();
+            let changes = self.with_references(changes, REFERENCE_TIMEOUT).await;
             self.publish(changes, batch.problems);
             published = Instant::now();
         }
@@ -289,50 +304,50 @@ impl Controller {
         changes
     }
 
-    /// Updates and returns the set of CA bundle ConfigMaps to poll.
-    fn request_bundles(&self) -> BTreeSet<NamespacedName> {
-        let names = self.state.index.read().referenced_bundles();
-        self.bundle_names.send_if_modified(|current| {
-            let changed = *current != names;
-            if changed {
-                current.clone_from(&names);
-            }
-            changed
+    /// Updates the set of objects to poll, waits for the new ones for at most `timeout`, and adds what they change.
+    async fn with_references(&mut self, mut changes: Changes, timeout: Duration) -> Changes {
+        if self.referenced.is_closed() {
+            return changes;
+        }
+        let wanted = references::wanted(&self.state.index.read(), &self.namespace);
+        let mut missing = BTreeSet::new();
+        self.referenced.send_if_modified(|current| {
+            missing = &wanted - current;
+            mem::replace(current, wanted) != *current
         });
-        names
-    }
-
-    /// Waits until each CA bundle has been read from the API server, for at most [`INITIAL_FETCH_TIMEOUT`].
-    async fn initial_bundles(&mut self) -> Changes {
-        let mut missing = self.request_bundles();
-        let mut changes = Changes::default();
-        let deadline = Instant::now() + INITIAL_FETCH_TIMEOUT;
-        while !missing.is_empty() {
-            match tokio::time::timeout_at(deadline, self.bundles.recv()).await {
-                Ok(Some((name, bundle))) => {
-                    missing.remove(&name);
-                    let update = self.state.index.write().set_bundle(&name, bundle);
-                    changes = changes.merge(update);
-                }
-                Ok(None) | Err(_) => break,
-            }
+        let deadline = Instant::now() + timeout;
+        while !missing.is_empty()
+            && let Ok(Some(update)) =
+                tokio::time::timeout_at(deadline, self.references.recv()).await
+        {
+            missing.remove(&update.object);
+            changes = changes.merge(update.apply(&mut self.state.index.write()));
         }
         changes
     }
 
-    /// Extends `batch` with the events that arrive within the debounce window.
+    /// Extends `batch` with the events that arrive within the debounce window. A route from an API server ends the
+    /// window: it goes to few proxies, so merging it with others saves little.
     async fn debounce(&mut self, mut batch: Batch) -> Batch {
         let max_deadline = Instant::now() + DEBOUNCE_MAX;
-        loop {
+        let is_atomic = self.source.has_atomic_changes();
+        let is_route =
+            |event| matches!(event, Event::Applied(object) if ROUTE_KINDS.contains(&object.kind()));
+        // Each event is decoded, so only the first few are looked at.
+        let is_urgent = |batch: &Batch| is_atomic && batch.events.iter().take(8).any(is_route);
+        let mut urgent = is_urgent(&batch);
+        while !urgent {
             let deadline = max_deadline.min(Instant::now() + DEBOUNCE_AFTER);
             match tokio::time::timeout_at(deadline, self.source.next()).await {
                 Ok(next) => {
+                    urgent = is_urgent(&next);
                     batch.events.append(next.events);
                     batch.problems = next.problems;
                 }
-                Err(_) => return batch,
+                Err(_) => break,
             }
         }
+        batch
     }
 
     fn publish(&mut self, changes: Changes, source_problems: Vec<cluster::Problem>) {
@@ -350,10 +365,10 @@ impl Controller {
         };
         self.report(problems, &source_problems);
         *self.state.source_problems.write() = source_problems;
-        if !changes.conditions.is_empty() {
-            self.queue.pending.lock().extend(changes.conditions);
-            self.queue.notify.notify_one();
+        if !changes.gateways.is_empty() {
+            self.state.gateways_changed.notify_one();
         }
+        self.state.status_queue.add(changes.conditions);
     }
 
     /// Logs each problem once, when it appears, and updates the gauge.
@@ -373,13 +388,13 @@ impl Controller {
 
 async fn write_conditions(
     state: SharedState,
-    queue: Arc<StatusQueue>,
-    sink: StatusSink,
+    (sink, concurrency): (StatusSink, usize),
     synced: Arc<Notify>,
     drain: DrainSignal,
 ) {
     synced.notified().await;
     let StatusSink { writer, leadership } = sink;
+    let queue = &state.status_queue;
     let (index, cleaner) = (Arc::clone(&state.index), writer.clone());
     let retained = tokio::task::spawn_blocking(move || {
         cleaner.retain(|object| index.read().status_target(object).is_some())
@@ -403,13 +418,19 @@ async fn write_conditions(
             failed.retain(|object| index.status_target(object).is_some());
             continue;
         }
-        let updates: Vec<StatusUpdate> = compute_updates(&state.index.read(), &objects, now());
-        if updates.is_empty() {
-            continue;
+        let write = |chunk: Vec<ObjectKey>| {
+            let (index, writer, leadership) =
+                (Arc::clone(&state.index), writer.clone(), leadership.clone());
+            tokio::task::spawn_blocking(move || {
+                let updates = compute_updates(&index.read(), &chunk.into_iter().collect(), now());
+                write_all(&writer, &leadership, &updates)
+            })
+        };
+        let chunks = stream::iter(objects).chunks(STATUS_CHUNK);
+        let mut results = chunks.map(write).buffer_unordered(concurrency);
+        while let Some(result) = results.next().await {
+            // The runtime reports a panic in there; the next change retries.
+            failed.append(&mut result.unwrap_or_default());
         }
-        let (writer, leadership) = (writer.clone(), leadership.clone());
-        // The runtime reports a panic in there; the next change retries.
-        let result = tokio::task::spawn_blocking(move || write_all(&writer, &leadership, &updates));
-        failed.append(&mut result.await.unwrap_or_default());
     }
 }

@@ -57,7 +57,9 @@ pub struct Config {
     pub tokens: TokenConfig,
     /// Extra root certificates for fetching JWKS. The file is optional.
     pub jwks_roots: PathBuf,
-    /// Pod settings of deployed waypoints.
+    /// Whether ingress gateways are deployed and configured.
+    pub ingress: bool,
+    /// Pod settings of deployed waypoints and ingress gateways.
     pub waypoint_pods: PodSettings,
     /// Log format and filter.
     pub log: LogConfig,
@@ -155,6 +157,7 @@ impl Config {
                 ),
             },
             jwks_roots: reader.parse("JWKS_EXTRA_ROOTS"),
+            ingress: reader.parse("ENABLE_INGRESS"),
             waypoint_pods: waypoint_pods(&mut reader),
             log: reader.log(),
             source,

@@ -748,3 +748,74 @@ async fn a_policy_behind_a_waypoint_is_marked_while_istios_ztunnel_would_decide_
     }
     until_marked(false).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_gateways_keys_reach_only_its_service_account_and_no_debug_page() {
+    let secret = |name: &str| {
+        let issued =
+            rcgen::generate_simple_self_signed(["shop.example".to_owned()]).expect("a key");
+        json!({
+            "apiVersion": "v1", "kind": "Secret", "metadata": {"name": name, "namespace": "shop"},
+            "type": "kubernetes.io/tls",
+            "stringData": {"tls.crt": issued.cert.pem(), "tls.key": issued.signing_key.serialize_pem()},
+        })
+    };
+    let gateway = |account: &str| {
+        json!({
+            "apiVersion": "gateway.networking.k8s.io/v1", "kind": "Gateway",
+            "metadata": {"name": "gate", "namespace": "shop",
+                         "annotations": {"gateway.istio.io/service-account": account}},
+            "spec": {"gatewayClassName": "istio", "listeners": [
+                {"name": "web", "port": 443, "protocol": "HTTPS", "tls": {"certificateRefs": [{"name": "used"}]}},
+            ]},
+        })
+    };
+    let ([instance, ..], used) = (waypoint_manifests(), secret("used"));
+    let files = [
+        instance,
+        ("gate.json", gateway("gate")),
+        ("used.json", used.clone()),
+        ("unused.json", secret("unused")),
+    ];
+    let server = TestServer::start(&files).await;
+    let subscribe = async || {
+        let stream = XdsStream::open(server.channel(Some(WAYPOINT)).await).await;
+        let stream = stream.expect("a stream");
+        let request = DeltaDiscoveryRequest {
+            node: Some(waypoint_node("shop", "gate")),
+            type_url: proto::GATEWAY_SECRET_TYPE_URL.into(),
+            ..Default::default()
+        };
+        stream.send(request).await;
+        stream
+    };
+    let mut stream = subscribe().await;
+    assert_eq!(stream.accept().await.updated, ["shop/used"]);
+    let dump = server.page("/debug/config_dump").await;
+    let key = used["stringData"]["tls.key"]
+        .as_str()
+        .unwrap()
+        .lines()
+        .nth(1);
+    assert!(dump.contains("shop/used for shop/gate"), "{dump}");
+    assert!(
+        !dump.contains(key.unwrap()) && !dump.contains("PRIVATE"),
+        "{dump}"
+    );
+
+    server.put("used.json", &secret("used"));
+    assert_eq!(stream.accept().await.updated, ["shop/used"]);
+    server.remove("used.json");
+    assert_eq!(stream.accept().await.removed, ["shop/used"]);
+
+    // The pod keeps the Gateway's label, but no longer has its service account.
+    server.put("gate.json", &gateway("other"));
+    eventually(async || {
+        let error = subscribe().await.receive().await.err()?;
+        (error.code() == Code::PermissionDenied).then_some(())
+    })
+    .await;
+    server.put("used.json", &used);
+    let error = stream.receive().await.expect_err("denied");
+    assert_eq!(error.code(), Code::PermissionDenied);
+}

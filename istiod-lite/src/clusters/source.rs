@@ -3,7 +3,7 @@
 //! writes.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::Context as _;
 use cluster::{
@@ -17,7 +17,7 @@ use ops::shutdown::DrainSignal;
 use tokio::task::JoinHandle;
 
 use crate::api_reads;
-use crate::config::SourceConfig;
+use crate::config::{Config, SourceConfig};
 use crate::controllers::leader;
 use crate::controllers::leader::Leadership;
 use crate::controllers::status::field_manager;
@@ -54,15 +54,16 @@ impl ClusterBackend {
         Ok(Self::ApiServer { connection, client })
     }
 
-    /// Starts watching the objects that the index needs. The last valid version of each manifest file is kept under
-    /// `state`.
+    /// Starts watching the objects that the index needs. The last valid version of each manifest file is kept in the
+    /// state directory.
     ///
     /// # Errors
     /// If the directory cannot be read.
-    pub fn source(&self, installation: &Installation, state: &Path) -> anyhow::Result<Source> {
+    pub fn source(&self, config: &Config) -> anyhow::Result<Source> {
+        let state = &config.ca.state_dir;
         Ok(match self {
             Self::Directory(path) => Directory::open_persistent(path, state.join(SAVED_MANIFESTS))?,
-            Self::ApiServer { connection, .. } => Api::open(connection, watch_specs(installation))?,
+            Self::ApiServer { connection, .. } => Api::open(connection, watch_specs(config))?,
         })
     }
 
@@ -71,11 +72,8 @@ impl ClusterBackend {
     ///
     /// # Errors
     /// If the directory cannot be read.
-    pub async fn mesh_config(
-        &self,
-        installation: &Installation,
-        state: &Path,
-    ) -> anyhow::Result<MeshConfig> {
+    pub async fn mesh_config(&self, config: &Config) -> anyhow::Result<MeshConfig> {
+        let installation = &config.installation;
         let names = installation.mesh_config_maps();
         let mut configs = BTreeMap::new();
         if let Some(client) = self.client() {
@@ -90,7 +88,7 @@ impl ClusterBackend {
                 }
             }
         } else {
-            for event in self.source(installation, state)?.next().await.events {
+            for event in self.source(config)?.next().await.events {
                 if let Event::Applied(object) = &event
                     && let Object::ConfigMap(config) = object
                     && object.namespace() == installation.namespace
@@ -164,17 +162,18 @@ impl ClusterBackend {
 }
 
 /// The watches that the index needs, metadata-only where that is enough.
-fn watch_specs(installation: &Installation) -> impl Iterator<Item = WatchSpec> {
+fn watch_specs(config: &Config) -> impl Iterator<Item = WatchSpec> {
+    let installation = &config.installation;
     let kinds = Kind::ALL.iter().chain(Kind::ADVISORY);
     kinds.filter_map(move |kind| match kind {
         kind if kind.is_advisory() && kind.is_istio() => Some(WatchSpec::metadata(*kind)),
         Kind::Namespace | Kind::Node => Some(WatchSpec::metadata(*kind)),
-        // A mesh route may reference a Service in any namespace; only Gateways would need ReferenceGrants.
+        // A mesh route may reference a Service in any namespace without a ReferenceGrant.
+        Kind::ListenerSet | Kind::ReferenceGrant if !config.ingress => None,
         Kind::ServiceAccount
         | Kind::Deployment
         | Kind::HorizontalPodAutoscaler
-        | Kind::PodDisruptionBudget
-        | Kind::ReferenceGrant => None,
+        | Kind::PodDisruptionBudget => None,
         // A field selector cannot name two objects.
         Kind::ConfigMap if installation.revision.is_some() => {
             Some(WatchSpec::all(*kind).in_namespace(&installation.namespace))

@@ -77,8 +77,12 @@ const VARIABLES: &[Variable] = &[
     variable("JWKS_EXTRA_ROOTS", "/cacerts/extra.pem",
         "File of CA certificates to trust, besides the system roots, when fetching JWKS; it need not exist")
         .flag("jwks-roots"),
+    variable("ENABLE_INGRESS", "true",
+        "Whether to deploy and configure ingress gateways, and to read the Secrets that their listeners reference")
+        .flag("ingress").syntax(Syntax::BOOLEAN),
     variable("WAYPOINT_IMAGE", "",
-        "Container image of deployed waypoints; by default culvert/waypoint of this version").flag("waypoint-image"),
+        "Container image of deployed waypoints and ingress gateways; by default culvert/waypoint of this version")
+        .flag("waypoint-image"),
     variable("WAYPOINT_IMAGE_PULL_POLICY", "",
         "Pull policy of that image; by default Kubernetes chooses")
         .flag("waypoint-image-pull-policy").syntax(Syntax::OneOf(&["Always", "IfNotPresent", "Never"])),
@@ -91,8 +95,9 @@ const VARIABLES: &[Variable] = &[
         "How long the leader locks of Istio's istiod must go unrenewed before this control plane takes over")
         .flag("istiod-takeover-delay"),
     variable("KUBERNETES_POLL_INTERVAL", "5s",
-        "How often to poll the objects that are not watched: the CA's Secret, the CA ConfigMaps of \
-         BackendTLSPolicies, and the other replicas' certificate records; at most 20s").flag("poll-interval"),
+        "How often to poll the objects that are not watched: the CA's Secret and the other replicas' certificate \
+         records; at most 20s. Referenced Secrets and CA ConfigMaps are polled at least every second")
+        .flag("poll-interval"),
     variable("LEASE_DURATION", "15s",
         "How long other replicas wait for the leader to renew its Lease before they take over; a leader that stops \
          releases it").flag("lease-duration"),

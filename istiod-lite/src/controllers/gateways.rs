@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Waypoint deployment controller. For each Gateway of class `istio-waypoint` it maintains, by server-side apply, a
-//! Deployment, a Service, a ServiceAccount, an optional HorizontalPodAutoscaler and PodDisruptionBudget, and the
-//! Gateway's status. It creates the GatewayClass if it is missing. Modified or deleted objects are restored; the
-//! Gateway owns them, so they are garbage-collected with it. Only the leader writes. While an istiod is live, only
-//! Gateways labelled with our revision are managed.
+//! Deployment controller. For each waypoint or ingress Gateway it maintains, by server-side apply, a Deployment, a
+//! Service, a ServiceAccount, an optional HorizontalPodAutoscaler and PodDisruptionBudget, and the status of the
+//! Gateway and its ListenerSets. It creates the GatewayClasses that are missing. Modified or deleted objects are
+//! restored; the Gateway owns them, so they are garbage-collected with it. Only the leader writes. While an istiod is
+//! live, only Gateways labelled with our revision are managed.
 //!
 //! [`model::output::deployment`] decides what to write.
 
@@ -14,34 +14,37 @@ use std::time::Duration;
 use cluster::{Client, Kind, ObjectKey, RequestError, Source, WatchSpec};
 use http::{Request, header};
 use model::index::Index;
-use model::output::deployment::{CLASS, MANAGED_LABEL, Reconciler, WaypointSettings, WriteTask};
+use model::output::deployment::{Reconciler, WriteTask, managed_selector};
 use model::wellknown;
 use ops::shutdown::DrainSignal;
 use parking_lot::RwLock;
 use serde_json::{Value, json};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::api_reads::get;
 use crate::clock::now;
 use crate::controllers::istiod_detector::IstiodDetector;
 use crate::controllers::leader::Leadership;
+use crate::controllers::status::StatusQueue;
 
 /// Istio's field manager for these objects, so that field ownership survives a migration in either direction.
 const FIELD_MANAGER: &str = "istio.io/gateway-controller";
 /// How often to reconcile without an event, which retries failed writes.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(2);
+/// The pause after a change of the index. It merges the status writes for many new routes.
+const REPORT_DELAY: Duration = Duration::from_millis(100);
 /// How often to poll the objects that are not watched: ConfigMaps and Services that Gateways reference.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The watches that the controller needs.
 pub(crate) fn watch_specs(root_namespace: &str) -> [WatchSpec; 9] {
-    let selector = format!("{}={}", MANAGED_LABEL.0, MANAGED_LABEL.1);
-    let managed = |spec: WatchSpec| spec.with_labels(selector.clone());
+    let managed = |spec: WatchSpec| spec.with_labels(managed_selector());
     [
         WatchSpec::metadata(Kind::Namespace),
         WatchSpec::all(Kind::ConfigMap)
             .in_namespace(root_namespace)
-            .with_labels(format!("{}={}", wellknown::CLASS_DEFAULTS, CLASS)),
+            .with_labels(wellknown::CLASS_DEFAULTS),
         WatchSpec::all(Kind::GatewayClass),
         WatchSpec::all(Kind::Gateway),
         managed(WatchSpec::all(Kind::Service)),
@@ -52,16 +55,16 @@ pub(crate) fn watch_specs(root_namespace: &str) -> [WatchSpec; 9] {
     ]
 }
 
-/// Runs the reconcile loop until the drain. `source` yields the events of [`watch_specs`].
+/// Runs the reconcile loop until the drain. `source` yields the events of [`watch_specs`], and `changed` signals new
+/// reports in the index.
 pub(crate) async fn run(
     mut source: Source,
     client: Client,
-    settings: WaypointSettings,
-    (leadership, istiod): (Leadership, IstiodDetector),
-    index: Arc<RwLock<Index>>,
+    mut state: Reconciler,
+    (leadership, istiod, statuses): (Leadership, IstiodDetector, Arc<StatusQueue>),
+    (index, changed): (Arc<RwLock<Index>>, Arc<Notify>),
     drain: DrainSignal,
 ) {
-    let mut state = Reconciler::new(settings);
     state.apply_batch(source.next().await);
     let mut failing = BTreeSet::new();
     let mut reported = Vec::new();
@@ -70,10 +73,10 @@ pub(crate) async fn run(
         if state.set_istiod(istiod.presence()) {
             last_poll = None;
         }
-        state.discover(|namespace| index.read().discovers(namespace));
+        state.observe(&index.read());
         let unmanaged = state.unmanaged();
         if unmanaged != reported {
-            index.write().set_unmanaged(unmanaged.clone());
+            statuses.add(index.write().set_unmanaged(unmanaged.clone()).conditions);
             reported = unmanaged;
         }
         if leadership.is_held() {
@@ -110,6 +113,7 @@ pub(crate) async fn run(
         }
         tokio::select! {
             batch = source.next() => state.apply_batch(batch),
+            () = changed.notified() => tokio::time::sleep(REPORT_DELAY).await,
             () = tokio::time::sleep(RECONCILE_INTERVAL) => {}
             () = drain.requested() => return,
         }

@@ -7,8 +7,26 @@ use cluster::status::WriteOutcome;
 use cluster::{ObjectKey, StatusPatch, StatusWriter};
 use model::index::status::StatusUpdate;
 use model::wellknown::FIELD_MANAGER;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use crate::controllers::leader::Leadership;
+
+/// Work queue of objects whose status may need an update.
+#[derive(Debug, Default)]
+pub(crate) struct StatusQueue {
+    pub(crate) pending: Mutex<BTreeSet<ObjectKey>>,
+    pub(crate) notify: Notify,
+}
+
+impl StatusQueue {
+    pub(crate) fn add(&self, objects: BTreeSet<ObjectKey>) {
+        if !objects.is_empty() {
+            self.pending.lock().extend(objects);
+            self.notify.notify_one();
+        }
+    }
+}
 
 /// Writes the updates while this replica is the leader. Returns the objects to retry.
 pub(crate) fn write_all(

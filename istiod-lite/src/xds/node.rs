@@ -3,6 +3,7 @@
 
 use ca::authenticate::Caller;
 use model::index::Index;
+use model::input::gateway_api::names::label_value;
 use model::input::kubernetes::pod::PodPhase;
 use model::{NamespacedName, wellknown};
 use proto::ads;
@@ -82,15 +83,16 @@ impl NodeMetadata {
         caller: &Caller,
         pods: &impl GatewayLookup,
     ) -> Result<Option<NamespacedName>, GatewayClaimError> {
+        let (namespace, pod) = (&caller.namespace, &caller.pod);
         let Some(claimed) = &self.gateway else {
             return Ok(None);
         };
-        let (namespace, pod) = (&caller.namespace, &caller.pod);
         match pods.gateway_of(namespace, &pod.name, &pod.uid) {
             None => Err(GatewayClaimError::UnknownPod),
-            Some(Some(gateway)) if gateway == *claimed => {
-                Ok(Some(NamespacedName::new(namespace.as_str(), gateway)))
-            }
+            Some(Some(label)) if label == label_value(claimed) => Ok(Some(NamespacedName::new(
+                namespace.as_str(),
+                claimed.as_str(),
+            ))),
             Some(_) => Err(GatewayClaimError::Mismatch {
                 claimed: claimed.clone(),
             }),

@@ -37,7 +37,7 @@ use super::connections::{ClientRole, Connection, Connections, MAX_STREAMS_PER_PO
 use super::istioctl::DebugScope;
 use super::node::{GatewayClaimError, NodeMetadata};
 use super::pilot_metrics::count;
-use super::session::{Push, RequestOutcome, Session};
+use super::session::{KeyAccess, Push, RequestOutcome, Session};
 use super::{istioctl, pilot_metrics, rejections};
 use crate::bearer;
 
@@ -433,6 +433,7 @@ impl ClientStream {
         // Acquire the budget before building the push, so that a burst of clients waits without holding memory.
         let estimate = self.session.max_push_size(&self.service.cache.read());
         let mut permit = self.acquire_budget(estimate).await?;
+        self.authorize_keys()?;
         let changed_at = self.changed_at.take_if(|_| self.session.is_idle());
         let started = Instant::now();
         let Push { responses, bytes } = {
@@ -468,6 +469,38 @@ impl ClientStream {
             metrics::histogram!("pilot_proxy_convergence_time").record(changed_at.elapsed());
         }
         Ok(())
+    }
+
+    /// Any pod can carry a Gateway's label, so private keys also need its service account. That can change, so it is
+    /// checked before each push. A refused proxy keeps serving with what it has, until a rollout replaces it.
+    fn authorize_keys(&mut self) -> Result<(), StreamEnd> {
+        let gateway = self.session.waypoint();
+        let Some(gateway) =
+            gateway.filter(|_| self.session.subscribes_to(ResourceType::GatewaySecret))
+        else {
+            return Ok(());
+        };
+        let report = self.service.index.read().gateway_report(gateway);
+        let access = match report {
+            None => KeyAccess::Denied,
+            Some(report) if report.service_account == self.caller.service_account => {
+                KeyAccess::Granted
+            }
+            Some(report) => {
+                metrics::counter!("culvert_xds_refused_total", "reason" => "gateway").increment(1);
+                let expected = &report.service_account;
+                tracing::warn!(caller = %self.caller, %gateway, expected, "discovery client does not have its Gateway's service account");
+                return Err(StreamEnd::Error(Status::permission_denied(
+                    "the pod does not run as its Gateway's service account; see the annotation gateway.istio.io/service-account",
+                )));
+            }
+        };
+        match self.session.set_key_access(access) {
+            true => Err(StreamEnd::Error(Status::unavailable(
+                "the Gateway was created or deleted: reconnect to resync",
+            ))),
+            false => Ok(()),
+        }
     }
 
     /// Waits for a share of the memory budget. Small pushes need none.

@@ -1,17 +1,22 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Plans the Kubernetes objects and the status of each waypoint Gateway.
+//! Plans the Kubernetes objects and the status of each waypoint and ingress Gateway.
 //!
 //! ```text
-//!  Gateways, GatewayClasses, managed objects ─► state ─┬─► plan, overlay ─► objects to apply
-//!                                                      └─► status ────────► statuses to apply
+//!  Gateways, GatewayClasses, managed objects, ─► state ─┬─► mode, plan, overlay, objects ──► objects to apply
+//!  the index's reports on listeners                     └─► class, status, ingress_status ─► statuses to apply
 //! ```
 
+mod class;
+mod ingress_status;
+mod mode;
+mod objects;
 mod overlay;
 mod plan;
 mod snapshot;
 mod state;
 mod status;
 
-pub use self::plan::{MANAGED_LABEL, PodSettings, WaypointSettings};
+pub use self::class::managed_selector;
+pub use self::plan::{PodSettings, WaypointSettings};
 pub use self::snapshot::tasks;
-pub use self::state::{CLASS, IstiodPresence, Reconciler, WriteTask};
+pub use self::state::{IstiodPresence, Reconciler, WriteTask};

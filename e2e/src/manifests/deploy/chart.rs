@@ -66,6 +66,14 @@ const TEMPLATED: [Template; 7] = [
 const ISTIOD: Template = Template {
     file: "istiod-lite.yaml",
     lines: &[
+        (
+            "# Ingress gateways. Secrets that listeners reference are read by name, and never listed.",
+            "{{- if $ingress }}\nLINE",
+        ),
+        (
+            "# Authenticates the tokens that proxies present.",
+            "{{- end }}\nLINE",
+        ),
         ("  replicas: 2", "  replicas: {{ .Values.istiod.replicas }}"),
         (
             "  minAvailable: 1",
@@ -101,6 +109,9 @@ const ISTIOD: Template = Template {
             r#"LINE
         {{- with $settings.revisions }}
         - {{ printf "--revision=%s" . | quote }}
+        {{- end }}
+        {{- if not $ingress }}
+        - --ingress=false
         {{- end }}
         {{- with .Values.trustDomain }}
         - {{ printf "--trust-domain=%s" . | quote }}
@@ -155,6 +166,7 @@ const ISTIOD: Template = Template {
     ],
     wrapper: (
         r#"{{- $revision := $suffix | empty | ternary "" ", istio.io/rev: culvert" }}
+{{- $ingress := ne (toString .Values.ingress) "false" }}
 "#,
         r"{{- with .Values.meshConfig }}
 ---

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Customization of a waypoint's objects by the ConfigMaps of its GatewayClass and Gateway. Each entry is a YAML patch,
+//! Customization of a Gateway's objects by the ConfigMaps of its GatewayClass and Gateway. Each entry is a YAML patch,
 //! applied like a Kubernetes strategic merge patch: maps merge by key, lists of named items by name, other lists are
 //! replaced, and `null` deletes. No I/O.
 

@@ -1,20 +1,23 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Renders the Kubernetes objects of a waypoint from its Gateway and the controller's settings. No I/O.
+//! Renders the Kubernetes objects of a waypoint or ingress gateway from its Gateway and the controller's settings. No I/O.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 
 use kinds::{Kind, ObjectKey};
 use serde_json::{Value, json};
+use xxhash_rust::xxh64::xxh64;
 
+use super::class::Role;
+use super::mode::requested_ips;
 use super::overlay::{Overlay, merge};
-use super::state::WriteTask;
-use crate::object::{annotation, label};
+use crate::input::gateway_api::names;
+use crate::input::gateway_api::report::GatewayReport;
+use crate::object::{annotation, label, namespace_of};
 use crate::wellknown;
 
-/// The label of managed objects. The controller never changes an object without it.
-pub const MANAGED_LABEL: (&str, &str) =
-    (wellknown::GATEWAY_MANAGED, wellknown::MESH_CONTROLLERS[0]);
+/// Annotation of a deployed object: a hash of what was applied. It changes when a field is no longer rendered, which
+/// a comparison with the object cannot tell from a field that someone else added.
+const APPLIED_HASH: &str = "culvert.io/applied-hash";
 const CLASS_NAME: &str = "gateway.networking.k8s.io/gateway-class-name";
 /// Prefixes of the labels and annotations that are not copied from the Gateway.
 const NOT_COPIED: [&str; 4] = [
@@ -30,7 +33,7 @@ const ROOTS_DIR: &str = "/var/run/secrets/istio";
 const TOKENS_DIR: &str = "/var/run/secrets/tokens";
 const GRACE_PERIOD_SECS: u32 = 30;
 
-/// Settings common to all waypoints.
+/// Settings common to all waypoints and ingress gateways.
 #[derive(Debug, Clone)]
 pub struct WaypointSettings {
     pub pods: PodSettings,
@@ -47,7 +50,7 @@ pub struct WaypointSettings {
     pub root_namespace: String,
 }
 
-/// Pod settings common to all waypoints.
+/// Pod settings common to all waypoints and ingress gateways.
 #[derive(Debug, Clone)]
 pub struct PodSettings {
     /// The container image.
@@ -91,16 +94,10 @@ pub(super) struct ObjectNames {
 
 impl ObjectNames {
     pub(super) fn new(gateway: &kinds::Gateway) -> Self {
-        let meta = &gateway.metadata;
-        let name = meta.name.clone().unwrap_or_default();
-        let annotated = |key| annotation(meta, key).filter(|name| !name.is_empty());
-        let common = annotated(wellknown::GATEWAY_NAME_OVERRIDE).map_or(name, str::to_owned);
         Self {
-            namespace: meta.namespace.clone().unwrap_or_default(),
-            account: annotated(wellknown::GATEWAY_SERVICE_ACCOUNT)
-                .unwrap_or(&common)
-                .to_owned(),
-            common,
+            namespace: namespace_of(&gateway.metadata).to_owned(),
+            common: names::common_name(gateway),
+            account: names::service_account(gateway),
         }
     }
 
@@ -113,27 +110,32 @@ impl ObjectNames {
     }
 }
 
-/// Renders a Gateway's objects, dependencies first.
+/// Renders a Gateway's objects, dependencies first. Only an ingress gateway has a `report`.
 ///
 /// # Errors
 /// A message, if the Gateway or its overlay is invalid.
 pub(super) fn objects(
     gateway: &kinds::Gateway,
+    report: Option<&GatewayReport>,
     settings: &WaypointSettings,
     network: &str,
     overlay: &Overlay,
 ) -> Result<Vec<(ObjectKey, Value)>, String> {
     let names = ObjectNames::new(gateway);
-    let common = CommonMetadata::new(gateway, network);
-    let mut workload = deployment(gateway, &common, settings, &names);
+    let role = report.map_or(Role::Waypoint, |_| Role::Ingress);
+    let common = CommonMetadata::new(gateway, role, network);
+    let mut workload = deployment(&common, settings, &names);
     settings
         .pods
         .apply(&mut workload["spec"]["template"]["spec"]);
+    if role == Role::Ingress {
+        make_ingress(&mut workload["spec"]["template"]["spec"]);
+    }
     let account = json!({ "metadata": common.metadata() });
     let mut objects = vec![
         (Kind::ServiceAccount, "v1", account),
         (Kind::Deployment, "apps/v1", workload),
-        (Kind::Service, "v1", service(gateway, &common)?),
+        (Kind::Service, "v1", service(gateway, report, &common)?),
     ];
     for kind in optional_kinds(overlay) {
         objects.push(match kind {
@@ -157,23 +159,25 @@ pub(super) fn objects(
         meta["name"] = json!(key.name);
         meta["namespace"] = json!(key.namespace);
         meta["ownerReferences"] = owner.clone();
-        meta["labels"][MANAGED_LABEL.0] = json!(MANAGED_LABEL.1);
+        meta["labels"][wellknown::GATEWAY_MANAGED] = json!(role.managed_label());
+        let hash = xxh64(object.to_string().as_bytes(), 0);
+        object["metadata"]["annotations"][APPLIED_HASH] = json!(format!("{hash:x}"));
         (key, object)
     };
     Ok(objects.into_iter().map(finish).collect())
 }
 
-/// The task that creates the waypoint GatewayClass.
-pub(super) fn class(object: ObjectKey) -> WriteTask {
-    let body = json!({
-        "apiVersion": "gateway.networking.k8s.io/v1", "kind": "GatewayClass",
-        "metadata": {"name": object.name},
-        "spec": {
-            "controllerName": wellknown::MESH_CONTROLLER,
-            "description": "Proxies for the services and workloads that ask for a waypoint",
-        },
+/// Turns a waypoint's pod into an ingress gateway's. It names no listener, so that changing one restarts no pod.
+fn make_ingress(pod: &mut Value) {
+    let patch = json!({
+        // Lets the proxy bind ports below 1024 without a capability.
+        "securityContext": {"sysctls": [{"name": "net.ipv4.ip_unprivileged_port_start", "value": "0"}]},
+        "containers": [{
+            "name": "istio-proxy", "args": ["proxy", "router"],
+            "env": [{"name": "PROXY_MODE", "value": "gateway"}],
+        }],
     });
-    WriteTask::Apply { object, body }
+    merge(pod, &patch);
 }
 
 /// The kinds that are created only if the overlay has a patch for them.
@@ -190,13 +194,15 @@ pub(super) fn optional_kinds(overlay: &Overlay) -> impl Iterator<Item = Kind> {
 /// The metadata shared by all objects of a Gateway.
 struct CommonMetadata {
     gateway: String,
+    /// The value of the label that selects its pods.
+    selected: String,
     network: String,
     labels: BTreeMap<String, String>,
     annotations: BTreeMap<String, String>,
 }
 
 impl CommonMetadata {
-    fn new(gateway: &kinds::Gateway, network: &str) -> Self {
+    fn new(gateway: &kinds::Gateway, role: Role, network: &str) -> Self {
         let meta = &gateway.metadata;
         let (labels, annotations) = match &gateway.spec.infrastructure {
             Some(infra) if !(infra.labels.is_empty() && infra.annotations.is_empty()) => {
@@ -215,17 +221,23 @@ impl CommonMetadata {
         let name = meta.name.clone().unwrap_or_default();
         let own_network = label(meta, wellknown::NETWORK);
         let network = own_network.unwrap_or(network).to_owned();
-        labels.insert(MANAGED_LABEL.0.to_owned(), MANAGED_LABEL.1.to_owned());
-        labels.insert(wellknown::GATEWAY_NAME.to_owned(), name.clone());
-        labels.insert(
-            CLASS_NAME.to_owned(),
-            gateway.spec.gateway_class_name.clone(),
-        );
+        let selected = names::label_value(&name);
+        for (key, value) in [
+            (wellknown::GATEWAY_MANAGED, role.managed_label()),
+            (wellknown::GATEWAY_NAME, &selected),
+            (
+                CLASS_NAME,
+                &names::label_value(&gateway.spec.gateway_class_name),
+            ),
+        ] {
+            labels.insert(key.to_owned(), value.to_owned());
+        }
         if !network.is_empty() {
             labels.insert(wellknown::NETWORK.to_owned(), network.clone());
         }
         Self {
             gateway: name,
+            selected,
             network,
             labels,
             annotations,
@@ -249,13 +261,17 @@ fn autoscaler(common: &CommonMetadata, names: &ObjectNames) -> Value {
 fn disruption_budget(common: &CommonMetadata) -> Value {
     json!({
         "metadata": common.metadata(),
-        "spec": {"selector": {"matchLabels": { wellknown::GATEWAY_NAME: common.gateway }}},
+        "spec": {"selector": {"matchLabels": { wellknown::GATEWAY_NAME: common.selected }}},
     })
 }
 
-fn service(gateway: &kinds::Gateway, common: &CommonMetadata) -> Result<Value, String> {
+fn service(
+    gateway: &kinds::Gateway,
+    report: Option<&GatewayReport>,
+    common: &CommonMetadata,
+) -> Result<Value, String> {
     let requested = annotation(&gateway.metadata, wellknown::SERVICE_TYPE);
-    let kind = match requested.unwrap_or("ClusterIP") {
+    let kind = match requested.unwrap_or(report.map_or("ClusterIP", |_| "LoadBalancer")) {
         kind @ ("ClusterIP" | "NodePort" | "LoadBalancer") => kind,
         other => {
             return Err(format!(
@@ -268,37 +284,37 @@ fn service(gateway: &kinds::Gateway, common: &CommonMetadata) -> Result<Value, S
         "name": "status-port", "port": STATUS_PORT, "targetPort": STATUS_PORT, "protocol": "TCP",
         "appProtocol": "tcp",
     })];
-    let listener = gateway
-        .spec
-        .listeners
-        .iter()
-        .find(|listener| is_hbone(listener));
-    ports.push(json!({
-        "name": listener.map_or("mesh", |listener| listener.name.as_str()), "port": HBONE_PORT,
-        "targetPort": HBONE_PORT, "protocol": "TCP", "appProtocol": "all",
-    }));
     let mut metadata = common.metadata();
-    metadata["annotations"][wellknown::TRAFFIC_DISTRIBUTION] = json!("PreferClose");
+    if let Some(report) = report {
+        let listeners = report.ports.iter();
+        let listeners = listeners.filter(|(port, _)| i32::from(**port) != STATUS_PORT);
+        ports.extend(listeners.map(|(port, used)| {
+            json!({
+                "name": format!("{}-{port}", used.protocol), "port": port, "targetPort": used.target,
+                "protocol": "TCP", "appProtocol": used.protocol,
+            })
+        }));
+    } else {
+        let mut listeners = gateway.spec.listeners.iter();
+        let listener = listeners.find(|listener| is_hbone(listener));
+        ports.push(json!({
+            "name": listener.map_or("mesh", |listener| listener.name.as_str()), "port": HBONE_PORT,
+            "targetPort": HBONE_PORT, "protocol": "TCP", "appProtocol": "all",
+        }));
+        metadata["annotations"][wellknown::TRAFFIC_DISTRIBUTION] = json!("PreferClose");
+    }
     let mut service = json!({
         "metadata": metadata,
         "spec": {
             "type": kind, "ipFamilyPolicy": "PreferDualStack", "ports": ports,
-            "selector": { wellknown::GATEWAY_NAME: common.gateway },
+            "selector": { wellknown::GATEWAY_NAME: common.selected },
         },
     });
-    if let Some(ip) = requested_ip(gateway).filter(|_| kind == "LoadBalancer") {
+    // As in Istio, only a Service of type LoadBalancer requests an address.
+    if let ("LoadBalancer", [ip]) = (kind, &requested_ips(gateway)[..]) {
         service["spec"]["loadBalancerIP"] = json!(ip);
     }
     Ok(service)
-}
-
-/// The one IP address in `spec.addresses`. As in Istio, only a Service of type LoadBalancer uses it.
-pub(super) fn requested_ip(gateway: &kinds::Gateway) -> Option<IpAddr> {
-    let [address] = &gateway.spec.addresses[..] else {
-        return None;
-    };
-    let is_ip = matches!(address.address_type.as_deref(), None | Some("IPAddress"));
-    address.value.parse().ok().filter(|_| is_ip)
 }
 
 /// Whether this is the HBONE listener, the only one that a waypoint serves.
@@ -306,18 +322,13 @@ pub(super) fn is_hbone(listener: &kinds::Listener) -> bool {
     listener.protocol == "HBONE" && listener.port == HBONE_PORT
 }
 
-fn deployment(
-    gateway: &kinds::Gateway,
-    common: &CommonMetadata,
-    settings: &WaypointSettings,
-    names: &ObjectNames,
-) -> Value {
+fn deployment(common: &CommonMetadata, settings: &WaypointSettings, names: &ObjectNames) -> Value {
     let mut labels = common.labels.clone();
-    // A waypoint is neither captured by ztunnel nor injected with a sidecar.
+    // The proxy is neither captured by ztunnel nor injected with a sidecar.
     for (key, value) in [
         ("istio.io/dataplane-mode", "none"),
         ("sidecar.istio.io/inject", "false"),
-        (wellknown::CANONICAL_NAME[0], common.gateway.as_str()),
+        (wellknown::CANONICAL_NAME[0], common.selected.as_str()),
         (wellknown::CANONICAL_REVISION[0], "latest"),
     ] {
         labels.insert(key.to_owned(), value.to_owned());
@@ -337,7 +348,7 @@ fn deployment(
     json!({
         "metadata": common.metadata(),
         "spec": {
-            "selector": {"matchLabels": { wellknown::GATEWAY_NAME: gateway.metadata.name }},
+            "selector": {"matchLabels": { wellknown::GATEWAY_NAME: common.selected }},
             "template": {
                 "metadata": {"labels": labels, "annotations": annotations},
                 "spec": {

@@ -1,23 +1,38 @@
 // SPDX-License-Identifier: Apache-2.0
-//! One pass of the waypoint controller over a whole cluster, for callers without an API server. No I/O.
+//! One pass of the deployment controller over a whole cluster, for callers without an API server. No I/O.
 
 use k8s_openapi::jiff::Timestamp;
-use kinds::{Batch, Kind, Object};
+use kinds::{Batch, Event, Kind, Object};
 
-use super::plan::{MANAGED_LABEL, WaypointSettings};
-use super::state::{CLASS, Reconciler, WriteTask};
-use crate::wellknown;
+use super::class::Role;
+use super::plan::WaypointSettings;
+use super::state::{Reconciler, WriteTask};
+use crate::index::Index;
+use crate::{Mesh, wellknown};
 
 /// The writes that the controller would perform in a cluster that consists of `objects`.
 pub fn tasks(settings: &WaypointSettings, objects: &[Object], now: Timestamp) -> Vec<WriteTask> {
     let watched = objects
         .iter()
         .filter(|object| is_watched(object, &settings.root_namespace));
-    let mut state = Reconciler::new(settings.clone());
+    let mut state = Reconciler::new(settings.clone()).with_ingress();
     state.apply_batch(Batch {
         events: watched.cloned().collect(),
         ..Batch::default()
     });
+    let is_ingress = |object: &Object| matches!(object, Object::Gateway(gateway) if gateway.spec.gateway_class_name != Role::Waypoint.class());
+    if objects.iter().any(is_ingress) {
+        let mut index = Index::new(Mesh {
+            cluster_id: settings.cluster_id.clone(),
+            cluster_domain: settings.cluster_domain.clone(),
+            trust_domain: settings.trust_domain.parse().unwrap_or_default(),
+            root_namespace: settings.root_namespace.clone(),
+            auto_allocate: None,
+            dry_run_at_ztunnels: true,
+        });
+        index.apply(objects.iter().cloned().map(Event::Applied));
+        state.observe(&index);
+    }
     // A Gateway's parameters can reference further objects.
     while let Some(key) = state.lookups(false).pop() {
         let found = objects.iter().find(|object| object.key() == key);
@@ -29,18 +44,15 @@ pub fn tasks(settings: &WaypointSettings, objects: &[Object], now: Timestamp) ->
 
 /// Whether the watches of istiod-lite's Gateway controller yield the object.
 fn is_watched(object: &Object, root_namespace: &str) -> bool {
-    let has = |(name, value): (&str, &str)| {
-        object
-            .labels()
-            .get(name)
-            .is_some_and(|actual| actual == value)
-    };
+    let label = |name: &str| object.labels().get(name).map(String::as_str);
     match object.kind() {
         Kind::Namespace | Kind::GatewayClass | Kind::Gateway => true,
         Kind::ConfigMap => {
-            object.namespace() == root_namespace && has((wellknown::CLASS_DEFAULTS, CLASS))
+            object.namespace() == root_namespace && label(wellknown::CLASS_DEFAULTS).is_some()
         }
         Kind::Pod => false,
-        _ => has(MANAGED_LABEL),
+        _ => Role::ALL
+            .into_iter()
+            .any(|role| label(wellknown::GATEWAY_MANAGED) == Some(role.managed_label())),
     }
 }

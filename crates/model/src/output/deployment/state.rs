@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The waypoint controller's cache of Gateways and managed objects, and the reconcile logic. No I/O.
+//! The deployment controller's cache of Gateways and managed objects, and the reconcile logic. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,16 +8,19 @@ use k8s_openapi::jiff::Timestamp;
 use kinds::{Batch, Event, Kind, Object, ObjectKey};
 use serde_json::{Map, Value, json};
 
+use super::class::Role;
+use super::mode::{DeployMode, deploy_mode, parameters};
+use super::objects::{belongs_to_another, is_owned, is_subset, may_apply};
 use super::overlay::Overlay;
 use super::plan::{ObjectNames, WaypointSettings};
 use super::status::{GatewayResources, GatewayState};
-use super::{plan, status};
+use super::{ingress_status, plan, status};
+use crate::index::Index;
+use crate::input::gateway_api::report::GatewayReport;
 use crate::installation::DEFAULT_REVISION;
-use crate::object::{Problem, annotation, label, namespace_of};
+use crate::object::{NamespacedName, Problem, annotation, label, namespace_of};
 use crate::wellknown;
 
-/// Gateways of this class are waypoints.
-pub const CLASS: &str = wellknown::WAYPOINT_CLASS;
 /// Our Istio gateway controller version. Gateways annotated with a later one are not managed.
 const CONTROLLER_VERSION: u32 = 5;
 
@@ -45,6 +48,10 @@ impl WriteTask {
 #[derive(Debug)]
 pub struct Reconciler {
     settings: WaypointSettings,
+    /// The roles that are deployed.
+    roles: &'static [Role],
+    /// The index's report on each ingress Gateway.
+    reports: BTreeMap<ObjectKey, Arc<GatewayReport>>,
     istiod: IstiodPresence,
     /// Namespaces with Gateways that the mesh's discovery selectors exclude.
     undiscovered: BTreeSet<String>,
@@ -53,9 +60,9 @@ pub struct Reconciler {
     revisions: BTreeMap<String, String>,
     gateways: BTreeMap<ObjectKey, Arc<kinds::Gateway>>,
     classes: BTreeMap<ObjectKey, Arc<kinds::GatewayClass>>,
-    /// Whether the waypoint GatewayClass was deleted since the last reconcile.
+    /// Whether a GatewayClass was deleted since the last reconcile.
     class_deleted: bool,
-    /// The class defaults ConfigMaps. The oldest one is used.
+    /// The class defaults ConfigMaps. The oldest one of a class is used.
     defaults: BTreeMap<ObjectKey, Arc<kinds::ConfigMap>>,
     /// The objects that have the managed label.
     managed: BTreeMap<ObjectKey, Value>,
@@ -63,23 +70,12 @@ pub struct Reconciler {
     polled: BTreeMap<ObjectKey, Option<Value>>,
 }
 
-/// How a Gateway is deployed.
-enum DeployMode {
-    /// The controller creates all its objects.
-    Managed,
-    /// Manual deployment: the user provides this Service.
-    Manual(ObjectKey),
-    /// The Gateway is invalid; `reason` is the Gateway API condition reason.
-    Invalid {
-        reason: &'static str,
-        message: String,
-    },
-}
-
 impl Reconciler {
     pub fn new(settings: WaypointSettings) -> Self {
         Self {
             settings,
+            roles: &[Role::Waypoint],
+            reports: BTreeMap::new(),
             istiod: IstiodPresence::Absent,
             undiscovered: BTreeSet::new(),
             network: String::new(),
@@ -93,6 +89,15 @@ impl Reconciler {
         }
     }
 
+    /// Also deploys ingress gateways.
+    #[must_use]
+    pub fn with_ingress(self) -> Self {
+        Self {
+            roles: &Role::ALL,
+            ..self
+        }
+    }
+
     /// Returns whether the value changed.
     pub fn set_istiod(&mut self, istiod: IstiodPresence) -> bool {
         let changed = self.istiod != istiod;
@@ -100,17 +105,34 @@ impl Reconciler {
         changed
     }
 
-    pub fn discover(&mut self, is_selected: impl Fn(&str) -> bool) {
+    /// Reads from the index which namespaces are discovered, and the reports on ingress Gateways.
+    pub fn observe(&mut self, index: &Index) {
+        self.discover(|namespace| index.discovers(namespace));
+        let report = |key: &ObjectKey| {
+            let name = NamespacedName::new(key.namespace.as_deref()?, key.name.as_str());
+            Some((key.clone(), index.gateway_report(&name)?))
+        };
+        self.reports = self.gateways.keys().filter_map(report).collect();
+    }
+
+    fn discover(&mut self, is_selected: impl Fn(&str) -> bool) {
         let namespaces = self.gateways.keys().filter_map(|key| key.namespace.clone());
         self.undiscovered = namespaces.filter(|name| !is_selected(name)).collect();
     }
 
-    fn is_waypoint(&self, gateway: &kinds::Gateway) -> bool {
-        let namespace = namespace_of(&gateway.metadata);
-        gateway.spec.gateway_class_name == CLASS && !self.undiscovered.contains(namespace)
+    /// The Gateways that have one of our classes, with their roles.
+    fn own_gateways(&self) -> impl Iterator<Item = (&ObjectKey, &kinds::Gateway, Role)> {
+        self.gateways.iter().filter_map(|(key, gateway)| {
+            let role = match gateway.spec.gateway_class_name == Role::Waypoint.class() {
+                true => Role::Waypoint,
+                false => self.reports.get(key).map(|_| Role::Ingress)?,
+            };
+            let is_discovered = !self.undiscovered.contains(namespace_of(&gateway.metadata));
+            (is_discovered && self.roles.contains(&role)).then_some((key, &**gateway, role))
+        })
     }
 
-    /// The waypoint Gateways that are left to a live istiod, or that lost their controller with it.
+    /// The Gateways that are left to a live istiod, or that lost their controller with it.
     pub fn unmanaged(&self) -> Vec<(ObjectKey, Problem)> {
         let revision = self
             .settings
@@ -128,11 +150,7 @@ impl Reconciler {
             IstiodPresence::Live(_) => "is left to the live istiod",
             IstiodPresence::Gone => "does not belong to this control plane, and istiod is gone",
         };
-        let waypoints = self
-            .gateways
-            .iter()
-            .filter(|(_, gateway)| self.is_waypoint(gateway));
-        let problems = waypoints.filter_map(|(key, gateway)| {
+        let problems = self.own_gateways().filter_map(|(key, gateway, _)| {
             let revision = self.revision_of(gateway);
             let field = format!("metadata.labels[{}]", wellknown::REVISION);
             let reason = format!("revision {revision:?} {situation}; {fix}");
@@ -148,7 +166,7 @@ impl Reconciler {
         // Evict the polled objects that no Gateway needs any more.
         let needed: BTreeSet<ObjectKey> = self
             .managed_gateways()
-            .flat_map(|(_, gateway)| self.dependencies(gateway))
+            .flat_map(|(_, gateway, role)| self.dependencies(gateway, role))
             .collect();
         self.polled.retain(|key, _| needed.contains(key));
     }
@@ -158,7 +176,7 @@ impl Reconciler {
             Event::Applied(object) => self.put(object),
             Event::Deleted(key) => {
                 self.gateways.remove(&key);
-                self.class_deleted |= self.classes.remove(&key).is_some() && key.name == CLASS;
+                self.class_deleted |= self.classes.remove(&key).is_some();
                 self.defaults.remove(&key);
                 self.managed.remove(&key);
                 if key.kind == Kind::Namespace {
@@ -198,17 +216,17 @@ impl Reconciler {
         }
     }
 
-    /// The waypoint Gateways that this controller manages.
-    fn managed_gateways(&self) -> impl Iterator<Item = (&ObjectKey, &kinds::Gateway)> {
-        let gateways = self.gateways.iter().map(|(key, gateway)| (key, &**gateway));
-        gateways.filter(|(_, gateway)| self.is_managed(gateway))
+    /// The Gateways that this controller manages.
+    fn managed_gateways(&self) -> impl Iterator<Item = (&ObjectKey, &kinds::Gateway, Role)> {
+        self.own_gateways()
+            .filter(|(_, gateway, _)| self.is_managed(gateway))
     }
 
     /// The unwatched objects to fetch: all of them if `refresh` is set, else only those that are not cached.
     pub fn lookups(&self, refresh: bool) -> Vec<ObjectKey> {
         let keys = self
             .managed_gateways()
-            .flat_map(|(_, gateway)| self.dependencies(gateway));
+            .flat_map(|(_, gateway, role)| self.dependencies(gateway, role));
         let keys: BTreeSet<ObjectKey> = keys.collect();
         let unknown = |key: &ObjectKey| refresh || !self.polled.contains_key(key);
         keys.into_iter().filter(unknown).collect()
@@ -233,6 +251,8 @@ impl Reconciler {
                     self.gateways.insert(object, Arc::new(gateway));
                 }
             }
+            // The index tracks the status of ListenerSets.
+            WriteTask::ApplyStatus { object, .. } if object.kind == Kind::ListenerSet => {}
             WriteTask::ApplyStatus { object, .. } | WriteTask::Apply { object, .. } => {
                 if let Ok(class) = serde_json::from_value(updated) {
                     self.classes.insert(object, Arc::new(class));
@@ -242,9 +262,9 @@ impl Reconciler {
     }
 
     /// The unwatched objects that must be fetched before a Gateway can be reconciled.
-    fn dependencies(&self, gateway: &kinds::Gateway) -> Vec<ObjectKey> {
-        match deploy_mode(gateway, &self.settings.cluster_domain) {
-            DeployMode::Invalid { .. } => Vec::new(),
+    fn dependencies(&self, gateway: &kinds::Gateway, role: Role) -> Vec<ObjectKey> {
+        match deploy_mode(gateway, role, &self.settings.cluster_domain) {
+            DeployMode::Unsupported(_) => Vec::new(),
             DeployMode::Manual(service) => vec![service],
             DeployMode::Managed => {
                 // An unmanaged object with the same name must not be overwritten, so check for one first.
@@ -266,77 +286,124 @@ impl Reconciler {
     pub fn reconcile(&mut self, now: Timestamp, resync: bool) -> Vec<WriteTask> {
         let mut tasks = Vec::new();
         let check_class = std::mem::take(&mut self.class_deleted) || resync;
-        let class = ObjectKey::cluster_scoped(Kind::GatewayClass, CLASS);
-        let writes_classes = !self.istiod.is_live();
-        if writes_classes && check_class && !self.classes.contains_key(&class) {
-            tasks.push(plan::class(class));
-        }
-        for (key, class) in &self.classes {
-            if writes_classes && class.spec.controller_name == wellknown::MESH_CONTROLLER {
-                tasks.extend(status::class_status(key, class, now));
+        for role in self.roles.iter().filter(|_| !self.istiod.is_live()) {
+            let class = ObjectKey::cluster_scoped(Kind::GatewayClass, role.class());
+            if check_class && !self.classes.contains_key(&class) {
+                tasks.push(role.create_class(class));
+            }
+            for (key, class) in &self.classes {
+                if class.spec.controller_name == role.controller() {
+                    tasks.extend(role.class_status(key, class, now));
+                }
             }
         }
-        for (key, gateway) in self.managed_gateways() {
-            let state = self.reconcile_gateway(gateway, &mut tasks);
-            tasks.extend(self.prune(gateway));
-            if let Some(state) = state {
-                let domain = &self.settings.cluster_domain;
-                tasks.extend(status::gateway_status(key, gateway, &state, domain, now));
+        let domain = &self.settings.cluster_domain;
+        for (key, gateway, role) in self.managed_gateways() {
+            let report = self.reports.get(key).filter(|_| role == Role::Ingress);
+            let meta = &gateway.metadata;
+            // The index has a watch of its own, which may be ahead or behind.
+            if report.is_some_and(|report| {
+                report.generation != meta.generation
+                    || report.uid != meta.uid.as_deref().unwrap_or_default()
+            }) {
+                continue;
+            }
+            let state = match deploy_mode(gateway, role, domain) {
+                DeployMode::Unsupported(why) => Some(GatewayState::Invalid {
+                    reason: "UnsupportedAddress",
+                    message: format!("spec.addresses: {why}"),
+                }),
+                DeployMode::Manual(service) => self.polled.get(&service).map(|found| {
+                    GatewayState::Valid(GatewayResources {
+                        service: found.as_ref(),
+                        deployment: None,
+                        name: service.name,
+                        namespace: service.namespace.unwrap_or_default(),
+                    })
+                }),
+                DeployMode::Managed => {
+                    let state = self.deploy(gateway, report.map(Arc::as_ref), &mut tasks);
+                    tasks.extend(self.prune(gateway));
+                    state
+                }
+            };
+            match (state, report) {
+                (None, _) => {}
+                (Some(state), None) => {
+                    tasks.extend(status::gateway_status(key, gateway, &state, domain, now));
+                }
+                (Some(state), Some(report)) => {
+                    tasks.extend(ingress_status::tasks(
+                        (key, gateway),
+                        report,
+                        &state,
+                        domain,
+                        now,
+                    ));
+                }
             }
         }
         tasks
     }
 
     /// Adds the writes for a Gateway's objects to `tasks` and returns its state. `None` while a lookup is pending.
-    fn reconcile_gateway<'a>(
+    fn deploy<'a>(
         &'a self,
         gateway: &kinds::Gateway,
+        report: Option<&GatewayReport>,
         tasks: &mut Vec<WriteTask>,
     ) -> Option<GatewayState<'a>> {
-        match deploy_mode(gateway, &self.settings.cluster_domain) {
-            DeployMode::Invalid { reason, message } => {
-                Some(GatewayState::Invalid { reason, message })
+        let role = report.map_or(Role::Waypoint, |_| Role::Ingress);
+        let objects = self.overlay(gateway)?.and_then(|overlay| {
+            plan::objects(gateway, report, &self.settings, &self.network, &overlay)
+        });
+        let objects = match objects {
+            Ok(objects) => objects,
+            Err(message) => {
+                let reason = "InvalidParameters";
+                return Some(GatewayState::Invalid { reason, message });
             }
-            DeployMode::Manual(service) => Some(GatewayState::Valid(GatewayResources {
-                service: self.polled.get(&service)?.as_ref(),
-                deployment: None,
-                name: service.name,
-                namespace: service.namespace.unwrap_or_default(),
-            })),
-            DeployMode::Managed => {
-                let objects = self.overlay(gateway)?.and_then(|overlay| {
-                    plan::objects(gateway, &self.settings, &self.network, &overlay)
-                });
-                let objects = match objects {
-                    Ok(objects) => objects,
-                    Err(message) => {
-                        let reason = "InvalidParameters";
-                        return Some(GatewayState::Invalid { reason, message });
-                    }
-                };
-                for (object, body) in objects {
-                    match (self.managed.get(&object), self.polled.get(&object)) {
-                        (Some(actual), _) if is_subset(&body, actual) => {}
-                        (Some(_), _) | (None, Some(None)) => {
-                            tasks.push(WriteTask::Apply { object, body })
-                        }
-                        (None, Some(Some(found))) if may_apply(found, gateway) => {
-                            tasks.push(WriteTask::Apply { object, body });
-                        }
-                        (None, Some(Some(_))) => return Some(GatewayState::NameConflict(object)),
-                        (None, None) => return None,
-                    }
+        };
+        let names = ObjectNames::new(gateway);
+        let names_account =
+            annotation(&gateway.metadata, wellknown::GATEWAY_SERVICE_ACCOUNT).is_some();
+        let mut writes = Vec::new();
+        for (object, body) in objects {
+            let actual = match self.managed.get(&object) {
+                Some(actual) => Some(actual),
+                None => self.polled.get(&object)?.as_ref(),
+            };
+            let is_taken = match actual {
+                Some(actual) => {
+                    belongs_to_another(actual, gateway) || !may_apply(actual, gateway, role)
                 }
-                let names = ObjectNames::new(gateway);
-                let service = names.key(Kind::Service);
-                Some(GatewayState::Valid(GatewayResources {
-                    service: self.managed.get(&service),
-                    deployment: Some(self.managed.get(&names.key(Kind::Deployment))),
-                    name: service.name,
-                    namespace: service.namespace.unwrap_or_default(),
-                }))
+                None => tasks.iter().any(|task| *task.object() == object),
+            };
+            if is_taken {
+                // A service account that the Gateway names may be the user's own, or be shared.
+                if object.kind != Kind::ServiceAccount || !names_account {
+                    return Some(GatewayState::NameConflict(object));
+                }
+            } else if !self
+                .managed
+                .get(&object)
+                .is_some_and(|actual| is_subset(&body, actual))
+            {
+                writes.push(WriteTask::Apply { object, body });
             }
         }
+        let deployment = self.managed.get(&names.key(Kind::Deployment));
+        // A Gateway without a valid listener gets no pods and no load balancer, but keeps those that it has.
+        if deployment.is_some() || report.is_none_or(GatewayReport::is_accepted) {
+            tasks.append(&mut writes);
+        }
+        let service = names.key(Kind::Service);
+        Some(GatewayState::Valid(GatewayResources {
+            service: self.managed.get(&service),
+            deployment: Some(deployment),
+            name: service.name,
+            namespace: service.namespace.unwrap_or_default(),
+        }))
     }
 
     /// Deletes the optional objects that the overlay no longer enables. Deletes nothing while the overlay is invalid.
@@ -344,12 +411,6 @@ impl Reconciler {
         let Some(Ok(overlay)) = self.overlay(gateway) else {
             return Vec::new();
         };
-        if !matches!(
-            deploy_mode(gateway, &self.settings.cluster_domain),
-            DeployMode::Managed
-        ) {
-            return Vec::new();
-        }
         let names = ObjectNames::new(gateway);
         let disabled = plan::OPTIONAL_KINDS.into_iter();
         let disabled = disabled.filter(|kind| overlay.patches(*kind).is_empty());
@@ -382,16 +443,20 @@ impl Reconciler {
                 }
             },
         };
-        let class_overlay = self.class_overlay();
+        let class_overlay = self.class_overlay(&gateway.spec.gateway_class_name);
         Some(class_overlay.and_then(|class_overlay| Ok(class_overlay.chain(gateway_overlay?))))
     }
 
-    fn class_overlay(&self) -> Result<Overlay, String> {
+    fn class_overlay(&self, class: &str) -> Result<Overlay, String> {
         let age = |(key, config): &(&ObjectKey, &Arc<kinds::ConfigMap>)| {
             let created = config.metadata.creation_timestamp.as_ref();
             (created.map(|created| created.0), (*key).clone())
         };
-        let Some((key, config)) = self.defaults.iter().min_by_key(age) else {
+        let defaults = self.defaults.iter();
+        let defaults = defaults.filter(|(_, config)| {
+            label(&config.metadata, wellknown::CLASS_DEFAULTS) == Some(class)
+        });
+        let Some((key, config)) = defaults.min_by_key(age) else {
             return Ok(Overlay::default());
         };
         let data = config.data.iter().flatten();
@@ -430,8 +495,7 @@ impl Reconciler {
             text.parse::<u32>()
                 .is_ok_and(|version| version <= CONTROLLER_VERSION)
         };
-        self.is_waypoint(gateway)
-            && meta.deletion_timestamp.is_none()
+        meta.deletion_timestamp.is_none()
             && self.manages(self.revision_of(gateway))
             && version.is_none_or(is_supported)
     }
@@ -439,107 +503,6 @@ impl Reconciler {
 
 /// The kinds that every managed Gateway has.
 const REQUIRED_KINDS: [Kind; 3] = [Kind::ServiceAccount, Kind::Deployment, Kind::Service];
-
-fn deploy_mode(gateway: &kinds::Gateway, domain: &str) -> DeployMode {
-    let invalid = |message: &str| DeployMode::Invalid {
-        reason: "UnsupportedAddress",
-        message: format!("spec.addresses: {message}"),
-    };
-    match &gateway.spec.addresses[..] {
-        [] => DeployMode::Managed,
-        [address] if address.address_type.as_deref() == Some("Hostname") => {
-            let own_namespace = namespace_of(&gateway.metadata);
-            let host = address
-                .value
-                .strip_suffix(domain)
-                .and_then(|rest| rest.strip_suffix(".svc."));
-            let host = host.unwrap_or(&address.value);
-            let (name, namespace) = host.split_once('.').unwrap_or((host, own_namespace));
-            if [name, namespace].iter().any(|part| !is_dns_label(part)) {
-                return invalid("does not name a Service of this cluster");
-            }
-            DeployMode::Manual(ObjectKey::namespaced(Kind::Service, namespace, name))
-        }
-        [_] if plan::requested_ip(gateway).is_some() => DeployMode::Managed,
-        [_] => invalid("is neither an IP address nor the Hostname of a Service"),
-        _ => invalid("only one address is supported"),
-    }
-}
-
-/// Whether the text has the length and characters of a DNS label, which makes it safe in an API path.
-fn is_dns_label(text: &str) -> bool {
-    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-    (1..=63).contains(&text.len()) && text.chars().all(is_allowed)
-}
-
-/// The overlay ConfigMap that `parametersRef` references.
-fn parameters(gateway: &kinds::Gateway) -> Result<Option<ObjectKey>, String> {
-    let reference = gateway.spec.infrastructure.as_ref();
-    let Some(reference) =
-        reference.and_then(|infrastructure| infrastructure.parameters_ref.as_ref())
-    else {
-        return Ok(None);
-    };
-    if !reference.group.is_empty() || reference.kind != "ConfigMap" {
-        return Err(format!(
-            "{} of group {:?} is not a ConfigMap",
-            reference.kind, reference.group
-        ));
-    }
-    if !reference.name.split('.').all(is_dns_label) {
-        return Err(format!(
-            "{:?} is not a valid ConfigMap name",
-            reference.name
-        ));
-    }
-    let namespace = namespace_of(&gateway.metadata);
-    Ok(Some(ObjectKey::namespaced(
-        Kind::ConfigMap,
-        namespace,
-        reference.name.as_str(),
-    )))
-}
-
-/// Whether an object has the managed label, or has lost it but is still owned by the Gateway.
-fn may_apply(object: &Value, gateway: &kinds::Gateway) -> bool {
-    object["metadata"]["labels"][plan::MANAGED_LABEL.0] == plan::MANAGED_LABEL.1
-        || is_owned(object, gateway)
-}
-
-fn is_owned(object: &Value, gateway: &kinds::Gateway) -> bool {
-    let owners = object["metadata"]["ownerReferences"].as_array();
-    let uid = json!(gateway.metadata.uid);
-    owners
-        .into_iter()
-        .flatten()
-        .any(|owner| owner["uid"] == uid)
-}
-
-/// Whether `desired` is a subset of `actual`.
-fn is_subset(desired: &Value, actual: &Value) -> bool {
-    match (desired, actual) {
-        (Value::Object(desired), _) => desired.iter().all(|(name, field)| {
-            // The API server may omit these two, because the request path implies them.
-            matches!(name.as_str(), "apiVersion" | "kind") && actual.get(name).is_none()
-                || actual
-                    .get(name)
-                    .map_or(is_zero_value(field), |actual| is_subset(field, actual))
-        }),
-        (Value::Array(desired), Value::Array(actual)) => desired
-            .iter()
-            .all(|item| actual.iter().any(|actual| is_subset(item, actual))),
-        _ => desired == actual,
-    }
-}
-
-/// Whether this is a zero value, which the API server omits.
-fn is_zero_value(value: &Value) -> bool {
-    *value == json!({})
-        || *value == json!([])
-        || *value == json!("")
-        || value.is_null()
-        || *value == json!(false)
-}
 
 /// Whether an istiod runs beside this control plane.
 #[derive(Debug, Clone, PartialEq, Eq)]

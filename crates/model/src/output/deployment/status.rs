@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Computes the status of Gateways and GatewayClasses. An unchanged status is not written again. No I/O.
+//! Computes the status of waypoint Gateways. An unchanged status is not written again. No I/O.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
@@ -10,31 +10,11 @@ use super::plan::is_hbone;
 use super::state::WriteTask;
 use crate::status::{Condition, Verdict, condition};
 
-const ACCEPTED: &str = "Accepted";
-const PROGRAMMED: &str = "Programmed";
+pub(super) const ACCEPTED: &str = "Accepted";
+pub(super) const PROGRAMMED: &str = "Programmed";
 const RESOLVED_REFS: &str = "ResolvedRefs";
 const CONFLICTED: &str = "Conflicted";
 const INVALID_LISTENER: &str = "a waypoint has a single listener: port 15008, protocol HBONE";
-
-/// The features that the mesh conformance tests select by, in the ascending order that GEP-2162 requires.
-const SUPPORTED_FEATURES: [&str; 16] = [
-    "GRPCRoute",
-    "HTTPRoute",
-    "HTTPRoute303RedirectStatusCode",
-    "HTTPRoute307RedirectStatusCode",
-    "HTTPRoute308RedirectStatusCode",
-    "HTTPRouteResponseHeaderModification",
-    "Mesh",
-    "MeshClusterIPMatching",
-    "MeshConsumerRoute",
-    "MeshHTTPRouteBackendRequestHeaderModification",
-    "MeshHTTPRouteNamedRouteRule",
-    "MeshHTTPRouteQueryParamMatching",
-    "MeshHTTPRouteRedirectPath",
-    "MeshHTTPRouteRedirectPort",
-    "MeshHTTPRouteRewritePath",
-    "MeshHTTPRouteSchemeRedirect",
-];
 
 /// The result of reconciling a Gateway.
 #[derive(Debug)]
@@ -44,7 +24,7 @@ pub(super) enum GatewayState<'a> {
         reason: &'static str,
         message: String,
     },
-    /// An unmanaged object has the name that one of its objects needs.
+    /// An unmanaged object, or another Gateway's, has the name that one of its objects needs.
     NameConflict(ObjectKey),
     Valid(GatewayResources<'a>),
 }
@@ -62,7 +42,7 @@ pub(super) struct GatewayResources<'a> {
 
 impl GatewayResources<'_> {
     /// Whether a replica is ready or, for a manual deployment, the Service exists.
-    fn is_ready(&self) -> bool {
+    pub(super) fn is_ready(&self) -> bool {
         match &self.deployment {
             None => self.service.is_some(),
             Some(deployment) => deployment.is_some_and(|deployment| {
@@ -75,7 +55,7 @@ impl GatewayResources<'_> {
     }
 
     /// The Service's cluster IPs, then its hostname. Empty while the Service has no address.
-    fn addresses(&self, domain: &str) -> Vec<Value> {
+    pub(super) fn addresses(&self, domain: &str) -> Vec<Value> {
         let Some(service) = self.service else {
             return Vec::new();
         };
@@ -96,7 +76,7 @@ impl GatewayResources<'_> {
     }
 }
 
-fn satisfied(kind: &'static str) -> Condition {
+pub(super) fn satisfied(kind: &'static str) -> Condition {
     condition(kind, Verdict::True, kind, "")
 }
 
@@ -241,31 +221,8 @@ fn listener(is_hbone: bool, is_programmed: bool) -> [Condition; 4] {
     ]
 }
 
-pub(super) fn class_status(
-    key: &ObjectKey,
-    class: &kinds::GatewayClass,
-    now: Timestamp,
-) -> Option<WriteTask> {
-    let current = class.status.as_ref().map(|status| &status.conditions[..]);
-    let current = current.unwrap_or_default();
-    let message = "waypoints of this class are managed by this control plane";
-    let desired = [condition(ACCEPTED, Verdict::True, ACCEPTED, message)];
-    let conditions = to_api(&desired, current, class.metadata.generation, now);
-    let features = SUPPORTED_FEATURES.map(|name| json!({"name": name}));
-    let status = class.status.as_ref();
-    let has_features = status.is_some_and(|status| status.supported_features == features);
-    (!contains_all(current, &conditions) || !has_features).then(|| WriteTask::ApplyStatus {
-        object: key.clone(),
-        body: json!({
-            "apiVersion": "gateway.networking.k8s.io/v1", "kind": "GatewayClass",
-            "metadata": {"name": key.name, "uid": class.metadata.uid},
-            "status": {"conditions": conditions, "supportedFeatures": features},
-        }),
-    })
-}
-
 /// Converts the desired conditions to the Kubernetes form, keeping the transition times from `current`.
-fn to_api(
+pub(super) fn to_api(
     desired: &[Condition],
     current: &[kinds::Condition],
     generation: Option<i64>,
@@ -281,6 +238,6 @@ fn to_api(
 }
 
 /// Whether `current` contains all the desired conditions. Other conditions are ignored.
-fn contains_all(current: &[kinds::Condition], desired: &[kinds::Condition]) -> bool {
+pub(super) fn contains_all(current: &[kinds::Condition], desired: &[kinds::Condition]) -> bool {
     desired.iter().all(|condition| current.contains(condition))
 }

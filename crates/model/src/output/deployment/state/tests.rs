@@ -1,5 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 
+mod ingress;
+
 use super::*;
 
 fn settings() -> WaypointSettings {
@@ -104,7 +106,8 @@ impl Fixture {
     fn set_class_defaults(&mut self, name: &str, created: i64, data: Value) {
         let created = Timestamp::from_second(created).expect("a time");
         let config = json!({
-            "metadata": {"namespace": "istio-system", "name": name, "creationTimestamp": created},
+            "metadata": {"namespace": "istio-system", "name": name, "creationTimestamp": created,
+                "labels": {"gateway.istio.io/defaults-for-class": "istio-waypoint"}},
             "data": data,
         });
         let config: kinds::ConfigMap = serde_json::from_value(config).expect("a ConfigMap");
@@ -190,7 +193,7 @@ fn an_unmanaged_object_with_the_same_name_is_not_overwritten() {
 #[test]
 fn a_gateway_of_another_class_revision_or_later_controller_version_is_ignored() {
     for change in [
-        json!({"spec": {"gatewayClassName": "istio"}}),
+        json!({"spec": {"gatewayClassName": "other"}}),
         json!({"metadata": {"labels": {"istio.io/rev": "canary"}}}),
         json!({"metadata": {"annotations": {"gateway.istio.io/controller-version": "6"}}}),
         json!({"metadata": {"annotations": {"gateway.istio.io/controller-version": "x"}}}),
@@ -451,16 +454,6 @@ fn a_gateways_revision_comes_from_its_label_or_its_namespace() {
     check(&["canary"], None, Some("canary"), true);
     check(&["canary"], Some("canary"), None, true);
     check(&["canary", "default"], None, None, true);
-}
-
-#[test]
-fn the_class_is_described_within_the_64_bytes_that_the_gateway_api_allows() {
-    let class = ObjectKey::cluster_scoped(Kind::GatewayClass, CLASS);
-    let WriteTask::Apply { body, .. } = plan::class(class) else {
-        panic!("no Apply task");
-    };
-    let description = body["spec"]["description"].as_str().unwrap();
-    assert!(description.len() <= 64, "{description}");
 }
 
 #[test]

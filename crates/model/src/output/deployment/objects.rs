@@ -1,0 +1,56 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Compares the objects in the cluster with the rendered ones: who owns them, and whether they differ. No I/O.
+
+use serde_json::{Value, json};
+
+use super::class::Role;
+use crate::wellknown;
+
+/// Whether an object has the managed label, or has lost it but is still owned by the Gateway.
+pub(super) fn may_apply(object: &Value, gateway: &kinds::Gateway, role: Role) -> bool {
+    object["metadata"]["labels"][wellknown::GATEWAY_MANAGED] == role.managed_label()
+        || is_owned(object, gateway)
+}
+
+pub(super) fn is_owned(object: &Value, gateway: &kinds::Gateway) -> bool {
+    let uid = json!(gateway.metadata.uid);
+    owners(object).any(|owner| owner["uid"] == uid)
+}
+
+/// Whether an object was deployed for a Gateway of another name. A recreated Gateway takes over its objects.
+pub(super) fn belongs_to_another(object: &Value, gateway: &kinds::Gateway) -> bool {
+    let name = json!(gateway.metadata.name);
+    !is_owned(object, gateway)
+        && owners(object).any(|owner| owner["kind"] == "Gateway" && owner["name"] != name)
+}
+
+fn owners(object: &Value) -> impl Iterator<Item = &Value> {
+    let owners = object["metadata"]["ownerReferences"].as_array();
+    owners.into_iter().flatten()
+}
+
+/// Whether `desired` is a subset of `actual`. A field that is no longer desired shows in the hash annotation.
+pub(super) fn is_subset(desired: &Value, actual: &Value) -> bool {
+    match (desired, actual) {
+        (Value::Object(desired), _) => desired.iter().all(|(name, field)| {
+            // The API server may omit these two, because the request path implies them.
+            matches!(name.as_str(), "apiVersion" | "kind") && actual.get(name).is_none()
+                || actual
+                    .get(name)
+                    .map_or(is_zero_value(field), |actual| is_subset(field, actual))
+        }),
+        (Value::Array(desired), Value::Array(actual)) => desired
+            .iter()
+            .all(|item| actual.iter().any(|actual| is_subset(item, actual))),
+        _ => desired == actual,
+    }
+}
+
+/// Whether this is a zero value, which the API server omits.
+fn is_zero_value(value: &Value) -> bool {
+    *value == json!({})
+        || *value == json!([])
+        || *value == json!("")
+        || value.is_null()
+        || *value == json!(false)
+}
