@@ -45,6 +45,7 @@ targets![
     local_config,
     manifests,
     netlink,
+    proxy_header,
     proxy_protocol,
     socks5,
     spiffe,

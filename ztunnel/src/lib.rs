@@ -45,5 +45,4 @@ mod telemetry;
 pub use self::failure::Socks5Error;
 pub use self::pods::zds::fuzzing as zds_fuzzing;
 pub use self::proxy::connections::InboundAttributes;
-pub use self::proxy::proxy_protocol::ProxyHeader;
 pub use self::proxy::socks5::handshake as socks5_handshake;

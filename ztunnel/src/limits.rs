@@ -4,16 +4,13 @@
 //! A connection holds a permit, which is released on drop. Every rejection is counted; [`LogThrottle`] rate-limits
 //! their log messages, and each message reports how many were suppressed before it.
 
-mod log_throttle;
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 
 pub(crate) use ops::handshake_limiter::{HandshakeLimiter, HandshakePermit};
+pub(crate) use proxy_core::log_throttle::{LogThrottle, ThrottleDecision};
 use serde::Serialize;
-
-pub(crate) use self::log_throttle::{LogThrottle, ThrottleDecision};
 
 /// The limits of each pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -17,7 +17,6 @@ pub(crate) mod dry_run;
 pub(crate) mod inbound;
 pub(crate) mod outbound;
 pub(crate) mod passthrough;
-pub(crate) mod proxy_protocol;
 pub(crate) mod relay;
 pub(crate) mod socks5;
 mod socks5_reply;

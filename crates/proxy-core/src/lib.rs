@@ -10,6 +10,8 @@
 //! | [`admin`] | the index, log level and shutdown routes |
 //! | [`dry_run`] | the clock, ranking and admin page of policy dry runs |
 //! | [`host_cache`] | DNS cache for endpoints that have only a host name |
+//! | [`log_throttle`] | limits the log lines that clients can cause |
+//! | [`proxy_protocol`] | reads and writes PROXY protocol headers |
 //! | [`telemetry`] | Istio's labels and TCP metrics, recent failures, OTLP export |
 
 pub mod admin;
@@ -18,6 +20,8 @@ pub mod config;
 mod crl;
 pub mod dry_run;
 pub mod host_cache;
+pub mod log_throttle;
+pub mod proxy_protocol;
 mod roots;
 pub mod telemetry;
 pub mod xds_handlers;

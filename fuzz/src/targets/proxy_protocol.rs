@@ -9,8 +9,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use proxy_core::proxy_protocol::ProxyHeader;
 use spiffe::SpiffeId;
-use ztunnel::ProxyHeader;
 
 pub(crate) fn run(data: &[u8]) {
     let Some((&flags, mut rest)) = data.split_first() else {

@@ -17,6 +17,7 @@ use hbone::wire::ConnectRequest;
 use http::StatusCode;
 use mesh::{Service, Workload};
 use ops::workers::WorkerId;
+use proxy_core::proxy_protocol::ProxyHeader;
 use spiffe::SpiffeId;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -28,7 +29,6 @@ use crate::proxy::connections::{
     ConnectionView, InboundAttributes, RequestedDestination, TrackedConnection,
 };
 use crate::proxy::context::{ConnectTarget, PodContext};
-use crate::proxy::proxy_protocol::ProxyHeader;
 use crate::route::{self, ProxyHeaderInfo};
 use crate::telemetry::{
     ConnectionInfo, ConnectionLabels, ConnectionRecord, PeerLabels, Reporter, Security,

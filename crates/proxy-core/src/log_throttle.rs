@@ -11,7 +11,7 @@ const WINDOW: Duration = Duration::from_secs(1);
 
 /// Whether to log an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ThrottleDecision {
+pub enum ThrottleDecision {
     /// Log it, with the number of events suppressed since the last logged one.
     Log {
         suppressed: u64,
@@ -20,7 +20,7 @@ pub(crate) enum ThrottleDecision {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct LogThrottle<const MAX: u32 = MAX_PER_WINDOW>(Mutex<ThrottleState>);
+pub struct LogThrottle<const MAX: u32 = MAX_PER_WINDOW>(Mutex<ThrottleState>);
 
 #[derive(Debug, Default)]
 struct ThrottleState {
@@ -33,7 +33,7 @@ struct ThrottleState {
 
 impl<const MAX: u32> LogThrottle<MAX> {
     /// Registers an event and decides whether to log it.
-    pub(crate) fn check(&self, now: Instant) -> ThrottleDecision {
+    pub fn check(&self, now: Instant) -> ThrottleDecision {
         let mut state = self.0.lock();
         if state.window_start.is_none_or(|since| now >= since + WINDOW) {
             state.window_start = Some(now);

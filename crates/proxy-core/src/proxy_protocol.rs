@@ -1,12 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
-//! PROXY protocol v2 header, which gives an application the source and original destination of a tunneled connection
-//! (<https://www.haproxy.org/download/2.9/doc/proxy-protocol.txt>).
+//! The PROXY protocol (<https://www.haproxy.org/download/2.9/doc/proxy-protocol.txt>). A gateway reads the header of a
+//! load balancer. ztunnel writes a version 2 header, which gives an application the source and original destination of
+//! a tunneled connection.
 //!
 //! Two TLVs, in the format that Istio's waypoints read, add the source identity and the addressed service.
+
+mod reader;
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use spiffe::SpiffeId;
+
+pub use self::reader::{InvalidHeader, MAX_HEADER_BYTES, ParsedHeader, parse};
 
 const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
 /// Version 2, command PROXY.
