@@ -78,6 +78,8 @@ enum DirtyKey {
     /// The status of a route, and its resources for ingress gateways. Its rules for waypoints are derived with its parent
     /// services.
     Route(RouteId),
+    /// The status of an Istio Gateway.
+    IstioGateway(NamespacedName),
     /// The status of a DestinationRule.
     DestinationRule(NamespacedName),
     /// The status of a WasmPlugin.
@@ -529,6 +531,7 @@ impl DirtyKey {
             Self::PeerAuthentication(name) => (Kind::PeerAuthentication, name),
             Self::Route(id) => (id.kind, &id.name),
             Self::DestinationRule(name) => (Kind::DestinationRule, name),
+            Self::IstioGateway(name) => (Kind::IstioGateway, name),
             Self::Plugin(name) => (Kind::WasmPlugin, name),
             Self::Telemetry(name) => (Kind::Telemetry, name),
             Self::TlsPolicy(name) => (Kind::BackendTLSPolicy, name),

@@ -9,6 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 pub(crate) const MAX_SUMMARY_ITEMS: usize = 4;
 
 pub(crate) const ZTUNNELS_DIFFER: &str = "culvert.io/ZtunnelsDiffer";
+pub(crate) const GATEWAY_ACCEPTED: &str = "culvert.io/GatewayAccepted";
 pub(crate) const WAYPOINT_ACCEPTED: &str = "WaypointAccepted";
 pub(crate) const WAYPOINT_BOUND: &str = "istio.io/WaypointBound";
 pub(crate) const WAYPOINT_MISSING: &str = "istio.io/WaypointMissing";
@@ -20,7 +21,8 @@ pub(crate) const ZTUNNEL_ACCEPTED: &str = "ZtunnelAccepted";
 pub(crate) const CANARY_UNUSED: &str = ". The canary waypoint receives no traffic";
 
 /// The condition types that this controller owns. It never changes other types.
-pub(crate) const OWNED_TYPES: [&str; 9] = [
+pub(crate) const OWNED_TYPES: [&str; 10] = [
+    GATEWAY_ACCEPTED,
     ZTUNNELS_DIFFER,
     UNKNOWN_FIELDS,
     PROXY_REJECTED,

@@ -19,12 +19,12 @@ const NO_EFFECT: &[(&str, &str, &str)] = &[
     (
         "Route",
         "spec.hostnames",
-        "the Gateway API ignores it for a Service parent",
+        "the Gateway API ignores it for a Service parent; it applies with a Gateway or ListenerSet parent",
     ),
     (
         "Route",
         "spec.useDefaultGateways",
-        "it chooses Gateway parents, and waypoints serve Service parents",
+        "no Gateway is a default Gateway: `defaultScope` is reported as unsupported",
     ),
     (
         "Route",
@@ -45,6 +45,16 @@ const NO_EFFECT: &[(&str, &str, &str)] = &[
         "VirtualService",
         "spec.http.[].match.[].statPrefix",
         "it names Envoy's own statistics",
+    ),
+    (
+        "Gateway.networking.istio.io",
+        "spec.servers.[].name",
+        "a label; a listener is named after its position",
+    ),
+    (
+        "Gateway.networking.istio.io",
+        "spec.servers.[].port.name",
+        "a label; a listener is named after its position",
     ),
     (
         "WasmPlugin",

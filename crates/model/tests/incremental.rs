@@ -4,6 +4,8 @@
 
 #[path = "incremental/ingress.rs"]
 mod ingress;
+#[path = "incremental/istio_gateway.rs"]
+mod istio_gateway;
 
 use std::collections::BTreeMap;
 

@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use cluster::{Document, Documents, Kind};
 use model::analysis::Analysis;
 use model::input::lints;
-use model::input::lints::NO_INGRESS as INGRESS;
 use model::installation::Installation;
 use serde_json::Value;
 
@@ -17,6 +16,10 @@ use crate::commands::finding::object_name;
 pub(super) const REMOTE_CLUSTER_LABEL: &str = "istio/multiCluster";
 const REVISION_LABEL: &str = "istio.io/rev";
 const AMBIENT: &str = "move it to ambient mode under Istio first: Culvert has no sidecars";
+const INGRESS: &str =
+    "Culvert does not read Ingress resources; convert it to a Gateway and HTTPRoutes";
+const ENVOY_GATEWAY: &str = "runs Istio's gateway proxy, which needs istiod; replace it with Culvert's, \
+    with the same labels (docs/reference/istio-gateway.md)";
 
 /// The order is that of the report. The names are those of the JSON output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -117,8 +120,11 @@ fn stops_working(document: &Document, system_namespace: &str) -> Option<Finding>
             classes.contains(&"istio").then(|| finding("", INGRESS))?
         }
         ("gateway.networking.k8s.io", "Gateway") => match document.text("/spec/gatewayClassName") {
-            "istio-waypoint" | "istio-remote" => None,
-            class if class.starts_with("istio") => finding("spec.gatewayClassName", INGRESS),
+            "istio" | "istio-waypoint" | "istio-remote" => None,
+            class if class.starts_with("istio") => finding(
+                "spec.gatewayClassName",
+                "Culvert does not serve this class; it needs istiod",
+            ),
             _ => None,
         },
         _ if group.ends_with(".istio.io") => {
@@ -157,7 +163,7 @@ fn add_tls_settings(rule: &Document, field: &str, value: &Value, findings: &mut 
     findings.insert(Finding::new(Effect::StopsWorking, rule, field, message));
 }
 
-/// A pod or pod template with a sidecar, or that is a gateway. The pods of one owner give the same finding.
+/// A pod or pod template with a sidecar, or that runs Istio's gateway proxy. The pods of one owner give the same finding.
 fn workload_proxy(document: &Document) -> Option<Finding> {
     let pod = match document.kind() {
         "Pod" => &document.value,
@@ -173,7 +179,13 @@ fn workload_proxy(document: &Document) -> Option<Finding> {
     let proxy = containers.find(|container| container["name"] == "istio-proxy");
     let role = proxy.map_or("", |proxy| text(&proxy["args"][1]));
     let message = if role == "router" || setting("inject.istio.io/templates") == Some("gateway") {
-        INGRESS.to_owned()
+        let mut variables = proxy.into_iter().flat_map(|proxy| items(&proxy["env"]));
+        // The control plane replaces the pods that it deploys for a Gateway API Gateway.
+        let is_ours = variables.any(|variable| variable["name"] == "PROXY_MODE");
+        if is_ours || setting("gateway.istio.io/managed").is_some() {
+            return None;
+        }
+        ENVOY_GATEWAY.to_owned()
     } else if role == "sidecar"
         || setting("sidecar.istio.io/status").is_some()
         || setting("sidecar.istio.io/inject") == Some("true")

@@ -67,7 +67,6 @@ fn objects_that_need_envoy_sidecars_or_istiod_stop_working() {
             object("networking.istio.io/v1alpha3", "EnvoyFilter", "", ""),
             "",
         ),
-        (object("networking.istio.io/v1", "Gateway", "", ""), ""),
         (object("networking.istio.io/v1", "Sidecar", "", ""), ""),
         (
             object(
@@ -101,7 +100,7 @@ fn objects_that_need_envoy_sidecars_or_istiod_stop_working() {
             ),
             revision,
         ),
-        (gateway("istio"), "spec.gatewayClassName"),
+        (gateway("istio-east-west"), "spec.gatewayClassName"),
         (pod("sidecar"), ""),
         (
             object(

@@ -101,6 +101,8 @@ pub struct ServerTls {
     pub min_protocol_version: Option<TlsVersion>,
     pub max_protocol_version: Option<TlsVersion>,
     pub cipher_suites: Vec<String>,
+    pub ecdh_curves: Vec<String>,
+    pub alpn_protocols: Vec<String>,
     pub insecure_skip_verify: Option<bool>,
     #[serde(flatten)]
     pub unknown_fields: UnknownFields,

@@ -8,8 +8,9 @@ use super::store::{ObservedStatus, StatusTarget};
 use crate::input::gateway_api::{attachment, backend_tls, gateway, ingress, routes};
 use crate::input::istio::selector::WorkloadScope;
 use crate::input::istio::{
-    authorization_policy, destination_rule, mesh_config, peer_authentication,
-    request_authentication, service_entry, telemetry, wasm_plugin, workload_entry,
+    authorization_policy, destination_rule, gateway as istio_gateway, mesh_config,
+    peer_authentication, request_authentication, service_entry, telemetry, wasm_plugin,
+    workload_entry,
 };
 use crate::input::kubernetes::{namespace, network_policy, pod, service, slice};
 use crate::input::lints;
@@ -146,6 +147,12 @@ impl Index {
                 let parsed = destination_rule::parse(o, &self.mesh);
                 self.set_destination_rule(&name, Some(take_value(parsed, &mut problems)));
             }
+            Object::IstioGateway(o) => {
+                self.set_istio_gateway(
+                    &name,
+                    Some(take_value(istio_gateway::parse(o), &mut problems)),
+                );
+            }
             Object::WasmPlugin(o) => {
                 let parsed = wasm_plugin::parse(o, &self.mesh.root_namespace);
                 self.set_plugin(&name, Some(take_value(parsed, &mut problems)));
@@ -224,6 +231,7 @@ impl Index {
             Kind::BackendTLSPolicy => self.set_tls_policy(&name, None),
             Kind::VirtualService => self.set_virtual_service(&name, None, &mut Vec::new()),
             Kind::DestinationRule => self.set_destination_rule(&name, None),
+            Kind::IstioGateway => self.set_istio_gateway(&name, None),
             Kind::WasmPlugin => self.set_plugin(&name, None),
             Kind::NetworkPolicy => self.set_network_policy(name, None),
             _ => {}

@@ -58,7 +58,10 @@ impl Index {
                 .parents(object)
                 .iter()
                 .flat_map(|parent| &parent.conditions);
-            let own = self.conditions(object);
+            let mut own = self.conditions(object);
+            if self.selects_only_gateways(object) {
+                own.retain(|condition| condition.kind != status::ZTUNNEL_ACCEPTED);
+            }
             add_conditions(
                 &mut findings,
                 || object.clone(),

@@ -3,6 +3,7 @@
 
 mod authorization_policy;
 mod destination_rule;
+pub(super) mod gateway;
 mod mesh_config;
 mod peer_authentication;
 mod request_authentication;

@@ -256,11 +256,7 @@ impl Index {
         let unresolved = tables::unresolved(id, route, self);
         let mut derived = Derived::default();
         if id.kind == Kind::VirtualService {
-            derived.conditions = self
-                .virtual_service_condition(id, &unresolved)
-                .map(|condition| self.with_unrouted_hosts(id, condition))
-                .into_iter()
-                .collect();
+            self.derive_virtual_service(id, &unresolved, &mut derived);
         }
         if let Some(excess @ 1..) = route.parents.len().checked_sub(status::MAX_PARENTS) {
             let message = format!("exceeds the status size limit by {excess} entries");
@@ -391,6 +387,19 @@ impl Resolver for Index {
         &self,
         route: &RouteId,
         reference: &Reference,
+        traffic: (Option<u16>, TrafficKind),
+    ) -> Result<wire::Destination, ResolveError> {
+        self.resolve_from(&route.name.namespace, route, reference, traffic)
+    }
+}
+
+impl Index {
+    /// Resolves a backend with the DestinationRules that are visible in the namespace `client`.
+    pub(super) fn resolve_from(
+        &self,
+        client: &str,
+        route: &RouteId,
+        reference: &Reference,
         (requested_port, traffic): (Option<u16>, TrafficKind),
     ) -> Result<wire::Destination, ResolveError> {
         let not_found = |message: String| ResolveError::new(ResolveError::NOT_FOUND, message);
@@ -430,7 +439,7 @@ impl Resolver for Index {
             let message = format!("{hostname} has no TCP port {port}");
             return Err(not_found(message));
         };
-        let namespaces = [&*route.name.namespace, &**namespace];
+        let namespaces = [client, &**namespace];
         let traffic_policy = match subset_name {
             Some(subset_name) => Some(self.subset_policy_for(
                 (&hostname, namespace),

@@ -9,6 +9,7 @@ use kinds::{Kind, Object, ObjectKey};
 use super::addresses::AddressClaims;
 use super::gateway_api::IngressStore;
 use super::hosts::Claimants;
+use super::istio::gateway::IstioIngress;
 use super::label_index::{LabelIndex, SelectorIndex};
 use crate::input::gateway_api::backend_tls::BackendTls;
 use crate::input::gateway_api::gateway::{Class, Gateway};
@@ -78,6 +79,7 @@ pub(super) struct Store {
     pub(super) delegated_by: HashMap<NamespacedName, BTreeSet<NamespacedName>>,
     /// DestinationRules by host, which may be a wildcard.
     pub(super) rules_by_host: HashMap<Host, BTreeSet<NamespacedName>>,
+    pub(super) istio_ingress: IstioIngress,
     /// WasmPlugins by target.
     pub(super) plugins_by_target: HashMap<Target, BTreeSet<NamespacedName>>,
     /// NetworkPolicies that restrict ingress. No resource depends on them.
@@ -214,6 +216,7 @@ impl ObservedStatus {
             Object::Telemetry(o) => conditions(o.status.as_ref()),
             Object::VirtualService(o) => conditions(o.status.as_ref()),
             Object::DestinationRule(o) => conditions(o.status.as_ref()),
+            Object::IstioGateway(o) => conditions(o.status.as_ref()),
             Object::WasmPlugin(o) => conditions(o.status.as_ref()),
             Object::BackendTLSPolicy(o) => ancestors(o.status.as_ref()),
             Object::HTTPRoute(o) => parents(o.status.as_ref()),

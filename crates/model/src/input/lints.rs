@@ -41,7 +41,6 @@ const ANNOTATIONS: [&str; 13] = [
 pub fn unsupported_kind(kind: Kind) -> Option<&'static str> {
     Some(match kind {
         Kind::EnvoyFilter => "has no effect: Culvert's proxies are not Envoy",
-        Kind::IstioGateway => NO_INGRESS,
         Kind::Sidecar => "has no effect: Culvert has no sidecars",
         Kind::ProxyConfig => {
             "has no effect; configure a waypoint with its Gateway's infrastructure.parametersRef"
@@ -51,9 +50,6 @@ pub fn unsupported_kind(kind: Kind) -> Option<&'static str> {
         _ => return None,
     })
 }
-
-/// The message for an Istio ingress or egress gateway.
-pub const NO_INGRESS: &str = "Culvert has no ingress or egress gateway; this one needs istiod";
 
 /// The field path of a label, in the form used to look up manifest lines.
 pub(crate) fn label_field(key: &str) -> String {

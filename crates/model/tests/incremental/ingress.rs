@@ -115,7 +115,7 @@ fn grant() -> impl Strategy<Value = Object> {
     })
 }
 
-fn secret(metadata: &Value, variant: usize) -> Object {
+pub(super) fn secret(metadata: &Value, variant: usize) -> Object {
     let data = KEY_PAIRS.get(variant);
     object::<kinds::Secret>(json!({"metadata": metadata, "stringData": data}))
 }

@@ -70,32 +70,45 @@ impl Index {
 
     /// Derives the configuration that applies to all traffic of a waypoint.
     pub(in crate::index) fn derive_waypoint(&self, name: &NamespacedName) -> Option<Derived> {
-        let (gateway, _) = self.store.gateway(name)?;
+        let gateway = self.store.gateway(name).map(|(gateway, _)| gateway);
+        if gateway.is_none() && !self.is_ingress(name) {
+            return None;
+        }
+        // For a gateway without a class, this still finds the policies that fail closed in the whole mesh.
+        let class = TargetKey::GatewayClass(
+            gateway
+                .map(|gateway| gateway.class.clone())
+                .unwrap_or_default(),
+        );
         let mut policies = self.policies_for(&TargetKey::Gateway(name.clone()));
-        policies.extend(self.policies_for(&TargetKey::GatewayClass(gateway.class.clone())));
-        // A policy that targets both the Gateway and its class applies once.
-        policies.sort_by(|a, b| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
-        policies.dedup();
+        policies.extend(self.policies_for(&class));
         let mut jwt_rules = self.jwt_rules_for(&TargetKey::Gateway(name.clone()));
-        jwt_rules.extend(self.jwt_rules_for(&TargetKey::GatewayClass(gateway.class.clone())));
+        jwt_rules.extend(self.jwt_rules_for(&class));
         let blocks = self.blocked_by_plugins(None, name).into_iter();
         let config = &self.store.mesh_config;
         let trust_domain = std::iter::once(self.mesh.trust_domain.as_str());
         let aliases = config.trust_domain_aliases.iter().map(String::as_str);
-        let message = wire::Waypoint {
+        let mut message = wire::Waypoint {
             namespace: name.namespace.to_string(),
             name: name.name.to_string(),
             policies,
             path_normalization: config.path_normalization.into(),
             trusted_hops: config.trusted_hops,
-            trusted_gateways: gateway.trusted_gateways.clone(),
+            trusted_gateways: gateway
+                .map_or_else(Vec::new, |gateway| gateway.trusted_gateways.clone()),
             trust_domains: trust_domain.chain(aliases).map(str::to_owned).collect(),
             authorizers: config.authorizers().collect(),
-            explain: gateway.explain_policies,
+            explain: gateway.is_some_and(|gateway| gateway.explain_policies),
             token_rules: jwt_rules,
             closures: blocks.map(TrafficBlock::into_proto).collect(),
             telemetry: self.telemetry_for(name, None),
         };
+        self.add_gateway_policies(name, &mut message);
+        // A policy that matches in several ways applies once.
+        message
+            .policies
+            .sort_by(|a, b| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
+        message.policies.dedup();
         Some(Derived {
             waypoint_resources: vec![(
                 ResourceType::Waypoint,

@@ -137,9 +137,20 @@ impl Index {
     /// Resolves the dirty gateways, and marks the routes whose parents have changed as a result.
     pub(in crate::index) fn resolve_dirty_gateways(&mut self) {
         for name in mem::take(&mut self.dirty_gateways) {
+            self.refresh_gateway_workload(&name);
             let spec = self.store.ingress.gateways.get(&name);
             let spec = spec.filter(|spec| self.is_ingress_class(&spec.class));
-            let after = spec.map(|spec| self.resolve_gateway(&name, spec));
+            let mut after = spec.map(|spec| self.resolve_gateway(&name, spec));
+            if self.is_ingress(&name) {
+                let ResolvedGateway {
+                    message,
+                    referenced,
+                    ..
+                } = after.get_or_insert_default();
+                (message.namespace, message.name) =
+                    (name.namespace.to_string(), name.name.to_string());
+                self.add_istio_listeners(&name, message, &mut referenced.secrets);
+            }
             let before = self.store.ingress.resolved.remove(&name);
             let listeners = |gateway: &ResolvedGateway| gateway.message.listeners.clone();
             let (old, new) = (before.as_ref(), after.as_ref());
@@ -171,10 +182,11 @@ impl Index {
         }
     }
 
-    /// Whether a Gateway has an ingress class.
+    /// Whether a Gateway has an ingress class, or the name is that of a gateway without a Gateway object.
     pub fn is_ingress(&self, gateway: &NamespacedName) -> bool {
         let spec = self.store.ingress.gateways.get(gateway);
         spec.is_some_and(|spec| self.is_ingress_class(&spec.class))
+            || (!self.store.ingress.disabled && self.is_workload_gateway(gateway))
     }
 
     /// The Gateways that have an ingress class.

@@ -104,6 +104,7 @@ impl Index {
             None => self.store.ingress.secrets.remove(name),
         };
         self.mark_gateways_referencing(|referenced| referenced.secrets.contains(name));
+        self.mark_gateway_workloads(&name.namespace);
     }
 
     pub(in crate::index) fn secret(&self, name: &NamespacedName) -> Option<&kinds::Secret> {
@@ -122,7 +123,7 @@ impl Index {
     pub fn referenced_secrets(&self) -> BTreeSet<NamespacedName> {
         let gateways = self.store.ingress.resolved.values();
         let secrets = gateways.flat_map(|gateway| &gateway.referenced.secrets);
-        secrets.cloned().collect()
+        secrets.chain(self.istio_secrets()).cloned().collect()
     }
 
     pub(super) fn mark_gateways_referencing(&mut self, is_affected: impl Fn(&Referenced) -> bool) {

@@ -153,7 +153,7 @@ impl Index {
         };
         let resolver = GatewayResolver {
             index: self,
-            protocol: None,
+            listener: None,
         };
         let unresolved = tables::unresolved(id, route, &resolver);
         let mut groups = ListenerGroups::new();
@@ -213,7 +213,7 @@ impl Index {
             });
             let resolver = GatewayResolver {
                 index: self,
-                protocol: Some(protocol),
+                listener: Some((gateway, protocol)),
             };
             let message = wire::GatewayRoute {
                 attachments: attachments.collect(),
@@ -313,8 +313,8 @@ impl Index {
 /// Resolves backends for an ingress gateway. Unlike at a waypoint, a Service in another namespace needs a ReferenceGrant.
 pub(in crate::index) struct GatewayResolver<'a> {
     pub index: &'a Index,
-    /// The protocol of the listener, if the result is for one.
-    pub protocol: Option<Protocol>,
+    /// The gateway and the protocol of the listener, if the result is for one.
+    pub listener: Option<(&'a NamespacedName, Protocol)>,
 }
 
 impl Resolver for GatewayResolver<'_> {
@@ -327,7 +327,11 @@ impl Resolver for GatewayResolver<'_> {
         if let Reference::Service { name, .. } = reference {
             self.index.check_backend_grant(route, name)?;
         }
-        let mut destination = self.index.resolve(route, reference, traffic)?;
+        // As in Istio, the DestinationRules of the gateway's namespace come first.
+        let client = self.listener.map_or(&route.name, |(gateway, _)| gateway);
+        let mut destination =
+            self.index
+                .resolve_from(&client.namespace, route, reference, traffic)?;
         if traffic.1 == TrafficKind::Http && destination.protocol() == wire::Protocol::Detect {
             // As in Istio, the version that an outside client negotiates says nothing about the backend's.
             destination.set_protocol(match route.kind {
@@ -335,7 +339,7 @@ impl Resolver for GatewayResolver<'_> {
                 _ => wire::Protocol::Http1,
             });
         }
-        if self.protocol == Some(Protocol::TlsPassthrough)
+        if matches!(self.listener, Some((_, Protocol::TlsPassthrough)))
             && let Some(policy) = &mut destination.traffic_policy
         {
             // The backend terminates the client's own TLS.

@@ -41,6 +41,7 @@ impl Index {
                 ns.policies_by_selector.insert(&name.name, labels);
             }
             self.link_targets(name, before.as_ref(), after.as_ref());
+            self.mark_gateway_settings(&name.namespace);
             // Workloads refer to the policy only by name, so only its scope affects them.
             let selecting_scope = |policy: &Option<Policy>| {
                 policy
@@ -112,6 +113,10 @@ impl Index {
         let stricter = notes.as_deref();
         let provider_error = self.provider_error(policy);
         let waypoint_condition = waypoint_accepted(&targets, stricter, provider_error.as_deref());
+        let scope = policy.for_gateways.as_ref().map(|_| &policy.scope);
+        let gateway_condition = self.gateway_accepted(name, scope, policy.stricter.as_deref());
+        let gateway_condition =
+            gateway_condition.map(|condition| unless_invalid(condition, provider_error.as_deref()));
         let sent = policy.authorization.iter();
         let resources = sent.map(|sent| authorization_resource(name, &self.for_ztunnels(sent)));
         let caller_dependence = self.caller_dependent.get(name);
@@ -120,6 +125,7 @@ impl Index {
             conditions: ztunnel_accepted(&policy.acceptance)
                 .into_iter()
                 .chain(waypoint_condition)
+                .chain(gateway_condition)
                 .map(|condition| unless_invalid(condition, policy.invalid.as_deref()))
                 .chain(caller_dependence.cloned().map(ztunnels_differ))
                 .collect(),
@@ -203,7 +209,10 @@ impl Index {
 
     /// Why the ext_authz provider of a CUSTOM policy is unusable, if it is.
     pub(in crate::index) fn provider_error(&self, policy: &Policy) -> Option<String> {
-        let message = policy.for_waypoints.as_ref()?;
+        let message = policy
+            .for_waypoints
+            .as_ref()
+            .or(policy.for_gateways.as_ref())?;
         if message.action() != wire::PolicyAction::Custom {
             return None;
         }
@@ -231,7 +240,8 @@ impl Index {
         let mut conditions = matches.flat_map(|matcher| &matcher.conditions);
         let is_configured = |name| {
             let gateway = self.store.gateway(name);
-            gateway.is_some_and(|(gateway, _)| !gateway.trusted_gateways.is_empty())
+            self.is_ingress(name)
+                || gateway.is_some_and(|(gateway, _)| !gateway.trusted_gateways.is_empty())
         };
         let differs = conditions
             .any(|condition| condition.attribute() == wire::Attribute::RemoteIp)

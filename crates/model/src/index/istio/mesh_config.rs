@@ -1,12 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Applies MeshConfig to the store: selects the active ConfigMap, marks its dependents and reports inactive keys.
 
+use std::sync::Arc;
+
 use kinds::{Kind, ObjectKey};
 
 use crate::index::store::replace;
 use crate::index::{DirtyKey, Index};
 use crate::input::istio::mesh_config::defaults::MeshDefaults;
 use crate::input::istio::mesh_config::{MeshConfig, field};
+use crate::input::route::RouteId;
 use crate::object::{NamespacedName, Problem};
 
 impl Index {
@@ -94,12 +97,9 @@ impl Index {
             return;
         }
         let providers_changed = self.store.mesh_config.providers != config.providers;
-        if providers_changed {
-            let targeted = self.store.policies_by_target.values().flatten().cloned();
-            self.dirty.extend(targeted.map(DirtyKey::Policy));
-        }
-        if self.store.mesh_config.settings.source_behind_waypoint
-            != config.settings.source_behind_waypoint
+        if providers_changed
+            || self.store.mesh_config.settings.source_behind_waypoint
+                != config.settings.source_behind_waypoint
         {
             for (namespace, ns) in &self.store.namespaces {
                 let names = ns
@@ -116,10 +116,21 @@ impl Index {
             self.mark_telemetry();
         }
         if defaults_changed {
+            for (namespace, ns) in &self.store.namespaces {
+                let id = |(kind, name): &(Kind, Arc<str>)| RouteId {
+                    kind: *kind,
+                    name: NamespacedName::new(namespace.clone(), name.clone()),
+                };
+                self.dirty
+                    .extend(ns.routes.keys().map(id).map(DirtyKey::Route));
+            }
             self.mark_proxy_config();
         }
         let gateways = self.store.gateways_by_class.values().flatten().cloned();
         self.dirty.extend(gateways.map(DirtyKey::Waypoint));
+        let root = self.mesh.root_namespace.clone();
+        self.mark_gateway_workloads(&root);
+        self.mark_gateway_settings(&root);
         let with_entries = self.store.namespaces.iter();
         let with_entries = with_entries.filter(|(_, ns)| !ns.entries.is_empty());
         let names: Vec<_> = with_entries.map(|(name, _)| name.clone()).collect();

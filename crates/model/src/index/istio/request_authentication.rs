@@ -9,7 +9,8 @@ use crate::index::links::relink;
 use crate::index::store::replace;
 use crate::index::{Derived, DirtyKey, Index};
 use crate::input::istio::authorization_policy::status as policies;
-use crate::input::istio::request_authentication::{Authentication, JwksSource};
+use crate::input::istio::request_authentication::{Authentication, JwksSource, JwtRule};
+use crate::input::istio::selector::WorkloadScope;
 use crate::input::istio::target_refs::{TargetKey, valid_keys};
 use crate::object::{NamespacedName, Problem};
 use crate::status;
@@ -38,6 +39,7 @@ impl Index {
                 &after,
             );
             self.mark_targets(before.union(&after));
+            self.mark_gateway_settings(&name.namespace);
             self.dirty.insert(DirtyKey::Authentication(name.clone()));
         }
         self.prune_namespace(&name.namespace);
@@ -57,10 +59,12 @@ impl Index {
             let mut rules = authentication.rules.iter();
             rules.any(|rule| rule.jwks_source.as_ref() == Some(&source))
         });
+        let is_used = dependents.clone().next().is_some();
         let targets = dependents.flat_map(|authentication| valid_keys(&authentication.targets));
         let targets: BTreeSet<TargetKey> = targets.cloned().collect();
-        if !targets.is_empty() {
+        if is_used {
             self.store.jwks.insert(source, jwks);
+            self.mark_gateway_settings(&self.mesh.root_namespace.clone());
             self.mark_targets(targets.iter());
         }
     }
@@ -83,18 +87,19 @@ impl Index {
             let ns = self.store.objects_in(&name.namespace)?;
             Some(&ns.authentications.get(&name.name)?.rules)
         });
-        let resolved = rules.flatten().map(|rule| {
-            let mut message = rule.message.clone();
-            if let (Some(source), true) = (&rule.jwks_source, message.no_keys.is_empty()) {
-                match self.store.jwks.get(source) {
-                    Some(Ok(jwks)) => message.keys.clone_from(jwks),
-                    Some(Err(reason)) => message.no_keys.clone_from(reason),
-                    None => message.no_keys = format!("{source}: not fetched yet"),
-                }
+        rules.flatten().map(|rule| self.with_jwks(rule)).collect()
+    }
+
+    pub(super) fn with_jwks(&self, rule: &JwtRule) -> wire::TokenRule {
+        let mut message = rule.message.clone();
+        if let (Some(source), true) = (&rule.jwks_source, message.no_keys.is_empty()) {
+            match self.store.jwks.get(source) {
+                Some(Ok(jwks)) => message.keys.clone_from(jwks),
+                Some(Err(reason)) => message.no_keys.clone_from(reason),
+                None => message.no_keys = format!("{source}: not fetched yet"),
             }
-            message
-        });
-        resolved.collect()
+        }
+        message
     }
 
     /// Derives the status of a RequestAuthentication.
@@ -103,9 +108,22 @@ impl Index {
         let config = ns.authentications.get(&name.name)?;
         let mut gateways = Vec::new();
         let targets = self.resolve_targets(&config.targets, &mut gateways);
-        let errors: Vec<String> = config.problems.iter().map(Problem::to_string).collect();
-        let message = Some(errors.join("; ")).filter(|message| !message.is_empty());
-        let condition = match targets.as_slice() {
+        let join = |problems: &mut dyn Iterator<Item = &Problem>| {
+            problems
+                .map(Problem::to_string)
+                .reduce(|first, second| format!("{first}; {second}"))
+        };
+        let warning = join(&mut config.problems.iter());
+        let at_gateways = self.gateway_accepted(name, config.scope.as_ref(), warning.as_deref());
+        let is_for_workloads =
+            targets.is_empty() || matches!(config.scope, Some(WorkloadScope::Selected(_)));
+        let unenforced = (is_for_workloads && at_gateways.is_none()).then(|| {
+            let reason = "applies to workloads, but ztunnel cannot see JWTs, so it is not enforced; use targetRefs to attach it to a waypoint";
+            Problem::new("spec", reason)
+        });
+        let message = join(&mut unenforced.iter().chain(&config.problems));
+        let at_waypoints = match targets.as_slice() {
+            [] if at_gateways.is_some() => None,
             [] => Some(status::waypoint_accepted(
                 Verdict::False,
                 "UnsupportedValue",
@@ -114,9 +132,12 @@ impl Index {
             targets => policies::waypoint_accepted(targets, message.as_deref(), None),
         };
         let invalid = config.invalid.as_deref();
-        let condition = condition.map(|condition| policies::unless_invalid(condition, invalid));
+        let conditions = at_waypoints.into_iter().chain(at_gateways);
         Some(Derived {
-            conditions: condition.into_iter().collect(),
+            conditions: conditions
+                .map(|condition| policies::unless_invalid(condition, invalid))
+                .collect(),
+            problems: unenforced.into_iter().collect(),
             gateways,
             ..Derived::default()
         })

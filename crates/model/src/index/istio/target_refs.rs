@@ -37,6 +37,7 @@ impl Index {
 
     /// Marks all that [`TargetKey::Namespace`] covers.
     fn mark_namespace_at_waypoints(&mut self, namespace: &str) {
+        self.mark_gateway_settings(namespace);
         let is_root = namespace == self.mesh.root_namespace;
         let gateways = self.store.gateways_by_class.values().flatten();
         let gateways = gateways.filter(|name| is_root || *name.namespace == *namespace);

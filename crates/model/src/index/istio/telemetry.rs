@@ -11,9 +11,10 @@ use crate::index::store::replace;
 use crate::index::{Derived, DirtyKey, Index};
 use crate::input::istio::authorization_policy::status::waypoint_accepted;
 use crate::input::istio::mesh_config::ProviderKind;
+use crate::input::istio::selector::WorkloadScope;
 use crate::input::istio::target_refs::{TargetKey, valid_keys};
 use crate::input::istio::telemetry;
-use crate::input::istio::telemetry::{Sink, Telemetry, TelemetryScope};
+use crate::input::istio::telemetry::{Sink, Telemetry, TelemetryScope, TrafficMode};
 use crate::object::{NamespacedName, Problem};
 use crate::output::xds::ResourceType;
 use crate::status;
@@ -60,6 +61,7 @@ impl Index {
         self.dirty.extend(namespaces);
         let gateways = self.store.gateways_by_class.values().flatten().cloned();
         self.dirty.extend(gateways.map(DirtyKey::Waypoint));
+        self.mark_gateway_settings(&self.mesh.root_namespace.clone());
         for (namespace, ns) in &self.store.namespaces {
             let qualify = |name: &Arc<str>| NamespacedName::new(namespace.clone(), name.clone());
             let services = ns.services.keys().map(qualify).map(DirtyKey::Service);
@@ -96,8 +98,20 @@ impl Index {
         let broad = broad.filter_map(|ns| self.namespace_telemetry(ns));
         let narrow = targets.iter().flatten().filter_map(for_target);
         let defaults = self.store.mesh_defaults.telemetry.iter();
-        let levels: Vec<&Telemetry> = defaults.chain(broad).chain(narrow).collect();
-        telemetry::merge(&levels, |name| self.sink(name))
+        let selecting = self.oldest_telemetry(|name, item| {
+            (name.namespace == waypoint.namespace || *name.namespace == *root)
+                && matches!(&item.scope, TelemetryScope::Selected(labels) if self.selects_gateway(labels, waypoint))
+        });
+        let levels: Vec<&Telemetry> = defaults
+            .chain(broad)
+            .chain(selecting)
+            .chain(narrow)
+            .collect();
+        let side = match service.is_none() && self.is_ingress(waypoint) {
+            true => TrafficMode::Client,
+            false => TrafficMode::Server,
+        };
+        telemetry::merge(&levels, side, |name| self.sink(name))
     }
 
     /// The ztunnel access log configuration for the pods of a namespace.
@@ -163,7 +177,7 @@ impl Index {
         let config = self.store.telemetries.get(name)?;
         let mut gateways = Vec::new();
         let targets = self.resolve_targets(config.targets(), &mut gateways);
-        let provider_errors = config.provider_problems(|name| self.sink(name));
+        let mut provider_errors = config.provider_problems(|name| self.sink(name));
         let problems = config.problems.iter().chain(&provider_errors);
         let messages: Vec<String> = problems.map(Problem::to_string).collect();
         let message = Some(messages.join("; ")).filter(|message| !message.is_empty());
@@ -171,11 +185,16 @@ impl Index {
             (TelemetryScope::Targets(_), message) => {
                 waypoint_accepted(&targets, message.as_deref(), None)
             }
-            (TelemetryScope::Nothing, message) => Some(status::waypoint_accepted(
-                Verdict::False,
-                "UnsupportedValue",
-                message.unwrap_or_default(),
-            )),
+            (TelemetryScope::Selected(labels), message) => {
+                let scope = WorkloadScope::Selected(labels.clone());
+                self.gateway_accepted(name, Some(&scope), message.as_deref()).or_else(|| {
+                    let reason = "selects workloads and has no effect: use targetRefs to select waypoints";
+                    let problem = Problem::new("spec.selector", reason);
+                    let parts: Vec<_> = std::iter::once(problem.to_string()).chain(message).collect();
+                    provider_errors.push(problem);
+                    Some(status::waypoint_accepted(Verdict::False, "UnsupportedValue", parts.join("; ")))
+                })
+            }
             (TelemetryScope::All, Some(message)) => Some(status::waypoint_accepted(
                 Verdict::True,
                 "PartiallyInvalid",

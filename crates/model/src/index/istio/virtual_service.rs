@@ -8,7 +8,7 @@ use std::sync::Arc;
 use kinds::Kind;
 
 use crate::index::links::relink;
-use crate::index::{DirtyKey, Index};
+use crate::index::{Derived, DirtyKey, Index};
 use crate::input::istio::virtual_service;
 use crate::input::istio::virtual_service::delegates;
 use crate::input::route::tables::AttachedRoute;
@@ -18,7 +18,8 @@ use crate::object::{NamespacedName, Problem};
 use crate::status;
 use crate::status::{Verdict, summarize};
 
-const NO_EFFECT_MESSAGE: &str = "it names no hosts, or no gateway \"mesh\", and no other VirtualService delegates to it: it has no effect at waypoints";
+const NO_EFFECT_MESSAGE: &str =
+    "it names no hosts, and no other VirtualService delegates to it: it has no effect";
 
 impl Index {
     pub(in crate::index) fn set_virtual_service(
@@ -46,9 +47,13 @@ impl Index {
         match object {
             Some(object) => {
                 let route = self.translate_virtual_service(object);
+                self.link_istio_gateways(&route_id(name.clone()), Some(&route));
                 self.apply_route(&route_id(name.clone()), route, problems);
             }
-            None => self.set_route(&route_id(name.clone()), None),
+            None => {
+                self.link_istio_gateways(&route_id(name.clone()), None);
+                self.set_route(&route_id(name.clone()), None);
+            }
         }
         let roots = self.store.delegated_by.get(name).into_iter().flatten();
         let roots: Vec<_> = roots.filter(|root| *root != name).cloned().collect();
@@ -110,8 +115,23 @@ impl Index {
         attached.collect()
     }
 
-    /// The status condition of a VirtualService.
-    pub(in crate::index) fn virtual_service_condition(
+    /// Adds the conditions of a VirtualService, and its routes at gateways.
+    pub(in crate::index) fn derive_virtual_service(
+        &self,
+        id: &RouteId,
+        unresolved: &[(String, ResolveError)],
+        derived: &mut Derived,
+    ) {
+        if let Some(validity) = self.virtual_service_condition(id, unresolved) {
+            derived
+                .conditions
+                .push(self.with_unrouted_hosts(id, validity.clone()));
+            self.derive_gateway_routes(id, &validity, derived);
+        }
+    }
+
+    /// The condition of a VirtualService, regardless of where it applies.
+    fn virtual_service_condition(
         &self,
         id: &RouteId,
         unresolved: &[(String, ResolveError)],

@@ -3,7 +3,7 @@
 
 use crate::index::links::{link, unlink};
 use crate::index::{Derived, DirtyKey, Index};
-use crate::input::istio::wasm_plugin::{FailMode, Plugin, PluginLayer, Target};
+use crate::input::istio::wasm_plugin::{FailMode, Plugin, Target};
 use crate::input::route::ParentKey;
 use crate::input::route::tables::TrafficBlock;
 use crate::object::NamespacedName;
@@ -16,6 +16,7 @@ impl Index {
         let before = ns.plugins.remove(&name.name);
         if before != after {
             self.dirty.insert(DirtyKey::Plugin(name.clone()));
+            self.mark_gateway_settings(&name.namespace);
             let targets = before
                 .iter()
                 .chain(&after)
@@ -81,14 +82,13 @@ impl Index {
         let targets = service.iter().chain([&gateway]).chain(&class);
         let targets = targets.filter_map(|target| self.store.plugins_by_target.get(target));
         let blocked = targets.flatten().filter_map(|name| {
-            let plugin = self.store.objects_in(&name.namespace)?.plugins.get(&name.name)?;
-            (plugin.fail_mode == FailMode::Closed).then(|| TrafficBlock {
-                kind: "WasmPlugin",
-                name: name.clone(),
-                reason: format!("WasmPlugin {name} is not run, and its failStrategy blocks all traffic without it"),
-                ports: plugin.ports.clone(),
-                requests_only: plugin.layer == PluginLayer::Http,
-            })
+            let plugin = self
+                .store
+                .objects_in(&name.namespace)?
+                .plugins
+                .get(&name.name)?;
+            let ports = plugin.ports.clone()?;
+            (plugin.fail_mode == FailMode::Closed).then(|| plugin.block(name, ports))
         });
         blocked.collect()
     }
@@ -96,7 +96,16 @@ impl Index {
     pub(in crate::index) fn derive_plugin(&self, name: &NamespacedName) -> Option<Derived> {
         let ns = self.store.objects_in(&name.namespace)?;
         let plugin = ns.plugins.get(&name.name)?;
-        let message = match (plugin.targets.is_empty(), plugin.fail_mode) {
+        let at_gateways = self
+            .gateway_accepted(name, plugin.scope.as_ref(), None)
+            .is_some();
+        let may_target_gateways = plugin
+            .targets
+            .iter()
+            .any(|target| matches!(target, Target::Gateway(_) | Target::Class(_)));
+        let applies = (plugin.ports.is_some() && !plugin.targets.is_empty())
+            || (plugin.gateway_ports.is_some() && (at_gateways || may_target_gateways));
+        let message = match (!applies, plugin.fail_mode) {
             (true, _) => "it targets no waypoint or service (spec.targetRefs), and has no effect",
             (false, FailMode::Closed) => {
                 "plugins are not run: requests that it covers get status 500, connections are reset (failStrategy FAIL_CLOSE)"

@@ -33,6 +33,7 @@ impl Index {
 
     pub(in crate::index) fn set_pod(&mut self, name: &NamespacedName, after: Option<pod::Pod>) {
         let after = after.map(|after| self.interner.intern_pod(after));
+        self.set_gateway_pod(name, after.as_ref());
         let ns = self
             .store
             .namespaces

@@ -58,6 +58,7 @@ impl Index {
             self.dirty_hosts.insert(hostname);
             self.mark_routes_for(&ParentKey::Service(name.clone()));
             self.mark_routes_to(name);
+            self.mark_gateway_workloads(&name.namespace);
         }
         self.prune_namespace(&name.namespace);
     }

@@ -233,6 +233,11 @@ pub fn certificates(map: &kinds::ConfigMap) -> Result<String, String> {
     let Some(pem) = data.and_then(|data| data.get(CA_CERT_KEY)) else {
         return Err(format!("it has no key {CA_CERT_KEY}"));
     };
+    check_certificates(pem)
+}
+
+/// Validates CA certificates in PEM.
+pub(crate) fn check_certificates(pem: &str) -> Result<String, String> {
     if pem.len() > MAX_CA_BYTES {
         return Err(format!(
             "its {CA_CERT_KEY} is longer than {MAX_CA_BYTES} bytes"
@@ -248,6 +253,6 @@ pub fn certificates(map: &kinds::ConfigMap) -> Result<String, String> {
     }
     match roots.len() {
         0 => Err(format!("its {CA_CERT_KEY} holds no certificate")),
-        _ => Ok(pem.clone()),
+        _ => Ok(pem.to_owned()),
     }
 }

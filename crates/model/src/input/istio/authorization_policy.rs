@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Translates an AuthorizationPolicy for ztunnel or, if it has targetRefs, for waypoints ([`waypoint`]).
+//! Ingress gateways enforce the waypoint form of both.
 //!
 //! ztunnel sees connections, not requests, and a value may be invalid. Anything that cannot be evaluated fails closed:
 //!
@@ -46,6 +47,8 @@ pub struct Policy {
     pub targets: Vec<Target>,
     /// The message for waypoints.
     pub for_waypoints: Option<wp::Policy>,
+    /// The message for the gateways in `scope`.
+    pub(crate) for_gateways: Option<wp::Policy>,
     /// Why waypoints enforce it more strictly than written.
     pub(crate) stricter: Option<String>,
     /// Why a fail-closed substitute is enforced in its place.
@@ -133,6 +136,7 @@ fn translate_intact(
         acceptance: Acceptance::NotForZtunnel,
         targets: Vec::new(),
         for_waypoints: None,
+        for_gateways: None,
         stricter: None,
         invalid: None,
         accounts: accounts::collect(spec, namespace),
@@ -165,6 +169,9 @@ fn translate_intact(
         return Parsed { value, problems };
     }
     value.scope = parse_scope(spec.selector.as_ref(), &mut problems);
+    let (message, invalid_values) = waypoint::policy(policy);
+    value.for_gateways = Some(message);
+    value.stricter = (!invalid_values.is_empty()).then(|| summary(&invalid_values));
     if let Some(action @ (kinds::Action::Audit | kinds::Action::Custom)) = &spec.action {
         let reason = format!("ztunnel does not support the {action} action");
         value.acceptance = Acceptance::Rejected(reason);

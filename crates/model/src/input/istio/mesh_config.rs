@@ -29,6 +29,8 @@ pub struct MeshConfig {
     pub(crate) trust_domain_aliases: Vec<String>,
     /// `numTrustedProxies`: how many proxies in front of a waypoint are trusted to report the client address.
     pub(crate) trusted_hops: u32,
+    /// `proxyProtocol`: whether connections to gateways start with a PROXY protocol header.
+    pub(crate) proxy_protocol: bool,
     /// The extension providers that policies and telemetry refer to.
     pub(crate) providers: Vec<Provider>,
     /// Only namespaces that match one of these are indexed. Empty means all.
@@ -154,6 +156,9 @@ pub(crate) fn parse(config: &core::ConfigMap) -> Result<MeshConfig, Problem> {
         visibility,
         path_normalization: normalization,
         trust_domain_aliases: raw.trust_domain_aliases,
+        proxy_protocol: topology
+            .as_ref()
+            .is_some_and(|topology| topology.proxy_protocol.is_some()),
         trusted_hops: topology.map_or(0, |topology| topology.num_trusted_proxies),
         providers: providers::parse(raw.extension_providers),
         discovery_selectors,
@@ -232,6 +237,7 @@ struct RawProxyConfig {
 #[serde(rename_all = "camelCase", default)]
 struct RawTopology {
     num_trusted_proxies: u32,
+    proxy_protocol: Option<serde::de::IgnoredAny>,
     #[serde(flatten)]
     other: Keys,
 }

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Translates a RequestAuthentication into JWT validation rules for waypoints.
+//! Translates a RequestAuthentication into JWT validation rules for waypoints and gateways.
 //!
-//! ztunnel cannot see JWTs, so a resource that selects workloads is not enforced, and this is reported. An unusable
+//! ztunnel cannot see JWTs, so only gateways enforce a resource that selects workloads. An unusable
 //! rule rejects the tokens of its issuer. A misspelt or misplaced key or an invalid value denies every request to the
 //! targets: otherwise the waypoint might miss a token that it should reject, or forward a forged claim header.
 
@@ -12,6 +12,7 @@ use http::HeaderName;
 use proto::waypoint as wire;
 
 use crate::input::istio::defects::DefectReport;
+use crate::input::istio::selector::{WorkloadScope, gateway_scope};
 use crate::input::istio::target_refs::{
     Target, add_invalid_targets, parse_targets, target_warnings, targets_may_be_lost,
 };
@@ -23,6 +24,8 @@ use crate::object::{Parsed, Problem, namespace_of};
 pub struct Authentication {
     /// The resources that it applies to.
     pub targets: Vec<Target>,
+    /// The gateways that it selects as workloads.
+    pub(crate) scope: Option<WorkloadScope>,
     /// The JWT rules.
     pub rules: Vec<JwtRule>,
     /// The problems to report in its status.
@@ -108,17 +111,13 @@ pub fn translate(
     if defects.is_serious() && targets_may_be_lost(&targets, spec.selector.as_ref(), &defects) {
         targets = vec![Target::namespace(namespace)];
     }
-    if spec.selector.is_some() || targets.is_empty() {
-        problems.push(Problem::new(
-            "spec",
-            "applies to workloads, but ztunnel cannot see JWTs, so it is not enforced; use targetRefs to attach it to a waypoint",
-        ));
-    }
+    let scope = gateway_scope(spec.selector.as_ref(), references);
     if defects.is_serious() {
         let reported = problems.clone();
         let effect = "waypoints deny every request that it may apply to";
         let value = Authentication {
             targets,
+            scope,
             rules: Vec::new(),
             problems: reported,
             invalid: Some(defects.report(effect, &mut problems)),
@@ -142,6 +141,7 @@ pub fn translate(
     Parsed {
         value: Authentication {
             targets,
+            scope,
             rules,
             problems: reported,
             invalid: None,

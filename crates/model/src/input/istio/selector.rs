@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The workload selector of an Istio policy.
 
+use super::target_refs::TargetRefs;
 use crate::object::{Labels, Problem};
 
 /// The workloads that a policy applies to.
@@ -10,6 +11,15 @@ pub enum WorkloadScope {
     All,
     /// Workloads with these labels. Never empty.
     Selected(Labels),
+}
+
+/// The scope of a resource that can have `targetRefs` instead of a selector. None if it has only those.
+pub(crate) fn gateway_scope(
+    selector: Option<&kinds::Selector>,
+    references: TargetRefs<'_>,
+) -> Option<WorkloadScope> {
+    let is_targeted = references.0.is_some() || !references.1.is_empty();
+    (selector.is_some() || !is_targeted).then(|| parse_scope(selector, &mut Vec::new()))
 }
 
 /// Parses a workload selector. An empty one selects all workloads, as elsewhere in Kubernetes. Invalid parts are

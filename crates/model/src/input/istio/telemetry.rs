@@ -22,7 +22,7 @@ pub(crate) use self::parse::parse;
 pub(crate) use self::provider::{Sink, lookup_sink, parse_provider};
 use super::target_refs::valid_keys;
 use crate::input::istio::target_refs::{Target, TargetKey};
-use crate::object::Problem;
+use crate::object::{Labels, Problem};
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Telemetry {
@@ -36,6 +36,9 @@ pub(crate) struct Telemetry {
     pub tracing: Option<Tracing>,
     /// The metric overrides.
     pub metrics: Vec<wire::MetricOverride>,
+    /// The same two for the client side.
+    pub client_tracing: Option<Tracing>,
+    pub client_metrics: Vec<wire::MetricOverride>,
     /// Its references to providers.
     pub provider_refs: Vec<ProviderRef>,
     /// Its unsupported settings, regardless of the providers.
@@ -49,14 +52,14 @@ pub(crate) enum TelemetryScope {
     All,
     /// Its `targetRefs`.
     Targets(Vec<Target>),
-    /// It selects workloads, so it applies to no waypoint.
-    Nothing,
+    /// The gateways whose pods have these labels, and no waypoint.
+    Selected(Labels),
 }
 
 /// An `accessLogging` section.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct AccessLogging {
-    /// The traffic that it applies to. Waypoints count as servers.
+    /// The traffic that it applies to. Waypoints count as servers, and gateways as clients.
     pub mode: TrafficMode,
     /// The providers; if empty, those of the broader scope.
     pub providers: Vec<String>,
@@ -124,7 +127,7 @@ impl Telemetry {
     pub(crate) fn targets(&self) -> &[Target] {
         match &self.scope {
             TelemetryScope::Targets(targets) => targets,
-            TelemetryScope::All | TelemetryScope::Nothing => &[],
+            TelemetryScope::All | TelemetryScope::Selected(_) => &[],
         }
     }
 

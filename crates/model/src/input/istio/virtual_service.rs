@@ -31,7 +31,7 @@ use crate::input::route::{
     Rules, rate_limit,
 };
 use crate::mesh::Mesh;
-use crate::object::{NamespacedName, created, namespace_of};
+use crate::object::{Labels, NamespacedName, created, namespace_of};
 
 /// The maximum number of rules of each kind.
 const MAX_RULES: usize = 512;
@@ -51,8 +51,12 @@ pub(crate) struct VirtualServiceRules {
     pub tls: Vec<VirtualL4Rule>,
     /// The `tcp` rules.
     pub tcp: Vec<VirtualL4Rule>,
-    /// The namespaces in `exportTo`, whose waypoints apply it; empty for all.
+    /// The namespaces in `exportTo`, whose proxies apply it; empty for all.
     pub export_to: Vec<String>,
+    /// The Istio Gateways that it is bound to.
+    pub gateways: BTreeSet<NamespacedName>,
+    /// Its hosts, if it is bound to a Gateway.
+    pub gateway_hosts: Vec<Host>,
 }
 
 /// An HTTP rule of a VirtualService.
@@ -71,8 +75,21 @@ pub(crate) struct ScopedMatch<T> {
     pub port: Option<u16>,
     /// The client namespace (`sourceNamespace`).
     pub client_namespace: Option<String>,
+    pub proxies: Proxies,
     /// The remaining conditions.
     pub condition: T,
+}
+
+/// The proxies and listeners at which a match applies.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Proxies {
+    pub at_waypoints: bool,
+    /// The Istio Gateways. None stands for all that the VirtualService is bound to.
+    pub gateways: Option<BTreeSet<NamespacedName>>,
+    /// The labels that a gateway's pods must have (`sourceLabels`).
+    pub labels: Labels,
+    pub for_http: bool,
+    pub for_https: bool,
 }
 
 /// A TLS or TCP rule of a VirtualService.
@@ -88,7 +105,8 @@ pub(crate) struct VirtualL4Rule {
 impl<T> ScopedMatch<T> {
     /// Whether it applies to this port and client namespace. `""` stands for all namespaces that no match names.
     pub(crate) fn applies_to(&self, port: u16, clients: &str) -> bool {
-        self.port.is_none_or(|value| value == port)
+        self.proxies.at_waypoints
+            && self.port.is_none_or(|value| value == port)
             && self
                 .client_namespace
                 .as_deref()
@@ -100,12 +118,14 @@ impl VirtualServiceRules {
     /// The client namespaces that any match names.
     pub(crate) fn client_namespaces(&self) -> BTreeSet<&str> {
         let http = self.http.iter().flat_map(|rule| &rule.matches);
+        let http = http.filter(|scoped| scoped.proxies.at_waypoints);
         let http = http.filter_map(|scoped| scoped.client_namespace.as_deref());
         let l4 = self
             .tls
             .iter()
             .chain(&self.tcp)
-            .flat_map(|rule| &rule.matches);
+            .flat_map(|rule| &rule.matches)
+            .filter(|scoped| scoped.proxies.at_waypoints);
         http.chain(l4.filter_map(|scoped| scoped.client_namespace.as_deref()))
             .collect()
     }
@@ -124,6 +144,8 @@ impl VirtualServiceRules {
 struct HostContext<'a> {
     namespace: &'a Arc<str>,
     mesh: &'a Mesh,
+    /// Whether the VirtualService may apply at a gateway: it is bound to one, or is a delegate.
+    serves_gateways: bool,
 }
 
 /// Translates a VirtualService. `lookup` finds its delegates.
@@ -144,23 +166,28 @@ pub(crate) fn parse<'a>(
 ) -> Route {
     let namespace: Arc<str> = namespace_of(&service.metadata).into();
     let spec = &service.spec;
+    let gateways = gateway_names(&spec.gateways, &namespace);
     let context = HostContext {
         namespace: &namespace,
         mesh,
+        serves_gateways: !gateways.is_empty() || spec.hosts.is_empty(),
     };
     let mut errors = RouteErrors::default();
     errors.add_unknown("spec", &spec.unknown_fields);
     let invalid = !errors.0.is_empty();
-    // A VirtualService that is bound only to gateways belongs to other controllers.
-    let hosts = if in_mesh(&spec.gateways) {
-        hosts(spec, context, &mut errors)
-    } else {
-        Vec::new()
-    };
+    let mut hosts = hosts(spec, context, &mut errors);
     let mut rules = VirtualServiceRules {
         export_to: spec.export_to.clone(),
+        gateway_hosts: match gateways.is_empty() {
+            true => Vec::new(),
+            false => hosts.clone(),
+        },
+        gateways,
         ..VirtualServiceRules::default()
     };
+    if !in_mesh(&spec.gateways) {
+        hosts.clear();
+    }
     let lengths = [spec.http.len(), spec.tls.len(), spec.tcp.len()];
     let within_limits = ["spec.http", "spec.tls", "spec.tcp"]
         .iter()
@@ -180,7 +207,10 @@ pub(crate) fn parse<'a>(
                 Some(Ok(leaves)) => {
                     for leaf in &leaves {
                         let namespace = &leaf.namespace;
-                        let context = HostContext { namespace, mesh };
+                        let context = HostContext {
+                            namespace,
+                            ..context
+                        };
                         let none = RouteErrors::default();
                         let parsed = http_rule(&leaf.rule, &leaf.at, context, none, &mut errors);
                         rules.http.extend(parsed);
@@ -251,6 +281,30 @@ fn hosts(
 }
 
 impl HostContext<'_> {
+    /// The proxies that a match applies to. None if there can be none.
+    fn proxies(
+        self,
+        (gateways, labels): (&[String], &Labels),
+        [for_http, for_https]: [bool; 2],
+        at: &str,
+        warnings: &mut RouteErrors,
+    ) -> Option<Proxies> {
+        // As in Istio, a waypoint does not know a client's labels.
+        if !labels.is_empty() && !self.serves_gateways {
+            let reason = "is not supported at a waypoint, so this match entry never applies";
+            warnings.add(format!("{at}.sourceLabels"), reason);
+        }
+        // Inside the mesh the scheme is always `http`.
+        let at_waypoints = for_http && labels.is_empty() && in_mesh(gateways);
+        (at_waypoints || self.serves_gateways).then(|| Proxies {
+            at_waypoints,
+            gateways: (!gateways.is_empty()).then(|| gateway_names(gateways, self.namespace)),
+            labels: labels.clone(),
+            for_http,
+            for_https,
+        })
+    }
+
     /// Returns the FQDN. A short name is relative to this namespace.
     fn host(self, text: &str) -> Result<Host, String> {
         let host = text.to_ascii_lowercase();
@@ -310,7 +364,23 @@ fn in_mesh(gateways: &[String]) -> bool {
     gateways.is_empty() || gateways.iter().any(|name| name == MESH_GATEWAY)
 }
 
-/// Parses an HTTP rule. Returns None if all its matches are invalid or never apply in the mesh. `rule_errors` holds the
+/// The Istio Gateways in a `gateways` list: `name`, `namespace/name`, or the deprecated `name.namespace.svc...`.
+fn gateway_names(gateways: &[String], own: &str) -> BTreeSet<NamespacedName> {
+    let names = gateways.iter().filter(|text| *text != MESH_GATEWAY);
+    let parse = |text: &String| {
+        let mut labels = text.split('.');
+        match (text.split_once('/'), labels.next().zip(labels.next())) {
+            (Some((".", name)), _) => NamespacedName::new(own, name),
+            (Some((namespace, name)), _) | (None, Some((name, namespace))) => {
+                NamespacedName::new(namespace, name)
+            }
+            (None, None) => NamespacedName::new(own, text.as_str()),
+        }
+    };
+    names.map(parse).collect()
+}
+
+/// Parses an HTTP rule. Returns None if all its matches are invalid or never apply. `rule_errors` holds the
 /// errors found so far.
 fn http_rule(
     spec: &vs::HttpRoute,
@@ -323,7 +393,7 @@ fn http_rule(
     unknown.retain(|field, value| field != actions::MIRROR_PERCENT || !value.is_i64());
     rule_errors.add_unknown(at, &unknown);
     rule_errors.check_len(MAX_MATCHES, spec.r#match.len(), &format!("{at}.match"));
-    let matches = matching::parse(&spec.r#match, at, &mut rule_errors, errors);
+    let matches = matching::parse(&spec.r#match, at, context, &mut rule_errors, errors);
     if matches.is_empty() && !spec.r#match.is_empty() {
         // An empty list of matches would match everything.
         errors.0.extend(rule_errors.0);

@@ -3,7 +3,9 @@
 
 use kinds::extension::{FailStrategy, PluginType, WorkloadMode};
 
+use crate::input::istio::selector::{WorkloadScope, gateway_scope};
 use crate::input::kubernetes::service::port_number;
+use crate::input::route::tables::TrafficBlock;
 use crate::object::{NamespacedName, Parsed, Problem, namespace_of};
 
 const GATEWAY_GROUP: &str = "gateway.networking.k8s.io";
@@ -14,12 +16,31 @@ const ISTIO_GROUP: &str = "networking.istio.io";
 pub(crate) struct Plugin {
     /// The objects that it attaches to.
     pub targets: Vec<Target>,
+    /// The gateways that it selects as workloads.
+    pub scope: Option<WorkloadScope>,
     /// Whether it filters requests or connections.
     pub layer: PluginLayer,
-    /// The ports that it applies to. Empty means all.
-    pub ports: Vec<u16>,
+    /// The ports that it applies to at waypoints, which act as servers. Empty means all, and None none.
+    pub ports: Option<Vec<u16>>,
+    /// The same at gateways, which act as clients.
+    pub gateway_ports: Option<Vec<u16>>,
     /// Whether traffic passes without the plugin.
     pub fail_mode: FailMode,
+}
+
+impl Plugin {
+    /// Blocks the traffic of these ports, or of all if there are none.
+    pub(crate) fn block(&self, name: &NamespacedName, ports: Vec<u16>) -> TrafficBlock {
+        TrafficBlock {
+            kind: "WasmPlugin",
+            name: name.clone(),
+            reason: format!(
+                "WasmPlugin {name} is not run, and its failStrategy blocks all traffic without it"
+            ),
+            ports,
+            requests_only: self.layer == PluginLayer::Http,
+        }
+    }
 }
 
 /// An object that a plugin attaches to.
@@ -81,34 +102,30 @@ pub(crate) fn parse(plugin: &kinds::WasmPlugin, root_namespace: &str) -> Parsed<
             )),
         }
     }
-    let mut ports = Vec::new();
-    let mut all_ports = spec.r#match.is_empty();
-    for (position, selector) in spec.r#match.iter().enumerate() {
-        if selector.mode == Some(WorkloadMode::Client) {
-            // A waypoint acts in server mode.
-            continue;
-        }
-        all_ports |= selector.ports.is_empty();
-        for port in &selector.ports {
-            match port_number(port.number) {
-                Some(port) => ports.push(port),
-                None => {
-                    all_ports = true;
-                    problems.push(Problem::new(
-                        format!("spec.match[{position}].ports"),
-                        format!(
-                            "{} is not a port number: the plugin applies to all ports",
-                            port.number
-                        ),
-                    ));
-                }
+    let ports_except = |other_mode: WorkloadMode| {
+        let selectors = spec.r#match.iter();
+        let selectors = selectors.filter(|selector| selector.mode.as_ref() != Some(&other_mode));
+        let mut ports = Vec::new();
+        for selector in selectors {
+            let numbers = selector.ports.iter().map(|port| port_number(port.number));
+            match numbers.collect::<Option<Vec<_>>>() {
+                Some(numbers) if !numbers.is_empty() => ports.extend(numbers),
+                _ => return Some(Vec::new()),
             }
         }
-    }
-    if all_ports {
-        ports.clear();
-    } else if ports.is_empty() {
-        targets.clear();
+        (spec.r#match.is_empty() || !ports.is_empty()).then_some(ports)
+    };
+    for (position, selector) in spec.r#match.iter().enumerate() {
+        let numbers = selector.ports.iter().map(|port| port.number);
+        problems.extend(
+            numbers
+                .filter(|number| port_number(*number).is_none())
+                .map(|number| {
+                    let reason =
+                        format!("{number} is not a port number: the plugin applies to all ports");
+                    Problem::new(format!("spec.match[{position}].ports"), reason)
+                }),
+        );
     }
     Parsed {
         value: Plugin {
@@ -119,7 +136,12 @@ pub(crate) fn parse(plugin: &kinds::WasmPlugin, root_namespace: &str) -> Parsed<
                 None if !spec.unknown_fields.is_empty() => PluginLayer::Network,
                 _ => PluginLayer::Http,
             },
-            ports,
+            scope: gateway_scope(
+                spec.selector.as_ref(),
+                (spec.target_ref.as_ref(), &spec.target_refs),
+            ),
+            ports: ports_except(WorkloadMode::Client),
+            gateway_ports: ports_except(WorkloadMode::Server),
             fail_mode: match spec.fail_strategy {
                 Some(FailStrategy::Open) => FailMode::Open,
                 _ => FailMode::Closed,
@@ -153,7 +175,9 @@ mod tests {
         let expected = Plugin {
             targets: vec![Target::Gateway(NamespacedName::new("shop", "wp"))],
             layer: PluginLayer::Http,
-            ports: vec![80],
+            ports: Some(vec![80]),
+            gateway_ports: None,
+            scope: None,
             fail_mode: FailMode::Closed,
         };
         assert_eq!((parsed.value, parsed.problems), (expected, Vec::new()));
@@ -165,7 +189,10 @@ mod tests {
             (PluginLayer::Network, FailMode::Open)
         );
         let client = parse_spec(json!({"targetRefs": gateway, "match": [{"mode": "CLIENT"}]}));
-        assert_eq!(client.value.targets, []);
+        assert_eq!(
+            (client.value.ports, client.value.gateway_ports),
+            (None, Some(Vec::new()))
+        );
     }
 
     #[test]
@@ -180,8 +207,8 @@ mod tests {
         let service = Target::Service(NamespacedName::new("shop", "web"));
         assert_eq!(parsed.value.targets, [service]);
         assert_eq!(
-            (parsed.value.ports.len(), parsed.value.fail_mode),
-            (0, FailMode::Closed)
+            (parsed.value.ports, parsed.value.fail_mode),
+            (Some(Vec::new()), FailMode::Closed)
         );
         assert_eq!(parsed.problems.len(), 2);
     }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
+use crate::input::istio::topology::{self, Topology};
 use crate::input::waypoint::Bypass;
 use crate::object::{Labels, Parsed, Problem, annotation, first_label, is_service_account};
 use crate::wellknown;
@@ -39,6 +40,10 @@ pub struct Pod {
     pub ports: Arc<[(String, u16)]>,
     /// The name of its Deployment or other owner.
     pub(crate) workload_name: Arc<str>,
+    /// Whether its spec runs the proxy in gateway mode.
+    pub(crate) runs_gateway: bool,
+    /// A gateway pod's own `gatewayTopology`.
+    pub(crate) topology: Option<Topology>,
 }
 
 impl Pod {
@@ -128,6 +133,7 @@ pub(crate) fn parse(pod: &core::Pod) -> Parsed<Pod> {
         .map(|s| addresses(s, &mut problems))
         .unwrap_or_default();
     let tunnel = tunnel(&labels, meta);
+    let runs_gateway = spec.is_some_and(runs_gateway);
     let value = Pod {
         uid: meta.uid.clone().unwrap_or_default(),
         awaits_addresses: addresses.is_empty() && problems.is_empty() && tunnel == Tunnel::Captured,
@@ -149,8 +155,20 @@ pub(crate) fn parse(pod: &core::Pod) -> Parsed<Pod> {
         ports: spec.map(declared_ports).unwrap_or_default().into(),
         workload_name: workload_name(pod, &labels).into(),
         labels: Arc::new(labels),
+        runs_gateway,
+        topology: runs_gateway
+            .then(|| topology::parse(meta, &mut problems))
+            .flatten(),
     };
     Parsed { value, problems }
+}
+
+fn runs_gateway(spec: &core::PodSpec) -> bool {
+    let containers = spec.containers.iter();
+    let mut variables = containers.flat_map(|container| container.env.iter().flatten());
+    variables.any(|variable| {
+        variable.name == "PROXY_MODE" && variable.value.as_deref() == Some("gateway")
+    })
 }
 
 /// `serviceAccountName`, or the deprecated `serviceAccount`.

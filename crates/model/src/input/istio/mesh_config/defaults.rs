@@ -12,7 +12,7 @@ use crate::object::Problem;
 /// The defaults, translated.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(crate) struct MeshDefaults {
-    retry: Option<wire::Retry>,
+    pub retry: Option<wire::Retry>,
     locality: Option<wire::LocalityPreference>,
     /// The broadest level of a waypoint's telemetry.
     pub telemetry: Option<Telemetry>,

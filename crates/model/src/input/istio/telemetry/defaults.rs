@@ -79,14 +79,17 @@ pub(crate) fn defaults(settings: &Settings, problems: &mut Vec<Problem>) -> Opti
         disabled: false,
         filter: None,
     });
+    let tracing = configured.tracing.first().map(|name| Tracing {
+        provider: Some(name.clone()),
+        ..Tracing::default()
+    });
     (log.is_some() || !provider_refs.is_empty()).then(|| Telemetry {
         created: 0,
         scope: TelemetryScope::All,
         access_logs: log.into_iter().collect(),
-        tracing: configured.tracing.first().map(|name| Tracing {
-            provider: Some(name.clone()),
-            ..Tracing::default()
-        }),
+        client_tracing: tracing.clone(),
+        client_metrics: Vec::new(),
+        tracing,
         metrics: Vec::new(),
         provider_refs,
         problems: Vec::new(),

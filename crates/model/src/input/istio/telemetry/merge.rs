@@ -8,16 +8,20 @@ use proto::waypoint::access_log::Format;
 use super::provider::ENVOY;
 use super::{AccessLogging, Sink, Telemetry, Tracing, TrafficMode};
 
-/// Merges the levels, broadest first, into a waypoint's config. Returns None if they configure nothing.
+/// Merges the levels, broadest first, into a proxy's config for its side. Returns None if they configure nothing.
 pub(crate) fn merge(
     levels: &[&Telemetry],
+    side: TrafficMode,
     provider: impl Fn(&str) -> Result<Sink, String>,
 ) -> Option<wire::Telemetry> {
-    let metrics = levels.iter().flat_map(|level| level.metrics.iter());
+    let metrics = levels.iter().flat_map(|level| match side {
+        TrafficMode::Client => &level.client_metrics,
+        _ => &level.metrics,
+    });
     let merged = wire::Telemetry {
-        access_logs: merge_logs(levels, TrafficMode::Server, &provider)
+        access_logs: merge_logs(levels, side, &provider)
             .map(|logs| wire::AccessLogs { each: logs }),
-        tracing: merge_tracing(levels, &provider),
+        tracing: merge_tracing(levels, side, &provider),
         metrics: metrics.cloned().collect(),
     };
     (merged != wire::Telemetry::default()).then_some(merged)
@@ -112,12 +116,17 @@ pub(crate) fn connection_logs(
 
 fn merge_tracing(
     levels: &[&Telemetry],
+    side: TrafficMode,
     provider: &impl Fn(&str) -> Result<Sink, String>,
 ) -> Option<wire::Tracing> {
     /// The default sampling rate: 1 %.
     const DEFAULT_SAMPLED_PER_MILLION: u32 = 10_000;
     let mut merged: Option<Tracing> = None;
-    for level in levels.iter().filter_map(|level| level.tracing.as_ref()) {
+    let sections = levels.iter().filter_map(|level| match side {
+        TrafficMode::Client => level.client_tracing.as_ref(),
+        _ => level.tracing.as_ref(),
+    });
+    for level in sections {
         let broader = merged.take().unwrap_or_default();
         let tags = Some(&level.tags).filter(|tags| !tags.is_empty()).cloned();
         merged = Some(Tracing {

@@ -29,10 +29,8 @@ pub(crate) fn parse(object: &kinds::Telemetry, root_namespace: &str) -> Parsed<T
             root_namespace,
             &mut diag.problems,
         ))
-    } else if spec.selector.is_some() {
-        let reason = "selects workloads and has no effect: use targetRefs to select waypoints";
-        diag.warn("spec.selector", reason);
-        TelemetryScope::Nothing
+    } else if let Some(selector) = &spec.selector {
+        TelemetryScope::Selected(selector.match_labels.clone())
     } else {
         TelemetryScope::All
     };
@@ -40,8 +38,9 @@ pub(crate) fn parse(object: &kinds::Telemetry, root_namespace: &str) -> Parsed<T
     let access_logs =
         logs.map(|(i, log)| access_log(log, &format!("spec.accessLogging[{i}]"), &mut diag));
     let access_logs = access_logs.collect();
-    let tracing = tracing(&spec.tracing, &mut diag);
-    let mut metrics = Vec::new();
+    let [tracing, client_tracing] = [TrafficMode::Server, TrafficMode::Client]
+        .map(|side| tracing(&spec.tracing, side, &mut diag));
+    let (mut metrics, mut client_metrics) = (Vec::new(), Vec::new());
     for (i, section) in spec.metrics.iter().enumerate() {
         let at = format!("spec.metrics[{i}]");
         diag.warn_unknown(&at, &section.unknown_fields);
@@ -50,11 +49,17 @@ pub(crate) fn parse(object: &kinds::Telemetry, root_namespace: &str) -> Parsed<T
             let reason = "has no effect: connection metrics are updated continuously";
             diag.warn(format!("{at}.reportingInterval"), reason);
         }
-        let overrides = section.overrides.iter().enumerate();
-        metrics
-            .extend(overrides.filter_map(|(j, entry)| {
-                metric(entry, &format!("{at}.overrides[{j}]"), &mut diag)
-            }));
+        for (j, entry) in section.overrides.iter().enumerate() {
+            let parsed = metric(entry, &format!("{at}.overrides[{j}]"), &mut diag);
+            let mode = traffic_mode(
+                entry
+                    .r#match
+                    .as_ref()
+                    .and_then(|selector| selector.mode.as_ref()),
+            );
+            metrics.extend(parsed.clone().filter(|_| mode != TrafficMode::Client));
+            client_metrics.extend(parsed.filter(|_| mode != TrafficMode::Server));
+        }
     }
     Parsed {
         value: Telemetry {
@@ -63,6 +68,8 @@ pub(crate) fn parse(object: &kinds::Telemetry, root_namespace: &str) -> Parsed<T
             access_logs,
             tracing,
             metrics,
+            client_tracing,
+            client_metrics,
             provider_refs: diag.provider_refs,
             problems: diag.problems.clone(),
         },
@@ -79,7 +86,11 @@ struct Diagnostics {
 
 impl Diagnostics {
     fn warn(&mut self, field: impl Into<String>, reason: impl Into<String>) {
-        self.problems.push(Problem::new(field, reason));
+        // A tracing section is parsed once for each side.
+        let problem = Problem::new(field, reason);
+        if !self.problems.contains(&problem) {
+            self.problems.push(problem);
+        }
     }
 
     fn warn_unknown(&mut self, at: &str, fields: &UnknownFields) {
@@ -90,12 +101,16 @@ impl Diagnostics {
 
     fn add_provider_refs(&mut self, at: &str, providers: &[ProviderReference], signal: Signal) {
         let indexed = providers.iter().enumerate();
-        self.provider_refs
-            .extend(indexed.map(|(i, provider)| ProviderRef {
+        for (i, provider) in indexed {
+            let reference = ProviderRef {
                 field: format!("{at}.providers[{i}].name"),
                 name: provider.name.clone(),
                 signal,
-            }));
+            };
+            if !self.provider_refs.contains(&reference) {
+                self.provider_refs.push(reference);
+            }
+        }
     }
 }
 
@@ -133,19 +148,20 @@ fn access_log(spec: &extension::AccessLogging, at: &str, diag: &mut Diagnostics)
     }
 }
 
-/// Parses the first section that applies to servers, which includes waypoints.
-fn tracing(sections: &[extension::Tracing], diag: &mut Diagnostics) -> Option<Tracing> {
-    let is_for_servers = |entry: &&extension::Tracing| {
-        traffic_mode(mode_of(entry.r#match.as_ref())) != TrafficMode::Client
+/// Parses the first section that applies to one side.
+fn tracing(
+    sections: &[extension::Tracing],
+    side: TrafficMode,
+    diag: &mut Diagnostics,
+) -> Option<Tracing> {
+    let applies = |entry: &&extension::Tracing| {
+        [side, TrafficMode::Both].contains(&traffic_mode(mode_of(entry.r#match.as_ref())))
     };
     let (i, spec) = sections
         .iter()
         .enumerate()
-        .find(|(_, entry)| is_for_servers(entry))?;
-    if let Some(other) = sections[i + 1..]
-        .iter()
-        .position(|entry| is_for_servers(&entry))
-    {
+        .find(|(_, entry)| applies(entry))?;
+    if let Some(other) = sections[i + 1..].iter().position(|entry| applies(&entry)) {
         let field = format!("spec.tracing[{}]", i + 1 + other);
         diag.warn(field, "is ignored: only the first one is used");
     }
@@ -260,9 +276,6 @@ fn metric(
     diag: &mut Diagnostics,
 ) -> Option<wire::MetricOverride> {
     let selector = spec.r#match.as_ref();
-    if traffic_mode(selector.and_then(|selector| selector.mode.as_ref())) == TrafficMode::Client {
-        return None;
-    }
     diag.warn_unknown(at, &spec.unknown_fields);
     let standard = selector.and_then(|selector| selector.metric.as_deref());
     let standard = standard.unwrap_or("ALL_METRICS");

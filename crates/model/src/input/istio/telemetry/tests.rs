@@ -51,7 +51,7 @@ fn configured(name: &str) -> Option<Result<Sink, String>> {
 fn merged(specs: &[Value]) -> Option<wire::Telemetry> {
     let levels: Vec<Telemetry> = specs.iter().cloned().map(valid).collect();
     let levels: Vec<&Telemetry> = levels.iter().collect();
-    merge(&levels, lookup)
+    merge(&levels, TrafficMode::Server, lookup)
 }
 
 fn formats(specs: &[Value]) -> Option<Vec<String>> {
@@ -156,11 +156,6 @@ fn unsupported_settings_are_reported_by_field() {
             .any(|problem| problem.field == field && problem.reason.contains(reason));
         assert!(reported, "{field}: {problems:?}");
     };
-    check(
-        json!({"selector": {"matchLabels": {"a": "b"}}}),
-        "spec.selector",
-        "selects workloads",
-    );
     check(json!({"other": 1}), "spec.other", "is not known");
     check(
         json!({"accessLogging": [{"filter": {"expression": "xds.a == 1"}}]}),

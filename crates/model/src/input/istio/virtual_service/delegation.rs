@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use kinds::virtual_service as vs;
 
-use super::{HostContext, MAX_RULES, in_mesh};
+use super::{HostContext, MAX_RULES, MESH_GATEWAY, gateway_names};
 use crate::input::route::RouteErrors;
 use crate::input::route::hosts::is_exported;
 use crate::object::{NamespacedName, namespace_of};
@@ -84,7 +84,10 @@ pub(super) fn expand<'a>(
     let mut rules = Vec::new();
     for (position, leaf) in spec.http.iter().enumerate() {
         let at = format!("{at}.delegate({name}).http[{position}]");
-        let matches = intersect_all(&root.r#match, &leaf.r#match);
+        let matches = intersect_all(
+            &qualify_gateways(&root.r#match, context.namespace),
+            &qualify_gateways(&leaf.r#match, &name.namespace),
+        );
         if matches.is_empty() && !(root.r#match.is_empty() && leaf.r#match.is_empty()) {
             let reason = "conflicts with the match of the root rule: the rule is ignored";
             warnings.add(format!("{at}.match"), reason);
@@ -151,6 +154,17 @@ fn with_defaults(
     rule
 }
 
+/// Writes the gateways of each match as `namespace/name`, because a root and its delegate may be in different namespaces.
+fn qualify_gateways(matches: &[vs::HttpMatch], namespace: &str) -> Vec<vs::HttpMatch> {
+    let mut matches = matches.to_vec();
+    for vs::HttpMatch { gateways, .. } in &mut matches {
+        let names = gateway_names(gateways, namespace);
+        gateways.retain(|name| name == MESH_GATEWAY);
+        gateways.extend(names.iter().map(ToString::to_string));
+    }
+    matches
+}
+
 /// Intersects each root match with each delegate match, and drops the pairs that conflict.
 fn intersect_all(root: &[vs::HttpMatch], leaf: &[vs::HttpMatch]) -> Vec<vs::HttpMatch> {
     match (root, leaf) {
@@ -198,9 +212,12 @@ fn intersect(root: &vs::HttpMatch, leaf: &vs::HttpMatch) -> Option<vs::HttpMatch
         port: leaf.port.or(root.port),
         source_labels,
         source_namespace: same(&root.source_namespace, &leaf.source_namespace)?,
-        gateways: match in_mesh(&root.gateways) {
-            true => leaf.gateways.clone(),
-            false => root.gateways.clone(),
+        gateways: match (root.gateways.as_slice(), leaf.gateways.as_slice()) {
+            ([], all) | (all, []) => all.to_vec(),
+            (root, leaf) => {
+                let common = leaf.iter().filter(|name| root.contains(name)).cloned();
+                Some(common.collect::<Vec<_>>()).filter(|common| !common.is_empty())?
+            }
         },
         stat_prefix: None,
         unknown_fields,

@@ -3,10 +3,9 @@
 
 use kinds::virtual_service as vs;
 
-use super::{
-    HostContext, MAX_BACKENDS, MAX_MATCHES, ScopedMatch, VirtualL4Rule, in_mesh, port, weight,
-};
+use super::{HostContext, MAX_BACKENDS, MAX_MATCHES, ScopedMatch, VirtualL4Rule, port, weight};
 use crate::input::route::{Backend, RouteErrors};
+use crate::object::Labels;
 use crate::status::summarize;
 
 fn l4_backends(
@@ -38,7 +37,7 @@ struct L4Match<'a> {
     sni_hosts: &'a [String],
     subnets: &'a [String],
     port: Option<i64>,
-    has_source_labels: bool,
+    source_labels: &'a Labels,
     source_namespace: &'a Option<String>,
     gateways: &'a [String],
     unknown: &'a kinds::UnknownFields,
@@ -63,17 +62,11 @@ fn parse_rule<'a>(
         if !spec.subnets.is_empty() {
             rule_errors.add(format!("{at}.destinationSubnets"), "is not supported");
         }
-        // As in Istio, a waypoint does not know a client's labels.
-        if spec.has_source_labels {
-            let reason = "is not supported at a waypoint, so this match entry never applies";
-            errors.add(format!("{at}.sourceLabels"), reason);
-        }
-        let port = port(spec.port, &at, &mut rule_errors);
-        if let Ok(port) = port
-            && !spec.has_source_labels
-            && in_mesh(spec.gateways)
-        {
+        let source = (spec.gateways, spec.source_labels);
+        let proxies = context.proxies(source, [true; 2], &at, errors);
+        if let (Ok(port), Some(proxies)) = (port(spec.port, &at, &mut rule_errors), proxies) {
             parsed.push(ScopedMatch {
+                proxies,
                 port,
                 client_namespace: spec
                     .source_namespace
@@ -108,7 +101,7 @@ pub(super) fn tls(
         sni_hosts: &spec.sni_hosts,
         subnets: &spec.destination_subnets,
         port: spec.port,
-        has_source_labels: !spec.source_labels.is_empty(),
+        source_labels: &spec.source_labels,
         source_namespace: &spec.source_namespace,
         gateways: &spec.gateways,
         unknown: &spec.unknown_fields,
@@ -133,7 +126,7 @@ pub(super) fn tcp(
         sni_hosts: &[],
         subnets: &spec.destination_subnets,
         port: spec.port,
-        has_source_labels: !spec.source_labels.is_empty(),
+        source_labels: &spec.source_labels,
         source_namespace: &spec.source_namespace,
         gateways: &spec.gateways,
         unknown: &spec.unknown_fields,

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Parses the matches of a VirtualService HTTP rule. An invalid match matches nothing, and makes its rule invalid. A
-//! match that never applies inside the mesh is dropped.
+//! match that can apply at no proxy is dropped.
 
 use kinds::virtual_service as vs;
 use proto::waypoint as wire;
@@ -8,7 +8,7 @@ use regex::escape;
 use wire::path_match::Kind;
 use wire::value_match::Value;
 
-use super::{MAX_MATCHES, ScopedMatch, in_mesh, port};
+use super::{HostContext, MAX_MATCHES, ScopedMatch, port};
 use crate::input::route::{RouteErrors, re2, values};
 
 const MAX_TEXT: usize = 4096;
@@ -19,13 +19,20 @@ pub(super) const PSEUDO_HEADERS: [&str; 4] = [":authority", ":method", ":path", 
 pub(super) fn parse(
     matches: &[vs::HttpMatch],
     at: &str,
+    context: HostContext<'_>,
     errors: &mut RouteErrors,
     warnings: &mut RouteErrors,
 ) -> Vec<ScopedMatch<wire::HttpMatch>> {
     let indexed = matches.iter().take(MAX_MATCHES).enumerate();
     indexed
         .filter_map(|(position, spec)| {
-            parse_match(spec, &format!("{at}.match[{position}]"), errors, warnings)
+            parse_match(
+                spec,
+                &format!("{at}.match[{position}]"),
+                context,
+                errors,
+                warnings,
+            )
         })
         .collect()
 }
@@ -49,6 +56,7 @@ fn is_claim(name: &str) -> bool {
 fn parse_match(
     spec: &vs::HttpMatch,
     at: &str,
+    context: HostContext<'_>,
     errors: &mut RouteErrors,
     warnings: &mut RouteErrors,
 ) -> Option<ScopedMatch<wire::HttpMatch>> {
@@ -113,19 +121,19 @@ fn parse_match(
     if errors.0.len() > before {
         return None;
     }
-    // Inside the mesh the scheme is always `http`.
-    let scheme_matches = spec
-        .scheme
-        .as_ref()
-        .is_none_or(|scheme| match parse_matcher(scheme) {
-            Ok(Matcher::Exact(text)) => text == "http",
-            Ok(Matcher::Prefix(text)) => "http".starts_with(text),
-            Ok(Matcher::Any) => true,
-            Ok(Matcher::Regex(pattern)) => {
-                re2::translate(pattern).is_ok_and(|pattern| values::matches(&pattern, "http"))
-            }
-            Err(_) => false,
-        });
+    let scheme_matches = |actual: &str| {
+        spec.scheme
+            .as_ref()
+            .is_none_or(|scheme| match parse_matcher(scheme) {
+                Ok(Matcher::Exact(text)) => text == actual,
+                Ok(Matcher::Prefix(text)) => actual.starts_with(text),
+                Ok(Matcher::Any) => true,
+                Ok(Matcher::Regex(pattern)) => {
+                    re2::translate(pattern).is_ok_and(|pattern| values::matches(&pattern, actual))
+                }
+                Err(_) => false,
+            })
+    };
     if let Some(Ok(Matcher::Exact(uri) | Matcher::Prefix(uri))) =
         spec.uri.as_ref().map(parse_matcher)
         && path.is_some()
@@ -136,15 +144,10 @@ fn parse_match(
             format!("{uri:?} does not begin with a slash, so it matches no request"),
         );
     }
-    // As in Istio, a waypoint does not know a client's labels.
-    if !spec.source_labels.is_empty() {
-        warnings.add(
-            format!("{at}.sourceLabels"),
-            "is not supported at a waypoint, so this match entry never applies",
-        );
-        return None;
-    }
-    (scheme_matches && in_mesh(&spec.gateways)).then(|| ScopedMatch {
+    let schemes = ["http", "https"].map(scheme_matches);
+    let source = (spec.gateways.as_slice(), &spec.source_labels);
+    Some(ScopedMatch {
+        proxies: context.proxies(source, schemes, at, warnings)?,
         port,
         client_namespace: spec
             .source_namespace

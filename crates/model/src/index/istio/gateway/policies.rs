@@ -1,0 +1,178 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The policies without `targetRefs` that apply to an ingress gateway. Unlike a waypoint, a gateway honours those that
+//! select its pods, its namespace or the whole mesh.
+
+use std::sync::Arc;
+
+use kinds::{Kind, ObjectKey};
+use proto::waypoint as wire;
+
+use super::served_by;
+use crate::index::store::NamespaceObjects;
+use crate::index::{DirtyKey, Index};
+use crate::input::istio::selector::WorkloadScope;
+use crate::input::istio::wasm_plugin::{FailMode, Plugin, Target};
+use crate::object::{Labels, NamespacedName};
+use crate::status::{Condition, GATEWAY_ACCEPTED, Verdict, condition};
+
+impl Index {
+    /// Whether a selector in the gateway's namespace or the root namespace matches it.
+    pub(in crate::index) fn selects_gateway(
+        &self,
+        selector: &Labels,
+        gateway: &NamespacedName,
+    ) -> bool {
+        let workload = self.store.istio_ingress.workloads.get(gateway);
+        workload.is_some_and(|workload| workload.is_selected_by(selector))
+    }
+
+    fn is_in_scope(&self, scope: Option<&WorkloadScope>, gateway: &NamespacedName) -> bool {
+        match scope {
+            None => false,
+            Some(WorkloadScope::All) => true,
+            Some(WorkloadScope::Selected(labels)) => self.selects_gateway(labels, gateway),
+        }
+    }
+
+    /// Whether an object is an AuthorizationPolicy whose selector matches gateway pods and no others, so that it does
+    /// not matter what ztunnel can enforce of it.
+    pub(in crate::index) fn selects_only_gateways(&self, object: &ObjectKey) -> bool {
+        let namespace = object.namespace.as_deref().unwrap_or_default();
+        let ns = self
+            .store
+            .objects_in(namespace)
+            .filter(|_| object.kind == Kind::AuthorizationPolicy);
+        let policy = ns.and_then(|ns| ns.policies.get(object.name.as_str()));
+        let Some(WorkloadScope::Selected(labels)) = policy.map(|policy| &policy.scope) else {
+            return false;
+        };
+        let is_root = namespace == self.mesh.root_namespace;
+        let mut namespaces = self
+            .store
+            .namespaces
+            .iter()
+            .filter(|(name, _)| is_root || ***name == *namespace);
+        self.gateways_below(namespace)
+            .any(|gateway| self.selects_gateway(labels, gateway))
+            && namespaces.all(|(_, ns)| {
+                ns.selected_pods(labels)
+                    .all(|pod| ns.pods[pod].runs_gateway)
+            })
+    }
+
+    /// The root namespace and the gateway's own.
+    fn policy_namespaces(
+        &self,
+        gateway: &NamespacedName,
+    ) -> impl Iterator<Item = (&Arc<str>, &NamespaceObjects)> {
+        let (root, namespaces) = (self.mesh.root_namespace.as_str(), &self.store.namespaces);
+        let own = namespaces
+            .get_key_value(&gateway.namespace)
+            .filter(|(own, _)| ***own != *root);
+        namespaces.get_key_value(root).into_iter().chain(own)
+    }
+
+    /// Marks the settings of the gateways that a namespace's policies can select.
+    pub(in crate::index) fn mark_gateway_settings(&mut self, namespace: &str) {
+        let gateways: Vec<_> = self.gateways_below(namespace).cloned().collect();
+        self.dirty
+            .extend(gateways.into_iter().map(DirtyKey::Waypoint));
+    }
+
+    /// Marks the status of the policies that can select a gateway in this namespace.
+    pub(super) fn mark_selecting_policies(&mut self, namespace: &Arc<str>) {
+        let mut dirty = Vec::new();
+        for (namespace, ns) in self.policy_namespaces(&NamespacedName::new(namespace.clone(), "")) {
+            let qualify = |name: &Arc<str>| NamespacedName::new(namespace.clone(), name.clone());
+            dirty.extend(ns.policies.keys().map(qualify).map(DirtyKey::Policy));
+            dirty.extend(
+                ns.authentications
+                    .keys()
+                    .map(qualify)
+                    .map(DirtyKey::Authentication),
+            );
+            dirty.extend(ns.plugins.keys().map(qualify).map(DirtyKey::Plugin));
+        }
+        dirty.extend(
+            self.store
+                .telemetries
+                .keys()
+                .cloned()
+                .map(DirtyKey::Telemetry),
+        );
+        self.dirty.extend(dirty);
+    }
+
+    /// Adds what applies only to ingress gateways to their settings.
+    pub(in crate::index) fn add_gateway_policies(
+        &self,
+        gateway: &NamespacedName,
+        message: &mut wire::Waypoint,
+    ) {
+        let Some(workload) = self.store.istio_ingress.workloads.get(gateway) else {
+            return;
+        };
+        message.trusted_hops = workload.topology.trusted_hops;
+        // Outside clients have no identity to trust.
+        message.trusted_gateways.clear();
+        message.closures.clear();
+        for (namespace, ns) in self.policy_namespaces(gateway) {
+            let policies = ns.policies.values();
+            let policies = policies.filter(|policy| self.is_in_scope(Some(&policy.scope), gateway));
+            message
+                .policies
+                .extend(policies.filter_map(|policy| policy.for_gateways.clone()));
+            for authentication in ns.authentications.values() {
+                if self.is_in_scope(authentication.scope.as_ref(), gateway) {
+                    message.policies.extend(authentication.deny_policy.clone());
+                    message
+                        .token_rules
+                        .extend(authentication.rules.iter().map(|rule| self.with_jwks(rule)));
+                }
+            }
+            for (name, plugin) in &ns.plugins {
+                if let Some(ports) = self.blocked_ports(plugin, gateway) {
+                    let name = NamespacedName::new(namespace.clone(), name.clone());
+                    message
+                        .closures
+                        .push(plugin.block(&name, ports).into_proto());
+                }
+            }
+        }
+    }
+
+    /// The ports that a fail-closed plugin blocks; empty for all.
+    fn blocked_ports(&self, plugin: &Plugin, gateway: &NamespacedName) -> Option<Vec<u16>> {
+        let class = self.store.gateway(gateway).map(|(found, _)| &found.class);
+        let is_targeted = plugin.targets.iter().any(|target| match target {
+            Target::Gateway(name) => name == gateway,
+            Target::Class(name) => Some(name) == class,
+            Target::Service(_) | Target::Entry(_) => false,
+        });
+        let applies = is_targeted || self.is_in_scope(plugin.scope.as_ref(), gateway);
+        plugin
+            .gateway_ports
+            .clone()
+            .filter(|_| applies && plugin.fail_mode == FailMode::Closed)
+    }
+
+    /// The condition of a policy without `targetRefs`, if it applies to any gateway. `warning` says how it is not
+    /// applied as written.
+    pub(in crate::index) fn gateway_accepted(
+        &self,
+        name: &NamespacedName,
+        scope: Option<&WorkloadScope>,
+        warning: Option<&str>,
+    ) -> Option<Condition> {
+        let gateways = self.gateways_below(&name.namespace);
+        let gateways: Vec<_> = gateways
+            .filter(|gateway| self.is_in_scope(scope, gateway))
+            .collect();
+        let (reason, message) = match warning {
+            _ if gateways.is_empty() => return None,
+            None => ("Accepted", served_by(&gateways)),
+            Some(warning) => ("PartiallyInvalid", warning.to_owned()),
+        };
+        Some(condition(GATEWAY_ACCEPTED, Verdict::True, reason, message))
+    }
+}
