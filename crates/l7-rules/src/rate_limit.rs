@@ -38,8 +38,6 @@ pub struct RateLimit {
     pub route: Arc<str>,
     rate: Rate,
     key_by: BucketKey,
-    /// Shared by clients that cannot get a bucket of their own.
-    overflow: Mutex<Bucket>,
 }
 
 /// A bucket's capacity and refill rate.
@@ -110,7 +108,6 @@ impl RateLimit {
                 burst,
             },
             key_by,
-            overflow: Mutex::default(),
         })
     }
 

@@ -3,6 +3,7 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
+use std::sync::Arc;
 
 use super::{Bucket, HeaderMap, Instant, Mutex, RateLimit, RateLimitStatus, SpiffeId, nanoseconds};
 
@@ -21,6 +22,8 @@ pub struct BucketStore {
     /// Randomly seeded, so that a client cannot choose a key that collides with another client's.
     hasher: RandomState,
     shards: [Mutex<Shard>; SHARDS],
+    /// One bucket per route, shared by the clients that cannot get their own.
+    overflow: Mutex<HashMap<Arc<str>, Bucket>>,
 }
 
 #[derive(Default)]
@@ -35,6 +38,7 @@ impl Default for BucketStore {
             epoch: Instant::now(),
             hasher: RandomState::new(),
             shards: Default::default(),
+            overflow: Mutex::default(),
         }
     }
 }
@@ -61,7 +65,13 @@ impl BucketStore {
         if shard.has_capacity(now) {
             return limit.rate.take(shard.buckets.entry(key).or_default(), now);
         }
-        limit.rate.take(&mut limit.overflow.lock(), now)
+        let mut overflow = self.overflow.lock();
+        if !overflow.contains_key(&limit.route) {
+            // This evicts the buckets of removed routes.
+            overflow.retain(|_, bucket| bucket.0 > now);
+        }
+        let bucket = overflow.entry(Arc::clone(&limit.route)).or_default();
+        limit.rate.take(bucket, now)
     }
 }
 

@@ -116,6 +116,18 @@ fn excess_clients_share_the_overflow_bucket_until_refilled_buckets_are_evicted()
 }
 
 #[test]
+fn a_push_does_not_refill_the_overflow_bucket() {
+    let buckets = BucketStore::default();
+    let before = limit(1, 60, 0, None);
+    for client in 0..2 * MAX_BUCKETS {
+        buckets.take_at(&before, &client.to_be_bytes(), 0);
+    }
+    let pushed = limit(1, 60, 0, None);
+    let status = buckets.take_at(&pushed, b"new client", SECOND);
+    assert_eq!(status.retry_after, Some(Duration::from_secs(59)));
+}
+
+#[test]
 fn headers_round_up_to_whole_seconds() {
     let (limit, buckets) = (limit(1, 90, 2, None), BucketStore::default());
     let headers_at = |now| {
