@@ -14,7 +14,7 @@ use l7_rules::traffic::affinity::HashInput;
 use l7_rules::traffic::circuit_breaker::BreakerResource;
 use l7_rules::traffic::tls::TlsSettings;
 use l7_rules::traffic::{ConnectionSettings, LbPolicy};
-use mesh::Endpoint;
+use mesh::{Endpoint, Service};
 use spiffe::SpiffeId;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -29,6 +29,7 @@ use crate::failure::Failure;
 use crate::proxy::Proxy;
 use crate::state::own_workload;
 use crate::upstream::UpstreamStream;
+use crate::upstream::tls::TlsClient;
 
 /// Timeout for a TCP connect or a TLS handshake. HBONE tunnels have their own timeouts.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -40,6 +41,8 @@ const MAX_ATTEMPTS: usize = 3;
 pub(crate) struct UpstreamConnection {
     pub stream: UpstreamStream,
     pub endpoint: ResolvedEndpoint,
+    /// The service that the endpoint was picked for.
+    pub service: Option<Arc<Service>>,
     pub guard: EndpointGuard,
     /// Counts the connection toward its destination's circuit breaker limit.
     pub permit: BreakerPermit,
@@ -102,6 +105,7 @@ pub(crate) async fn connect(
                 return Ok(UpstreamConnection {
                     stream,
                     endpoint: resolved,
+                    service: destination.service().cloned(),
                     guard,
                     permit,
                 });
@@ -139,7 +143,10 @@ pub(crate) async fn resolve(
         let mesh = &proxy.state.read().mesh;
         client_target::check_address(mesh, &proxy.local.network, service, resolved.address.ip())?;
     } else if resolved.workload.is_declared()
-        && !matches!(resolved.transport, UpstreamTransport::Gateway(_))
+        && !matches!(
+            resolved.transport,
+            UpstreamTransport::Gateway(_) | UpstreamTransport::Waypoint(_)
+        )
     {
         let mesh = &proxy.state.read().mesh;
         let waypoint_pod = own_workload(mesh, &proxy.local)?;
@@ -202,8 +209,19 @@ async fn originate_tls(
     stream: UpstreamStream,
     resolved: &ResolvedEndpoint,
 ) -> Result<UpstreamStream, Failure> {
-    let (namespace, to) = (&proxy.local.namespace, resolved.address);
-    let handshake = proxy.tls.handshake(tls, namespace, version, (stream, to));
+    let certificate = match tls.client_cert {
+        Some(_) => Ok(None),
+        None => proxy.state.read().client_certificate(),
+    };
+    let client = TlsClient {
+        namespace: &proxy.local.namespace,
+        certificate: certificate.map_err(|reason| Failure::TlsSettings {
+            server: tls.server.to_str().into(),
+            reason: reason.into(),
+        })?,
+    };
+    let to = resolved.address;
+    let handshake = proxy.tls.handshake(tls, client, version, (stream, to));
     let stream = within(CONNECT_TIMEOUT, to, handshake).await??;
     Ok(UpstreamStream::Tls(Box::new(stream)))
 }
@@ -235,6 +253,13 @@ async fn open_transport(
                 caller: caller.clone(),
                 ..connect_request(downstream, destination, Authority::from(to))
             };
+            let opened = pool.open(&key, &DirectDialer, request).await;
+            let (stream, _peer) = opened.map_err(Failure::Tunnel)?;
+            Ok(UpstreamStream::Tunnel(stream))
+        }
+        UpstreamTransport::Waypoint(waypoint) => {
+            let key = tunnel_key(proxy, &waypoint.expected, to);
+            let request = connect_request(downstream, destination, waypoint.authority());
             let opened = pool.open(&key, &DirectDialer, request).await;
             let (stream, _peer) = opened.map_err(Failure::Tunnel)?;
             Ok(UpstreamStream::Tunnel(stream))

@@ -66,6 +66,12 @@ pub fn serve<T: Transport>(
 
 /// The protocol implied by the routes that apply to this client, or else the port's declared one.
 fn protocol(downstream: &DownstreamConnection) -> Protocol {
+    if let Some(client) = downstream.outside() {
+        return match client.listener.is_http() {
+            true => Protocol::Http1,
+            false => Protocol::Tcp,
+        };
+    }
     let destination = &downstream.destination;
     let Some(port) = destination.port() else {
         return Protocol::Detect;
@@ -231,5 +237,6 @@ fn cache_key(destination: &Destination) -> String {
         Destination::Workload { workload, address } => {
             format!("{}:{}", workload.uid, address.port())
         }
+        Destination::Listener(client) => client.listener.name.to_string(),
     }
 }

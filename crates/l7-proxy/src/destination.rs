@@ -12,13 +12,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, LazyLock};
 
 use hbone::wire::Authority;
+use http::HeaderValue;
+use l7_rules::gateway::{Handshake, Listener};
 use l7_rules::route;
 use l7_rules::route::Port;
 use l7_rules::traffic::TrafficPolicy;
 use mesh::{AddressOwner, GatewayAddress, Service, Store, Workload};
 use spiffe::SpiffeId;
 
-use crate::local::LocalInfo;
+use crate::local::{HttpLimits, LocalInfo};
 use crate::state::{UnservedError, XdsState, own_workload};
 
 /// The destination of a connection or request.
@@ -43,6 +45,27 @@ pub enum Destination {
         workload: Arc<Workload>,
         address: SocketAddr,
     },
+    /// A listener of an ingress gateway. Only its routes lead to endpoints.
+    Listener(Arc<ListenerClient>),
+}
+
+/// A connection from outside the mesh to a listener.
+#[derive(Debug)]
+pub struct ListenerClient {
+    pub(crate) listener: Arc<Listener>,
+    pub(crate) server_name: Option<Box<str>>,
+    /// `x-forwarded-client-cert`, if the client's certificate was validated.
+    pub(crate) xfcc: Option<HeaderValue>,
+    pub(crate) limits: HttpLimits,
+}
+
+impl ListenerClient {
+    pub(crate) fn handshake(&self) -> Handshake<'_> {
+        Handshake {
+            listener: &self.listener,
+            server_name: self.server_name.as_deref(),
+        }
+    }
 }
 
 impl Destination {
@@ -105,11 +128,11 @@ impl Destination {
         }
     }
 
-    /// The service, unless the destination is a workload.
+    /// The service, unless the destination is a workload or a listener.
     pub fn service(&self) -> Option<&Arc<Service>> {
         match self {
             Self::Service { service, .. } | Self::Routed { service, .. } => Some(service),
-            Self::Workload { .. } => None,
+            Self::Workload { .. } | Self::Listener(_) => None,
         }
     }
 
@@ -117,7 +140,7 @@ impl Destination {
     pub fn port(&self) -> Option<&Port> {
         match self {
             Self::Service { config, port, .. } => config.port(*port),
-            Self::Routed { .. } | Self::Workload { .. } => None,
+            Self::Routed { .. } | Self::Workload { .. } | Self::Listener(_) => None,
         }
     }
 
@@ -127,7 +150,7 @@ impl Destination {
         match self {
             Self::Service { .. } => self.port().map_or(&DEFAULT, |port| &port.policy),
             Self::Routed { policy, .. } => policy,
-            Self::Workload { .. } => &DEFAULT,
+            Self::Workload { .. } | Self::Listener(_) => &DEFAULT,
         }
     }
 
@@ -136,6 +159,7 @@ impl Destination {
         match self {
             Self::Service { port, .. } | Self::Routed { port, .. } => *port,
             Self::Workload { address, .. } => address.port(),
+            Self::Listener(client) => client.listener.port,
         }
     }
 }

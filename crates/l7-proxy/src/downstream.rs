@@ -15,7 +15,7 @@ use spiffe::SpiffeId;
 use tokio::sync::Notify;
 
 pub use self::transport::Transport;
-use crate::destination::Destination;
+use crate::destination::{Destination, ListenerClient};
 use crate::endpoints::ClientTarget;
 use crate::failure::Failure;
 use crate::policy::ConnectionAttrs;
@@ -120,7 +120,7 @@ impl DownstreamConnection {
             destination,
         } = downstream;
         let mut attrs = peer.connection_attrs(proxy.local.address);
-        if server_name.is_some() {
+        if server_name.is_some() || matches!(destination, Destination::Listener(_)) {
             attrs.server_name = server_name.into();
         }
         if let Some(service) = destination.service() {
@@ -144,6 +144,20 @@ impl DownstreamConnection {
         }
     }
 
+    /// Set if the client is outside the mesh, and connected to an ingress gateway.
+    pub(crate) fn outside(&self) -> Option<&ListenerClient> {
+        match &self.destination {
+            Destination::Listener(client) => Some(client),
+            _ => None,
+        }
+    }
+
+    /// The scheme of the client's requests.
+    pub(crate) fn scheme(&self) -> &'static str {
+        self.outside()
+            .map_or("http", |client| client.listener.scheme())
+    }
+
     /// Closes the connection after its in-flight requests, so that the client reconnects and is routed again.
     pub(crate) fn retire(&self) {
         self.is_retired.store(true, Ordering::Relaxed);
@@ -162,12 +176,15 @@ impl DownstreamConnection {
     }
 
     /// Whether a route of this namespace is cross-namespace: to the service that the client called, or to both this waypoint and
-    /// one of its backends.
+    /// one of its backends. An ingress gateway has no such routes: ReferenceGrants decide which backends it reaches.
     pub(crate) fn is_cross_namespace<'d>(
         &self,
         route_namespace: &str,
         mut backends: impl Iterator<Item = &'d l7_rules::route::Destination>,
     ) -> bool {
+        if self.outside().is_some() {
+            return false;
+        }
         let is_other = |namespace: &str| namespace != route_namespace;
         let service = self.destination.service();
         service.is_some_and(|service| is_other(&service.namespace))
@@ -191,7 +208,9 @@ impl DownstreamConnection {
             let ip = self.peer.addr.ip();
             let address = HeaderValue::try_from(ip.to_string());
             ClientHeaders {
-                xfcc: xfcc.and_then(Result::ok),
+                xfcc: xfcc
+                    .and_then(Result::ok)
+                    .or_else(|| self.outside()?.xfcc.clone()),
                 ip,
                 address: address.expect("broken invariant: an IP address is a valid header value"),
             }

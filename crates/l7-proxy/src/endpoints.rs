@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use l7_rules::route::RouteError;
 use l7_rules::route::session::SessionPin;
 use l7_rules::traffic::TrafficPolicy;
 use mesh::hash::Key;
@@ -35,7 +36,8 @@ pub use self::destination_state::{BreakerPermit, DestinationState};
 use self::snapshot::Snapshot;
 use self::transport::TransportResolver;
 pub use self::transport::{
-    EndpointLocation, NetworkGateway, PickedEndpoint, ResolvedEndpoint, UpstreamTransport,
+    EndpointLocation, NetworkGateway, PickedEndpoint, ResolvedEndpoint, ServiceWaypoint,
+    UpstreamTransport,
 };
 use crate::destination::Destination;
 use crate::failure::Failure;
@@ -128,6 +130,7 @@ impl Endpoints {
             | Destination::Routed { service, port, .. } => {
                 self.pick_for_service(state, local, (service, *port), input, rng)?
             }
+            Destination::Listener(_) => return Err(Failure::no_route(RouteError::NoRoute)),
         };
         Ok(match input.caller {
             Some(client) => picked.with_caller(client, state, local),
@@ -147,6 +150,24 @@ impl Endpoints {
         let latest = state.mesh.service(&service.namespace, &service.hostname);
         let service = latest.unwrap_or(service);
         let pod = own_workload(&state.mesh, local)?;
+        let health = self.health.read();
+        let context = PickContext {
+            health: &health,
+            tried: input.tried,
+            now: Instant::now(),
+        };
+        let resolver = TransportResolver {
+            state,
+            local,
+            pod,
+            context,
+        };
+        if service.ingress_use_waypoint
+            && state.listeners.is_some()
+            && let Some(waypoint) = service.pick_waypoint(rng)
+        {
+            return resolver.via_waypoint(waypoint, (service, port), rng);
+        }
         if client_target::is_passthrough(&state.mesh, service) {
             if !input.tried.is_empty() {
                 return Err(Failure::no_endpoint(service, mesh::NoEndpoint::AllTried));
@@ -154,12 +175,6 @@ impl Endpoints {
             let picked = input.requested.original_destination(local, service, port)?;
             return with_tls(picked, service, input.policy);
         }
-        let health = self.health.read();
-        let context = PickContext {
-            health: &health,
-            tried: input.tried,
-            now: Instant::now(),
-        };
         let service_input = ServicePickInput {
             service,
             port,
@@ -174,12 +189,6 @@ impl Endpoints {
             .dest_state
             .pick(&state.mesh, &source, service_input, context, rng);
         let upstream = upstream.map_err(|reason| Failure::no_endpoint(service, reason))?;
-        let resolver = TransportResolver {
-            state,
-            local,
-            pod,
-            context,
-        };
         let mut picked = resolver.resolve(&upstream, (service, port), rng)?;
         input
             .requested
@@ -298,6 +307,11 @@ impl DestinationKey {
             Destination::Workload { workload, address } => {
                 ("".into(), workload.uid.clone(), address.port())
             }
+            Destination::Listener(client) => (
+                "".into(),
+                client.listener.name.clone(),
+                client.listener.port,
+            ),
         };
         Self {
             namespace,

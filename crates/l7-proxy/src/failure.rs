@@ -92,6 +92,9 @@ pub enum Failure {
     /// Routing selected no usable backend.
     #[error("{reason}")]
     Routing { flag: Flag, reason: Arc<str> },
+    /// The connection was accepted by this listener of an ingress gateway, which does not serve the request.
+    #[error("misdirected request: its host needs another TLS handshake than that of listener {0}")]
+    Misdirected(Arc<str>),
     /// The upstream connection failed, or the endpoint sent invalid HTTP.
     #[error("{to}: {error}")]
     Http { to: SocketAddr, error: Arc<str> },
@@ -188,6 +191,13 @@ impl Failure {
         Self::UpstreamReset(error.to_string().into())
     }
 
+    pub(crate) fn no_route(reason: impl Display) -> Self {
+        Self::Routing {
+            flag: Flag::NoRoute,
+            reason: reason.to_string().into(),
+        }
+    }
+
     pub(crate) fn no_endpoint(service: &Service, reason: NoEndpoint) -> Self {
         let name = format!("service {}", service.key()).into();
         Self::NoEndpoint { name, reason }
@@ -195,7 +205,7 @@ impl Failure {
 
     pub fn flag(&self) -> Flag {
         match self {
-            Self::Unserved(_) => Flag::NoRoute,
+            Self::Unserved(_) | Self::Misdirected(_) => Flag::NoRoute,
             Self::Denied(_) | Self::PolicyChanged(_) => Flag::Denied,
             Self::ExtAuthzDenied(_) => Flag::ExternalAuthorization,
             Self::Malformed(_)
@@ -236,6 +246,7 @@ impl Failure {
             )
             | Self::Routing { .. } => StatusCode::NOT_FOUND,
             Self::Jwt(_) => StatusCode::UNAUTHORIZED,
+            Self::Misdirected(_) => StatusCode::MISDIRECTED_REQUEST,
             Self::Denied(_) | Self::ExtAuthzDenied(_) | Self::PolicyChanged(_) => {
                 StatusCode::FORBIDDEN
             }

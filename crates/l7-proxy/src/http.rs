@@ -2,12 +2,15 @@
 //! The downstream HTTP server: detects the HTTP version, then serves the connection's requests.
 //!
 //! During a drain, in-flight requests finish and no new ones are accepted, except for one last request per HTTP/1
-//! connection. A connection that policy no longer allows is closed at once.
+//! connection. A connection that policy no longer allows is closed at once. Clients outside the mesh also have
+//! [`HttpLimits`].
 
 mod escape;
+mod limits;
 mod stream;
 
 use std::convert::Infallible;
+use std::error::Error as _;
 use std::future::poll_fn;
 use std::io;
 use std::mem::MaybeUninit;
@@ -17,8 +20,10 @@ use std::task::{Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use http::StatusCode;
+use futures_util::{FutureExt as _, TryFutureExt as _};
 use http::header::{CONNECTION, HeaderValue};
+use http::{Method, Request, StatusCode};
+use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -28,9 +33,11 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::time::Instant;
 use tracing::debug;
 
+use self::limits::{StreamCounts, expiry, head_expiry};
 use self::stream::{Http1Inspector, Http1State, ReturnSlot, RewindStream, TrackedBody, linger};
 use crate::downstream::DownstreamConnection;
 use crate::failure::Failure;
+use crate::local::HttpLimits;
 use crate::proxy::Proxy;
 use crate::request;
 
@@ -39,6 +46,9 @@ const STREAM_WINDOW: u32 = 1 << 20;
 
 /// The HTTP/2 connection window, which bounds what one client connection can make the waypoint buffer.
 const CONNECTION_WINDOW: u32 = 64 * STREAM_WINDOW;
+
+/// The same for a client outside the mesh.
+const OUTSIDE_CONNECTION_WINDOW: u32 = 4 * STREAM_WINDOW;
 
 /// Minimum idle time before an HTTP/1 connection is parked, which frees hyper's state for it (about 16 KiB of buffers).
 const PARK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -52,11 +62,17 @@ pub(crate) async fn serve(
     mut client: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) {
     let mut prefix = BytesMut::new();
+    let limit = outside_limits(&downstream).map(|limits| limits.header_timeout);
+    let start = Instant::now();
     let version = loop {
         if let DetectedProtocol::Http(version) = detect::http_version(&prefix) {
             break version;
         }
-        let Some((more, stream)) = read_when_idle(&downstream, client).await else {
+        let remaining = limit.map(|limit| limit.saturating_sub(start.elapsed()));
+        let Some((more, stream)) = read_when_idle(&downstream, client, remaining).await else {
+            if let Some(limit) = limit.filter(|limit| start.elapsed() >= *limit) {
+                record_header_timeout(&downstream, limit);
+            }
             return;
         };
         client = stream;
@@ -65,10 +81,20 @@ pub(crate) async fn serve(
     serve_as(version, downstream, prefix.freeze(), client).await;
 }
 
-/// Waits for the next bytes on an idle connection, without allocating a buffer until they arrive.
+fn outside_limits(downstream: &DownstreamConnection) -> Option<&HttpLimits> {
+    downstream.outside().map(|client| &client.limits)
+}
+
+fn record_header_timeout(downstream: &DownstreamConnection, limit: Duration) {
+    let reason = format!("no complete request head within {limit:?}");
+    downstream.record_rejection(&Failure::ClientHttp(reason.into()));
+}
+
+/// Waits for the next bytes on an idle connection, without allocating a buffer until they arrive. Closes it after `limit`.
 async fn read_when_idle<S: AsyncRead + AsyncWrite + Unpin>(
     downstream: &DownstreamConnection,
     mut client: S,
+    limit: Option<Duration>,
 ) -> Option<(Bytes, S)> {
     let read = poll_fn(|cx| {
         let mut storage = [MaybeUninit::uninit(); IDLE_READ_BYTES];
@@ -82,6 +108,11 @@ async fn read_when_idle<S: AsyncRead + AsyncWrite + Unpin>(
             // Dropping the stream without a shutdown would reset it. An error means that the client is already gone.
             let _ = client.shutdown().await;
             linger(client).await;
+            return None;
+        }
+        () = expiry(limit) => {
+            // One attempt: a client that does not read must not delay the close.
+            let _ = client.shutdown().now_or_never();
             return None;
         }
         _ = downstream.tracked.stop().stopped() => return None,
@@ -114,6 +145,15 @@ pub(crate) async fn serve_as(
             downstream.record_rejection(&failure);
         }
         Err(error) => {
+            // h2 has closed the connection, because the client broke the protocol or exceeded a limit.
+            let cause = error
+                .source()
+                .and_then(|cause| cause.downcast_ref::<h2::Error>());
+            if let Some(cause) =
+                cause.filter(|cause| cause.is_library() && downstream.outside().is_some())
+            {
+                downstream.record_rejection(&Failure::ClientHttp(cause.to_string().into()));
+            }
             let peer = downstream.peer.addr;
             debug!(%peer, %error, "HTTP connection ended");
         }
@@ -135,10 +175,14 @@ async fn serve_http1<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
             Http1Exit::Idle(Some((prefix, stream))) if !prefix.is_empty() => {
                 client = (prefix, stream)
             }
-            Http1Exit::Idle(Some((_, stream))) => match read_when_idle(downstream, stream).await {
-                Some(more) => client = more,
-                None => return Ok(()),
-            },
+            Http1Exit::Idle(Some((_, stream))) => {
+                let limit = outside_limits(downstream)
+                    .map(|limits| limits.idle_timeout.saturating_sub(PARK_TIMEOUT));
+                match read_when_idle(downstream, stream, limit).await {
+                    Some(more) => client = more,
+                    None => return Ok(()),
+                }
+            }
             // The stream was already shut down, and a background task drains it.
             Http1Exit::Idle(None) => return Ok(()),
         }
@@ -184,6 +228,8 @@ async fn serve_until_idle<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         }
     });
     let stop = downstream.tracked.stop();
+    let outside = outside_limits(downstream);
+    let park_after = outside.map_or(PARK_TIMEOUT, |limits| limits.idle_timeout.min(PARK_TIMEOUT));
     let result = {
         let connection = http1::Builder::new()
             .max_buf_size(limits.bytes as usize)
@@ -192,8 +238,13 @@ async fn serve_until_idle<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
             .with_upgrades();
         let mut connection = pin!(connection);
         tokio::select! {
-            result = drive_until_idle(connection.as_mut(), &state) => result,
+            biased;
             _ = stop.stopped() => Some(Ok(())),
+            result = drive_until_idle(connection.as_mut(), &state, park_after) => result,
+            limit = head_expiry(&state, outside.map(|limits| limits.header_timeout)) => {
+                record_header_timeout(downstream, limit);
+                Some(Ok(()))
+            }
             () = drain_idle_deadline(&downstream.proxy) => {
                 connection.as_mut().graceful_shutdown();
                 tokio::select! {
@@ -209,12 +260,13 @@ async fn serve_until_idle<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     }
 }
 
-/// Drives the connection to its end, or returns `None` once it has been idle for [`PARK_TIMEOUT`].
+/// Drives the connection to its end, or returns `None` once it has been idle for `park_after`.
 async fn drive_until_idle(
     mut connection: Pin<&mut impl Future<Output = hyper::Result<()>>>,
     state: &Http1State,
+    park_after: Duration,
 ) -> Option<hyper::Result<()>> {
-    let mut timer = pin!(tokio::time::sleep(PARK_TIMEOUT));
+    let mut timer = pin!(tokio::time::sleep(park_after));
     // The request count when the timer was armed. Requests do not reset the timer, so a busy connection pays for it
     // once per period, not once per request.
     let mut armed_at: Option<usize> = None;
@@ -231,7 +283,7 @@ async fn drive_until_idle(
         }
         if armed_at.is_none() && idle_count.is_some() {
             armed_at = idle_count;
-            timer.as_mut().reset(Instant::now() + PARK_TIMEOUT);
+            timer.as_mut().reset(Instant::now() + park_after);
             // Poll the timer to register the waker.
             let _not_yet = timer.as_mut().poll(cx);
         }
@@ -247,27 +299,61 @@ async fn serve_http2(
 ) -> hyper::Result<()> {
     let client = RewindStream::new(prefix, client, None, ReturnSlot::default());
     let service_downstream = Arc::clone(downstream);
-    // HTTP/2 framing is unambiguous.
-    let service = service_fn(move |request| {
-        request::respond(Arc::clone(&service_downstream), request, Ok(()))
+    let outside =
+        outside_limits(downstream).map(|limits| (*limits, Arc::<StreamCounts>::default()));
+    let service_outside = outside.clone();
+    let service = service_fn(move |request: Request<Incoming>| {
+        let mut stream = service_outside.as_ref().map(|(limits, counts)| {
+            if counts.has_excess_resets(limits.max_resets) {
+                close_for_resets(&service_downstream, limits.max_resets);
+            }
+            counts.open()
+        });
+        let is_connect = request.method() == Method::CONNECT;
+        // HTTP/2 framing is unambiguous.
+        let responding = request::respond(Arc::clone(&service_downstream), request, Ok(()));
+        responding.map_ok(move |response| {
+            if let Some(stream) = &mut stream {
+                stream.mark_answered();
+                if is_connect && response.status().is_success() {
+                    stream.mark_upgraded();
+                }
+            }
+            response.map(|body| TrackedBody {
+                body,
+                _in_flight: stream,
+            })
+        })
     });
     let (draining, stop) = (&downstream.proxy.draining, downstream.tracked.stop());
     let limits = &downstream.proxy.limits;
+    let idle = || async {
+        match &outside {
+            Some((limits, counts)) => counts.idle_expiry(limits.idle_timeout).await,
+            None => std::future::pending().await,
+        }
+    };
     let closing = async {
         tokio::select! {
             () = draining.requested() => {}
             () = downstream.retired.notified() => {}
+            () = idle() => {}
         }
     };
-    let connection = http2::Builder::new(TokioExecutor::new())
+    let mut builder = http2::Builder::new(TokioExecutor::new());
+    builder
         .timer(TokioTimer::new())
         .enable_connect_protocol()
         .max_concurrent_streams(limits.streams)
         .max_header_list_size(limits.headers.bytes)
         .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
-        .serve_connection(TokioIo::new(client), service);
-    let mut connection = pin!(connection);
+        .initial_connection_window_size(CONNECTION_WINDOW);
+    if let Some((limits, _)) = &outside {
+        builder
+            .initial_connection_window_size(OUTSIDE_CONNECTION_WINDOW)
+            .max_pending_accept_reset_streams(limits.max_resets);
+    }
+    let mut connection = pin!(builder.serve_connection(TokioIo::new(client), service));
     tokio::select! {
         result = connection.as_mut() => result,
         _ = stop.stopped() => Ok(()),
@@ -276,8 +362,19 @@ async fn serve_http2(
             tokio::select! {
                 result = connection => result,
                 _ = stop.stopped() => Ok(()),
+                // The client ignores the GOAWAY.
+                () = idle() => Ok(()),
             }
         }
+    }
+}
+
+fn close_for_resets(downstream: &DownstreamConnection, limit: usize) {
+    let stop = downstream.tracked.stop();
+    if stop.reason().is_none() {
+        let reason: Arc<str> = format!("more than {limit} HTTP/2 streams were reset early").into();
+        downstream.record_rejection(&Failure::ClientHttp(Arc::clone(&reason)));
+        stop.stop(reason);
     }
 }
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The source and destination labels of Istio's standard metrics, as a waypoint reports them.
+//! The source and destination labels of Istio's standard metrics, as a waypoint or an ingress gateway reports them.
 
 use proxy_core::telemetry::{ServiceName, WorkloadLabels, standard_labels};
 
@@ -8,6 +8,24 @@ use proxy_core::telemetry::{ServiceName, WorkloadLabels, standard_labels};
 pub enum ConnectionSecurity {
     MutualTls,
     None,
+}
+
+/// The kind of proxy that reports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reporter {
+    Waypoint,
+    /// It is the source of the traffic that it reports.
+    Gateway,
+}
+
+impl Reporter {
+    /// The `direction` field of the access log.
+    pub(crate) fn direction(self) -> &'static str {
+        match self {
+            Self::Waypoint => "waypoint",
+            Self::Gateway => "gateway",
+        }
+    }
 }
 
 /// The labels that all standard metrics share.
@@ -28,15 +46,18 @@ impl MetricLabels {
     /// Calls `f` with the labels under Istio's names, in a fixed order, followed by the metric-specific `extra` ones.
     pub(crate) fn with_pairs<T>(
         &self,
+        reporter: Reporter,
         extra: &[(&str, &str)],
         f: impl FnOnce(&[(&str, &str)]) -> T,
     ) -> T {
-        let security = match self.security {
-            ConnectionSecurity::MutualTls => "mutual_tls",
-            ConnectionSecurity::None => "none",
+        let (reporter, security) = match (reporter, self.security) {
+            (Reporter::Waypoint, ConnectionSecurity::MutualTls) => ("waypoint", "mutual_tls"),
+            (Reporter::Waypoint, ConnectionSecurity::None) => ("waypoint", "none"),
+            // As in Istio, a source does not report the security policy.
+            (Reporter::Gateway, _) => ("source", "unknown"),
         };
         let service = self.service.as_ref();
-        let standard = standard_labels("waypoint", &self.source, service, &self.destination);
+        let standard = standard_labels(reporter, &self.source, service, &self.destination);
         let labels = standard.chain([("connection_security_policy", security)]);
         f(&labels.chain(extra.iter().copied()).collect::<Vec<_>>())
     }

@@ -10,6 +10,7 @@
 //! |---|---|
 //! | [`downstream`] | what a listener hands over: the client and its byte stream |
 //! | [`connection`] | the entry point: selects or detects the protocol |
+//! | [`gateway`] | the entry point for a client outside the mesh, on a listener of an ingress gateway |
 //! | `http`, `tcp` | the HTTP server and the TCP proxy |
 //! | `request` | the phases of a request, its filters, retries and mirrors |
 //! | [`policy`] | selects and evaluates authorization policies; closes connections after a change |
@@ -30,6 +31,7 @@ pub mod dial_guard;
 pub mod downstream;
 pub mod endpoints;
 pub mod failure;
+pub mod gateway;
 mod http;
 pub mod labels;
 pub mod local;

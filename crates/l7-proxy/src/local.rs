@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use spiffe::SpiffeId;
 
@@ -53,6 +54,27 @@ impl Default for HeaderLimits {
         Self {
             bytes: 60 << 10,
             count: 100,
+        }
+    }
+}
+
+/// Limits on the HTTP connections of clients outside the mesh.
+#[derive(Debug, Clone, Copy)]
+pub struct HttpLimits {
+    /// For the first bytes of a connection, and for the rest of an HTTP/1 request head.
+    pub header_timeout: Duration,
+    /// For a connection without a request in flight.
+    pub idle_timeout: Duration,
+    /// HTTP/2 streams that a client may reset soon after opening them, unless most of its streams are served.
+    pub max_resets: usize,
+}
+
+impl Default for HttpLimits {
+    fn default() -> Self {
+        Self {
+            header_timeout: Duration::from_secs(10),
+            idle_timeout: Duration::from_secs(300),
+            max_resets: 100,
         }
     }
 }

@@ -127,9 +127,17 @@ impl Proxy {
         let Ok(pod) = own_workload(&xds.mesh, &self.local) else {
             return 0;
         };
-        let policies = xds.mesh.policies_referenced_by(pod);
+        // The L4 policies of an ingress gateway's pod are for mesh clients. Its settings have all policies for its listeners.
+        let policies = xds
+            .listeners
+            .is_none()
+            .then(|| xds.mesh.policies_referenced_by(pod));
         self.connections.reauthorize(|attrs, kind| {
-            let verdict = policy::decide(&policies, attrs);
+            let verdict = policies
+                .as_ref()
+                .map_or(ConnectionVerdict::Allowed, |policies| {
+                    policy::decide(policies, attrs)
+                });
             if verdict != ConnectionVerdict::Allowed || kind == TrafficKind::Http {
                 return verdict;
             }

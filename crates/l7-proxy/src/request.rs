@@ -14,6 +14,7 @@ mod admission;
 mod attempt;
 mod checkout;
 mod filter;
+mod ingress;
 mod mirror;
 mod oneshot;
 mod outgoing;
@@ -35,8 +36,12 @@ use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use hyper::body::{Body as _, Incoming};
 use hyper::upgrade::OnUpgrade;
 use l7_rules::authz::jwt::VerifiedJwt;
+use l7_rules::gateway::MatchedRoute;
+use l7_rules::gateway::headers::remove_untrusted;
 use l7_rules::route::session::UnixTime;
-use l7_rules::route::{ForwardAction, LocalAction, Port, RouteAction};
+use l7_rules::route::{
+    DownstreamInfo, ForwardAction, LocalAction, Port, RouteAction, RouteRequest, Table,
+};
 use l7_rules::traffic::retry::RetryPolicy;
 use l7_rules::traffic::timeouts::Timeouts;
 use l7_rules::validate;
@@ -128,6 +133,29 @@ struct ClientRequest {
     jwt: Option<VerifiedJwt>,
 }
 
+impl ClientRequest {
+    /// The attributes that routes match on.
+    fn route_attrs<'r>(&'r self, downstream: &'r DownstreamConnection) -> RouteRequest<'r> {
+        let Self { head, uri, jwt, .. } = self;
+        RouteRequest {
+            method: &head.method,
+            scheme: downstream.scheme(),
+            authority: &uri.authority,
+            port: downstream.destination.port_number(),
+            path: &uri.path,
+            query: uri.query.as_deref(),
+            headers: &head.headers,
+            claims: jwt.as_ref().map(|jwt| &jwt.claims),
+            downstream: Some(DownstreamInfo {
+                remote: downstream.peer.addr,
+                local: downstream.tracked.attrs().destination,
+                identity: downstream.peer.identity.as_ref(),
+                version: head.version,
+            }),
+        }
+    }
+}
+
 impl RequestContext<'_> {
     /// Runs the phases in order. Each can end the request with a local reply.
     async fn run(
@@ -144,7 +172,8 @@ impl RequestContext<'_> {
 
         let port = self.current_port()?;
         let port = port.as_ref().map(CurrentPort::get);
-        let action = self.match_route(port, &request)?;
+        let matched = ingress::find_route(self.downstream, &request)?;
+        let action = self.match_route(port, matched.as_ref(), &request)?;
         let start = self.inject_delay(action.as_ref()).await;
         let forward = match action {
             Some(RouteAction::Local(action)) => return Err(self.local_reply(action)),
@@ -185,6 +214,11 @@ impl RequestContext<'_> {
         mut head: Parts,
         body: Incoming,
     ) -> Result<ClientRequest, LocalReply> {
+        let is_outside = self.downstream.outside().is_some();
+        let trusted_hops = is_outside.then(|| policies.settings.hops_trusted_from(None));
+        if let Some(hops) = trusted_hops {
+            remove_untrusted(&mut head.headers, hops);
+        }
         if let Some(telemetry) = policies.telemetry() {
             self.record.set_telemetry(telemetry, &head.headers);
         }
@@ -195,6 +229,10 @@ impl RequestContext<'_> {
             validate::join_cookies(&mut head.headers);
         }
         self.sanitize(&mut head.headers, upgrade.as_ref());
+        if let Some(hops) = trusted_hops {
+            ingress::describe_client(self.downstream, &mut head.headers, hops);
+            self.ensure_request_id(&mut head.headers);
+        }
         let body = RequestBody::new(body, Arc::clone(self.record.received()));
         Ok(ClientRequest {
             head,
@@ -225,10 +263,19 @@ impl RequestContext<'_> {
     fn match_route<'p>(
         &mut self,
         port: Option<&'p Port>,
+        matched: Option<&'p MatchedRoute>,
         request: &ClientRequest,
     ) -> Result<Option<RouteAction<'p>>, LocalReply> {
-        let ClientRequest { head, uri, jwt, .. } = request;
-        let action = self.route(port, (head, uri), jwt.as_ref());
+        let attrs = || request.route_attrs(self.downstream);
+        let table = port.and_then(|port| port.table(self.downstream.peer.namespace()));
+        let action = match (matched, table) {
+            (Some(matched), _) => Some(matched.get().decide(&attrs(), now(), &mut rand::rng())),
+            (None, Some(Table::Http(table))) => {
+                Some(table.route(&attrs(), now(), &mut rand::rng()))
+            }
+            (None, _) => None,
+        };
+        let head = &request.head;
         if let Some(action) = &action {
             self.extra_headers.cors = action.cors_headers(&head.headers).map(Box::new);
             if let Some(rule) = action.rule() {

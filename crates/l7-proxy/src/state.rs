@@ -3,18 +3,23 @@
 //!
 //! The xDS handlers write it. Readers get a consistent view under a lock, and can subscribe to changes.
 
+mod backend_certificate;
+
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use l7_rules::gateway::{Listeners, Route, Routes};
 use l7_rules::route;
 use l7_rules::settings::Settings;
 use mesh::{Changes, NamespacedHostname, Store, Workload};
 use parking_lot::{RwLock, RwLockReadGuard};
+use rustls::client::ResolvesClientCert;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
+pub use self::backend_certificate::BackendCertificate;
 use crate::local::LocalInfo;
 
 /// The fields are updated independently: a service may be in `mesh` before it is in `served`, or the reverse.
@@ -27,9 +32,35 @@ pub struct XdsState {
     pub rejected: HashMap<NamespacedHostname, String>,
     /// The waypoint-wide settings. Nothing is served until they arrive.
     pub settings: Option<Arc<Settings>>,
+    /// Set only in an ingress gateway.
+    pub listeners: Option<Arc<Listeners>>,
+    /// The routes of an ingress gateway.
+    pub routes: Routes,
+    /// An ingress gateway's client certificate for backends, or why it is unusable.
+    pub backend_certificate: Option<Result<Arc<dyn ResolvesClientCert>, &'static str>>,
 }
 
 impl XdsState {
+    /// The client certificate that an ingress gateway presents to backends, if it names one.
+    ///
+    /// # Errors
+    /// It is missing or unusable.
+    pub(crate) fn client_certificate(&self) -> Result<Option<Arc<dyn ResolvesClientCert>>, String> {
+        let name = self
+            .listeners
+            .as_ref()
+            .map_or("", |listeners| &listeners.backend_certificate);
+        if name.is_empty() {
+            return Ok(None);
+        }
+        let certificate = self.backend_certificate.clone();
+        let certificate =
+            certificate.unwrap_or(Err("it has not been received from the control plane"));
+        certificate
+            .map(Some)
+            .map_err(|cause| format!("client certificate {name}: {cause}"))
+    }
+
     /// The configuration of a service.
     ///
     /// # Errors
@@ -110,6 +141,29 @@ impl SharedState {
     pub fn update_settings(&self, settings: Option<Settings>) {
         self.xds.write().settings = settings.map(Arc::new);
         self.changed.send_modify(|count| *count += 1);
+    }
+
+    /// Replaces the listeners of an ingress gateway and notifies the subscribers.
+    pub fn update_listeners(&self, listeners: Option<Listeners>) {
+        self.xds.write().listeners = listeners.map(Arc::new);
+        self.changed.send_modify(|count| *count += 1);
+    }
+
+    /// Updates the routes of an ingress gateway in one step. No subscriber depends on them.
+    pub fn update_routes(&self, updated: Vec<(String, Route)>, removed: &[String]) {
+        let routes = &mut self.xds.write().routes;
+        for name in removed {
+            routes.remove(name);
+        }
+        for (name, route) in updated {
+            routes.insert(&name, route);
+        }
+    }
+
+    /// Replaces the client certificate that an ingress gateway presents on new connections to backends.
+    pub fn update_backend_certificate(&self, certificate: Option<BackendCertificate>) {
+        let parsed = certificate.map(BackendCertificate::parse);
+        self.xds.write().backend_certificate = parsed;
     }
 
     pub fn subscribe(&self) -> watch::Receiver<u64> {

@@ -5,7 +5,7 @@
 //! exception is a connection that is routed or authorized by SNI: it must be accepted to read the ClientHello, and is
 //! reset on failure.
 
-mod tls_relay;
+pub(crate) mod tls_relay;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,8 @@ use bytes::BytesMut;
 use hbone::{PeekedBytes, RelayEnd, RelayOutcome, Side, StopToken};
 use l7_rules::detect::sni;
 use l7_rules::detect::sni::{ClientHelloInfo, SniParser};
-use l7_rules::route::{Protocol, Table};
+use l7_rules::route::{self, Protocol, RouteError, Table};
+use mesh::Service;
 use proxy_core::telemetry::NearSide;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -22,13 +23,14 @@ use tokio::time::timeout;
 
 use crate::connect;
 use crate::connect::UpstreamConnection;
-use crate::destination::Destination;
+use crate::destination::{Destination, ListenerClient};
 use crate::downstream::{DownstreamConnection, Transport};
 use crate::endpoints::client_target;
-use crate::failure::{Failure, Flag};
+use crate::failure::Failure;
 use crate::labels::MetricLabels;
 use crate::policy::EffectivePolicies;
 use crate::policy::cross_namespace::{CrossNamespaceBackend, CrossNamespaceTcpRoute};
+use crate::state::XdsState;
 use crate::telemetry::{DecisionLog, TcpRecord, TcpRecordParams};
 use crate::upstream::UpstreamStream;
 
@@ -220,6 +222,11 @@ async fn connect(
     server_name: Option<&str>,
 ) -> Result<UpstreamConnection, Failure> {
     let (proxy, peer, original) = (&downstream.proxy, &downstream.peer, &downstream.destination);
+    if let Some(client) = downstream.outside() {
+        let destination = listener_backend(&proxy.state.read(), client)?;
+        let requested = downstream.requested(client.server_name.as_deref());
+        return connect::connect(proxy, peer, &destination, requested).await;
+    }
     let requested = downstream.requested(server_name);
     let table = original
         .port()
@@ -234,20 +241,13 @@ async fn connect(
             return connect::connect(proxy, peer, original, requested).await;
         }
     };
-    let to = selected.map_err(|reason| Failure::Routing {
-        flag: Flag::NoRoute,
-        reason: reason.to_string().into(),
-    })?;
+    let to = selected.map_err(Failure::no_route)?;
     let is_cross_namespace = namespace
         .is_none_or(|namespace| downstream.is_cross_namespace(namespace, std::iter::once(to)));
     let attrs = downstream.tracked.attrs();
     let destination = {
         let xds = proxy.state.read();
-        let service = xds.mesh.service(&to.namespace, &to.hostname);
-        let service = service.cloned().ok_or_else(|| Failure::Routing {
-            flag: Flag::NoRoute,
-            reason: format!("unknown service {}/{}", to.namespace, to.hostname).into(),
-        })?;
+        let service = backend_service(&xds, to)?;
         let mut caller = None;
         if is_cross_namespace {
             let backend =
@@ -278,6 +278,30 @@ async fn connect(
     Ok(upstream)
 }
 
+/// The backend of the route for a connection to a gateway's TLS or TCP listener.
+fn listener_backend(xds: &XdsState, client: &ListenerClient) -> Result<Destination, Failure> {
+    let listeners = xds.listeners.as_ref().ok_or(RouteError::NoRoute);
+    let selected = listeners.and_then(|listeners| {
+        xds.routes
+            .select(listeners, client.handshake(), &mut rand::rng())
+    });
+    let name = &client.listener.name;
+    let to =
+        selected.map_err(|reason| Failure::no_route(format_args!("listener {name}: {reason}")))?;
+    Ok(Destination::Routed {
+        service: backend_service(xds, to)?,
+        port: to.port,
+        policy: Arc::clone(&to.policy),
+        caller: None,
+    })
+}
+
+fn backend_service(xds: &XdsState, to: &route::Destination) -> Result<Arc<Service>, Failure> {
+    let (namespace, hostname) = (&to.namespace, &to.hostname);
+    let service = xds.mesh.service(namespace, hostname).cloned();
+    service.ok_or_else(|| Failure::no_route(format_args!("unknown service {namespace}/{hostname}")))
+}
+
 /// Relays in both directions, starting with the bytes that were already read.
 pub(crate) async fn relay<T: Transport>(
     downstream: &DownstreamConnection,
@@ -289,12 +313,12 @@ pub(crate) async fn relay<T: Transport>(
     let UpstreamConnection {
         stream,
         endpoint,
+        service,
         guard: _guard,
         permit: _permit,
     } = upstream;
     let open = move |near| -> TcpRecord {
         let (peer_labels, security) = endpoint.peer_labels();
-        let service = downstream.destination.service();
         let labels = MetricLabels {
             source: peer.source.clone(),
             destination: peer_labels,

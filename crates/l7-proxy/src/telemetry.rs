@@ -23,6 +23,7 @@ use l7_rules::telemetry::{EvaluatedOverrides, MetricOverrides, Telemetry};
 use metrics::Counter;
 use ops::metrics::{HandleCache, Metrics};
 use ops::workers::WorkerId;
+use proxy_core::log_throttle::{LogThrottle, ThrottleDecision};
 use proxy_core::telemetry::{NearSide, RecentFailures, TcpCounters};
 use spiffe::SpiffeId;
 use tracing::Level;
@@ -32,12 +33,15 @@ use self::decisions::DecisionMetrics;
 pub use self::failure_entry::FailureEntry;
 pub use self::tap::{RequestTaps, TapEvent, TapFilter, TapParams};
 use crate::failure::{Failure, Flag};
-use crate::labels::MetricLabels;
+use crate::labels::{MetricLabels, Reporter};
 use crate::telemetry::records::Exporters;
 use crate::telemetry::request_record::RequestMetrics;
 
 /// Label sets whose counter handles are cached per worker.
 const CACHED_LABEL_SETS: usize = 4096;
+
+/// Rejected connections that an ingress gateway logs per second.
+const MAX_REJECTIONS_LOGGED: u32 = 100;
 
 const FAMILIES: [(&str, &str); 3] = [
     (
@@ -70,12 +74,15 @@ const RATE_LIMITED: (&str, &str) = (
 );
 
 pub struct Recorder {
+    reporter: Reporter,
     metrics: Metrics,
     cached: HandleCache<TcpMetricKey, TcpCounters>,
     requests: RequestMetrics,
     decisions: DecisionMetrics,
     recent_failures: RecentFailures<FailureEntry>,
     taps: RequestTaps,
+    /// Limits the log lines for rejected clients outside the mesh, who could flood the log. Metrics count all.
+    rejection_log: LogThrottle<MAX_REJECTIONS_LOGGED>,
     pub(crate) exporters: Exporters,
 }
 
@@ -133,16 +140,18 @@ impl Hash for TcpMetricKey {
 
 impl TcpMetricKey {
     /// The counter `name` with this response flag; a no-op if an override disables the metric.
-    fn counter(&self, metrics: &Metrics, name: &str, flag: Flag) -> Counter {
+    fn counter(&self, recorder: &Recorder, name: &str, flag: Flag) -> Counter {
         let extra = [
             ("request_protocol", "tcp"),
             ("response_flags", flag.as_str()),
         ];
-        let register = |labels: &[(&str, &str)]| metrics.counter(name, labels);
+        let register = |labels: &[(&str, &str)]| recorder.metrics.counter(name, labels);
         let with_overrides = |labels: &[(&str, &str)]| {
             MetricOverrides::apply(self.overrides.as_ref(), name, labels, register)
         };
-        let counter = self.labels.with_pairs(&extra, with_overrides);
+        let counter = self
+            .labels
+            .with_pairs(recorder.reporter, &extra, with_overrides);
         counter.unwrap_or_else(Counter::noop)
     }
 }
@@ -173,7 +182,17 @@ pub struct TcpRecord {
 }
 
 impl Recorder {
+    /// The recorder of a waypoint.
     pub fn new(metrics: Metrics, workers: usize) -> Arc<Self> {
+        Self::with_reporter(Reporter::Waypoint, metrics, workers)
+    }
+
+    /// The recorder of an ingress gateway.
+    pub fn for_gateway(metrics: Metrics, workers: usize) -> Arc<Self> {
+        Self::with_reporter(Reporter::Gateway, metrics, workers)
+    }
+
+    fn with_reporter(reporter: Reporter, metrics: Metrics, workers: usize) -> Arc<Self> {
         TcpCounters::describe(&metrics);
         for (name, help) in
             FAMILIES
@@ -183,13 +202,15 @@ impl Recorder {
             metrics.describe(name, help);
         }
         Arc::new(Self {
-            requests: RequestMetrics::new(metrics.clone(), workers),
+            reporter,
+            requests: RequestMetrics::new(reporter, metrics.clone(), workers),
             decisions: DecisionMetrics::new(metrics.clone(), workers),
             exporters: Exporters::new(&metrics),
             metrics,
             cached: HandleCache::new(workers, CACHED_LABEL_SETS),
             recent_failures: RecentFailures::default(),
             taps: RequestTaps::default(),
+            rejection_log: LogThrottle::default(),
         })
     }
 
@@ -278,6 +299,13 @@ impl Recorder {
     pub fn record_rejection(&self, conn: &ConnectionInfo, failure: &Failure) {
         let (identity, authority) = (conn.principal(), &*conn.authority);
         self.count_rejection(conn.source, identity, Some(authority), failure);
+        let suppressed = match self.reporter {
+            Reporter::Waypoint => 0,
+            Reporter::Gateway => match self.rejection_log.check(Instant::now()) {
+                ThrottleDecision::Log { suppressed } => suppressed,
+                ThrottleDecision::Suppress => return,
+            },
+        };
         tracing::event!(
             target: "access",
             parent: None,
@@ -286,9 +314,10 @@ impl Recorder {
                 src.addr = %conn.source,
                 src.identity = identity,
                 dst.hbone_addr = authority,
-                direction = "waypoint",
+                direction = self.reporter.direction(),
                 response_flags = failure.flag().as_str(),
                 error = %failure,
+                suppressed = (suppressed > 0).then_some(suppressed),
             },
             "connection failed"
         );
@@ -303,7 +332,7 @@ impl Recorder {
             Level::WARN,
             {
                 src.addr = %source,
-                direction = "waypoint",
+                direction = self.reporter.direction(),
                 response_flags = failure.flag().as_str(),
                 error = %failure,
             },
@@ -340,7 +369,7 @@ impl Recorder {
 
     fn counters(&self, worker: WorkerId, key: &TcpMetricKey) -> Arc<TcpCounters> {
         self.cached.get_or_insert(worker, key, || {
-            let counter = |name: &str| key.counter(&self.metrics, name, Flag::None);
+            let counter = |name: &str| key.counter(self, name, Flag::None);
             (key.clone(), TcpCounters::new(counter))
         })
     }
@@ -361,9 +390,8 @@ impl TcpRecord {
             return;
         }
         let flag = result.as_ref().err().map_or(Flag::None, Failure::flag);
-        let metrics = &self.recorder.metrics;
         let closed = "istio_tcp_connections_closed_total";
-        self.key.counter(metrics, closed, flag).increment(1);
+        self.key.counter(&self.recorder, closed, flag).increment(1);
         let failure = result.as_ref().err();
         if let Some(failure) = failure.filter(|_| flag != Flag::None) {
             self.recorder.push_recent_failure(&self.conn, failure);

@@ -7,6 +7,7 @@
 //! | [`validate`] | request validation, HTTP/1 framing, path normalization |
 //! | [`authz`] | JWT, RBAC, ext_authz requests and results |
 //! | [`route`] | route tables, route filters, traffic splitting, session persistence |
+//! | [`gateway`] | an ingress gateway's listeners, its routes by hostname, and untrusted headers |
 //! | [`rate_limit`] | token buckets |
 //! | [`traffic`] | traffic policy: retries, timeouts, circuit breaker, outlier detection, locality, TLS settings |
 //! | [`balance`] | load balancing |
@@ -17,6 +18,7 @@
 pub mod authz;
 pub mod balance;
 pub mod detect;
+pub mod gateway;
 mod pattern;
 pub mod rate_limit;
 pub mod route;

@@ -18,6 +18,7 @@ mod error;
 mod fault;
 pub(crate) mod filters;
 mod http_table;
+pub(crate) mod merged;
 mod paths;
 mod rule;
 pub mod session;
@@ -27,7 +28,7 @@ mod tcp;
 use std::borrow::Cow;
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 pub use error::RouteError;
 pub use fault::{Abort, DirectResponse};
@@ -55,7 +56,7 @@ pub struct RouteRequest<'r> {
     pub scheme: &'r str,
     /// `Host` or `:authority`, with a port if it has one.
     pub authority: &'r str,
-    /// The service port that the client connected to.
+    /// The port of the service or the listener that the client connected to.
     pub port: u16,
     /// Normalized, without the query (see [`crate::validate::path::normalize`]).
     pub path: &'r str,
@@ -454,9 +455,14 @@ impl Destination {
     pub(crate) fn compile(
         destination: &proto::waypoint::Destination,
     ) -> Result<Self, DestinationError> {
+        static DEFAULT: LazyLock<Arc<TrafficPolicy>> = LazyLock::new(Arc::default);
         let policy = TrafficPolicy::compile(destination.traffic_policy.as_deref());
+        let policy = policy.map_err(DestinationError::Policy)?;
         Ok(Self {
-            policy: Arc::new(policy.map_err(DestinationError::Policy)?),
+            policy: match policy == **DEFAULT {
+                true => Arc::clone(&DEFAULT),
+                false => Arc::new(policy),
+            },
             namespace: destination.namespace.as_str().into(),
             hostname: destination.hostname.as_str().into(),
             port: port_number(destination.port)?,

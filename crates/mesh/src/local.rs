@@ -261,6 +261,7 @@ fn service(entry: ServiceEntry, location: &EntryLocation) -> Result<Service, Loc
         subject_alt_names: entry.subject_alt_names,
         waypoint: entry.waypoint,
         weighted_waypoints: entry.weighted_waypoints,
+        ingress_use_waypoint: false,
         load_balancer: entry.load_balancer,
         ip_families: entry.ip_families,
         canonical: entry.canonical,

@@ -33,6 +33,8 @@ pub struct Service {
     pub waypoint: Option<Arc<GatewayAddress>>,
     /// Waypoints to split traffic between by weight; they take precedence over `waypoint`.
     pub weighted_waypoints: Vec<WeightedWaypoint>,
+    /// Whether ingress gateways send its traffic through its waypoint.
+    pub ingress_use_waypoint: bool,
     /// How an endpoint is chosen.
     pub load_balancer: LoadBalancer,
     /// The IP families that its endpoints may use.
@@ -67,6 +69,7 @@ impl Service {
             subject_alt_names: Vec::new(),
             waypoint: None,
             weighted_waypoints: Vec::new(),
+            ingress_use_waypoint: false,
             load_balancer: LoadBalancer::default(),
             ip_families: IpFamilies::Automatic,
             canonical: false,

@@ -4,13 +4,14 @@
 //! Addresses on another network are not routable from here. The waypoint sends a CONNECT for the service's hostname to
 //! that network's gateway, and authenticates the peer behind it end to end against the service's subject alt names.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use hbone::wire::Authority;
 use l7_rules::traffic::tls::TlsSettings;
 use mesh::balance::{self, EndpointAddress, NoNextHop, PortRule, Upstream};
 use mesh::workload::TunnelProtocol;
-use mesh::{Endpoint, GatewayDestination, PickContext, Service, Workload};
+use mesh::{Endpoint, GatewayAddress, GatewayDestination, PickContext, Service, Workload};
 use proxy_core::telemetry::WorkloadLabels;
 use rand::Rng;
 use spiffe::SpiffeId;
@@ -67,6 +68,29 @@ pub enum UpstreamTransport {
     },
     /// Double HBONE through the gateway of the endpoint's network.
     Gateway(Arc<NetworkGateway>),
+    /// HBONE from an ingress gateway to the service's waypoint, which picks the endpoint.
+    Waypoint(Arc<ServiceWaypoint>),
+}
+
+/// A waypoint, and the service port that it is asked for.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct ServiceWaypoint {
+    /// Identities that the waypoint may present.
+    pub expected: Arc<[SpiffeId]>,
+    host: Arc<str>,
+    /// `None` for a headless service.
+    vip: Option<IpAddr>,
+    port: u16,
+}
+
+impl ServiceWaypoint {
+    /// The authority of the CONNECT request.
+    pub(crate) fn authority(&self) -> Authority {
+        match self.vip {
+            Some(vip) => Authority::from(SocketAddr::new(vip, self.port)),
+            None => Authority::Host(self.host.to_ascii_lowercase(), self.port),
+        }
+    }
 }
 
 /// The gateway to another network, and the service behind it.
@@ -144,7 +168,7 @@ impl ResolvedEndpoint {
         let labels = WorkloadLabels::from_workload(&self.workload);
         match &self.transport {
             UpstreamTransport::Plain => (labels, ConnectionSecurity::None),
-            UpstreamTransport::Tunnel { .. } => (
+            UpstreamTransport::Tunnel { .. } | UpstreamTransport::Waypoint(_) => (
                 labels.with_principal(self.workload.identity.clone()),
                 ConnectionSecurity::MutualTls,
             ),
@@ -192,6 +216,46 @@ impl TransportResolver<'_> {
             port: *port,
             location: self.location(workload, Some(service), *port)?,
             transport: direct_transport(workload, Some(service)),
+            tls: None,
+        })
+    }
+
+    /// Picks an instance of a service's waypoint. The waypoint originates TLS, if the service needs it.
+    pub(super) fn via_waypoint(
+        self,
+        reference: &GatewayAddress,
+        (service, port): (&Arc<Service>, u16),
+        rng: &mut impl Rng,
+    ) -> Result<PickedEndpoint, Failure> {
+        let (mesh, rule) = (&self.state.mesh, PortRule::DefinedOrTunnelled);
+        let hop = balance::pick_next_hop(mesh, reference, self.pod, rule, self.context, rng);
+        let hop = hop.map_err(|reason| Failure::NoEndpoint {
+            name: format!("the waypoint of service {}", service.key()).into(),
+            reason: match reason {
+                NoNextHop::Unknown => mesh::NoEndpoint::Empty,
+                NoNextHop::NoEndpoint(reason) => reason,
+            },
+        })?;
+        if hop.workload.network != self.local.network {
+            return Err(unreachable(
+                &hop.workload,
+                "it is a waypoint on another network",
+            ));
+        }
+        let mut vips = service.vips.iter();
+        let vip = vips.find(|vip| vip.network == self.local.network);
+        let waypoint = ServiceWaypoint {
+            expected: balance::server_identities(&hop.workload, hop.service.as_deref()),
+            host: Arc::clone(&service.hostname),
+            vip: vip.map(|vip| vip.address),
+            port,
+        };
+        let hbone_port = reference.hbone_mtls_port;
+        Ok(PickedEndpoint {
+            location: self.location(&hop.workload, hop.service.as_deref(), hbone_port)?,
+            workload: hop.workload,
+            port: hop.port,
+            transport: UpstreamTransport::Waypoint(Arc::new(waypoint)),
             tls: None,
         })
     }

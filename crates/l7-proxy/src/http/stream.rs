@@ -37,6 +37,8 @@ pub(super) struct Http1State {
     is_detached: AtomicBool,
     /// Whether an incomplete request has been read.
     has_partial_request: AtomicBool,
+    /// Whether that is its head.
+    has_partial_head: AtomicBool,
     /// Requests whose response body hyper has not dropped yet.
     in_flight: AtomicUsize,
     /// Requests since hyper took over the stream.
@@ -75,6 +77,14 @@ impl Http1State {
         InFlightRequest(Arc::clone(self))
     }
 
+    /// Returns the request count if the connection waits for nothing but the rest of a request head.
+    pub(super) fn partial_head_count(&self) -> Option<usize> {
+        let is_waiting = self.has_partial_head.load(Ordering::Relaxed)
+            && !self.is_detached.load(Ordering::Relaxed)
+            && self.in_flight.load(Ordering::Relaxed) == 0;
+        is_waiting.then(|| self.total_requests.load(Ordering::Relaxed))
+    }
+
     /// Returns the request count if the connection is idle, so that hyper's state can be dropped without losing data.
     pub(super) fn idle_count(&self) -> Option<usize> {
         let is_set = |flag: &AtomicBool| flag.load(Ordering::Relaxed);
@@ -97,12 +107,12 @@ impl Drop for InFlightRequest {
 }
 
 /// A response body that keeps its request in flight until it is dropped.
-pub(super) struct TrackedBody {
+pub(super) struct TrackedBody<G> {
     pub(super) body: ResponseBody,
-    pub(super) _in_flight: InFlightRequest,
+    pub(super) _in_flight: G,
 }
 
-impl Body for TrackedBody {
+impl<G: Unpin> Body for TrackedBody<G> {
     type Data = Bytes;
     type Error = body::Error;
 
@@ -162,6 +172,8 @@ impl Http1Inspector {
         state
             .has_partial_request
             .store(is_partial, Ordering::Relaxed);
+        let is_in_head = is_partial && self.framing.is_in_head();
+        state.has_partial_head.store(is_in_head, Ordering::Relaxed);
         if let Some(escaped) = self.escaper.apply(bytes) {
             self.escaped = escaped;
             buf.set_filled(start);

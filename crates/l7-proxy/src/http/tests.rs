@@ -46,7 +46,7 @@ fn setup() -> Fixture {
         let connection = http1::Builder::new().serve_connection(io, service);
         let is_idle = {
             let mut connection = pin!(connection);
-            drive_until_idle(connection.as_mut(), &state)
+            drive_until_idle(connection.as_mut(), &state, PARK_TIMEOUT)
                 .await
                 .is_none()
         };

@@ -161,7 +161,7 @@ impl Caller {
             }
             UpstreamTransport::Tunnel { .. } => check_address(xds, service, endpoint)
                 .and_then(|()| self.check_policies(xds, workload, endpoint.address)),
-            UpstreamTransport::Gateway(_) => {
+            UpstreamTransport::Gateway(_) | UpstreamTransport::Waypoint(_) => {
                 let ip = workload.addresses.first().copied().unwrap_or(ip);
                 self.check_policies(xds, workload, SocketAddr::new(ip, endpoint.port))
             }

@@ -6,6 +6,7 @@ use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, Request, Uri};
 use l7_rules::detect::HttpVersion;
+use l7_rules::gateway::headers::{FORWARDED_FOR, FORWARDED_PROTO};
 use l7_rules::route::ForwardAction;
 use l7_rules::traffic::tls::TlsSettings;
 use l7_rules::validate;
@@ -16,8 +17,6 @@ use super::reply::LocalReply;
 use super::upgrade::UpgradeRequest;
 use super::uri::NormalizedUri;
 
-const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 pub(super) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
 /// The method, path and headers of an upstream request.
@@ -114,7 +113,7 @@ impl RequestContext<'_> {
         }
         headers
             .entry(FORWARDED_PROTO)
-            .or_insert(HeaderValue::from_static("http"));
+            .or_insert(HeaderValue::from_static(self.downstream.scheme()));
         self.ensure_request_id(headers);
     }
 

@@ -5,20 +5,19 @@ use std::sync::Arc;
 
 use http::request::Parts;
 use http::{HeaderValue, StatusCode};
-use l7_rules::authz::jwt::VerifiedJwt;
 use l7_rules::detect::HttpVersion;
 use l7_rules::route;
-use l7_rules::route::{Port, Protocol, RouteAction, Table};
+use l7_rules::route::{Port, Protocol};
 use l7_rules::traffic::affinity::HashInput;
 use l7_rules::traffic::{LbPolicy, TrafficPolicy};
 use l7_rules::validate::split_host;
 use mesh::hash::Key;
 use proto::waypoint::connection_limits;
 
+use super::RequestContext;
 use super::reply::LocalReply;
 use super::upgrade::UpgradeRequest;
 use super::uri::NormalizedUri;
-use super::{RequestContext, now};
 use crate::destination::{Caller, Destination};
 use crate::endpoints::DestinationState;
 use crate::failure::Flag;
@@ -114,35 +113,6 @@ impl RequestContext<'_> {
             LocalReply::new(StatusCode::SERVICE_UNAVAILABLE, Flag::NoRoute, reason)
         };
         current.map(Some).ok_or_else(not_served)
-    }
-
-    pub(super) fn route<'p>(
-        &self,
-        port: Option<&'p Port>,
-        (head, uri): (&Parts, &NormalizedUri),
-        jwt: Option<&VerifiedJwt>,
-    ) -> Option<RouteAction<'p>> {
-        let client_namespace = self.downstream.peer.namespace();
-        let Some(Table::Http(table)) = port?.table(client_namespace) else {
-            return None;
-        };
-        let request = route::RouteRequest {
-            method: &head.method,
-            scheme: "http",
-            authority: &uri.authority,
-            port: self.downstream.destination.port_number(),
-            path: &uri.path,
-            query: uri.query.as_deref(),
-            headers: &head.headers,
-            claims: jwt.map(|jwt| &jwt.claims),
-            downstream: Some(route::DownstreamInfo {
-                remote: self.downstream.peer.addr,
-                local: self.downstream.tracked.attrs().destination,
-                identity: self.downstream.peer.identity.as_ref(),
-                version: head.version,
-            }),
-        };
-        Some(table.route(&request, now(), &mut rand::rng()))
     }
 
     /// The target if no route applies: the connection's original destination.

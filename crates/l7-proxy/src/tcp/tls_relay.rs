@@ -38,7 +38,8 @@ pub(super) async fn relay<T: Transport>(
     result.inspect_err(|_| T::reset(&mut client))
 }
 
-async fn copy_both(
+/// Copies until both directions have ended. The client is the near side.
+pub(crate) async fn copy_both(
     client: impl AsyncRead + AsyncWrite,
     upstream: impl AsyncRead + AsyncWrite,
     peeked: &PeekedBytes,

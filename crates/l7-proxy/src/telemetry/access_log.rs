@@ -138,7 +138,7 @@ impl TcpRecord {
                 dst.service = service,
                 dst.workload = &*destination.workload,
                 dst.identity = destination.principal.as_ref().map(SpiffeId::as_str),
-                direction = "waypoint",
+                direction = self.recorder.reporter.direction(),
                 bytes_recv = received,
                 bytes_sent = sent,
                 duration = format!("{}ms", self.opened_at.elapsed().as_millis()),

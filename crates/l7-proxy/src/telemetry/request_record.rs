@@ -25,7 +25,7 @@ use self::telemetry_api::RequestTelemetry;
 use crate::body::grpc_messages::{MessageCounter, RequestBodyStats};
 use crate::endpoints::{BreakerPermit, EndpointGuard, ResolvedEndpoint};
 use crate::failure::{Failure, Flag};
-use crate::labels::{ConnectionSecurity, MetricLabels};
+use crate::labels::{ConnectionSecurity, MetricLabels, Reporter};
 use crate::telemetry::{ConnectionInfo, DecisionLog, Recorder, TapEvent};
 
 /// Label sets whose metric handles are cached per worker.
@@ -132,13 +132,14 @@ struct RequestHandles {
 
 /// The request metrics, with cached handles.
 pub(crate) struct RequestMetrics {
+    reporter: Reporter,
     metrics: Metrics,
     cached: HandleCache<RequestMetricKey, RequestHandles>,
     by_route: HandleCache<(Arc<str>, u16), Counter>,
 }
 
 impl RequestMetrics {
-    pub(crate) fn new(metrics: Metrics, workers: usize) -> Self {
+    pub(crate) fn new(reporter: Reporter, metrics: Metrics, workers: usize) -> Self {
         for (name, help) in FAMILIES.into_iter().chain([ROUTE_REQUESTS]) {
             metrics.describe(name, help);
         }
@@ -146,6 +147,7 @@ impl RequestMetrics {
         metrics.buckets("istio_request_bytes", SIZE_BUCKETS);
         metrics.buckets("istio_response_bytes", SIZE_BUCKETS);
         Self {
+            reporter,
             metrics,
             cached: HandleCache::new(workers, CACHED_LABEL_SETS),
             by_route: HandleCache::new(workers, CACHED_LABEL_SETS),
@@ -187,7 +189,7 @@ impl RequestMetrics {
         }
         let metrics = &self.metrics;
         let overrides = key.overrides.as_ref();
-        key.labels.with_pairs(&extra, |labels| {
+        key.labels.with_pairs(self.reporter, &extra, |labels| {
             let counter = |name| {
                 let register = |labels: &[(&str, &str)]| metrics.counter(name, labels);
                 MetricOverrides::apply(overrides, name, labels, register)
@@ -470,7 +472,7 @@ impl RequestRecord {
                 dst.addr = self.upstream.map(tracing::field::display),
                 dst.workload = Some(&*destination.workload).filter(|name| !name.is_empty()),
                 dst.identity = destination.principal.as_ref().map(spiffe::SpiffeId::as_str),
-                direction = "waypoint",
+                direction = self.recorder.reporter.direction(),
                 method = %self.method,
                 path = &*self.path,
                 protocol = ?self.version,

@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 use l7_rules::detect::HttpVersion;
 use l7_rules::traffic::tls::TlsSettings;
+use rustls::client::ResolvesClientCert;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -25,27 +26,37 @@ use tokio_rustls::client::TlsStream;
 pub(crate) use self::configs::TlsConfigCache;
 use crate::failure::Failure;
 
+/// The proxy that originates TLS.
+pub(crate) struct TlsClient<'a> {
+    pub(crate) namespace: &'a str,
+    /// An ingress gateway's client certificate, for settings without their own.
+    pub(crate) certificate: Option<Arc<dyn ResolvesClientCert>>,
+}
+
 impl TlsConfigCache {
     /// Performs the client handshake. `version` selects the ALPN protocol; `None` is for opaque TCP.
     ///
     /// # Errors
     /// The client certificate or the CA certificates are unusable, which is not the server's fault. Or the handshake
     /// fails, or the server does not negotiate the required HTTP/2.
-    pub async fn handshake<T>(
+    pub(crate) async fn handshake<T>(
         &self,
         settings: &TlsSettings,
-        namespace: &str,
+        client: TlsClient<'_>,
         version: Option<HttpVersion>,
         (stream, to): (T, SocketAddr),
     ) -> Result<TlsStream<T>, Failure>
     where
         T: AsyncRead + AsyncWrite + Unpin,
     {
-        let config = self.get(settings, namespace).await;
+        let config = self.get(settings, client.namespace).await;
         let mut config = config.map_err(|reason| Failure::TlsSettings {
             server: settings.server.to_str().into(),
             reason: reason.into(),
         })?;
+        if let Some(certificate) = client.certificate {
+            Arc::make_mut(&mut config).client_auth_cert_resolver = certificate;
+        }
         let failed = |reason: String| Failure::Tls {
             to,
             server: settings.server.to_str().into(),

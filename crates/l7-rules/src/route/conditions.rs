@@ -52,6 +52,14 @@ enum ValueMatcher {
 }
 
 impl Conditions {
+    /// Whether every request matches.
+    pub(super) fn is_empty(&self) -> bool {
+        self.method.is_none()
+            && self.headers.is_empty()
+            && self.without.is_empty()
+            && self.query.is_empty()
+    }
+
     /// Returns `None` if no request can ever match. If the match is invalid, it adds to `problems`: the conditions may
     /// then be broader than configured, and the rule returns an error for the requests that they match.
     pub(super) fn compile(

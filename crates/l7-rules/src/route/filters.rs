@@ -34,17 +34,17 @@ pub(crate) struct Mirror {
     pub fraction: Fraction,
 }
 
-/// The filters of a rule or of a backend, in the order in which they apply.
+/// The filters of a rule or of a backend, in the order in which they apply. Boxed, because most rules have none.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Filters {
-    request: Option<HeaderEdit>,
-    response: Option<HeaderEdit>,
+    request: Option<Box<HeaderEdit>>,
+    response: Option<Box<HeaderEdit>>,
     /// Replies without contacting a backend.
-    pub redirect: Option<Redirect>,
+    pub redirect: Option<Box<Redirect>>,
     /// Rewrites the upstream path or host.
-    pub rewrite: Option<Rewrite>,
+    pub rewrite: Option<Box<Rewrite>>,
     pub mirrors: Box<[Mirror]>,
-    pub cors: Option<Cors>,
+    pub cors: Option<Box<Cors>>,
 }
 
 /// Why a filter is invalid.
@@ -137,7 +137,7 @@ impl Filters {
 
     /// Fills in the header values that depend on the request.
     pub(crate) fn bind(&self, request: &RouteRequest<'_>) -> BoundFilters<'_> {
-        let expand = |edit: &Option<HeaderEdit>| {
+        let expand = |edit: &Option<Box<HeaderEdit>>| {
             edit.as_ref()
                 .map(|edit| edit.expand(request))
                 .unwrap_or_default()
@@ -181,8 +181,12 @@ impl BoundFilters<'_> {
     }
 }
 
-fn set_once<T>(slot: &mut Option<T>, filter: T, name: &'static str) -> Result<(), FilterError> {
-    match slot.replace(filter) {
+fn set_once<T>(
+    slot: &mut Option<Box<T>>,
+    filter: T,
+    name: &'static str,
+) -> Result<(), FilterError> {
+    match slot.replace(Box::new(filter)) {
         None => Ok(()),
         Some(_) => Err(FilterError::Repeated(name)),
     }

@@ -31,10 +31,10 @@ enum Matches {
 
 /// One match of a rule.
 #[derive(Debug)]
-struct Match {
-    conditions: Conditions,
+pub(super) struct Match {
+    pub(super) conditions: Conditions,
     /// Index into the table's rules, which are sorted oldest route first.
-    rule: usize,
+    pub(super) rule: usize,
     /// In Istio's dialect: how many bytes of the path a prefix change replaces.
     replace_len: Option<usize>,
 }
@@ -65,7 +65,7 @@ impl HttpTable {
     fn build(ordered: Vec<&HttpRoute>, matches: Matches) -> Self {
         let mut table = Self {
             matches,
-            rules: Vec::new(),
+            rules: Vec::with_capacity(ordered.iter().map(|route| route.rules.len()).sum()),
         };
         for route in ordered {
             pattern::charge_to(&route.namespace, || table.add_route(route));
@@ -73,7 +73,26 @@ impl HttpTable {
         if let Matches::ByPrecedence(matches) = &mut table.matches {
             matches.sort(|entry| (entry.conditions.specificity(), entry.rule));
         }
+        if let Matches::InOrder(matches) = &mut table.matches {
+            matches.shrink_to_fit();
+        }
         table
+    }
+
+    /// The matches of a table that was compiled [`Self::in_order`].
+    pub(super) fn ordered_matches(&self) -> &[(PathMatcher, Match)] {
+        match &self.matches {
+            Matches::InOrder(matches) => matches,
+            Matches::ByPrecedence(_) => &[],
+        }
+    }
+
+    /// The rule of one of this table's matches, which matched `prefix` bytes of the path.
+    pub(super) fn matched(&self, found: &Match, prefix: usize) -> RouteMatch<'_> {
+        RouteMatch {
+            rule: &self.rules[found.rule],
+            prefix: found.replace_len.unwrap_or(prefix),
+        }
     }
 
     fn add_route(&mut self, route: &HttpRoute) {
@@ -124,9 +143,7 @@ impl HttpTable {
                 accepts(entry).then_some((entry, prefix))
             })?,
         };
-        let rule = self.rules.get(found.rule)?;
-        let prefix = found.replace_len.unwrap_or(prefix);
-        Some(RouteMatch { rule, prefix })
+        Some(self.matched(found, prefix))
     }
 
     /// Routes a request: [`Self::find`], then [`RouteMatch::decide`]. Rejects it if no rule matches.

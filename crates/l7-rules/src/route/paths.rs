@@ -11,6 +11,7 @@
 //! Gateway API leaves the precedence of regexes to the implementation. Istio puts them after all prefixes, including
 //! "/", so a catch-all rule hides every regex. Here "/" comes last.
 
+use std::cmp::Ordering;
 use std::collections::HashMap;
 
 use super::conditions::Specificity;
@@ -22,6 +23,8 @@ pub(super) struct PathIndex<T> {
     exact: HashMap<Box<str>, Vec<T>>,
     /// The prefix trie. Node 0 is the root and has the values that match any path.
     nodes: Vec<Node<T>>,
+    /// The indexes of removed nodes, for reuse.
+    free: Vec<usize>,
     patterns: Vec<(PathPattern, T)>,
 }
 
@@ -83,6 +86,7 @@ impl<T> Default for PathIndex<T> {
                 parent: 0,
                 length: 0,
             }],
+            free: Vec::new(),
             patterns: Vec::new(),
         }
     }
@@ -102,6 +106,75 @@ impl<T> PathIndex<T> {
         }
     }
 
+    /// Adds a value to a sorted index, after the values that precede it.
+    pub(super) fn insert_sorted(
+        &mut self,
+        matcher: &PathMatcher,
+        value: T,
+        order: impl Fn(&T, &T) -> Ordering,
+    ) {
+        let values = match matcher {
+            PathMatcher::Exact(path) => self.exact.entry(path.clone()).or_default(),
+            PathMatcher::Prefix(prefix) => {
+                let index = self.node(prefix);
+                &mut self.nodes[index].values
+            }
+            PathMatcher::Any => &mut self.nodes[0].values,
+            PathMatcher::Pattern(pattern) => {
+                let at = self.patterns.partition_point(|(other, existing)| {
+                    let by_rank = pattern.rank().cmp(&other.rank());
+                    by_rank.then_with(|| order(existing, &value)).is_le()
+                });
+                return self.patterns.insert(at, (pattern.clone(), value));
+            }
+        };
+        if values.is_empty() {
+            // Most paths have one value.
+            values.reserve_exact(1);
+        }
+        let at = values.partition_point(|existing| order(existing, &value).is_le());
+        values.insert(at, value);
+    }
+
+    /// Removes the selected values of a matcher, and the nodes that only they needed.
+    pub(super) fn remove(&mut self, matcher: &PathMatcher, is_selected: impl Fn(&T) -> bool) {
+        let keep = |value: &T| !is_selected(value);
+        match matcher {
+            PathMatcher::Exact(path) => {
+                if let Some(values) = self.exact.get_mut(path) {
+                    values.retain(keep);
+                    if values.is_empty() {
+                        self.exact.remove(path);
+                    }
+                }
+            }
+            PathMatcher::Prefix(prefix) => {
+                let mut index = self.node(prefix);
+                self.nodes[index].values.retain(keep);
+                for segment in prefix.rsplit('/') {
+                    let node = &self.nodes[index];
+                    if index == 0 || !node.values.is_empty() || !node.children.is_empty() {
+                        break;
+                    }
+                    let parent = node.parent;
+                    self.nodes[parent].children.remove(segment);
+                    self.free.push(index);
+                    index = parent;
+                }
+            }
+            PathMatcher::Pattern(_) => self.patterns.retain(|(_, value)| keep(value)),
+            PathMatcher::Any => self.nodes[0].values.retain(keep),
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        let root = &self.nodes[0];
+        self.exact.is_empty()
+            && self.patterns.is_empty()
+            && root.values.is_empty()
+            && root.children.is_empty()
+    }
+
     /// Returns the trie node for a prefix, creating it if needed.
     fn node(&mut self, prefix: &str) -> usize {
         let mut index = 0;
@@ -111,14 +184,18 @@ impl<T> PathIndex<T> {
             index = match self.nodes[index].children.get(segment) {
                 Some(child) => *child,
                 None => {
-                    let new = self.nodes.len();
+                    let new = self.free.pop().unwrap_or(self.nodes.len());
                     self.nodes[index].children.insert(segment.into(), new);
-                    self.nodes.push(Node {
+                    let node = Node {
                         children: HashMap::new(),
                         values: Vec::new(),
                         parent: index,
                         length,
-                    });
+                    };
+                    match self.nodes.get_mut(new) {
+                        Some(slot) => *slot = node,
+                        None => self.nodes.push(node),
+                    }
                     new
                 }
             };
@@ -184,6 +261,15 @@ fn segments(path: &str) -> impl Iterator<Item = &str> {
 }
 
 impl PathMatcher {
+    /// Whether every path matches.
+    pub(super) fn is_any(&self) -> bool {
+        match self {
+            Self::Any => true,
+            Self::Pattern(PathPattern::Start(start, _)) => matches!(&**start, "" | "/"),
+            Self::Exact(_) | Self::Prefix(_) | Self::Pattern(_) => false,
+        }
+    }
+
     /// If the path matches, returns the length of the matched prefix without a trailing slash.
     pub(super) fn match_len(&self, path: &str) -> Option<usize> {
         match self {

@@ -288,7 +288,7 @@ impl<'t> RouteMatch<'t> {
         edits: &mut ResponseEdits<'t>,
     ) -> Option<RouteAction<'t>> {
         let rule = self.rule;
-        let cors = filters.cors.as_ref()?;
+        let cors = filters.cors.as_deref()?;
         match cors.check(request.method, request.headers) {
             CorsVerdict::Ignored => None,
             CorsVerdict::Granted(grant) => {
@@ -367,7 +367,7 @@ impl<'t> ForwardAction<'t> {
 
     pub(super) fn cors(&self) -> Option<&'t Cors> {
         let (rule, backend) = (self.edits.rule.filters, self.filters);
-        rule.cors.as_ref().or(backend.cors.as_ref())
+        rule.cors.as_deref().or(backend.cors.as_deref())
     }
 
     /// The changes to the response headers.
@@ -396,7 +396,7 @@ impl Rule {
     }
 
     pub(super) fn cors(&self) -> Option<&Cors> {
-        self.actions.as_ref().ok()?.filters.cors.as_ref()
+        self.actions.as_ref().ok()?.filters.cors.as_deref()
     }
 
     /// Whether the rule is invalid and rejects every request.

@@ -94,7 +94,17 @@ impl TlsTable {
 
 impl TcpTable {
     pub(super) fn compile(route: &proto::waypoint::TcpRoute) -> Self {
-        Self(compile(&route.namespace, &route.backends))
+        Self::new(&route.namespace, &route.backends)
+    }
+
+    pub(crate) fn new(namespace: &str, backends: &[proto::waypoint::TcpBackend]) -> Self {
+        Self(compile(namespace, backends))
+    }
+
+    /// Why backends are invalid.
+    pub(crate) fn problems(&self) -> impl Iterator<Item = &str> {
+        let backends = self.0.backends.iter();
+        backends.filter_map(|backend| Some(&**backend.as_ref().err()?))
     }
 
     /// Selects the destination for a connection.

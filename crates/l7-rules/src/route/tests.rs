@@ -10,6 +10,7 @@
 mod actions;
 mod conformance;
 mod edge_cases;
+mod gateway;
 mod naive;
 mod ordered;
 mod redirects;

@@ -36,6 +36,7 @@ fn convert(wire: wire::Service) -> Result<Service, FieldError> {
             .map(|w| gateway("waypoint", w))
             .transpose()?
             .map(Into::into),
+        ingress_use_waypoint: wire.ingress_use_waypoint,
         weighted_waypoints: wire
             .weighted_waypoints
             .into_iter()

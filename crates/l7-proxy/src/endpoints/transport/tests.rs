@@ -95,6 +95,13 @@ fn check(endpoint: Workload, service: Service, expected: &str) {
             };
             match endpoint.transport {
                 UpstreamTransport::Plain => format!("plain {location}"),
+                UpstreamTransport::Waypoint(waypoint) => {
+                    format!(
+                        "waypoint {location} of {} for {}",
+                        names(&waypoint.expected),
+                        waypoint.authority()
+                    )
+                }
                 UpstreamTransport::Tunnel { expected, .. } => {
                     format!("tunnel {location} of {}", names(&expected))
                 }

@@ -18,7 +18,12 @@ impl Filter for JwtFilter {
         request.jwt = result.map_err(|error| {
             let recorder = &ctx.downstream.proxy.recorder;
             recorder.record_jwt_error(ctx.record.conn(), error);
-            let realm = format!("http://{}{}", uri.authority, uri.path);
+            let realm = format!(
+                "{}://{}{}",
+                ctx.downstream.scheme(),
+                uri.authority,
+                uri.path
+            );
             LocalReply::unauthorized(error, &realm)
         })?;
         request.body.forbid_trailers(policies.claim_headers());

@@ -1,0 +1,104 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The entry point for a client outside the mesh, whose connection a listener of an ingress gateway has accepted.
+//!
+//! The client has no identity, and the gateway itself is the source in telemetry and on upstream tunnels. Only the
+//! policies in the gateway's settings apply: the L4 policies of its pod, such as strict mTLS, are for mesh clients.
+
+mod accepted;
+mod certificate;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hbone::wire::Authority;
+use l7_rules::gateway::Listener;
+use ops::workers::WorkerId;
+use proxy_core::telemetry::WorkloadLabels;
+
+pub use self::accepted::Accepted;
+pub use self::certificate::ClientCertificate;
+use crate::connection;
+use crate::destination::{Destination, ListenerClient};
+use crate::downstream::{Downstream, DownstreamPeer, PropagatedMetadata, Transport};
+use crate::failure::Failure;
+pub use crate::local::HttpLimits;
+use crate::proxy::Proxy;
+pub use crate::state::BackendCertificate;
+use crate::state::{UnservedError, XdsState, own_workload};
+use crate::telemetry::ConnectionInfo;
+
+/// How long a connection waits for missing xDS configuration before it is rejected.
+const CONFIG_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A client connection, as a gateway's listener describes it.
+pub struct Client {
+    /// The worker that serves the connection.
+    pub worker: WorkerId,
+    /// The client's address: that of the PROXY protocol header, if there is one.
+    pub addr: SocketAddr,
+    /// The socket's own address.
+    pub local: SocketAddr,
+    pub listener: Arc<Listener>,
+    pub server_name: Option<Box<str>>,
+    /// The client's certificate, only if it was validated.
+    pub certificate: Option<ClientCertificate>,
+    pub limits: HttpLimits,
+}
+
+/// Serves a connection until it closes.
+pub async fn serve<T: Transport>(proxy: Arc<Proxy>, client: Client, incoming: T) {
+    let local = &proxy.local;
+    let own_labels = |xds: &XdsState| {
+        xds.settings
+            .as_ref()
+            .ok_or(UnservedError::SettingsMissing)?;
+        let labels = WorkloadLabels::from_workload(own_workload(&xds.mesh, local)?);
+        Ok::<_, UnservedError>(labels.with_principal(local.identity.clone()))
+    };
+    // Boxed: this future is short-lived, while the connection may last for days.
+    let source = Box::pin(proxy.state.wait_for(CONFIG_WAIT_TIMEOUT, own_labels)).await;
+    let downstream = match source {
+        Ok(source) => client.into_downstream(&proxy, source),
+        Err(error) => {
+            let conn = ConnectionInfo {
+                source: client.addr,
+                identity: None,
+                authority: client.local.to_string().into(),
+            };
+            let failure = Failure::from(error);
+            proxy.recorder.record_rejection(&conn, &failure);
+            return incoming.reject(failure.status());
+        }
+    };
+    connection::serve(proxy, downstream, incoming).await;
+}
+
+impl Client {
+    fn into_downstream(self, proxy: &Proxy, source: WorkloadLabels) -> Downstream {
+        let canonical = |addr: SocketAddr| SocketAddr::new(addr.ip().to_canonical(), addr.port());
+        Downstream {
+            peer: DownstreamPeer {
+                worker: self.worker,
+                addr: canonical(self.addr),
+                identity: None,
+                authority: Authority::from(canonical(self.local)),
+                source,
+                propagated: PropagatedMetadata {
+                    // Clients share upstream connections, and must not be taken for the pod that has their address.
+                    forwarded_for: Some((proxy.local.address, 0).into()),
+                    ..PropagatedMetadata::default()
+                },
+            },
+            server_name: self.server_name.clone(),
+            destination: Destination::Listener(Arc::new(ListenerClient {
+                listener: self.listener,
+                server_name: self.server_name,
+                xfcc: self
+                    .certificate
+                    .and_then(|certificate| certificate.header()),
+                limits: self.limits,
+            })),
+        }
+    }
+}

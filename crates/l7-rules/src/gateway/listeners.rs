@@ -1,0 +1,189 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The listeners of a gateway, by port and hostname.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use proto::waypoint as wire;
+use proto::waypoint::listener::Kind;
+use proto::waypoint::{Dialect, ServerTls};
+
+use super::hostname;
+
+/// A compiled [`wire::Gateway`].
+#[derive(Debug, Default)]
+pub struct Listeners {
+    /// Whether every connection starts with a PROXY protocol header.
+    pub proxy_protocol: bool,
+    /// The name of the secret with the client certificate for backends; empty if there is none.
+    pub backend_certificate: String,
+    ports: BTreeMap<u16, ListenerPort>,
+    problems: Vec<String>,
+}
+
+/// The listeners that share a socket. There is at least one.
+#[derive(Debug)]
+pub struct ListenerPort {
+    pub target_port: u16,
+    listeners: Vec<Arc<Listener>>,
+    /// Only the servers of Istio's Gateways may share a hostname.
+    by_hostname: HashMap<Box<str>, Vec<Arc<Listener>>>,
+}
+
+#[derive(Debug, PartialEq)]
+pub struct Listener {
+    pub name: Arc<str>,
+    /// The port that clients connect to.
+    pub port: u16,
+    /// The port that the proxy binds.
+    pub target_port: u16,
+    pub kind: Kind,
+    /// Empty for any host.
+    pub hostname: Box<str>,
+    /// Set if the listener terminates TLS.
+    pub tls: Option<ServerTls>,
+    pub https_redirect: bool,
+    pub dialect: Dialect,
+}
+
+impl Listeners {
+    /// Compiles a resource. An invalid listener is left out, and [`Self::problems`] has the reason.
+    pub fn compile(gateway: &wire::Gateway) -> Self {
+        let mut listeners = Self {
+            proxy_protocol: gateway.proxy_protocol,
+            backend_certificate: gateway.backend_certificate.clone(),
+            ..Self::default()
+        };
+        for wire in &gateway.listeners {
+            if let Err(cause) = Listener::compile(wire).and_then(|new| listeners.add(new)) {
+                let name = &wire.name;
+                listeners.problems.push(format!("listener {name}: {cause}"));
+            }
+        }
+        listeners
+    }
+
+    fn add(&mut self, listener: Listener) -> Result<(), String> {
+        let target_port = listener.target_port;
+        let port = self.ports.entry(target_port).or_insert(ListenerPort {
+            target_port,
+            listeners: Vec::new(),
+            by_hostname: HashMap::new(),
+        });
+        if let Some(first) = port.listeners.first()
+            && first.kind != listener.kind
+            && !(first.expects_tls() && listener.expects_tls())
+        {
+            let other = &first.name;
+            return Err(format!(
+                "listener {other} uses port {target_port} for another protocol"
+            ));
+        }
+        let key = match listener.kind {
+            Kind::Tcp => "".into(),
+            _ => hostname::key(&listener.hostname),
+        };
+        let listener = Arc::new(listener);
+        port.by_hostname
+            .entry(key)
+            .or_default()
+            .push(Arc::clone(&listener));
+        port.listeners.push(listener);
+        Ok(())
+    }
+
+    pub fn ports(&self) -> impl Iterator<Item = &ListenerPort> {
+        self.ports.values()
+    }
+
+    pub fn port(&self, target_port: u16) -> Option<&ListenerPort> {
+        self.ports.get(&target_port)
+    }
+
+    /// Why listeners were left out.
+    pub fn problems(&self) -> &[String] {
+        &self.problems
+    }
+}
+
+impl ListenerPort {
+    /// Whether connections start with a ClientHello.
+    pub fn expects_tls(&self) -> bool {
+        self.listeners[0].expects_tls()
+    }
+
+    /// The listener for a new connection. On a plain HTTP port it is any of them: each request selects its own.
+    pub fn select(&self, server_name: Option<&str>) -> Option<&Arc<Listener>> {
+        if !self.expects_tls() {
+            return self.listeners.first();
+        }
+        let name = hostname::normalize(server_name.unwrap_or_default());
+        self.matching(&name).next()
+    }
+
+    pub fn listeners(&self) -> impl Iterator<Item = &Arc<Listener>> {
+        self.listeners.iter()
+    }
+
+    /// The listeners that match a normalized name, most specific first.
+    pub(super) fn matching<'p>(&'p self, name: &str) -> impl Iterator<Item = &'p Arc<Listener>> {
+        let keys = hostname::matching_keys(name);
+        keys.filter_map(|key| self.by_hostname.get(key)).flatten()
+    }
+}
+
+impl Listener {
+    fn compile(wire: &wire::Listener) -> Result<Self, String> {
+        let port = |field: &str, number: u32| match u16::try_from(number) {
+            Ok(0) | Err(_) => Err(format!("{field} {number} is not a port")),
+            Ok(port) => Ok(port),
+        };
+        let unsupported = |field: &str, value: i32| format!("{field} {value} is not supported");
+        let kind = Kind::try_from(wire.kind).map_err(|_| unsupported("kind", wire.kind))?;
+        let dialect = Dialect::try_from(wire.dialect);
+        let tls = match kind {
+            Kind::Https | Kind::TlsTerminate => Some(wire.tls.clone().ok_or("tls is missing")?),
+            Kind::Http | Kind::TlsPassthrough | Kind::Tcp => None,
+        };
+        Ok(Self {
+            name: wire.name.as_str().into(),
+            port: port("port", wire.port)?,
+            target_port: match wire.target_port {
+                0 => port("port", wire.port)?,
+                number => port("target_port", number)?,
+            },
+            kind,
+            hostname: wire.hostname.as_str().into(),
+            tls,
+            https_redirect: wire.https_redirect,
+            dialect: dialect.map_err(|_| unsupported("dialect", wire.dialect))?,
+        })
+    }
+
+    fn expects_tls(&self) -> bool {
+        !matches!(self.kind, Kind::Http | Kind::Tcp)
+    }
+
+    /// Whether it serves HTTP requests, not opaque connections.
+    pub fn is_http(&self) -> bool {
+        matches!(self.kind, Kind::Http | Kind::Https)
+    }
+
+    /// The scheme of its requests.
+    pub fn scheme(&self) -> &'static str {
+        match self.kind {
+            Kind::Https => "https",
+            _ => "http",
+        }
+    }
+
+    /// Whether both set up their connections in the same way.
+    pub(super) fn has_handshake_of(&self, other: &Self) -> bool {
+        std::ptr::eq(self, other) || self.kind == other.kind && self.tls == other.tls
+    }
+
+    /// How it validates client certificates, if it does.
+    pub(super) fn validation_mode(&self) -> Option<i32> {
+        Some(self.tls.as_ref()?.client_validation.as_ref()?.mode)
+    }
+}

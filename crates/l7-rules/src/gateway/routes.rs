@@ -1,0 +1,336 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The routes of a gateway, by listener and hostname. The cost of an update or a lookup does not depend on the number of
+//! routes, except among VirtualServices, regular expressions or equal paths of one hostname.
+//!
+//! With Gateway API, a request belongs to the most specific listener for its host. It tries that listener's routes from
+//! the most specific hostname to the least. With Istio's Gateways, the servers of a port share their routes, and only the
+//! most specific hostname that has routes is tried.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use proto::waypoint::gateway_route::Route as WireRoute;
+use proto::waypoint::listener::Kind;
+use proto::waypoint::{Dialect, GatewayRoute, TcpBackend};
+use rand::Rng;
+
+use super::headers::FORWARDED_PROTO;
+use super::hostname;
+use super::listeners::{Listener, ListenerPort, Listeners};
+use crate::route::merged::{MatchedRoute, MergedTable, Seniority, SingleRoute};
+use crate::route::{RouteError, RouteRequest, Rule, TcpTable, TcpTarget};
+use crate::validate::split_host;
+
+/// A compiled [`GatewayRoute`].
+#[derive(Debug)]
+pub struct Route {
+    attachments: Box<[Attachment]>,
+    body: Body,
+}
+
+/// A listener that a route is attached to.
+#[derive(Debug)]
+pub struct Attachment {
+    pub listener: Box<str>,
+    /// Empty for any host of the listener.
+    pub hostnames: Box<[Box<str>]>,
+}
+
+#[derive(Debug)]
+enum Body {
+    Http(Arc<SingleRoute>),
+    /// A TLS or TCP route.
+    Opaque(Arc<OpaqueRoute>),
+    /// The resource was generated for a newer proxy.
+    Unsupported,
+}
+
+#[derive(Debug)]
+struct OpaqueRoute {
+    seniority: Seniority,
+    table: TcpTable,
+}
+
+/// All routes of a gateway.
+#[derive(Debug, Default)]
+pub struct Routes {
+    by_name: HashMap<Box<str>, Arc<Route>>,
+    by_listener: HashMap<Box<str>, VirtualHosts>,
+}
+
+/// By hostname key. They are boxed, because a hash table keeps spare slots.
+type VirtualHosts = HashMap<Box<str>, Box<VirtualHost>>;
+
+/// The routes of one hostname of one listener.
+#[derive(Debug, Default)]
+struct VirtualHost {
+    http: MergedTable,
+    /// Oldest first. Only the first is used.
+    opaque: Vec<Arc<OpaqueRoute>>,
+}
+
+/// How a connection was accepted.
+#[derive(Debug, Clone, Copy)]
+pub struct Handshake<'c> {
+    /// The listener as it was then.
+    pub listener: &'c Listener,
+    pub server_name: Option<&'c str>,
+}
+
+/// The result of routing a request.
+#[derive(Debug)]
+pub enum Routing {
+    Matched(MatchedRoute),
+    NoRoute,
+    /// The listener redirects to HTTPS.
+    HttpsRedirect,
+    /// The host belongs to another listener than the handshake did, so the client must open another connection.
+    Misdirected,
+}
+
+impl Route {
+    /// Compiles a resource. An invalid part fails only its own traffic, and [`Self::problems`] has the reason.
+    pub fn compile(wire: &GatewayRoute) -> Self {
+        let opaque = |created, namespace: &str, name: &str, backends: &[TcpBackend]| {
+            Body::Opaque(Arc::new(OpaqueRoute {
+                seniority: Seniority::new(created, namespace, name),
+                table: TcpTable::new(namespace, backends),
+            }))
+        };
+        let body = match &wire.route {
+            Some(WireRoute::Http(http)) => {
+                Body::Http(Arc::new(SingleRoute::compile(http, wire.in_order)))
+            }
+            Some(WireRoute::Tls(tls)) => {
+                opaque(tls.created, &tls.namespace, &tls.name, &tls.backends)
+            }
+            Some(WireRoute::Tcp(tcp)) => {
+                opaque(tcp.created, &tcp.namespace, &tcp.name, &tcp.backends)
+            }
+            None => Body::Unsupported,
+        };
+        let has_hostnames = !matches!(wire.route, Some(WireRoute::Tcp(_)));
+        let attachments = wire.attachments.iter().map(|attachment| {
+            let hostnames = attachment.hostnames.iter().filter(|_| has_hostnames);
+            Attachment {
+                listener: attachment.listener.as_str().into(),
+                hostnames: hostnames.map(|name| name.as_str().into()).collect(),
+            }
+        });
+        Self {
+            attachments: attachments.collect(),
+            body,
+        }
+    }
+
+    pub fn attachments(&self) -> &[Attachment] {
+        &self.attachments
+    }
+
+    /// Its HTTP rules.
+    pub fn rules(&self) -> impl Iterator<Item = &Rule> {
+        let http = match &self.body {
+            Body::Http(route) => Some(route.rules()),
+            Body::Opaque(_) | Body::Unsupported => None,
+        };
+        http.into_iter().flatten()
+    }
+
+    /// Why rules or backends are invalid.
+    pub fn problems(&self) -> Vec<String> {
+        match &self.body {
+            Body::Http(route) => {
+                let problems = route.rules().flat_map(Rule::problems);
+                problems
+                    .map(|(rule, cause)| format!("{rule}: {cause}"))
+                    .collect()
+            }
+            Body::Opaque(route) => route.table.problems().map(str::to_owned).collect(),
+            Body::Unsupported => vec!["unsupported route type".to_owned()],
+        }
+    }
+
+    /// The listener name and hostname key of each virtual host that it belongs to.
+    fn hosts(&self) -> impl Iterator<Item = (&str, Box<str>)> {
+        self.attachments.iter().flat_map(|attachment| {
+            let any = attachment.hostnames.is_empty().then_some("");
+            let names = attachment.hostnames.iter().map(|name| &**name).chain(any);
+            names.map(|name| (&*attachment.listener, hostname::key(name)))
+        })
+    }
+}
+
+impl Routes {
+    /// Adds a route, or replaces the one of this name.
+    pub fn insert(&mut self, name: &str, route: Route) {
+        self.remove(name);
+        for (listener, key) in route.hosts() {
+            let hosts = self.by_listener.entry(listener.into()).or_default();
+            let host = hosts.entry(key).or_default();
+            match &route.body {
+                Body::Http(http) => host.http.insert(http),
+                Body::Opaque(new) => {
+                    let at = host
+                        .opaque
+                        .partition_point(|old| old.seniority <= new.seniority);
+                    host.opaque.insert(at, Arc::clone(new));
+                }
+                Body::Unsupported => {}
+            }
+        }
+        self.by_name.insert(name.into(), Arc::new(route));
+    }
+
+    pub fn remove(&mut self, name: &str) {
+        let Some(route) = self.by_name.remove(name) else {
+            return;
+        };
+        for (listener, key) in route.hosts() {
+            // A repeated hostname has been removed already.
+            let Some(hosts) = self.by_listener.get_mut(listener) else {
+                continue;
+            };
+            let Some(host) = hosts.get_mut(&key) else {
+                continue;
+            };
+            match &route.body {
+                Body::Http(http) => host.http.remove(http),
+                Body::Opaque(old) => host.opaque.retain(|other| !Arc::ptr_eq(other, old)),
+                Body::Unsupported => {}
+            }
+            if host.http.is_empty() && host.opaque.is_empty() {
+                hosts.remove(&key);
+            }
+            if hosts.is_empty() {
+                self.by_listener.remove(listener);
+            }
+        }
+    }
+
+    pub fn len(&self) -> usize {
+        self.by_name.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.by_name.is_empty() && self.by_listener.is_empty()
+    }
+
+    /// The routes by resource name, in arbitrary order.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &Arc<Route>)> {
+        self.by_name.iter().map(|(name, route)| (&**name, route))
+    }
+
+    /// Routes a request.
+    pub fn route(
+        &self,
+        listeners: &Listeners,
+        handshake: Handshake<'_>,
+        request: &RouteRequest<'_>,
+    ) -> Routing {
+        let Some(port) = listeners.port(handshake.listener.target_port) else {
+            return Routing::NoRoute;
+        };
+        let host = split_host(request.authority).map_or("", |(host, _)| host);
+        let host = hostname::normalize(host);
+        let Some(listener) = port.matching(&host).next() else {
+            return Routing::NoRoute;
+        };
+        if !handshake.is_valid_for(port, listener) {
+            return Routing::Misdirected;
+        }
+        // A trusted proxy in front may have terminated TLS.
+        let forwarded = || request.headers.get(FORWARDED_PROTO);
+        if listener.https_redirect && forwarded().is_none_or(|scheme| scheme != "https") {
+            return Routing::HttpsRedirect;
+        }
+        for key in hostname::matching_keys(&host) {
+            let (mut fallback, mut is_final) = (None, false);
+            for table in self
+                .hosts(port, listener, &host, key)
+                .map(|host| &host.http)
+            {
+                match table.find(request) {
+                    Some(matched) if matched.is_fallback() => fallback = fallback.or(Some(matched)),
+                    Some(matched) => return Routing::Matched(matched),
+                    None => {}
+                }
+                is_final |= table.is_final();
+            }
+            if is_final {
+                return fallback.map_or(Routing::NoRoute, Routing::Matched);
+            }
+        }
+        Routing::NoRoute
+    }
+
+    /// Selects the destination of a connection to a TLS or TCP listener.
+    pub fn select(
+        &self,
+        listeners: &Listeners,
+        handshake: Handshake<'_>,
+        rng: &mut impl Rng,
+    ) -> TcpTarget<'_> {
+        let Handshake {
+            listener,
+            server_name,
+        } = handshake;
+        let port = listeners
+            .port(listener.target_port)
+            .ok_or(RouteError::NoRoute)?;
+        let name = hostname::normalize(server_name.unwrap_or_default());
+        let route = hostname::matching_keys(&name).find_map(|key| {
+            let hosts = self.hosts(port, listener, &name, key);
+            let routes = hosts.filter_map(|host| host.opaque.first());
+            routes.min_by_key(|route| &route.seniority)
+        });
+        route.ok_or(RouteError::NoRoute)?.table.select(rng)
+    }
+
+    /// The virtual hosts under one hostname key: that of `listener`, and those of the Istio servers that share its routes.
+    fn hosts<'r, 'q>(
+        &'r self,
+        port: &'q ListenerPort,
+        listener: &'q Listener,
+        name: &'q str,
+        key: &'q str,
+    ) -> impl Iterator<Item = &'r VirtualHost> {
+        let shared = (listener.dialect == Dialect::Istio).then(|| port.matching(name));
+        let shared = shared.into_iter().flatten().map(|other| &**other);
+        let shared = shared
+            .filter(move |other| other.name != listener.name && other.has_handshake_of(listener));
+        let listeners = std::iter::once(listener).chain(shared);
+        listeners
+            .filter_map(move |listener| Some(&**self.by_listener.get(&*listener.name)?.get(key)?))
+    }
+}
+
+impl Handshake<'_> {
+    /// Whether a new connection would be set up in the same way. If not, this one should be closed.
+    pub fn is_current(self, listeners: &Listeners) -> bool {
+        let port = listeners.port(self.listener.target_port);
+        let current = port.and_then(|port| port.select(self.server_name));
+        current.is_some_and(|current| current.has_handshake_of(self.listener))
+    }
+
+    /// Whether the connection may carry requests for `wanted`.
+    fn is_valid_for(self, port: &ListenerPort, wanted: &Listener) -> bool {
+        let accepted = self.listener;
+        if wanted.kind != accepted.kind {
+            return false;
+        }
+        if wanted.kind == Kind::Http {
+            return true;
+        }
+        if wanted.name == accepted.name {
+            // Replacing a certificate or a CA fails no request, but a client that was never validated must reconnect.
+            let mode = wanted.validation_mode();
+            return mode.is_none() || mode == accepted.validation_mode();
+        }
+        // One of Istio's servers has a listener for each of its hosts.
+        let is_selected = || {
+            port.select(self.server_name)
+                .is_some_and(|now| now.name == wanted.name)
+        };
+        wanted.has_handshake_of(accepted) && (wanted.dialect == Dialect::Istio || is_selected())
+    }
+}

@@ -1,0 +1,172 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The HTTP routes of one hostname of a gateway. Each route is compiled on its own, and is added or removed without
+//! touching the others.
+//!
+//! Gateway API routes share one path index. VirtualServices are evaluated in sequence, oldest first; as in Istio, a
+//! rule that matches everything applies only after the other rules of all of them.
+
+use std::cmp::Ordering;
+use std::sync::Arc;
+
+use proto::waypoint::HttpRoute;
+
+use super::http_table::Match;
+use super::paths::{PathIndex, PathMatcher};
+use super::{HttpTable, RouteMatch, RouteRequest, Rule};
+use crate::pattern;
+
+/// The precedence of a route among equally specific ones: the oldest first, then by name.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Seniority {
+    created: i64,
+    name: Box<str>,
+}
+
+impl Seniority {
+    pub(crate) fn new(created: i64, namespace: &str, name: &str) -> Self {
+        let name = format!("{namespace}/{name}").into();
+        Self { created, name }
+    }
+}
+
+/// One compiled HTTPRoute, GRPCRoute or VirtualService.
+#[derive(Debug)]
+pub(crate) struct SingleRoute {
+    seniority: Seniority,
+    table: HttpTable,
+    in_order: bool,
+    /// The index of the first match that accepts every request, or else the number of matches.
+    catch_all: usize,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct MergedTable {
+    by_precedence: PathIndex<Entry>,
+    in_order: Vec<Arc<SingleRoute>>,
+}
+
+/// One match of a route.
+#[derive(Debug, Clone)]
+struct Entry {
+    route: Arc<SingleRoute>,
+    index: usize,
+}
+
+/// The rule that matched a request. It stays valid when its route is replaced.
+#[derive(Debug)]
+pub struct MatchedRoute {
+    entry: Entry,
+    prefix: usize,
+}
+
+impl SingleRoute {
+    pub(crate) fn compile(route: &HttpRoute, in_order: bool) -> Self {
+        let table = pattern::with_budgets(|| HttpTable::in_order(std::slice::from_ref(route)));
+        let is_specific =
+            |(path, entry): &&(PathMatcher, Match)| !path.is_any() || !entry.conditions.is_empty();
+        Self {
+            seniority: Seniority::new(route.created, &route.namespace, &route.name),
+            catch_all: table
+                .ordered_matches()
+                .iter()
+                .take_while(is_specific)
+                .count(),
+            table,
+            in_order,
+        }
+    }
+
+    pub(crate) fn rules(&self) -> impl Iterator<Item = &Rule> {
+        self.table.rules()
+    }
+
+    /// Tries one match.
+    fn try_match(
+        self: &Arc<Self>,
+        index: usize,
+        request: &RouteRequest<'_>,
+    ) -> Option<MatchedRoute> {
+        let (path, entry) = self.table.ordered_matches().get(index)?;
+        let prefix = path.match_len(request.path)?;
+        entry.conditions.matches(request).then(|| {
+            let route = Arc::clone(self);
+            let entry = Entry { route, index };
+            MatchedRoute { entry, prefix }
+        })
+    }
+}
+
+impl Entry {
+    fn get(&self) -> &Match {
+        &self.route.table.ordered_matches()[self.index].1
+    }
+
+    fn precedence(&self, other: &Self) -> Ordering {
+        let specificity = |entry: &Self| entry.get().conditions.specificity();
+        (specificity(self).cmp(&specificity(other)))
+            .then_with(|| self.route.seniority.cmp(&other.route.seniority))
+            .then(self.index.cmp(&other.index))
+    }
+}
+
+impl MergedTable {
+    pub(crate) fn insert(&mut self, route: &Arc<SingleRoute>) {
+        if route.in_order {
+            let is_older = |other: &Arc<SingleRoute>| other.seniority <= route.seniority;
+            let at = self.in_order.partition_point(is_older);
+            return self.in_order.insert(at, Arc::clone(route));
+        }
+        for (index, (path, _)) in route.table.ordered_matches().iter().enumerate() {
+            let route = Arc::clone(route);
+            self.by_precedence
+                .insert_sorted(path, Entry { route, index }, Entry::precedence);
+        }
+    }
+
+    pub(crate) fn remove(&mut self, route: &Arc<SingleRoute>) {
+        if route.in_order {
+            return self.in_order.retain(|other| !Arc::ptr_eq(other, route));
+        }
+        for (path, _) in route.table.ordered_matches() {
+            self.by_precedence
+                .remove(path, |entry| Arc::ptr_eq(&entry.route, route));
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.in_order.is_empty() && self.by_precedence.is_empty()
+    }
+
+    /// Whether a request that matches nothing here is kept from the routes of wider hostnames, as in Istio.
+    pub(crate) fn is_final(&self) -> bool {
+        !self.in_order.is_empty()
+    }
+
+    pub(crate) fn find(&self, request: &RouteRequest<'_>) -> Option<MatchedRoute> {
+        let accepts = |entry: &Entry| entry.get().conditions.matches(request);
+        if let Some((entry, prefix)) = self.by_precedence.find(request.path, accepts) {
+            let entry = entry.clone();
+            return Some(MatchedRoute { entry, prefix });
+        }
+        let routes = || self.in_order.iter();
+        let specific = routes().find_map(|route| {
+            (0..route.catch_all).find_map(|index| route.try_match(index, request))
+        });
+        specific.or_else(|| routes().find_map(|route| route.try_match(route.catch_all, request)))
+    }
+}
+
+impl MatchedRoute {
+    pub fn get(&self) -> RouteMatch<'_> {
+        self.entry
+            .route
+            .table
+            .matched(self.entry.get(), self.prefix)
+    }
+
+    /// Whether the rule is the one of a VirtualService that matches everything.
+    pub(crate) fn is_fallback(&self) -> bool {
+        let Entry { route, index } = &self.entry;
+        route.in_order && *index == route.catch_all
+    }
+}
