@@ -47,6 +47,26 @@ fn routes_of_one_service() {
 }
 
 #[test]
+fn routes_of_one_gateway() {
+    let route = |number: usize| {
+        let spec = json!({
+            "parentRefs": [{"name": "gate"}], "hostnames": [format!("h{number}.example.com")],
+            "rules": [{"backendRefs": [{"name": "app", "port": 80}]}],
+        });
+        applied::<kinds::HTTPRoute>("shop", &format!("r{number}"), json!({"spec": spec}))
+    };
+    check("HTTPRoutes of a Gateway", |size| {
+        let listener = json!({"name": "web", "port": 80, "protocol": "HTTP"});
+        let spec = json!({"gatewayClassName": "istio", "listeners": [listener]});
+        let gateway = applied::<kinds::Gateway>("shop", "gate", json!({"spec": spec}));
+        [
+            (0..size).map(route).chain([gateway]).collect(),
+            vec![route(size)],
+        ]
+    });
+}
+
+#[test]
 fn virtual_services_of_one_host() {
     check_each("VirtualServices", |number| {
         let spec = json!({"hosts": ["app"], "http": [{
