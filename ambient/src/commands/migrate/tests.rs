@@ -100,7 +100,7 @@ fn objects_that_need_envoy_sidecars_or_istiod_stop_working() {
             ),
             revision,
         ),
-        (gateway("istio-east-west"), "spec.gatewayClassName"),
+        (gateway("istio-agentgateway"), "spec.gatewayClassName"),
         (pod("sidecar"), ""),
         (
             object(
@@ -145,6 +145,8 @@ fn compatible_objects_have_no_finding() {
         object("example.com/v1", "Sidecar", "", ""),
         gateway("istio-waypoint"),
         gateway("nginx"),
+        gateway("istio").replace("port: 15008, protocol: HBONE", "port: 80, protocol: HTTP"),
+        pod("router").replace("args:", "env: [{name: PROXY_MODE, value: gateway}], args:"),
         pod("waypoint"),
         pod("ztunnel"),
         policy("rules: [{to: [{operation: {paths: [/a]}}]}]"),

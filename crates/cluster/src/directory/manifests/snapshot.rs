@@ -156,3 +156,38 @@ fn remove(path: &Path) -> io::Result<()> {
         result => result,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn later_kinds_are_saved_in_the_second_file_and_secrets_in_none() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = SnapshotStore::new(directory.path().to_owned(), PathBuf::new());
+        let manifest = Path::new("a.yaml");
+        let kinds = [
+            Kind::Gateway,
+            Kind::IstioGateway,
+            Kind::ListenerSet,
+            Kind::Secret,
+        ];
+        let objects = kinds.map(|kind| {
+            let object = kinds::read_object(kind, r#"{"metadata": {"name": "a"}}"#);
+            PackedObject::new(&object.unwrap())
+        });
+        store
+            .store(manifest, kinds.into_iter().zip(&objects))
+            .unwrap();
+        store.retain([manifest].into_iter()).unwrap();
+        assert_eq!(store.load(manifest).unwrap(), objects[..3]);
+        let first = fs::read_to_string(store.path(manifest)).unwrap();
+        assert!(
+            first.starts_with("Gateway {") && first.lines().count() == 1,
+            "{first}"
+        );
+
+        store.store(manifest, std::iter::empty()).unwrap();
+        assert_eq!(store.load(manifest), None);
+    }
+}
