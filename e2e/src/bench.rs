@@ -3,12 +3,14 @@
 
 mod control_plane;
 pub mod data_path;
+mod gateway;
 mod instructions;
 mod store;
 
 mod waypoint;
 
 mod api_server;
+mod comparison;
 mod envoy;
 mod files;
 #[cfg(test)]
@@ -28,6 +30,14 @@ pub enum Bench {
         after_help = "Examples:\n  e2e bench data-path --rounds 3 --works http-16,ping-1\n  e2e bench data-path --ztunnel /path/to/another/ztunnel\n  e2e bench data-path --save e2e/bench/data-path.json\n  e2e bench data-path --from e2e/bench/data-path.json --document docs/performance.md --plot e2e/bench/data-path.svg"
     )]
     DataPath(data_path::DataPathArgs),
+    /// Compare the ingress gateway with Envoy, then measure its memory and route changes with many routes
+    #[command(
+        after_help = "Examples:\n  e2e bench gateway --envoy /path/to/envoy --save e2e/bench/gateway.json\n  e2e bench gateway --rounds 1 --seconds 1 --cases tls-64B --routes 100 --changes 20"
+    )]
+    Gateway(gateway::GatewayArgs),
+    /// Write the routes of `bench gateway` and report the result as JSON; run it in a pod
+    #[command(hide = true)]
+    GatewayRoutes(gateway::routes::RoutesArgs),
     /// Compare instruction counts of the data path's I/O-free code with the saved baseline; needs valgrind
     Instructions(instructions::InstructionsArgs),
     /// Measure the control plane with many pods: initial sync time, memory, push latency to many clients, reconnects
@@ -49,6 +59,8 @@ impl Bench {
     pub fn run(&self, environment: &Environment) -> Result<bool> {
         match self {
             Self::DataPath(args) => data_path::run(args, environment),
+            Self::Gateway(args) => gateway::run(args, environment),
+            Self::GatewayRoutes(args) => gateway::routes::run(args),
             Self::Instructions(args) => instructions::run(args, environment),
             Self::ControlPlane(args) => control_plane::run(args, environment),
             Self::Store(args) => store::run(args, environment),

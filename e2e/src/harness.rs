@@ -1,11 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Tools that several test suites share.
+//! Tools that several test suites, and the tour, share.
 //!
 //! - [`fault_run`], [`load`]: background traffic during a fault, and its results
 //! - [`ca`]: the files of a plugged-in CA
+//! - [`ingress`]: an ingress gateway and its certificate
 //! - [`clients`]: `helm` and `kubectl`
 
 pub mod ca;
 pub mod clients;
 pub mod fault_run;
+pub mod ingress;
 pub mod load;

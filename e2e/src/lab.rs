@@ -263,7 +263,7 @@ async fn run_cluster(options: &LabOptions, state: &StateDir, record: &LabRecord)
         }
         if mesh == MeshSource::BuiltIn {
             let nodes = layout.nodes(state.cluster());
-            tasks.push(services::start(state.clone(), nodes, objects.source()?));
+            tasks.push(services::start(state.clone(), nodes, objects.clone())?);
         }
         kubelets.push(Kubelet::start(
             state,

@@ -26,7 +26,9 @@ use rtnetlink::{
 };
 
 use crate::state::StateDir;
-use crate::topology::{IpPair, Layout, Location, Node, POD_PREFIX, resolver};
+use crate::topology::{
+    Cluster, IpPair, Layout, Location, Node, POD_PREFIX, external, load_balancer, resolver,
+};
 
 /// The bridge of a node's pods, and the bridge between the nodes.
 pub(crate) const POD_BRIDGE: &str = "cni0";
@@ -42,8 +44,8 @@ const REPLY_TABLE: u32 = 77;
 /// Enough ephemeral ports for thousands of concurrent connections from one pod.
 const PORT_RANGE: &str = "20000 60999";
 
-/// Creates the namespaces of the nodes, the control planes and the DNS server, connected by a bridge in the namespace
-/// of the calling process.
+/// Creates the namespaces of the nodes, the control planes, the DNS server and the external host, connected by a bridge
+/// in the namespace of the calling process.
 pub fn build(state: &StateDir, layout: Layout) -> Result<()> {
     let lab_netns = Netns::current().context("the lab's own network namespace")?;
     apply_sysctls(&lab_netns)?;
@@ -80,7 +82,16 @@ pub fn build(state: &StateDir, layout: Layout) -> Result<()> {
         device,
         addresses,
         &Node::ALL,
-    )
+    )?;
+    let (host, nodes) = (Location::External, layout.nodes(Cluster::First));
+    attach_host(state, &lab_netns, &host, "to-external", external(), nodes)?;
+    // `connect` needs a route to the pool. The load balancer's rules then replace the destination.
+    let netns = Netns::open(state.netns(&host)).context("the external host's namespace")?;
+    with_netlink(&netns, async |netlink| {
+        let uplink = link_index(&netlink, UPLINK).await?;
+        let pool = Some(load_balancer(0));
+        route_via(&netlink, pool, Node::A.uplink(), uplink, MAIN_TABLE).await
+    })
 }
 
 /// Gives the calling process's namespace, which holds the bridge between the nodes, addresses on that bridge and a

@@ -183,6 +183,7 @@ impl StateDir {
             Location::Node(node) => dir.join(node.name()),
             Location::ControlPlane(cluster) => dir.join(cluster.daemon()),
             Location::Resolver => dir.join("resolver"),
+            Location::External => dir.join("external"),
             Location::Pod(pod) => dir.join(format!("pod_{}", pod.slug())),
         }
     }

@@ -7,6 +7,7 @@
 //!                                link bridge
 //!                                     ├── istiod-lite 10.77.0.10
 //!                                     ├── resolver 10.77.0.53
+//!                                     ├── external 10.77.0.100, with the load balancer for 10.77.3.0/24
 //!                                     └── kube-apiserver 10.77.0.20, if there is one
 //! ```
 //! Every IPv4 address has an IPv6 counterpart: 10.77.x.y is fd77:x::y.
@@ -165,6 +166,16 @@ pub fn resolver() -> IpPair {
     IpPair::new(0, 53)
 }
 
+/// The address of the host outside the cluster, from which LoadBalancer Services are reachable.
+pub fn external() -> IpPair {
+    IpPair::new(0, 100)
+}
+
+/// The address with this host number in the load balancer's pool.
+pub fn load_balancer(host: u8) -> IpPair {
+    IpPair::new(3, host)
+}
+
 /// The address of the lab's API server, if it has one: on the link between the nodes.
 pub fn api_server() -> IpPair {
     IpPair::new(0, 20)
@@ -179,6 +190,8 @@ pub enum Location {
     Node(Node),
     ControlPlane(Cluster),
     Resolver,
+    /// A host outside the cluster.
+    External,
     Pod(PodName),
 }
 
@@ -186,8 +199,10 @@ impl FromStr for Location {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        if text == "resolver" {
-            return Ok(Self::Resolver);
+        match text {
+            "resolver" => return Ok(Self::Resolver),
+            "external" => return Ok(Self::External),
+            _ => {}
         }
         for cluster in [Cluster::First, Cluster::Second] {
             if text == cluster.daemon() {
@@ -287,6 +302,7 @@ mod tests {
         assert_eq!("node-a".parse(), Ok(Location::Node(Node::A)));
         assert_eq!("node:b".parse(), Ok(Location::Node(Node::B)));
         assert_eq!("resolver".parse(), Ok(Location::Resolver));
+        assert_eq!("external".parse(), Ok(Location::External));
         assert_eq!(
             "istiod-lite".parse(),
             Ok(Location::ControlPlane(Cluster::First))

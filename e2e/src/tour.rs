@@ -7,11 +7,13 @@
 //! - the deciding policy: from the same log
 //! - byte counts: from the metrics of the same proxy
 //!
-//! It then sends HTTP requests through a waypoint ([`requests`]) and checks what each hop reports.
+//! It then sends HTTP requests through a waypoint ([`requests`]) and an ingress gateway ([`ingress`]), and checks what
+//! each hop reports.
 //!
 //! Every result is based on an observation.
 
 mod evidence;
+mod ingress;
 mod requests;
 mod scenarios;
 mod table;
@@ -29,18 +31,32 @@ pub struct TourReport {
     pub scenarios: Vec<ScenarioResult>,
     /// The checks of requests through a waypoint.
     #[serde(rename = "claims")]
-    pub waypoint_checks: Vec<WaypointCheck>,
+    pub waypoint_checks: Vec<Check>,
+    /// The checks of requests from outside the cluster.
+    #[serde(rename = "ingress", default)]
+    pub ingress_checks: Vec<Check>,
 }
 
-/// The result of checking one waypoint feature.
+/// The result of checking one feature.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct WaypointCheck {
+pub struct Check {
     #[serde(rename = "what")]
     pub name: String,
     #[serde(rename = "seen")]
     pub observed: String,
     #[serde(rename = "holds")]
     pub passed: bool,
+}
+
+impl Check {
+    /// `result` is the observation, or the reason for a failure.
+    fn new(name: &str, result: Result<String>) -> Self {
+        Self {
+            name: name.into(),
+            passed: result.is_ok(),
+            observed: result.unwrap_or_else(|error| format!("{error:#}")),
+        }
+    }
 }
 
 /// The result of one scenario.
@@ -98,9 +114,19 @@ pub enum Verdict {
 
 impl TourReport {
     pub fn passed(&self) -> bool {
+        let counts = [
+            self.scenarios.len(),
+            self.waypoint_checks.len(),
+            self.ingress_checks.len(),
+        ];
+        !counts.contains(&0) && self.results().all(|passed| passed)
+    }
+
+    /// Whether each scenario and check passed.
+    fn results(&self) -> impl Iterator<Item = bool> {
         let scenarios = self.scenarios.iter().map(|result| result.passed);
-        let mut all = scenarios.chain(self.waypoint_checks.iter().map(|check| check.passed));
-        !self.scenarios.is_empty() && !self.waypoint_checks.is_empty() && all.all(|passed| passed)
+        let checks = self.waypoint_checks.iter().chain(&self.ingress_checks);
+        scenarios.chain(checks.map(|check| check.passed))
     }
 
     /// Renders the report as a table.
@@ -111,7 +137,7 @@ impl TourReport {
 
 pub use crate::tour::table::Colour;
 
-/// Runs all scenarios and the waypoint checks.
+/// Runs all scenarios and checks.
 pub fn run(lab: &LabHandle, mut progress: impl FnMut(&str)) -> Result<TourReport> {
     lab.wait_for_ready_pods()?;
     let mut scenarios = Vec::new();
@@ -124,8 +150,11 @@ pub fn run(lab: &LabHandle, mut progress: impl FnMut(&str)) -> Result<TourReport
     }
     progress("requests through a waypoint");
     let waypoint_checks = requests::run(lab)?;
+    progress("requests through an ingress gateway");
+    let ingress_checks = ingress::run(lab)?;
     Ok(TourReport {
         scenarios,
         waypoint_checks,
+        ingress_checks,
     })
 }

@@ -1,6 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Runs a statically configured Envoy in a pod, with a certificate from the mesh CA.
 
+pub(super) mod config;
+
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::Duration;
@@ -12,8 +14,7 @@ use crate::host::environment::Environment;
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The HBONE port. Envoy binds it last, so it signals readiness.
-const HBONE_PORT: u16 = 15008;
+pub(super) const HBONE_PORT: u16 = 15008;
 
 /// An Envoy process that is killed on drop.
 pub(super) struct Envoy {
@@ -39,12 +40,14 @@ impl Drop for Envoy {
 }
 
 impl Envoy {
-    /// Starts Envoy in `pod`, whose service account has the same name, and waits until it listens. `make_config`
-    /// receives the directory with the certificate. `id` is Envoy's base ID and must be unique on the machine.
+    /// Starts Envoy in `pod`, whose service account has the same name, and waits until it listens on `port`,
+    /// which it must bind last. `make_config` receives the directory with the certificate.
+    /// `id` is Envoy's base ID and must be unique on the machine.
     pub(super) fn start(
         lab: &LabHandle,
         pod: &str,
         (binary, id): (&Path, u32),
+        port: u16,
         make_config: impl FnOnce(&str) -> String,
     ) -> Result<Self> {
         ensure!(binary.is_file(), "Envoy not found at {}", binary.display());
@@ -65,19 +68,18 @@ impl Envoy {
             process,
             config_path: config_path.display().to_string(),
         };
-        envoy.wait_ready()?;
+        envoy.wait_ready(port)?;
         Ok(envoy)
     }
 
-    /// Waits until Envoy listens on the HBONE port.
-    fn wait_ready(&mut self) -> Result<()> {
-        let condition = format!("Envoy listens on port {HBONE_PORT}");
+    fn wait_ready(&mut self, port: u16) -> Result<()> {
+        let condition = format!("Envoy listens on port {port}");
         let exited = eventually(&condition, START_TIMEOUT, || {
             // If Envoy has exited, stop waiting. It has printed the reason.
             if let Some(status) = self.process.try_wait().context("Envoy")? {
                 return Ok(Some(status));
             }
-            ensure!(listens(self.pid()?)?, "no listener on the port");
+            ensure!(listens(self.pid()?, port)?, "no listener on the port");
             Ok(None)
         })?;
         match exited {
@@ -105,11 +107,11 @@ impl Envoy {
     }
 }
 
-/// Whether the process's network namespace has a listener on the HBONE port.
-fn listens(pid: u32) -> Result<bool> {
+/// Whether the process's network namespace has a listener on the port.
+fn listens(pid: u32, port: u16) -> Result<bool> {
     let path = format!("/proc/{pid}/net/tcp");
     let sockets = std::fs::read_to_string(&path).with_context(|| path.clone())?;
-    Ok(has_listener(&sockets, HBONE_PORT))
+    Ok(has_listener(&sockets, port))
 }
 
 /// Whether the kernel's list of TCP sockets has one in state LISTEN (0A) on this port.

@@ -11,7 +11,6 @@ mod envoy;
 mod fixture;
 mod results;
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -19,20 +18,16 @@ use clap::Args;
 
 use self::fixture::{Fixture, MANY_ROUTES_CONNECTIONS};
 use self::results::{Memory, Results, Sample};
+use super::comparison::ComparisonArgs;
 use super::data_path::load::IDLE_SETTLE_DELAY;
 use super::data_path::{self};
-use crate::host::binaries;
 use crate::host::environment::Environment;
 
 /// Arguments of `e2e bench waypoint`.
 #[derive(Debug, Clone, Args)]
 pub struct WaypointArgs {
-    /// Number of rounds; the median is reported
-    #[arg(long, default_value_t = 5)]
-    rounds: usize,
-    /// Duration of each case, per proxy and round
-    #[arg(long, default_value_t = 3.0)]
-    seconds: f64,
+    #[command(flatten)]
+    comparison: ComparisonArgs,
     /// Numbers of concurrent connections, each sending requests sequentially
     #[arg(long, value_delimiter = ',', default_value = "16,64,256,2000")]
     connections: Vec<usize>,
@@ -42,49 +37,26 @@ pub struct WaypointArgs {
     /// Routes in the many-routes case; 0 or 1 skips it
     #[arg(long, default_value_t = 1000)]
     routes: usize,
-    /// The Envoy binary; defaults to $ENVOY, or `envoy` on the PATH
-    #[arg(long, value_name = "PROGRAM")]
-    envoy: Option<PathBuf>,
-    /// Skip Envoy
-    #[arg(long, conflicts_with = "envoy")]
-    no_envoy: bool,
-    /// Print the raw numbers of every round instead of the tables
-    #[arg(long)]
-    json: bool,
-    /// Use the binaries in this directory instead of building them
-    #[arg(long, value_name = "DIR")]
-    bin_dir: Option<PathBuf>,
 }
 
 /// Runs the benchmark and prints the results. Returns whether there were no errors and, in a release build, all goals
 /// are met.
 pub(super) fn run(args: &WaypointArgs, environment: &Environment) -> Result<bool> {
     ensure!(
-        args.rounds > 0 && args.seconds > 0.0 && !args.connections.is_empty(),
-        "--rounds and --seconds must be greater than 0, and --connections must not be empty"
+        !args.connections.is_empty(),
+        "--connections must not be empty"
     );
-    let bin_dir = match &args.bin_dir {
-        Some(dir) => dir.canonicalize()?,
-        None => binaries::build(environment, &std::env::current_exe()?)?,
-    };
-    let configured = args
-        .envoy
-        .clone()
-        .or_else(|| super::envoy::find(environment));
-    let envoy = configured.filter(|_| !args.no_envoy);
-    if envoy.is_none() {
-        eprintln!("skipping Envoy: disabled, or not found by --envoy, in $ENVOY or on the PATH");
-    }
+    let (bin_dir, envoy) = args.comparison.binaries(environment)?;
     let contestants = 1 + usize::from(envoy.is_some());
     let minutes = (args.estimate(contestants).as_secs_f64() / 60.0).ceil();
     eprintln!(
         "measuring {contestants} contestant(s), {} rounds: this takes about {minutes} min",
-        args.rounds
+        args.comparison.rounds
     );
     let mut results = Results {
         machine: data_path::machine(&bin_dir)?,
-        rounds: args.rounds,
-        seconds: args.seconds,
+        rounds: args.comparison.rounds,
+        seconds: args.comparison.seconds,
         peak_connections: args.crowd,
         routes: args.routes,
         samples: Vec::new(),
@@ -93,7 +65,7 @@ pub(super) fn run(args: &WaypointArgs, environment: &Environment) -> Result<bool
     let mut fixture = Fixture::start(environment, &bin_dir, envoy)?;
     // Print partial results even after a failure: they took minutes to collect.
     let outcome = measure_all(args, &mut fixture, &mut results);
-    match args.json {
+    match args.comparison.json {
         true => println!("{}", serde_json::to_string_pretty(&results)?),
         false => print!("{}", results.markdown()),
     }
@@ -116,7 +88,7 @@ fn measure_all(args: &WaypointArgs, fixture: &mut Fixture, results: &mut Results
         }));
     }
     fixture.warm_up()?;
-    for round in 0..args.rounds {
+    for round in 0..args.comparison.rounds {
         for connections in &args.connections {
             measure(args, fixture, (*connections, 1, round), samples)?;
         }
@@ -156,8 +128,8 @@ impl WaypointArgs {
     /// Returns the duration in seconds of the case with this many connections.
     fn seconds(&self, connections: usize) -> f64 {
         match connections == self.crowd {
-            true => self.seconds.max(MIN_HIGH_CONCURRENCY_SECONDS),
-            false => self.seconds,
+            true => self.comparison.seconds.max(MIN_HIGH_CONCURRENCY_SECONDS),
+            false => self.comparison.seconds,
         }
     }
 
@@ -169,14 +141,14 @@ impl WaypointArgs {
         let peak = (self.crowd > 0).then_some(self.crowd);
         let many = (self.routes > 1).then_some(MANY_ROUTES_CONNECTIONS);
         let cases = self.connections.iter().copied().chain(peak).chain(many);
-        let rounds = self.rounds as f64 * cases.map(case).sum::<f64>();
+        let rounds = self.comparison.rounds as f64 * cases.map(case).sum::<f64>();
         let idle = match self.crowd {
             0 => 0.0,
             count => count as f64 / CONNECTS_PER_SECOND + IDLE_SETTLE_DELAY.as_secs_f64(),
         };
-        let setup = SETUP_SECONDS * many.map_or(1.0, |_| self.rounds as f64 + 2.0);
+        let setup = SETUP_SECONDS * many.map_or(1.0, |_| self.comparison.rounds as f64 + 2.0);
         let settling = peak.map_or(0.0, |_| {
-            self.rounds as f64 * IDLE_SETTLE_DELAY.as_secs_f64()
+            self.comparison.rounds as f64 * IDLE_SETTLE_DELAY.as_secs_f64()
         });
         Duration::from_secs_f64(setup + settling + contestants as f64 * (rounds + idle))
     }

@@ -131,6 +131,11 @@ impl LabProcess {
         memory(self.pid)
     }
 
+    /// All resident memory (`VmRSS`), in bytes.
+    pub(crate) fn resident_memory(&self) -> Result<u64> {
+        memory_field(self.pid, "VmRSS")
+    }
+
     /// Sets the soft limit on open files; `None` raises it to the hard limit. Open descriptors are not affected.
     pub fn set_fd_limit(&self, soft: Option<u64>) -> Result<()> {
         let maximum = self.hard_limit()?;
@@ -161,12 +166,16 @@ impl LabProcess {
 
 /// Resident anonymous memory (`RssAnon`) of a process, in bytes.
 pub fn memory(pid: u32) -> Result<u64> {
-    let kibibytes: u64 = status_field(pid, "RssAnon")?
+    memory_field(pid, "RssAnon")
+}
+
+fn memory_field(pid: u32, name: &str) -> Result<u64> {
+    let kibibytes: u64 = status_field(pid, name)?
         .split_whitespace()
         .next()
         .unwrap_or_default()
         .parse()
-        .context("RssAnon is not a number")?;
+        .with_context(|| format!("{name} is not a number"))?;
     Ok(kibibytes << 10)
 }
 

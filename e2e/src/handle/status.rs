@@ -83,6 +83,9 @@ pub struct PodStatus {
 pub struct ServiceStatus {
     pub name: String,
     pub address: String,
+    /// The address from the load balancer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub external_address: Option<String>,
     pub ports: String,
     pub selector: String,
     #[serde(default)]
@@ -193,7 +196,7 @@ impl LabStatus {
     fn section_of(&mut self, kind: Kind) -> Option<&mut Vec<ResourceStatus>> {
         match kind {
             Kind::ServiceEntry => Some(&mut self.service_entries),
-            Kind::Gateway => Some(&mut self.gateways),
+            Kind::Gateway | Kind::IstioGateway | Kind::ListenerSet => Some(&mut self.gateways),
             Kind::HTTPRoute
             | Kind::GRPCRoute
             | Kind::TLSRoute
@@ -354,6 +357,10 @@ fn service_status(service: &kinds::Service) -> ServiceStatus {
         address: spec
             .cluster_ips
             .map_or_else(|| spec.cluster_ip.unwrap_or_default(), |ips| ips.join(",")),
+        external_address: service.status.as_ref().and_then(|status| {
+            let ingress = status.load_balancer.as_ref()?.ingress.as_ref()?;
+            ingress.first()?.ip.clone()
+        }),
         ports,
         selector,
         conditions: resources::conditions(&serde_json::json!(service.status)),

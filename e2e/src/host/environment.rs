@@ -85,6 +85,11 @@ impl Environment {
         self.value(GATEWAY_API).map(PathBuf::from)
     }
 
+    /// `E2E_IMAGES`: a directory with one subdirectory for each container image that the lab can run.
+    pub(crate) fn images(&self) -> Option<PathBuf> {
+        std::path::absolute(self.value("E2E_IMAGES")?).ok()
+    }
+
     /// The same environment with one more variable.
     pub fn with(&self, name: &str, value: String) -> Self {
         let mut changed = self.clone();

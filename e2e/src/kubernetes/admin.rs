@@ -386,7 +386,7 @@ pub fn permissive_crd(kind: Kind) -> Value {
         "spec": {
             "group": group,
             "scope": match kind.scope() { Scope::Cluster => "Cluster", Scope::Namespace => "Namespaced" },
-            "names": {"kind": kind.as_str(), "plural": plural, "singular": kind.as_str().to_lowercase()},
+            "names": {"kind": kind.name(), "plural": plural, "singular": kind.name().to_lowercase()},
             "versions": kind.versions().iter().map(version).collect::<Vec<_>>(),
         },
     })

@@ -186,7 +186,9 @@ impl Cluster {
                 uri: text(&event["requestURI"]),
             })
         };
-        recent.lines().map(parse).collect()
+        let mut requests = recent.lines().map(parse).collect::<Result<Vec<_>>>()?;
+        requests.retain(|request| !["get", "list", "watch"].contains(&&*request.verb));
+        Ok(requests)
     }
 
     /// A kubeconfig with only the permissions of the pod's service account, through the fault proxy.

@@ -17,11 +17,12 @@ const READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The token issuer, and the audience of tokens for the API server itself.
 pub(super) const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 
-/// The audit log file: one line per completed mutating request.
+/// The audit log file: one line per completed mutating request, and per request of a deployed control plane for Secrets.
 pub(super) const AUDIT_LOG: &str = "audit.log";
 const AUDIT_POLICY: &str = r#"{
     "apiVersion": "audit.k8s.io/v1", "kind": "Policy", "omitStages": ["RequestReceived"],
     "rules": [
+        {"level": "Metadata", "users": ["system:serviceaccount:istio-system:istiod"], "resources": [{"resources": ["secrets"]}]},
         {"level": "None", "verbs": ["get", "list", "watch"]},
         {"level": "None", "userGroups": ["system:apiserver"]},
         {"level": "Metadata"}

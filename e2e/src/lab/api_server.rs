@@ -80,8 +80,9 @@ impl ApiServer {
 
     /// Starts the kubelet servers, publishes them in the Node status, and maintains the control plane's mirror pod.
     pub(crate) async fn serve_kubelets(&self) -> Result<()> {
+        let logs = kubelet_server::LogIndex::start(self.state.logs());
         for node in Node::ALL {
-            kubelet_server::start(&self.state, node)
+            kubelet_server::start(&self.state, node, logs.clone())
                 .with_context(|| format!("the kubelet of {node}"))?;
             let patch = json!({
                 "apiVersion": "v1", "kind": "Node", "metadata": {"name": node.name()},

@@ -35,7 +35,12 @@ use crate::topology::Cluster;
 /// How often to poll for changes that the source does not report: StatefulSets, DaemonSets and the root certificates.
 const SCAN_INTERVAL: Duration = Duration::from_millis(250);
 /// The kinds whose status is written here.
-const KINDS_WITH_STATUS: [Kind; 3] = [Kind::Deployment, Kind::Gateway, Kind::GatewayClass];
+const KINDS_WITH_STATUS: [Kind; 4] = [
+    Kind::Deployment,
+    Kind::Gateway,
+    Kind::GatewayClass,
+    Kind::ListenerSet,
+];
 
 /// Runs all controllers once, in dependency order.
 fn reconcile(
@@ -66,7 +71,7 @@ pub(super) async fn start(state: StateDir) -> Result<JoinHandle<()>> {
         dir: ManifestDir::new(state.manifests()),
         writer: StatusWriter::new(state.manifests(), "controllers")?,
         state,
-        pods: BTreeMap::new(),
+        observed: BTreeMap::new(),
         statuses: BTreeMap::new(),
         namespaces: BTreeSet::new(),
         roots: String::new(),
@@ -94,8 +99,8 @@ struct Controllers {
     state: StateDir,
     dir: ManifestDir,
     writer: StatusWriter,
-    /// The uid and status of each pod.
-    pods: BTreeMap<ObjectKey, (String, Value)>,
+    /// The uid and status of each pod and Service.
+    observed: BTreeMap<ObjectKey, (String, Value)>,
     /// The statuses that were written here, by uid.
     statuses: BTreeMap<String, Value>,
     /// The Namespaces after the last pass.
@@ -109,15 +114,20 @@ struct Controllers {
 impl Controllers {
     fn observe(&mut self, batch: Batch) {
         for event in batch.events {
-            match event {
-                Event::Applied(ref object @ Object::Pod(ref pod)) => {
-                    let status = (object.uid().to_owned(), json!(pod.status));
-                    self.pods.insert(object.key(), status);
-                    self.dirty = true;
+            let (object, status) = match &event {
+                Event::Applied(object @ Object::Pod(pod)) => (object, json!(pod.status)),
+                Event::Applied(object @ Object::Service(service)) => {
+                    (object, json!(service.status))
                 }
-                Event::Applied(_) => {}
-                Event::Deleted(key) => drop(self.pods.remove(&key)),
-            }
+                Event::Applied(_) => continue,
+                Event::Deleted(key) => {
+                    self.observed.remove(key);
+                    continue;
+                }
+            };
+            self.observed
+                .insert(object.key(), (object.uid().to_owned(), status));
+            self.dirty = true;
         }
     }
 
@@ -132,10 +142,10 @@ impl Controllers {
             return Ok(());
         }
         let before = self.dir.objects();
-        let pods = self.pods.values().cloned();
+        let observed = self.observed.values().cloned();
         let mut snapshot = Snapshot {
             objects: before.clone(),
-            statuses: pods.chain(self.statuses.clone()).collect(),
+            statuses: observed.chain(self.statuses.clone()).collect(),
             problems: Vec::new(),
             now: manifests::now(),
             seed: rand::random(),

@@ -10,6 +10,7 @@
 //! pods. It knows nothing about the mesh, whose daemons are ordinary pods.
 
 mod container_state;
+mod image;
 mod plan;
 mod pod;
 mod reboot;

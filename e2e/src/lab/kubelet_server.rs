@@ -4,13 +4,15 @@
 //! It listens in each node's network namespace, so it is reachable only inside the lab. Clients need a certificate from
 //! the cluster CA. The API server and the administrator have one; pods do not.
 
+mod log_index;
 mod spdy;
 mod streams;
 
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use capture::Netns;
@@ -26,12 +28,15 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_rustls::TlsAcceptor;
 use tokio_stream::wrappers::ReceiverStream;
 
+pub(crate) use self::log_index::LogIndex;
 use self::spdy::Session;
 use crate::isolation::container_view::ContainerView;
 use crate::isolation::launch::{CapabilityGrant, Isolation, Launch};
@@ -47,11 +52,11 @@ const LOG_POLL_INTERVAL: Duration = Duration::from_millis(200);
 type Body = BoxBody<Bytes, Infallible>;
 
 /// Serves on a node until the lab stops.
-pub(crate) fn start(state: &StateDir, node: Node) -> Result<()> {
+pub(crate) fn start(state: &StateDir, node: Node, index: Rc<LogIndex>) -> Result<()> {
     let acceptor = acceptor(&state.kubernetes()).context("the kubelet's certificate")?;
     let socket = Netns::open(state.netns(&Location::Node(node)))?.enter(TcpSocket::new_v4)??;
     socket.bind((node.uplink().v4, PORT).into())?;
-    tokio::task::spawn_local(accept(socket.listen(128)?, acceptor, state.clone()));
+    tokio::task::spawn_local(accept(socket.listen(128)?, acceptor, state.clone(), index));
     Ok(())
 }
 
@@ -70,7 +75,12 @@ fn acceptor(dir: &Path) -> Result<TlsAcceptor> {
     Ok(Arc::new(config).into())
 }
 
-async fn accept(listener: TcpListener, acceptor: TlsAcceptor, state: StateDir) {
+async fn accept(
+    listener: TcpListener,
+    acceptor: TlsAcceptor,
+    state: StateDir,
+    index: Rc<LogIndex>,
+) {
     let handshakes = Arc::new(Semaphore::new(MAX_HANDSHAKES));
     while let Ok(permit) = handshakes.clone().acquire_owned().await {
         let Ok((socket, _)) = listener.accept().await else {
@@ -78,12 +88,12 @@ async fn accept(listener: TcpListener, acceptor: TlsAcceptor, state: StateDir) {
             continue;
         };
         let _best_effort = socket.set_nodelay(true);
-        let (handshake, state) = (acceptor.accept(socket), state.clone());
+        let (handshake, state, index) = (acceptor.accept(socket), state.clone(), index.clone());
         tokio::task::spawn_local(async move {
             let connection = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await??;
             drop(permit);
             let service = service_fn(|request| {
-                let response = route(&state, request).unwrap_or_else(|error| {
+                let response = route(&state, &index, request).unwrap_or_else(|error| {
                     let mut response = Response::new(Full::from(format!("{error:#}")).boxed());
                     *response.status_mut() = StatusCode::BAD_REQUEST;
                     response
@@ -96,13 +106,17 @@ async fn accept(listener: TcpListener, acceptor: TlsAcceptor, state: StateDir) {
     }
 }
 
-fn route(state: &StateDir, request: Request<Incoming>) -> Result<Response<Body>> {
+fn route(state: &StateDir, index: &LogIndex, request: Request<Incoming>) -> Result<Response<Body>> {
     let uri = request.uri().clone();
     let query = Query::parse(uri.query().unwrap_or_default());
     match uri.path().split('/').collect::<Vec<_>>()[..] {
-        ["", "containerLogs", namespace, pod, container] => {
-            logs(state, PodName::new(namespace, pod), container, &query)
-        }
+        ["", "containerLogs", namespace, pod, container] => logs(
+            state,
+            index,
+            PodName::new(namespace, pod),
+            container,
+            &query,
+        ),
         ["", "exec", namespace, pod, container] => {
             let command = command(state, &PodName::new(namespace, pod), container, &query)?;
             // One extra stream returns the exit status. With a TTY, a resize stream replaces standard error.
@@ -186,8 +200,14 @@ fn command(
     Ok(command)
 }
 
-fn logs(state: &StateDir, pod: PodName, container: &str, query: &Query) -> Result<Response<Body>> {
-    for option in ["timestamps", "sinceSeconds", "sinceTime", "previous"] {
+fn logs(
+    state: &StateDir,
+    index: &LogIndex,
+    pod: PodName,
+    container: &str,
+    query: &Query,
+) -> Result<Response<Body>> {
+    for option in ["timestamps", "previous"] {
         ensure!(
             query.values(option).all(|value| value == "false"),
             "{option} is not supported: the lab keeps one log for all runs of a container, without timestamps"
@@ -199,7 +219,7 @@ fn logs(state: &StateDir, pod: PodName, container: &str, query: &Query) -> Resul
             .filter(|path| path.exists())
             .unwrap_or_else(|| state.log(&pod.slug())),
     };
-    let file = std::fs::File::open(path)
+    let file = std::fs::File::open(&path)
         .with_context(|| format!("container {container} has not started"))?;
     let number = |name| {
         query
@@ -208,6 +228,16 @@ fn logs(state: &StateDir, pod: PodName, container: &str, query: &Query) -> Resul
             .and_then(|text| text.parse::<u64>().ok())
     };
     let start = number("tailLines").map_or(Ok(0), |lines| start_of_tail(&file, lines))?;
+    let since = match query.values("sinceTime").next() {
+        Some(text) => Some(
+            OffsetDateTime::parse(text, &Rfc3339)
+                .context("sinceTime")?
+                .into(),
+        ),
+        None => number("sinceSeconds")
+            .and_then(|seconds| SystemTime::now().checked_sub(Duration::from_secs(seconds))),
+    };
+    let start = start.max(since.map_or(0, |since| index.offset(&path, since)));
     std::io::Seek::seek(&mut &file, std::io::SeekFrom::Start(start))?;
     let mut file = tokio::fs::File::from(file).take(number("limitBytes").unwrap_or(u64::MAX));
     let (state, mut follow) = (state.clone(), query.is_set("follow"));

@@ -117,7 +117,7 @@ pub(crate) fn document(object: &Object) -> Value {
     };
     let mut document: Value = serde_json::from_slice(&object.to_json()).unwrap_or_default();
     document["apiVersion"] = json!(version);
-    document["kind"] = json!(kind.as_str());
+    document["kind"] = json!(kind.name());
     document
 }
 

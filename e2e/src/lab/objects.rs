@@ -157,20 +157,20 @@ impl ObjectStore {
         }
     }
 
-    /// Writes the complete status of the pod with this uid.
+    /// Writes the complete status of the pod or Service with this uid.
     pub(crate) async fn write_status(
         &self,
-        pod: &ObjectKey,
+        key: &ObjectKey,
         uid: &str,
         patch: &StatusPatch,
     ) -> Result<()> {
         match &self.backend {
-            Backend::Directory { status, .. } => status.write(pod, uid, patch).map(drop),
+            Backend::Directory { status, .. } => status.write(key, uid, patch).map(drop),
             Backend::Server { status, .. } => {
-                let (status, pod) = (status.clone(), pod.clone());
+                let (status, key) = (status.clone(), key.clone());
                 let (uid, patch) = (uid.to_owned(), patch.clone());
                 // The write blocks until the server responds.
-                let written = tokio::task::spawn_blocking(move || status.write(&pod, &uid, &patch));
+                let written = tokio::task::spawn_blocking(move || status.write(&key, &uid, &patch));
                 written
                     .await
                     .context("the status writer task failed")?

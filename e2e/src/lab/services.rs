@@ -1,36 +1,49 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Cluster DNS records and kube-proxy rules, which make Services work outside the mesh, with or without an API server.
+//! Cluster DNS records, kube-proxy rules and a load balancer, which make Services work outside the mesh, with or without
+//! an API server. Only the first cluster has a load balancer.
 //!
 //! ```text
 //!  Services, Pods, EndpointSlices ─► endpoints (pure) ─┬─► records, in a file that the DNS server reads
-//!                                                      └─► routes ─► nat: a table on each node
+//!                                                      └─► routes ─► nat: a table on each node and on the external host
+//!  Services ─► load_balancer (pure) ─► their status
 //! ```
 
 mod endpoints;
+mod load_balancer;
 mod nat;
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use capture::Netns;
-use cluster::{Batch, Event, Kind, Object, ObjectKey, Source};
+use cluster::{Batch, Event, Kind, Object, ObjectKey, StatusPatch};
+use serde_json::json;
 use tokio::task::JoinHandle;
 
 use self::endpoints::ServicePlan;
+use self::load_balancer::Allocator;
+use crate::lab::objects::ObjectStore;
 use crate::lab::progress;
 use crate::network::in_namespace;
 use crate::state::{StateDir, write_json};
-use crate::topology::{Location, Node};
+use crate::topology::{Cluster, Location, Node};
 use crate::workloads::dns::cluster::records_file;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Keeps the records and rules of these nodes up to date.
-pub(super) fn start(state: StateDir, nodes: &'static [Node], mut source: Source) -> JoinHandle<()> {
-    tokio::task::spawn_local(async move {
+pub(super) fn start(
+    state: StateDir,
+    nodes: &'static [Node],
+    store: Rc<ObjectStore>,
+) -> Result<JoinHandle<()>> {
+    let mut source = store.source()?;
+    Ok(tokio::task::spawn_local(async move {
         let mut objects = BTreeMap::new();
         let mut installed = ServicePlan::default();
+        let mut allocator = Allocator::default();
         let mut last_error = None;
         loop {
             match tokio::time::timeout(RETRY_INTERVAL, source.next()).await {
@@ -40,6 +53,12 @@ pub(super) fn start(state: StateDir, nodes: &'static [Node], mut source: Source)
             }
             let desired = ServicePlan::from_objects(objects.values());
             let outcome = install(&state, nodes, &mut installed, desired).await;
+            let outcome = match state.cluster() {
+                Cluster::First => {
+                    outcome.and(assign_addresses(&store, &mut allocator, &objects).await)
+                }
+                Cluster::Second => outcome,
+            };
             let error = outcome.err().map(|error| format!("{error:#}"));
             if let Some(error) = error.as_ref().filter(|_| error != last_error) {
                 progress(format!(
@@ -48,7 +67,25 @@ pub(super) fn start(state: StateDir, nodes: &'static [Node], mut source: Source)
             }
             last_error = error;
         }
-    })
+    }))
+}
+
+async fn assign_addresses(
+    store: &ObjectStore,
+    allocator: &mut Allocator,
+    objects: &BTreeMap<ObjectKey, Object>,
+) -> Result<()> {
+    for (service, address) in allocator.allocate(objects.values()) {
+        let ingress = Vec::from_iter(address.map(|ip| json!({"ip": ip})));
+        let mut patch = StatusPatch::default();
+        patch
+            .status
+            .insert("loadBalancer".to_owned(), json!({"ingress": ingress}));
+        let key = service.key();
+        let written = store.write_status(&key, service.uid(), &patch).await;
+        written.with_context(|| key.to_string())?;
+    }
+    Ok(())
 }
 
 fn observe(objects: &mut BTreeMap<ObjectKey, Object>, batch: Batch) {
@@ -90,6 +127,15 @@ async fn install(
                 .with_context(|| format!("the rules of {node}"))?;
         }
         installed.routes = desired.routes;
+    }
+    if state.cluster() == Cluster::First && installed.external_routes != desired.external_routes {
+        let netns = Netns::open(state.netns(&Location::External)).context("the external host")?;
+        let routes = desired.external_routes.clone();
+        let work = move || in_namespace(&netns, move || nat::install_load_balancer(&routes));
+        tokio::task::spawn_blocking(work)
+            .await?
+            .context("the load balancer's rules")?;
+        installed.external_routes = desired.external_routes;
     }
     Ok(())
 }

@@ -128,7 +128,7 @@ mod tests {
                 object["kind"] == "CustomResourceDefinition" && object["metadata"]["name"] == name
             });
             let crd = crd.unwrap_or_else(|| panic!("{name} has no CRD"));
-            assert_eq!(crd["spec"]["names"]["kind"], kind.as_str());
+            assert_eq!(crd["spec"]["names"]["kind"], kind.name());
             let versions: Vec<&str> = crd["spec"]["versions"]
                 .as_array()
                 .unwrap()

@@ -51,7 +51,7 @@ const SHORT_NAMES: [(&str, &str); 20] = [
 impl From<Kind> for StoredKind {
     fn from(kind: Kind) -> Self {
         Self {
-            name: kind.as_str().split('.').next().unwrap_or_default(),
+            name: kind.name(),
             group: kind.group(),
             version: kind.versions()[0],
             plural: kind.plural(),

@@ -8,7 +8,7 @@ use crate::handle::metrics::Metrics;
 use crate::handle::waypoints::Waypoint;
 use crate::handle::{HANG_TIMEOUT, LabHandle, access_log, eventually};
 use crate::topology::Node;
-use crate::tour::WaypointCheck;
+use crate::tour::Check;
 use crate::workloads::traffic::{Outcome, Report};
 
 const OBJECTS: &str = include_str!("waypoint.yaml");
@@ -26,7 +26,7 @@ const SPLIT_REQUESTS: u32 = 200;
 /// With a 10 % weight, 20 of 200 requests are expected; the standard deviation is 4.2.
 const EXPECTED_SPLIT: std::ops::RangeInclusive<usize> = 4..=40;
 
-pub(super) fn run(lab: &LabHandle) -> Result<Vec<WaypointCheck>> {
+pub(super) fn run(lab: &LabHandle) -> Result<Vec<Check>> {
     lab.apply(OBJECTS)?;
     let waypoint = WAYPOINT.deploy(lab)?;
     for pod in ["store/old", "store/new"] {
@@ -43,23 +43,13 @@ pub(super) fn run(lab: &LabHandle) -> Result<Vec<WaypointCheck>> {
     let before = HopCounters::read(lab, &waypoint)?;
     // The metrics check comes last, because it counts the requests of the others.
     Ok(vec![
-        to_check("90 of 100 to one, 10 to the other", split(lab)),
-        to_check("a header decides", header(lab)),
-        to_check("redirect", redirect(lab)),
-        to_check("mirror", mirror(lab)),
-        to_check("retry", retry(lab, &waypoint)),
-        to_check("metrics of each hop", before.check_increase(lab, &waypoint)),
+        Check::new("90 of 100 to one, 10 to the other", split(lab)),
+        Check::new("a header decides", header(lab)),
+        Check::new("redirect", redirect(lab)),
+        Check::new("mirror", mirror(lab)),
+        Check::new("retry", retry(lab, &waypoint)),
+        Check::new("metrics of each hop", before.check_increase(lab, &waypoint)),
     ])
-}
-
-fn to_check(name: &str, result: Result<String>) -> WaypointCheck {
-    let passed = result.is_ok();
-    let observed = result.unwrap_or_else(|error| format!("{error:#}"));
-    WaypointCheck {
-        name: name.into(),
-        observed,
-        passed,
-    }
 }
 
 fn get(lab: &LabHandle, path: &str, extra_args: &[&str]) -> Result<Report> {

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use crate::output::columns;
 use crate::topology::TRUST_DOMAIN;
-use crate::tour::{ScenarioResult, TourReport, Transport, Verdict};
+use crate::tour::{Check, ScenarioResult, TourReport, Transport, Verdict};
 
 /// Whether to use terminal colours.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,29 +47,27 @@ pub(super) fn render(report: &TourReport, colour: Colour) -> String {
             let _infallible = writeln!(text, "      {failure}");
         }
     }
-    text.push('\n');
-    let heading = ["", "THROUGH A WAYPOINT", "OBSERVED"].map(String::from);
-    let checks = report.waypoint_checks.iter().map(|check| {
+    text += &checks("THROUGH A WAYPOINT", &report.waypoint_checks, colour);
+    text += &checks("THROUGH AN INGRESS GATEWAY", &report.ingress_checks, colour);
+    let passed = report.results().filter(|passed| *passed).count();
+    let _infallible = writeln!(text, "\n  {passed} of {} passed", report.results().count());
+    text
+}
+
+/// A table of checks, after an empty line.
+fn checks(heading: &str, checks: &[Check], colour: Colour) -> String {
+    let mut rows = vec![["", heading, "OBSERVED"].map(String::from).to_vec()];
+    rows.extend(checks.iter().map(|check| {
         let mark = if check.passed { "✓" } else { "✗" };
         vec![mark.into(), check.name.clone(), check.observed.clone()]
-    });
-    let rows: Vec<Vec<String>> = [heading.to_vec()].into_iter().chain(checks).collect();
-    let results = [None].into_iter();
-    let results = results.chain(
-        report
-            .waypoint_checks
-            .iter()
-            .map(|check| Some(check.passed)),
-    );
+    }));
+    let results = [None]
+        .into_iter()
+        .chain(checks.iter().map(|check| Some(check.passed)));
+    let mut text = "\n".to_owned();
     for (line, passed) in columns(&rows).lines().zip(results) {
         let _infallible = writeln!(text, "{}", colourize(line, passed, colour));
     }
-    let scenarios = report.scenarios.iter().map(|result| result.passed);
-    let all = scenarios.chain(report.waypoint_checks.iter().map(|check| check.passed));
-    let (pass_count, all) = all.fold((0, 0), |(pass_count, all), passed| {
-        (pass_count + u32::from(passed), all + 1)
-    });
-    let _infallible = writeln!(text, "\n  {pass_count} of {all} passed");
     text
 }
 

@@ -73,7 +73,7 @@ fn object(kind: &str, mut fields: Value) -> Result<Value> {
         .find(|candidate| candidate.as_str() == kind);
     let known = known.context("an unknown kind")?;
     fields["apiVersion"] = json!(format!("{}/{}", known.group(), known.versions()[0]));
-    fields["kind"] = json!(kind);
+    fields["kind"] = json!(known.name());
     fields["metadata"] = json!({"name": "t", "namespace": "shop"});
     Ok(fields)
 }

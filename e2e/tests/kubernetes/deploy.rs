@@ -91,7 +91,7 @@ async fn crds_accept_istio_samples_and_reject_invalid_fields() -> Result<()> {
     let samples = samples()?;
     for object in &objects {
         if let Some(kind) = crd_kind(object)
-            && samples.iter().any(|sample| sample["kind"] == kind.as_str())
+            && samples.iter().any(|sample| sample["kind"] == kind.name())
         {
             cluster.install_crd(object).await?;
         }
@@ -432,7 +432,7 @@ fn binaries_accept_every_flag_and_variable_in_the_manifests() -> Result<()> {
 /// Returns the kind that the object defines, if it is a CRD.
 fn crd_kind(object: &Value) -> Option<Kind> {
     let name = object["spec"]["names"]["kind"].as_str()?;
-    Kind::ALL.iter().copied().find(|kind| kind.as_str() == name)
+    Kind::find(object["spec"]["group"].as_str()?, name)
 }
 
 /// Waits until an object's status satisfies `predicate`.

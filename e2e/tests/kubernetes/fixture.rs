@@ -226,10 +226,9 @@ pub(crate) async fn wait_for(
 
 /// Returns the object's kind if it needs a CRD.
 fn custom_kind(object: &Value) -> Option<Kind> {
-    let kind = Kind::ALL
-        .iter()
-        .find(|kind| object["kind"] == kind.as_str())?;
-    (kind.group().contains('.') && *kind != Kind::EndpointSlice).then_some(*kind)
+    let (group, _version) = object["apiVersion"].as_str()?.split_once('/')?;
+    let kind = Kind::find(group, object["kind"].as_str()?).filter(|kind| !kind.is_advisory())?;
+    (group.contains('.') && kind != Kind::EndpointSlice).then_some(kind)
 }
 
 pub(crate) fn namespace(name: &str) -> Value {

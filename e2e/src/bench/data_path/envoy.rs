@@ -34,7 +34,8 @@ impl EnvoySidecars {
             };
             let pod_name = format!("envoy/{pod}");
             let make_config = |dir: &str| config(dir, &forwards);
-            let process = envoy::Envoy::start(lab, &pod_name, (binary, id), make_config);
+            let process =
+                envoy::Envoy::start(lab, &pod_name, (binary, id), envoy::HBONE_PORT, make_config);
             processes.push(process.with_context(|| pod_name.clone())?);
         }
         Ok(Self { processes })

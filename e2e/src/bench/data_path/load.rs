@@ -4,7 +4,7 @@
 //!
 //! Requests and responses have fixed lengths, so that parsing at the ends does not distort the measurement.
 
-mod requests;
+pub(in crate::bench) mod requests;
 mod server;
 
 use std::net::SocketAddr;
@@ -18,6 +18,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{timeout, timeout_at};
 
+use self::requests::{RequestArgs, Requester};
 pub use self::server::serve;
 use crate::host::stdin_watch::stdin_closed;
 
@@ -35,7 +36,7 @@ const REQUEST: &[u8] = b"GET /sixty-four HTTP/1.1\r\nHost: bench.example\r\nAcce
 /// Failed connects after which opening many connections is aborted.
 const MAX_ERRORS: u64 = 1000;
 /// Timeout of a single connect or request.
-const IO_TIMEOUT: Duration = Duration::from_secs(20);
+pub(in crate::bench) const IO_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long connections stay idle after their request before memory is measured, so that a proxy can release the
 /// buffers of active connections.
 pub(crate) const IDLE_SETTLE_DELAY: Duration = Duration::from_secs(8);
@@ -46,9 +47,15 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// An HTTP response with a body of 64 bytes.
 fn response() -> Vec<u8> {
-    let mut text =
-        b"HTTP/1.1 200 OK\r\ncontent-type: text/plain\r\ncontent-length: 64\r\n\r\n".to_vec();
-    text.extend([b'.'; 64]);
+    response_with(64)
+}
+
+fn response_with(body_len: usize) -> Vec<u8> {
+    let head = format!(
+        "HTTP/1.1 200 OK\r\ncontent-type: text/plain\r\ncontent-length: {body_len}\r\n\r\n"
+    );
+    let mut text = head.into_bytes();
+    text.resize(text.len() + body_len, b'.');
     text
 }
 
@@ -94,6 +101,8 @@ pub struct LoadArgs {
     pub connections: usize,
     #[arg(long, default_value_t = 2.0)]
     pub seconds: f64,
+    #[command(flatten)]
+    pub request: RequestArgs,
 }
 
 /// The result of one load run.
@@ -202,7 +211,7 @@ impl ClientStats {
     }
 }
 
-async fn connect(target: SocketAddr) -> Result<TcpStream> {
+pub(in crate::bench) async fn connect(target: SocketAddr) -> Result<TcpStream> {
     let socket = timeout(IO_TIMEOUT, TcpStream::connect(target))
         .await
         .with_context(|| format!("timed out connecting to {target}"))?
@@ -247,18 +256,18 @@ async fn run_client(
                 stats.record(started);
             }
         }
-        (LoadKind::Requests, Some(mut socket)) => {
-            let mut buffer = Vec::new();
+        (LoadKind::Requests, Some(socket)) => {
+            let mut requester = Requester::new(&load.request)?;
+            let mut socket = requester.handshake(socket).await?;
             while Instant::now() < end {
                 let started = Instant::now();
-                match timeout(IO_TIMEOUT, requests::round_trip(&mut socket, &mut buffer)).await {
+                match timeout(IO_TIMEOUT, requester.round_trip(&mut socket)).await {
                     Ok(Ok(())) => stats.record(started),
                     // Count the failure or timeout and continue on a new connection.
                     _ => {
                         stats.errors += 1;
-                        buffer.clear();
                         match connect(load.target).await {
-                            Ok(reconnected) => socket = reconnected,
+                            Ok(reconnected) => socket = requester.handshake(reconnected).await?,
                             Err(_) => tokio::time::sleep(RETRY_DELAY).await,
                         }
                     }
@@ -346,7 +355,11 @@ async fn idle(load: &LoadArgs) -> Result<()> {
 async fn open(load: &LoadArgs) -> Result<TcpStream> {
     let mut socket = connect(load.target).await?;
     match load.kind {
-        LoadKind::IdleRequests => requests::round_trip(&mut socket, &mut Vec::new()).await?,
+        LoadKind::IdleRequests => {
+            Requester::new(&load.request)?
+                .round_trip(&mut socket)
+                .await?
+        }
         _ => ping(&mut socket).await?,
     }
     Ok(socket)
@@ -382,6 +395,7 @@ mod tests {
             target,
             connections,
             seconds: 0.1,
+            request: RequestArgs::default(),
         };
         loop {
             match measure(&load).await {
@@ -432,6 +446,7 @@ mod tests {
                     target,
                     connections: 1,
                     seconds: 0.01,
+                    request: RequestArgs::default(),
                 };
                 // The kernel accepts the connection, but nothing reads from it.
                 let error = measure(&load).await.unwrap_err().to_string();

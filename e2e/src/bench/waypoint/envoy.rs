@@ -9,9 +9,8 @@
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 
+use crate::bench::envoy::config::{self, TYPE_PREFIX};
 use crate::bench::envoy::tls_context;
-
-const TYPE_PREFIX: &str = "type.googleapis.com/envoy";
 
 /// Returns the configuration. Requests with `x-version: v0` match the last of `routes` routes.
 pub(super) fn config(dir: &str, server: SocketAddr, routes: usize) -> String {
@@ -23,16 +22,9 @@ pub(super) fn config(dir: &str, server: SocketAddr, routes: usize) -> String {
         );
     }
     let inbound = tls_context(dir, 12);
-    let outbound = tls_context(dir, 10);
-    let (peer, log) = (server.ip(), format!("{dir}/access.log"));
-    format!(
-        r#"node: {{id: bench, cluster: lab}}
-bootstrap_extensions:
-- name: envoy.bootstrap.internal_listener
-  typed_config: {{"@type": {TYPE_PREFIX}.extensions.bootstrap.internal_listener.v3.InternalListener}}
-static_resources:
-  listeners:
-  - name: tunnels
+    let access_log = config::access_log(dir);
+    let listeners = format!(
+        r#"  - name: tunnels
     address: {{socket_address: {{address: 0.0.0.0, port_value: 15008}}}}
     filter_chains:
     - transport_socket:
@@ -70,13 +62,7 @@ static_resources:
           "@type": {TYPE_PREFIX}.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager
           stat_prefix: requests
           stream_idle_timeout: 0s
-          access_log:
-          - name: envoy.access_loggers.file
-            typed_config:
-              "@type": {TYPE_PREFIX}.extensions.access_loggers.file.v3.FileAccessLog
-              path: {log}
-              log_format:
-                json_format: {{time: "%START_TIME%", method: "%REQ(:METHOD)%", path: "%REQ(:PATH)%", code: "%RESPONSE_CODE%", flags: "%RESPONSE_FLAGS%", received: "%BYTES_RECEIVED%", sent: "%BYTES_SENT%", duration: "%DURATION%", upstream: "%UPSTREAM_HOST%", id: "%REQ(X-REQUEST-ID)%"}}
+          {access_log}
           route_config:
             virtual_hosts:
             - name: all
@@ -94,43 +80,13 @@ static_resources:
                     principals: [{{any: true}}]
           - name: envoy.filters.http.router
             typed_config: {{"@type": {TYPE_PREFIX}.extensions.filters.http.router.v3.Router}}
-  - name: onward
-    internal_listener: {{}}
-    filter_chains:
-    - filters:
-      - name: envoy.filters.network.tcp_proxy
-        typed_config:
-          "@type": {TYPE_PREFIX}.extensions.filters.network.tcp_proxy.v3.TcpProxy
-          stat_prefix: onward
-          cluster: tunnel
-          tunneling_config: {{hostname: "{server}"}}
-  clusters:
-  - name: requests
-    circuit_breakers: {{thresholds: [{{max_connections: 100000, max_pending_requests: 100000, max_requests: 100000}}]}}
+"#
+    );
+    let clusters = "  - name: requests
+    circuit_breakers: {thresholds: [{max_connections: 100000, max_pending_requests: 100000, max_requests: 100000}]}
     load_assignment:
       cluster_name: requests
-      endpoints: [{{lb_endpoints: [{{endpoint: {{address: {{envoy_internal_address: {{server_listener_name: requests}}}}}}}}]}}]
-  - name: server
-    circuit_breakers: {{thresholds: [{{max_connections: 100000, max_pending_requests: 100000, max_requests: 100000}}]}}
-    load_assignment:
-      cluster_name: server
-      endpoints: [{{lb_endpoints: [{{endpoint: {{address: {{envoy_internal_address: {{server_listener_name: onward}}}}}}}}]}}]
-  - name: tunnel
-    type: STATIC
-    circuit_breakers: {{thresholds: [{{max_connections: 100000, max_pending_requests: 100000, max_requests: 100000}}]}}
-    load_assignment:
-      cluster_name: tunnel
-      endpoints: [{{lb_endpoints: [{{endpoint: {{address: {{socket_address: {{address: {peer}, port_value: 15008}}}}}}}}]}}]
-    typed_extension_protocol_options:
-      envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
-        "@type": {TYPE_PREFIX}.extensions.upstreams.http.v3.HttpProtocolOptions
-        explicit_http_config: {{http2_protocol_options: {{}}}}
-    transport_socket:
-      name: envoy.transport_sockets.tls
-      typed_config:
-        "@type": {TYPE_PREFIX}.extensions.transport_sockets.tls.v3.UpstreamTlsContext
-        common_tls_context:
-          {outbound}
-"#
-    )
+      endpoints: [{lb_endpoints: [{endpoint: {address: {envoy_internal_address: {server_listener_name: requests}}}}]}]
+";
+    config::with_tunnel(dir, server, &listeners, clusters)
 }

@@ -8,10 +8,10 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 
 use super::envoy;
-use super::results::{CULVERT, ENVOY};
+use crate::bench::comparison::{self, CULVERT, ENVOY};
 use crate::bench::data_path::fixture::{ToolProcess, mesh_manifests};
 use crate::bench::data_path::load::{LoadResult, REQUESTS_PORT};
-use crate::bench::envoy::Envoy;
+use crate::bench::envoy::{Envoy, HBONE_PORT};
 use crate::handle::waypoints::Waypoint;
 use crate::handle::{Lab, StartOptions, eventually};
 use crate::host::environment::Environment;
@@ -91,7 +91,7 @@ impl Fixture {
         let server = self.lab.v4("bench/server", REQUESTS_PORT)?;
         let make_config = |dir: &str| envoy::config(dir, server, routes);
         let pod = ENVOY_GATEWAY.pod();
-        let running = Envoy::start(&self.lab, &pod, (&binary, 30), make_config)?;
+        let running = Envoy::start(&self.lab, &pod, (&binary, 30), HBONE_PORT, make_config)?;
         self.envoy = Some((running, binary));
         Ok(())
     }
@@ -152,25 +152,20 @@ impl Fixture {
         seconds: f64,
     ) -> Result<(LoadResult, f64)> {
         let pid = self.pid(contestant)?;
-        let before = crate::host::cpu_time::cpu_seconds(pid)?;
         let (target, connections, seconds) = (
             service_address(contestant),
             connections.to_string(),
             seconds.to_string(),
         );
         let arguments = [
-            "bench-load",
-            "requests",
-            &target,
+            &*target,
             "--connections",
             &connections,
             "--seconds",
             &seconds,
         ];
-        let result = self.lab.exec_json("bench/client", &arguments);
-        let result =
-            result.with_context(|| format!("{connections} connections through {contestant}"))?;
-        Ok((result, crate::host::cpu_time::cpu_seconds(pid)? - before))
+        comparison::measure(&self.lab, pid, &arguments)
+            .with_context(|| format!("{connections} connections through {contestant}"))
     }
 
     /// Returns each contestant's memory with `connections` open connections that have been idle since one request.

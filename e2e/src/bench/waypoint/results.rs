@@ -5,10 +5,8 @@ use std::fmt::Write as _;
 
 use serde::Serialize;
 
+use crate::bench::comparison::{CULVERT, ENVOY, Goal, heading};
 use crate::bench::data_path::results::{Machine, median};
-
-pub(super) const CULVERT: &str = "culvert";
-pub(super) const ENVOY: &str = "envoy";
 
 /// The high-concurrency case is compared with the largest case of at most this many connections.
 const MAX_BASELINE_CONNECTIONS: usize = 256;
@@ -49,13 +47,6 @@ pub(super) struct Memory {
     pub(super) contestant: String,
     pub(super) when: String,
     pub(super) bytes: u64,
-}
-
-/// A performance goal and whether it is met.
-struct Goal {
-    description: String,
-    value: f64,
-    met: bool,
 }
 
 impl Results {
@@ -103,11 +94,7 @@ impl Results {
     fn goals(&self) -> Vec<Goal> {
         let mut goals = Vec::new();
         let mut add = |description: String, value: Option<f64>, met: fn(f64) -> bool| {
-            goals.extend(value.map(|value| Goal {
-                description,
-                value,
-                met: met(value),
-            }));
+            goals.extend(Goal::check(description, value, met));
         };
         let ratio = |a: Option<f64>, b: Option<f64>| a.zip(b).map(|(a, b)| a / b);
         for case in self.cases() {
@@ -169,22 +156,7 @@ impl Results {
 
     /// Renders the results as Markdown tables.
     pub(super) fn markdown(&self) -> String {
-        let machine = &self.machine;
-        let mut text = format!(
-            "{} CPUs ({}), {:.0} GiB, Linux {}; {} profile; medians of {} rounds of {} s.\n\n",
-            machine.cpus,
-            machine.processor,
-            machine.memory_gib,
-            machine.kernel,
-            machine.profile,
-            self.rounds,
-            self.seconds
-        );
-        if !machine.is_optimized_build() {
-            text.push_str(
-                "**Not a release build: these numbers do not reflect real performance.**\n\n",
-            );
-        }
+        let mut text = heading(&self.machine, self.rounds, self.seconds);
         text.push_str("| connections | routes | | requests/s | CPU per 10,000 | p50 | p99 | errors |\n|---|---|---|---|---|---|---|---|\n");
         for case in self.cases() {
             for contestant in [CULVERT, ENVOY] {
@@ -214,14 +186,8 @@ impl Results {
             );
         }
         text.push('\n');
-        for Goal {
-            description,
-            value,
-            met,
-        } in self.goals()
-        {
-            let mark = if met { "met" } else { "missed" };
-            let _ = writeln!(text, "- {description}: {value:.2}, {mark}");
+        for goal in self.goals() {
+            let _ = writeln!(text, "- {goal}");
         }
         text
     }

@@ -38,9 +38,13 @@ pub(crate) fn tables(status: &LabStatus) -> String {
     );
     for service in &status.services {
         let states = states(&service.conditions);
+        let address = match &service.external_address {
+            Some(external) => format!("{}, external {external}", service.address),
+            None => service.address.clone(),
+        };
         let cells = [
             &service.name,
-            &service.address,
+            &address,
             &service.ports,
             &service.selector,
             &states,

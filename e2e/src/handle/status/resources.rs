@@ -44,6 +44,11 @@ fn summary(kind: Kind, spec: &Value) -> String {
         Kind::AuthorizationPolicy => vec![spec["action"].as_str().unwrap_or("ALLOW")],
         Kind::PeerAuthentication => vec![spec["mtls"]["mode"].as_str().unwrap_or("UNSET")],
         Kind::Gateway => vec![text(&spec["gatewayClassName"])],
+        Kind::ListenerSet => vec![text(&spec["parentRef"]["name"])],
+        Kind::IstioGateway => {
+            let hosts = items(&spec["servers"]).flat_map(|server| items(&server["hosts"]));
+            hosts.map(text).collect()
+        }
         Kind::DestinationRule => vec![text(&spec["host"])],
         _ => {
             let references = items(&spec["parentRefs"]).chain(items(&spec["targetRefs"]));

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Runs the control plane's waypoint controller on a snapshot. No I/O.
+//! Runs the control plane's Gateway controller on a snapshot. No I/O.
 //!
-//! A Gateway whose manifest has `status.addresses` is skipped: its waypoint is deployed manually.
+//! A Gateway whose manifest has `status.addresses` is skipped: its proxy is deployed manually.
 
 use cluster::{Kind, Object};
 use model::output::deployment::{self, PodSettings, WaypointSettings, WriteTask};
@@ -10,23 +10,12 @@ use serde_json::Value;
 use super::snapshot::{Key, NO_OWNER, Snapshot, text, uid};
 use crate::topology::{CONTROL_PLANE_PORT, Cluster, SYSTEM_NAMESPACE, TRUST_DOMAIN};
 
-/// The kinds that the controller reads.
-const INPUT_KINDS: [Kind; 9] = [
-    Kind::Namespace,
-    Kind::ConfigMap,
-    Kind::GatewayClass,
-    Kind::Gateway,
-    Kind::Service,
-    Kind::Deployment,
-    Kind::HorizontalPodAutoscaler,
-    Kind::PodDisruptionBudget,
-    Kind::ServiceAccount,
-];
-
 pub(super) fn reconcile(snapshot: &mut Snapshot, cluster: Cluster) {
     let settings = settings(cluster);
-    let objects: Vec<Object> = INPUT_KINDS
-        .into_iter()
+    let objects: Vec<Object> = Kind::ALL
+        .iter()
+        .copied()
+        .chain([Kind::Secret])
         .flat_map(|kind| {
             snapshot
                 .all(kind.as_str())

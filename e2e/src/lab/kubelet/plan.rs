@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Decides what each container of a pod runs. There are no image files, so it is the first of these that applies:
+//! Decides what each container of a pod runs. It is the first of these that applies:
 //!
-//! 1. its `command`, if the host or one of its volumes has that executable, inside the container's [`ContainerView`];
+//! 1. its `command`, if the host, its [`LocalImage`] or one of its volumes has that executable, or else the image's
+//!    entrypoint, inside the container's [`ContainerView`];
 //! 2. the lab's binary for an image `culvert/…`, which is given the real paths of its mounts;
 //! 3. a stand-in HTTP server. An init container is skipped instead.
 
@@ -13,6 +14,7 @@ use cluster::k8s_openapi::api::core::v1::{Container, PodSpec};
 use kinds::Pod;
 
 use super::container_state::{ContainerRole, ContainerState};
+use super::image::{ENTRYPOINT, LocalImage};
 use super::{KubeletState, stand_in};
 use crate::host::environment::{Environment, private_directory};
 use crate::isolation::container_view::{ContainerView, Mount};
@@ -96,14 +98,23 @@ impl PodPlan<'_> {
 
         let objects = &self.shared.objects;
         let env = variables::container_env(self.pod, container, objects, &self.variables).await?;
-        let argv = container.command.iter().chain(&container.args).flatten();
+        let image = container.image.as_deref().unwrap_or_default();
+        let local_image = LocalImage::find(&Environment::from_process(), image);
+        let command = container
+            .command
+            .clone()
+            .filter(|command| !command.is_empty());
+        let command = command.or_else(|| local_image.as_ref().map(|_| vec![ENTRYPOINT.to_owned()]));
+        let argv = command.iter().chain(&container.args).flatten();
         let argv: Vec<String> = argv
             .map(|arg| expand(arg, &[&env, &self.variables]))
             .collect();
         let mut view = self.view(container, &env)?;
-        let command = container.command.iter().flatten().next().and(argv.first());
+        if let Some(image) = &local_image {
+            image.add_to(&mut view)?;
+        }
+        let command = command.and(argv.first());
         let on_host = command.and_then(|_| self.host_process(container, &view, &argv).transpose());
-        let image = container.image.as_deref().unwrap_or_default();
         let built_in = binaries.for_image(image)?.filter(|_| on_host.is_none());
         if built_in.is_none() {
             view.mounts.insert(0, self.hosts_file()?);

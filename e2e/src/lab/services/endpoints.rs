@@ -11,6 +11,7 @@ use cluster::k8s_openapi::api::core::v1::{ServicePort, ServiceSpec};
 use cluster::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kinds::{EndpointSlice, Pod};
 
+use super::load_balancer;
 use crate::topology::TRUST_DOMAIN;
 use crate::workloads::dns::cluster::{Record, Records};
 
@@ -23,6 +24,8 @@ pub(super) type Routes = BTreeMap<(u8, SocketAddr), BTreeSet<SocketAddr>>;
 pub(super) struct ServicePlan {
     pub(super) records: Records,
     pub(super) routes: Routes,
+    /// The part of `routes` that is for load balancer addresses.
+    pub(super) external_routes: Routes,
 }
 
 struct Endpoint {
@@ -42,20 +45,31 @@ impl ServicePlan {
                 .push(object);
         }
         let mut plan = Self::default();
+        let mut external = BTreeSet::new();
         for (namespace, objects) in &namespaces {
             for object in objects {
                 if let Object::Service(service) = object
                     && let Some(spec) = &service.spec
                 {
                     let host = format!("{}.{namespace}.svc.{TRUST_DOMAIN}.", object.name());
-                    plan.add(&host, spec, &endpoints(object.name(), spec, objects));
+                    let ingress: Vec<IpAddr> = load_balancer::addresses(service).collect();
+                    plan.add(
+                        &host,
+                        spec,
+                        &ingress,
+                        &endpoints(object.name(), spec, objects),
+                    );
+                    external.extend(ingress);
                 }
             }
         }
+        plan.external_routes = plan.routes.clone();
+        plan.external_routes
+            .retain(|(_, address), _| external.contains(&address.ip()));
         plan
     }
 
-    fn add(&mut self, host: &str, spec: &ServiceSpec, endpoints: &[Endpoint]) {
+    fn add(&mut self, host: &str, spec: &ServiceSpec, ingress: &[IpAddr], endpoints: &[Endpoint]) {
         if spec.type_.as_deref() == Some("ExternalName") {
             return self.record(host, spec.external_name.clone().map(Record::Alias));
         }
@@ -80,7 +94,11 @@ impl ServicePlan {
                     continue;
                 };
                 for address in &endpoint.addresses {
-                    for vip in vips.iter().filter(|vip| vip.is_ipv4() == address.is_ipv4()) {
+                    for vip in vips
+                        .iter()
+                        .chain(ingress)
+                        .filter(|vip| vip.is_ipv4() == address.is_ipv4())
+                    {
                         let backends = self.routes.entry((protocol, SocketAddr::new(*vip, number)));
                         backends
                             .or_default()
@@ -291,6 +309,11 @@ spec: ";
                 "{clusterIP: None, selector: {app: db}, publishNotReadyAddresses: true}",
                 r#"{"10-1-0-2.db": {Address(10.1.0.2)}, "db-0.db": {Address(10.1.0.1)}, "db": {Address(10.1.0.1), Address(10.1.0.2)}}"#,
                 "{}",
+            ),
+            (
+                "{clusterIP: 10.96.0.1, ports: [{port: 1}]}\nstatus: {loadBalancer: {ingress: [{ip: 10.77.3.1}]}}",
+                r#"{"db": {Address(10.96.0.1)}}"#,
+                "{(6, 10.77.3.1:1): {10.2.0.1:53}, (6, 10.96.0.1:1): {10.2.0.1:53}}",
             ),
             ("{clusterIP: None, selector: {app: other}}", "{}", "{}"),
             (

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The lab's kube-proxy: an nftables table on each node that DNATs pods' Service connections to a random backend.
+//! The load balancer is the same table on the external host, for that host's own connections.
 //!
 //! It is written over netlink in one batch, so the lab needs no `nft`. The constants are from
 //! linux/netfilter/nf_tables.h.
@@ -16,7 +17,7 @@ use nix::sys::socket::{
 };
 
 use super::endpoints::Routes;
-use crate::topology::{Node, POD_PREFIX};
+use crate::topology::{Node, POD_PREFIX, external, load_balancer};
 
 const TABLE: &str = "lab-services";
 const SERVICES: &str = "services";
@@ -29,6 +30,7 @@ const NEW_CHAIN: u16 = 0xa03;
 const NEW_RULE: u16 = 0xa06;
 const DELETE_RULES: u16 = 0xa08;
 const PREROUTING: u32 = 0;
+const OUTPUT: u32 = 3;
 const POSTROUTING: u32 = 4;
 const META_FAMILY: u32 = 15;
 const META_PROTOCOL: u32 = 16;
@@ -43,13 +45,44 @@ const DNAT: u32 = 1;
 /// Registers.
 const REG_1: u32 = 1;
 const REG_2: u32 = 2;
+/// Nothing listens on this port of the external host.
+const CLOSED_PORT: u16 = 1;
 
-/// Replaces the rules of the network namespace that the calling thread is in.
+/// Replaces a node's rules. The calling thread must be in its network namespace.
 pub(super) fn install(node: Node, routes: &Routes) -> Result<()> {
+    let backends = routes.values().flatten().map(|backend| backend.ip());
+    let backends: BTreeSet<IpAddr> = backends.collect();
+    let hairpins = backends
+        .into_iter()
+        .filter_map(|backend| hairpin(node, backend));
+    replace_table(PREROUTING, routes, hairpins)
+}
+
+/// Replaces the load balancer's rules. The calling thread must be in the external host's network namespace.
+pub(super) fn install_load_balancer(routes: &Routes) -> Result<()> {
+    let pools = load_balancer(0).both().into_iter().zip(external().both());
+    // A connection to an address or port without backends is refused.
+    let refusals = pools.map(|(pool, host)| {
+        let prefix = if pool.is_ipv4() {
+            POD_PREFIX.v4
+        } else {
+            POD_PREFIX.v6
+        };
+        let refuse = translate(DNAT, host, Some(CLOSED_PORT));
+        rule(SERVICES, &[destination_in(pool, prefix), refuse])
+    });
+    replace_table(OUTPUT, routes, refusals)
+}
+
+fn replace_table(
+    hook: u32,
+    routes: &Routes,
+    last_rules: impl Iterator<Item = Vec<u8>>,
+) -> Result<()> {
     let mut batch = [
         message(BATCH_BEGIN, &[]),
         message(NEW_TABLE, &[name(1, TABLE)]),
-        chain(SERVICES, PREROUTING, -100),
+        chain(SERVICES, hook, -100),
         // After the node agent's SNAT.
         chain(HAIRPIN, POSTROUTING, 110),
         message(DELETE_RULES, &[name(1, TABLE)]),
@@ -69,17 +102,7 @@ pub(super) fn install(node: Node, routes: &Routes) -> Result<()> {
             batch.extend(rule(SERVICES, &expressions));
         }
     }
-    let backends: BTreeSet<IpAddr> = routes
-        .values()
-        .flatten()
-        .map(|backend| backend.ip())
-        .collect();
-    batch.extend(
-        backends
-            .into_iter()
-            .filter_map(|backend| hairpin(node, backend))
-            .flatten(),
-    );
+    batch.extend(last_rules.flatten());
     batch.extend(message(BATCH_END, &[]));
     commit(&batch).context("nftables")
 }
@@ -150,8 +173,14 @@ fn rule(chain: &str, expressions: &[Vec<u8>]) -> Vec<u8> {
 }
 
 fn destination_is(address: IpAddr) -> Vec<u8> {
+    destination_in(address, if address.is_ipv4() { 32 } else { 128 })
+}
+
+/// `prefix` must be a multiple of 8.
+fn destination_in(address: IpAddr, prefix: u8) -> Vec<u8> {
     let offset = if address.is_ipv4() { 16 } else { 24 };
-    let destination = payload(NETWORK_HEADER, offset, EQUAL, &octets(address));
+    let network = &octets(address)[..usize::from(prefix / 8)];
+    let destination = payload(NETWORK_HEADER, offset, EQUAL, network);
     [meta(META_FAMILY, EQUAL, &[family(address)]), destination].concat()
 }
 

@@ -205,7 +205,7 @@ impl LinkEnd {
         let source = match self.location {
             Location::Node(node) => node.uplink(),
             Location::ControlPlane(cluster) => cluster.control_plane(),
-            Location::Resolver | Location::Pod(_) => {
+            Location::Resolver | Location::External | Location::Pod(_) => {
                 unreachable!("broken invariant: a link ends at nodes and the control plane")
             }
         };
@@ -216,7 +216,7 @@ impl LinkEnd {
                 let host = match other {
                     Location::Node(node) => node.uplink(),
                     Location::ControlPlane(cluster) => cluster.control_plane(),
-                    Location::Resolver | Location::Pod(_) => {
+                    Location::Resolver | Location::External | Location::Pod(_) => {
                         unreachable!("broken invariant: a link ends at nodes and the control plane")
                     }
                 };
