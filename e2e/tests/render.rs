@@ -120,7 +120,7 @@ fn kustomize_and_helm_render_the_same_objects() -> Result<()> {
             crds += 1;
         }
     }
-    assert_eq!(crds, 9, "each CRD occurs once");
+    assert_eq!(crds, 10, "each CRD occurs once");
     let rendered = helm(&[])?;
     assert_eq!(changes(&expected, &rendered), BTreeMap::new());
     assert_eq!(rendered.len(), expected.len());
@@ -532,12 +532,25 @@ fn a_side_by_side_install_shares_no_name_and_no_pod_with_istio() -> Result<()> {
 }
 
 #[test]
+fn without_ingress_the_control_plane_has_no_right_to_other_secrets() -> Result<()> {
+    for (value, enabled) in [("ingress=true", true), ("ingress=false", false)] {
+        let objects = helm(&[value])?;
+        let rules = objects["ClusterRole /istiod-clusterrole-istio-system"]["rules"].to_string();
+        assert_eq!(rules.contains("secrets"), enabled, "{rules}");
+        assert!(rules.contains("tokenreviews"), "{rules}");
+        let deployment = objects["Deployment istio-system/istiod"].to_string();
+        assert_eq!(deployment.contains("--ingress=false"), !enabled);
+    }
+    Ok(())
+}
+
+#[test]
 fn crds_can_be_omitted_and_mesh_config_can_be_set() -> Result<()> {
     let (all, without) = (helm(&[])?, helm(&["crds=false"])?);
     let is_crd = |name: &&String| name.starts_with("CustomResourceDefinition ");
     let expected: Vec<&String> = all.keys().filter(|name| !is_crd(name)).collect();
     assert_eq!(without.keys().collect::<Vec<_>>(), expected);
-    assert_eq!(all.len() - without.len(), 9);
+    assert_eq!(all.len() - without.len(), 10);
 
     let with = helm(&[
         "meshConfig.trustDomainAliases[0]=old.example",
@@ -646,6 +659,6 @@ fn the_installation_guides_overlay_works_as_documented() -> Result<()> {
         }
     }
     assert_eq!(crds, 9);
-    assert_eq!(changed.len(), 9 + 4, "{changed:?}");
+    assert_eq!(changed.len(), 10 + 4, "{changed:?}");
     Ok(())
 }

@@ -707,6 +707,70 @@ kind: ValidatingAdmissionPolicy
 metadata:
   labels:
     app: istiod
+  name: culvert-validate-gateways
+spec:
+  failurePolicy: Fail
+  matchConditions:
+    - expression: "oldObject == null || has(oldObject.spec) != has(object.spec) || dyn(object).exists(k, !(k in ['apiVersion', 'kind', 'metadata', 'status']) && !(k in dyn(oldObject) && dyn(oldObject)[k] == dyn(object)[k]))"
+      name: changes-content
+  matchConstraints:
+    resourceRules:
+      - apiGroups:
+          - networking.istio.io
+        apiVersions:
+          - "*"
+        operations:
+          - CREATE
+          - UPDATE
+        resources:
+          - gateways
+  validations:
+    - expression: "dyn(object).filter(k, k != 'spec' && !(k in ['apiVersion', 'kind', 'metadata', 'status'])).size() == 0"
+      messageExpression: "'unknown top-level field: ' + dyn(object).filter(k, k != 'spec' && !(k in ['apiVersion', 'kind', 'metadata', 'status'])).join(' ')"
+    - expression: "(variables.spec.all(k, k in ['selector', 'servers']))"
+      messageExpression: "'spec: unknown field:' + (variables.spec.filter(k, !(k in ['selector', 'servers'])).map(k, ' ' + k).join())"
+    - expression: "!has(variables.spec.servers) || variables.spec.servers == null || variables.spec.servers.all(x0, (x0.all(k, k in ['bind', 'defaultEndpoint', 'hosts', 'name', 'port', 'tls'])))"
+      messageExpression: "'spec.servers[]: unknown field:' + (has(variables.spec.servers) ? variables.spec.servers.map(x0, (x0.filter(k, !(k in ['bind', 'defaultEndpoint', 'hosts', 'name', 'port', 'tls'])).map(k, ' ' + k).join())).join() : '')"
+    - expression: "!has(variables.spec.servers) || variables.spec.servers == null || variables.spec.servers.all(x0, !has(x0.port) || (x0.port.all(k, k in ['name', 'number', 'protocol', 'targetPort'])))"
+      messageExpression: "'spec.servers[].port: unknown field:' + (has(variables.spec.servers) ? variables.spec.servers.map(x0, (has(x0.port) ? (x0.port.filter(k, !(k in ['name', 'number', 'protocol', 'targetPort'])).map(k, ' ' + k).join()) : '')).join() : '')"
+    - expression: "!has(variables.spec.servers) || variables.spec.servers == null || variables.spec.servers.all(x0, !has(x0.tls) || (x0.tls.all(k, k in ['alpnProtocols', 'caCertCredentialName', 'caCertificates', 'caCrl', 'cipherSuites', 'credentialName', 'credentialNames', 'ecdhCurves', 'httpsRedirect', 'insecureSkipVerify', 'maxProtocolVersion', 'minProtocolVersion', 'mode', 'privateKey', 'serverCertificate', 'subjectAltNames', 'tlsCertificates', 'verifyCertificateHash', 'verifyCertificateSpki'])))"
+      messageExpression: "'spec.servers[].tls: unknown field:' + (has(variables.spec.servers) ? variables.spec.servers.map(x0, (has(x0.tls) ? (x0.tls.filter(k, !(k in ['alpnProtocols', 'caCertCredentialName', 'caCertificates', 'caCrl', 'cipherSuites', 'credentialName', 'credentialNames', 'ecdhCurves', 'httpsRedirect', 'insecureSkipVerify', 'maxProtocolVersion', 'minProtocolVersion', 'mode', 'privateKey', 'serverCertificate', 'subjectAltNames', 'tlsCertificates', 'verifyCertificateHash', 'verifyCertificateSpki'])).map(k, ' ' + k).join()) : '')).join() : '')"
+    - expression: "!has(variables.spec.servers) || variables.spec.servers == null || variables.spec.servers.all(x1, !has(x1.tls) || !has(x1.tls.tlsCertificates) || x1.tls.tlsCertificates == null || x1.tls.tlsCertificates.all(x0, (x0.all(k, k in ['caCertificates', 'privateKey', 'serverCertificate']))))"
+      messageExpression: "'spec.servers[].tls.tlsCertificates[]: unknown field:' + (has(variables.spec.servers) ? variables.spec.servers.map(x1, (has(x1.tls) ? (has(x1.tls.tlsCertificates) ? x1.tls.tlsCertificates.map(x0, (x0.filter(k, !(k in ['caCertificates', 'privateKey', 'serverCertificate'])).map(k, ' ' + k).join())).join() : '') : '')).join() : '')"
+    - expression: "!has(variables.spec.servers) || variables.spec.servers == null || variables.spec.servers.all(x0, (has(x0.port) && dyn(x0.port) != ''))"
+      message: "spec.servers[]: port is required"
+    - expression: "!has(variables.spec.servers) || variables.spec.servers == null || variables.spec.servers.all(x0, (has(x0.hosts) && dyn(x0.hosts) != ''))"
+      message: "spec.servers[]: hosts is required"
+    - expression: "!has(variables.spec.servers) || variables.spec.servers == null || variables.spec.servers.all(x0, !has(x0.port) || (has(x0.port.number) && dyn(x0.port.number) != ''))"
+      message: "spec.servers[].port: number is required"
+    - expression: "!has(variables.spec.servers) || variables.spec.servers == null || variables.spec.servers.all(x0, !has(x0.port) || (has(x0.port.protocol) && dyn(x0.port.protocol) != ''))"
+      message: "spec.servers[].port: protocol is required"
+    - expression: "!has(variables.spec.servers) || variables.spec.servers == null || variables.spec.servers.all(x0, !has(x0.port) || (has(x0.port.name) && dyn(x0.port.name) != ''))"
+      message: "spec.servers[].port: name is required"
+    - expression: "!has(variables.spec.servers) || variables.spec.servers == null || variables.spec.servers.all(x0, !has(x0.hosts) || (x0.hosts != null && x0.hosts.size() > 0))"
+      message: "spec.servers[].hosts: must not be empty"
+    - expression: "!has(variables.spec.servers) || variables.spec.servers == null || variables.spec.servers.all(x0, !has(x0.tls) || (['credentialName', 'credentialNames', 'tlsCertificates'].filter(k, k in x0.tls).size() <= 1))"
+      message: "spec.servers[].tls: only one of credentialName, credentialNames, tlsCertificates may be set"
+  variables:
+    - expression: "has(object.spec) ? dyn(object.spec) : dyn({})"
+      name: spec
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  labels:
+    app: istiod
+  name: culvert-validate-gateways
+spec:
+  policyName: culvert-validate-gateways
+  validationActions:
+    - Deny
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  labels:
+    app: istiod
   name: culvert-validate-requestauthentications
 spec:
   failurePolicy: Fail

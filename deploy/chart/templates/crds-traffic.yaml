@@ -3,7 +3,7 @@
 {{- if and .Values.crds (not $suffix) }}
 # Generated from deploy/base/crds-traffic.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
 # SPDX-License-Identifier: Apache-2.0
-# CRDs for the Istio kinds that configure waypoints. Generated from the types in crates/kinds, and checked by a test
+# CRDs for the Istio kinds that configure L7 proxies. Generated from the types in crates/kinds, and checked by a test
 # there: `BLESS=1 cargo test -p kinds definitions` writes this file.
 #
 # Unknown fields are preserved: pruning one could change the meaning of a rule. The control plane counts an unknown field
@@ -1455,6 +1455,205 @@ spec:
                           type: object
                           x-kubernetes-preserve-unknown-fields: true
                         type: array
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                  type: array
+              type: object
+              x-kubernetes-preserve-unknown-fields: true
+            status:
+              properties:
+                conditions:
+                  items:
+                    properties:
+                      lastTransitionTime:
+                        type: string
+                      message:
+                        type: string
+                      observedGeneration:
+                        x-kubernetes-int-or-string: true
+                      reason:
+                        type: string
+                      status:
+                        type: string
+                      type:
+                        type: string
+                    required:
+                      - type
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                  type: array
+                  x-kubernetes-list-map-keys:
+                    - type
+                  x-kubernetes-list-type: map
+              type: object
+              x-kubernetes-preserve-unknown-fields: true
+          type: object
+          x-kubernetes-preserve-unknown-fields: true
+      served: true
+      storage: true
+      subresources:
+        status: {}
+    - additionalPrinterColumns: *additionalPrinterColumns
+      name: v1beta1
+      schema: *schema
+      served: true
+      storage: false
+      subresources:
+        status: {}
+    - additionalPrinterColumns: *additionalPrinterColumns
+      name: v1alpha3
+      schema: *schema
+      served: true
+      storage: false
+      subresources:
+        status: {}
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  annotations: {helm.sh/resource-policy: keep}
+  labels:
+    app: istiod
+  name: gateways.networking.istio.io
+spec:
+  group: networking.istio.io
+  names:
+    categories:
+      - istio-io
+      - networking-istio-io
+    kind: Gateway
+    listKind: GatewayList
+    plural: gateways
+    shortNames:
+      - gw
+    singular: gateway
+  scope: Namespaced
+  versions:
+    - additionalPrinterColumns: &additionalPrinterColumns
+        - jsonPath: .metadata.creationTimestamp
+          name: Age
+          type: date
+      name: v1
+      schema: &schema
+        openAPIV3Schema:
+          description: "Ports, hosts and TLS settings of an ingress gateway"
+          properties:
+            spec:
+              properties:
+                selector:
+                  additionalProperties:
+                    type: string
+                  type: object
+                servers:
+                  items:
+                    properties:
+                      bind:
+                        type: string
+                      defaultEndpoint:
+                        type: string
+                      hosts:
+                        items:
+                          type: string
+                        type: array
+                      name:
+                        type: string
+                      port:
+                        properties:
+                          name:
+                            type: string
+                          number:
+                            type: integer
+                          protocol:
+                            type: string
+                          targetPort:
+                            type: integer
+                        type: object
+                        x-kubernetes-preserve-unknown-fields: true
+                      tls:
+                        properties:
+                          alpnProtocols:
+                            items:
+                              type: string
+                            type: array
+                          caCertCredentialName:
+                            type: string
+                          caCertificates:
+                            type: string
+                          caCrl:
+                            type: string
+                          cipherSuites:
+                            items:
+                              type: string
+                            type: array
+                          credentialName:
+                            type: string
+                          credentialNames:
+                            items:
+                              type: string
+                            type: array
+                          ecdhCurves:
+                            items:
+                              type: string
+                            type: array
+                          httpsRedirect:
+                            type: boolean
+                          insecureSkipVerify:
+                            type: boolean
+                          maxProtocolVersion:
+                            enum:
+                              - TLS_AUTO
+                              - TLSV1_0
+                              - TLSV1_1
+                              - TLSV1_2
+                              - TLSV1_3
+                            type: string
+                          minProtocolVersion:
+                            enum:
+                              - TLS_AUTO
+                              - TLSV1_0
+                              - TLSV1_1
+                              - TLSV1_2
+                              - TLSV1_3
+                            type: string
+                          mode:
+                            enum:
+                              - PASSTHROUGH
+                              - SIMPLE
+                              - MUTUAL
+                              - AUTO_PASSTHROUGH
+                              - ISTIO_MUTUAL
+                              - OPTIONAL_MUTUAL
+                            type: string
+                          privateKey:
+                            type: string
+                          serverCertificate:
+                            type: string
+                          subjectAltNames:
+                            items:
+                              type: string
+                            type: array
+                          tlsCertificates:
+                            items:
+                              properties:
+                                caCertificates:
+                                  type: string
+                                privateKey:
+                                  type: string
+                                serverCertificate:
+                                  type: string
+                              type: object
+                              x-kubernetes-preserve-unknown-fields: true
+                            type: array
+                          verifyCertificateHash:
+                            items:
+                              type: string
+                            type: array
+                          verifyCertificateSpki:
+                            items:
+                              type: string
+                            type: array
+                        type: object
+                        x-kubernetes-preserve-unknown-fields: true
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
                   type: array

@@ -1,6 +1,7 @@
 {{- $settings := include "culvert.settings" . | fromJson }}
 {{- $suffix := $settings.suffix }}
 {{- $revision := $suffix | empty | ternary "" ", istio.io/rev: culvert" }}
+{{- $ingress := ne (toString .Values.ingress) "false" }}
 # Generated from deploy/base/istiod-lite.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
 # SPDX-License-Identifier: Apache-2.0
 # The control plane. It uses Istio's object names, because proxies, tools and dashboards depend on them.
@@ -30,7 +31,7 @@ rules:
   resources: [authorizationpolicies, peerauthentications, requestauthentications]
   verbs: [list, watch]
 - apiGroups: [networking.istio.io]
-  resources: [destinationrules, serviceentries, virtualservices, workloadentries]
+  resources: [destinationrules, gateways, serviceentries, virtualservices, workloadentries]
   verbs: [list, watch]
 - apiGroups: [extensions.istio.io]
   resources: [wasmplugins]
@@ -46,7 +47,7 @@ rules:
   resources: [networkpolicies]
   verbs: [list, watch]
 - apiGroups: [networking.istio.io]
-  resources: [envoyfilters, gateways, proxyconfigs, sidecars, workloadgroups]
+  resources: [envoyfilters, proxyconfigs, sidecars, workloadgroups]
   verbs: [list, watch]
 - apiGroups: [extensions.istio.io]
   resources: [trafficextensions]
@@ -56,7 +57,7 @@ rules:
 - apiGroups: [apiextensions.k8s.io]
   resources: [customresourcedefinitions]
   verbs: [get]
-# CA certificates that a BackendTLSPolicy references. Fetched by name, so that no other ConfigMap is read.
+# CA certificates that a BackendTLSPolicy or a Gateway references. Fetched by name, so that no other ConfigMap is read.
 - apiGroups: [""]
   resources: [configmaps]
   verbs: [get]
@@ -69,7 +70,7 @@ rules:
   resources: [authorizationpolicies/status, peerauthentications/status, requestauthentications/status]
   verbs: [patch]
 - apiGroups: [networking.istio.io]
-  resources: [destinationrules/status, serviceentries/status, virtualservices/status, workloadentries/status]
+  resources: [destinationrules/status, gateways/status, serviceentries/status, virtualservices/status, workloadentries/status]
   verbs: [patch]
 - apiGroups: [extensions.istio.io]
   resources: [wasmplugins/status]
@@ -80,7 +81,7 @@ rules:
 - apiGroups: [gateway.networking.k8s.io]
   resources: [backendtlspolicies/status, gatewayclasses/status, gateways/status, grpcroutes/status, httproutes/status, tcproutes/status, tlsroutes/status]
   verbs: [patch]
-# Deploys a waypoint for each waypoint Gateway, in the Gateway's namespace. Objects are read first, so that those of other
+# Deploys the proxies of each Gateway, in the Gateway's namespace. Objects are read first, so that those of other
 # owners stay untouched. Server-side apply creates them and reverts external changes.
 - apiGroups: [""]
   resources: [services]
@@ -117,6 +118,22 @@ rules:
   resources: [configmaps]
   resourceNames: [istio-ca-root-cert]
   verbs: [create, patch]
+{{- if $ingress }}
+# Ingress gateways. Secrets that listeners reference are read by name, and never listed.
+- apiGroups: [""]
+  resources: [secrets]
+  verbs: [get]
+- apiGroups: [gateway.networking.k8s.io]
+  resources: [listenersets, referencegrants]
+  verbs: [list, watch]
+- apiGroups: [gateway.networking.k8s.io]
+  resources: [listenersets/status]
+  verbs: [patch]
+- apiGroups: [gateway.networking.k8s.io]
+  resources: [gatewayclasses]
+  resourceNames: [istio]
+  verbs: [create, patch]
+{{- end }}
 # Authenticates the tokens that proxies present.
 - apiGroups: [authentication.k8s.io]
   resources: [tokenreviews]
@@ -138,8 +155,7 @@ metadata:
   namespace: istio-system
   labels: {app: istiod}
 rules:
-# The CA: `cacerts` is a plugged-in intermediate CA, `istio-ca-secret` the self-signed root. No other Secret is read, and
-# Secrets are never listed.
+# The CA: `cacerts` is a plugged-in intermediate CA, `istio-ca-secret` the self-signed root. Secrets are never listed.
 - apiGroups: [""]
   resources: [secrets]
   resourceNames: [cacerts, istio-ca-secret]
@@ -296,6 +312,9 @@ spec:
         {{- with $settings.revisions }}
         - {{ printf "--revision=%s" . | quote }}
         {{- end }}
+        {{- if not $ingress }}
+        - --ingress=false
+        {{- end }}
         {{- with .Values.trustDomain }}
         - {{ printf "--trust-domain=%s" . | quote }}
         {{- end }}
@@ -305,7 +324,7 @@ spec:
         env:
         # This replica's holder identity in the Lease.
         - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-        # The image deployed for Gateways of class istio-waypoint.
+        # The image deployed for Gateways of class istio-waypoint and istio.
         - {name: WAYPOINT_IMAGE, value: "{{ with .Values.image.registry }}{{ . }}/{{ end }}culvert/waypoint:{{ .Values.image.tag | default .Chart.AppVersion }}"}
         {{- with $settings.pullSecrets }}
         - {name: WAYPOINT_IMAGE_PULL_SECRETS, value: {{ join "," . | quote }}}
