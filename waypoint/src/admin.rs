@@ -21,6 +21,8 @@ use proxy_core::admin::OpenConnections;
 use serde::Serialize;
 
 use crate::config::Config;
+use crate::gateway::Gateway;
+use crate::gateway::dump::GatewayDump;
 
 const INDEX: &str = "<!DOCTYPE html><title>waypoint</title><ul>\
 <li><a href=\"/config_dump\">config_dump</a>: current state of this process\
@@ -36,6 +38,7 @@ POST evaluates a submitted policy\
 
 pub(crate) fn routes(
     proxy: &Arc<Proxy>,
+    gateway: Option<Arc<Gateway>>,
     config: &Config,
     logs: Logs,
     shutdown: Shutdown,
@@ -55,7 +58,7 @@ pub(crate) fn routes(
     let effective_config = config.effective.clone();
     proxy_core::admin::routes(INDEX, logs, shutdown, config.drain_deadline, open)
         .any("/config_dump", move |_| {
-            config_dump(&for_dump, &effective_config)
+            config_dump(&for_dump, gateway.as_deref(), &effective_config)
         })
         .get("/debug/rules", move |_| {
             let telemetry = &for_rules.recorder;
@@ -76,7 +79,9 @@ pub(crate) fn routes(
 #[serde(rename_all = "camelCase")]
 struct ConfigDump<'a> {
     #[serde(flatten)]
-    mesh: mesh::dump::Dump<'a>,
+    mesh: mesh::dump::Dump,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    gateway: Option<GatewayDump>,
     /// The protocol of each service port that this waypoint serves.
     #[serde(rename = "served")]
     port_protocols: BTreeMap<String, BTreeMap<u16, String>>,
@@ -104,7 +109,11 @@ struct ConnectionStats {
     upstream_streams: usize,
 }
 
-fn config_dump(proxy: &Proxy, config: &BTreeMap<String, String>) -> AdminResponse {
+fn config_dump(
+    proxy: &Proxy,
+    gateway: Option<&Gateway>,
+    config: &BTreeMap<String, String>,
+) -> AdminResponse {
     let certificates = proxy.certificates.states();
     let certificates = certificates.iter().map(|status| {
         let state = match &status.state {
@@ -140,7 +149,9 @@ fn config_dump(proxy: &Proxy, config: &BTreeMap<String, String>) -> AdminRespons
         .chain(service_rules)
         .flat_map(JwtRule::problems);
     let rejection_reasons: Vec<_> = proxy.state.read().rejected.values().cloned().collect();
+    let gateway = gateway.map(Gateway::dump);
     let problems = problems
+        .chain(gateway.iter().flat_map(|gateway| gateway.problems.clone()))
         .chain(jwt_problems)
         .chain(rejection_reasons)
         .collect();
@@ -148,10 +159,10 @@ fn config_dump(proxy: &Proxy, config: &BTreeMap<String, String>) -> AdminRespons
         .into_iter()
         .map(|(name, service)| (name, port_protocols(&service)))
         .collect();
-    // The mesh dump borrows from the state, so this lock is held until the JSON is serialized.
-    let state = proxy.state.read();
+    let mesh = mesh::dump::Dump::new(&proxy.state.read().mesh);
     json(&ConfigDump {
-        mesh: mesh::dump::Dump::new(&state.mesh),
+        mesh,
+        gateway,
         port_protocols: protocols,
         problems,
         config,

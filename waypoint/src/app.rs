@@ -33,7 +33,8 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 
 use crate::admin;
-use crate::config::Config;
+use crate::config::{Config, Mode};
+use crate::gateway::{self, Gateway};
 use crate::listener::hbone;
 use crate::xds::handlers;
 use crate::xds::node::node;
@@ -58,11 +59,15 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     let state = Arc::new(SharedState::new());
     let workers = Workers::start(config.workers)?;
     workers.register_metrics(&metrics);
+    let recorder = match config.mode {
+        Mode::Waypoint => Recorder::new(metrics.clone(), workers.count()),
+        Mode::Gateway(_) => Recorder::for_gateway(metrics.clone(), workers.count()),
+    };
     let proxy = Arc::new(Proxy::new(ProxyParts {
         local: config.local.clone(),
         state: Arc::clone(&state),
         certificates: certificates.clone(),
-        recorder: Recorder::new(metrics.clone(), workers.count()),
+        recorder,
         workers,
         hbone: config.hbone.clone(),
         limits: config.limits,
@@ -72,7 +77,18 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         draining: draining.clone(),
     }));
 
-    let debug = admin::routes(&proxy, &config, logs, shutdown.clone());
+    let gateway = match config.mode {
+        Mode::Waypoint => None,
+        Mode::Gateway(settings) => {
+            Some(Gateway::new(Arc::clone(&proxy), settings, metrics.clone()))
+        }
+    };
+    let listeners = match gateway.clone() {
+        Some(gateway) => Listeners::Gateway(gateway, readiness.register("listeners")),
+        None => Listeners::Hbone,
+    };
+
+    let debug = admin::routes(&proxy, gateway.clone(), &config, logs, shutdown.clone());
     let ports = AdminPorts::DEFAULT;
     let admin_addr = SocketAddr::from((Ipv4Addr::LOCALHOST, ports.admin));
     let admin_listener = TcpListener::bind(admin_addr)
@@ -84,7 +100,9 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     let ready = Routes::new().readiness(readiness.clone());
     spawn_server(ready, listen(ports.readiness)?, "readiness", admin_drain);
 
-    let synced = bootstrap::start_xds_client(&config.xds, node(&config.local), handlers(&state))?;
+    let node = node(&config.local, &config.mode);
+    let synced =
+        bootstrap::start_xds_client(&config.xds, node, handlers(&state, gateway.as_ref()))?;
     let worker = proxy.workers.assign_home();
     let exporter = otlp::run(&proxy, worker);
     proxy
@@ -95,7 +113,13 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         "policy enforcement",
         enforce_policy_changes(Arc::clone(&proxy)),
     );
-    let mut serving = tokio::spawn(serve(Arc::clone(&proxy), synced, xds_ready, cert_ready));
+    let mut serving = tokio::spawn(serve(
+        Arc::clone(&proxy),
+        listeners,
+        synced,
+        xds_ready,
+        cert_ready,
+    ));
     tokio::select! {
         signal = ops::shutdown::terminated() => {
             info!(signal = signal.context("cannot listen for signals")?, "shutdown requested by a signal");
@@ -121,10 +145,17 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Accepts tunnels until the drain starts, then waits for the open ones. Starts listening only after the initial xDS
+/// Where the process accepts connections.
+enum Listeners {
+    Hbone,
+    Gateway(Arc<Gateway>, ReadyHandle),
+}
+
+/// Accepts connections until the drain starts, then waits for the open ones. Starts listening only after the initial xDS
 /// sync, and once the waypoint has its certificate.
 async fn serve(
     proxy: Arc<Proxy>,
+    listeners: Listeners,
     mut synced: watch::Receiver<bool>,
     xds_ready: ReadyHandle,
     cert_ready: ReadyHandle,
@@ -142,6 +173,12 @@ async fn serve(
     tokio::select! {
         () = prepared => {}
         () = draining.requested() => return Ok(()),
+    }
+    if let Listeners::Gateway(gateway, ready) = listeners {
+        cert_ready.ready();
+        info!(%identity, "serving as a gateway");
+        gateway::serve(gateway, ready).await;
+        return Ok(());
     }
     let port = ::hbone::wire::PORT;
     let listener = listen(port)?;

@@ -7,12 +7,13 @@
 mod variables;
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
 use http::HeaderValue;
 use identity::{ControlPlaneConfig, TokenSource};
 use l7_proxy::dial_guard::DialGuard;
+use l7_proxy::gateway::HttpLimits;
 use l7_proxy::local::{HeaderLimits, Limits, LocalInfo};
 use ops::env_vars::{ConfigError, Reader};
 use ops::logging::{Format, LogConfig, TargetAliases};
@@ -21,6 +22,10 @@ use proxy_core::config::{CertificateConfig, Credentials, drain_deadline, hbone_e
 use spiffe::{SpiffeId, TrustDomain};
 
 pub use self::variables::VARIABLES;
+use crate::gateway::GatewayConfig;
+
+/// The default of `HTTP2_MAX_CONCURRENT_STREAMS` for a gateway, whose clients are untrusted.
+const GATEWAY_STREAMS: &str = "100";
 
 /// All inputs of configuration parsing.
 pub struct Sources {
@@ -29,8 +34,16 @@ pub struct Sources {
     pub cpus: usize,
 }
 
+/// What the process is.
+#[derive(Debug)]
+pub enum Mode {
+    Waypoint,
+    Gateway(GatewayConfig),
+}
+
 #[derive(Debug)]
 pub struct Config {
+    pub mode: Mode,
     pub local: LocalInfo,
     pub xds: ControlPlaneConfig,
     pub certificates: CertificateConfig,
@@ -49,8 +62,18 @@ pub struct Config {
 
 impl Config {
     pub fn from_sources(sources: &Sources) -> Result<Self, ConfigError> {
-        let mut reader = Reader::new(VARIABLES, &sources.variables);
-        let local = local_info(&mut reader);
+        let mut variables = sources.variables.clone();
+        if variables
+            .get("PROXY_MODE")
+            .is_some_and(|mode| mode == "gateway")
+        {
+            let streams = variables.entry("HTTP2_MAX_CONCURRENT_STREAMS".into());
+            streams.or_insert_with(|| GATEWAY_STREAMS.into());
+        }
+        let mut reader = Reader::new(VARIABLES, &variables);
+        let drain_deadline = drain_deadline(&mut reader);
+        let mode = mode(&mut reader, drain_deadline);
+        let local = local_info(&mut reader, &mode);
         let credentials = Credentials {
             token: TokenSource::File(reader.text_with_default("AUTH_TOKEN").into()),
             cluster_id: local.as_ref().map_or("", |local| &local.cluster_id),
@@ -78,7 +101,6 @@ impl Config {
                 count: positive_number(&mut reader, "MAX_HEADER_COUNT", 10_000),
             },
         };
-        let drain_deadline = drain_deadline(&mut reader);
         let drain_idle_timeout = reader.duration("DRAIN_IDLE_TIMEOUT");
         let upgrades = upgrades(&mut reader);
         let dial_guard = DialGuard {
@@ -89,6 +111,7 @@ impl Config {
         let log = log(&mut reader);
         let effective = reader.finish()?;
         Ok(Self {
+            mode,
             local: local
                 .expect("broken invariant: missing local info is reported as a config error"),
             xds,
@@ -106,9 +129,40 @@ impl Config {
     }
 }
 
+fn mode(reader: &mut Reader<'_>, drain_deadline: Duration) -> Mode {
+    reader.one_of("PROXY_MODE", &["waypoint", "gateway"]);
+    if reader.text_with_default("PROXY_MODE") != "gateway" {
+        return Mode::Waypoint;
+    }
+    Mode::Gateway(GatewayConfig {
+        address: Ipv6Addr::UNSPECIFIED.into(),
+        handshakes: positive_number(reader, "MAX_TLS_HANDSHAKES", 1_000_000),
+        handshake_timeout: positive_duration(reader, "HANDSHAKE_TIMEOUT"),
+        http: HttpLimits {
+            header_timeout: positive_duration(reader, "HTTP_HEADER_TIMEOUT"),
+            idle_timeout: positive_duration(reader, "HTTP_IDLE_TIMEOUT"),
+            max_resets: positive_number(reader, "HTTP2_MAX_RESETS", 1_000_000),
+        },
+        drain_accept_period: reader.duration("DRAIN_ACCEPT_PERIOD"),
+        listener_drain_deadline: drain_deadline,
+    })
+}
+
+fn positive_duration(reader: &mut Reader<'_>, name: &str) -> Duration {
+    let duration = reader.duration(name);
+    if duration.is_zero() && reader.are_valid(&[name]) {
+        reader.add_error(name, "must be more than 0");
+    }
+    duration
+}
+
 /// Returns `None` if the identity or the address is missing or invalid; the error is recorded in `reader`.
-fn local_info(reader: &mut Reader<'_>) -> Option<LocalInfo> {
-    let gateway = reader.required("GATEWAY_NAME");
+fn local_info(reader: &mut Reader<'_>, mode: &Mode) -> Option<LocalInfo> {
+    let gateway = match mode {
+        Mode::Waypoint => reader.required("GATEWAY_NAME"),
+        // An Istio Gateway selects its pods by their labels.
+        Mode::Gateway(_) => reader.text("GATEWAY_NAME").unwrap_or_default(),
+    };
     let pod = reader.required("POD_NAME");
     let namespace = reader.required("POD_NAMESPACE");
     let service_account = reader.text_with_default("SERVICE_ACCOUNT");
@@ -249,6 +303,20 @@ mod tests {
         assert_eq!(config.effective["POD_NAME"], "wp-1");
         assert_eq!(config.effective["MAX_TUNNELS"], "10000");
         assert_eq!(config.drain_idle_timeout, Duration::from_secs(2));
+    }
+
+    #[test]
+    fn a_gateway_has_its_own_defaults_and_needs_no_name() {
+        let with = |extra: &[(&'static str, &'static str)]| {
+            parse(&[&REQUIRED_VARS[1..], &[("PROXY_MODE", "gateway")], extra].concat())
+        };
+        let config = with(&[]).unwrap();
+        assert!(matches!(config.mode, Mode::Gateway(gateway) if gateway.handshakes == 4096));
+        assert_eq!(config.limits.streams, 100);
+        let config = with(&[("HTTP2_MAX_CONCURRENT_STREAMS", "7")]).unwrap();
+        assert_eq!(config.limits.streams, 7);
+        let error = with(&[("HANDSHAKE_TIMEOUT", "0s")]).unwrap_err();
+        assert_eq!(error.errors[0].variable, "HANDSHAKE_TIMEOUT");
     }
 
     #[test]

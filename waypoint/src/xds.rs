@@ -4,6 +4,7 @@
 //! A NACK names the resource and the field. A rejected service or waypoint resource fails closed, because its previous
 //! version may lack a policy. A rejected address or L4 policy keeps its previous version.
 
+mod gateway;
 pub(crate) mod node;
 
 use std::collections::HashMap;
@@ -20,10 +21,12 @@ use proxy_core::xds_handlers::{AddressHandler, AuthorizationHandler, log_rejecti
 use tracing::warn;
 use xds::{Handler, Rejection, Resource};
 
-/// The handlers of all resource types.
-pub(crate) fn handlers(state: &Arc<SharedState>) -> Vec<Box<dyn Handler>> {
+use crate::gateway::Gateway;
+
+/// The handlers of the resource types that a waypoint subscribes to, or a gateway if there is one.
+pub fn handlers(state: &Arc<SharedState>, gateway: Option<&Arc<Gateway>>) -> Vec<Box<dyn Handler>> {
     let (addresses, policies) = (Arc::clone(state), Arc::clone(state));
-    vec![
+    let mut handlers: Vec<Box<dyn Handler>> = vec![
         Box::new(AddressHandler {
             apply: move |batch| addresses.update_mesh(|mesh| mesh.apply_addresses(batch)),
             demand: None,
@@ -32,8 +35,12 @@ pub(crate) fn handlers(state: &Arc<SharedState>) -> Vec<Box<dyn Handler>> {
             policies.update_mesh(|mesh| mesh.apply_policies(batch));
         })),
         Box::new(SettingsHandler(Arc::clone(state))),
-        Box::new(ServiceHandler::new(Arc::clone(state))),
-    ]
+    ];
+    match gateway {
+        Some(gateway) => handlers.extend(gateway::handlers(gateway)),
+        None => handlers.push(Box::new(ServiceHandler::new(Arc::clone(state)))),
+    }
+    handlers
 }
 
 /// Handles the configuration of the services that this waypoint serves.

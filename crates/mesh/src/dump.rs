@@ -15,39 +15,46 @@ use crate::service::{IpFamilies, LoadBalancer, Service};
 use crate::store::Store;
 use crate::workload::{HealthStatus, Workload};
 
-/// The store's part of the config dump, to be flattened into the full document.
+/// The store's part of the config dump, to be flattened into the full document. It borrows nothing, so
+/// it can be serialized after the store's lock is released.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Dump<'a> {
+pub struct Dump {
     /// Ordered by uid.
-    pub workloads: Vec<&'a Workload>,
+    pub workloads: Vec<Arc<Workload>>,
     /// Ordered by host name.
-    pub services: Vec<ServiceDump<'a>>,
+    pub services: Vec<ServiceDump>,
     /// Ordered by key.
-    pub policies: Vec<&'a Policy>,
+    pub policies: Vec<Arc<Policy>>,
     /// Endpoints whose service has not been received, by service key.
-    pub staged_services: BTreeMap<String, BTreeMap<&'a str, EndpointDump<'a>>>,
+    pub staged_services: BTreeMap<String, BTreeMap<Arc<str>, EndpointDump>>,
 }
 
-impl<'a> Dump<'a> {
+impl Dump {
     /// Builds the dump of a store.
-    pub fn new(store: &'a Store) -> Self {
-        let mut workloads: Vec<&Workload> = store.workloads().map(|workload| &**workload).collect();
+    pub fn new(store: &Store) -> Self {
+        let mut workloads: Vec<_> = store.workloads().cloned().collect();
         workloads.sort_by(|a, b| a.uid.cmp(&b.uid));
         let mut services: Vec<_> = store
             .services()
             .map(|(service, endpoints)| ServiceDump {
                 endpoints: EndpointDump::all(&service.namespace, &service.hostname, endpoints),
-                service,
+                service: Arc::clone(service),
             })
             .collect();
-        services.sort_by_key(|dump| (&dump.service.hostname, &dump.service.namespace));
+        services.sort_by(|a, b| {
+            let (a, b) = (&a.service, &b.service);
+            (&a.hostname, &a.namespace).cmp(&(&b.hostname, &b.namespace))
+        });
         let mut policies: Vec<_> = store.policies().collect();
         policies.sort_by_key(|(key, _)| *key);
         Self {
             workloads,
             services,
-            policies: policies.into_iter().map(|(_, policy)| &**policy).collect(),
+            policies: policies
+                .into_iter()
+                .map(|(_, policy)| Arc::clone(policy))
+                .collect(),
             staged_services: store
                 .staged()
                 .map(|(key, endpoints)| {
@@ -61,36 +68,36 @@ impl<'a> Dump<'a> {
 
 /// A service with its endpoints.
 #[derive(Debug, Serialize)]
-pub struct ServiceDump<'a> {
+pub struct ServiceDump {
     #[serde(flatten)]
-    service: &'a Service,
-    endpoints: BTreeMap<&'a str, EndpointDump<'a>>,
+    service: Arc<Service>,
+    endpoints: BTreeMap<Arc<str>, EndpointDump>,
 }
 
 /// A workload as an endpoint of one service.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct EndpointDump<'a> {
-    workload_uid: &'a str,
-    port: Option<&'a Ports>,
+pub struct EndpointDump {
+    workload_uid: Arc<str>,
+    port: Option<Ports>,
     status: HealthStatus,
 }
 
-impl<'a> EndpointDump<'a> {
+impl EndpointDump {
     fn all(
         namespace: &str,
         hostname: &str,
-        endpoints: &'a [Arc<Workload>],
-    ) -> BTreeMap<&'a str, Self> {
+        endpoints: &[Arc<Workload>],
+    ) -> BTreeMap<Arc<str>, Self> {
         endpoints
             .iter()
             .map(|workload| {
                 let endpoint = Self {
-                    workload_uid: &workload.uid,
-                    port: workload.ports_for(namespace, hostname),
+                    workload_uid: Arc::clone(&workload.uid),
+                    port: workload.ports_for(namespace, hostname).cloned(),
                     status: workload.status,
                 };
-                (&*workload.uid, endpoint)
+                (Arc::clone(&workload.uid), endpoint)
             })
             .collect()
     }

@@ -5,9 +5,14 @@ use ops::env_vars::{Variable, variable};
 
 pub const VARIABLES: &[Variable] = &[
     variable(
+        "PROXY_MODE",
+        "waypoint",
+        "waypoint, or gateway for an ingress gateway",
+    ),
+    variable(
         "GATEWAY_NAME",
         "",
-        "name of the Gateway that this waypoint serves, in the pod's namespace",
+        "name of the Gateway that this waypoint serves, in the pod's namespace; optional for a gateway",
     ),
     variable("POD_NAME", "", "name of this pod"),
     variable("POD_NAMESPACE", "", "namespace of this pod"),
@@ -71,7 +76,7 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "MAX_CONNECTIONS",
         "65536",
-        "maximum concurrent connections in those tunnels; further ones are rejected",
+        "maximum concurrent connections in those tunnels; further ones are rejected. A gateway instead closes the oldest connection of the client that has the most",
     ),
     variable(
         "MAX_REQUESTS_PER_ENDPOINT",
@@ -86,7 +91,7 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "HTTP2_MAX_CONCURRENT_STREAMS",
         "2000",
-        "requests that a client may have open on one HTTP/2 connection; further ones wait at the client",
+        "requests that a client may have open on one HTTP/2 connection; further ones wait at the client. The default for a gateway is 100",
     ),
     variable(
         "MAX_RETRY_BODY_BYTES",
@@ -102,6 +107,31 @@ pub const VARIABLES: &[Variable] = &[
         "MAX_HEADER_COUNT",
         "100",
         "headers of one HTTP/1 request or response; a request with more gets 431",
+    ),
+    variable(
+        "MAX_TLS_HANDSHAKES",
+        "4096",
+        "gateway: maximum connections in their PROXY header or TLS handshake; above it, the oldest of the client that has the most is closed",
+    ),
+    variable(
+        "HANDSHAKE_TIMEOUT",
+        "10s",
+        "gateway: time for a client to send its PROXY header and complete the TLS handshake",
+    ),
+    variable(
+        "HTTP_HEADER_TIMEOUT",
+        "10s",
+        "gateway: time for a client to send its first bytes, and the headers of an HTTP/1 request",
+    ),
+    variable(
+        "HTTP_IDLE_TIMEOUT",
+        "5m",
+        "gateway: how long an HTTP connection stays open without a request",
+    ),
+    variable(
+        "HTTP2_MAX_RESETS",
+        "100",
+        "gateway: HTTP/2 streams that a client may reset soon after opening them; above it the connection is closed, unless most of its streams are served",
     ),
     variable(
         "HTTP_UPGRADES",
@@ -132,6 +162,11 @@ pub const VARIABLES: &[Variable] = &[
         "DRAIN_IDLE_TIMEOUT",
         "2s",
         "how long after SIGTERM an idle HTTP/1 connection stays open for one more request",
+    ),
+    variable(
+        "DRAIN_ACCEPT_PERIOD",
+        "2s",
+        "gateway: how long after SIGTERM new connections are still accepted",
     ),
     variable(
         "WAYPOINT_WORKER_THREADS",

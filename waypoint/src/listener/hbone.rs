@@ -25,44 +25,22 @@ use l7_proxy::proxy::Proxy;
 use l7_proxy::state::{XdsState, own_workload};
 use l7_proxy::telemetry::ConnectionInfo;
 use l7_proxy::{connection, policy};
-use ops::workers::{Throughput, WorkerId};
+use ops::workers::WorkerId;
 use proxy_core::telemetry::WorkloadLabels;
 use spiffe::SpiffeId;
 use tokio::net::TcpStream;
-use tokio::sync::oneshot;
 use tracing::{Instrument as _, debug, debug_span, info};
+
+use crate::worker;
 
 /// How long a connection waits for missing xDS configuration before it is rejected.
 const CONFIG_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Hands an accepted socket to a worker, and waits until its tunnel closes.
 pub async fn serve(proxy: Arc<Proxy>, socket: TcpStream, peer: SocketAddr) {
-    let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
-    let assignment = proxy
-        .workers
-        .assign(proxy.workers.assign_home(), Throughput::High);
-    let (done_tx, done_rx) = oneshot::channel::<()>();
-    let socket = match socket.into_std() {
-        Ok(socket) => socket,
-        Err(error) => return debug!(%peer, %error, "failed to hand the socket to a worker"),
-    };
-    let worker = assignment.worker;
-    let serving = {
-        let proxy = Arc::clone(&proxy);
-        async move {
-            // Registers the socket with the worker's runtime.
-            match TcpStream::from_std(socket) {
-                Ok(socket) => serve_tunnel(proxy, worker, socket, peer).await,
-                Err(error) => {
-                    debug!(%peer, %error, "failed to register the socket with the worker")
-                }
-            }
-            drop((assignment, done_tx));
-        }
-    };
-    proxy.workers.spawn(worker, serving);
-    // The worker drops the sender when it is done.
-    let _done = done_rx.await;
+    let shared = Arc::clone(&proxy);
+    let serve = move |worker, socket, peer| serve_tunnel(shared, worker, socket, peer);
+    worker::serve(&proxy.workers, socket, peer, serve).await;
 }
 
 /// Runs the mTLS handshake and serves the tunnel until it closes.

@@ -5,11 +5,21 @@ use l7_proxy::local::LocalInfo;
 use proto::ads;
 use serde_json::json;
 
+use crate::config::Mode;
+
 /// The label that names a pod's Gateway.
 const GATEWAY_NAME: &str = "gateway.networking.k8s.io/gateway-name";
 
 /// Builds the xDS node. Configured metadata overrides the fixed keys.
-pub(crate) fn node(local: &LocalInfo) -> ads::Node {
+pub(crate) fn node(local: &LocalInfo, mode: &Mode) -> ads::Node {
+    let node_type = match mode {
+        Mode::Waypoint => "waypoint",
+        Mode::Gateway(_) => "router",
+    };
+    let labels = match local.gateway.as_str() {
+        "" => json!({}),
+        name => json!({ GATEWAY_NAME: name }),
+    };
     let address = local.address.to_string();
     let fixed = [
         ("NAME", json!(local.pod)),
@@ -19,10 +29,10 @@ pub(crate) fn node(local: &LocalInfo) -> ads::Node {
         ("NODE_NAME", json!(local.node)),
         ("CLUSTER_ID", json!(local.cluster_id)),
         ("NETWORK", json!(local.network)),
-        ("LABELS", json!({ GATEWAY_NAME: local.gateway })),
+        ("LABELS", labels),
     ];
     let id_parts = (&*address, &*local.pod, &*local.namespace);
-    xds::node("waypoint", id_parts, fixed, &local.metadata)
+    xds::node(node_type, id_parts, fixed, &local.metadata)
 }
 
 #[cfg(test)]
@@ -48,7 +58,7 @@ mod tests {
             istio_version: "unknown".into(),
             metadata: BTreeMap::from([("X".into(), serde_json::json!([1, null]))]),
         };
-        let node = node(&local);
+        let node = node(&local, &Mode::Waypoint);
         assert_eq!(
             node.id,
             "waypoint~10.0.0.7~wp-1.shop~shop.svc.cluster.local"

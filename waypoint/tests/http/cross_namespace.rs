@@ -375,6 +375,9 @@ async fn a_cross_namespace_tcp_route_is_reauthorized_against_the_backends_polici
     let mut open = env.connect(app).await;
     open.write_u8(7).await.unwrap();
     assert_eq!(with_timeout(open.read_u8()).await.unwrap(), 7);
+    let backend = r#"destination_service="db.shop.svc.cluster.local""#;
+    env.wait_for_metric(&["istio_tcp_connections_opened_total", backend])
+        .await;
     assert_eq!(env.reauthorize(), 0);
     serve(&env, &service("db", deny_client()));
     assert_eq!(env.reauthorize(), 1);

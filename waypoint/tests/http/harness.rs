@@ -53,6 +53,8 @@ pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 /// For timeouts that are not under test: none fires before [`with_timeout`] does.
 pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(600);
 
+pub(crate) const MAX_CONNECTIONS: usize = 1000;
+
 fn tunnel_config() -> hbone::Config {
     hbone::Config {
         certificate_timeout: LONG_TIMEOUT,
@@ -88,14 +90,35 @@ impl TestEnv {
     }
 
     pub(crate) async fn with_header_limits(headers: HeaderLimits) -> Self {
-        Self::start(LONG_TIMEOUT, headers).await
+        Self::start(LONG_TIMEOUT, headers, MAX_CONNECTIONS, Recorder::new).await
     }
 
     pub(crate) async fn with_drain_idle_timeout(drain_idle_timeout: Duration) -> Self {
-        Self::start(drain_idle_timeout, HeaderLimits::default()).await
+        Self::start(
+            drain_idle_timeout,
+            HeaderLimits::default(),
+            MAX_CONNECTIONS,
+            Recorder::new,
+        )
+        .await
     }
 
-    async fn start(drain_idle_timeout: Duration, headers: HeaderLimits) -> Self {
+    pub(crate) async fn for_gateway(connections: usize) -> Self {
+        Self::start(
+            LONG_TIMEOUT,
+            HeaderLimits::default(),
+            connections,
+            Recorder::for_gateway,
+        )
+        .await
+    }
+
+    async fn start(
+        drain_idle_timeout: Duration,
+        headers: HeaderLimits,
+        connections: usize,
+        recorder: fn(Metrics, usize) -> Arc<Recorder>,
+    ) -> Self {
         let ca = Arc::new(TestCa::new("root"));
         let state = Arc::new(SharedState::new());
         let metrics = Metrics::default();
@@ -122,12 +145,12 @@ impl TestEnv {
             },
             state: Arc::clone(&state),
             certificates,
-            recorder: Recorder::new(metrics.clone(), workers.count()),
+            recorder: recorder(metrics.clone(), workers.count()),
             workers,
             hbone: tunnel_config(),
             limits: Limits {
                 tunnels: 100,
-                connections: 1000,
+                connections,
                 requests_per_endpoint: 1024,
                 idle_connections: 100,
                 streams: 2000,
@@ -374,7 +397,7 @@ impl TestEnv {
         }));
     }
 
-    pub(crate) fn waypoint(&self) -> &Proxy {
+    pub(crate) fn waypoint(&self) -> &Arc<Proxy> {
         &self.waypoint
     }
 

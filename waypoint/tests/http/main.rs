@@ -16,6 +16,7 @@ mod egress;
 mod envoy;
 mod ext_authz;
 mod framing;
+mod gateway;
 mod jwt;
 mod networks;
 mod origination;

@@ -19,9 +19,9 @@ const GATEWAY_ID: &str = "spiffe://cluster.local/ns/far/sa/gateway";
 const APP_ID: &str = "spiffe://cluster.local/ns/shop/sa/app";
 
 /// Relays each CONNECT stream to `to`. Acts as the gateway or as the destination's ztunnel.
-struct RelayHandler {
+pub(crate) struct RelayHandler {
     to: SocketAddr,
-    requests: Mutex<Vec<ConnectRequest>>,
+    pub(crate) requests: Mutex<Vec<ConnectRequest>>,
 }
 
 impl Handler for RelayHandler {
@@ -35,7 +35,7 @@ impl Handler for RelayHandler {
 }
 
 /// Starts an HBONE server on `at` with this identity.
-async fn start_proxy(
+pub(crate) async fn start_proxy(
     env: &TestEnv,
     ip: IpAddr,
     identity: &str,

@@ -17,7 +17,7 @@ use crate::harness::{TestEnv, host, with_timeout};
 use crate::policies::{condition, policy};
 
 /// Builds a ClientHello with this SNI.
-fn client_hello(server: &str) -> Vec<u8> {
+pub(crate) fn client_hello(server: &str) -> Vec<u8> {
     let provider = rustls::crypto::aws_lc_rs::default_provider();
     let config = ClientConfig::builder_with_provider(Arc::new(provider))
         .with_safe_default_protocol_versions()
@@ -32,7 +32,7 @@ fn client_hello(server: &str) -> Vec<u8> {
 }
 
 /// Starts a TCP server that sends its name and then echoes.
-async fn named_echo(name: &'static str) -> SocketAddr {
+pub(crate) async fn named_echo(name: &'static str) -> SocketAddr {
     let listener = TcpListener::bind(("127.0.0.2", 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {

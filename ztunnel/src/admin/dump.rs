@@ -34,7 +34,7 @@ use crate::telemetry::FailureEntry;
 #[serde(rename_all = "camelCase")]
 struct ConfigDump<'a> {
     #[serde(flatten)]
-    mesh: mesh::dump::Dump<'a>,
+    mesh: mesh::dump::Dump,
     static_config: StaticConfig,
     version: Version<'a>,
     config: BTreeMap<String, &'a str>,
@@ -126,9 +126,9 @@ pub(super) fn config_dump(admin: &AdminState) -> AdminResponse {
     certificates.sort_by(|a, b| a.identity.cmp(&b.identity));
     // Reads a file, so it must not run under the mesh lock.
     let static_config = StaticConfig::load(admin.local.as_ref());
-    let store = admin.mesh.read();
+    let mesh = mesh::dump::Dump::new(&admin.mesh.read());
     json(&ConfigDump {
-        mesh: mesh::dump::Dump::new(&store),
+        mesh,
         static_config,
         version: Version {
             version: env!("CARGO_PKG_VERSION"),

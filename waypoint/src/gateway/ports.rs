@@ -1,0 +1,128 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Keeps the listening sockets equal to the listeners' ports. A port that stays in the configuration is never rebound.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ops::health::ReadyHandle;
+use ops::shutdown::{self, Shutdown};
+use proxy_core::config::AdminPorts;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use super::{Gateway, connection};
+
+/// How often a port that could not be bound is tried again.
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+const UNBOUND_PORTS: (&str, &str) = (
+    "culvert_gateway_unbound_ports",
+    "Ports of a gateway's listeners that are not open",
+);
+
+/// Serves the listeners until the drain starts, then waits for the open connections.
+///
+/// `ready` is set once the gateway is configured and has bound its ports. It stays set, so that a later failure of one
+/// port does not take the others out of service.
+pub async fn serve(gateway: Arc<Gateway>, ready: ReadyHandle) {
+    let (proxy, metrics) = (&gateway.proxy, &gateway.metrics);
+    metrics.describe(UNBOUND_PORTS.0, UNBOUND_PORTS.1);
+    let unbound = metrics.gauge(UNBOUND_PORTS.0, &[]);
+    let (mut snapshots, mut changes) = (gateway.snapshot.subscribe(), proxy.state.subscribe());
+    let mut closing = pin!(async {
+        proxy.draining.requested().await;
+        sleep(gateway.config.drain_accept_period).await;
+    });
+    let mut ports = Ports::default();
+    let mut is_ready = false;
+    loop {
+        let listeners = snapshots.borrow_and_update().listeners.clone();
+        let wanted = listeners.iter().flat_map(|listeners| listeners.ports());
+        let wanted: BTreeSet<u16> = wanted.map(|port| port.target_port).collect();
+        ports.reconcile(&gateway, &wanted);
+        unbound.set((wanted.len() - ports.open.len()) as f64);
+        let is_bound = |port: &u16| is_reserved(*port) || ports.open.contains_key(port);
+        let all_bound = wanted.iter().all(is_bound);
+        if !is_ready && all_bound && listeners.is_some() && proxy.state.read().settings.is_some() {
+            is_ready = true;
+            ready.ready();
+        }
+        tokio::select! {
+            () = &mut closing => break,
+            _ = snapshots.changed() => {}
+            _ = changes.changed(), if !is_ready => {}
+            () = sleep(BIND_RETRY_INTERVAL), if !all_bound => {}
+            Some(ended) = ports.tasks.join_next() => {
+                // The next round binds a failed port again.
+                if let Ok(Some(port)) = ended {
+                    ports.open.remove(&port);
+                }
+            }
+        }
+    }
+    ports.open.clear();
+    while ports.tasks.join_next().await.is_some() {}
+}
+
+#[derive(Default)]
+struct Ports {
+    /// Dropping an entry closes its listening socket.
+    open: BTreeMap<u16, Shutdown>,
+    /// Each ends with its last connection, and returns its port if the socket failed.
+    tasks: JoinSet<Option<u16>>,
+}
+
+impl Ports {
+    fn reconcile(&mut self, gateway: &Arc<Gateway>, wanted: &BTreeSet<u16>) {
+        let mut results = gateway.ports.lock();
+        results.retain(|port, _| wanted.contains(port));
+        self.open.retain(|port, _| {
+            let is_wanted = wanted.contains(port);
+            if !is_wanted {
+                info!(port, "stopped listening");
+            }
+            is_wanted
+        });
+        for &port in wanted {
+            if self.open.contains_key(&port) {
+                continue;
+            }
+            let result = self.bind(gateway, port);
+            match &result {
+                Ok(()) => info!(port, "listening"),
+                Err(_) if results.get(&port) == Some(&result) => {}
+                Err(error) => warn!(port, error, "cannot listen"),
+            }
+            results.insert(port, result);
+        }
+    }
+
+    fn bind(&mut self, gateway: &Arc<Gateway>, port: u16) -> Result<(), String> {
+        if is_reserved(port) {
+            return Err("the port is reserved for the admin, metrics or readiness server".into());
+        }
+        let socket = ops::listen::bind((gateway.config.address, port).into());
+        let socket = socket.map_err(|error| error.to_string())?;
+        let (close, closed) = shutdown::channel();
+        self.open.insert(port, close);
+        // The gateway's limiters close connections before this is reached, unless the workers fall behind.
+        let limit = 2 * (gateway.proxy.limits.connections + gateway.config.handshakes);
+        let gateway = Arc::clone(gateway);
+        let accept = move |socket, peer| connection::serve(Arc::clone(&gateway), socket, peer);
+        self.tasks.spawn(async move {
+            let served = ops::serve::serve(socket, "gateway", limit, closed, accept).await;
+            let error = served.err()?;
+            warn!(port, %error, "listening socket failed");
+            Some(port)
+        });
+        Ok(())
+    }
+}
+
+fn is_reserved(port: u16) -> bool {
+    let ports = AdminPorts::DEFAULT;
+    [ports.admin, ports.stats, ports.readiness].contains(&port)
+}

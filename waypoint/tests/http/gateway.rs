@@ -1,0 +1,10 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Gateway mode over real sockets. The tests configure it through its xDS handlers.
+
+mod fixture;
+mod pki;
+
+mod limits;
+mod listeners;
+mod requests;
+mod tls;

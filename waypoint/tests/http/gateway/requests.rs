@@ -1,0 +1,163 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Requests from outside: forged headers, authorization, JWT, backends' waypoints, and route changes under load.
+
+use std::sync::Arc;
+
+use jsonwebtoken::jwk::Jwk;
+use jsonwebtoken::{Algorithm, EncodingKey, Header, encode};
+use mesh::address::{GatewayDestination, NetworkAddress};
+use mesh::{GatewayAddress, Workload};
+use proto::waypoint as wire;
+use proto::waypoint::listener::Kind;
+use proto::{GATEWAY_ROUTE_TYPE_URL, WAYPOINT_TYPE_URL};
+use rcgen::KeyPair;
+use serde_json::json;
+use tokio::sync::mpsc;
+
+use super::fixture::{HttpClient, PORT, TestGateway, http_route, listener, request};
+use crate::harness::{application, host, id};
+use crate::networks::start_proxy;
+use crate::policies::{path_prefix, policy};
+use crate::rules::backend_ref;
+
+async fn setup() -> (TestGateway, HttpClient) {
+    let mut gw = TestGateway::new().await;
+    gw.application("app", &["a"]).await;
+    gw.listen(vec![listener("a", Kind::Http, PORT, "")]).await;
+    let client = HttpClient::new(gw.connect(PORT).await).await;
+    (gw, client)
+}
+
+#[tokio::test]
+async fn forged_headers_do_not_reach_the_backend() {
+    let (_gw, mut client) = setup().await;
+    let forged = [
+        "x-forwarded-client-cert",
+        "x-forwarded-proto",
+        "x-envoy-external-address",
+        "x-envoy-original-path",
+        "x-envoy-peer-metadata",
+    ];
+    let forged = forged.map(|name| (name, "forged"));
+    let echo = client
+        .send(request("x", "/", &forged))
+        .await
+        .unwrap()
+        .echoed();
+    assert!(!echo.to_string().contains("forged"), "{echo}");
+    assert_eq!(echo["headers"]["x-forwarded-proto"], "http");
+
+    let forwarded = request("x", "/", &[("x-forwarded-for", "192.0.2.1")]);
+    let echo = client.send(forwarded).await.unwrap().echoed();
+    let chain = echo["headers"]["x-forwarded-for"].as_str().unwrap();
+    assert!(chain.ends_with("127.0.0.1"), "{echo}");
+}
+
+#[tokio::test]
+async fn policies_and_jwt_rules_apply_to_outside_clients() {
+    let (mut gw, mut client) = setup().await;
+    let key = KeyPair::generate().unwrap().serialize_pem();
+    let key = EncodingKey::from_ec_pem(key.as_bytes()).unwrap();
+    let jwk = Jwk::from_encoding_key(&key, Algorithm::ES256).unwrap();
+    let settings = wire::Waypoint {
+        policies: vec![policy(
+            "no-admin",
+            wire::PolicyAction::Deny,
+            &[&[path_prefix("/admin")]],
+        )],
+        token_rules: vec![wire::TokenRule {
+            of: "shop/jwt".into(),
+            issuer: "https://a".into(),
+            keys: json!({"keys": [jwk]}).to_string(),
+            ..wire::TokenRule::default()
+        }],
+        ..wire::Waypoint::default()
+    };
+    gw.push(WAYPOINT_TYPE_URL, "shop/wp", &settings);
+    for (path, exp, status) in [
+        ("/", 4_000_000_000_u64, 200),
+        ("/", 1, 401),
+        ("/admin", 4_000_000_000, 403),
+    ] {
+        let claims = json!({"iss": "https://a", "sub": "me", "exp": exp});
+        let token = encode(&Header::new(Algorithm::ES256), &claims, &key).unwrap();
+        let request = request("x", path, &[("authorization", &format!("Bearer {token}"))]);
+        assert_eq!(
+            client.send(request).await.unwrap().status,
+            status,
+            "{path} {exp}"
+        );
+    }
+
+    // Without its policies, the gateway serves nothing.
+    gw.push_bytes(WAYPOINT_TYPE_URL, "shop/wp", vec![0xff]);
+    assert_eq!(client.ask("x").await, "503");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn route_changes_under_load_fail_no_request() {
+    let (mut gw, mut probe) = setup().await;
+    gw.application("next", &[]).await;
+    let (responses, mut received) = mpsc::channel(1);
+    for _ in 0..4 {
+        let (mut client, responses) = (
+            HttpClient::new(gw.connect(PORT).await).await,
+            responses.clone(),
+        );
+        tokio::spawn(async move { while responses.send(client.ask("x").await).await.is_ok() {} });
+    }
+    for round in 0..200 {
+        let (backend, host) = (["app", "next"][round % 2], format!("h{round}.test"));
+        gw.route(
+            "app",
+            &["a"],
+            &[],
+            http_route("app", backend_ref(backend, 1)),
+        );
+        gw.route(
+            &host,
+            &["a"],
+            &[&host],
+            http_route(&host, backend_ref("next", 1)),
+        );
+        assert_eq!(probe.ask(&host).await, "next");
+        gw.remove(GATEWAY_ROUTE_TYPE_URL, &host);
+        assert_eq!(probe.ask(&host).await, backend);
+        for _ in 0..4 {
+            let response = received.recv().await.unwrap();
+            assert!(response == "app" || response == "next", "{response}");
+        }
+    }
+    assert!(gw.env.failures().is_empty());
+    assert_eq!(gw.dump()["connections"], 5);
+}
+
+#[tokio::test]
+async fn a_backends_waypoint_is_used_only_if_the_service_asks_for_it() {
+    const IDENTITY: &str = "spiffe://cluster.local/ns/shop/sa/other-waypoint";
+    let (gw, mut client) = setup().await;
+    let behind = application("through-waypoint").await;
+    let (address, waypoint) = start_proxy(&gw.env, [127, 0, 0, 3].into(), IDENTITY, behind).await;
+    let mut pod = Workload::new("c//Pod/shop/other-waypoint", "shop", id(IDENTITY));
+    pod.addresses = vec![address.ip()];
+    pod.protocol = mesh::workload::TunnelProtocol::Hbone;
+    let state = &gw.env.state;
+    state.update_mesh(|mesh| mesh.upsert_workload(pod));
+    let service = state.read().mesh.service("shop", &host("app")).cloned();
+    let mut service = Arc::unwrap_or_clone(service.unwrap());
+    let binding = GatewayAddress {
+        destination: GatewayDestination::Address(NetworkAddress {
+            network: "".into(),
+            address: address.ip(),
+        }),
+        hbone_mtls_port: address.port(),
+    };
+    service.waypoint = Some(binding.into());
+    for (uses_waypoint, expected) in [(false, "app"), (true, "through-waypoint")] {
+        service.ingress_use_waypoint = uses_waypoint;
+        state.update_mesh(|mesh| mesh.upsert_service(service.clone()));
+        assert_eq!(client.ask("x").await, expected);
+    }
+    let authority = waypoint.requests.lock()[0].authority.to_string();
+    assert_eq!(authority, format!("{}:80", service.vips[0].address));
+}
