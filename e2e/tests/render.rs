@@ -658,7 +658,7 @@ fn the_installation_guides_overlay_works_as_documented() -> Result<()> {
             ensure!(to.starts_with("REGISTRY/culvert/"), "{at}: {to}");
         }
     }
-    assert_eq!(crds, 9);
+    assert_eq!(crds, 10);
     assert_eq!(changed.len(), 10 + 4, "{changed:?}");
     Ok(())
 }
