@@ -282,7 +282,9 @@ impl ServerHandle {
 /// explicitly.
 async fn new_index(config: &mut Config, cluster: &ClusterBackend) -> anyhow::Result<Index> {
     let installation = config.installation.clone();
-    let mesh_config = cluster.mesh_config(config).await?;
+    let mesh_config = cluster
+        .mesh_config(&installation, &config.ca.state_dir)
+        .await?;
     if let Some(domain) = &mesh_config.settings.trust_domain
         && !config.trust_domain_is_set
     {

@@ -819,3 +819,33 @@ async fn a_gateways_keys_reach_only_its_service_account_and_no_debug_page() {
     let error = stream.receive().await.expect_err("denied");
     assert_eq!(error.code(), Code::PermissionDenied);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_gateway_without_a_gateway_object_is_served_only_if_its_pod_runs_in_gateway_mode() {
+    let mut instance = pod("shop", "gate-1", "gate", "a", "g-1", "10.77.1.9");
+    let env = json!([{"name": "PROXY_MODE", "value": "gateway"}]);
+    instance["spec"]["containers"] = json!([{"name": "istio-proxy", "env": env}]);
+    let server = TestServer::start(&[("gate-pod.json", instance), ("z.json", ztunnel())]).await;
+    let request = |namespace: &str| {
+        let mut node = node(namespace);
+        node.id = node.id.replacen("ztunnel", "router", 1);
+        DeltaDiscoveryRequest {
+            node: Some(node),
+            type_url: proto::GATEWAY_TYPE_URL.into(),
+            ..Default::default()
+        }
+    };
+    let stream = XdsStream::open(server.channel(Some(WAYPOINT)).await).await;
+    let mut stream = stream.expect("a stream");
+    stream.send(request("shop")).await;
+    let names = stream.accept().await.updated;
+    assert!(
+        matches!(&names[..], [name] if name.starts_with("shop/workload:")),
+        "{names:?}"
+    );
+
+    let mut stream = server.discover().await;
+    stream.send(request("istio-system")).await;
+    let error = stream.receive().await.expect_err("denied");
+    assert_eq!(error.code(), Code::PermissionDenied);
+}

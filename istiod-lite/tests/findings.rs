@@ -118,7 +118,7 @@ const MISCONFIGURED: &[(&str, &str, &str, &str)] = &[
     (GATEWAY, "", "gatewayClassName: waypoint, listeners: [{name: a, port: 15008, protocol: HBONE}]", "no GatewayClass"),
     ("networking.istio.io/v1alpha3 EnvoyFilter", "", "configPatches: []", "not Envoy"),
     ("networking.istio.io/v1 Sidecar", "", "egress: []", "no sidecars"),
-    ("networking.istio.io/v1 Gateway", "", "servers: []", "no ingress"),
+    ("networking.istio.io/v1 Gateway", "", "selector: {app: typo}, servers: [{port: {number: 80, name: http, protocol: HTTP}, hosts: ['*']}]", "matches no pod"),
 ];
 
 fn documents(yaml: &str) -> Vec<Document> {

@@ -3,7 +3,7 @@
 //! writes.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use cluster::{
@@ -72,8 +72,11 @@ impl ClusterBackend {
     ///
     /// # Errors
     /// If the directory cannot be read.
-    pub async fn mesh_config(&self, config: &Config) -> anyhow::Result<MeshConfig> {
-        let installation = &config.installation;
+    pub async fn mesh_config(
+        &self,
+        installation: &Installation,
+        state: &Path,
+    ) -> anyhow::Result<MeshConfig> {
         let names = installation.mesh_config_maps();
         let mut configs = BTreeMap::new();
         if let Some(client) = self.client() {
@@ -87,8 +90,9 @@ impl ClusterBackend {
                     );
                 }
             }
-        } else {
-            for event in self.source(config)?.next().await.events {
+        } else if let Self::Directory(path) = self {
+            let mut source = Directory::open_persistent(path, state.join(SAVED_MANIFESTS))?;
+            for event in source.next().await.events {
                 if let Event::Applied(object) = &event
                     && let Object::ConfigMap(config) = object
                     && object.namespace() == installation.namespace

@@ -32,7 +32,7 @@ use crate::controllers::status::StatusQueue;
 const FIELD_MANAGER: &str = "istio.io/gateway-controller";
 /// How often to reconcile without an event, which retries failed writes.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(2);
-/// The pause after a change of the index. It merges the status writes for many new routes.
+/// The pause after a write, and after a change of the index. It merges the status writes for many new routes.
 const REPORT_DELAY: Duration = Duration::from_millis(100);
 /// How often to poll the objects that are not watched: ConfigMaps and Services that Gateways reference.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
@@ -100,6 +100,7 @@ pub(crate) async fn run(
                     continue;
                 }
             }
+            let has_tasks = !tasks.is_empty();
             for task in tasks {
                 if !leadership.is_held() {
                     break;
@@ -109,6 +110,9 @@ pub(crate) async fn run(
                 if let Ok(Some(updated)) = result {
                     state.cache_write(task, updated);
                 }
+            }
+            if has_tasks {
+                tokio::time::sleep(REPORT_DELAY).await;
             }
         }
         tokio::select! {

@@ -100,8 +100,10 @@ fn page(names: &[String], streams: &BTreeMap<u64, StreamReport>) -> Result<Value
 }
 
 fn subscriptions(stream: &StreamReport) -> impl Iterator<Item = (ResourceType, &TypeReport)> {
-    let all = ResourceType::ALL.into_iter();
-    all.filter_map(|kind| Some((kind, stream.types.get(kind.label())?)))
+    let mut all = ResourceType::ALL;
+    all.sort_unstable();
+    all.into_iter()
+        .filter_map(|kind| Some((kind, stream.types.get(kind.label())?)))
         .filter(|(_, report)| !report.subscribed.is_empty())
 }
 

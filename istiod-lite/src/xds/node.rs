@@ -73,7 +73,13 @@ impl NodeMetadata {
         self.id.split('~').nth(2).unwrap_or(&self.id)
     }
 
-    /// The waypoint whose resources the client receives, if it names one. The claim is verified against the caller's
+    /// Whether the client names a Gateway, or is an ingress gateway that is deployed without one.
+    pub fn claims_gateway(&self) -> bool {
+        self.gateway.is_some() || self.proxy_type() == "router"
+    }
+
+    /// The waypoint or ingress gateway whose resources the client receives, if it claims one.
+    /// The claim is verified against the caller's
     /// pod.
     ///
     /// # Errors
@@ -84,16 +90,24 @@ impl NodeMetadata {
         pods: &impl GatewayLookup,
     ) -> Result<Option<NamespacedName>, GatewayClaimError> {
         let (namespace, pod) = (&caller.namespace, &caller.pod);
-        let Some(claimed) = &self.gateway else {
+        if !self.claims_gateway() {
             return Ok(None);
+        }
+        let label = pods.gateway_of(namespace, &pod.name, &pod.uid);
+        let label = label.ok_or(GatewayClaimError::UnknownPod)?;
+        let Some(claimed) = &self.gateway else {
+            let gateway = pods.workload_gateway(namespace, &pod.name);
+            let claimed = String::new();
+            return gateway
+                .map(Some)
+                .ok_or(GatewayClaimError::Mismatch { claimed });
         };
-        match pods.gateway_of(namespace, &pod.name, &pod.uid) {
-            None => Err(GatewayClaimError::UnknownPod),
-            Some(Some(label)) if label == label_value(claimed) => Ok(Some(NamespacedName::new(
+        match label {
+            Some(label) if label == label_value(claimed) => Ok(Some(NamespacedName::new(
                 namespace.as_str(),
                 claimed.as_str(),
             ))),
-            Some(_) => Err(GatewayClaimError::Mismatch {
+            _ => Err(GatewayClaimError::Mismatch {
                 claimed: claimed.clone(),
             }),
         }
@@ -128,9 +142,16 @@ pub trait GatewayLookup {
     /// The name of the pod's Gateway, in the pod's namespace. `Some(None)` if it has no Gateway, `None` if the pod is
     /// unknown.
     fn gateway_of(&self, namespace: &str, name: &str, uid: &str) -> Option<Option<&str>>;
+
+    /// The gateway of a pod that runs in gateway mode without a Gateway.
+    fn workload_gateway(&self, namespace: &str, name: &str) -> Option<NamespacedName>;
 }
 
 impl GatewayLookup for Index {
+    fn workload_gateway(&self, namespace: &str, name: &str) -> Option<NamespacedName> {
+        Self::workload_gateway(self, namespace, name)
+    }
+
     fn gateway_of(&self, namespace: &str, name: &str, uid: &str) -> Option<Option<&str>> {
         let pod = self.pod(namespace, name)?;
         let is_active = pod.uid == uid && pod.phase == PodPhase::Active;
@@ -193,6 +214,10 @@ mod tests {
     struct OnePod;
 
     impl GatewayLookup for OnePod {
+        fn workload_gateway(&self, _: &str, _: &str) -> Option<NamespacedName> {
+            None
+        }
+
         fn gateway_of(&self, namespace: &str, name: &str, uid: &str) -> Option<Option<&str>> {
             (namespace == "shop" && name == "w" && uid == "u").then_some(Some("gate"))
         }

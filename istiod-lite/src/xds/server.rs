@@ -295,13 +295,19 @@ impl ClientStream {
                 "authorization failure",
             )));
         }
-        let waypoint = self.waypoint(&node).await?;
+        // An Envoy gateway starts with a type that is not served, and is reported as such.
+        let is_envoy =
+            node.gateway.is_none() && ResourceType::from_url(&request.type_url).is_none();
+        let waypoint = match is_envoy {
+            true => None,
+            false => self.waypoint(&node).await?,
+        };
         Ok((node, waypoint, request))
     }
 
     /// The waypoint that the client is an instance of.
     async fn waypoint(&self, node: &NodeMetadata) -> Result<Option<NamespacedName>, StreamEnd> {
-        if node.gateway.is_none() {
+        if !node.claims_gateway() {
             return Ok(None);
         }
         // Pods are unknown until the initial sync.
@@ -482,6 +488,8 @@ impl ClientStream {
         };
         let report = self.service.index.read().gateway_report(gateway);
         let access = match report {
+            // A gateway without a Gateway has only Secrets of its own namespace, which its pod could mount.
+            None if self.node.gateway.is_none() => KeyAccess::Granted,
             None => KeyAccess::Denied,
             Some(report) if report.service_account == self.caller.service_account => {
                 KeyAccess::Granted
