@@ -174,8 +174,8 @@ serviceScopeConfigs:
             "defaultConfig.concurrency",
         ),
         (
-            "defaultConfig: {gatewayTopology: {proxyProtocol: {a: 1}}}",
-            "defaultConfig.gatewayTopology.proxyProtocol",
+            "defaultConfig: {gatewayTopology: {proxyProtocl: {a: 1}}}",
+            "defaultConfig.gatewayTopology.proxyProtocl",
         ),
         ("accessLogFile: /var/log/envoy", "accessLogFile"),
         ("accessLogEncoding: XML", "accessLogEncoding"),
