@@ -106,7 +106,7 @@ impl Ztunnels {
     /// Queries a waypoint: the one at HOST:PORT, or each pod of the cluster's NAMESPACE/NAME.
     ///
     /// # Errors
-    /// No pod of the waypoint is found.
+    /// No pod of the waypoint is found, or it is an ingress gateway.
     pub(crate) fn query_waypoint(
         &self,
         waypoint: &str,
@@ -126,11 +126,30 @@ impl Ztunnels {
         let list = self
             .cluster
             .get(&selector_path(namespace, (GATEWAY_NAME, gateway)))?;
+        if items(&list, "items").into_iter().any(runs_ingress_gateway) {
+            return Err(failed(
+                "it is an ingress gateway, not a waypoint".to_owned(),
+            ));
+        }
         let pods = pods(&list, None);
         if pods.is_empty() {
             return Err(failed("it has no pod".to_owned()));
         }
         Ok(self.query_each(&pods, ADMIN_PORT, request))
+    }
+
+    /// Whether the pod NAMESPACE/NAME is known to run an ingress gateway.
+    pub(crate) fn is_ingress_gateway(&self, pod: &str) -> bool {
+        let Some((namespace, pod)) = pod.split_once('/') else {
+            return false;
+        };
+        let path = format!("/api/v1/namespaces/{namespace}/pods/{pod}");
+        self.uses_cluster()
+            && name(namespace).and(name(pod)).is_ok()
+            && self
+                .cluster
+                .get(&path)
+                .is_ok_and(|pod| runs_ingress_gateway(&pod))
     }
 
     /// The mesh's own pods that are not terminating. `--node` filters the agents and ztunnels.
@@ -250,6 +269,14 @@ pub(crate) const CONFIG_DUMP: AdminRequest<'_> = AdminRequest::Get("/config_dump
 /// The API path that lists the pods with a label.
 fn selector_path(namespace: &str, (key, value): (&str, &str)) -> String {
     format!("/api/v1/namespaces/{namespace}/pods?labelSelector={key}%3D{value}")
+}
+
+fn runs_ingress_gateway(pod: &Value) -> bool {
+    let containers = items(&pod["spec"], "containers");
+    let mut variables = containers
+        .into_iter()
+        .flat_map(|container| items(container, "env"));
+    variables.any(|variable| variable["name"] == "PROXY_MODE" && variable["value"] == "gateway")
 }
 
 /// Parses a pod list, optionally filtered by node, and sorts it by node.

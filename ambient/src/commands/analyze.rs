@@ -120,6 +120,22 @@ spec:
     }
 
     #[test]
+    fn an_ingress_gateway_counts_as_deployed() {
+        let manifests = "{apiVersion: gateway.networking.k8s.io/v1, kind: Gateway, metadata: {name: edge},
+  spec: {gatewayClassName: istio, infrastructure: {labels: {istio: edge}}, listeners: [{name: a, port: 80, protocol: HTTP}]}}
+---
+{apiVersion: security.istio.io/v1, kind: AuthorizationPolicy, metadata: {name: web},
+  spec: {selector: {matchLabels: {app: web}}, rules: [{from: [{source: {principals: [cluster.local/ns/shop/sa/edge-istio]}}]}]}}
+---
+{apiVersion: security.istio.io/v1, kind: AuthorizationPolicy, metadata: {name: edge},
+  spec: {selector: {matchLabels: {istio: edge}}, rules: [{to: [{operation: {paths: [/]}}]}]}}
+---
+";
+        let (text, _) = analyzed(&[manifests, DEPLOYMENT].concat(), Output::Table).unwrap();
+        assert_eq!(text, "Objects read: 4. Findings: 0.\n");
+    }
+
+    #[test]
     fn the_exit_status_distinguishes_clean_invalid_and_unreadable_input() {
         for (manifests, code) in [
             (DEPLOYMENT, 0),

@@ -9,6 +9,8 @@ use crate::client::ztunnels::Pod;
 use crate::commands::waypoint::gateway;
 use crate::json::{items, text};
 
+const INGRESS_CLASS: &str = "istio";
+
 /// A component of the install, and the API path of its object.
 pub(crate) struct Component {
     category: &'static str,
@@ -82,6 +84,7 @@ impl Component {
     }
 
     pub(crate) fn check(&self, response: Result<Value, Error>) -> Vec<Finding> {
+        let ingress = response.as_ref().map(ingress_gateways).unwrap_or_default();
         let results = match response {
             Ok(object) => (self.check)(&object),
             Err(error) if error.cause.contains("(NotFound)") => {
@@ -95,7 +98,7 @@ impl Component {
             level,
             message,
         };
-        results.into_iter().map(finding).collect()
+        results.into_iter().map(finding).chain(ingress).collect()
     }
 }
 
@@ -171,6 +174,29 @@ fn waypoints(object: &Value) -> Vec<(Level, String)> {
     results
 }
 
+/// One finding for each ingress gateway in a list of Gateways.
+fn ingress_gateways(list: &Value) -> Vec<Finding> {
+    let check = |gateway: &Value| {
+        let name = format!("{}/{}", gateway::namespace(gateway), gateway::name(gateway));
+        let (level, message) = if gateway::is_programmed(gateway) {
+            let address = text(&gateway["status"]["addresses"][0]["value"]);
+            (Level::Ok, format!("{name} is ready at {address}"))
+        } else {
+            let [.., reason, message] = gateway::condition(gateway, "Programmed");
+            (
+                Level::Warning,
+                format!("{name} is not ready: {reason}: {message}"),
+            )
+        };
+        Finding::new("ingress gateways", level, message)
+    };
+    let gateways = items(list, "items").into_iter();
+    gateways
+        .filter(|gateway| gateway["spec"]["gatewayClassName"] == INGRESS_CLASS)
+        .map(check)
+        .collect()
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -234,6 +260,26 @@ mod tests {
             "control plane",
             Err("forbidden"),
             &[(Level::Warning, &message)],
+        );
+    }
+
+    #[test]
+    fn ingress_gateways_are_reported_apart_from_waypoints() {
+        let ingress = |name: &str, status: &str| {
+            let condition = json!({"type": "Programmed", "status": status, "reason": "Pending", "message": "no pod"});
+            json!({
+                "metadata": {"namespace": "shop", "name": name}, "spec": {"gatewayClassName": "istio"},
+                "status": {"addresses": [{"value": "192.0.2.1"}], "conditions": [condition]},
+            })
+        };
+        let [.., gateways] = components("istio-system", str::to_owned);
+        let findings = gateways.check(Ok(
+            json!({"items": [ingress("a", "True"), ingress("b", "False")]}),
+        ));
+        assert_eq!(
+            crate::commands::check::table(&findings),
+            "waypoints\n  ok    0 are ready\n\
+             ingress gateways\n  ok    shop/a is ready at 192.0.2.1\n  warn  shop/b is not ready: Pending: no pod\n"
         );
     }
 

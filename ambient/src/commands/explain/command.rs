@@ -3,8 +3,12 @@
 
 use std::process::ExitCode;
 
-use crate::client::admin::AdminRequest;
+use serde_json::Value;
+
+use crate::client::admin::{AdminRequest, Error};
+use crate::client::ztunnels::Ztunnels;
 use crate::commands::{QueryArgs, dry_run, explain};
+use crate::json;
 use crate::output::{CommandResult, Output, pretty_json};
 
 pub(crate) fn run(
@@ -17,6 +21,7 @@ pub(crate) fn run(
     let responses = args.ztunnels.query(AdminRequest::Get(&path))?;
     let mut explanation =
         explain::best_response(responses.into_iter().map(|response| response.result))?;
+    check_no_ingress_gateway(&explanation, &args.ztunnels)?;
     let mut text = explain::table(&explanation);
     let mut is_allowed = explain::allowed(&explanation);
     let request_path = request.query_path(&explanation, destination);
@@ -65,4 +70,24 @@ pub(crate) fn run(
         true => (text, ExitCode::SUCCESS),
         false => (text, ExitCode::FAILURE),
     })
+}
+
+/// A ztunnel takes an ingress gateway for a pod outside the mesh, so its verdict on a path from or to one is wrong.
+fn check_no_ingress_gateway(explanation: &Value, ztunnels: &Ztunnels) -> Result<(), Error> {
+    let hops = json::items(explanation, "hops");
+    let endpoints = hops.iter().filter(|hop| hop["to"] == "endpoint");
+    let peers = endpoints
+        .map(|hop| &hop["server"])
+        .chain([&explanation["source"]]);
+    let outside = peers.filter(|peer| peer["inMesh"] == false);
+    let mut pods = outside.map(|peer| json::text(&peer["workload"]));
+    match pods.find(|pod| ztunnels.is_ingress_gateway(pod)) {
+        None => Ok(()),
+        Some(pod) => Err(Error {
+            target: "explain".to_owned(),
+            cause: format!(
+                "{pod} is an ingress gateway, whose routes and policies are not evaluated; read its access log"
+            ),
+        }),
+    }
 }

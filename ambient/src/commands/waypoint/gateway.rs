@@ -87,7 +87,7 @@ fn label(gateway: &Value, key: &str, default: &str) -> String {
 }
 
 /// A Gateway's condition as the cells STATUS, TYPE, REASON and MESSAGE. A missing or stale condition is `Unknown`.
-fn condition(gateway: &Value, kind: &str) -> [String; 4] {
+pub(crate) fn condition(gateway: &Value, kind: &str) -> [String; 4] {
     let conditions = items(&gateway["status"], "conditions");
     let found = conditions.into_iter().find(|entry| entry["type"] == kind);
     let cells = |status: &str, reason: &str, message: &str| {

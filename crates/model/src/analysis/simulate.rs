@@ -1,10 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Simulates applying manifests to a cluster: defaults the namespace, expands pod templates into pods, and deploys
-//! waypoints.
+//! waypoints and ingress gateways.
 
 use kinds::{Document, Kind, Scope};
 use serde_json::{Value, json};
 
+use crate::input::gateway_api::names;
 use crate::wellknown;
 
 /// An object as the cluster would store it.
@@ -35,7 +36,7 @@ pub fn set_default_namespace(manifests: &mut [Document], namespace: &str) {
     }
 }
 
-/// Returns the manifest's object and, for a workload or waypoint, one of its pods.
+/// Returns the manifest's object and, for a workload or Gateway, one of its pods.
 pub(super) fn deploy(manifest: &Document) -> Vec<SimulatedObject<'_>> {
     let deployed = |value: Value, prefix| SimulatedObject {
         object: value.into(),
@@ -72,11 +73,40 @@ pub(super) fn deploy(manifest: &Document) -> Vec<SimulatedObject<'_>> {
             });
             Some(deployed(pod(manifest, template), None))
         }
+        ("gateway.networking.k8s.io", "Gateway")
+            if manifest.text("/spec/gatewayClassName") == wellknown::GATEWAY_CLASS =>
+        {
+            ingress_template(manifest).map(|template| deployed(pod(manifest, template), None))
+        }
         _ => None,
     };
     std::iter::once(deployed(object, Some("")))
         .chain(pod)
         .collect()
+}
+
+/// The parts of an ingress gateway's pod that policies and Istio's Gateways refer to.
+fn ingress_template(manifest: &Document) -> Option<Value> {
+    let gateway: kinds::Gateway = serde_json::from_value(manifest.value.clone()).ok()?;
+    let infrastructure = gateway.spec.infrastructure.as_ref();
+    let infrastructure =
+        infrastructure.filter(|own| !(own.labels.is_empty() && own.annotations.is_empty()));
+    let mut labels = match infrastructure {
+        Some(own) => own.labels.clone(),
+        None => gateway.metadata.labels.clone().unwrap_or_default(),
+    };
+    labels.insert(
+        wellknown::GATEWAY_NAME.to_owned(),
+        names::label_value(manifest.name()),
+    );
+    labels.insert(wellknown::DATAPLANE_MODE.to_owned(), "none".to_owned());
+    Some(json!({
+        "metadata": {"labels": labels},
+        "spec": {
+            "serviceAccountName": names::service_account(&gateway),
+            "containers": [{"name": "istio-proxy", "env": [{"name": "PROXY_MODE", "value": "gateway"}]}],
+        },
+    }))
 }
 
 fn pod(owner: &Document, mut pod: Value) -> Value {
