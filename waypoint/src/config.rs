@@ -143,6 +143,7 @@ fn mode(reader: &mut Reader<'_>, drain_deadline: Duration) -> Mode {
             idle_timeout: positive_duration(reader, "HTTP_IDLE_TIMEOUT"),
             max_resets: positive_number(reader, "HTTP2_MAX_RESETS", 1_000_000),
         },
+        inactivity_timeout: positive_duration(reader, "CONNECTION_INACTIVITY_TIMEOUT"),
         drain_accept_period: reader.duration("DRAIN_ACCEPT_PERIOD"),
         listener_drain_deadline: drain_deadline,
     })

@@ -45,6 +45,8 @@ pub struct GatewayConfig {
     pub handshakes: usize,
     pub handshake_timeout: Duration,
     pub http: HttpLimits,
+    /// How long a connection of any protocol may go without a byte in either direction.
+    pub inactivity_timeout: Duration,
     /// How long the ports stay open after the drain starts, while load balancers learn of it.
     pub drain_accept_period: Duration,
     /// How long connections stay open after their listener is removed.

@@ -87,7 +87,7 @@ sections:
     culvert_connect_retries_total: [counter, "", ""]
     culvert_connections_refused_total: [counter, flag, "See [response flags](access-log.md#response-flags)."]
     culvert_endpoint_ejections_total: [counter, "", ""]
-    culvert_gateway_connections_refused_total: [counter, reason, "`reason` is `connection_limit`, `handshake_limit`, `handshake_timeout`, `proxy_header`, `client_hello`, `no_listener`, `no_certificate`, `client_certificate`, `handshake` or `listener_removed`."]
+    culvert_gateway_connections_refused_total: [counter, reason, "`reason` is `connection_limit`, `handshake_limit`, `handshake_timeout`, `inactivity_timeout`, `proxy_header`, `client_hello`, `no_listener`, `no_certificate`, `client_certificate`, `handshake` or `listener_removed`."]
     culvert_gateway_unbound_ports: [gauge, "", ""]
     culvert_rate_limited_requests_total: [counter, route, ""]
     culvert_route_requests_total: [counter, route response_code_class, ""]

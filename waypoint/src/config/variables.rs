@@ -129,6 +129,11 @@ pub const VARIABLES: &[Variable] = &[
         "gateway: how long an HTTP connection stays open without a request",
     ),
     variable(
+        "CONNECTION_INACTIVITY_TIMEOUT",
+        "1h",
+        "gateway: how long any client connection stays open without a byte in either direction; it is closed at most a quarter later",
+    ),
+    variable(
         "HTTP2_MAX_RESETS",
         "100",
         "gateway: HTTP/2 streams that a client may reset soon after opening them; above it the connection is closed, unless most of its streams are served",

@@ -42,6 +42,7 @@ async fn supervise(
     source: &mut SocketAddr,
 ) -> Result<(), Refusal> {
     let (socket, mut handle) = ClientSocket::new(socket);
+    let (activity, inactivity_timeout) = (socket.activity(), gateway.config.inactivity_timeout);
     // Boxed: this future is large and short-lived, while the connection may last for days.
     let Some(established) = Box::pin(admit(gateway, socket, local.port(), source)).await? else {
         return Ok(());
@@ -71,6 +72,7 @@ async fn supervise(
         biased;
         () = handle.closed() => return Ok(()),
         () = permit.evicted() => Refusal::ConnectionLimit(gateway.proxy.limits.connections),
+        () = activity.absent_for(inactivity_timeout) => Refusal::Inactive(inactivity_timeout),
         () = removed => Refusal::ListenerRemoved(listener),
     };
     // The task may be waiting for its upstream only.

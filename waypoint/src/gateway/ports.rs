@@ -9,6 +9,7 @@ use std::time::Duration;
 use ops::health::ReadyHandle;
 use ops::shutdown::{self, Shutdown};
 use proxy_core::config::AdminPorts;
+use socket2::{SockRef, TcpKeepalive};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tracing::{info, warn};
@@ -17,6 +18,12 @@ use super::{Gateway, connection};
 
 /// How often a port that could not be bound is tried again.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Closes the connection of a client that has vanished, after 4.5 minutes of silence.
+const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
+    .with_time(Duration::from_secs(180))
+    .with_interval(Duration::from_secs(30))
+    .with_retries(3);
 
 const UNBOUND_PORTS: (&str, &str) = (
     "culvert_gateway_unbound_ports",
@@ -106,6 +113,9 @@ impl Ports {
         }
         let socket = ops::listen::bind((gateway.config.address, port).into());
         let socket = socket.map_err(|error| error.to_string())?;
+        // Accepted sockets inherit it.
+        let keepalive = SockRef::from(&socket).set_tcp_keepalive(&KEEPALIVE);
+        keepalive.map_err(|error| error.to_string())?;
         let (close, closed) = shutdown::channel();
         self.open.insert(port, close);
         // The gateway's limiters close connections before this is reached, unless the workers fall behind.

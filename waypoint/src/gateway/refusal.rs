@@ -26,6 +26,8 @@ pub(super) enum Refusal {
     HandshakeLimit(usize),
     #[error("the handshake did not complete within {0:?}")]
     HandshakeTimeout(Duration),
+    #[error("no byte was sent or received for {0:?}")]
+    Inactive(Duration),
     #[error("{0}")]
     ProxyHeader(#[from] InvalidHeader),
     #[error("{0}")]
@@ -50,6 +52,7 @@ impl Refusal {
             Self::ConnectionLimit(_) => ("connection_limit", Flag::Overflow),
             Self::HandshakeLimit(_) => ("handshake_limit", Flag::Overflow),
             Self::HandshakeTimeout(_) => ("handshake_timeout", Flag::DownstreamProtocolError),
+            Self::Inactive(_) => ("inactivity_timeout", Flag::DownstreamConnectionTermination),
             Self::ProxyHeader(_) => ("proxy_header", Flag::DownstreamProtocolError),
             Self::ClientHello(_) => ("client_hello", Flag::DownstreamProtocolError),
             Self::NoListener(_) => ("no_listener", Flag::NoRoute),

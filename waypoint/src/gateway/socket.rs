@@ -4,7 +4,10 @@
 
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
@@ -20,6 +23,29 @@ const READ_AHEAD_BYTES: usize = 64 << 10;
 /// Dropping it makes the socket's reads and writes fail. Its `closed` completes when the socket is dropped.
 pub(super) type SocketHandle = oneshot::Sender<()>;
 
+/// Whether a socket has moved bytes since the last check. A flag, so that reads and writes need no clock.
+#[derive(Clone, Default)]
+pub(super) struct Activity(Arc<AtomicBool>);
+
+impl Activity {
+    fn record(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    /// Completes once no byte has moved for `limit`, or at most a quarter longer.
+    pub(super) async fn absent_for(&self, limit: Duration) {
+        const CHECKS: u32 = 4;
+        let mut quiet = 0;
+        while quiet < CHECKS {
+            tokio::time::sleep(limit / CHECKS).await;
+            quiet = match self.0.swap(false, Ordering::Relaxed) {
+                true => 0,
+                false => quiet + 1,
+            };
+        }
+    }
+}
+
 pub(super) struct ClientSocket {
     stream: TcpStream,
     /// Read from the stream and not yet delivered. An idle connection holds no buffer.
@@ -28,6 +54,7 @@ pub(super) struct ClientSocket {
     /// `None` once the handle was dropped.
     handle: Option<oneshot::Receiver<()>>,
     resets_on_drop: bool,
+    activity: Activity,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -47,8 +74,13 @@ impl ClientSocket {
             reads: Reads::Direct,
             handle: Some(receiver),
             resets_on_drop: false,
+            activity: Activity::default(),
         };
         (socket, handle)
+    }
+
+    pub(super) fn activity(&self) -> Activity {
+        self.activity.clone()
     }
 
     /// The bytes that the next reads will return.
@@ -118,6 +150,7 @@ impl AsyncRead for ClientSocket {
         if this.unread.is_empty() {
             if this.reads != Reads::Ahead {
                 ready!(Pin::new(&mut this.stream).poll_read(cx, buf))?;
+                this.activity.record();
                 if this.reads == Reads::Adaptive && buf.remaining() == 0 {
                     this.reads = Reads::Ahead;
                 }
@@ -128,6 +161,7 @@ impl AsyncRead for ClientSocket {
         let count = this.unread.len().min(buf.remaining());
         buf.put_slice(&this.unread[..count]);
         this.consume(count);
+        this.activity.record();
         Poll::Ready(Ok(()))
     }
 }
@@ -139,7 +173,9 @@ impl AsyncWrite for ClientSocket {
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
         self.check_handle(cx)?;
-        Pin::new(&mut self.stream).poll_write(cx, buf)
+        let written = ready!(Pin::new(&mut self.stream).poll_write(cx, buf));
+        self.activity.record();
+        Poll::Ready(written)
     }
 
     fn poll_write_vectored(
@@ -148,7 +184,9 @@ impl AsyncWrite for ClientSocket {
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         self.check_handle(cx)?;
-        Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
+        let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, bufs));
+        self.activity.record();
+        Poll::Ready(written)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -172,5 +210,49 @@ impl Drop for ClientSocket {
             // An error means that the connection is already gone.
             let _ = self.stream.set_zero_linger();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use tokio::io::AsyncWriteExt as _;
+    use tokio::net::TcpListener;
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn activity_restarts_the_inactivity_timeout() {
+        let (activity, start) = (Activity::default(), Instant::now());
+        tokio::join!(activity.absent_for(Duration::from_secs(40)), async {
+            for _ in 0..3 {
+                sleep(Duration::from_secs(35)).await;
+                activity.record();
+            }
+        });
+        assert_eq!(start.elapsed().as_secs(), 150);
+    }
+
+    #[tokio::test]
+    async fn bytes_in_either_direction_are_activity_and_waiting_is_not() -> io::Result<()> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let mut client = TcpStream::connect(listener.local_addr()?).await?;
+        let (mut socket, _handle) = ClientSocket::new(listener.accept().await?.0);
+        let activity = socket.activity();
+        let was_active = || activity.0.swap(false, Ordering::Relaxed);
+        assert!(socket.read_u8().now_or_never().is_none() && !was_active());
+        socket.write_u8(1).await?;
+        assert!(was_active());
+        assert_eq!(socket.write_vectored(&[IoSlice::new(b"x")]).await?, 1);
+        assert!(was_active());
+        socket.enable_read_ahead();
+        client.write_all(b"ab").await?;
+        // The first read is direct, and the second reads ahead.
+        for expected in *b"ab" {
+            assert_eq!(socket.read_u8().await?, expected);
+            assert!(was_active());
+        }
+        Ok(())
     }
 }

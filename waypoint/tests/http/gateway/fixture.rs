@@ -64,6 +64,7 @@ impl TestGateway {
                 idle_timeout: LONG_TIMEOUT,
                 ..HttpLimits::default()
             },
+            inactivity_timeout: LONG_TIMEOUT,
             drain_accept_period: Duration::ZERO,
             listener_drain_deadline: Duration::ZERO,
         };

@@ -7,11 +7,11 @@ use proto::waypoint::listener::Kind;
 use tokio::io::AsyncWriteExt as _;
 
 use super::fixture::{
-    HttpClient, PORT, TestGateway, handshake, http_route, https, listener, read_until_closed,
-    request, until,
+    HttpClient, OTHER_PORT, PORT, TestGateway, handshake, http_route, https, listener,
+    read_until_closed, request, tcp_route, until,
 };
 use super::pki::Ca;
-use crate::harness::{MAX_CONNECTIONS, http_server, with_timeout};
+use crate::harness::{MAX_CONNECTIONS, http_server, tcp_echo, with_timeout};
 use crate::rules::backend_ref;
 use crate::tls::client_hello;
 
@@ -165,4 +165,58 @@ async fn an_http2_client_that_keeps_resetting_its_streams_is_disconnected() {
             .any(|failure| failure.reason.contains("reset")),
         "{failures:?}"
     );
+}
+
+#[tokio::test]
+async fn a_connection_that_moves_no_bytes_is_closed() {
+    let mut gw = TestGateway::with(MAX_CONNECTIONS, |config| {
+        config.inactivity_timeout = 4 * SHORT
+    })
+    .await;
+    gw.application("app", &["a"]).await;
+    gw.env.add_service("echo", &[tcp_echo().await]);
+    gw.route("echo", &["tcp"], &[], tcp_route("echo"));
+    gw.listen(vec![
+        listener("a", Kind::Http, PORT, ""),
+        listener("tcp", Kind::Tcp, OTHER_PORT, ""),
+    ])
+    .await;
+    read_until_closed(gw.connect(OTHER_PORT).await).await;
+
+    let mut stalled_body = gw.connect(PORT).await;
+    let head = b"POST / HTTP/1.1\r\nhost: x\r\ncontent-length: 9\r\n\r\nx";
+    stalled_body.write_all(head).await.unwrap();
+    assert_eq!(read_until_closed(stalled_body).await, "");
+
+    let mut not_reading = gw.connect(OTHER_PORT).await;
+    let chunk = vec![0; 64 << 10];
+    with_timeout(async { while not_reading.write_all(&chunk).await.is_ok() {} }).await;
+
+    gw.env
+        .wait_for_metric(&["reason=\"inactivity_timeout\"} 3"])
+        .await;
+    gw.refused(
+        "inactivity_timeout",
+        "no byte was sent or received for 200ms",
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn client_sockets_have_tcp_keepalive() {
+    const KEEPALIVE_TIMER: &str = "02:";
+    let mut gw = TestGateway::new().await;
+    gw.listen(vec![listener("a", Kind::Http, PORT, "")]).await;
+    let stream = gw.connect(PORT).await;
+    let ports = [PORT, stream.local_addr().unwrap().port()].map(|port| format!(":{port:04X}"));
+    until(|| {
+        let sockets = std::fs::read_to_string("/proc/net/tcp").unwrap();
+        sockets.lines().any(|line| {
+            let fields: Vec<_> = line.split_whitespace().collect();
+            fields[1].ends_with(&ports[0])
+                && fields[2].ends_with(&ports[1])
+                && fields[5].starts_with(KEEPALIVE_TIMER)
+        })
+    })
+    .await;
 }
