@@ -4,6 +4,7 @@
 //! While any manifest is invalid, all active objects are written to a file, so that later commands such as `e2e status`
 //! can read them. With an API server the file is always written, for commands that cannot reach the server.
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -12,12 +13,13 @@ use cluster::{Batch, Event, Object, ObjectKey, Severity};
 use serde_json::{Value, json};
 
 use crate::manifests;
-use crate::state::write_json;
+use crate::state::write_atomically;
 
 pub(crate) struct LastGoodCache {
     dir: PathBuf,
     policy: WritePolicy,
-    objects: BTreeMap<ObjectKey, Object>,
+    /// Each object with its manifest, which is serialized once.
+    objects: BTreeMap<ObjectKey, (Object, OnceCell<String>)>,
 }
 
 /// When the cache file is written.
@@ -40,7 +42,7 @@ impl LastGoodCache {
         for event in batch.events.iter() {
             match event {
                 Event::Applied(object) => {
-                    self.objects.insert(object.key(), object);
+                    self.objects.insert(object.key(), (object, OnceCell::new()));
                 }
                 Event::Deleted(key) => {
                     self.objects.remove(&key);
@@ -49,9 +51,13 @@ impl LastGoodCache {
         }
         let file = self.dir.join("objects.json");
         if self.policy == WritePolicy::Always || batch.problems.iter().any(is_broken) {
-            let items: Vec<Value> = self.objects.values().map(document).collect();
-            let list = json!({"apiVersion": "v1", "kind": "List", "items": items});
-            return write_json(&file, &list);
+            let items = self
+                .objects
+                .values()
+                .map(|(object, text)| text.get_or_init(|| document(object).to_string()).as_str());
+            let items = items.collect::<Vec<_>>().join(",\n");
+            let list = format!(r#"{{"apiVersion": "v1", "kind": "List", "items": [{items}]}}"#);
+            return write_atomically(&file, list.as_bytes());
         }
         match std::fs::remove_file(&file) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
