@@ -57,9 +57,14 @@ fn up_once_passes_the_tour_and_reports_it_as_json() {
             scenario.path, scenario.failures
         );
     }
-    for check in &tour_report.waypoint_checks {
+    for check in tour_report
+        .waypoint_checks
+        .iter()
+        .chain(&tour_report.ingress_checks)
+    {
         assert!(check.passed, "{}: {}", check.name, check.observed);
     }
+    assert_eq!(tour_report.ingress_checks.len(), 3);
     assert_eq!(
         tour_report.waypoint_checks.len(),
         6,
@@ -530,6 +535,7 @@ fn an_ordinary_user_runs_the_tour_from_installed_binaries() {
     let failed_checks: Vec<_> = tour_report
         .waypoint_checks
         .iter()
+        .chain(&tour_report.ingress_checks)
         .filter(|check| !check.passed)
         .collect();
     assert!(

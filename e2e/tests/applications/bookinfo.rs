@@ -1,24 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Istio's bookinfo sample, unchanged, through the steps of Istio's ambient getting-started guide.
 //!
-//! The containers are stand-ins, so the test makes the calls that the application would. A pod with the ingress
-//! gateway's service account substitutes for the gateway.
+//! The containers are stand-ins, so the test makes the calls that the application would.
 
 use anyhow::{Context as _, Result, ensure};
 use e2e::handle::{HANG_TIMEOUT, eventually, every_attempt};
+use e2e::harness::ingress::Ingress;
 
 use crate::{get_until, lab, pod, pods, responses_from, wait_for_proxies};
-
-const INGRESS: &str = "
-apiVersion: v1
-kind: ServiceAccount
-metadata: {name: bookinfo-gateway-istio}
----
-apiVersion: v1
-kind: Pod
-metadata: {name: ingress}
-spec: {serviceAccountName: bookinfo-gateway-istio, containers: [{name: app, image: culvert/app}]}
-";
 
 const WAYPOINT: &str = "
 apiVersion: gateway.networking.k8s.io/v1
@@ -83,17 +72,22 @@ fn bookinfo_behaves_as_in_the_ambient_guide() -> Result<()> {
     apply("bookinfo/platform/kube/bookinfo")?;
     apply("bookinfo/platform/kube/bookinfo-versions")?;
     apply("curl/curl")?;
-    lab.apply(INGRESS)?;
-    let all = pods("default/", 8)?;
+    let all = pods("default/", 7)?;
+    apply("bookinfo/gateway-api/bookinfo-gateway")?;
+    let ingress = Ingress::wait(lab, "default", "bookinfo-gateway")?;
     let (productpage, reviews) = (pod("default/productpage-v1-")?, pod("default/reviews-v1-")?);
-    let (ingress, client) = ("default/ingress", pod("default/curl-")?);
+    let client = pod("default/curl-")?;
     let calls = [
-        (ingress, "productpage"),
         (&productpage, "details"),
         (&productpage, "reviews"),
         (&reviews, "ratings"),
     ];
     let all_calls_work = || {
+        eventually("an outside client gets the page", HANG_TIMEOUT, || {
+            let report = ingress.get(80, "/productpage", &[])?;
+            ensure!(responses_from(&report, "productpage") == 1, "{report:?}");
+            Ok(())
+        })?;
         calls.iter().try_for_each(|(from, service)| {
             get_until(from, &[&format!("{service}:9080")], |report| {
                 responses_from(report, service) == 1

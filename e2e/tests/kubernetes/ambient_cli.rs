@@ -29,7 +29,7 @@ pub(super) fn ambient() -> Result<PathBuf> {
 }
 
 /// Runs `ambient` and kubectl on a lab node.
-struct CliRunner<'l> {
+pub(super) struct CliRunner<'l> {
     lab: &'l Lab,
     ambient: String,
     kubectl: String,
@@ -37,7 +37,7 @@ struct CliRunner<'l> {
 }
 
 impl<'l> CliRunner<'l> {
-    fn new(lab: &'l Lab) -> Result<Self> {
+    pub(super) fn new(lab: &'l Lab) -> Result<Self> {
         Ok(Self {
             lab,
             ambient: ambient()?.display().to_string(),
@@ -69,13 +69,13 @@ impl<'l> CliRunner<'l> {
     }
 
     /// Like [`Self::stdout`], with JSON output.
-    fn json(&self, args: &str, status: i32) -> Result<Value> {
+    pub(super) fn json(&self, args: &str, status: i32) -> Result<Value> {
         let stdout = self.stdout(&format!("{args} --output json"), status)?;
         serde_json::from_str(&stdout).context(stdout)
     }
 
     /// Runs `ambient`, requires exit code 2 and an empty stdout, and returns its stderr.
-    fn stderr(&self, args: &str) -> Result<String> {
+    pub(super) fn stderr(&self, args: &str) -> Result<String> {
         let output = self.run_ambient(args)?;
         ensure!(
             output.code == Some(2) && output.stdout.is_empty(),
@@ -84,7 +84,7 @@ impl<'l> CliRunner<'l> {
         Ok(output.stderr)
     }
 
-    fn kubectl(&self, args: &str) -> Result<String> {
+    pub(super) fn kubectl(&self, args: &str) -> Result<String> {
         let kubeconfig = self.kubeconfig.display();
         let args = format!("--kubeconfig {kubeconfig} {args}");
         let output = self.run(&self.kubectl, &args)?;

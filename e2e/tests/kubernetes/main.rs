@@ -15,6 +15,7 @@ mod deploy;
 mod fixture;
 mod format_v1;
 mod helm;
+mod ingress;
 mod kind_suite;
 mod lab;
 mod leader;

@@ -9,23 +9,11 @@ use e2e::handle::{HANG_TIMEOUT, eventually, every_attempt};
 use e2e::topology::Node;
 use e2e::workloads::traffic::{Outcome, Report};
 
-use crate::fixture::{lab, wait_for_removal, wait_for_sync, waypoint_entry};
+use crate::fixture::{MESH_CONFIG, lab, wait_for_removal, wait_for_sync, waypoint_entry};
 use crate::routes::{http_get, responding_pod, setup_routes};
 
 /// The provider responds with 403 to paths under `/status/403`, and with 200 otherwise.
 const MANIFEST: &str = r#"
-apiVersion: v1
-kind: ConfigMap
-metadata: {name: istio, namespace: istio-system}
-data:
-  mesh: |
-    extensionProviders:
-    - name: judge
-      envoyExtAuthzHttp:
-        service: judge.guarded.svc.cluster.local
-        port: 80
-        timeout: 60s
----
 apiVersion: v1
 kind: Pod
 metadata: {name: judge, namespace: guarded, labels: {app: judge}}
@@ -95,7 +83,7 @@ fn ext_authz_allows_and_denies_and_fails_closed() {
     static APPLIED: OnceLock<()> = OnceLock::new();
     setup_routes();
     APPLIED.get_or_init(|| {
-        lab().apply(MANIFEST).unwrap();
+        lab().apply(&[MESH_CONFIG, MANIFEST].join("---\n")).unwrap();
         lab().wait_ready("guarded/judge").unwrap();
         wait_for_sync();
         eventually("the authorizer is reached", HANG_TIMEOUT, || {

@@ -80,6 +80,20 @@ spec:
     readinessProbe: {httpGet: {path: /healthz, port: 8080}}
 "#;
 
+/// The ext_authz providers of all tests, because the lab has one MeshConfig.
+pub(crate) const MESH_CONFIG: &str = "
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: istio, namespace: istio-system}
+data:
+  mesh: |
+    extensionProviders:
+    - name: judge
+      envoyExtAuthzHttp: {service: judge.guarded.svc.cluster.local, port: 80, timeout: 60s}
+    - name: edge
+      envoyExtAuthzHttp: {service: backend.edge.svc.cluster.local, port: 80, timeout: 60s}
+";
+
 /// The lab with [`MANIFEST`] applied and the client's traffic going through the waypoint.
 pub(crate) fn lab() -> &'static Lab {
     static APPLIED: OnceLock<()> = OnceLock::new();

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Traffic through a waypoint: the client's ztunnel, the waypoint and the endpoint's ztunnel each enforce policy and
-//! report telemetry.
+//! report telemetry. [`ingress`] does the same for an ingress gateway.
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
@@ -11,6 +11,7 @@ mod ext_authz;
 mod fixture;
 mod graph_metrics;
 mod http;
+mod ingress;
 mod jwt;
 mod localities;
 mod on_behalf_of;
