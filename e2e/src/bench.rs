@@ -35,7 +35,7 @@ pub enum Bench {
         after_help = "Examples:\n  e2e bench gateway --envoy /path/to/envoy --save e2e/bench/gateway.json\n  e2e bench gateway --rounds 1 --seconds 1 --cases tls-64B --routes 100 --changes 20"
     )]
     Gateway(gateway::GatewayArgs),
-    /// Write the routes of `bench gateway` and report the result as JSON; run it in a pod
+    /// Write the routes of `bench gateway` and report the result as JSON; run it in `external`
     #[command(hide = true)]
     GatewayRoutes(gateway::routes::RoutesArgs),
     /// Compare instruction counts of the data path's I/O-free code with the saved baseline; needs valgrind

@@ -18,7 +18,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{timeout, timeout_at};
 
-use self::requests::{RequestArgs, Requester};
+use self::requests::{Connection, RequestArgs, Requester};
 pub use self::server::serve;
 use crate::host::stdin_watch::stdin_closed;
 
@@ -144,18 +144,25 @@ fn print_result(result: &LoadResult) -> Result<()> {
 async fn measure(load: &LoadArgs) -> Result<LoadResult> {
     let (ready, errors) = match load.kind {
         // Connecting is part of the measurement.
-        LoadKind::Connect => ((0..load.connections).map(|_| None).collect(), 0),
+        LoadKind::Connect => (
+            (0..load.connections).map(|_| Client::Unconnected).collect(),
+            0,
+        ),
         _ => {
             let (open, errors) = open_all(load, || connect(load.target)).await?;
-            (open.into_iter().map(Some).collect::<Vec<_>>(), errors)
+            let mut clients = Vec::new();
+            for socket in open {
+                clients.push(Client::new(load, socket).await?);
+            }
+            (clients, errors)
         }
     };
     let started = Instant::now();
     let end = started + Duration::from_secs_f64(load.seconds);
     let mut running = JoinSet::new();
-    for socket in ready {
+    for client in ready {
         let load = load.clone();
-        running.spawn_local(async move { run_client(&load, socket, end).await });
+        running.spawn_local(async move { run_client(&load, client, end).await });
     }
     let mut total = ClientStats {
         errors,
@@ -185,6 +192,24 @@ async fn measure(load: &LoadArgs) -> Result<LoadResult> {
         p99_us: percentile(0.99),
         errors: total.errors,
     })
+}
+
+/// What a client task has when the timed period starts.
+enum Client {
+    Unconnected,
+    Socket(TcpStream),
+    Requests(Requester, Connection),
+}
+
+impl Client {
+    async fn new(load: &LoadArgs, socket: TcpStream) -> Result<Self> {
+        if load.kind != LoadKind::Requests {
+            return Ok(Self::Socket(socket));
+        }
+        let requester = Requester::new(&load.request)?;
+        let connection = requester.handshake(socket).await.context("TLS handshake")?;
+        Ok(Self::Requests(requester, connection))
+    }
 }
 
 /// Counters of one client task.
@@ -220,14 +245,10 @@ pub(in crate::bench) async fn connect(target: SocketAddr) -> Result<TcpStream> {
     Ok(socket)
 }
 
-async fn run_client(
-    load: &LoadArgs,
-    socket: Option<TcpStream>,
-    end: Instant,
-) -> Result<ClientStats> {
+async fn run_client(load: &LoadArgs, client: Client, end: Instant) -> Result<ClientStats> {
     let mut stats = ClientStats::default();
-    match (load.kind, socket) {
-        (LoadKind::BulkUp, Some(mut socket)) => {
+    match (load.kind, client) {
+        (LoadKind::BulkUp, Client::Socket(mut socket)) => {
             let block = vec![0; CHUNK_SIZE];
             socket.write_u8(UP).await?;
             while Instant::now() < end {
@@ -237,7 +258,7 @@ async fn run_client(
             // Count what the server received, not what is still in buffers.
             stats.units = socket.read_u64().await?;
         }
-        (LoadKind::BulkDown, Some(mut socket)) => {
+        (LoadKind::BulkDown, Client::Socket(mut socket)) => {
             let mut block = vec![0; CHUNK_SIZE];
             socket.write_u8(DOWN).await?;
             while Instant::now() < end {
@@ -247,7 +268,7 @@ async fn run_client(
                 }
             }
         }
-        (LoadKind::Http, Some(mut socket)) => {
+        (LoadKind::Http, Client::Socket(mut socket)) => {
             let mut buffer = response();
             while Instant::now() < end {
                 let started = Instant::now();
@@ -256,9 +277,7 @@ async fn run_client(
                 stats.record(started);
             }
         }
-        (LoadKind::Requests, Some(socket)) => {
-            let mut requester = Requester::new(&load.request)?;
-            let mut socket = requester.handshake(socket).await?;
+        (_, Client::Requests(mut requester, mut socket)) => {
             while Instant::now() < end {
                 let started = Instant::now();
                 match timeout(IO_TIMEOUT, requester.round_trip(&mut socket)).await {
@@ -274,7 +293,7 @@ async fn run_client(
                 }
             }
         }
-        (LoadKind::Ping, Some(mut socket)) => {
+        (LoadKind::Ping, Client::Socket(mut socket)) => {
             while Instant::now() < end {
                 let started = Instant::now();
                 ping(&mut socket).await?;

@@ -12,7 +12,7 @@ use super::envoy::{self, HTTP_PORT, HTTPS_PORT};
 use super::results::{Backend, Case, ManyRoutes};
 use super::routes::route;
 use crate::bench::comparison::{self, CULVERT, ENVOY};
-use crate::bench::data_path::fixture::{ToolProcess, mesh_manifests};
+use crate::bench::data_path::fixture::ToolProcess;
 use crate::bench::data_path::load::{LoadResult, REQUESTS_PORT};
 use crate::bench::envoy::Envoy;
 use crate::handle::{HANG_TIMEOUT, Lab, StartOptions, eventually};
@@ -38,13 +38,11 @@ impl Fixture {
         bin_dir: &Path,
         envoy: Option<&Path>,
     ) -> Result<Self> {
-        let manifests = tempfile::tempdir().context("cannot create a directory for manifests")?;
-        std::fs::write(manifests.path().join("mesh.yaml"), mesh_manifests()?)?;
         let start = StartOptions {
             name: format!("bench-gateway-{}", std::process::id()),
             executable: std::env::current_exe().context("cannot find the current executable")?,
             bin_dir: bin_dir.to_owned(),
-            manifests: Some(manifests.path().to_owned()),
+            manifests: None,
             layout: Layout::OneCluster,
             keep: false,
             disks: Default::default(),
@@ -167,7 +165,7 @@ impl Fixture {
             &gateway,
             &kubeconfig,
         ];
-        self.lab.exec_json("bench/client", &arguments)
+        self.lab.exec_json("external", &arguments)
     }
 }
 

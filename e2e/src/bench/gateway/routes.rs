@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Writes HTTPRoutes to the API server and observes them through the gateway. It runs in the client's pod, so that one
-//! clock times both.
+//! Writes HTTPRoutes to the API server and observes them through the gateway. It runs on the lab's external host,
+//! which reaches both.
 
 use std::cell::Cell;
 use std::net::SocketAddr;

@@ -15,11 +15,12 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
-use super::CHUNK_SIZE;
+use super::{CHUNK_SIZE, IO_TIMEOUT};
 
 const HEAD_END: &[u8] = b"\r\n\r\n";
 const BODY_LEN: usize = 64;
@@ -85,7 +86,11 @@ impl Requester {
         let Some((connector, name)) = &self.tls else {
             return Ok(Either::Left(socket));
         };
-        let stream = Box::pin(connector.connect(name.clone(), socket)).await?;
+        let stream = timeout(
+            IO_TIMEOUT,
+            Box::pin(connector.connect(name.clone(), socket)),
+        )
+        .await??;
         Ok(Either::Right(Box::new(stream)))
     }
 
