@@ -115,6 +115,7 @@ const MISCONFIGURED: &[(&str, &str, &str, &str)] = &[
     (POLICY, "", "rules: [{from: [{source: {principals: [cluster.local/ns/shop/sa/webb]}}]}]", "service account shop/webb"),
     (POLICY, "", "targetRefs: [{group: '', kind: Service, name: cart}], rules: [{from: [{source: {serviceAccounts: [webb]}}]}]", "service account shop/webb"),
     (ROUTE, "", "parentRefs: [{kind: Service, name: cart}], rules: [{}]", "group: must be \"\" for a Service"),
+    (ROUTE, "", "parentRefs: [{name: typo}], rules: [{}]", "spec.parentRefs: there is no Gateway shop/typo"),
     (GATEWAY, "", "gatewayClassName: waypoint, listeners: [{name: a, port: 15008, protocol: HBONE}]", "no GatewayClass"),
     ("networking.istio.io/v1alpha3 EnvoyFilter", "", "configPatches: []", "not Envoy"),
     ("networking.istio.io/v1 Sidecar", "", "egress: []", "no sidecars"),

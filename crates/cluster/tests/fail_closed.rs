@@ -236,7 +236,9 @@ async fn the_alias_limit_counts_the_bytes_of_a_whole_file() {
     let data = format!("a: &a {}, b: [{}]", "x".repeat(1 << 16), "*a,".repeat(190));
     let document =
         |kind| format!("---\n{{apiVersion: v1, kind: {kind}, metadata: {{name: a}}, {data}}}\n");
-    let others = ["Secret", "Secret", "ConfigMap"].map(document).concat();
+    let others = ["LimitRange", "LimitRange", "ConfigMap"]
+        .map(document)
+        .concat();
     let policy = POLICY.replace("[{}]", "[&r {}, *r]");
     let text = format!("{others}---\n{policy}");
     let batch = Fixture::new().start_with(&text).await;

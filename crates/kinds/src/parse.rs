@@ -353,8 +353,15 @@ impl DocumentReader<'_> {
         }
         match known::classify(api_version, kind_name) {
             KindSupport::Supported(kind) => self.read_supported(node, path, kind),
-            KindSupport::Ignored if kind_name == "Secret" && has_tls_key(node) => {
+            KindSupport::Ignored if kind_name == "Secret" => {
+                let first = self.items.len();
                 self.read_supported(node, path, Kind::Secret);
+                if !has_tls_key(node) {
+                    // Only its existence matters, to a listener that refers to it.
+                    let mut own = self.items.split_off(first);
+                    own.retain(|item| matches!(item, ParsedItem::Object { .. }));
+                    self.items.append(&mut own);
+                }
             }
             KindSupport::Ignored => {}
             KindSupport::UnknownVersion(kind) => {

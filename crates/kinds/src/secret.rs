@@ -92,8 +92,15 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_without_tls_keys_is_ignored() {
-        assert_eq!(read("stringData: {password: hush}"), []);
-        assert_eq!(read("data: hush"), []);
+    fn a_secret_without_tls_keys_is_read_without_values_or_findings() {
+        for fields in ["stringData: {password: hush}", "data: hush", "sops: {}"] {
+            let items = read(fields);
+            assert!(
+                matches!(items[..], [ParsedItem::Object { .. }]),
+                "{items:?}"
+            );
+            assert!(!format!("{items:?}").contains("password"), "{items:?}");
+        }
+        assert_eq!(read("immutable: hush"), []);
     }
 }

@@ -1,6 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 //! What the index derives from several objects that refer to each other.
 
+#[path = "index/ingress.rs"]
+mod ingress;
+
 use kinds::{Document, Event};
 use model::Mesh;
 use model::index::{Changes, Index};

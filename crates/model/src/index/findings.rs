@@ -58,10 +58,7 @@ impl Index {
                 .parents(object)
                 .iter()
                 .flat_map(|parent| &parent.conditions);
-            let mut own = self.conditions(object);
-            if self.selects_only_gateways(object) {
-                own.retain(|condition| condition.kind != status::ZTUNNEL_ACCEPTED);
-            }
+            let own = self.conditions(object);
             add_conditions(
                 &mut findings,
                 || object.clone(),
@@ -83,6 +80,9 @@ impl Index {
         self.check_service_accounts(&mut findings);
         self.check_tls_policies(&mut findings);
         self.check_ingress(&mut findings);
+        self.check_parents(&mut findings);
+        self.check_certificate_names(&mut findings);
+        self.check_gateway_workloads(&mut findings);
         self.check_network_policies(&mut findings);
         findings
     }

@@ -2,6 +2,7 @@
 //! Applies and derives the Gateway API kinds, one module per kind.
 
 mod backend_tls;
+mod findings;
 mod gateway;
 mod ingress;
 mod listeners;

@@ -29,7 +29,7 @@ fn any_object() -> impl Strategy<Value = Object> {
         one_of(&["a", "a", "b"]),
     );
     let servers = prop::collection::vec(server(), 1..3);
-    (name, 0..17, 0..3_usize, servers).prop_map(|((namespace, name), kind, variant, servers)| {
+    (name, 0..19, 0..3_usize, servers).prop_map(|((namespace, name), kind, variant, servers)| {
         let metadata = json!({"namespace": namespace, "name": name});
         let labels = json!({"app": (variant / 2).to_string()});
         let selector = (variant > 0).then(|| json!({"matchLabels": labels}));
@@ -63,6 +63,7 @@ fn any_object() -> impl Strategy<Value = Object> {
             14 => object::<kinds::WasmPlugin>(with_spec(json!({"selector": selector}))),
             15 => object::<kinds::DestinationRule>(with_spec(json!({
                 "host": "a.x.svc.cluster.local", "trafficPolicy": {"loadBalancer": {"simple": "RANDOM"}}}))),
+            16..18 => object::<kinds::Pod>(json!({"metadata": {"namespace": namespace, "name": "app", "labels": labels}})),
             _ => object::<kinds::ConfigMap>(json!({
                 "metadata": {"namespace": "istio-system", "name": "istio"},
                 "data": {"mesh": format!("defaultConfig: {{gatewayTopology: {{numTrustedProxies: {variant}}}}}\ndefaultHttpRetryPolicy: {{attempts: {variant}}}")}})),

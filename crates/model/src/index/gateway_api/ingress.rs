@@ -209,7 +209,7 @@ impl Index {
             (kind, name.clone(), resource.to_string(), body.into())
         };
         let secrets = resolved.referenced.secrets.iter().filter_map(|secret| {
-            let body = self.key_pair(secret).ok()?.0.encode_to_vec();
+            let body = self.key_pair(secret).ok()?.message.encode_to_vec();
             Some(resource(ResourceType::GatewaySecret, secret, body))
         });
         let gateway = resource(

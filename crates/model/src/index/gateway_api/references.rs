@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use kinds::Kind;
+use proto::waypoint as wire;
 
 use crate::index::Index;
 use crate::index::store::replace;
@@ -117,6 +118,21 @@ impl Index {
         let secret = secret.ok_or_else(|| format!("there is no Secret {name}"))?;
         let key_pair = secret.key_pair.as_ref();
         key_pair.map_err(|error| format!("Secret {name}: {error}"))
+    }
+
+    /// Says so if a listener has certificates, and none is for its hostname.
+    pub(in crate::index) fn uncovered_hostname(&self, listener: &wire::Listener) -> Option<String> {
+        let (secrets, hostname) = (&listener.tls.as_ref()?.certificates, &listener.hostname);
+        let covers = |secret: &String| {
+            secret.split_once('/').is_some_and(|(namespace, name)| {
+                let pair = self.key_pair(&NamespacedName::new(namespace, name));
+                pair.is_ok_and(|pair| pair.covers(hostname))
+            })
+        };
+        (!hostname.is_empty() && !secrets.is_empty() && !secrets.iter().any(covers)).then(|| {
+            let secrets = secrets.join(" or ");
+            format!("the certificate in Secret {secrets} is not for {hostname}")
+        })
     }
 
     /// The Secrets that ingress gateways are permitted to use and refer to. No other Secret has to be read.

@@ -215,11 +215,14 @@ impl Index {
                 index: self,
                 listener: Some((gateway, protocol)),
             };
-            let message = wire::GatewayRoute {
+            let mut message = wire::GatewayRoute {
                 attachments: attachments.collect(),
                 route: tables::route(id, route, port, &resolver),
                 in_order: false,
             };
+            if let Some(wire::gateway_route::Route::Http(http)) = &mut message.route {
+                self.store.mesh_defaults.add_route_retry(http);
+            }
             let mut resource = route_resource(id, gateway, port, &message);
             if previous.replace((gateway, port)) == Some((gateway, port)) {
                 resource.2 = format!("{}/{}", resource.2, protocol.as_str_name());

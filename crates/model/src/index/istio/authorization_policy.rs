@@ -123,6 +123,7 @@ impl Index {
         Some(Derived {
             resources: resources.collect(),
             conditions: ztunnel_accepted(&policy.acceptance)
+                .filter(|_| !self.selects_only_gateways(&name.namespace, &policy.scope))
                 .into_iter()
                 .chain(waypoint_condition)
                 .chain(gateway_condition)

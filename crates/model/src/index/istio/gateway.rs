@@ -9,6 +9,7 @@
 //! A [`GatewayWorkload`] is recomputed as a whole before any key is derived. A selector matches a gateway if it matches
 //! any of its pods.
 
+mod findings;
 mod listeners;
 mod policies;
 mod routes;
@@ -133,7 +134,11 @@ impl Index {
 
     pub(in crate::index) fn set_gateway_pod(&mut self, name: &NamespacedName, after: Option<&Pod>) {
         let before = self.pod(&name.namespace, &name.name);
+        let pods = before.into_iter().chain(after);
+        let shared = pods.flat_map(|pod| self.policies_shared_with_gateways(&name.namespace, pod));
+        let shared: Vec<_> = shared.map(DirtyKey::Policy).collect();
         let [before, after] = [before, after].map(|pod| gateway_of(&name.namespace, pod?));
+        self.dirty.extend(shared);
         if let Some(gateway) = &before {
             unlink(&mut self.store.istio_ingress.pods, gateway, &name.name);
         }

@@ -4,7 +4,6 @@
 
 use std::sync::Arc;
 
-use kinds::{Kind, ObjectKey};
 use proto::waypoint as wire;
 
 use super::served_by;
@@ -12,6 +11,7 @@ use crate::index::store::NamespaceObjects;
 use crate::index::{DirtyKey, Index};
 use crate::input::istio::selector::WorkloadScope;
 use crate::input::istio::wasm_plugin::{FailMode, Plugin, Target};
+use crate::input::kubernetes::pod::Pod;
 use crate::object::{Labels, NamespacedName};
 use crate::status::{Condition, GATEWAY_ACCEPTED, Verdict, condition};
 
@@ -26,7 +26,11 @@ impl Index {
         workload.is_some_and(|workload| workload.is_selected_by(selector))
     }
 
-    fn is_in_scope(&self, scope: Option<&WorkloadScope>, gateway: &NamespacedName) -> bool {
+    pub(super) fn is_in_scope(
+        &self,
+        scope: Option<&WorkloadScope>,
+        gateway: &NamespacedName,
+    ) -> bool {
         match scope {
             None => false,
             Some(WorkloadScope::All) => true,
@@ -34,16 +38,33 @@ impl Index {
         }
     }
 
-    /// Whether an object is an AuthorizationPolicy whose selector matches gateway pods and no others, so that it does
-    /// not matter what ztunnel can enforce of it.
-    pub(in crate::index) fn selects_only_gateways(&self, object: &ObjectKey) -> bool {
-        let namespace = object.namespace.as_deref().unwrap_or_default();
-        let ns = self
-            .store
-            .objects_in(namespace)
-            .filter(|_| object.kind == Kind::AuthorizationPolicy);
-        let policy = ns.and_then(|ns| ns.policies.get(object.name.as_str()));
-        let Some(WorkloadScope::Selected(labels)) = policy.map(|policy| &policy.scope) else {
+    /// The AuthorizationPolicies that select a gateway and may select this pod. Their status depends on the pod.
+    pub(super) fn policies_shared_with_gateways(
+        &self,
+        namespace: &Arc<str>,
+        pod: &Pod,
+    ) -> Vec<NamespacedName> {
+        let mut names = Vec::new();
+        for (namespace, ns) in self.policy_namespaces(&NamespacedName::new(namespace.clone(), "")) {
+            for name in ns.policies_by_selector.candidates(&pod.labels) {
+                let scope = ns.policies.get(name).map(|policy| &policy.scope);
+                let mut gateways = self.gateways_below(namespace);
+                if gateways.any(|gateway| self.is_in_scope(scope, gateway)) {
+                    names.push(NamespacedName::new(namespace.clone(), name.clone()));
+                }
+            }
+        }
+        names
+    }
+
+    /// Whether a policy's selector matches gateway pods and no others, so that it does not matter what ztunnel can
+    /// enforce of it.
+    pub(in crate::index) fn selects_only_gateways(
+        &self,
+        namespace: &str,
+        scope: &WorkloadScope,
+    ) -> bool {
+        let WorkloadScope::Selected(labels) = scope else {
             return false;
         };
         let is_root = namespace == self.mesh.root_namespace;
@@ -61,7 +82,7 @@ impl Index {
     }
 
     /// The root namespace and the gateway's own.
-    fn policy_namespaces(
+    pub(super) fn policy_namespaces(
         &self,
         gateway: &NamespacedName,
     ) -> impl Iterator<Item = (&Arc<str>, &NamespaceObjects)> {

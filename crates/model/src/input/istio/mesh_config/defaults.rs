@@ -41,11 +41,17 @@ impl MeshDefaults {
 
     /// Gives the default retry policy to a service, and to those of its rules that have none.
     pub(crate) fn add_retry(&self, service: &mut wire::Service) {
-        let Some(retry) = &self.retry else { return };
-        service.default_retry = Some(retry.clone());
+        service.default_retry.clone_from(&self.retry);
         let tables = service.ports.iter_mut().flat_map(|port| &mut port.tables);
-        let routes = tables.flat_map(|table| &mut table.http);
-        for rule in routes.flat_map(|route| &mut route.rules) {
+        for route in tables.flat_map(|table| &mut table.http) {
+            self.add_route_retry(route);
+        }
+    }
+
+    /// Gives the default retry policy to the rules of a route that have none.
+    pub(crate) fn add_route_retry(&self, route: &mut wire::HttpRoute) {
+        let Some(retry) = &self.retry else { return };
+        for rule in &mut route.rules {
             rule.retry.get_or_insert_with(|| retry.clone());
         }
     }
