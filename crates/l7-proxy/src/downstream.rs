@@ -43,6 +43,8 @@ pub struct DownstreamPeer {
     pub identity: Option<SpiffeId>,
     /// The address or hostname that the client dialled.
     pub authority: Authority,
+    /// The scheme of the client's requests.
+    pub scheme: &'static str,
     /// The client's telemetry labels.
     pub source: WorkloadLabels,
     pub propagated: PropagatedMetadata,
@@ -68,6 +70,7 @@ impl DownstreamPeer {
             source: self.addr,
             identity: self.identity.clone(),
             authority: self.authority.to_string().into(),
+            scheme: self.scheme,
         }
     }
 
@@ -154,8 +157,7 @@ impl DownstreamConnection {
 
     /// The scheme of the client's requests.
     pub(crate) fn scheme(&self) -> &'static str {
-        self.outside()
-            .map_or("http", |client| client.listener.scheme())
+        self.peer.scheme
     }
 
     /// Closes the connection after its in-flight requests, so that the client reconnects and is routed again.

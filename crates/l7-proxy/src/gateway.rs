@@ -62,6 +62,7 @@ pub async fn serve<T: Transport>(proxy: Arc<Proxy>, client: Client, incoming: T)
         Ok(source) => client.into_downstream(&proxy, source),
         Err(error) => {
             let conn = ConnectionInfo {
+                scheme: client.listener.scheme(),
                 source: client.addr,
                 identity: None,
                 authority: client.local.to_string().into(),
@@ -79,6 +80,7 @@ impl Client {
         let canonical = |addr: SocketAddr| SocketAddr::new(addr.ip().to_canonical(), addr.port());
         Downstream {
             peer: DownstreamPeer {
+                scheme: self.listener.scheme(),
                 worker: self.worker,
                 addr: canonical(self.addr),
                 identity: None,

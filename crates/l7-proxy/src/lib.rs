@@ -16,7 +16,7 @@
 //! | [`policy`] | selects and evaluates authorization policies; closes connections after a change |
 //! | [`destination`], [`endpoints`] | what the client addressed, and the endpoint that serves it |
 //! | `connect`, [`dial_guard`] | connects to an endpoint, unless its address is forbidden |
-//! | `upstream` | upstream streams, TLS origination, the HTTP connection pool |
+//! | `upstream`, `client_key` | upstream streams, TLS origination and its client certificate, the HTTP connection pool |
 //! | [`body`] | streamed bodies, their replay and their timers |
 //! | [`telemetry`], [`labels`], [`otlp`] | access logs, metrics, traces and their export |
 //! | [`failure`] | why a connection or request failed |
@@ -24,6 +24,7 @@
 //! | [`proxy`], [`state`], [`local`] | what all connections share: pools, xDS state, own identity and limits |
 
 pub mod body;
+mod client_key;
 mod connect;
 pub mod connection;
 pub mod destination;

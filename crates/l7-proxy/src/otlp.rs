@@ -81,6 +81,7 @@ async fn connect(
     };
     let local = &proxy.local;
     let downstream = DownstreamPeer {
+        scheme: "http",
         worker,
         addr: (local.address, 0).into(),
         identity: Some(local.identity.clone()),

@@ -116,6 +116,8 @@ pub struct ConnectionInfo {
     pub identity: Option<SpiffeId>,
     /// The authority that the client dialled.
     pub authority: Arc<str>,
+    /// The scheme of the client's requests.
+    pub scheme: &'static str,
 }
 
 impl ConnectionInfo {

@@ -11,6 +11,7 @@ use l7_proxy::telemetry::{FailureEntry, Recorder};
 use ops::metrics::Metrics;
 use proxy_core::log_throttle::{LogThrottle, ThrottleDecision};
 use proxy_core::proxy_protocol::InvalidHeader;
+use rustls::CertificateError;
 use tracing::warn;
 
 const REFUSED: (&str, &str) = (
@@ -36,13 +37,30 @@ pub(super) enum Refusal {
     NoListener(Option<Box<str>>),
     #[error("listener {listener} cannot terminate TLS: {reason}")]
     NoCertificate { listener: Arc<str>, reason: String },
-    #[error("TLS handshake on listener {listener} failed: {error}")]
+    #[error("TLS handshake on listener {listener} failed: {}", describe(.error))]
     Handshake {
         listener: Arc<str>,
         error: io::Error,
     },
     #[error("listener {0} was removed, or its protocol or client validation changed")]
     ListenerRemoved(Arc<str>),
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the client's certificate is X.509 version 1: issue it as version 3, for example with \
+     openssl x509 -req -extfile <(echo extendedKeyUsage=clientAuth)"
+)]
+pub(super) struct Version1Certificate;
+
+/// rustls prints a verifier's own errors in their `Debug` form.
+fn describe(error: &io::Error) -> String {
+    match error.get_ref().and_then(|error| error.downcast_ref()) {
+        Some(rustls::Error::InvalidCertificate(CertificateError::Other(cause))) => {
+            format!("invalid peer certificate: {cause}")
+        }
+        _ => error.to_string(),
+    }
 }
 
 impl Refusal {

@@ -101,6 +101,7 @@ impl Handler for StreamHandler {
 
     fn malformed(&self, peer: &SpiffeId, error: MalformedRequest) {
         let conn = ConnectionInfo {
+            scheme: "http",
             source: self.peer_addr,
             identity: Some(peer.clone()),
             authority: "".into(),
@@ -156,6 +157,7 @@ impl StreamHandler {
         let request = &incoming.request;
         let forwarded = request.forwarded.as_ref();
         DownstreamPeer {
+            scheme: "http",
             worker: self.worker,
             addr: self.peer_addr,
             identity: Some(incoming.peer.clone()),

@@ -48,13 +48,13 @@ impl logs::logs_service_server::LogsService for FakeCollector<logs::ExportLogsSe
     }
 }
 
-struct CollectorHandle {
-    address: SocketAddr,
-    traces: mpsc::UnboundedReceiver<traces::ExportTraceServiceRequest>,
+pub(crate) struct CollectorHandle {
+    pub(crate) address: SocketAddr,
+    pub(crate) traces: mpsc::UnboundedReceiver<traces::ExportTraceServiceRequest>,
     logs: mpsc::UnboundedReceiver<logs::ExportLogsServiceRequest>,
 }
 
-async fn start_collector() -> CollectorHandle {
+pub(crate) async fn start_collector() -> CollectorHandle {
     let listener = TcpListener::bind(("127.0.0.2", 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
     let (spans, traces) = mpsc::unbounded_channel();
@@ -75,7 +75,7 @@ async fn start_collector() -> CollectorHandle {
     }
 }
 
-fn value(attributes: &[KeyValue], key: &str) -> String {
+pub(crate) fn value(attributes: &[KeyValue], key: &str) -> String {
     let found = attributes.iter().find(|attribute| attribute.key == key);
     match found.and_then(|found| found.value.as_ref()?.value.as_ref()) {
         Some(Value::StringValue(text)) => text.clone(),
@@ -245,7 +245,7 @@ async fn metric_overrides_disable_metrics_and_change_labels() {
 }
 
 /// A tracing configuration with the given sampling rate.
-fn tracing_config(sampled_per_million: u32) -> Tracing {
+pub(crate) fn tracing_config(sampled_per_million: u32) -> Tracing {
     Tracing {
         collector: collector_ref(),
         sampled_per_million,

@@ -4,11 +4,12 @@
 use std::sync::Arc;
 
 use rustls::client::ResolvesClientCert;
-use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::sign::SingleCertAndKey;
 use zeroize::Zeroizing;
+
+use crate::client_key::certified_key;
 
 /// A certificate chain and its private key, in PEM.
 pub struct BackendCertificate {
@@ -26,9 +27,7 @@ impl BackendCertificate {
         let chain = chain.ok_or("no PEM certificate found")?;
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
             .map_err(|_| "no PEM private key found")?;
-        let certified = CertifiedKey::from_der(chain, key, &default_provider());
-        let certified =
-            certified.map_err(|_| "the key is unsupported, or is not that of the certificate")?;
+        let certified = certified_key(chain, key)?;
         Ok(Arc::new(SingleCertAndKey::from(Arc::new(certified))))
     }
 }

@@ -31,6 +31,7 @@ fn attributes<'c>(conn: &'c ConnectionInfo, labels: &'c MetricLabels) -> Telemet
     TelemetryAttrs {
         started: SystemTime::now(),
         duration: Duration::ZERO,
+        scheme: conn.scheme,
         method: None,
         path: None,
         authority: None,

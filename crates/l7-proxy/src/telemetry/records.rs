@@ -97,7 +97,7 @@ fn common_attributes(attrs: &TelemetryAttrs<'_>) -> Vec<common::v1::KeyValue> {
         int_attr("response_size", attrs.bytes_sent),
     ];
     let url = attrs.authority.zip(attrs.path);
-    let url = url.map(|(authority, path)| format!("http://{authority}{path}"));
+    let url = url.map(|(authority, path)| format!("{}://{authority}{path}", attrs.scheme));
     let status = attrs.status.map(|status| status.to_string());
     let endpoint = attrs.endpoint.map(|endpoint| endpoint.to_string());
     let grpc_status = attrs.grpc_status.map(|status| status.to_string());

@@ -9,16 +9,34 @@ pub const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-pro
 pub const EXTERNAL_ADDRESS: HeaderName = HeaderName::from_static("x-envoy-external-address");
 
 /// Names that only the mesh may set. A name that ends in `-` is a prefix.
-const INTERNAL: [&str; 5] = [
+const INTERNAL: [&str; 7] = [
     "x-envoy-",
     "x-istio-",
     "x-forwarded-client-cert",
+    // RFC 9440.
+    "client-cert",
+    "client-cert-chain",
     "x-request-id",
     "baggage",
 ];
 
 /// Names that a trusted proxy in front of the gateway may set.
-const FORWARDING: [&str; 3] = ["x-forwarded-", "forwarded", "x-real-ip"];
+const FORWARDING: [&str; 12] = [
+    "x-forwarded-",
+    "forwarded",
+    // The client's address, as other proxies name it.
+    "x-real-ip",
+    "x-original-forwarded-for",
+    "client-ip",
+    "x-client-ip",
+    "true-client-ip",
+    "x-cluster-client-ip",
+    // The client's certificate, as other proxies name it.
+    "ssl-client-",
+    "x-ssl-client-",
+    "x-client-cert",
+    "x-client-cert-",
+];
 
 /// Removes the headers that cannot be trusted with `trusted_hops` proxies in front of the gateway. `X-Forwarded-For` keeps
 /// the entries that those proxies added.
@@ -68,7 +86,7 @@ mod tests {
 
     #[test]
     fn only_the_headers_of_trusted_proxies_remain() {
-        let internal = "x-envoy-internal:1 x_envoy_peer_metadata:1 x-istio-attributes:1 baggage:1 x-request-id:1 x-forwarded-client-cert:1";
+        let internal = "x-envoy-internal:1 x_envoy_peer_metadata:1 x-istio-attributes:1 baggage:1 x-request-id:1 x-forwarded-client-cert:1 client-cert:1 client_cert:1 client-cert-chain:1";
         let forwarding = "forwarded:1 x-forwarded-proto:https x-real-ip:1";
         let harmless = "baggage-claim:1 x-envoy:1 traceparent:1";
         for (sent, hops, expected) in [
@@ -77,6 +95,12 @@ mod tests {
             (forwarding, 0, ""),
             (forwarding, 1, forwarding),
             (harmless, 0, harmless),
+            (
+                "true-client-ip:1 x-client-ip:1 ssl-client-verify:1 x-ssl-client-dn:1 x-client-cert:1",
+                0,
+                "",
+            ),
+            ("ssl-client-verify:1", 1, "ssl-client-verify:1"),
             ("x_forwarded_for:a x-forwarded_host:a", 1, ""),
             ("x-forwarded-for:a,b", 0, ""),
             ("x-forwarded-for:a,b", 1, "x-forwarded-for:b"),

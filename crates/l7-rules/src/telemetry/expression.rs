@@ -24,6 +24,7 @@ pub type CapturedHeaders = Vec<(HeaderName, Box<str>)>;
 pub struct TelemetryAttrs<'e> {
     pub started: SystemTime,
     pub duration: Duration,
+    pub scheme: &'static str,
     pub method: Option<&'e str>,
     /// As received, including the query.
     pub path: Option<&'e str>,
@@ -290,7 +291,7 @@ fn eval_attribute<'e>(
         Known::RequestQuery => text(query()?.1),
         Known::RequestAuthority => text(attrs.authority?),
         // The waypoint receives plaintext HTTP inside the tunnel.
-        Known::RequestScheme => attrs.method.and(Some(Value::Text("http".into()))),
+        Known::RequestScheme => attrs.method.and(Some(Value::Text(attrs.scheme.into()))),
         Known::RequestMethod => text(attrs.method?),
         Known::RequestVersion => text(super::format::version_name(attrs.version?)),
         Known::RequestId => text(attrs.request_id?),

@@ -20,6 +20,7 @@ fn attrs<'e>((request, response): &'e (CapturedHeaders, CapturedHeaders)) -> Tel
     TelemetryAttrs {
         started: UNIX_EPOCH + Duration::from_millis(951_827_696_789),
         duration: Duration::from_micros(12_345),
+        scheme: "http",
         method: Some("GET"),
         path: Some("/cart/1?x=y"),
         authority: Some("app.shop"),

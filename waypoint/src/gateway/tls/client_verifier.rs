@@ -12,10 +12,12 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore,
     SignatureScheme,
 };
+use x509_parser::x509::X509Version;
 
+use crate::gateway::refusal::Version1Certificate;
 use crate::gateway::secret::parse_certificates;
 
 #[derive(Debug)]
@@ -106,6 +108,11 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
+        // In every mode: webpki cannot even check the handshake's signature with such a certificate.
+        let parsed = x509_parser::parse_x509_certificate(leaf);
+        if parsed.is_ok_and(|(_, leaf)| leaf.version() == X509Version::V1) {
+            return Err(CertificateError::Other(OtherError(Arc::new(Version1Certificate))).into());
+        }
         if self.mode != Mode::InsecureFallback {
             self.validate(leaf, intermediates, now)?;
         }

@@ -33,6 +33,9 @@ async fn forged_headers_do_not_reach_the_backend() {
     let (_gw, mut client) = setup().await;
     let forged = [
         "x-forwarded-client-cert",
+        "client-cert",
+        "client-cert-chain",
+        "true-client-ip",
         "x-forwarded-proto",
         "x-envoy-external-address",
         "x-envoy-original-path",

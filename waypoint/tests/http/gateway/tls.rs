@@ -7,13 +7,14 @@ use http::{Request, Version};
 use http_body_util::Full;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message as _;
-use proto::GATEWAY_SECRET_TYPE_URL;
 use proto::waypoint as wire;
 use proto::waypoint::client_validation::Mode;
 use proto::waypoint::listener::Kind;
+use proto::{GATEWAY_SECRET_TYPE_URL, WAYPOINT_TYPE_URL};
 use rcgen::{KeyPair, PKCS_RSA_SHA256};
 use rustls::crypto::aws_lc_rs::{cipher_suite, default_provider};
 use rustls::server::WebPkiClientVerifier;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, HandshakeKind, ServerConfig};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -25,6 +26,7 @@ use super::fixture::{
     read_until_closed, request, tls_route,
 };
 use super::pki::{Ca, der, key};
+use crate::collectors::{start_collector, tracing_config, value};
 use crate::harness::{echo_request, read_response, serve_http1, tcp_echo, with_timeout};
 use crate::rules::{backend_ref, destination};
 use crate::tls::{client_hello, named_echo};
@@ -288,6 +290,55 @@ async fn client_certificates_are_validated_in_each_mode() {
         gw.problems(),
         ["listener a: CA certificates for clients: no certificate found"]
     );
+}
+
+#[tokio::test]
+async fn a_version_1_certificate_is_served_but_refused_from_a_client() {
+    let (mut gw, ca) = setup().await;
+    let secret = wire::GatewaySecret {
+        chain: include_str!("../../../../crates/model/tests/support/version1.crt").into(),
+        key: include_str!("../../../../crates/model/tests/support/version1.key").into(),
+    };
+    gw.listen(vec![validating(Mode::Required, &secret.chain, &[])])
+        .await;
+    let signing = default_provider()
+        .key_provider
+        .load_private_key(key(&secret));
+    let certified = CertifiedKey::new(vec![der(&secret.chain)], signing.unwrap());
+    let mut client = ca.client(None);
+    client.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certified));
+    assert_eq!(admitted(&gw, &client).await, None);
+    gw.refused("client_certificate", "issue it as version 3")
+        .await;
+
+    gw.secret("shop/any", &secret);
+    assert_eq!(gw.problems(), [""; 0]);
+    // This client is rustls, which rejects the certificate once it has received it.
+    let error = gw.tls(&ca.client(None), "a.test").await.unwrap_err();
+    assert!(
+        error.to_string().contains("UnsupportedCertVersion"),
+        "{error}"
+    );
+}
+
+#[tokio::test]
+async fn a_span_has_the_scheme_of_its_listener() {
+    let (mut gw, ca) = setup().await;
+    let mut otel = start_collector().await;
+    gw.env.add_service("otel", &[otel.address]);
+    gw.listen(vec![https("a", "", &["shop/any"])]).await;
+    let settings = wire::Waypoint {
+        telemetry: Some(wire::Telemetry {
+            tracing: Some(tracing_config(1_000_000)),
+            ..wire::Telemetry::default()
+        }),
+        ..wire::Waypoint::default()
+    };
+    gw.push(WAYPOINT_TYPE_URL, "shop/wp", &settings);
+    assert_eq!(admitted(&gw, &ca.client(None)).await, Some(false));
+    let export = with_timeout(otel.traces.recv()).await.unwrap();
+    let span = &export.resource_spans[0].scope_spans[0].spans[0];
+    assert_eq!(value(&span.attributes, "http.url"), "https://a.test/");
 }
 
 #[tokio::test]

@@ -111,6 +111,7 @@ impl RequestRecord {
                 .checked_sub(duration)
                 .unwrap_or(UNIX_EPOCH),
             duration,
+            scheme: self.conn.scheme,
             method: Some(self.method.as_str()),
             path: Some(&self.path),
             authority: Some(&self.authority),

@@ -18,9 +18,10 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore};
-use zeroize::{Zeroize as _, Zeroizing};
+use zeroize::Zeroizing;
 
 use super::verifier::SanVerifier;
+use crate::client_key::certified_key;
 
 /// How long a loaded configuration and a load failure are cached.
 const CACHE_TTL: Duration = Duration::from_secs(30);
@@ -228,19 +229,9 @@ fn parse_certified_key(
     let path = &files.key;
     let certificates = parse_certificates(&format!("file {}", files.chain), chain)?;
     let key = PrivateKeyDer::from_pem_slice(key);
-    let mut key = key.map_err(|_| format!("file {path}: no PEM private key found"))?;
-    let signing = cryptography::sign::any_supported_type(&key);
-    key.zeroize();
-    let signing = signing.map_err(|_| format!("file {path}: unsupported private key"))?;
-    let certified = CertifiedKey::new(certificates, signing);
-    let mismatch = |error| {
-        format!(
-            "the certificate of {} and the key of {path}: {error}",
-            files.chain
-        )
-    };
-    certified.keys_match().map_err(mismatch)?;
-    Ok(certified)
+    let key = key.map_err(|_| format!("file {path}: no PEM private key found"))?;
+    certified_key(certificates, key)
+        .map_err(|error| format!("files {} and {path}: {error}", files.chain))
 }
 
 /// The system trust store. If it is empty, as in an image with only this binary, the bundled Mozilla roots are used.
