@@ -137,10 +137,15 @@ fn resources(title: &'static str, summary: &str, resources: &[ResourceStatus]) -
     table
 }
 
-/// `TYPE=STATUS` of each condition.
+/// `TYPE=STATUS` of each condition. Those of a listener appear only in the notes, with its name.
 fn states(conditions: &[String]) -> String {
+    let is_of_listener = |condition: &&String| {
+        let suffix = condition.rsplit_once(" (listener ");
+        suffix.is_some_and(|(_, name)| name.ends_with(')') && !name.contains(' '))
+    };
     let states = conditions
         .iter()
+        .filter(|condition| !is_of_listener(condition))
         .filter_map(|condition| condition.split(' ').next());
     states
         .map(|state| state.trim_start_matches("istio.io/"))
@@ -155,4 +160,17 @@ fn notes(conditions: &[String], broken: Option<&str>) -> Vec<String> {
     let outdated =
         broken.map(|error| format!("last good version, as its manifest is broken: {error}"));
     failed.cloned().chain(outdated).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_listeners_condition_is_shown_only_with_its_name() {
+        let of_listener = "Programmed=False Invalid no certificate (listener https)";
+        let conditions = ["Programmed=True Programmed", of_listener].map(str::to_owned);
+        assert_eq!(states(&conditions), "Programmed=True");
+        assert_eq!(notes(&conditions, None), [of_listener]);
+    }
 }
