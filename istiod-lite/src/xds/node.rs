@@ -78,9 +78,8 @@ impl NodeMetadata {
         self.gateway.is_some() || self.proxy_type() == "router"
     }
 
-    /// The waypoint or ingress gateway whose resources the client receives, if it claims one.
-    /// The claim is verified against the caller's
-    /// pod.
+    /// The waypoint or ingress gateway whose resources the client receives, if it claims one. The claim is verified
+    /// against the caller's pod.
     ///
     /// # Errors
     /// The pod is unknown, or is not an instance of that Gateway.
@@ -96,6 +95,10 @@ impl NodeMetadata {
         let label = pods.gateway_of(namespace, &pod.name, &pod.uid);
         let label = label.ok_or(GatewayClaimError::UnknownPod)?;
         let Some(claimed) = &self.gateway else {
+            // An east-west gateway is a `router` too. It needs only the resources that all clients get.
+            if label.is_some() {
+                return Ok(None);
+            }
             let gateway = pods.workload_gateway(namespace, &pod.name);
             let claimed = String::new();
             return gateway
