@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use ca::authenticate::NodeAccount;
 use ca::signing::{CertLifetimes, ServingName};
+use model::deployment::PodSettings;
 use model::installation::Installation;
-use model::output::deployment::PodSettings;
 use model::{Mesh, VipRanges};
 use ops::env_vars::{ConfigError, Reader, split_list};
 use ops::logging::LogConfig;

@@ -10,11 +10,12 @@
 //! |---|---|
 //! | [`input`] | One module per resource kind, under its API: parsing, translation and conditions. No lookups. |
 //! | [`index`] | The store of parsed objects. One module per kind, under its API: what a change marks dirty, and what is derived. |
-//! | [`output`] | The xDS resources that combine several kinds, and the objects that deploy a waypoint. |
+//! | [`output`] | The xDS resources that combine several kinds. |
+//! | [`deployment`] | The Kubernetes objects and the status of each waypoint and ingress Gateway. |
 //! | [`analysis`] | Runs the index offline, over manifests. |
 //! | `object`, `mesh`, `status`, [`installation`], [`wellknown`] | The types and names that all of these use. |
 //!
-//! `index` calls `output`, and both call `input`; never the reverse.
+//! `deployment` reads `index`, which calls `output`, and all call `input`; never the reverse.
 //!
 //! To add an input kind:
 //! 1. Define its API type in the crate `kinds`.
@@ -27,6 +28,7 @@
 //! keys that they depend on, and return the results in [`index::Changes`].
 
 pub mod analysis;
+pub mod deployment;
 pub mod index;
 pub mod input;
 pub mod installation;

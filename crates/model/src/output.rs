@@ -1,5 +1,4 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What the control plane produces from its inputs: xDS resources, and the objects that deploy waypoints.
+//! What the control plane sends to proxies.
 
-pub mod deployment;
 pub mod xds;

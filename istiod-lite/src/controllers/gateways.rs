@@ -5,7 +5,7 @@
 //! restored; the Gateway owns them, so they are garbage-collected with it. Only the leader writes. While an istiod is
 //! live, only Gateways labelled with our revision are managed.
 //!
-//! [`model::output::deployment`] decides what to write.
+//! [`model::deployment`] decides what to write.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use cluster::{Client, Kind, ObjectKey, RequestError, Source, WatchSpec};
 use http::{Request, header};
+use model::deployment::{Reconciler, WriteTask, managed_selector};
 use model::index::Index;
-use model::output::deployment::{Reconciler, WriteTask, managed_selector};
 use model::wellknown;
 use ops::shutdown::DrainSignal;
 use parking_lot::RwLock;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use cluster::k8s_openapi::jiff::Timestamp;
 use cluster::{Client, RequestError};
-use model::output::deployment::IstiodPresence;
+use model::deployment::IstiodPresence;
 use ops::shutdown::DrainSignal;
 use parking_lot::RwLock;
 use serde_json::Value;

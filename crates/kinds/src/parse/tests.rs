@@ -1,5 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 
+mod secrets;
+
 use proptest::prelude::*;
 
 use super::*;

@@ -4,7 +4,7 @@
 //! A Gateway whose manifest has `status.addresses` is skipped: its proxy is deployed manually.
 
 use cluster::{Kind, Object};
-use model::output::deployment::{self, PodSettings, WaypointSettings, WriteTask};
+use model::deployment::{self, PodSettings, WaypointSettings, WriteTask};
 use serde_json::Value;
 
 use super::snapshot::{Key, NO_OWNER, Snapshot, text, uid};
