@@ -161,6 +161,7 @@ apiVersion: networking.istio.io/v1
 kind: Gateway
 metadata:
   name: bookinfo-gateway
+  namespace: shop
 spec:
   selector:
     istio: ingressgateway
