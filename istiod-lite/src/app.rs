@@ -18,7 +18,6 @@ use ops::metrics::Metrics;
 use ops::shutdown::DrainSignal;
 use ops::task;
 use parking_lot::RwLock;
-use proto::ads::aggregated_discovery_service_server::AggregatedDiscoveryServiceServer;
 use proto::ca::istio_certificate_service_server::IstioCertificateServiceServer;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -38,11 +37,10 @@ use crate::xds::cache::XdsCache;
 use crate::xds::server::XdsService;
 use crate::{admin, api_reads, serving};
 
-/// Large, because a reconnecting client lists all its resources in `initial_resource_versions`.
-const MAX_REQUEST_BYTES: usize = 32 << 20;
 /// The HTTP/2 maximum, so that many small frames are not mistaken for a flood.
 const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
-const STREAM_WINDOW: u32 = 1 << 20;
+/// Small, because each reconnecting client can fill it with its resource versions.
+const STREAM_WINDOW: u32 = 64 * 1024;
 const MAX_STREAMS: u32 = 100;
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
@@ -231,10 +229,7 @@ pub async fn start(
         .http2_keepalive_timeout(Some(PING_TIMEOUT))
         .max_connection_age(MAX_CONNECTION_AGE)
         .max_connection_age_grace(MAX_CONNECTION_AGE_GRACE)
-        .add_service(
-            AggregatedDiscoveryServiceServer::new(discovery)
-                .max_decoding_message_size(MAX_REQUEST_BYTES),
-        )
+        .add_service(discovery)
         .add_service(IstioCertificateServiceServer::new(certificates))
         .serve_with_incoming_shutdown(incoming, async move { draining.requested().await });
     spawn_expiry(metrics.clone());

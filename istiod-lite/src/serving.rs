@@ -41,6 +41,8 @@ impl Default for ListenerLimits {
 }
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Limits what a slow client leaves in its socket, which counts towards the container's memory.
+const MAX_UNSENT_BYTES: u32 = 64 * 1024;
 
 /// The current serving certificate, replaceable at any time. Handshakes fail while there is none.
 #[derive(Debug)]
@@ -161,6 +163,8 @@ async fn handshake(
     permit: HandshakePermit,
 ) -> Result<TlsConnection, HandshakeError> {
     socket.set_nodelay(true)?;
+    // Sandboxed kernels may lack the option.
+    let _ = socket2::SockRef::from(&socket).set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
     let accepted = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(socket));
     let stream = tokio::select! {
         accepted = accepted => accepted.map_err(|_| HandshakeError::Timeout)??,

@@ -1,12 +1,16 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Delta xDS: the resource `cache`, the ADS `server`, and a `session` for each client.
+//! Delta xDS: the resource `cache`, the ADS `server`, and for each client a `stream` that drives its `session`.
 
 pub(crate) mod cache;
 pub mod connections;
+mod grpc;
 pub(crate) mod istioctl;
 mod node;
 pub(crate) mod pilot_metrics;
 mod rejections;
+mod request;
+mod response;
 pub(crate) mod server;
 mod session;
+mod stream;
 mod unserved;

@@ -142,6 +142,31 @@ async fn a_reconnecting_client_gets_only_changes_even_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn messages_of_many_chunks_arrive_whole_in_both_directions() {
+    const PODS: usize = 600;
+    let pods = (0..PODS).map(|n| {
+        let (name, ip) = (format!("{n:0200}"), format!("10.1.{}.{}", n / 256, n % 256));
+        pod("shop", &name, "web", "a", &name, &ip)
+    });
+    let list = json!({"apiVersion": "v1", "kind": "List", "items": pods.collect::<Vec<_>>()});
+    let server = TestServer::start(&[("pods.json", list)]).await;
+    let mut stream = server.discover().await;
+    stream.subscribe(&[]).await;
+    stream.accept().await;
+    let resources = stream.next().await.resources;
+    assert_eq!(resources.len(), PODS);
+
+    let mut versions: Vec<_> = resources.into_iter().map(|r| (r.name, r.version)).collect();
+    versions[PODS / 2].1.clear();
+    let mut stream = server.discover().await;
+    stream.subscribe(&versions).await;
+    // On a slow machine, the wait for the policy subscription may time out.
+    let responses = [stream.accept().await, stream.accept().await];
+    let resent = update("address", &[&versions[PODS / 2].0]);
+    assert!(responses.contains(&resent), "{responses:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_nack_is_reported_and_nothing_is_resent() {
     let server = TestServer::start(&[("web.json", web())]).await;
     let mut stream = server.discover().await;

@@ -6,6 +6,7 @@
 //! removals are kept as tombstones. A client that has missed more must reconnect with the versions that it has.
 
 pub(crate) mod lookup;
+pub(crate) mod pages;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,15 +15,15 @@ use bytes::Bytes;
 use model::NamespacedName;
 use model::output::xds::{ResourceChange, ResourceKey, ResourceType, ResourceVersion};
 use parking_lot::{RwLock, RwLockReadGuard};
+use prost::Message as _;
+use proto::ads::{DeltaDiscoveryResponse, Resource, ResourceBody};
 use tokio::sync::watch;
 
 use self::lookup::AddressIndex;
+use self::pages::PagedMap;
 
 /// How many removals are kept per table.
 const MAX_TOMBSTONES: usize = 65_536;
-/// The memory that sending a resource takes in addition to its name and body.
-const RESOURCE_OVERHEAD_BYTES: usize = 256;
-
 /// How many waypoints without resources keep their tombstones.
 const MAX_IDLE_WAYPOINTS: usize = 1024;
 
@@ -33,6 +34,8 @@ pub struct CachedResource {
     pub version: ResourceVersion,
     /// The serialized resource.
     pub body: Bytes,
+    /// A response that has only this resource. `body` is a slice of it.
+    pub(super) encoded: Bytes,
     changed_at: u64,
 }
 
@@ -44,20 +47,56 @@ impl std::fmt::Debug for CachedResource {
 }
 
 impl CachedResource {
-    /// Estimates the memory needed to send it: name and body, both raw and encoded, plus the enclosing message.
-    pub fn send_size(&self, name: &str) -> usize {
-        2 * (name.len() + self.body.len()) + RESOURCE_OVERHEAD_BYTES
+    fn new(kind: ResourceType, name: &str, body: Bytes, changed_at: u64) -> Self {
+        let (version, body_len) = (ResourceVersion::from_body(&body), body.len());
+        let encoded = encode_resource(kind, name, version, body, Vec::new());
+        // Fields are encoded in the order of their numbers, so only the name follows the body.
+        let name_field = Resource {
+            name: name.to_owned(),
+            ..Resource::default()
+        };
+        let body_end = encoded.len() - name_field.encoded_len();
+        Self {
+            version,
+            body: encoded.slice(body_end - body_len..body_end),
+            encoded,
+            changed_at,
+        }
     }
+}
+
+/// Encodes a response that has only this resource.
+pub(super) fn encode_resource(
+    kind: ResourceType,
+    name: &str,
+    version: ResourceVersion,
+    body: Bytes,
+    aliases: Vec<String>,
+) -> Bytes {
+    let resource = Resource {
+        aliases,
+        name: name.to_owned(),
+        version: version.to_string(),
+        resource: Some(ResourceBody {
+            type_url: kind.url().to_owned(),
+            value: body,
+        }),
+        ..Resource::default()
+    };
+    let response = DeltaDiscoveryResponse {
+        resources: vec![resource],
+        ..DeltaDiscoveryResponse::default()
+    };
+    response.encode_to_vec().into()
 }
 
 /// All resources of one type.
 #[derive(Debug, Default)]
 pub struct ResourceTable {
-    live: BTreeMap<Arc<str>, CachedResource>,
+    live: PagedMap<CachedResource>,
     by_generation: BTreeSet<(u64, Arc<str>)>,
     tombstones: BTreeSet<(u64, Arc<str>)>,
-    removed_at: BTreeMap<Arc<str>, u64>,
-    send_size: usize,
+    removed_at: PagedMap<u64>,
     /// Tombstones up to this generation may have been evicted.
     horizon: u64,
 }
@@ -78,7 +117,7 @@ pub struct TooFarBehind;
 impl ResourceTable {
     /// The resource of this name.
     pub fn get(&self, name: &str) -> Option<(&Arc<str>, &CachedResource)> {
-        self.live.get_key_value(name)
+        self.live.get(name)
     }
 
     /// All resources, by name.
@@ -93,21 +132,17 @@ impl ResourceTable {
 
     /// Whether there are none.
     pub fn is_empty(&self) -> bool {
-        self.live.is_empty()
+        self.len() == 0
     }
 
-    /// Estimates the memory needed to send all resources, in bytes.
-    pub fn send_size(&self) -> usize {
-        self.send_size
+    /// The resources, to select from.
+    pub(super) fn resources(&self) -> &PagedMap<CachedResource> {
+        &self.live
     }
 
-    /// Estimates the memory needed to send the changes after this generation, in bytes.
-    pub fn send_size_since(&self, generation: u64) -> usize {
-        let after = (generation.saturating_add(1), Arc::from(""));
-        let names = self.by_generation.range(after..).map(|(_, name)| name);
-        names
-            .filter_map(|name| Some(self.live.get(name)?.send_size(name)))
-            .sum()
+    /// The names that have a tombstone, to select from.
+    pub(super) fn removed(&self) -> &PagedMap<u64> {
+        &self.removed_at
     }
 
     /// The changes after this generation.
@@ -122,7 +157,7 @@ impl ResourceTable {
         let updated = self
             .by_generation
             .range(after.clone()..)
-            .filter_map(|(_, name)| self.live.get_key_value(name))
+            .filter_map(|(_, name)| self.live.get(name))
             .collect();
         let removed = self
             .tombstones
@@ -132,25 +167,21 @@ impl ResourceTable {
         Ok(TableDelta { updated, removed })
     }
 
-    fn apply(&mut self, generation: u64, name: Arc<str>, body: Option<Bytes>) {
-        let before = self.live.remove(&name);
+    fn apply(&mut self, generation: u64, name: Arc<str>, entry: Option<CachedResource>) {
+        let is_update = entry.is_some();
+        let before = match entry {
+            Some(entry) => self.live.insert(name.clone(), entry),
+            None => self.live.remove(&name),
+        };
         if let Some(before) = &before {
             self.by_generation
                 .remove(&(before.changed_at, name.clone()));
-            self.send_size -= before.send_size(&name);
         }
-        if let Some(body) = body {
+        if is_update {
             if let Some(removed_at) = self.removed_at.remove(&name) {
                 self.tombstones.remove(&(removed_at, name.clone()));
             }
-            let entry = CachedResource {
-                version: ResourceVersion::from_body(&body),
-                body,
-                changed_at: generation,
-            };
-            self.by_generation.insert((generation, name.clone()));
-            self.send_size += entry.send_size(&name);
-            self.live.insert(name, entry);
+            self.by_generation.insert((generation, name));
         } else if before.is_some() {
             self.removed_at.insert(name.clone(), generation);
             self.tombstones.insert((generation, name));
@@ -181,7 +212,7 @@ impl TypeTables {
         generation: u64,
         waypoint: NamespacedName,
         name: Arc<str>,
-        body: Option<Bytes>,
+        entry: Option<CachedResource>,
     ) {
         let horizon = self.shared.horizon;
         let table = self
@@ -191,7 +222,7 @@ impl TypeTables {
                 horizon,
                 ..ResourceTable::default()
             });
-        table.apply(generation, name, body);
+        table.apply(generation, name, entry);
         if !table.is_empty() {
             return;
         }
@@ -289,10 +320,11 @@ impl XdsCache {
                         None => lookup.remove(&name),
                     }
                 }
+                let entry = body.map(|body| CachedResource::new(kind, &name, body, generation));
                 let tables = &mut tables.types[kind as usize];
                 match (kind.is_per_gateway(), waypoint) {
-                    (false, _) => tables.shared.apply(generation, name, body),
-                    (true, Some(waypoint)) => tables.apply(generation, waypoint, name, body),
+                    (false, _) => tables.shared.apply(generation, name, entry),
+                    (true, Some(waypoint)) => tables.apply(generation, waypoint, name, entry),
                     // A per-gateway resource without a gateway has no recipient.
                     (true, None) => {}
                 }
@@ -445,6 +477,19 @@ mod tests {
         cache.publish(vec![]);
         cache.publish(vec![]);
         assert_eq!(cache.read().generation(), 1);
+    }
+
+    #[test]
+    fn the_body_is_found_in_the_encoded_resource() {
+        for (name, body) in [
+            ("a", "body"),
+            ("", "body"),
+            ("a", ""),
+            (&"n".repeat(200), "b"),
+        ] {
+            let entry = CachedResource::new(ResourceType::Address, name, body.into(), 1);
+            assert_eq!(entry.body, body);
+        }
     }
 
     #[test]

@@ -8,8 +8,6 @@ use std::time::Duration;
 
 use model::output::xds::ResourceType;
 use ops::metrics::Metrics;
-use prost::Message as _;
-use proto::ads::DeltaDiscoveryResponse;
 
 use super::cache::XdsCache;
 use super::istioctl::VERSION;
@@ -89,8 +87,7 @@ pub(super) fn count(name: &'static str, kind: ResourceType) {
 }
 
 /// Records the size of a response and the time that it took to build.
-pub(super) fn observe(kind: ResourceType, response: &DeltaDiscoveryResponse, elapsed: Duration) {
+pub(super) fn observe(kind: ResourceType, bytes: usize, elapsed: Duration) {
     metrics::histogram!("pilot_xds_push_time", "type" => short_name(kind)).record(elapsed);
-    metrics::histogram!("pilot_xds_config_size_bytes", "type" => kind.url())
-        .record(response.encoded_len() as f64);
+    metrics::histogram!("pilot_xds_config_size_bytes", "type" => kind.url()).record(bytes as f64);
 }

@@ -4,7 +4,8 @@
 //! The protocol has one error message for a whole response. Proxies write it as `name: reason; name: reason`.
 
 use model::output::xds::{Rejections, ResourceType};
-use proto::ads::DeltaDiscoveryResponse;
+
+use super::response::Response;
 
 /// Limits on the rejections stored for one stream.
 const MAX_RESOURCES: usize = 256;
@@ -30,16 +31,11 @@ pub(super) fn add(
 }
 
 /// Clears the rejections of the resources that a response replaces or removes.
-pub(super) fn clear(
-    rejections: &mut Rejections,
-    kind: ResourceType,
-    response: &DeltaDiscoveryResponse,
-) {
+pub(super) fn clear(rejections: &mut Rejections, response: &Response) {
     if rejections.is_empty() {
         return;
     }
-    let replaced = response.resources.iter().map(|resource| &resource.name);
-    for name in replaced.chain(&response.removed_resources) {
-        rejections.remove(&(kind, name.clone()));
+    for name in response.names() {
+        rejections.remove(&(response.kind, name.to_owned()));
     }
 }

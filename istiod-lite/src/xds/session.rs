@@ -19,6 +19,7 @@
 mod delta;
 mod interest;
 mod on_demand;
+mod subscription;
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -27,13 +28,16 @@ use model::NamespacedName;
 use model::output::xds::ResourceType;
 use proto::ads::{DeltaDiscoveryRequest, DeltaDiscoveryResponse};
 
-use self::delta::{Delta, TypeView, resource};
+use self::delta::{Delta, TypeView};
 use self::interest::{Interest, PendingResponse, WILDCARD, Wildcard};
-use self::on_demand::{OnDemandView, SentNames};
+pub(super) use self::subscription::TypeReport;
+use self::subscription::{SessionError, Subscription};
 use super::cache::{ResourceTable, ResourceTables, TooFarBehind};
+use super::request::DeltaRequest;
+use super::response::Response;
 
-/// How many names a client may subscribe to, for each type.
-const MAX_NAMES: usize = 100_000;
+/// How much of a NACK's message is kept for the debug page.
+const MAX_REJECTION_BYTES: usize = 8 * 1024;
 
 /// Types whose removals are sent last, if the push also changes the type that references them.
 const REFERENCES: [(ResourceType, ResourceType); 2] = [
@@ -77,47 +81,9 @@ struct SentResponse {
     generation: u64,
 }
 
-#[derive(Debug, Default)]
-struct Subscription {
-    interest: Option<Interest>,
-    /// The generation that the client is up to date with.
-    generation: u64,
-    pending: PendingResponse,
-    /// For an on-demand subscription, the names that were sent.
-    sent: SentNames,
-    unsubscribed: Unsubscribed,
-    report: TypeReport,
-}
-
-/// Whether the client has unsubscribed from names since the last push.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-enum Unsubscribed {
-    #[default]
-    None,
-    Names,
-    /// It unsubscribed from the wildcard.
-    Wildcard,
-}
-
-/// The state of one type's subscription, for the debug page.
-#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct TypeReport {
-    /// `*`, the number of names, or empty if not subscribed.
-    pub subscribed: String,
-    /// The generation last sent.
-    pub sent_generation: u64,
-    /// The generation last ACKed.
-    pub acked_generation: u64,
-    /// Resources sent so far.
-    pub resources: u64,
-    /// The message of the last NACK, unless an ACK followed.
-    pub rejected: Option<String>,
-}
-
 /// The meaning of a request.
 #[derive(Debug, Clone, PartialEq)]
-pub enum RequestOutcome {
+pub(super) enum RequestOutcome {
     /// It subscribes or unsubscribes.
     Subscription,
     /// An ACK of the latest response of this type.
@@ -130,23 +96,6 @@ pub enum RequestOutcome {
     UnknownType(Box<DeltaDiscoveryResponse>),
     /// An ACK or NACK for a type that is not served.
     Ignored,
-}
-
-/// Why a client cannot be served any further.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum SessionError {
-    /// The client exceeded the limit on subscribed names.
-    #[error("more than {MAX_NAMES} names of one type are subscribed to")]
-    TooManyNames,
-}
-
-/// What to send, in this order.
-#[derive(Debug, Default)]
-pub struct Push {
-    /// The responses.
-    pub responses: Vec<DeltaDiscoveryResponse>,
-    /// The estimated memory needed to send them, in bytes.
-    pub bytes: usize,
 }
 
 impl Session {
@@ -192,26 +141,26 @@ impl Session {
     ///
     /// # Errors
     /// The client subscribes to too many names.
-    pub fn handle_request(
+    pub(super) fn handle_request(
         &mut self,
-        request: DeltaDiscoveryRequest,
+        request: DeltaRequest,
     ) -> Result<RequestOutcome, SessionError> {
-        let Some(kind) = ResourceType::from_url(&request.type_url) else {
-            return Ok(self.handle_unknown_type(request));
+        let fields = &request.fields;
+        let Some(kind) = ResourceType::from_url(&fields.type_url) else {
+            return Ok(self.handle_unknown_type(request.fields));
         };
-        let in_flight = (!request.response_nonce.is_empty())
-            .then(|| self.in_flight.remove(&request.response_nonce));
-        let rejected = request
-            .error_detail
-            .as_ref()
-            .map(|status| status.message.clone());
+        let nonce = &fields.response_nonce;
+        let in_flight = (!nonce.is_empty()).then(|| self.in_flight.remove(nonce));
+        let error = fields.error_detail.as_ref();
+        let rejected = error.map(|status| status.message.clone());
         let subscription = self.subscription(kind);
         subscription.update(request)?;
         Ok(match (in_flight, rejected) {
             (None, _) => RequestOutcome::Subscription,
             (Some(None), _) => RequestOutcome::StaleNonce(kind),
             (Some(Some(_)), Some(reason)) => {
-                subscription.report.rejected = Some(reason.clone());
+                let kept = &reason[..reason.floor_char_boundary(MAX_REJECTION_BYTES)];
+                subscription.report.rejected = Some(kept.to_owned());
                 RequestOutcome::Nack(kind, reason)
             }
             (Some(Some(sent)), None) => {
@@ -252,25 +201,13 @@ impl Session {
         self.in_flight.is_empty()
     }
 
-    /// An upper bound on the size of the next [`Self::push`] for wildcard subscriptions. Others count as 0, because
-    /// estimating them costs as much as building the push.
-    pub fn max_push_size(&self, tables: &ResourceTables) -> usize {
-        if !self.is_idle() || tables.generation() == 0 {
-            return 0;
-        }
-        let size = |kind: ResourceType| {
-            self.subscriptions[kind as usize].max_push_size(self.table(kind, tables))
-        };
-        ResourceType::ALL.into_iter().map(size).sum()
-    }
-
-    /// Builds the next push. It is empty while one is in flight or the client is up to date.
+    /// Builds the next push, in the order to send. It is empty while one is in flight or the client is up to date.
     ///
     /// # Errors
     /// The client has missed evicted tombstones.
-    pub fn push(&mut self, tables: &ResourceTables) -> Result<Push, TooFarBehind> {
+    pub(super) fn push(&mut self, tables: &ResourceTables) -> Result<Vec<Response>, TooFarBehind> {
         if !self.is_idle() || tables.generation() == 0 {
-            return Ok(Push::default());
+            return Ok(Vec::new());
         }
         let generation = tables.generation();
         let mut deltas: Vec<(ResourceType, Delta<'_>)> = Vec::new();
@@ -299,47 +236,31 @@ impl Session {
                 deltas.push((referenced, removals));
             }
         }
-        let mut push = Push::default();
-        for (kind, delta) in deltas {
-            if !delta.is_empty() || delta.must_respond {
-                self.add_response(kind, delta, generation, &mut push);
-            }
-        }
-        Ok(push)
+        deltas.retain(|(_, delta)| !delta.is_empty() || delta.must_respond);
+        let respond = |(kind, delta)| self.respond(kind, delta, tables);
+        Ok(deltas.into_iter().map(respond).collect())
     }
 
-    fn add_response(
+    fn respond(
         &mut self,
         kind: ResourceType,
-        mut delta: Delta<'_>,
-        generation: u64,
-        push: &mut Push,
-    ) {
-        push.bytes += delta
-            .updated
-            .iter()
-            .map(|(name, entry)| entry.send_size(name))
-            .sum::<usize>();
+        delta: Delta<'_>,
+        tables: &ResourceTables,
+    ) -> Response {
+        let generation = tables.generation();
         let nonce = self.nonce(generation);
         let report = &mut self.subscription(kind).report;
         report.sent_generation = generation;
         report.resources += u64::try_from(delta.updated.len()).unwrap_or(u64::MAX);
-        push.responses.push(DeltaDiscoveryResponse {
+        let fields = DeltaDiscoveryResponse {
             system_version_info: format!("{generation:x}"),
             type_url: kind.url().to_owned(),
             nonce: nonce.clone(),
-            resources: delta
-                .updated
-                .into_iter()
-                .map(|(name, entry)| {
-                    let aliases = delta.aliases.remove(name).unwrap_or_default();
-                    resource(kind, name, entry, aliases)
-                })
-                .collect(),
-            removed_resources: delta.removed,
-        });
+            ..DeltaDiscoveryResponse::default()
+        };
         self.in_flight
             .insert(nonce, SentResponse { kind, generation });
+        delta.into_response(kind, self.table(kind, tables), fields)
     }
 
     fn nonce(&mut self, generation: u64) -> String {
@@ -390,128 +311,6 @@ impl Session {
             .values()
             .map(|sent| sent.kind.label())
             .collect()
-    }
-}
-
-impl Subscription {
-    fn update(&mut self, request: DeltaDiscoveryRequest) -> Result<(), SessionError> {
-        let DeltaDiscoveryRequest {
-            resource_names_subscribe: subscribe,
-            resource_names_unsubscribe: unsubscribe,
-            initial_resource_versions: versions,
-            ..
-        } = request;
-        match &mut self.interest {
-            None => {
-                self.interest = Some(Interest::from_first_request(
-                    subscribe,
-                    &unsubscribe,
-                    &versions,
-                ));
-                self.pending = PendingResponse::Initial(versions);
-            }
-            Some(_) if subscribe.is_empty() && unsubscribe.is_empty() => {}
-            Some(interest) => {
-                let before = interest.wildcard;
-                let requested = interest.update(subscribe, &unsubscribe);
-                if before == Wildcard::Subscribed && interest.wildcard == Wildcard::Unsubscribed {
-                    self.unsubscribed = Unsubscribed::Wildcard;
-                } else if !unsubscribe.is_empty() && self.unsubscribed == Unsubscribed::None {
-                    self.unsubscribed = Unsubscribed::Names;
-                }
-                self.add_pending(requested);
-            }
-        }
-        match &self.interest {
-            Some(interest) if interest.names.len() > MAX_NAMES => Err(SessionError::TooManyNames),
-            _ => Ok(()),
-        }
-    }
-
-    fn max_push_size(&self, table: &ResourceTable) -> usize {
-        match (&self.interest, &self.pending) {
-            (Some(interest), _) if interest.wildcard == Wildcard::Unsubscribed => 0,
-            (None, _) => 0,
-            (Some(_), PendingResponse::Initial(_)) => table.send_size(),
-            (Some(_), _) => table.send_size_since(self.generation),
-        }
-    }
-
-    fn add_pending(&mut self, requested: PendingResponse) {
-        match (&mut self.pending, requested) {
-            (_, PendingResponse::None)
-            | (PendingResponse::Initial(_), PendingResponse::Names(_)) => {}
-            (PendingResponse::Names(pending), PendingResponse::Names(requested)) => {
-                pending.extend(requested)
-            }
-            (pending, requested) => *pending = requested,
-        }
-    }
-
-    /// The changes to send and any response that the client waits for. Marks them as sent.
-    fn take_delta<'a>(
-        &mut self,
-        view: TypeView<'a, '_>,
-        generation: u64,
-    ) -> Result<Option<Delta<'a>>, TooFarBehind> {
-        let Some(interest) = &self.interest else {
-            return Ok(None);
-        };
-        let TypeView {
-            table,
-            lookup,
-            node,
-        } = view;
-        let mut delta = Delta::default();
-        let pending = mem::take(&mut self.pending);
-        let unsubscribed = mem::take(&mut self.unsubscribed);
-        if let Some(lookup) = lookup.filter(|_| interest.wildcard == Wildcard::Unsubscribed) {
-            let on_demand = OnDemandView {
-                table,
-                lookup,
-                keys: &interest.names,
-                node,
-            };
-            if let PendingResponse::Initial(versions) = pending {
-                delta.must_respond = true;
-                self.sent.add_initial(on_demand, versions, &mut delta);
-            } else {
-                if self.generation < generation {
-                    self.sent
-                        .add_changes(on_demand, self.generation, &mut delta)?;
-                }
-                if let PendingResponse::Names(names) = pending {
-                    delta.must_respond = true;
-                    self.sent.add_subscribed(on_demand, &names, &mut delta);
-                }
-                if unsubscribed == Unsubscribed::Wildcard {
-                    self.sent = SentNames::from_table(table);
-                }
-                if unsubscribed != Unsubscribed::None {
-                    self.sent.remove_unsubscribed(on_demand, &mut delta);
-                }
-            }
-            delta.dedup();
-            self.generation = generation;
-            return Ok((delta.must_respond || !delta.is_empty()).then_some(delta));
-        }
-        match pending {
-            PendingResponse::Initial(versions) => {
-                delta.must_respond = true;
-                interest.add_initial(table, versions, &mut delta);
-            }
-            pending => {
-                if self.generation < generation {
-                    interest.add_changes(table, self.generation, &mut delta)?;
-                }
-                if let PendingResponse::Names(names) = pending {
-                    delta.must_respond = true;
-                    delta.add_named(table, names);
-                }
-            }
-        }
-        self.generation = generation;
-        Ok((delta.must_respond || !delta.is_empty()).then_some(delta))
     }
 }
 

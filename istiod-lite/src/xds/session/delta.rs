@@ -5,14 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use model::output::xds::ResourceType;
-use proto::ads::{Resource, ResourceBody};
+use proto::ads::DeltaDiscoveryResponse;
 
 use crate::xds::cache::lookup::AddressIndex;
 use crate::xds::cache::{CachedResource, ResourceTable};
+use crate::xds::response::Response;
 
 /// The pending changes of one type for one client.
 #[derive(Debug, Default)]
 pub(super) struct Delta<'a> {
+    /// Has each resource at most once when it becomes a response.
     pub(super) updated: Vec<(&'a Arc<str>, &'a CachedResource)>,
     pub(super) removed: Vec<String>,
     /// The other keys that each resource can be requested by.
@@ -36,7 +38,7 @@ impl<'a> Delta<'a> {
 
     /// Sorts the updated resources by name and removes duplicates.
     pub(super) fn dedup(&mut self) {
-        self.updated.sort_by_key(|(name, _)| *name);
+        self.updated.sort_unstable_by_key(|(name, _)| *name);
         self.updated.dedup_by(|(a, _), (b, _)| a == b);
     }
 
@@ -55,22 +57,38 @@ impl<'a> Delta<'a> {
         self.updated.extend(found);
         self.removed.extend(missing);
     }
-}
 
-pub(super) fn resource(
-    kind: ResourceType,
-    name: &Arc<str>,
-    entry: &CachedResource,
-    aliases: BTreeSet<String>,
-) -> Resource {
-    Resource {
-        aliases: aliases.into_iter().collect(),
-        name: name.to_string(),
-        version: entry.version.to_string(),
-        resource: Some(ResourceBody {
-            type_url: kind.url().to_owned(),
-            value: entry.body.clone(),
-        }),
-        ..Resource::default()
+    /// The response, which shares the table's pages and so outlives the lock on it.
+    pub(super) fn into_response(
+        mut self,
+        kind: ResourceType,
+        table: &ResourceTable,
+        fields: DeltaDiscoveryResponse,
+    ) -> Response {
+        let updated = if self.updated.len() == table.len() {
+            table.resources().select_all()
+        } else {
+            self.dedup();
+            let names = self.updated.iter().map(|(name, _)| &***name);
+            table.resources().select(names)
+        };
+        let (mut deleted, unknown): (Vec<_>, Vec<_>) = self
+            .removed
+            .into_iter()
+            .partition(|name| table.removed().get(name).is_some());
+        deleted.sort_unstable();
+        let aliases = self.aliases.into_iter();
+        Response {
+            kind,
+            fields: DeltaDiscoveryResponse {
+                removed_resources: unknown,
+                ..fields
+            },
+            updated,
+            aliases: aliases
+                .map(|(name, keys)| (name, keys.into_iter().collect()))
+                .collect(),
+            tombstones: table.removed().select(deleted.iter().map(String::as_str)),
+        }
     }
 }

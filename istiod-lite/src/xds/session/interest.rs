@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::delta::Delta;
 use crate::xds::cache::{CachedResource, ResourceTable, TooFarBehind};
+use crate::xds::request::ClientVersions;
 
 /// Subscribes to all resources of a type.
 pub(super) const WILDCARD: &str = "*";
@@ -31,7 +32,7 @@ pub(super) enum PendingResponse {
     #[default]
     None,
     /// All subscribed resources, except those that the client has at these versions.
-    Initial(BTreeMap<String, String>),
+    Initial(Box<ClientVersions>),
     /// The current state of these names.
     Names(BTreeSet<String>),
 }
@@ -41,7 +42,7 @@ impl Interest {
     pub(super) fn from_first_request(
         subscribe: Vec<String>,
         unsubscribe: &[String],
-        versions: &BTreeMap<String, String>,
+        versions: &ClientVersions,
     ) -> Self {
         let wants_all = subscribe.is_empty() || subscribe.iter().any(|name| name == WILDCARD);
         let drops_wildcard = unsubscribe.iter().any(|name| name == WILDCARD);
@@ -55,7 +56,7 @@ impl Interest {
             Wildcard::Unsubscribed
         };
         if wildcard == Wildcard::Unsubscribed {
-            names.extend(versions.keys().cloned());
+            names.extend(versions.iter().map(|(name, _)| name.to_owned()));
         }
         Self { wildcard, names }
     }
@@ -83,7 +84,7 @@ impl Interest {
             }
         }
         if new_wildcard {
-            PendingResponse::Initial(BTreeMap::new())
+            PendingResponse::Initial(Box::default())
         } else {
             PendingResponse::Names(added)
         }
@@ -96,13 +97,14 @@ impl Interest {
     pub(super) fn add_initial<'a>(
         &self,
         table: &'a ResourceTable,
-        mut versions: BTreeMap<String, String>,
+        versions: &ClientVersions,
         delta: &mut Delta<'a>,
     ) {
+        let mut versions: BTreeMap<_, _> = versions.iter().collect();
         let mut add_if_outdated = |name: &'a Arc<str>, entry: &'a CachedResource| {
             if versions
                 .remove(&**name)
-                .is_none_or(|version| version != entry.version.to_string())
+                .is_none_or(|version| version.differs_from(entry.version))
             {
                 delta.updated.push((name, entry));
             }
@@ -115,11 +117,14 @@ impl Interest {
             let named = self.names.iter().filter_map(|name| table.get(name));
             named.for_each(|(name, entry)| add_if_outdated(name, entry));
         }
-        let unknown = |name: &&String| table.get(name).is_none() && !versions.contains_key(*name);
+        let unknown =
+            |name: &&String| table.get(name).is_none() && !versions.contains_key(name.as_str());
         delta
             .removed
             .extend(self.names.iter().filter(unknown).cloned());
-        delta.removed.extend(versions.into_keys());
+        delta
+            .removed
+            .extend(versions.into_keys().map(str::to_owned));
     }
 
     pub(super) fn add_changes<'a>(

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use super::delta::Delta;
 use crate::xds::cache::lookup::{AddressIndex, KindKeys, parse_address};
 use crate::xds::cache::{CachedResource, ResourceTable, TooFarBehind};
+use crate::xds::request::ClientVersions;
 
 /// The names of the resources that were sent to a client.
 #[derive(Debug, Default)]
@@ -84,9 +85,10 @@ impl SentNames {
     pub(super) fn add_initial<'a>(
         &mut self,
         view: OnDemandView<'a, '_>,
-        mut versions: BTreeMap<String, String>,
+        versions: &ClientVersions,
         delta: &mut Delta<'a>,
     ) {
+        let mut versions: BTreeMap<_, _> = versions.iter().collect();
         let covered = view.covered();
         self.0 = covered.iter().map(|name| (*name).clone()).collect();
         for name in covered {
@@ -94,7 +96,7 @@ impl SentNames {
                 continue;
             };
             let version = versions.remove(&**name);
-            if version.is_none_or(|version| version != entry.version.to_string()) {
+            if version.is_none_or(|version| version.differs_from(entry.version)) {
                 view.add(name, entry, delta);
             }
         }

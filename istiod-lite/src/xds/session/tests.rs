@@ -4,10 +4,14 @@
 mod on_demand;
 
 use model::output::xds::{ResourceChange, ResourceKey};
+use prost::Message as _;
 use proto::ads;
 
+use super::subscription::MAX_NAMES;
 use super::*;
 use crate::xds::cache::XdsCache;
+use crate::xds::grpc::OutgoingMessage;
+use crate::xds::request::RequestDecoder;
 
 const ADDRESS: ResourceType = ResourceType::Address;
 const POLICY: ResourceType = ResourceType::Authorization;
@@ -44,6 +48,12 @@ impl Client {
     }
 
     fn request(&mut self, request: DeltaDiscoveryRequest) -> RequestOutcome {
+        let (mut message, mut decoder) =
+            (OutgoingMessage::encode(&request), RequestDecoder::default());
+        while let Some(chunk) = message.next_chunk() {
+            decoder.push(&chunk);
+        }
+        let request = decoder.next(&self.cache).unwrap().unwrap();
         self.session
             .handle_request(request)
             .expect("a valid request")
@@ -54,10 +64,9 @@ impl Client {
     }
 
     fn push(&mut self) -> Vec<DeltaDiscoveryResponse> {
-        self.session
-            .push(&self.cache.read())
-            .expect("within the horizon")
-            .responses
+        let responses = self.session.push(&self.cache.read());
+        let responses = responses.expect("within the horizon");
+        responses.into_iter().map(receive).collect()
     }
 
     fn pushed(&mut self) -> Vec<Summary> {
@@ -77,6 +86,15 @@ impl Client {
         self.acknowledge(&responses);
         responses.iter().map(summarize).collect()
     }
+}
+
+/// What the client decodes.
+fn receive(response: Response) -> DeltaDiscoveryResponse {
+    let mut message = response.into_message();
+    let wire: Vec<u8> = std::iter::from_fn(|| message.next_chunk())
+        .flatten()
+        .collect();
+    DeltaDiscoveryResponse::decode(&wire[5..]).expect("a valid response")
 }
 
 fn summarize(response: &DeltaDiscoveryResponse) -> Summary {
@@ -312,10 +330,11 @@ fn an_unknown_type_gets_one_empty_response() {
 fn the_number_of_names_is_bounded() {
     let mut session = Session::default();
     let many = (0..=MAX_NAMES).map(|i| i.to_string()).collect();
-    let request = DeltaDiscoveryRequest {
-        resource_names_subscribe: many,
-        ..wildcard(ADDRESS)
+    let mut request = DeltaRequest {
+        fields: wildcard(ADDRESS),
+        ..DeltaRequest::default()
     };
+    request.fields.resource_names_subscribe = many;
     assert_eq!(
         session.handle_request(request),
         Err(SessionError::TooManyNames)
@@ -323,46 +342,41 @@ fn the_number_of_names_is_bounded() {
 }
 
 #[test]
-fn a_push_never_exceeds_its_size_estimate() {
-    let mut client = Client::new(&[(ADDRESS, "a"), (ADDRESS, "b"), (POLICY, "p")]);
-    let estimate = |client: &Client| client.session.max_push_size(&client.cache.read());
-    let pushed = |client: &mut Client| {
-        let push = client.session.push(&client.cache.read());
-        let Push { responses, bytes } = push.expect("within the horizon");
-        client.acknowledge(&responses);
-        bytes
-    };
-    assert_eq!(estimate(&client), 0, "no subscriptions yet");
+fn a_response_shares_the_cached_bytes_and_is_not_affected_by_later_changes() {
+    let mut client = Client::new(&[(POLICY, "a"), (POLICY, "b"), (POLICY, "c")]);
     client.subscribe(POLICY);
-    client.subscribe(ADDRESS);
-    let all = estimate(&client);
-    assert!(all > 0);
-    assert_eq!(pushed(&mut client), all);
-    assert_eq!((estimate(&client), pushed(&mut client)), (0, 0));
-    client.publish(&[(ADDRESS, "a", Some("2")), (ADDRESS, "b", None)]);
-    let delta = estimate(&client);
-    assert!(0 < delta && delta < all, "{delta} of {all}");
-    assert_eq!(pushed(&mut client), delta);
-    // The estimate includes resources that the client already has.
-    let tables = client.cache.read();
-    let version = tables
-        .table(ADDRESS)
-        .get("a")
-        .expect("the resource exists")
-        .1
-        .version;
-    drop(tables);
-    let mut reconnected = Client {
-        session: Session::default(),
-        cache: client.cache,
-    };
-    reconnected.request(DeltaDiscoveryRequest {
-        initial_resource_versions: [("a".to_owned(), version.to_string())].into(),
-        ..wildcard(ADDRESS)
+    client.settle();
+    client.publish(&[(POLICY, "a", Some("2")), (POLICY, "b", None)]);
+    let response = client.session.push(&client.cache.read()).unwrap().remove(0);
+    let (_, sent) = response.updated.iter().next().unwrap();
+    assert!(std::ptr::eq(
+        sent,
+        client.cache.read().table(POLICY).get("a").unwrap().1
+    ));
+    assert!(response.fields.removed_resources.is_empty());
+
+    client.publish(&[(POLICY, "a", None), (POLICY, "b", Some("2"))]);
+    let response = receive(response);
+    assert_eq!(
+        summarize(&response),
+        ("policy", names(&["a"]), names(&["b"]))
+    );
+    assert_eq!(response.resources[0].resource.as_ref().unwrap().value, "2");
+    client.acknowledge(&[response]);
+    assert_eq!(client.settle(), [("policy", names(&["b"]), names(&["a"]))]);
+}
+
+#[test]
+fn changes_between_a_version_list_and_the_first_push_are_sent() {
+    let mut client = Client::new(&[(POLICY, "a"), (POLICY, "b"), (POLICY, "c")]);
+    let version = model::output::xds::ResourceVersion::from_body(b"1");
+    let versions = ["a", "b", "c"].map(|name| (name.to_owned(), version.to_string()));
+    client.request(DeltaDiscoveryRequest {
+        initial_resource_versions: versions.into(),
+        ..wildcard(POLICY)
     });
-    reconnected.session.stop_waiting();
-    assert!(estimate(&reconnected) > 0);
-    assert_eq!(pushed(&mut reconnected), 0);
+    client.publish(&[(POLICY, "a", Some("2")), (POLICY, "b", None)]);
+    assert_eq!(client.settle(), [("policy", names(&["a"]), names(&["b"]))]);
 }
 
 const SERVICE: ResourceType = ResourceType::WaypointService;

@@ -1,0 +1,377 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The task of one delta xDS stream: connects the client's requests and the cache's updates to the pure [`Session`].
+//!
+//! The client's node metadata must match its token. A slow client stalls only its own task: changes in the meantime
+//! are merged into its next push.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use ca::authenticate::{Caller, NodeAccount};
+use http_body_util::BodyExt as _;
+use model::NamespacedName;
+use model::index::Index;
+use model::output::xds::{Rejections, ResourceType};
+use ops::shutdown::DrainSignal;
+use parking_lot::RwLock;
+use rand::RngExt as _;
+use tokio::time::Instant;
+use tonic::Status;
+use tonic::body::Body;
+
+use super::cache::XdsCache;
+use super::connections::{ClientRole, Connection, Connections};
+use super::grpc::{MessageSender, OutgoingMessage};
+use super::node::{GatewayClaimError, NodeMetadata};
+use super::pilot_metrics::count;
+use super::request::{DeltaRequest, RequestDecoder, RequestError};
+use super::session::{KeyAccess, RequestOutcome, Session};
+use super::{pilot_metrics, rejections};
+use crate::serving::PeerAddr;
+
+/// How long the first workload response waits for the client's policy subscription.
+const POLICY_WAIT_TIMEOUT: Duration = Duration::from_millis(100);
+/// Streams are closed after about this long, so that clients rebalance across replicas.
+const MAX_STREAM_AGE: Duration = Duration::from_secs(30 * 60);
+
+/// What all streams share.
+#[derive(Debug, Clone)]
+pub(super) struct StreamContext {
+    pub(super) cache: Arc<XdsCache>,
+    pub(super) index: Arc<RwLock<Index>>,
+    pub(super) connections: Arc<Connections>,
+    pub(super) node_accounts: Arc<[NodeAccount]>,
+    pub(super) drain: DrainSignal,
+}
+
+/// One client's stream.
+pub(super) struct ClientStream {
+    context: StreamContext,
+    caller: Caller,
+    peer: Option<PeerAddr>,
+    node: NodeMetadata,
+    session: Session,
+    /// When the oldest change that the session has not processed yet was published.
+    changed_at: Option<Instant>,
+    responses: MessageSender,
+    rejections: Rejections,
+}
+
+/// Why a stream ended.
+enum StreamEnd {
+    /// The client disconnected, or the stream reached its maximum age.
+    Closed,
+    /// The client is sent this status.
+    Error(Status),
+}
+
+impl ClientStream {
+    pub(super) fn new(
+        context: StreamContext,
+        caller: Caller,
+        peer: Option<PeerAddr>,
+        responses: MessageSender,
+    ) -> Self {
+        Self {
+            context,
+            caller,
+            peer,
+            node: NodeMetadata::default(),
+            session: Session::default(),
+            changed_at: None,
+            responses,
+            rejections: Rejections::new(),
+        }
+    }
+
+    pub(super) async fn run(mut self, body: Body) {
+        let mut requests = RequestReader {
+            body,
+            decoder: RequestDecoder::default(),
+            cache: Arc::clone(&self.context.cache),
+        };
+        let end = match self.first_request(&mut requests).await {
+            Ok((node, waypoint, request)) => {
+                self.session = Session::new(node.node_name.clone(), waypoint);
+                let connection =
+                    self.context
+                        .connections
+                        .open(&node, &self.caller, self.role(), self.peer);
+                self.node.clone_from(&node);
+                tracing::info!(node = %node.id, connection = connection.id(), "discovery stream opened");
+                let end = match self.serve(request, &mut requests, &connection).await {
+                    Ok(never) => match never {},
+                    Err(end) => end,
+                };
+                tracing::info!(node = %node.id, connection = connection.id(), "discovery stream closed");
+                end
+            }
+            Err(end) => end,
+        };
+        if let StreamEnd::Error(status) = end {
+            tracing::warn!(%status, "discovery stream refused");
+            // If the queue is full, the client is not reading: just close the stream.
+            let _ = self.responses.try_send(Err(status));
+        }
+    }
+
+    fn role(&self) -> ClientRole {
+        let is_caller = |account: &NodeAccount| {
+            account.namespace == self.caller.namespace
+                && account.service_account == self.caller.service_account
+        };
+        match self.context.node_accounts.iter().any(is_caller) {
+            true => ClientRole::NodeProxy,
+            false => ClientRole::Other,
+        }
+    }
+
+    /// Reads the first request, which must identify the client.
+    async fn first_request(
+        &self,
+        requests: &mut RequestReader,
+    ) -> Result<(NodeMetadata, Option<NamespacedName>, DeltaRequest), StreamEnd> {
+        // Until the initial sync, neither the client's pod nor the resources that it lists are known.
+        let mut synced = self.context.cache.watch();
+        tokio::select! {
+            synced = synced.wait_for(|generation| *generation > 0) => {
+                synced.map_err(|_| StreamEnd::Closed)?;
+            }
+            () = self.responses.closed() => return Err(StreamEnd::Closed),
+            () = self.context.drain.requested() => return Err(StreamEnd::Closed),
+        }
+        let request = requests.next().await?;
+        let node = NodeMetadata::from_proto(request.fields.node.as_ref()).ok_or_else(|| {
+            StreamEnd::Error(Status::invalid_argument("the first request has no node id"))
+        })?;
+        if let Err(reason) = node.verify(&self.caller) {
+            metrics::counter!("culvert_xds_refused_total", "reason" => "identity").increment(1);
+            tracing::warn!(node = %node.id, reason, "discovery client's node metadata does not match its token");
+            return Err(StreamEnd::Error(Status::permission_denied(
+                "authorization failure",
+            )));
+        }
+        // An Envoy gateway starts with a type that is not served, and is reported as such.
+        let is_envoy =
+            node.gateway.is_none() && ResourceType::from_url(&request.fields.type_url).is_none();
+        let waypoint = match is_envoy {
+            true => None,
+            false => self.waypoint(&node)?,
+        };
+        Ok((node, waypoint, request))
+    }
+
+    /// The waypoint that the client is an instance of.
+    fn waypoint(&self, node: &NodeMetadata) -> Result<Option<NamespacedName>, StreamEnd> {
+        if !node.claims_gateway() {
+            return Ok(None);
+        }
+        let waypoint = node.waypoint(&self.caller, &*self.context.index.read());
+        waypoint.map_err(|error| match error {
+            GatewayClaimError::UnknownPod => {
+                StreamEnd::Error(Status::unavailable("your pod is not known yet: retry later"))
+            }
+            GatewayClaimError::Mismatch { claimed } => {
+                metrics::counter!("culvert_xds_refused_total", "reason" => "gateway").increment(1);
+                tracing::warn!(node = %node.id, caller = %self.caller, gateway = claimed, "discovery client is not an instance of the Gateway that it names");
+                StreamEnd::Error(Status::permission_denied("authorization failure"))
+            }
+        })
+    }
+
+    async fn serve(
+        &mut self,
+        first: DeltaRequest,
+        requests: &mut RequestReader,
+        connection: &Connection,
+    ) -> Result<std::convert::Infallible, StreamEnd> {
+        let mut updates = self.context.cache.watch();
+        let drain = self.context.drain.clone();
+        let policy_deadline = Instant::now() + POLICY_WAIT_TIMEOUT;
+        let age_deadline =
+            Instant::now() + MAX_STREAM_AGE.mul_f64(rand::rng().random_range(0.9..1.1));
+        self.handle_request(first, connection).await?;
+        loop {
+            self.push().await?;
+            connection.update(&self.session);
+            connection.set_rejections(&self.rejections);
+            tokio::select! {
+                request = requests.next() => self.handle_request(request?, connection).await?,
+                changed = updates.changed() => {
+                    changed.map_err(|_| StreamEnd::Closed)?;
+                    self.changed_at.get_or_insert_with(Instant::now);
+                }
+                () = tokio::time::sleep_until(policy_deadline), if self.session.waits_for_policies() => {
+                    self.session.stop_waiting();
+                }
+                () = tokio::time::sleep_until(age_deadline) => return Err(StreamEnd::Closed),
+                () = drain.requested() => {
+                    return Err(StreamEnd::Error(Status::unavailable("the control plane is shutting down")));
+                }
+            }
+        }
+    }
+
+    async fn handle_request(
+        &mut self,
+        request: DeltaRequest,
+        connection: &Connection,
+    ) -> Result<(), StreamEnd> {
+        let outcome = self.session.handle_request(request);
+        let outcome =
+            outcome.map_err(|e| StreamEnd::Error(Status::resource_exhausted(e.to_string())))?;
+        match outcome {
+            RequestOutcome::Subscription | RequestOutcome::Ignored | RequestOutcome::Ack(_) => {}
+            RequestOutcome::StaleNonce(kind) => count("pilot_xds_expired_nonce", kind),
+            RequestOutcome::Nack(kind, reason) => {
+                count("pilot_total_xds_rejects", kind);
+                self.record_rejection(kind, &reason);
+                tracing::warn!(
+                    connection = connection.id(),
+                    node = connection.node(),
+                    r#type = kind.label(),
+                    reason,
+                    "client rejected resources"
+                );
+            }
+            RequestOutcome::UnknownType(response) => {
+                let unserved = &self.context.connections.unserved;
+                let status =
+                    unserved.report(&self.caller.namespace, &self.node, &response.type_url);
+                // Envoy would become ready on an empty response. A newer ztunnel or waypoint needs one to start.
+                if self.node.proxy_type() != "ztunnel"
+                    && !response
+                        .type_url
+                        .starts_with(proto::CULVERT_TYPE_URL_PREFIX)
+                {
+                    return Err(StreamEnd::Error(status));
+                }
+                self.send(OutgoingMessage::encode(&*response)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Any pod may open a stream, so only two kinds of client can mark an object as rejected: a waypoint, for the resources
+    /// that are its own, and a proxy in the root namespace.
+    fn record_rejection(&mut self, kind: ResourceType, message: &str) {
+        let is_system = self.context.index.read().root_namespace() == self.caller.namespace;
+        let tables = self.context.cache.read();
+        let table = match (kind, self.session.waypoint()) {
+            (_, Some(waypoint)) if kind.is_per_gateway() => {
+                let mut own = tables.waypoints(kind);
+                own.find_map(|(name, table)| (name == waypoint).then_some(table))
+            }
+            (ResourceType::Address | ResourceType::Authorization, _) if is_system => {
+                Some(tables.table(kind))
+            }
+            _ => None,
+        };
+        let is_served = |name: &str| table.is_some_and(|table| table.get(name).is_some());
+        rejections::add(&mut self.rejections, kind, message, is_served);
+    }
+
+    async fn push(&mut self) -> Result<(), StreamEnd> {
+        if self.session.is_on_demand() {
+            self.context.cache.enable_lookup();
+        }
+        self.authorize_keys()?;
+        let changed_at = self.changed_at.take_if(|_| self.session.is_idle());
+        let started = Instant::now();
+        let responses = {
+            let tables = self.context.cache.read();
+            let push = self.session.push(&tables);
+            push.map_err(|_| {
+                StreamEnd::Error(Status::unavailable("too far behind: reconnect to resync"))
+            })?
+        };
+        if responses.is_empty() {
+            return Ok(());
+        }
+        for response in responses {
+            let kind = response.kind;
+            rejections::clear(&mut self.rejections, &response);
+            let message = response.into_message();
+            count("pilot_xds_pushes", kind);
+            pilot_metrics::observe(kind, message.encoded_len(), started.elapsed());
+            self.send(message).await?;
+        }
+        if let Some(changed_at) = changed_at {
+            metrics::histogram!("pilot_proxy_convergence_time").record(changed_at.elapsed());
+        }
+        Ok(())
+    }
+
+    /// Any pod can carry a Gateway's label, so private keys also need its service account. That can change, so it is
+    /// checked before each push. A refused proxy keeps serving with what it has, until a rollout replaces it.
+    fn authorize_keys(&mut self) -> Result<(), StreamEnd> {
+        let gateway = self.session.waypoint();
+        let Some(gateway) =
+            gateway.filter(|_| self.session.subscribes_to(ResourceType::GatewaySecret))
+        else {
+            return Ok(());
+        };
+        let report = self.context.index.read().gateway_report(gateway);
+        let access = match report {
+            // A gateway without a Gateway has only Secrets of its own namespace, which its pod could mount.
+            None if self.node.gateway.is_none() => KeyAccess::Granted,
+            None => KeyAccess::Denied,
+            Some(report) if report.service_account == self.caller.service_account => {
+                KeyAccess::Granted
+            }
+            Some(report) => {
+                metrics::counter!("culvert_xds_refused_total", "reason" => "gateway").increment(1);
+                let expected = &report.service_account;
+                tracing::warn!(caller = %self.caller, %gateway, expected, "discovery client does not have its Gateway's service account");
+                return Err(StreamEnd::Error(Status::permission_denied(
+                    "the pod does not run as its Gateway's service account; see the annotation gateway.istio.io/service-account",
+                )));
+            }
+        };
+        match self.session.set_key_access(access) {
+            true => Err(StreamEnd::Error(Status::unavailable(
+                "the Gateway was created or deleted: reconnect to resync",
+            ))),
+            false => Ok(()),
+        }
+    }
+
+    async fn send(&self, response: OutgoingMessage) -> Result<(), StreamEnd> {
+        tokio::select! {
+            sent = self.responses.send(Ok(response)) => sent.map_err(|_| StreamEnd::Closed),
+            () = self.context.drain.requested() => Err(StreamEnd::Closed),
+        }
+    }
+}
+
+/// The requests of a stream.
+struct RequestReader {
+    body: Body,
+    decoder: RequestDecoder,
+    cache: Arc<XdsCache>,
+}
+
+impl RequestReader {
+    /// Cancel safe.
+    async fn next(&mut self) -> Result<DeltaRequest, StreamEnd> {
+        loop {
+            if let Some(request) = self.decoder.next(&self.cache).map_err(malformed)? {
+                return Ok(request);
+            }
+            match self.body.frame().await {
+                Some(Ok(frame)) => self.decoder.push(&frame.into_data().unwrap_or_default()),
+                None if !self.decoder.is_at_boundary() => {
+                    return Err(malformed(RequestError::Truncated));
+                }
+                // After a transport error, no status can be sent.
+                Some(Err(_)) | None => return Err(StreamEnd::Closed),
+            }
+        }
+    }
+}
+
+fn malformed(error: RequestError) -> StreamEnd {
+    metrics::counter!("culvert_xds_refused_total", "reason" => "malformed").increment(1);
+    let message = format!("the request can't be read: {error}");
+    StreamEnd::Error(Status::invalid_argument(message))
+}
