@@ -42,6 +42,9 @@ use crate::xds::node::node;
 /// How often unused metric series and idle connections are expired.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(30);
 
+/// How often each thread returns the memory of a past burst or a large push.
+const TRIM_INTERVAL: Duration = Duration::from_secs(5);
+
 /// Runs the waypoint until a signal or the admin port requests shutdown.
 pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     let metrics = bootstrap::install_metrics("waypoint", &config.local.istio_version)?;
@@ -108,6 +111,11 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     proxy
         .workers
         .spawn(worker, task::supervised("OTLP export", exporter));
+    for worker in proxy.workers.all() {
+        let trim = task::supervised("memory trim", run_trim());
+        proxy.workers.spawn(worker, trim);
+    }
+    task::spawn("memory trim", run_trim());
     task::spawn("metric expiry", run_expiry(Arc::clone(&proxy), metrics));
     task::spawn(
         "policy enforcement",
@@ -209,6 +217,14 @@ async fn enforce_policy_changes(proxy: Arc<Proxy>) {
 fn listen(port: u16) -> anyhow::Result<TcpListener> {
     ops::listen::bind((Ipv6Addr::UNSPECIFIED, port).into())
         .with_context(|| format!("cannot listen on port {port}"))
+}
+
+async fn run_trim() {
+    loop {
+        tokio::time::sleep(TRIM_INTERVAL).await;
+        ::hbone::free_spare_buffers();
+        capture::memory::trim();
+    }
 }
 
 async fn run_expiry(proxy: Arc<Proxy>, metrics: Metrics) {

@@ -13,5 +13,8 @@ mod listeners;
 mod routes;
 
 pub use self::listeners::{Listener, ListenerPort, Listeners};
-pub use self::routes::{Attachment, Handshake, Route, Routes, Routing};
+pub use self::routes::{Attachment, Handshake, Route, RouteCompiler, Routes, Routing};
 pub use crate::route::merged::MatchedRoute;
+
+#[cfg(test)]
+mod tests;

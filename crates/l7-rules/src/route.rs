@@ -494,4 +494,4 @@ fn port_number(number: u32) -> Result<u16, InvalidPort> {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -20,7 +20,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ),
     (
         "waypoint",
-        "l7-proxy l7-rules proxy-core hbone mesh xds identity ops spiffe proto",
+        "l7-proxy l7-rules proxy-core capture hbone mesh xds identity ops spiffe proto",
     ),
     (
         "istiod-lite",

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use l7_rules::gateway::{Listeners, Route};
+use l7_rules::gateway::{Listeners, RouteCompiler};
 use prost::Message;
 use proto::{GATEWAY_ROUTE_TYPE_URL, GATEWAY_SECRET_TYPE_URL, GATEWAY_TYPE_URL};
 use proxy_core::xds_handlers::log_rejections;
@@ -66,13 +66,16 @@ impl Handler for RouteHandler {
         true
     }
 
-    fn apply(&mut self, resources: Vec<Resource>, mut removed: Vec<String>) -> Vec<Rejection> {
+    fn apply(&mut self, mut resources: Vec<Resource>, mut removed: Vec<String>) -> Vec<Rejection> {
         forget_rejections(&self.0, &resources, &removed);
+        // The resources of one route become consecutive, and so share their rules.
+        resources.sort_by(|a, b| a.name.cmp(&b.name));
+        let mut compiler = RouteCompiler::default();
         let (mut updated, mut rejections) = (Vec::new(), Vec::new());
         for resource in resources {
             match decode(&self.0, "GatewayRoute", &resource) {
                 Ok(message) => {
-                    let route = Route::compile(&message);
+                    let route = compiler.compile(message);
                     for problem in route.problems() {
                         warn!(route = &*resource.name, problem, "unsupported route rule");
                     }

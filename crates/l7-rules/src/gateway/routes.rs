@@ -36,7 +36,7 @@ pub struct Attachment {
     pub hostnames: Box<[Box<str>]>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 enum Body {
     Http(Arc<SingleRoute>),
     /// A TLS or TCP route.
@@ -49,6 +49,13 @@ enum Body {
 struct OpaqueRoute {
     seniority: Seniority,
     table: TcpTable,
+}
+
+/// Compiles a sequence of resources. A route has one resource for each port; consecutive ones that differ only in their
+/// attachments share their compiled rules.
+#[derive(Debug, Default)]
+pub struct RouteCompiler {
+    previous: Option<(GatewayRoute, Body)>,
 }
 
 /// All routes of a gateway.
@@ -88,18 +95,31 @@ pub enum Routing {
     Misdirected,
 }
 
-impl Route {
-    /// Compiles a resource. An invalid part fails only its own traffic, and [`Self::problems`] has the reason.
-    pub fn compile(wire: &GatewayRoute) -> Self {
+impl RouteCompiler {
+    /// An invalid part fails only its own traffic, and [`Route::problems`] has the reason.
+    pub fn compile(&mut self, wire: GatewayRoute) -> Route {
+        let is_same = |(other, _): &(GatewayRoute, Body)| {
+            other.route == wire.route && other.in_order == wire.in_order
+        };
+        let shared = self.previous.take().filter(is_same);
+        let body = shared.map_or_else(|| Body::compile(&wire), |(_, body)| body);
+        let route = Route::new(&wire, body.clone());
+        self.previous = Some((wire, body));
+        route
+    }
+}
+
+impl Body {
+    fn compile(wire: &GatewayRoute) -> Self {
         let opaque = |created, namespace: &str, name: &str, backends: &[TcpBackend]| {
-            Body::Opaque(Arc::new(OpaqueRoute {
+            Self::Opaque(Arc::new(OpaqueRoute {
                 seniority: Seniority::new(created, namespace, name),
                 table: TcpTable::new(namespace, backends),
             }))
         };
-        let body = match &wire.route {
+        match &wire.route {
             Some(WireRoute::Http(http)) => {
-                Body::Http(Arc::new(SingleRoute::compile(http, wire.in_order)))
+                Self::Http(Arc::new(SingleRoute::compile(http, wire.in_order)))
             }
             Some(WireRoute::Tls(tls)) => {
                 opaque(tls.created, &tls.namespace, &tls.name, &tls.backends)
@@ -107,8 +127,13 @@ impl Route {
             Some(WireRoute::Tcp(tcp)) => {
                 opaque(tcp.created, &tcp.namespace, &tcp.name, &tcp.backends)
             }
-            None => Body::Unsupported,
-        };
+            None => Self::Unsupported,
+        }
+    }
+}
+
+impl Route {
+    fn new(wire: &GatewayRoute, body: Body) -> Self {
         let has_hostnames = !matches!(wire.route, Some(WireRoute::Tcp(_)));
         let attachments = wire.attachments.iter().map(|attachment| {
             let hostnames = attachment.hostnames.iter().filter(|_| has_hostnames);

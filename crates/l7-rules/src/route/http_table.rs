@@ -44,12 +44,12 @@ pub(super) struct Match {
 pub struct RouteMatch<'t> {
     pub rule: &'t Rule,
     /// Length of the matched path prefix, in bytes; 0 for "/".
-    pub(super) prefix: usize,
+    pub(crate) prefix: usize,
 }
 
 impl HttpTable {
     /// Compiles routes that are matched by Gateway API precedence.
-    pub(super) fn compile(routes: &[HttpRoute]) -> Self {
+    pub(crate) fn compile(routes: &[HttpRoute]) -> Self {
         let mut ordered: Vec<_> = routes.iter().collect();
         ordered.sort_by_cached_key(|route| {
             (route.created, format!("{}/{}", route.namespace, route.name))

@@ -10,8 +10,7 @@
 mod actions;
 mod conformance;
 mod edge_cases;
-mod gateway;
-mod naive;
+pub(crate) mod naive;
 mod ordered;
 mod redirects;
 mod regex_budget;
@@ -31,14 +30,14 @@ use rand::rngs::StdRng;
 use super::*;
 use crate::route::session::UnixTime;
 
-pub(super) fn rng() -> StdRng {
+pub(crate) fn rng() -> StdRng {
     StdRng::seed_from_u64(7)
 }
 
-pub(super) const NOW: UnixTime = UnixTime(1_000_000);
+pub(crate) const NOW: UnixTime = UnixTime(1_000_000);
 
 /// A destination in the namespace `shop`.
-pub(super) fn destination(name: &str, port: u32) -> proto::waypoint::Destination {
+pub(crate) fn destination(name: &str, port: u32) -> proto::waypoint::Destination {
     proto::waypoint::Destination {
         namespace: "shop".into(),
         hostname: name.into(),
@@ -102,7 +101,7 @@ fn conditions(text: &str) -> HttpMatch {
 }
 
 /// Parses a rule.
-pub(super) fn rule(text: &str) -> HttpRule {
+pub(crate) fn rule(text: &str) -> HttpRule {
     let (text, invalid) = text.split_once(" ! ").unwrap_or((text, ""));
     let (matches, backends) = text.split_once("->").unwrap_or((text, ""));
     let matches = matches.split(" or ").filter(|text| !text.trim().is_empty());
@@ -115,7 +114,7 @@ pub(super) fn rule(text: &str) -> HttpRule {
 }
 
 /// Builds a route from rules.
-pub(super) fn route(name: &str, rules: impl IntoIterator<Item = HttpRule>) -> HttpRoute {
+pub(crate) fn route(name: &str, rules: impl IntoIterator<Item = HttpRule>) -> HttpRoute {
     HttpRoute {
         rate_limit: None,
         kind: "HTTPRoute".into(),
@@ -127,28 +126,28 @@ pub(super) fn route(name: &str, rules: impl IntoIterator<Item = HttpRule>) -> Ht
 }
 
 /// Builds a table with one route that has these rules.
-pub(super) fn table(rules: &[&str]) -> HttpTable {
+pub(crate) fn table(rules: &[&str]) -> HttpTable {
     HttpTable::compile(&[route("r", rules.iter().map(|text| rule(text)))])
 }
 
 /// Wraps a filter for use in a rule or a backend.
-pub(super) fn filter(kind: http_filter::Kind) -> HttpFilter {
+pub(crate) fn filter(kind: http_filter::Kind) -> HttpFilter {
     HttpFilter { kind: Some(kind) }
 }
 
 /// An owned version of [`RouteRequest`].
-pub(super) struct TestRequest {
-    pub(super) method: Method,
-    pub(super) scheme: &'static str,
-    pub(super) authority: String,
-    pub(super) port: u16,
-    pub(super) uri: Uri,
-    pub(super) headers: HeaderMap,
-    pub(super) claims: Option<Map<String, serde_json::Value>>,
+pub(crate) struct TestRequest {
+    pub(crate) method: Method,
+    pub(crate) scheme: &'static str,
+    pub(crate) authority: String,
+    pub(crate) port: u16,
+    pub(crate) uri: Uri,
+    pub(crate) headers: HeaderMap,
+    pub(crate) claims: Option<Map<String, serde_json::Value>>,
 }
 
 impl TestRequest {
-    pub(super) fn new(text: &str) -> Self {
+    pub(crate) fn new(text: &str) -> Self {
         let mut input = Self {
             method: Method::GET,
             scheme: "http",
@@ -173,7 +172,7 @@ impl TestRequest {
         input
     }
 
-    pub(super) fn request(&self) -> RouteRequest<'_> {
+    pub(crate) fn request(&self) -> RouteRequest<'_> {
         RouteRequest {
             method: &self.method,
             scheme: self.scheme,
@@ -189,7 +188,7 @@ impl TestRequest {
 }
 
 /// Routes a request and returns the backend's name or the response status.
-pub(super) fn outcome(table: &HttpTable, text: &str) -> String {
+pub(crate) fn outcome(table: &HttpTable, text: &str) -> String {
     let input = TestRequest::new(text);
     match table.route(&input.request(), NOW, &mut rng()) {
         RouteAction::Forward(forward) => forward.destination.hostname.to_string(),

@@ -142,7 +142,7 @@ fn any_conditions() -> impl Strategy<Value = String> {
         })
 }
 
-pub(super) fn any_routes() -> impl Strategy<Value = Vec<HttpRoute>> {
+pub(crate) fn any_routes() -> impl Strategy<Value = Vec<HttpRoute>> {
     let rules = prop::collection::vec(prop::collection::vec(any_conditions(), 0..3), 1..5);
     let route = (rules, 0..3_i64).prop_map(|(rules, created)| {
         let rules = rules.into_iter().map(|matches| HttpRule {
@@ -165,7 +165,7 @@ pub(super) fn any_routes() -> impl Strategy<Value = Vec<HttpRoute>> {
     })
 }
 
-pub(super) fn any_request() -> impl Strategy<Value = String> {
+pub(crate) fn any_request() -> impl Strategy<Value = String> {
     let query = select(vec!["", "?p=1", "?q=2&p=1", "?p=2&p=1", "?p=1&q=2"]);
     let headers = prop::sample::subsequence(vec!["x:1", "y:1", "x:2", "z:1"], 0..4);
     (

@@ -1,14 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Routing by listener and hostname, as in the Gateway API conformance suite and in Istio.
 
+use std::collections::HashMap;
+
 use proptest::prelude::*;
 use proto::waypoint as wire;
 use proto::waypoint::listener::Kind;
 use proto::waypoint::{Dialect, gateway_route, tcp_backend};
 
-use super::naive::{any_request, any_routes};
-use super::*;
-use crate::gateway::{Handshake, Listeners, Route, Routes, Routing};
+use super::{Handshake, Listeners, Route, RouteCompiler, Routes, Routing};
+use crate::route::tests::naive::{any_request, any_routes};
+use crate::route::tests::{NOW, TestRequest, destination, rng, route, rule};
+use crate::route::{HttpTable, LocalAction, RouteAction, RouteMatch};
 
 /// A listener on port 8443. Its name is its hostname, with an optional `#suffix`.
 fn listener(kind: Kind, name: &str) -> wire::Listener {
@@ -47,6 +50,10 @@ fn attached(listener: &str, hostnames: &str, route: gateway_route::Route) -> wir
     }
 }
 
+fn compile_route(wire: wire::GatewayRoute) -> Route {
+    RouteCompiler::default().compile(wire)
+}
+
 struct Gateway {
     listeners: Listeners,
     routes: Routes,
@@ -69,7 +76,7 @@ impl Gateway {
         let http = gateway_route::Route::Http(route(&name, rules.iter().map(|text| rule(text))));
         let mut wire = attached(listener, hostnames, http);
         wire.in_order = self.in_order;
-        self.routes.insert(&name, Route::compile(&wire));
+        self.routes.insert(&name, compile_route(wire));
     }
 
     fn add_tls(&mut self, listener: &str, hostnames: &str, backend: &str) {
@@ -82,7 +89,7 @@ impl Gateway {
             ..wire::TlsRoute::default()
         });
         self.routes
-            .insert(backend, Route::compile(&attached(listener, hostnames, tls)));
+            .insert(backend, compile_route(attached(listener, hostnames, tls)));
     }
 
     fn handshake<'g>(&'g self, server_name: &'g str) -> Option<Handshake<'g>> {
@@ -117,6 +124,20 @@ impl Gateway {
             assert_eq!(actual, *expected, "SNI {server_name:?}, {text}");
         }
     }
+}
+
+#[test]
+fn only_equal_routes_share_their_rules() {
+    let mut compiler = RouteCompiler::default();
+    let [first, same, other] =
+        [("a", "web"), ("b", "web"), ("b", "api")].map(|(listener, name)| {
+            let http = route(name, [wire::HttpRule::default()]);
+            compiler.compile(attached(listener, "", gateway_route::Route::Http(http)))
+        });
+    let first_rule = |route: &Route| std::ptr::from_ref(route.rules().next().unwrap());
+    assert_eq!(first_rule(&first), first_rule(&same));
+    assert_eq!(&*same.attachments()[0].listener, "b");
+    assert_eq!(&*other.rules().next().unwrap().name.route, "api");
 }
 
 #[test]
@@ -349,7 +370,7 @@ proptest! {
         for route in versions.into_iter().flatten() {
             let name = format!("{}/{}", route.namespace, route.name);
             let wire = attached("", "", gateway_route::Route::Http(route.clone()));
-            gateway.routes.insert(&name, Route::compile(&wire));
+            gateway.routes.insert(&name, compile_route(wire));
             current.insert(name, route);
         }
         let table = HttpTable::compile(&current.values().cloned().collect::<Vec<_>>());
