@@ -207,7 +207,17 @@ fn replacing_backend_and_waypoint_pods_fails_no_request() {
             failures.push(format!("{kind}: {report:?}"));
         }
     }
-    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    let failures = failures.join("\n");
+    assert!(failures.is_empty(), "{failures}\n{}", client_proxy_errors());
+}
+
+/// The first connections to the service that failed at the client's ztunnel.
+fn client_proxy_errors() -> String {
+    let entries = access_log::parse(&lab().log("ztunnel-a").unwrap());
+    let failed = entries.iter().filter(|entry| entry.error().is_some());
+    let failed = failed.filter(|entry| entry.is("dst.hbone_addr", HTTP));
+    let lines: Vec<_> = failed.take(5).map(ToString::to_string).collect();
+    lines.join("\n")
 }
 
 #[test]
