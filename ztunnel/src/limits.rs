@@ -4,6 +4,8 @@
 //! A connection holds a permit, which is released on drop. Every rejection is counted; [`LogThrottle`] rate-limits
 //! their log messages, and each message reports how many were suppressed before it.
 
+mod descriptors;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
@@ -12,28 +14,64 @@ pub(crate) use ops::handshake_limiter::{HandshakeLimiter, HandshakePermit};
 pub(crate) use proxy_core::log_throttle::{LogThrottle, ThrottleDecision};
 use serde::Serialize;
 
+use self::descriptors::{DescriptorBudget, POD_OVERHEAD};
+
 /// The limits of each pod.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy)]
 pub(crate) struct PodLimits {
-    /// Accepted sockets, including tunnels, plus the streams inside tunnels.
-    pub connections: usize,
+    connections: ConnectionLimit,
     /// Accepted tunnels that have not completed their handshake.
-    pub half_open_tunnels: usize,
+    half_open_tunnels: usize,
+}
+
+/// The limit on a pod's accepted sockets, including tunnels, plus the streams inside tunnels.
+#[derive(Debug, Clone, Copy)]
+enum ConnectionLimit {
+    Fixed(usize),
+    /// It depends on what the other pods use.
+    Shared(&'static DescriptorBudget),
+}
+
+impl ConnectionLimit {
+    fn current(self, open: usize) -> usize {
+        match self {
+            Self::Fixed(limit) => limit,
+            Self::Shared(budget) => budget.limit(open),
+        }
+    }
+
+    fn take(self, connections: usize) {
+        if let Self::Shared(budget) = self {
+            budget.take(connections);
+        }
+    }
+
+    fn release(self, connections: usize) {
+        if let Self::Shared(budget) = self {
+            budget.release(connections);
+        }
+    }
 }
 
 impl PodLimits {
-    /// Each connection uses two file descriptors. By default a pod may use 25 % of the descriptors.
+    /// Without a fixed number of `connections`, the pods share the `descriptors`. Call it once per process: the shared
+    /// budget is never freed.
     pub(crate) fn new(
         connections: Option<usize>,
         half_open_tunnels: u32,
         descriptors: u64,
     ) -> Self {
-        let share = usize::try_from(descriptors / 2 / 4).unwrap_or(usize::MAX);
-        let connections = connections.unwrap_or(share.max(1));
+        let connections = match connections {
+            Some(limit) => ConnectionLimit::Fixed(limit),
+            None => {
+                ConnectionLimit::Shared(Box::leak(Box::new(DescriptorBudget::new(descriptors))))
+            }
+        };
+        // Pending handshakes must never use up all connection permits.
+        let half = connections.current(0) / 2;
         Self {
             connections,
-            // Pending handshakes must never use up all connection permits.
-            half_open_tunnels: (half_open_tunnels as usize).min(connections / 2).max(1),
+            half_open_tunnels: (half_open_tunnels as usize).min(half).max(1),
         }
     }
 }
@@ -42,6 +80,8 @@ impl PodLimits {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LimitKind {
     Connections,
+    /// The pod's share of the file descriptors.
+    SharedConnections,
     HalfOpenTunnels,
 }
 
@@ -49,14 +89,17 @@ impl LimitKind {
     /// The `reason` label of a rejection.
     pub(crate) fn label(self) -> &'static str {
         match self {
-            Self::Connections => "connections",
+            Self::Connections | Self::SharedConnections => "connections",
             Self::HalfOpenTunnels => "half_open_tunnels",
         }
     }
 
-    fn env_var(self) -> &'static str {
+    fn source(self) -> &'static str {
         match self {
             Self::Connections => "MAX_CONNECTIONS_PER_POD",
+            Self::SharedConnections => {
+                "its share of the file descriptors; raise RLIMIT_NOFILE or set MAX_CONNECTIONS_PER_POD"
+            }
             Self::HalfOpenTunnels => "MAX_HALF_OPEN_TUNNELS_PER_POD",
         }
     }
@@ -65,7 +108,7 @@ impl LimitKind {
 impl std::fmt::Display for LimitKind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Self::Connections => "connections",
+            Self::Connections | Self::SharedConnections => "connections",
             Self::HalfOpenTunnels => "pending tunnel handshakes",
         })
     }
@@ -75,7 +118,7 @@ impl std::fmt::Display for LimitKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the pod has {limit} {kind} already, which is the limit ({}){}",
-    kind.env_var(),
+    kind.source(),
     SuppressedSuffix(*throttle)
 )]
 pub(crate) struct LimitExceeded {
@@ -112,8 +155,7 @@ impl std::fmt::Display for SuppressedSuffix {
 /// Limits the number of concurrent connections.
 #[derive(Debug)]
 pub(crate) struct ConnectionLimiter {
-    kind: LimitKind,
-    limit: usize,
+    limit: ConnectionLimit,
     open: AtomicUsize,
     rejected: AtomicU64,
     log_throttle: LogThrottle,
@@ -126,6 +168,13 @@ pub(crate) struct ConnectionPermit(Arc<ConnectionLimiter>);
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.0.open.fetch_sub(1, Ordering::Relaxed);
+        self.0.limit.release(1);
+    }
+}
+
+impl Drop for ConnectionLimiter {
+    fn drop(&mut self) {
+        self.limit.release(POD_OVERHEAD);
     }
 }
 
@@ -141,9 +190,9 @@ pub(crate) struct LimiterView {
 }
 
 impl ConnectionLimiter {
-    fn new(kind: LimitKind, limit: usize) -> Arc<Self> {
+    fn new(limit: ConnectionLimit) -> Arc<Self> {
+        limit.take(POD_OVERHEAD);
         Arc::new(Self {
-            kind,
             limit,
             open: AtomicUsize::new(0),
             rejected: AtomicU64::new(0),
@@ -155,25 +204,33 @@ impl ConnectionLimiter {
         self: &Arc<Self>,
         now: Instant,
     ) -> Result<ConnectionPermit, LimitExceeded> {
-        let increment = |open: usize| (open < self.limit).then_some(open + 1);
+        let increment = |open: usize| (open < self.limit.current(open)).then_some(open + 1);
         let acquired = self
             .open
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment);
         match acquired {
-            Ok(_) => Ok(ConnectionPermit(Arc::clone(self))),
-            Err(_) => Err(self.reject(now)),
+            Ok(_) => {
+                self.limit.take(1);
+                Ok(ConnectionPermit(Arc::clone(self)))
+            }
+            Err(open) => Err(self.reject(open, now)),
         }
     }
 
-    fn reject(&self, now: Instant) -> LimitExceeded {
+    fn reject(&self, open: usize, now: Instant) -> LimitExceeded {
         self.rejected.fetch_add(1, Ordering::Relaxed);
-        LimitExceeded::new(self.kind, self.limit, self.log_throttle.check(now))
+        let (kind, limit) = match self.limit {
+            ConnectionLimit::Fixed(limit) => (LimitKind::Connections, limit),
+            ConnectionLimit::Shared(_) => (LimitKind::SharedConnections, open),
+        };
+        LimitExceeded::new(kind, limit, self.log_throttle.check(now))
     }
 
     fn view(&self) -> LimiterView {
+        let open = self.open.load(Ordering::Relaxed);
         LimiterView {
-            open: self.open.load(Ordering::Relaxed),
-            limit: self.limit,
+            open,
+            limit: self.limit.current(open),
             rejected: self.rejected.load(Ordering::Relaxed),
         }
     }
@@ -201,7 +258,7 @@ pub(crate) struct PodLimitersView {
 impl PodLimiters {
     pub(crate) fn new(limits: PodLimits) -> Self {
         Self {
-            connections: ConnectionLimiter::new(LimitKind::Connections, limits.connections),
+            connections: ConnectionLimiter::new(limits.connections),
             half_open_tunnels: HandshakeLimiter::new(limits.half_open_tunnels),
             eviction_log: LogThrottle::default(),
             handshake_failure_log: LogThrottle::default(),
@@ -235,20 +292,58 @@ impl PodLimiters {
 mod tests {
     use super::*;
 
+    /// Opens connections until one is refused.
+    fn fill(pod: &PodLimiters) -> Vec<ConnectionPermit> {
+        std::iter::from_fn(|| pod.connections.try_acquire(Instant::now()).ok()).collect()
+    }
+
     #[test]
-    fn default_limit_is_a_quarter_of_the_descriptors() {
-        let limits = |connections, descriptors| PodLimits::new(connections, 7, descriptors);
-        assert_eq!(limits(None, 20_000).connections, 2500);
-        assert_eq!(limits(None, 4).connections, 1);
-        assert_eq!(limits(Some(9), 20_000).connections, 9);
-        assert_eq!(limits(None, 20_000).half_open_tunnels, 7);
-        assert_eq!(limits(Some(9), 20_000).half_open_tunnels, 4);
-        assert_eq!(limits(None, 8).half_open_tunnels, 1);
+    fn one_pod_uses_the_free_descriptors_and_leaves_some_to_each_next_pod() {
+        let limits = PodLimits::new(None, 7, 20_000);
+        let pods: Vec<_> = (0..10).map(|_| PodLimiters::new(limits)).collect();
+        let mut open: Vec<_> = pods.iter().map(fill).collect();
+        let counts: Vec<_> = open.iter().map(Vec::len).collect();
+        assert_eq!(counts, [8358, 469, 234, 117, 59, 29, 15, 7, 4, 2]);
+        let descriptors = 2 * (counts.iter().sum::<usize>() + pods.len() * POD_OVERHEAD);
+        assert!(descriptors <= 20_000 - 1250, "{descriptors}");
+        let error = pods[1].connections.try_acquire(Instant::now()).unwrap_err();
+        let message = error.to_string();
+        assert!(
+            message.contains("469 connections already, which is the limit (its share of the file"),
+            "{message}"
+        );
+
+        // Under pressure, what the largest pod closes goes to the others.
+        open[0].truncate(8358 - 900);
+        assert!(fill(&pods[0]).is_empty());
+        assert_eq!(fill(&pods[1]).len(), 216);
+
+        drop((open, pods));
+        let alone = PodLimiters::new(limits);
+        assert_eq!(alone.view().connections.limit, 8430);
+        assert_eq!(fill(&alone).len(), 8430);
+    }
+
+    #[test]
+    fn a_fixed_limit_applies_whatever_the_descriptors_and_other_pods() {
+        let limits = PodLimits::new(Some(100), 7, 20);
+        let open = [(); 2].map(|()| fill(&PodLimiters::new(limits)));
+        assert_eq!(open.each_ref().map(Vec::len), [100, 100]);
+    }
+
+    #[test]
+    fn pending_handshakes_get_at_most_half_of_the_connections() {
+        let limit = |connections, descriptors| {
+            PodLimits::new(connections, 7, descriptors).half_open_tunnels
+        };
+        assert_eq!(limit(None, 20_000), 7);
+        assert_eq!(limit(Some(9), 20_000), 4);
+        assert_eq!(limit(None, 2), 1);
     }
 
     #[test]
     fn dropped_permit_is_available_again() {
-        let limiter = ConnectionLimiter::new(LimitKind::Connections, 2);
+        let limiter = ConnectionLimiter::new(ConnectionLimit::Fixed(2));
         let now = Instant::now();
         let first = limiter.try_acquire(now).unwrap();
         let _second = limiter.try_acquire(now).unwrap();

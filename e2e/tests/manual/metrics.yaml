@@ -52,7 +52,7 @@ sections:
   metrics:
     culvert_authorization_decisions_total: [counter, mode policy result rule, "Decisions of dry-run policies; `mode` is always `dry-run`."]
     culvert_connect_retries_total: [counter, destination_service reason, "`reason` is `handshake`, `peer_identity`, `refused`, `status`, `timeout`, `tunnel` or `unreachable`."]
-    culvert_connections_refused_total: [counter, reason, "`connections`: `MAX_CONNECTIONS_PER_POD`. `half_open_tunnels`: `MAX_HALF_OPEN_TUNNELS_PER_POD`. Also counts refusals whose log line is throttled."]
+    culvert_connections_refused_total: [counter, reason, "`connections`: the pod's share of the file descriptors, or `MAX_CONNECTIONS_PER_POD`. `half_open_tunnels`: `MAX_HALF_OPEN_TUNNELS_PER_POD`. Also counts refusals whose log line is throttled."]
     culvert_dns_refused_total: [counter, reason, "`pod_busy`, `node_busy`: too many queries in flight. `unknown_source`: the pod's workload is unknown. `unreadable`: an invalid query. `upstream`: forwarding failed."]
     culvert_ejected_endpoints: [gauge, "", ""]
     culvert_endpoint_ejections_total: [counter, "", ""]

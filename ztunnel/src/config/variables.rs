@@ -220,7 +220,7 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "MAX_CONNECTIONS_PER_POD",
         "0",
-        "maximum open connections per pod; 0: a quarter of what the file descriptor limit allows",
+        "maximum open connections per pod; 0: pods share the file descriptor limit",
     ),
     variable(
         "MAX_HALF_OPEN_TUNNELS_PER_POD",
