@@ -19,7 +19,10 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use super::control_plane::{CHANGES, ControlPlaneArgs, median, resolve_bin_dir, run_concurrently};
+use super::control_plane::{
+    CHANGES, ControlPlaneArgs, kib_per_client, median, memory_within_bounds, resolve_bin_dir,
+    run_concurrently,
+};
 use crate::control_plane::client::{ClientFactory, ResourceVersions, XdsClient};
 use crate::control_plane::{ControlPlane, Source};
 use crate::host::environment::Environment;
@@ -45,10 +48,12 @@ pub(super) struct Row {
     /// Time and CPU time from process start until the first client is synced.
     pub first_state: f64,
     pub first_state_cpu: f64,
-    /// Resident memory at that point; then the time and peak memory until all clients are synced.
+    /// Resident memory at that point; the time until all clients are synced; and the peak memory of the whole run.
     pub kib_per_pod: f64,
     pub all_clients: f64,
     pub peak_mib: f64,
+    /// The growth of resident memory for each further synced client.
+    pub kib_per_client: f64,
     /// Time from the API server accepting a readiness change until the last client receives it.
     pub push: f64,
     /// Pods replaced in a rolling update, and the time until every client has received all changes.
@@ -62,7 +67,10 @@ pub(super) struct Row {
 impl Row {
     fn within_bounds(&self) -> bool {
         let max = MAX_PUSH_LATENCY.as_secs_f64() * 1e3;
-        self.push <= max && self.kib_per_pod <= MAX_KIB_PER_POD && self.sent_again == 0
+        self.push <= max
+            && self.kib_per_pod <= MAX_KIB_PER_POD
+            && self.sent_again == 0
+            && memory_within_bounds(self.pods, self.kib_per_client, self.peak_mib)
     }
 }
 
@@ -109,7 +117,8 @@ async fn measure(bin_dir: &Path, pods: usize, args: &ControlPlaneArgs) -> Result
         "only {} of {pods} pods and {services} services arrived",
         versions.len()
     );
-    let kib_per_pod = plane.memory_kib("VmRSS")? as f64 / pods as f64;
+    let first_kib = plane.memory_kib("VmRSS")?;
+    let kib_per_pod = first_kib as f64 / pods as f64;
 
     let start = Instant::now();
     let open = async |number: usize, versions: &ResourceVersions| {
@@ -128,7 +137,7 @@ async fn measure(bin_dir: &Path, pods: usize, args: &ControlPlaneArgs) -> Result
         .await?,
     );
     let all_clients = start.elapsed();
-    let peak_mib = plane.memory_kib("VmHWM")? as f64 / 1024.0;
+    let kib_per_client = kib_per_client(&plane, first_kib, args.clients)?;
 
     let mut pushes = Vec::new();
     for version in 0..CHANGES {
@@ -155,6 +164,7 @@ async fn measure(bin_dir: &Path, pods: usize, args: &ControlPlaneArgs) -> Result
     })
     .await?;
     let reconnect = start.elapsed();
+    let peak_mib = plane.memory_kib("VmHWM")? as f64 / 1024.0;
     plane.stop().await?;
     let milliseconds = |time: Duration| time.as_secs_f64() * 1e3;
     Ok(Row {
@@ -167,6 +177,7 @@ async fn measure(bin_dir: &Path, pods: usize, args: &ControlPlaneArgs) -> Result
         kib_per_pod,
         all_clients: milliseconds(all_clients),
         peak_mib,
+        kib_per_client,
         push: milliseconds(median(&mut pushes)),
         replaced,
         rolling: milliseconds(rolling),
@@ -326,12 +337,12 @@ fn policy(number: usize, services: usize) -> Value {
 
 fn print_table(rows: &[Row], clients: usize) {
     println!(
-        "| pods, services, policies | populate (s) | first client synced (ms) | its CPU (ms) | KiB/pod | {clients} clients synced (ms) | peak (MiB) | readiness to last of {clients} (ms) | pods replaced | rolling update (ms) | {clients} reconnect (ms) | resent | within bounds |"
+        "| pods, services, policies | populate (s) | first client synced (ms) | its CPU (ms) | KiB/pod | {clients} clients synced (ms) | KiB/client | peak (MiB) | readiness to last of {clients} (ms) | pods replaced | rolling update (ms) | {clients} reconnect (ms) | resent | within bounds |"
     );
-    println!("|---|---|---|---|---|---|---|---|---|---|---|---|---|");
+    println!("|---|---|---|---|---|---|---|---|---|---|---|---|---|---|");
     for row in rows {
         println!(
-            "| {}, {}, {} | {:.0} | {:.0} | {:.0} | {:.1} | {:.0} | {:.0} | {:.0} | {} | {:.0} | {:.0} | {} | {} |",
+            "| {}, {}, {} | {:.0} | {:.0} | {:.0} | {:.1} | {:.0} | {:.0} | {:.0} | {:.0} | {} | {:.0} | {:.0} | {} | {} |",
             row.pods,
             row.services,
             row.policies,
@@ -340,6 +351,7 @@ fn print_table(rows: &[Row], clients: usize) {
             row.first_state_cpu,
             row.kib_per_pod,
             row.all_clients,
+            row.kib_per_client,
             row.peak_mib,
             row.push,
             row.replaced,

@@ -27,6 +27,11 @@ use crate::host::environment::Environment;
 const MAX_PUSH_LATENCY: Duration = Duration::from_millis(100);
 /// Bound on memory per pod after the initial sync.
 const MAX_KIB_PER_POD: f64 = 10.0;
+/// Bound on memory per synced client.
+const MAX_KIB_PER_CLIENT: f64 = 100.0;
+/// Bound on peak memory for up to [`PEAK_PODS`] pods. For more, it grows in proportion.
+const MAX_PEAK_MIB: f64 = 400.0;
+const PEAK_PODS: f64 = 50_000.0;
 /// Pod changes per run.
 pub(super) const CHANGES: usize = 5;
 
@@ -72,9 +77,11 @@ pub(super) struct Row {
     pub first_state: f64,
     /// Resident memory at that point.
     pub kib_per_pod: f64,
-    /// Time until all clients are synced, and peak resident memory.
+    /// Time until all clients are synced, and the peak resident memory of the whole run.
     pub all_clients: f64,
     pub peak_mib: f64,
+    /// The growth of resident memory for each further synced client.
+    pub kib_per_client: f64,
     /// Time from a change to a pod's file until the last client receives it.
     pub push: f64,
     /// The same with all pods in one file.
@@ -87,8 +94,23 @@ pub(super) struct Row {
 impl Row {
     fn within_bounds(&self) -> bool {
         let max = MAX_PUSH_LATENCY.as_secs_f64() * 1e3;
-        self.push <= max && self.kib_per_pod <= MAX_KIB_PER_POD && self.sent_again == 0
+        self.push <= max
+            && self.kib_per_pod <= MAX_KIB_PER_POD
+            && self.sent_again == 0
+            && memory_within_bounds(self.pods, self.kib_per_client, self.peak_mib)
     }
+}
+
+pub(super) fn memory_within_bounds(pods: usize, kib_per_client: f64, peak_mib: f64) -> bool {
+    let max_peak = MAX_PEAK_MIB * (pods as f64 / PEAK_PODS).max(1.0);
+    kib_per_client <= MAX_KIB_PER_CLIENT && peak_mib <= max_peak
+}
+
+/// The growth of resident memory since the first client was synced, for each further client. With few clients it is mostly
+/// the allocator's slack.
+pub(super) fn kib_per_client(plane: &ControlPlane, first_kib: u64, clients: usize) -> Result<f64> {
+    let growth = plane.memory_kib("VmRSS")?.saturating_sub(first_kib);
+    Ok(growth as f64 / (clients - 1).max(1) as f64)
 }
 
 /// Runs the benchmark and prints the results. Returns whether all bounds are met.
@@ -150,7 +172,8 @@ async fn measure(bin_dir: &std::path::Path, pods: usize, clients: usize) -> Resu
         "only {} of {pods} pods arrived",
         versions.len()
     );
-    let kib_per_pod = plane.memory_kib("VmRSS")? as f64 / pods as f64;
+    let first_kib = plane.memory_kib("VmRSS")?;
+    let kib_per_pod = first_kib as f64 / pods as f64;
 
     let start = Instant::now();
     let mut connected = run_concurrently(1..clients, |number| {
@@ -166,7 +189,7 @@ async fn measure(bin_dir: &std::path::Path, pods: usize, clients: usize) -> Resu
     .await?;
     connected.push(first);
     let all_clients = start.elapsed();
-    let peak_mib = plane.memory_kib("VmHWM")? as f64 / 1024.0;
+    let kib_per_client = kib_per_client(&plane, first_kib, clients)?;
 
     let mut pushes = Vec::new();
     for version in 1..=CHANGES {
@@ -191,6 +214,7 @@ async fn measure(bin_dir: &std::path::Path, pods: usize, clients: usize) -> Resu
     })
     .await?;
     let reconnect = start.elapsed();
+    let peak_mib = plane.memory_kib("VmHWM")? as f64 / 1024.0;
     plane.stop().await?;
 
     let push_one_file = measure_push_one_file(bin_dir, pods).await?;
@@ -202,6 +226,7 @@ async fn measure(bin_dir: &std::path::Path, pods: usize, clients: usize) -> Resu
         kib_per_pod,
         all_clients: milliseconds(all_clients),
         peak_mib,
+        kib_per_client,
         push: milliseconds(median(&mut pushes)),
         push_one_file: milliseconds(push_one_file),
         reconnect: milliseconds(reconnect),
@@ -298,6 +323,7 @@ fn medians(runs: &[Row]) -> Row {
         kib_per_pod: median_of(|row| row.kib_per_pod),
         all_clients: median_of(|row| row.all_clients),
         peak_mib: median_of(|row| row.peak_mib),
+        kib_per_client: median_of(|row| row.kib_per_client),
         push: median_of(|row| row.push),
         push_one_file: median_of(|row| row.push_one_file),
         reconnect: median_of(|row| row.reconnect),
@@ -312,17 +338,18 @@ fn medians(runs: &[Row]) -> Row {
 
 fn print_table(rows: &[Row], clients: usize) {
     println!(
-        "| pods | cluster read (ms) | first client synced (ms) | KiB/pod | {clients} clients synced (ms) | peak (MiB) | change to last of {clients} (ms) | same, one file (ms) | {clients} reconnect (ms) | resent | within bounds |"
+        "| pods | cluster read (ms) | first client synced (ms) | KiB/pod | {clients} clients synced (ms) | KiB/client | peak (MiB) | change to last of {clients} (ms) | same, one file (ms) | {clients} reconnect (ms) | resent | within bounds |"
     );
-    println!("|---|---|---|---|---|---|---|---|---|---|---|");
+    println!("|---|---|---|---|---|---|---|---|---|---|---|---|");
     for row in rows {
         println!(
-            "| {} | {:.0} | {:.0} | {:.1} | {:.0} | {:.0} | {:.0} | {:.0} | {:.0} | {} | {} |",
+            "| {} | {:.0} | {:.0} | {:.1} | {:.0} | {:.0} | {:.0} | {:.0} | {:.0} | {:.0} | {} | {} |",
             row.pods,
             row.ready,
             row.first_state,
             row.kib_per_pod,
             row.all_clients,
+            row.kib_per_client,
             row.peak_mib,
             row.push,
             row.push_one_file,
@@ -345,6 +372,7 @@ mod tests {
             kib_per_pod,
             all_clients: 0.0,
             peak_mib: 0.0,
+            kib_per_client: 0.0,
             push,
             push_one_file: 0.0,
             reconnect: 0.0,
@@ -365,5 +393,8 @@ mod tests {
         assert!(row(100.0, 10.0, 0).within_bounds());
         assert!(!row(100.1, 10.0, 0).within_bounds());
         assert!(!row(100.0, 10.1, 0).within_bounds());
+        assert!(memory_within_bounds(100_000, 100.0, 800.0));
+        assert!(!memory_within_bounds(50_000, 100.1, 400.0));
+        assert!(!memory_within_bounds(50_000, 100.0, 400.1));
     }
 }
