@@ -314,6 +314,7 @@ spec:
           failureThreshold: 4
         resources:
           requests: {cpu: 100m, memory: 256Mi}
+          limits: {memory: 1Gi}
         securityContext:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true

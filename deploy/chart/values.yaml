@@ -54,6 +54,8 @@ istiod:
   # All replicas serve; only the leader writes. With one replica, the PodDisruptionBudget does not block node drains.
   replicas: 2
   requests: {cpu: 100m, memory: 256Mi}
+  # With the default memory request, the memory limit defaults to 1Gi, meant for up to 50,000 pods and 500 proxies. With another
+  # request there is none unless you set one.
   limits: {}
   nodeSelector: {}
   tolerations: []

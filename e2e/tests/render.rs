@@ -221,11 +221,14 @@ fn every_value_changes_only_its_own_fields() -> Result<()> {
     let logs = [ISTIOD, AGENT_CONTAINER, PROXY].map(|at| format!("{at}/env/RUST_LOG/value"));
     let logs = logs.each_ref().map(|at| (at.as_str(), json!("debug")));
     check(&["logLevel=debug"], &logs)?;
-    for (value, at) in [
-        ("istiod", ISTIOD),
-        ("cni", AGENT_CONTAINER),
-        ("ztunnel", PROXY),
-    ] {
+    let [request, limits] =
+        ["requests/memory", "limits"].map(|at| format!("{ISTIOD}/resources/{at}"));
+    // The default limit would be below this request.
+    check(
+        &["istiod.requests.memory=7Gi"],
+        &[(&request, json!("7Gi")), (&limits, Value::Null)],
+    )?;
+    for (value, at) in [("cni", AGENT_CONTAINER), ("ztunnel", PROXY)] {
         let at = format!("{at}/resources/requests/memory");
         let value = format!("{value}.requests.memory=7Gi");
         check(&[&value], &[(&at, json!("7Gi"))])?;
@@ -302,16 +305,18 @@ fn placement_limits_and_pull_settings_reach_the_pods() -> Result<()> {
         ("cni", AGENT, AGENT_CONTAINER),
         ("ztunnel", ZTUNNEL, PROXY),
     ] {
+        // Only the control plane has a limit by default.
+        let (at, limit) = match name {
+            "istiod" => ("limits/memory", json!("2Gi")),
+            _ => ("limits", json!({"memory": "2Gi"})),
+        };
         check(
             &[&format!(
-                "{name}.nodeSelector.pool=a,{name}.limits.memory=1Gi"
+                "{name}.nodeSelector.pool=a,{name}.limits.memory=2Gi"
             )],
             &[
                 (&format!("{pod}/nodeSelector/pool"), json!("a")),
-                (
-                    &format!("{container}/resources/limits"),
-                    json!({"memory": "1Gi"}),
-                ),
+                (&format!("{container}/resources/{at}"), limit),
             ],
         )?;
         let objects = helm(&[&format!("{name}.tolerations[0].key=own")])?;

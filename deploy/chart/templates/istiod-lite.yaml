@@ -367,7 +367,9 @@ spec:
           failureThreshold: 4
         resources:
           requests: {{ toJson .Values.istiod.requests }}
-          {{- with .Values.istiod.limits }}
+          {{- /* The default limit could be below another request, which Kubernetes refuses. */}}
+          {{- $default := eq (toString (.Values.istiod.requests).memory) "256Mi" | ternary (dict "memory" "1Gi") (dict) }}
+          {{- with merge (dict) (.Values.istiod.limits | default (dict)) $default }}
           limits: {{ toJson . }}
           {{- end }}
         securityContext:

@@ -137,7 +137,15 @@ const ISTIOD: Template = Template {
         (RUST_LOG_LINE, "VARIABLES(istiod)"),
         (
             "          requests: {cpu: 100m, memory: 256Mi}",
-            "RESOURCES(istiod)",
+            "          requests: {{ toJson .Values.istiod.requests }}",
+        ),
+        (
+            "          limits: {memory: 1Gi}",
+            r#"          {{- /* The default limit could be below another request, which Kubernetes refuses. */}}
+          {{- $default := eq (toString (.Values.istiod.requests).memory) "256Mi" | ternary (dict "memory" "1Gi") (dict) }}
+          {{- with merge (dict) (.Values.istiod.limits | default (dict)) $default }}
+          limits: {{ toJson . }}
+          {{- end }}"#,
         ),
     ],
     everywhere: &[
