@@ -86,7 +86,14 @@ pub(super) async fn start(state: StateDir) -> Result<JoinHandle<()>> {
             if let Ok(batch) = tokio::time::timeout(SCAN_INTERVAL, source.next()).await {
                 controllers.observe(batch);
             }
-            let error = controllers.run().err().map(|error| format!("{error:#}"));
+            // On a busy machine a pass takes seconds. On this thread it would make the kubelets' readiness probes time out.
+            let pass = tokio::task::spawn_blocking(move || (controllers.run(), controllers));
+            let result;
+            (result, controllers) = match pass.await {
+                Ok(finished) => finished,
+                Err(error) => return progress(format!("controllers: {error}")),
+            };
+            let error = result.err().map(|error| format!("{error:#}"));
             if let Some(error) = error.as_ref().filter(|_| error != last_error) {
                 progress(format!("controllers: {error}"));
             }
