@@ -32,6 +32,7 @@ use super::connections::{Connections, MAX_STREAMS_PER_POD, StreamSlot};
 use super::grpc::{OutgoingMessage, streaming_response};
 use super::istioctl::{self, DebugScope};
 use super::node::NodeMetadata;
+use super::refusal::Refusal;
 use super::stream::{ClientStream, StreamContext};
 use crate::bearer;
 
@@ -113,7 +114,7 @@ impl XdsService {
 
     fn reserve(&self, owner: &str, caller: &impl Display) -> Result<StreamSlot, Status> {
         self.context.connections.reserve(owner).ok_or_else(|| {
-            metrics::counter!("culvert_xds_refused_total", "reason" => "stream_limit").increment(1);
+            Refusal::StreamLimit.count();
             tracing::warn!(%caller, limit = MAX_STREAMS_PER_POD, "too many discovery streams from one pod");
             Status::resource_exhausted(format!(
                 "a pod may have {MAX_STREAMS_PER_POD} discovery streams open"
@@ -145,7 +146,7 @@ impl XdsService {
             &self.context.connections.reports(),
         );
         response.inspect_err(|status| {
-            metrics::counter!("culvert_xds_refused_total", "reason" => "debug").increment(1);
+            Refusal::Debug.count();
             tracing::warn!(
                 namespace,
                 reason = status.message(),
@@ -186,7 +187,7 @@ impl Service<Request<Body>> for XdsService {
 fn token(headers: HeaderMap) -> Result<String, Status> {
     let metadata = MetadataMap::from_headers(headers);
     bearer::token(&metadata).map(str::to_owned).ok_or_else(|| {
-        metrics::counter!("culvert_xds_refused_total", "reason" => "no_token").increment(1);
+        Refusal::NoToken.count();
         Status::unauthenticated(AUTH_FAILURE_MESSAGE)
     })
 }
@@ -194,9 +195,15 @@ fn token(headers: HeaderMap) -> Result<String, Status> {
 fn unauthenticated(error: &AuthenticationError) -> Status {
     tracing::warn!(%error, "discovery client refused");
     let (reason, status) = match error.is_outage() {
-        true => ("token_review", Status::unavailable(REVIEW_OUTAGE_MESSAGE)),
-        false => ("token", Status::unauthenticated(AUTH_FAILURE_MESSAGE)),
+        true => (
+            Refusal::TokenReview,
+            Status::unavailable(REVIEW_OUTAGE_MESSAGE),
+        ),
+        false => (
+            Refusal::Token,
+            Status::unauthenticated(AUTH_FAILURE_MESSAGE),
+        ),
     };
-    metrics::counter!("culvert_xds_refused_total", "reason" => reason).increment(1);
+    reason.count();
     status
 }

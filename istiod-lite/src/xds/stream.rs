@@ -24,6 +24,7 @@ use super::connections::{ClientRole, Connection, Connections};
 use super::grpc::{MessageSender, OutgoingMessage};
 use super::node::{GatewayClaimError, NodeMetadata};
 use super::pilot_metrics::count;
+use super::refusal::Refusal;
 use super::request::{DeltaRequest, RequestDecoder, RequestError};
 use super::session::{KeyAccess, RequestOutcome, Session};
 use super::{pilot_metrics, rejections};
@@ -145,7 +146,7 @@ impl ClientStream {
             StreamEnd::Error(Status::invalid_argument("the first request has no node id"))
         })?;
         if let Err(reason) = node.verify(&self.caller) {
-            metrics::counter!("culvert_xds_refused_total", "reason" => "identity").increment(1);
+            Refusal::Identity.count();
             tracing::warn!(node = %node.id, reason, "discovery client's node metadata does not match its token");
             return Err(StreamEnd::Error(Status::permission_denied(
                 "authorization failure",
@@ -172,7 +173,7 @@ impl ClientStream {
                 StreamEnd::Error(Status::unavailable("your pod is not known yet: retry later"))
             }
             GatewayClaimError::Mismatch { claimed } => {
-                metrics::counter!("culvert_xds_refused_total", "reason" => "gateway").increment(1);
+                Refusal::Gateway.count();
                 tracing::warn!(node = %node.id, caller = %self.caller, gateway = claimed, "discovery client is not an instance of the Gateway that it names");
                 StreamEnd::Error(Status::permission_denied("authorization failure"))
             }
@@ -320,7 +321,7 @@ impl ClientStream {
                 KeyAccess::Granted
             }
             Some(report) => {
-                metrics::counter!("culvert_xds_refused_total", "reason" => "gateway").increment(1);
+                Refusal::Gateway.count();
                 let expected = &report.service_account;
                 tracing::warn!(caller = %self.caller, %gateway, expected, "discovery client does not have its Gateway's service account");
                 return Err(StreamEnd::Error(Status::permission_denied(
@@ -371,7 +372,7 @@ impl RequestReader {
 }
 
 fn malformed(error: RequestError) -> StreamEnd {
-    metrics::counter!("culvert_xds_refused_total", "reason" => "malformed").increment(1);
+    Refusal::Malformed.count();
     let message = format!("the request can't be read: {error}");
     StreamEnd::Error(Status::invalid_argument(message))
 }

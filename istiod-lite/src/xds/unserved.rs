@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::node::NodeMetadata;
+use super::refusal::Refusal;
 
 /// Limits on the list. The least recently seen client is evicted first.
 const MAX_CLIENTS: usize = 256;
@@ -29,7 +30,7 @@ impl UnservedClients {
             "{} is not served: this control plane configures ztunnel and Culvert's waypoint, over delta xDS; Envoy needs istiod",
             truncate(type_url)
         );
-        metrics::counter!("culvert_xds_refused_total", "reason" => "type").increment(1);
+        Refusal::UnservedType.count();
         let now = Instant::now();
         let mut clients = self.0.lock();
         clients.retain(|_, (seen, _)| now - *seen < RETENTION);

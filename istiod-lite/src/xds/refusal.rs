@@ -1,0 +1,32 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Why the xDS server refused a client or a request, and the counter of these refusals.
+
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Refusal {
+    UnservedType,
+    StreamLimit,
+    Debug,
+    NoToken,
+    Token,
+    TokenReview,
+    Identity,
+    Gateway,
+    Malformed,
+}
+
+impl Refusal {
+    pub(super) fn count(self) {
+        let reason = match self {
+            Self::UnservedType => "type",
+            Self::StreamLimit => "stream_limit",
+            Self::Debug => "debug",
+            Self::NoToken => "no_token",
+            Self::Token => "token",
+            Self::TokenReview => "token_review",
+            Self::Identity => "identity",
+            Self::Gateway => "gateway",
+            Self::Malformed => "malformed",
+        };
+        metrics::counter!("culvert_xds_refused_total", "reason" => reason).increment(1);
+    }
+}
