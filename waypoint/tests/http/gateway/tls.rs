@@ -59,7 +59,7 @@ fn validating(mode: Mode, authorities: &str, names: &[&str]) -> wire::Listener {
     listener
 }
 
-/// `None` if the client is refused. Otherwise, whether the backend is told of its certificate.
+/// `None` if the client is refused. Otherwise, whether the backend receives its certificate.
 async fn admitted(gw: &TestGateway, client: &ClientConfig) -> Option<bool> {
     let mut http = HttpClient::new(gw.tls(client, "a.test").await.ok()?).await;
     let echo = http.send(request("a.test", "/", &[])).await.ok()?.echoed();
@@ -240,25 +240,28 @@ async fn client_certificates_are_validated_in_each_mode() {
     let clients = Ca::new("clients");
     let valid = clients.issue(&["c.test", "spiffe://outside/c"]);
     let foreign = Ca::new("other").issue(&["c.test"]);
-    let (trusted, told, untold) = (&*clients.pem, Some(true), Some(false));
+    let (trusted, with_xfcc, without_xfcc) = (&*clients.pem, Some(true), Some(false));
     // The outcome for no certificate, a valid one, and one of another CA.
     for (listener, expected) in [
-        (validating(Mode::Required, trusted, &[]), [None, told, None]),
+        (
+            validating(Mode::Required, trusted, &[]),
+            [None, with_xfcc, None],
+        ),
         (
             validating(Mode::Optional, trusted, &[]),
-            [untold, told, None],
+            [without_xfcc, with_xfcc, None],
         ),
         (
             validating(Mode::InsecureFallback, trusted, &[]),
-            [untold, told, untold],
+            [without_xfcc, with_xfcc, without_xfcc],
         ),
         (
             validating(Mode::Required, trusted, &["c.test"]),
-            [None, told, None],
+            [None, with_xfcc, None],
         ),
         (
             validating(Mode::Required, trusted, &["spiffe://outside/c"]),
-            [None, told, None],
+            [None, with_xfcc, None],
         ),
         (
             validating(Mode::Required, trusted, &["d.test", "spiffe://outside/d"]),
@@ -267,7 +270,7 @@ async fn client_certificates_are_validated_in_each_mode() {
         (validating(Mode::Required, "", &[]), [None; 3]),
         (
             validating(Mode::Optional, "not PEM", &[]),
-            [untold, None, None],
+            [without_xfcc, None, None],
         ),
     ] {
         gw.listen(vec![listener.clone()]).await;
