@@ -14,7 +14,12 @@ use e2e::workloads::traffic::Outcome;
 static SHORT_PROBATION: SharedLab =
     SharedLab::with_manifest("upgrade", env!("CARGO_BIN_EXE_e2e"), || {
         // Together they equal the connect timeout, so that no connection is still being opened at the trim.
-        ztunnels_with(&[("HANDOVER_PROBATION", "1s"), ("HANDOVER_TRIM_DELAY", "9s")])
+        ztunnels_with(&[
+            ("HANDOVER_PROBATION", "1s"),
+            ("HANDOVER_TRIM_DELAY", "9s"),
+            // This lab tests the drain, which otherwise only connections that cannot move go through.
+            ("HANDOVER_CONNECTIONS", "false"),
+        ])
     });
 static LONG_PROBATION: SharedLab =
     SharedLab::with_manifest("rollback", env!("CARGO_BIN_EXE_e2e"), || {

@@ -41,6 +41,7 @@ targets![
     engine_records,
     engine_session,
     engine_settings,
+    handover,
     headers,
     local_config,
     manifests,

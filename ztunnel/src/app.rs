@@ -13,6 +13,7 @@ mod lifecycle;
 mod memory_trim;
 mod node;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -39,7 +40,7 @@ use crate::dns::Resolver;
 use crate::dns::hostnames::HostResolver;
 use crate::dns::upstreams::Upstreams;
 use crate::endpoints::EndpointTracker;
-use crate::hot_restart::Predecessors;
+use crate::hot_restart::{Predecessors, transfer};
 use crate::limits::PodLimits;
 use crate::mesh_state::{MeshState, sync_certificates};
 use crate::pods::Proxies;
@@ -62,6 +63,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     check_kernel(&own_netns, &config)?;
     let metrics = bootstrap::install_metrics("ztunnel", &config.node.istio_version)?;
     describe_metrics(&metrics);
+    transfer::describe_metrics(&metrics);
     let readiness = Readiness::default();
     let state_ready = readiness.register("state manager");
     let pods_ready = readiness.register("workload proxy manager");
@@ -107,6 +109,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         on_demand,
         local_pods: LocalPods::default(),
         local_tunnels: LocalTunnels::default(),
+        reauthorize: tokio::sync::Notify::new(),
         settings: ProxySettings {
             network: Arc::clone(&config.node.network),
             inpod: config.inpod.clone(),
@@ -193,13 +196,16 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         certificates,
         proxies: Arc::clone(&proxies),
     };
+    let mut handover = pin!(hot_restart.run(&readiness, drain_state, &draining));
     tokio::select! {
+        // The handover comes last, because it also returns when a shutdown is requested.
+        biased;
         signal = ops::shutdown::terminated() => {
             info!(signal = signal.context("cannot listen for signals")?, "shutdown requested by a signal");
             shutdown.start();
         }
         () = draining.requested() => info!("shutdown requested through the admin port"),
-        outcome = hot_restart.run(&readiness, drain_state) => {
+        outcome = &mut handover => {
             outcome?;
             info!("the last connection has ended, exiting after handover");
             return Ok(());
@@ -207,16 +213,22 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     }
     // Makes the readiness response name the drain as the cause.
     let _not_ready = readiness.register("drain");
-    drain(&proxies, config.drain_deadline).await;
+    drain(&proxies, handover, config.drain_deadline).await;
     admin_shutdown.start();
     info!("shut down");
     Ok(())
 }
 
-async fn drain(proxies: &Proxies, limit: Duration) {
+/// Lets a hot restart that is under way move the connections, and then drains the rest.
+async fn drain(proxies: &Proxies, handover: impl Future, limit: Duration) {
     info!(?limit, "draining");
+    let started = Instant::now();
+    let draining = async {
+        let _ = tokio::time::timeout(limit, handover).await;
+        proxies.drain(limit.saturating_sub(started.elapsed())).await;
+    };
     tokio::select! {
-        () = proxies.drain(limit) => {}
+        () = draining => {}
         signal = ops::shutdown::terminated() => {
             warn!(signal = signal.unwrap_or("unknown"), "second signal, not waiting any longer");
             proxies.abort_all().await;

@@ -107,12 +107,20 @@ pub enum LocalXds {
 pub struct HandoverConfig {
     /// `None`: hot restart is disabled, and each process opens its own listeners.
     pub socket: Option<PathBuf>,
+    pub connections: OpenConnections,
     /// How long the old process may drain its open connections.
     pub deadline: Duration,
     /// How long the replaced process stays ready to resume if its successor fails.
     pub probation: Duration,
     /// How long after the probation the replaced process keeps the state that only new connections need.
     pub trim_delay: Duration,
+}
+
+/// What a hot restart does with open connections. They move only if both processes are set to move them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OpenConnections {
+    Move,
+    Drain,
 }
 
 /// How long a connection waits for configuration that has not arrived yet.

@@ -112,6 +112,10 @@ impl EndpointTracker {
 }
 
 impl EndpointGuard {
+    pub(crate) fn endpoint(&self) -> &Endpoint {
+        &self.endpoint
+    }
+
     /// Records a successful connect, which clears the endpoint's failures.
     pub(crate) fn record_success(&self) {
         let Endpoint { workload, port } = &self.endpoint;

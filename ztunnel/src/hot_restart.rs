@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The hot restart protocol. A new process (the successor) takes over the listeners of the old one (the predecessor),
-//! so that an upgrade drops no connection.
+//! The hot restart protocol. A new process (the successor) takes over the listeners and the connections of the old one
+//! (the predecessor), so that an upgrade drops no connection.
 //!
 //! ```text
 //!  successor                                       predecessor
@@ -9,7 +9,8 @@
 //!    when ready, request the admin listeners ───►    sends admin, metrics, readiness
 //!    serving ───────────────────────────────────►    stops accepting; no connection was refused
 //!                                                    probation: resumes if the successor dies
-//!        ◄──────────────────────────── reports ──    drains until its connections end, or the deadline
+//!        ◄──────────────────────── connections ──    after the probation, in batches: see `transfer`
+//!        ◄──────────────────────────── reports ──    drains what did not move, until it ends or the deadline
 //! ```
 //! Sockets are passed as file descriptors, so connections in a listen backlog go to the process that accepts next. The
 //! predecessor stays connected to the node agent, for pod deletions, and to the control plane, to enforce policies on
@@ -19,6 +20,7 @@ mod predecessor;
 mod reports;
 mod server;
 mod sockets;
+pub(crate) mod transfer;
 mod wire;
 
 pub(crate) use self::predecessor::Predecessor;

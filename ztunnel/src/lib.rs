@@ -11,7 +11,7 @@
 //! | `app` | startup, wiring, the hot restart lifecycle and shutdown |
 //! | `admin` | admin, metrics and readiness servers: config dump, explain, dry run, profiles |
 //! | `pods` | ZDS client, the set of pods, and their listeners |
-//! | `hot_restart` | the protocol that passes listeners to a new process |
+//! | `hot_restart` | the protocols that pass listeners and connections to a new process |
 //! | `proxy` | outbound, inbound, passthrough, SOCKS5 and DNS handlers, and their per-pod context |
 //! | `telemetry` | access logs, `istio_tcp_*` metrics and OTLP export |
 //! | `endpoints` | passive endpoint health and load |
@@ -45,4 +45,5 @@ mod telemetry;
 pub use self::failure::Socks5Error;
 pub use self::pods::zds::fuzzing as zds_fuzzing;
 pub use self::proxy::connections::InboundAttributes;
+pub use self::proxy::resume::fuzz_batch;
 pub use self::proxy::socks5::handshake as socks5_handshake;

@@ -18,6 +18,8 @@ pub(crate) mod inbound;
 pub(crate) mod outbound;
 pub(crate) mod passthrough;
 pub(crate) mod relay;
+pub(crate) mod resume;
 pub(crate) mod socks5;
 mod socks5_reply;
+pub(crate) mod suspended;
 mod throughput_hints;

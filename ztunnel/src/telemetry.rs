@@ -18,7 +18,7 @@ pub(crate) mod otlp;
 use std::hash::{Hash, Hasher};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use hbone::Meter;
 use hbone::wire::Authority;
@@ -98,6 +98,16 @@ pub(crate) struct ConnectionRecord {
     attempts: u32,
     opened_at: Instant,
     closed: bool,
+}
+
+/// The record of a connection that continues in another record, usually in another process.
+pub(crate) struct SuspendedRecord {
+    pub info: ConnectionInfo,
+    pub sent: u64,
+    pub received: u64,
+    pub attempts: u32,
+    /// The time since the connection was opened.
+    pub age: Duration,
 }
 
 /// The interned part of a record, shared by all connections with the same source IP, destination and labels.
@@ -198,6 +208,20 @@ impl Recorder {
             closed: false,
         };
         record.log_opened();
+        record
+    }
+
+    /// Continues a record. It counts as opened here too, so that this process's series stay balanced.
+    pub(crate) fn resume(
+        self: &Arc<Self>,
+        worker: WorkerId,
+        suspended: SuspendedRecord,
+    ) -> ConnectionRecord {
+        let mut record = self.open(worker, suspended.info);
+        record.meter.resume(suspended.sent, suspended.received);
+        record.attempts = suspended.attempts;
+        let now = record.opened_at;
+        record.opened_at = now.checked_sub(suspended.age).unwrap_or(now);
         record
     }
 
@@ -307,6 +331,25 @@ impl ConnectionRecord {
 
     pub(crate) fn close(mut self, result: Result<(), Failure>) {
         self.finish(&result);
+    }
+
+    /// Ends the record without an access log line, which the record that continues it writes.
+    pub(crate) fn suspend(mut self) -> SuspendedRecord {
+        self.closed = true;
+        self.count_closed(ResponseFlag::None);
+        let fields = self.log_fields();
+        SuspendedRecord {
+            info: ConnectionInfo {
+                labels: fields.labels.clone(),
+                source: fields.source,
+                destination: fields.destination,
+                authority: fields.authority.cloned(),
+            },
+            sent: self.meter.sent(),
+            received: self.meter.received(),
+            attempts: self.attempts,
+            age: self.opened_at.elapsed(),
+        }
     }
 
     fn log_fields(&self) -> access_log::LogFields<'_> {

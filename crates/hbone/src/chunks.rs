@@ -63,6 +63,12 @@ impl Chunks {
         filled
     }
 
+    /// All chunks, in order.
+    pub(crate) fn into_vec(mut self) -> Vec<Bytes> {
+        self.close_merged();
+        self.queue.into()
+    }
+
     /// The first chunk, or an empty slice.
     pub(crate) fn front(&self) -> &[u8] {
         self.queue

@@ -13,8 +13,9 @@
 //!
 //! A destination behind another network's gateway is reached by double HBONE: a per-connection tunnel inside a stream.
 //!
-//! Modules, each using only those after it: `pool`, `server` and `double_hbone`; `client`; `stream_relay`; `stream`;
-//! `tunnel`; `engine` (native HTTP/2 and TLS records); `relay`; `h2_stream`; [`wire`] (CONNECT headers).
+//! Modules, each using only those after it: `pool`, `server` and `double_hbone`; `client`; `handover` (moves a tunnel to
+//! another process); `stream_relay`; `stream`; `tunnel`; `engine` (native HTTP/2 and TLS records); `relay`; `h2_stream`;
+//! `suspended` (the state of a tunnel that moves); [`wire`] (CONNECT headers).
 //!
 //! Invariants:
 //! * Buffering per connection is bounded: flow-control credit is returned only as bytes reach the application, and an
@@ -32,6 +33,7 @@ mod error;
 mod client;
 mod double_hbone;
 mod engine;
+mod handover;
 mod pool;
 mod server;
 mod tunnel;
@@ -45,6 +47,7 @@ mod signals;
 mod stop;
 mod stream;
 mod stream_relay;
+mod suspended;
 
 mod chunks;
 mod io;
@@ -61,11 +64,18 @@ pub use config::{Config, Engine};
 pub use double_hbone::GatewayTarget;
 pub use engine::buffer_pool::free_spare_buffers;
 pub use error::{InnerTunnelError, OpenError, ServeError, TunnelError, TunnelFault};
+pub use handover::{MovableTunnel, ResumedStream, SuspendError, TunnelRegistry};
 pub use meter::{ByteCounter, Meter};
 pub use pool::Pool;
-pub use relay::{RESET_GRACE, RelayEnd, RelayOutcome, Side, relay_tcp};
+pub use relay::{
+    RESET_GRACE, RelayEnd, RelayOutcome, Side, SocketPair, TcpRelayEnd, relay_socket_pair,
+    relay_tcp,
+};
 pub use server::{Handler, Incoming, Server};
 pub use stop::StopToken;
 pub use stream::Stream;
 pub use stream_relay::{PeekedBytes, relay_streams};
+pub use suspended::{
+    Attachment, ResumeError, SuspendedTunnel, TunnelKeys, TunnelState, ValidityState,
+};
 pub use tunnel::PoolKey;

@@ -78,6 +78,12 @@ impl Meter {
         self.add(Direction::Received, received);
     }
 
+    /// Continues from the counts of a suspended connection. The metrics have counted those bytes already.
+    pub fn resume(&self, sent: u64, received: u64) {
+        self.sent.store(sent, Ordering::Relaxed);
+        self.received.store(received, Ordering::Relaxed);
+    }
+
     pub(crate) fn add_spliced(&self, direction: Direction, bytes: usize) {
         self.spliced.fetch_add(bytes as u64, Ordering::Relaxed);
         self.add(direction, bytes);

@@ -15,16 +15,20 @@ use std::collections::HashMap;
 use std::io;
 use std::sync::{Arc, Weak};
 
-use identity::CertificateSource;
+use identity::{CertificateSource, RevocationChecker};
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use crate::client::{Dial, RequestError, TunnelInfo, connect};
 use crate::config::Config;
+use crate::engine::driver::Driver;
 use crate::error::{OpenError, TunnelError};
-use crate::stream::Stream;
-use crate::tunnel::{Checkout, PoolKey, StreamLease, Tunnel};
+use crate::handover::{ResumedStream, TunnelEnd, TunnelRegistry};
+use crate::role::Role;
+use crate::stream::{EngineStream, Stream};
+use crate::suspended::{ResumeError, SuspendedTunnel};
+use crate::tunnel::{Checkout, EngineHandle, PoolKey, StreamLease, Tunnel};
 use crate::wire::ConnectRequest;
 
 /// Maximum retries of a stream that the peer refused with REFUSED_STREAM.
@@ -38,6 +42,7 @@ pub struct Pool(Arc<Inner>);
 struct Inner {
     config: Config,
     certificates: Arc<dyn CertificateSource>,
+    registry: TunnelRegistry,
     entries: Mutex<PoolEntries>,
 }
 
@@ -65,11 +70,56 @@ enum LeaseStep {
 impl Pool {
     /// An empty pool. Its tunnels run on the runtime in which they are opened.
     pub fn new(config: Config, certificates: Arc<dyn CertificateSource>) -> Self {
+        Self::with_registry(config, certificates, TunnelRegistry::default())
+    }
+
+    /// Like [`Self::new`], with the registry through which its tunnels can be suspended.
+    pub fn with_registry(
+        config: Config,
+        certificates: Arc<dyn CertificateSource>,
+        registry: TunnelRegistry,
+    ) -> Self {
         Self(Arc::new(Inner {
             config,
             certificates,
+            registry,
             entries: Mutex::default(),
         }))
+    }
+
+    /// Continues a suspended client tunnel on the current runtime, as a member of this pool. Returns its streams.
+    ///
+    /// # Errors
+    /// The tunnel and its connections were reset.
+    pub fn resume(
+        &self,
+        suspended: SuspendedTunnel,
+        revocation: Option<&RevocationChecker>,
+    ) -> Result<Vec<ResumedStream>, ResumeError> {
+        let (peer, TunnelEnd::Client(key)) = suspended.state.ends()? else {
+            return Err(ResumeError::Invalid("role"));
+        };
+        let is_retired = suspended.state.retired;
+        let (driver, streams) = Driver::resume(Role::Client, suspended, revocation, self.config())?;
+        let opened = connect::open_native(driver, peer, self.config());
+        let tunnel = Arc::clone(&opened.tunnel);
+        let streams = streams.into_iter().map(|(stream, socket)| ResumedStream {
+            stream: Stream {
+                inner: EngineStream::Native(stream),
+                _slot: Some(tunnel.adopt_stream()),
+            },
+            socket,
+        });
+        let streams = streams.collect();
+        tunnel.mark_spare();
+        if is_retired {
+            tunnel.retire();
+        } else {
+            // A closed pool retires the tunnel, and its streams continue.
+            let _closed = self.insert(&key, tunnel);
+        }
+        self.spawn_driver(key, opened);
+        Ok(streams)
     }
 
     /// Opens a stream to the authority of `request`, over a tunnel for `key`.
@@ -290,24 +340,36 @@ impl Pool {
     ) -> Result<Arc<Tunnel>, OpenError> {
         let connecting =
             connect::connect(&permit.key, dial_future, self.certificates(), self.config());
-        let connect::NewTunnel { tunnel, driver } = Box::pin(connecting)
+        let opened = Box::pin(connecting)
             .await
             .inspect_err(|error| _ = permit.sender.send_replace(Some(error.clone())))?;
-        let key = permit.key.clone();
+        let tunnel = Arc::clone(&opened.tunnel);
+        self.spawn_driver(permit.key.clone(), opened);
+        Ok(tunnel)
+    }
+
+    fn spawn_driver(&self, key: PoolKey, opened: connect::NewTunnel) {
+        let connect::NewTunnel { tunnel, driver } = opened;
+        let registration = match &tunnel.engine {
+            EngineHandle::Native(handle) => {
+                let (peer, end) = (tunnel.peer.clone(), TunnelEnd::Client(key.clone()));
+                Some(self.0.registry.register(handle.clone(), peer, end))
+            }
+            EngineHandle::H2(_) => None,
+        };
         let pool = Arc::downgrade(&self.0);
-        let driven = Arc::clone(&tunnel);
         tokio::spawn(async move {
             let peer = key.address;
             match driver.await {
                 Ok(()) => tracing::debug!(%peer, "tunnel closed"),
                 Err(error) => tracing::debug!(%peer, %error, "tunnel ended"),
             }
-            driven.retire();
+            drop(registration);
+            tunnel.retire();
             if let Some(pool) = pool.upgrade() {
-                pool.entries.lock().remove(&key, &driven);
+                pool.entries.lock().remove(&key, &tunnel);
             }
         });
-        Ok(tunnel)
     }
 
     fn insert(&self, key: &PoolKey, tunnel: Arc<Tunnel>) -> Result<(), OpenError> {

@@ -17,6 +17,7 @@ mod from_socket;
 mod from_tunnel;
 mod reader;
 mod sink;
+mod sockets;
 mod splice;
 
 use std::future::poll_fn;
@@ -32,15 +33,17 @@ use tokio::net::TcpStream;
 use from_socket::forward;
 use from_tunnel::deliver;
 use reader::SocketReader;
-use sink::{TcpSink, TunnelSink};
+use sink::TunnelSink;
 
 use crate::error::{TunnelError, TunnelFault};
 use crate::h2_stream::H2Stream;
 use crate::meter::{Direction, Meter};
+use crate::suspended::Attachment;
 
 pub use drain::RESET_GRACE;
 pub(crate) use drain::{flushed, within_grace};
 pub(crate) use reader::RelayBuffer;
+pub use sockets::{SocketPair, TcpRelayEnd, relay_socket_pair, relay_tcp};
 
 /// The result of a relay.
 #[derive(Debug, Clone)]
@@ -72,6 +75,8 @@ pub enum RelayEnd {
         /// Why the certificate is no longer trusted.
         reason: Arc<str>,
     },
+    /// The tunnel was [suspended](crate::MovableTunnel::suspend), and the connection continues where it is resumed.
+    Suspended(Attachment),
 }
 
 /// One of the two sides of a relay.
@@ -108,6 +113,8 @@ pub(crate) enum SideError {
     Socket(#[from] io::Error),
     #[error(transparent)]
     Stream(#[from] TunnelError),
+    #[error("the tunnel was suspended")]
+    Suspended(Attachment),
 }
 
 /// A side and the error that ended it.
@@ -135,6 +142,7 @@ impl RelayFault {
         let is_reset = match &self.error {
             SideError::Stream(error) => matches!(error.fault(), TunnelFault::Reset { .. }),
             SideError::Socket(error) => is_reset(error),
+            SideError::Suspended(_) => false,
         };
         is_reset.then_some(self.side)
     }
@@ -163,6 +171,7 @@ impl RelayFault {
                     error: Arc::new(error.into_io()),
                 },
             },
+            SideError::Suspended(attachment) => RelayEnd::Suspended(attachment),
             SideError::Socket(error) if is_reset(&error) => RelayEnd::Reset { by: side },
             SideError::Socket(error) => RelayEnd::Failed {
                 side,
@@ -240,8 +249,9 @@ pub(crate) fn relay_h2_stream(
             let mut sink = TunnelSink(&mut far.stream.transmit);
             let up = forward(&mut reader, &mut sink, &meter, Direction::Sent, &progress);
             let down = deliver(&mut far.stream.receive, &mut write, &meter, &progress);
-            run_both(up, down, &progress).await
+            run_both(up, down, &progress, || false).await
         };
+        let end = end.expect("broken invariant: this relay is never suspended");
         let end = match (end, far.stream.signals.revoked()) {
             (RelayEnd::Finished, _) => RelayEnd::Finished,
             (_, Some(reason)) => RelayEnd::Revoked { reason },
@@ -266,55 +276,6 @@ pub(crate) fn relay_h2_stream(
     }
 }
 
-/// Relays between two sockets, for untunneled traffic, with the same semantics as
-/// [`Stream::relay_to`](crate::Stream::relay_to). A direction with bulk traffic switches to splice(2), so its bytes
-/// stay in the kernel.
-pub fn relay_tcp(
-    near: TcpStream,
-    far: TcpStream,
-    meter: &Arc<Meter>,
-) -> impl Future<Output = RelayOutcome> + Send + use<> {
-    let meter = Arc::clone(meter);
-    let mut near = SocketGuard::new(near);
-    let mut far = SocketGuard::new(far);
-    let progress = RelayProgress::default();
-    async move {
-        let end = {
-            let (near_read, near_write) = near.socket.split();
-            let (far_read, far_write) = far.socket.split();
-            let (mut from_near, mut to_far) = (SocketReader::new(near_read), TcpSink(far_write));
-            let (mut from_far, mut to_near) = (SocketReader::new(far_read), TcpSink(near_write));
-            let up = forward(
-                &mut from_near,
-                &mut to_far,
-                &meter,
-                Direction::Sent,
-                &progress,
-            );
-            let down = forward(
-                &mut from_far,
-                &mut to_near,
-                &meter,
-                Direction::Received,
-                &progress,
-            );
-            run_both(up, down, &progress).await
-        };
-        match end {
-            RelayEnd::Reset { by } => {
-                let other = if by == Side::Near { &far } else { &near };
-                within_grace(flushed(&other.socket)).await;
-            }
-            RelayEnd::Finished => {
-                near.set_clean_close();
-                far.set_clean_close();
-            }
-            _ => {}
-        }
-        outcome(&meter, end)
-    }
-}
-
 pub(crate) fn outcome(meter: &Meter, end: RelayEnd) -> RelayOutcome {
     RelayOutcome {
         sent: meter.sent(),
@@ -324,15 +285,19 @@ pub(crate) fn outcome(meter: &Meter, end: RelayEnd) -> RelayOutcome {
 }
 
 /// Drives both directions. Each future resolves only on failure: after a clean end it records that in `progress` and
-/// keeps watching for a reset.
+/// keeps watching for a reset. Returns `None` if `is_suspended` is true at a poll before any failure.
 async fn run_both(
     up: impl Future<Output = RelayFault>,
     down: impl Future<Output = RelayFault>,
     progress: &RelayProgress,
-) -> RelayEnd {
+    is_suspended: impl Fn() -> bool + Sync,
+) -> Option<RelayEnd> {
     let mut up = pin!(up);
     let mut down = pin!(down);
     let first_fault = poll_fn(|cx| {
+        if is_suspended() {
+            return Poll::Ready(None);
+        }
         // Poll `down` first: `up` must see its completion in the same poll.
         let fault = match down.as_mut().poll(cx) {
             Poll::Ready(fault) => Poll::Ready((Direction::Received, fault)),
@@ -344,7 +309,8 @@ async fn run_both(
         fault.map(Some)
     });
     let Some((direction, fault)) = first_fault.await else {
-        return RelayEnd::Finished;
+        let finished = progress.is_done(Direction::Sent) && progress.is_done(Direction::Received);
+        return finished.then_some(RelayEnd::Finished);
     };
     // If a write detected the reset, the opposite direction must still forward the data that arrived before it.
     match (direction, fault.reset_by()) {
@@ -352,7 +318,7 @@ async fn run_both(
         (Direction::Sent, Some(Side::Far)) => _ = drain(down, &fault, progress).await,
         _ => {}
     }
-    fault.into_end(progress)
+    Some(fault.into_end(progress))
 }
 
 /// Drives the direction from a side that was reset until it has nothing left.

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use http::StatusCode;
-use identity::{BoxFuture, WorkloadCertificate, tls};
+use identity::{BoxFuture, RevocationChecker, WorkloadCertificate, tls};
 use spiffe::SpiffeId;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -29,9 +29,11 @@ use crate::engine::handshake as native_handshake;
 use crate::engine::stream::NativeStream;
 use crate::error::{ServeError, TunnelError};
 use crate::h2_stream::{H2Stream, SendHalf};
+use crate::handover::{ResumedStream, TunnelEnd, TunnelRegistry};
 use crate::role::Role;
 use crate::signals::TunnelSignals;
 use crate::stream::{EngineStream, Stream};
+use crate::suspended::{ResumeError, SuspendedTunnel};
 use crate::wire::{self, Baggage, ConnectRequest, MalformedRequest};
 
 /// Handles the CONNECT requests of a server.
@@ -49,21 +51,69 @@ pub trait Handler: Send + Sync + 'static {
     }
 }
 
+/// Serves a resumed tunnel until it closes.
+type Serving = BoxFuture<'static, Result<(), ServeError>>;
+
 /// Serves tunnels.
 #[derive(Debug, Clone)]
 pub struct Server {
     config: Arc<Config>,
+    registry: TunnelRegistry,
 }
 
 impl Server {
     /// Creates a server with these limits and timeouts.
     pub fn new(config: Config) -> Self {
-        Self {
-            config: Arc::new(config),
-        }
+        Self::with_registry(config, TunnelRegistry::default())
     }
 
-    /// Serves one accepted connection until the client closes it, it fails, or it has drained.
+    /// Like [`Self::new`], with the registry through which its tunnels can be suspended.
+    pub fn with_registry(config: Config, registry: TunnelRegistry) -> Self {
+        let config = Arc::new(config);
+        Self { config, registry }
+    }
+
+    /// Continues a suspended server tunnel on the current runtime. Returns its streams, and a future that serves it as
+    /// [`Self::serve`] does. Only new streams go to `handler`.
+    ///
+    /// # Errors
+    /// The tunnel and its connections were reset.
+    pub fn resume<H: Handler>(
+        &self,
+        suspended: SuspendedTunnel,
+        revocation: Option<&RevocationChecker>,
+        handler: Arc<H>,
+        drain: watch::Receiver<bool>,
+    ) -> Result<(Vec<ResumedStream>, Serving), ResumeError> {
+        let (identity, TunnelEnd::Server(address)) = suspended.state.ends()? else {
+            return Err(ResumeError::Invalid("role"));
+        };
+        let (driver, streams) = Driver::resume(Role::Server, suspended, revocation, &self.config)?;
+        let streams = streams.into_iter().map(|(stream, socket)| ResumedStream {
+            stream: Stream {
+                inner: EngineStream::Native(stream),
+                _slot: None,
+            },
+            socket,
+        });
+        let serving = self.serve_native(driver, Peer { identity, address }, handler, drain);
+        Ok((streams.collect(), Box::pin(serving)))
+    }
+
+    fn serve_native<H: Handler>(
+        &self,
+        driver: Driver<TcpStream>,
+        peer: Peer,
+        handler: Arc<H>,
+        drain: watch::Receiver<bool>,
+    ) -> impl Future<Output = Result<(), ServeError>> + use<H> {
+        let drain = drain_signal(drain, driver.valid_until());
+        let (identity, end) = (peer.identity.clone(), TunnelEnd::Server(peer.address));
+        let registration = (self.registry).register(driver.handle().clone(), identity, end);
+        native::serve(driver, registration, peer, handler, drain)
+    }
+
+    /// Serves one accepted connection until the client closes it, it fails, it has drained or it is suspended.
     ///
     /// When `drain` becomes true or either end's certificate expires, the server sends GOAWAY and returns once the open
     /// streams have ended. Dropping the future terminates the connection, its streams and their application
@@ -93,10 +143,9 @@ impl Server {
                     identity: tls_stream.peer.clone(),
                     address: peer_address,
                 };
-                let drain = drain_signal(drain, tls_stream.valid_until());
-                let (driver, handle) =
+                let (driver, _) =
                     Driver::new(Role::Server, tls_stream, CloseMode::Immediate, &self.config);
-                native::serve(driver, handle, peer, handler, drain).await
+                self.serve_native(driver, peer, handler, drain).await
             }
             Engine::H2 => {
                 let accepted = h2_engine::AcceptedSocket {

@@ -186,6 +186,12 @@ impl Tunnel {
         })
     }
 
+    /// Takes a slot for a stream that is already open.
+    pub(crate) fn adopt_stream(self: &Arc<Self>) -> StreamSlot {
+        self.state.lock().streams += 1;
+        StreamSlot(Arc::clone(self))
+    }
+
     /// Marks a spare tunnel as reused: like any pooled tunnel, it may be dead when its first stream is opened.
     pub(crate) fn mark_spare(&self) {
         self.state.lock().leased = true;

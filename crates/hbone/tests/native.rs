@@ -15,5 +15,6 @@ mod nested;
 mod revocation;
 
 mod flood;
+mod handover;
 mod interop;
 mod peers;

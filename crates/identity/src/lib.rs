@@ -34,8 +34,8 @@ pub mod jwks;
 
 mod revocation;
 pub use revocation::{
-    MAX_LIST_BYTES, PeerRole, PeerValidity, RevocationChecker, RevocationList, RevocationListError,
-    RevocationObserver, RevokedCertificate,
+    MAX_LIST_BYTES, PathCertificate, PeerRole, PeerValidity, RevocationChecker, RevocationList,
+    RevocationListError, RevocationObserver, RevokedCertificate,
 };
 
 mod istiod;

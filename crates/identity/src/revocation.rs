@@ -25,7 +25,7 @@ use std::time::SystemTime;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::oneshot;
 
-use crate::cert_path::CertPath;
+use crate::cert_path::{CertPath, Issuer, PathEntry};
 
 /// The peer's role in the TLS connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,6 +34,14 @@ pub enum PeerRole {
     Client,
     /// We connected to it.
     Server,
+}
+
+/// What a CRL lookup needs to know about one certificate of a peer's verified path. All fields are DER.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PathCertificate {
+    pub serial: Vec<u8>,
+    pub issuer_name: Vec<u8>,
+    pub issuer_key: Vec<u8>,
 }
 
 /// Receives revocation events, for metrics.
@@ -97,6 +105,19 @@ impl RevocationChecker {
     /// The number of connections that would be terminated if their peer were revoked.
     pub fn tracked(&self) -> usize {
         self.0.peers.lock().len()
+    }
+
+    /// Registers a peer that another process authenticated, with the result of [`PeerValidity::path`] there.
+    pub fn register_path(&self, role: PeerRole, path: Vec<PathCertificate>) -> PeerValidity {
+        let entries = path.into_iter().map(|certificate| PathEntry {
+            serial: certificate.serial.into(),
+            issuer: Arc::new(Issuer {
+                name: certificate.issuer_name.into(),
+                key: certificate.issuer_key.into(),
+            }),
+        });
+        let path = CertPath(entries.collect());
+        self.register(role, Some(path).filter(|path| !path.0.is_empty()))
     }
 
     /// Counts a peer that was rejected in the handshake.
@@ -188,6 +209,22 @@ impl PeerValidity {
     /// When the authentication expires. Open streams continue after that; new ones need a new connection.
     pub fn valid_until(&self) -> Option<SystemTime> {
         self.valid_until
+    }
+
+    /// The path that is checked against the CRLs, leaf first; empty if the peer is not tracked. `None` if the peer is
+    /// revoked and [`Self::poll_revoked`] has yet to report it.
+    pub fn path(&self) -> Option<Vec<PathCertificate>> {
+        let Some(Registration { revocation, id, .. }) = &self.registration else {
+            return Some(Vec::new());
+        };
+        let peers = revocation.0.peers.lock();
+        let entries = peers.get(id)?.path.0.iter();
+        let path = entries.map(|entry| PathCertificate {
+            serial: entry.serial.to_vec(),
+            issuer_name: entry.issuer.name.to_vec(),
+            issuer_key: entry.issuer.key.to_vec(),
+        });
+        Some(path.collect())
     }
 
     /// Resolves with the reason once the peer is revoked; pending until then.

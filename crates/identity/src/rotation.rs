@@ -157,6 +157,11 @@ impl Certificates {
         Self::with_clock(ca, config, runtime, Arc::new(SystemTime::now))
     }
 
+    /// The checker that enforces CRLs, if any are configured.
+    pub fn revocation(&self) -> Option<&RevocationChecker> {
+        self.context.config.revocation.as_ref()
+    }
+
     /// Renews all cached certificates within `spread`, after a root change or a revocation. The current certificates
     /// stay in use until then.
     pub fn renew_all(&self, spread: Duration) {

@@ -401,5 +401,6 @@ fn result_of(end: RelayEnd, near: NearSide) -> Result<(), Failure> {
         RelayEnd::Failed { error, .. } => Err(Failure::upstream_reset(error)),
         RelayEnd::Stopped { reason } => Err(Failure::PolicyChanged(reason)),
         RelayEnd::Revoked { reason } => Err(Failure::Revoked(reason)),
+        RelayEnd::Suspended(_) => unreachable!("this proxy suspends no tunnel"),
     }
 }

@@ -56,6 +56,8 @@ sections:
     culvert_dns_refused_total: [counter, reason, "`pod_busy`, `node_busy`: too many queries in flight. `unknown_source`: the pod's workload is unknown. `unreadable`: an invalid query. `upstream`: forwarding failed."]
     culvert_ejected_endpoints: [gauge, "", ""]
     culvert_endpoint_ejections_total: [counter, "", ""]
+    culvert_handover_connections_drained_total: [counter, reason, "`unsupported`, `h2_engine`, `double_hbone`, `unsettled` or `refused`; see [Upgrade](../install.md#upgrade)."]
+    culvert_handover_connections_moved_total: [counter, "", "Each also counts as opened in the new process, whose byte counters start at the move."]
     culvert_handshakes_refused_total: [counter, reason, "Failed inbound TLS handshakes, also those whose log line is throttled. `gone`: the peer closed the connection. `refused_by_peer`: it sent an alert. `protocol`: ALPN mismatch. `incompatible`: no common TLS parameters. `misbehaved`: it violated TLS. `not_tls`, `timeout` and `other` are as named. The others concern its certificate: `no_certificate`, `bad_certificate`, `bad_signature`, `expired`, `not_valid_yet`, `revoked`, `unknown_issuer`, `no_identity`, `wrong_identity`, `trust_domain`."]
     culvert_on_demand_lookups_total: [counter, result, "`answered`; `refused`: too many lookups; `stale`: timed out, and an earlier response was used; `timeout`."]
     culvert_zds_refused_total: [counter, reason, "Failed requests of the node agent. `pod`: the request failed for one pod. These end the connection: `unreadable` (an invalid message), `protocol` (an unexpected one), `connection` (closed, failed or draining)."]

@@ -1,16 +1,19 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The hot restart lifecycle: takes over from the old process, serves, hands over to a new process, and drains.
+//! The hot restart lifecycle: takes over from the old process, serves, hands over to a new process, and drains
+//! the connections that did not move.
 //!
 //! It also starts and stops the admin servers at the right moments. The protocol between the processes is in
 //! [`crate::hot_restart`].
 
 use std::io;
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use capture::seqpacket::SeqPacket;
 use capture::{Netns, NetnsId};
+use futures_util::FutureExt as _;
 use identity::Certificates;
 use mesh::PodUid;
 use ops::health::Readiness;
@@ -18,14 +21,16 @@ use ops::shutdown::{DrainSignal, Shutdown};
 use parking_lot::Mutex;
 use proto::handover::Hello;
 use proxy_core::config::AdminPorts;
-use tokio::time::sleep;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use crate::admin::servers::{AdminRoutes, AdminServers};
-use crate::config::{Config, HandoverConfig};
+use crate::config::{Config, HandoverConfig, OpenConnections};
+use crate::hot_restart::transfer::{self, DrainReason};
 use crate::hot_restart::{
-    HandoverError, HandoverServer, HandoverSource, NamedSockets, Predecessor, Predecessors,
-    Successor, hello, report_drain,
+    DrainReport, HandoverError, HandoverServer, HandoverSource, NamedSockets, Predecessor,
+    Predecessors, Successor, hello, report_drain,
 };
 use crate::mesh_state::MeshState;
 use crate::pods::Proxies;
@@ -34,6 +39,8 @@ use crate::pods::Proxies;
 const PREDECESSOR_CHANNEL: &str = "predecessor";
 /// How often readiness is polled before the takeover.
 const READINESS_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long a replaced process waits for the commit of a batch that it has accepted.
+const LAST_BATCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The components that the old process drains and trims after a hot restart.
 pub(crate) struct DrainState {
@@ -56,6 +63,15 @@ pub(crate) struct HotRestart {
     admin_servers: SharedAdminServers,
     end: DrainSignal,
     replaced: Shutdown,
+    engine: hbone::Engine,
+    /// How long a terminating process may take in all.
+    drain_deadline: Duration,
+}
+
+/// The task that receives the predecessor's connections. Dropping this stops it after its current batch.
+struct Receiving {
+    task: JoinHandle<()>,
+    stop: Shutdown,
 }
 
 impl HotRestart {
@@ -92,6 +108,8 @@ impl HotRestart {
             admin_servers: SharedAdminServers::default(),
             end: end.clone(),
             replaced,
+            engine: config.hbone.engine,
+            drain_deadline: config.drain_deadline,
         };
         let previous = hot_restart.predecessor.as_ref();
         if !previous.is_some_and(|predecessor| predecessor.is_in(own_netns)) {
@@ -113,7 +131,8 @@ impl HotRestart {
         self.replaced.subscribe()
     }
 
-    /// Takes over once this process is ready, waits to be replaced, then drains the open connections.
+    /// Takes over once this process is ready, waits to be replaced, moves the open connections and drains the rest.
+    /// Once the process is `terminating`, returns as soon as no more connections can move.
     ///
     /// # Errors
     /// The predecessor did not stop accepting, so two processes would serve.
@@ -121,32 +140,75 @@ impl HotRestart {
         mut self,
         readiness: &Readiness,
         state: DrainState,
+        terminating: &DrainSignal,
     ) -> anyhow::Result<()> {
+        let mut receiving = None;
         if let Some(predecessor) = self.predecessor.take() {
-            while readiness.report().is_err() {
-                sleep(READINESS_POLL_INTERVAL).await;
+            let taking_over = async {
+                while readiness.report().is_err() {
+                    sleep(READINESS_POLL_INTERVAL).await;
+                }
+                self.take_over(&predecessor, &state.proxies).await
+            };
+            tokio::select! {
+                biased;
+                () = terminating.requested() => return Ok(()),
+                result = taking_over => receiving = result?,
             }
-            self.take_over(&predecessor).await?;
         }
         let Some(server) = self.bind_handover_server() else {
-            return std::future::pending().await;
+            terminating.requested().await;
+            return Ok(());
         };
         let source = HandoverState {
             proxies: Arc::clone(&state.proxies),
             predecessors: Arc::clone(&self.predecessors),
             admin_servers: Arc::clone(&self.admin_servers),
             end: self.end.clone(),
+            connections: self.config.connections,
+            transfer_channel: Mutex::default(),
         };
-        let successor = server.until_replaced(&source).await;
+        let Some(successor) = server.until_replaced(&source, terminating).await else {
+            return Ok(());
+        };
         // From here on, the admin ports belong to the successor.
         drop(self.admin_servers.lock().take());
         info!(successor = successor.pid, limit = ?self.config.deadline, "handover complete, draining open connections");
         self.replaced.start();
-        self.drain(&successor, state).await;
+        let leaving = async {
+            if let Some(receiving) = receiving {
+                self.finish_receiving(receiving, terminating).await;
+            }
+            if let Some(channel) = source.transfer_channel.into_inner() {
+                let limit = self.drain_deadline / 2;
+                transfer::send_connections(channel, &*state.proxies, terminating, limit).await;
+            }
+            tokio::select! {
+                () = self.drain(&state) => {}
+                () = terminating.requested() => {}
+            }
+        };
+        self.report_until(&successor, &state.proxies, leaving).await;
         Ok(())
     }
 
-    async fn take_over(&self, predecessor: &Predecessor) -> anyhow::Result<()> {
+    /// Waits for the connections of the predecessor, so that they move on together with this process's own.
+    async fn finish_receiving(&self, mut receiving: Receiving, terminating: &DrainSignal) {
+        let termination_limit = |()| sleep(self.drain_deadline / 4);
+        tokio::select! {
+            _ = &mut receiving.task => return,
+            () = sleep(transfer::SETTLE_TIMEOUT) => {}
+            () = terminating.requested().then(termination_limit) => {}
+        }
+        receiving.stop.start();
+        let _ = timeout(LAST_BATCH_TIMEOUT, receiving.task).await;
+    }
+
+    async fn take_over(
+        &self,
+        predecessor: &Predecessor,
+        proxies: &Arc<Proxies>,
+    ) -> anyhow::Result<Option<Receiving>> {
         let pid = predecessor.pid();
         let mut sockets = match predecessor.admin_sockets().await {
             Ok(sockets) => sockets,
@@ -155,6 +217,7 @@ impl HotRestart {
                 NamedSockets::default()
             }
         };
+        let transfer_channel = sockets.take(transfer::CHANNEL);
         let mut channels = Vec::new();
         while let Some(channel) = sockets.take(PREDECESSOR_CHANNEL) {
             channels.push(channel);
@@ -172,22 +235,47 @@ impl HotRestart {
         if self.admin_servers.lock().is_none() {
             self.start_admin_servers(sockets)?;
         }
-        self.watch_predecessor(predecessor.channel());
+        let receiving = transfer_channel.and_then(|channel| self.start_receiving(channel, proxies));
+        // A predecessor that moves connections reports what is left of them itself.
+        let drains_all = receiving.is_none();
+        self.watch_predecessor(predecessor.channel(), move |report| {
+            if drains_all {
+                DrainReason::Unsupported.count(report.connections);
+            }
+        });
         for channel in channels {
             match SeqPacket::from_received(channel) {
-                Ok(channel) => self.watch_predecessor(Arc::new(channel)),
+                Ok(channel) => self.watch_predecessor(Arc::new(channel), |_| {}),
                 Err(error) => warn!(%error, "failed to use the channel to an earlier process"),
             }
         }
-        Ok(())
+        Ok(receiving)
+    }
+
+    fn start_receiving(&self, channel: OwnedFd, proxies: &Arc<Proxies>) -> Option<Receiving> {
+        if self.config.connections == OpenConnections::Drain {
+            return None;
+        }
+        let channel = SeqPacket::from_received(channel)
+            .inspect_err(|error| warn!(%error, "failed to use the channel for connections"))
+            .ok()?;
+        let (stop, stopped) = ops::shutdown::channel();
+        let pods = Arc::clone(proxies) as _;
+        let receiving = transfer::receive_connections(channel, pods, self.engine, stopped);
+        let task = tokio::spawn(receiving);
+        Some(Receiving { task, stop })
     }
 
     /// Tracks a predecessor's drain reports until it exits or this process is replaced.
-    fn watch_predecessor(&self, channel: Arc<SeqPacket>) {
+    fn watch_predecessor(
+        &self,
+        channel: Arc<SeqPacket>,
+        on_first: impl Fn(&DrainReport) + Send + 'static,
+    ) {
         let (predecessors, replaced) = (Arc::clone(&self.predecessors), self.replaced());
         tokio::spawn(async move {
             tokio::select! {
-                () = predecessors.watch(channel) => {}
+                () = predecessors.watch(channel, on_first) => {}
                 () = replaced.requested() => {}
             }
         });
@@ -212,11 +300,22 @@ impl HotRestart {
         }
     }
 
-    async fn drain(&self, successor: &Successor, state: DrainState) {
-        let proxies = Arc::clone(&state.proxies);
-        let reporting = report_drain(successor, self.config.deadline, &self.hello.build, || {
-            proxies.active_pods()
-        });
+    /// Sends drain reports to the successor while `work` runs.
+    async fn report_until(
+        &self,
+        successor: &Successor,
+        proxies: &Proxies,
+        work: impl Future<Output = ()>,
+    ) {
+        let (limit, build) = (self.config.deadline, &self.hello.build);
+        tokio::select! {
+            biased;
+            () = report_drain(successor, limit, build, || proxies.active_pods()) => {}
+            () = work => {}
+        }
+    }
+
+    async fn drain(&self, state: &DrainState) {
         let trimming = async {
             // After this delay, no connection is still being established.
             sleep(self.config.trim_delay).await;
@@ -226,7 +325,6 @@ impl HotRestart {
         };
         tokio::select! {
             () = state.proxies.drain(self.config.deadline) => {}
-            () = reporting => {}
             () = trimming => {}
         }
     }
@@ -255,6 +353,9 @@ struct HandoverState {
     predecessors: Arc<Predecessors>,
     admin_servers: SharedAdminServers,
     end: DrainSignal,
+    connections: OpenConnections,
+    /// This process's end of the channel for connections that the latest successor was given.
+    transfer_channel: Mutex<Option<SeqPacket>>,
 }
 
 impl HandoverSource for HandoverState {
@@ -269,6 +370,11 @@ impl HandoverSource for HandoverState {
         }
         self.predecessors
             .duplicate_into(PREDECESSOR_CHANNEL, &mut sockets)?;
+        if self.connections == OpenConnections::Move {
+            let (ours, theirs) = SeqPacket::pair()?;
+            sockets.add(transfer::CHANNEL, &theirs)?;
+            *self.transfer_channel.lock() = Some(ours);
+        }
         Ok(sockets)
     }
 

@@ -14,7 +14,7 @@ use proxy_core::config::{Credentials, hbone_engine, non_empty};
 use super::proxy_config::ProxyConfig;
 use super::{
     AppTunnel, ConfigWarnings, DecisionLog, DnsConfig, HandoverConfig, InPodConfig, Ipv6, LocalXds,
-    NodeConfig, OriginalSource, PortReuse, SameNode, TcpConfig, XdsMode,
+    NodeConfig, OpenConnections, OriginalSource, PortReuse, SameNode, TcpConfig, XdsMode,
 };
 
 /// Rejects settings that this build does not support. Ignoring them would mislead the user about what the mesh does.
@@ -274,6 +274,11 @@ pub(super) fn handover(reader: &mut Reader<'_>, inpod: &InPodConfig) -> Handover
     let socket = reader.text_or("HANDOVER_UDS", &default.to_string_lossy());
     HandoverConfig {
         socket: (socket != "none").then(|| socket.into()),
+        connections: reader.select_by_bool(
+            "HANDOVER_CONNECTIONS",
+            OpenConnections::Move,
+            OpenConnections::Drain,
+        ),
         deadline: reader.duration("HANDOVER_DRAIN_DEADLINE"),
         probation: reader.duration("HANDOVER_PROBATION"),
         trim_delay: reader.duration("HANDOVER_TRIM_DELAY"),

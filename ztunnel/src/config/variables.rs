@@ -233,14 +233,19 @@ pub const VARIABLES: &[Variable] = &[
         "hot restart socket; default: INPOD_UDS with the extension .handover; none: disabled",
     ),
     variable(
+        "HANDOVER_CONNECTIONS",
+        "true",
+        "move open connections to the new process in a hot restart; false in either process: the old one drains them",
+    ),
+    variable(
         "HANDOVER_DRAIN_DEADLINE",
         "24h",
-        "drain timeout of the old process after a hot restart",
+        "drain timeout of the connections that stay in the old process after a hot restart",
     ),
     variable(
         "HANDOVER_PROBATION",
         "10s",
-        "time a replaced process stays ready to resume if its successor fails",
+        "time a replaced process stays ready to resume if its successor fails; connections move after it, or on SIGTERM",
     ),
     variable(
         "HANDOVER_TRIM_DELAY",

@@ -49,10 +49,10 @@ impl Predecessors {
     }
 
     /// Receives a predecessor's reports until it exits. Keeps the channel meanwhile, so that it can be passed to the
-    /// next process.
-    pub(crate) async fn watch(&self, channel: Arc<SeqPacket>) {
+    /// next process. `on_first` gets the first report.
+    pub(crate) async fn watch(&self, channel: Arc<SeqPacket>, on_first: impl Fn(&DrainReport)) {
         self.channels.lock().push(Arc::clone(&channel));
-        self.receive_reports(&channel).await;
+        self.receive_reports(&channel, on_first).await;
         let mut channels = self.channels.lock();
         channels.retain(|other| !Arc::ptr_eq(other, &channel));
     }
@@ -69,7 +69,7 @@ impl Predecessors {
             .try_for_each(|channel| sockets.add(name, &**channel))
     }
 
-    async fn receive_reports(&self, channel: &SeqPacket) {
+    async fn receive_reports(&self, channel: &SeqPacket, on_first: impl Fn(&DrainReport)) {
         let mut pid = None;
         loop {
             let report = match wire::receive(channel).await.and_then(read_report) {
@@ -81,7 +81,9 @@ impl Predecessors {
                 }
             };
             let report = from_proto(report);
-            pid = Some(report.pid);
+            if pid.replace(report.pid).is_none() {
+                on_first(&report);
+            }
             self.reports.lock().insert(report.pid, report);
         }
         if let Some(pid) = pid {
@@ -192,7 +194,7 @@ mod tests {
         let predecessors = Arc::new(Predecessors::default());
         let watcher = tokio::spawn({
             let predecessors = Arc::clone(&predecessors);
-            async move { predecessors.watch(Arc::new(receiver)).await }
+            async move { predecessors.watch(Arc::new(receiver), |_| {}).await }
         });
         let successor = Successor {
             pid: 1,

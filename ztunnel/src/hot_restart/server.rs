@@ -12,19 +12,25 @@ use std::time::Duration;
 
 use capture::NetnsId;
 use capture::seqpacket::{SeqPacket, SeqPacketListener};
+use futures_util::FutureExt as _;
 use mesh::PodUid;
+use ops::shutdown::DrainSignal;
 use proto::handover::{Hello, response};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
 
 use super::NamedSockets;
 use super::wire::{self, HandoverError, HandoverRequest, malformed};
 
+/// How long a terminating process waits for a connected successor to start serving. The successor's readiness, which
+/// causes the termination in a rollout, comes just before that.
+const TERMINATION_GRACE: Duration = Duration::from_secs(1);
+
 /// The listeners that a [`HandoverServer`] hands over, and control over accepting on them.
 pub(crate) trait HandoverSource: Send + Sync {
     /// Duplicates the listeners of a pod in this network namespace. Empty if the pod is not served here.
     fn listeners(&self, uid: &PodUid, netns: NetnsId) -> io::Result<NamedSockets>;
-    /// Duplicates the admin listeners and the channels to earlier processes.
+    /// Duplicates the admin listeners and the channels to earlier processes, and adds a channel for connections.
     fn admin_listeners(&self) -> io::Result<NamedSockets>;
     /// Stops accepting on the pod and admin listeners.
     fn pause(&self);
@@ -68,24 +74,36 @@ impl HandoverServer {
         })
     }
 
-    /// Serves successors until one has taken over and passed its probation.
-    pub(crate) async fn until_replaced(mut self, source: &dyn HandoverSource) -> Successor {
+    /// Serves successors until one has taken over and passed its probation. Once this process is `terminating`, it could
+    /// not resume anyway, so the probation ends; without a successor, the result is `None`.
+    pub(crate) async fn until_replaced(
+        mut self,
+        source: &dyn HandoverSource,
+        terminating: &DrainSignal,
+    ) -> Option<Successor> {
         loop {
-            let channel = match self.listener.accept().await {
+            let accepted = tokio::select! {
+                biased;
+                () = terminating.requested() => return None,
+                accepted = self.listener.accept() => accepted,
+            };
+            let channel = match accepted {
                 Ok(channel) => channel,
                 Err(error) => {
                     // Most likely out of file descriptors, which is transient.
                     warn!(%error, "failed to accept a handover connection");
-                    tokio::time::sleep(Duration::from_secs(1)).await;
+                    sleep(Duration::from_secs(1)).await;
                     continue;
                 }
             };
             let result = tokio::select! {
-                result = self.serve_successor(&channel, source) => result,
+                biased;
+                result = self.serve_successor(&channel, source, terminating) => result,
+                () = terminating.requested().then(|()| sleep(TERMINATION_GRACE)) => return None,
                 never = reject_others(&self.listener) => match never {},
             };
             match result {
-                Ok(pid) => return Successor { pid, channel },
+                Ok(pid) => return Some(Successor { pid, channel }),
                 Err(HandoverFailure::BeforeTakeover(HandoverError::Closed)) => {
                     info!("the successor disconnected before it was serving")
                 }
@@ -109,6 +127,7 @@ impl HandoverServer {
         &self,
         channel: &SeqPacket,
         source: &dyn HandoverSource,
+        terminating: &DrainSignal,
     ) -> Result<u32, HandoverFailure> {
         let (pid, build) = match self.handshake(channel).await {
             Ok(hello) => hello,
@@ -140,12 +159,15 @@ impl HandoverServer {
                     );
                     let done = wire::respond(channel, wire::done()).await;
                     done.map_err(HandoverFailure::DuringProbation)?;
-                    return match timeout(self.probation, wire::receive(channel)).await {
-                        Err(_elapsed) => Ok(pid),
-                        Ok(Err(error)) => Err(HandoverFailure::DuringProbation(error)),
-                        Ok(Ok(_)) => Err(HandoverFailure::DuringProbation(malformed(
-                            "unexpected message during probation",
-                        ))),
+                    return tokio::select! {
+                        biased;
+                        packet = wire::receive(channel) => {
+                            let unexpected = || malformed("unexpected message during probation");
+                            let error = packet.err().unwrap_or_else(unexpected);
+                            Err(HandoverFailure::DuringProbation(error))
+                        }
+                        () = sleep(self.probation) => Ok(pid),
+                        () = terminating.requested() => Ok(pid),
                     };
                 }
             };
@@ -194,7 +216,7 @@ async fn reject_others(listener: &SeqPacketListener) -> Infallible {
             let _hello = timeout(Duration::from_secs(1), channel.recv(4096)).await;
             let _ = wire::respond(&channel, reason).await;
         } else {
-            tokio::time::sleep(Duration::from_secs(1)).await;
+            sleep(Duration::from_secs(1)).await;
         }
     }
 }

@@ -2,6 +2,7 @@
 //! Encodes and decodes handover messages. Input is untrusted: any bytes yield a message or an error, never a panic.
 
 use std::io;
+use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
 use capture::seqpacket::{Packet, SeqPacket};
@@ -33,6 +34,8 @@ pub(crate) enum HandoverError {
     Timeout,
     #[error("the other process closed the channel")]
     Closed,
+    #[error("this process is terminating or was replaced")]
+    Stopped,
     #[error("the other process runs as user {peer_uid}, this one as {own_uid}")]
     WrongUser { peer_uid: u32, own_uid: u32 },
     #[error("the other process uses handover protocol version {0}, this one {VERSION}")]
@@ -125,7 +128,16 @@ pub(super) async fn send(
     bytes: &[u8],
     sockets: &NamedSockets,
 ) -> Result<(), HandoverError> {
-    let sent = timeout(IO_TIMEOUT, channel.send_with(bytes, &sockets.fds())).await;
+    send_with(channel, bytes, &sockets.fds()).await
+}
+
+/// Sends one packet. After an error, the other process has not received it and never will.
+pub(super) async fn send_with(
+    channel: &SeqPacket,
+    bytes: &[u8],
+    descriptors: &[BorrowedFd<'_>],
+) -> Result<(), HandoverError> {
+    let sent = timeout(IO_TIMEOUT, channel.send_with(bytes, descriptors)).await;
     sent.map_err(|_| HandoverError::Timeout)?
         .map_err(|cause| match cause.kind() {
             io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => HandoverError::Closed,
@@ -138,7 +150,14 @@ pub(super) async fn send(
 
 /// Receives the next packet, without a timeout.
 pub(super) async fn receive(channel: &SeqPacket) -> Result<Packet, HandoverError> {
-    let packet = channel.recv(MAX_PACKET_SIZE).await;
+    receive_up_to(channel, MAX_PACKET_SIZE).await
+}
+
+pub(super) async fn receive_up_to(
+    channel: &SeqPacket,
+    max_size: usize,
+) -> Result<Packet, HandoverError> {
+    let packet = channel.recv(max_size).await;
     let packet = packet.map_err(|cause| match cause.kind() {
         io::ErrorKind::ConnectionReset => HandoverError::Closed,
         _ => HandoverError::Io {

@@ -24,6 +24,8 @@ use crate::proxy::connections::ConnectionsView;
 use crate::proxy::context::{PodContext, SharedState, StartError};
 use crate::proxy::dns::DnsProxy;
 use crate::proxy::dry_run::{DryRunCandidates, DryRunReport};
+use crate::proxy::resume::ServedPods;
+use crate::proxy::suspended::PodId;
 use crate::route::ProxyPorts;
 
 /// The progress of a pod that is leaving the mesh.
@@ -261,6 +263,7 @@ impl Proxies {
             tokio::select! {
                 changed = changes.changed() => if changed.is_err() { return },
                 Some(()) = OptionFuture::from(next_check.map(sleep_until)) => {}
+                () = self.shared.reauthorize.notified() => {}
             }
         }
     }
@@ -295,6 +298,20 @@ impl Proxies {
             pod.context.abort_all();
         }
         let _ = timeout(ABORT_TIMEOUT, all_ended(&pods)).await;
+    }
+}
+
+impl ServedPods for Proxies {
+    fn all(&self) -> Vec<Arc<PodContext>> {
+        let running = self.running.lock();
+        let pods = running.values();
+        pods.map(|pod| Arc::clone(&pod.context)).collect()
+    }
+
+    fn find(&self, id: &PodId) -> Option<Arc<PodContext>> {
+        let running = self.running.lock();
+        let pod = &running.get(&PodUid::from(id.uid.as_str()))?.context;
+        (PodId::of(pod) == *id).then(|| Arc::clone(pod))
     }
 }
 

@@ -71,6 +71,8 @@ pub(crate) struct Pods<N> {
     /// This process's network namespace, which no pod may use.
     own_netns: Option<N>,
     phase: Phase,
+    /// Whether any snapshot was completed.
+    is_synced: bool,
     running: BTreeMap<PodUid, Pod<N>>,
     pending: BTreeMap<PodUid, Pod<N>>,
     /// Pods added or kept on this connection before the end of its snapshot.
@@ -82,6 +84,7 @@ impl<N: Clone + PartialEq> Pods<N> {
         Self {
             own_netns: None,
             phase: Phase::Disconnected,
+            is_synced: false,
             running: BTreeMap::new(),
             pending: BTreeMap::new(),
             in_snapshot: BTreeSet::new(),
@@ -173,6 +176,7 @@ impl<N: Clone + PartialEq> Pods<N> {
             return Err(ProtocolError::SecondSnapshot);
         }
         self.phase = Phase::Live;
+        self.is_synced = true;
         let in_snapshot = std::mem::take(&mut self.in_snapshot);
         let stale: Vec<PodUid> = self
             .running
@@ -226,9 +230,10 @@ impl<N: Clone + PartialEq> Pods<N> {
         self.pending.len()
     }
 
-    /// Whether the snapshot is complete and every requested pod is served.
+    /// Whether a snapshot was completed and every requested pod is served. Losing the agent does not change that: the
+    /// pods are still served, and a DaemonSet rollout treats an unready pod as one that it need not keep.
     pub(crate) fn is_ready(&self) -> bool {
-        self.phase == Phase::Live && self.pending.is_empty()
+        self.is_synced && self.pending.is_empty()
     }
 }
 
@@ -384,7 +389,7 @@ mod tests {
         }
         snapshot(&mut pods);
         pods.disconnected();
-        assert!(!pods.is_ready());
+        assert!(pods.is_ready(), "readiness does not depend on the agent");
         assert_eq!(
             pods.running_count(),
             3,

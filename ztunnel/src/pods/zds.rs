@@ -138,8 +138,8 @@ impl ZdsClient {
                 Err(error) => DisconnectReason::Io(error),
             };
             self.pods.disconnected();
-            self.ready.not_ready();
             if matches!(reason, DisconnectReason::Draining) {
+                self.ready.not_ready();
                 return;
             }
             if self.replaced.is_draining() {

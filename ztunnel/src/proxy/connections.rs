@@ -4,6 +4,7 @@
 //! A connection is registered before it is first authorized, so a change in between is not missed. Also provides the
 //! connection list of the admin API. Sharded by worker, so that opening a connection does not contend on a lock.
 
+use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -15,11 +16,18 @@ use serde::Serialize;
 use slab::Slab;
 use spiffe::SpiffeId;
 
+use super::suspended::RelayCollector;
 use crate::failure::Failure;
 use crate::intern::Interner;
 
 /// Slab capacity that an empty shard may retain.
 const MAX_IDLE_CAPACITY: usize = 64;
+
+/// The values of [`ConnectionView::protocol`].
+pub(crate) const TCP: &str = "TCP";
+pub(crate) const HBONE: &str = "HBONE";
+pub(crate) const DOUBLE_HBONE: &str = "DOUBLEHBONE";
+pub(crate) const SAME_NODE: &str = "SAMENODE";
 
 /// The attributes of an inbound connection that authorization policies match on.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -84,6 +92,13 @@ pub(crate) enum StopReason {
     Aborted,
 }
 
+/// What the task that relays a connection is asked to do.
+pub(crate) enum Signal {
+    Stop(Failure),
+    /// Suspend the relay between two sockets. Dropping the collector declines.
+    Suspend(Arc<RelayCollector>),
+}
+
 /// The interned state of a connection: everything but the source port, which is 0 here.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct SharedInfo {
@@ -125,8 +140,7 @@ impl Entry {
 #[derive(Default)]
 struct Shard {
     state: Mutex<ShardState>,
-    /// Number of stops so far. While it is unchanged, a running connection knows without locking that it is not
-    /// stopped.
+    /// Number of signals so far. While it is unchanged, a running connection knows without locking that it has none.
     stop_count: AtomicU32,
 }
 
@@ -135,9 +149,30 @@ struct ShardState {
     entries: Slab<Entry>,
     /// Also applies to connections that are registered later.
     all_stopped: Option<StopReason>,
+    /// Requests to suspend that their connections have not seen yet, by key.
+    suspending: HashMap<usize, Arc<RelayCollector>>,
 }
 
 impl Shard {
+    /// Returns true if the entry is stopped by this call.
+    fn reauthorize(
+        &self,
+        entry: &mut Entry,
+        authorize: &impl Fn(&InboundAttributes) -> ReauthResult,
+    ) -> bool {
+        match entry.info.attrs.as_ref().map(authorize) {
+            None => false,
+            Some(ReauthResult::Keep(verdict)) => {
+                entry.set_verdict(verdict);
+                false
+            }
+            Some(ReauthResult::Stop(reason)) => {
+                entry.set_verdict(reason);
+                self.stop(entry, StopReason::Denied)
+            }
+        }
+    }
+
     /// Only the first reason is kept. Returns true if the entry was not stopped before.
     fn stop(&self, entry: &mut Entry, reason: StopReason) -> bool {
         if entry.stopped.is_some() {
@@ -199,14 +234,7 @@ impl ConnectionTracker {
         let mut stopped = 0;
         for shard in &self.shards {
             for (_, entry) in &mut shard.state.lock().entries {
-                match entry.info.attrs.as_ref().map(&authorize) {
-                    None => {}
-                    Some(ReauthResult::Keep(verdict)) => entry.set_verdict(verdict),
-                    Some(ReauthResult::Stop(reason)) => {
-                        entry.set_verdict(reason);
-                        stopped += usize::from(shard.stop(entry, StopReason::Denied));
-                    }
-                }
+                stopped += usize::from(shard.reauthorize(entry, &authorize));
             }
         }
         stopped
@@ -221,6 +249,47 @@ impl ConnectionTracker {
                 shard.stop(entry, reason);
             }
         }
+    }
+
+    /// Asks up to `limit` relays between two sockets to suspend into `collector`, starting at position `from` in the
+    /// worker's list. Returns the position at which to continue, or `None` if it found no relay.
+    pub(crate) fn suspend_relays(
+        &self,
+        worker: WorkerId,
+        from: usize,
+        limit: usize,
+        collector: &Arc<RelayCollector>,
+    ) -> Option<usize> {
+        let shard = &self.shards[worker.index()];
+        let state = &mut *shard.state.lock();
+        shard.stop_count.fetch_add(1, Ordering::Release);
+        let relays = (from..state.entries.capacity()).filter_map(|key| {
+            let entry = state.entries.get(key)?;
+            // The source's task relays a same-node connection, and suspends both of its entries.
+            let is_relay = match entry.info.view.protocol {
+                SAME_NODE => entry.info.attrs.is_none(),
+                protocol => protocol == TCP,
+            };
+            // Only a connection that is being relayed, and is not stopped, has a waker.
+            Some((key, entry.waker.as_ref().filter(|_| is_relay)?))
+        });
+        let mut next = None;
+        for (key, waker) in relays.take(limit) {
+            state.suspending.insert(key, Arc::clone(collector));
+            waker.wake_by_ref();
+            next = Some(key + 1);
+        }
+        next
+    }
+
+    /// The number of connections with this [`ConnectionView::protocol`].
+    pub(crate) fn count_of(&self, protocol: &str) -> usize {
+        let count = |shard: &Arc<Shard>| {
+            let entries = &shard.state.lock().entries;
+            let has_protocol = |(_, entry): &(usize, &Entry)| entry.info.view.protocol == protocol;
+            entries.iter().filter(has_protocol).count()
+        };
+        self.shards.iter().map(count).sum()
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -258,12 +327,21 @@ pub(crate) enum ReauthResult {
 impl TrackedConnection {
     /// Ready once the connection must end. Poll only from the task that relays it: another task would not be woken.
     pub(crate) fn poll_stopped(&mut self, cx: &Context<'_>) -> Poll<Failure> {
+        match self.poll_signal(cx) {
+            Poll::Ready(Signal::Stop(failure)) => Poll::Ready(failure),
+            Poll::Ready(Signal::Suspend(_)) | Poll::Pending => Poll::Pending,
+        }
+    }
+
+    /// Like [`Self::poll_stopped`], and also reports a request to suspend, after which the task is still woken.
+    pub(crate) fn poll_signal(&mut self, cx: &Context<'_>) -> Poll<Signal> {
         let stop_count = self.shard.stop_count.load(Ordering::Acquire);
         if stop_count == self.seen_stops {
             return Poll::Pending;
         }
-        let entry = &mut self.shard.state.lock().entries[self.key as usize];
-        Poll::Ready(match entry.stopped {
+        let state = &mut *self.shard.state.lock();
+        let entry = &mut state.entries[self.key as usize];
+        Poll::Ready(Signal::Stop(match entry.stopped {
             Some(StopReason::Denied) => {
                 Failure::PolicyChanged(entry.info.view.verdict.clone().unwrap_or_default())
             }
@@ -272,9 +350,27 @@ impl TrackedConnection {
             None => {
                 entry.waker = Some(cx.waker().clone());
                 self.seen_stops = stop_count;
-                return Poll::Pending;
+                let collector = state.suspending.remove(&(self.key as usize));
+                return collector.map_or(Poll::Pending, |to| Poll::Ready(Signal::Suspend(to)));
             }
-        })
+        }))
+    }
+
+    /// The arguments with which the connection can be tracked again.
+    pub(crate) fn describe(&self) -> (Option<InboundAttributes>, ConnectionView) {
+        let entry = &self.shard.state.lock().entries[self.key as usize];
+        let SharedInfo { attrs, mut view } = SharedInfo::clone(&entry.info);
+        view.src.set_port(entry.port);
+        (attrs, view)
+    }
+
+    /// Re-authorizes the connection if it is inbound. Returns true if that stops it.
+    pub(crate) fn reauthorize(
+        &self,
+        authorize: impl Fn(&InboundAttributes) -> ReauthResult,
+    ) -> bool {
+        let entry = &mut self.shard.state.lock().entries[self.key as usize];
+        self.shard.reauthorize(entry, &authorize)
     }
 
     /// Records the verdict of the initial authorization.
@@ -290,7 +386,11 @@ impl TrackedConnection {
 
 impl Drop for TrackedConnection {
     fn drop(&mut self) {
-        let entries = &mut self.shard.state.lock().entries;
+        let state = &mut *self.shard.state.lock();
+        if !state.suspending.is_empty() {
+            state.suspending.remove(&(self.key as usize));
+        }
+        let entries = &mut state.entries;
         entries.remove(self.key as usize);
         if entries.is_empty() && entries.capacity() > MAX_IDLE_CAPACITY {
             *entries = Slab::new();

@@ -30,6 +30,7 @@ use parking_lot::Mutex;
 use proxy_core::telemetry::WorkloadLabels;
 use spiffe::SpiffeId;
 use tokio::net::TcpStream;
+use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -75,6 +76,8 @@ pub(crate) struct SharedState {
     /// The pods served by this process, for same-node connections.
     pub local_pods: LocalPods,
     pub local_tunnels: LocalTunnels,
+    /// Makes the open connections be re-authorized although no policy has changed.
+    pub reauthorize: Notify,
     pub settings: ProxySettings,
 }
 
@@ -117,6 +120,8 @@ pub(crate) struct PodContext {
     /// Which source address the application sees.
     pub source: SourceMode,
     pools: Box<[OnceLock<hbone::Pool>]>,
+    /// The inbound and outbound tunnels of each worker.
+    tunnels: Box<[hbone::TunnelRegistry]>,
     /// Throughput history per destination.
     pub hints: ThroughputHints,
     /// Recent inbound connections, for policy dry runs.
@@ -159,6 +164,7 @@ impl PodContext {
             limiters: PodLimiters::new(shared.settings.limits),
             source,
             pools: (0..workers).map(|_| OnceLock::new()).collect(),
+            tunnels: (0..workers).map(|_| Default::default()).collect(),
             hints: ThroughputHints::default(),
             recent: Mutex::default(),
             home: shared.workers.assign_home(),
@@ -175,8 +181,20 @@ impl PodContext {
     pub(crate) fn pool(&self, worker: WorkerId) -> &hbone::Pool {
         self.pools[worker.index()].get_or_init(|| {
             let certificates: Arc<dyn CertificateSource> = Arc::clone(&self.certificates) as _;
-            hbone::Pool::new(self.shared.settings.hbone.clone(), certificates)
+            let config = self.shared.settings.hbone.clone();
+            hbone::Pool::with_registry(config, certificates, self.tunnels(worker).clone())
         })
+    }
+
+    /// A server for the pod's inbound tunnels on this worker.
+    pub(crate) fn server(&self, worker: WorkerId) -> hbone::Server {
+        let config = self.shared.settings.hbone.clone();
+        hbone::Server::with_registry(config, self.tunnels(worker).clone())
+    }
+
+    /// The pod's tunnels on this worker that can move to another process.
+    pub(crate) fn tunnels(&self, worker: WorkerId) -> &hbone::TunnelRegistry {
+        &self.tunnels[worker.index()]
     }
 
     /// The certificate of an identity that this pod has been verified to have.

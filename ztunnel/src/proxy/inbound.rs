@@ -13,7 +13,9 @@ use std::time::Instant;
 use futures_util::FutureExt as _;
 use futures_util::future::{Either, OptionFuture, ready};
 use hbone::wire::MalformedRequest;
-use hbone::{Incoming, ServeError, Server, Stream, TunnelFault};
+use hbone::{
+    Incoming, ResumeError, ResumedStream, ServeError, Stream, SuspendedTunnel, TunnelFault,
+};
 use identity::tls;
 use ops::workers::WorkerId;
 use parking_lot::Mutex;
@@ -64,6 +66,39 @@ pub(crate) async fn serve(
     }
 }
 
+/// Continues a suspended tunnel on the current runtime. Returns its streams and the future that serves it.
+pub(super) fn resume(
+    pod: &Arc<PodContext>,
+    worker: WorkerId,
+    tunnel: SuspendedTunnel,
+) -> Result<(Vec<ResumedStream>, impl Future<Output = ()> + use<>), ResumeError> {
+    let socket = tunnel.sockets.first().map(socket2::SockRef::from);
+    let local_addr = socket.and_then(|socket| socket.local_addr().ok()?.as_socket());
+    let addresses = tunnel.state.peer_address().zip(local_addr);
+    let (peer, local_addr) = addresses.ok_or(ResumeError::Invalid("addresses"))?;
+    let (peer, local_addr) = (canonical(peer), canonical(local_addr));
+    let handler = Arc::new(StreamHandler {
+        ctx: InboundContext {
+            pod: Arc::clone(pod),
+            worker,
+            peer,
+            local_addr,
+            security: Security::MutualTls,
+        },
+        half_open: Mutex::new(None),
+    });
+    let revocation = pod.shared.certificates.revocation();
+    let drain = pod.drain_signal().watch();
+    let (streams, serving) = (pod.server(worker)).resume(tunnel, revocation, handler, drain)?;
+    let pod = Arc::clone(pod);
+    let serving = serving.map(move |result| {
+        if let Err(failure) = tunnel_result(&pod, peer, result) {
+            pod.record_rejection(Reporter::Destination, peer, local_addr, &failure);
+        }
+    });
+    Ok((streams, serving))
+}
+
 async fn serve_tunnel(
     pod: &PodContext,
     socket: TcpStream,
@@ -75,8 +110,18 @@ async fn serve_tunnel(
     let certificate = pod.certificate(&identity).await.map_err(Box::new);
     let certificate = certificate.map_err(|error| Failure::Certificate { identity, error })?;
     let drain = pod.drain_signal().watch();
-    let server = Server::new(pod.shared.settings.hbone.clone());
-    match server.serve(socket, certificate, handler, drain).await {
+    let server = pod.server(handler.ctx.worker);
+    let result = server.serve(socket, certificate, handler, drain).await;
+    tunnel_result(pod, peer, result)
+}
+
+/// The failure to record for a tunnel that has ended, if any.
+fn tunnel_result(
+    pod: &PodContext,
+    peer: SocketAddr,
+    result: Result<(), ServeError>,
+) -> Result<(), Failure> {
+    match result {
         Ok(()) => Ok(()),
         Err(ServeError::Certificate(reason)) => Err(Failure::LocalTls(reason)),
         Err(ServeError::Handshake(error)) if tls::is_revoked(&error) => {
@@ -177,15 +222,15 @@ impl StreamHandler {
             Ok(authorized) => authorized.connect(pod, incoming.cancelled()).await,
             Err(status) => Err(status),
         };
-        let app = match app {
-            Ok(app) => app,
+        let (app, workload) = match app {
+            Ok(connected) => connected,
             Err(status) => {
                 incoming.reject(status);
                 return None;
             }
         };
         let own_baggage = match pod.shared.settings.baggage {
-            Baggage::Exchanged => Some(baggage(&app.workload)),
+            Baggage::Exchanged => Some(baggage(&workload)),
             Baggage::SentOnly => None,
         };
         match incoming.accept(own_baggage.as_ref()) {
@@ -203,15 +248,15 @@ impl StreamHandler {
 }
 
 /// A stream that is connected to the application.
-struct InboundStream {
-    stream: Stream,
-    app: AppConnection,
-    drain_guard: TaskTrackerToken,
+pub(super) struct InboundStream {
+    pub(super) stream: Stream,
+    pub(super) app: AppConnection,
+    pub(super) drain_guard: TaskTrackerToken,
 }
 
 impl InboundStream {
     /// Relays until the connection ends. The size of this future is the memory cost of an idle connection.
-    fn relay(self) -> impl Future<Output = ()> + Send {
+    pub(super) fn relay(self) -> impl Future<Output = ()> + Send {
         let Self {
             stream,
             app,
@@ -219,14 +264,13 @@ impl InboundStream {
         } = self;
         let AppConnection {
             application,
-            workload: _,
             record,
             tracked,
             _permit,
         } = app;
         let relay = stream.relay_to(application, record.meter());
-        until_stopped(relay, tracked).map(move |(result, tracked)| {
-            record.close(result);
+        until_stopped(relay, tracked).map(move |(ending, tracked)| {
+            ending.finish(record, &tracked, None, None);
             drop((tracked, _permit, drain_guard));
         })
     }

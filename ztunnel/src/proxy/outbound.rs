@@ -17,8 +17,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
+use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::{Either, ready};
+use hbone::SocketPair;
 use mesh::{Endpoint, EndpointHealth, PickContext, Service, Workload};
 use ops::workers::WorkerId;
 use tokio::net::TcpStream;
@@ -26,10 +28,12 @@ use tracing::{Instrument as _, debug_span};
 
 use self::attempts::{ConnectAttempts, ConnectedUpstream};
 pub(crate) use self::client::ClientSocket;
-use self::hop::{Hop, RejectedRoute, Upstream};
+pub(super) use self::hop::Upstream;
+use self::hop::{Hop, RejectedRoute};
+pub(super) use self::same_node::SameNodeConnection;
 use super::connections::TrackedConnection;
 use super::context::{PodContext, reset};
-use super::relay::until_stopped;
+use super::relay::{Ending, relay_sockets, until_stopped};
 use crate::dns::hostnames::HostError;
 use crate::endpoints::{EndpointGuard, endpoint_of};
 use crate::failure::Failure;
@@ -74,7 +78,7 @@ pub(crate) fn serve(
     // Boxed: the setup future is large and short-lived, while the relay may run for days. No async block around both
     // either: it would reserve space for the two at once.
     Box::pin(opening).then(move |open| match open {
-        Some(open) => Either::Left(open.relay(relay_pod)),
+        Some(open) => Either::Left(open.relay(relay_pod, None)),
         None => Either::Right(ready(())),
     })
 }
@@ -84,7 +88,7 @@ pub(crate) async fn route_and_relay(ctx: OutboundContext<'_>, client: ClientSock
     let span = debug_span!("outbound", id = format_args!("{:032x}", ctx.trace));
     let task = async {
         if let Some(open) = Box::pin(ctx.open(client)).await {
-            open.relay(Arc::clone(ctx.pod)).await;
+            open.relay(Arc::clone(ctx.pod), None).await;
         }
     };
     task.instrument(span).await;
@@ -316,19 +320,24 @@ impl OutboundContext<'_> {
 }
 
 /// An outbound connection whose upstream is connected.
-struct OpenConnection {
-    client: TcpStream,
-    upstream: Upstream,
+pub(super) struct OpenConnection {
+    pub(super) client: TcpStream,
+    pub(super) upstream: Upstream,
     /// The original destination.
-    original: SocketAddr,
-    record: ConnectionRecord,
-    tracked: TrackedConnection,
-    guard: Option<EndpointGuard>,
+    pub(super) original: SocketAddr,
+    pub(super) record: ConnectionRecord,
+    pub(super) tracked: TrackedConnection,
+    pub(super) guard: Option<EndpointGuard>,
 }
 
 impl OpenConnection {
     /// Relays until the connection ends. The size of this future is the memory cost of an idle connection.
-    fn relay(self, pod: Arc<PodContext>) -> impl Future<Output = ()> + Send {
+    /// `unsent` is the [`SocketPair::unsent`] of a resumed connection.
+    pub(super) fn relay(
+        self,
+        pod: Arc<PodContext>,
+        unsent: Option<Box<[Bytes; 2]>>,
+    ) -> impl Future<Output = ()> + Send {
         let Self {
             client,
             upstream,
@@ -343,19 +352,23 @@ impl OpenConnection {
                 Either::Left(until_stopped(stream.relay_to(client, meter), tracked))
             }
             // The variants without a tunnel are boxed, so that they do not enlarge the tunnel's future.
-            Upstream::Plain(upstream) => {
-                let relay = Box::pin(hbone::relay_tcp(client, upstream, meter));
-                Either::Right(until_stopped(relay, tracked).boxed())
+            Upstream::Plain(far) => {
+                let (near, meter, mut tracked) = (client, Arc::clone(meter), tracked);
+                let relay = async move {
+                    let sockets = SocketPair { near, far, unsent };
+                    let end = relay_sockets(sockets, &meter, &mut tracked).await;
+                    (end.into(), tracked)
+                };
+                Either::Right(relay.boxed())
             }
             Upstream::SameNode(local) => {
-                Either::Right(local.relay(client, Arc::clone(meter), tracked).boxed())
+                let relay = local.relay(client, unsent, Arc::clone(meter), tracked);
+                Either::Right(relay.boxed())
             }
         };
-        relay.map(move |(result, tracked)| {
-            drop(guard);
+        relay.map(move |(ending, tracked): (Ending, _)| {
             pod.hints.record(original, record.meter());
-            record.close(result);
-            drop(tracked);
+            ending.finish(record, &tracked, Some(original), guard);
         })
     }
 }

@@ -7,15 +7,18 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use hbone::SocketPair;
 use ops::workers::WorkerId;
 use tokio::net::TcpStream;
 
-use super::connections::{ConnectionView, InboundAttributes};
+use super::connections::{ConnectionView, InboundAttributes, TCP, TrackedConnection};
 use super::context::{PodContext, reset};
-use super::relay::until_stopped;
+use super::relay::{Ending, relay_sockets};
 use crate::failure::Failure;
 use crate::route;
-use crate::telemetry::{ConnectionInfo, ConnectionLabels, PeerLabels, Reporter, Security};
+use crate::telemetry::{
+    ConnectionInfo, ConnectionLabels, ConnectionRecord, PeerLabels, Reporter, Security,
+};
 
 /// Serves a plaintext connection. `destination` is its original destination.
 pub(crate) async fn serve(
@@ -87,7 +90,7 @@ async fn handle(
         src: peer,
         original_dst: None,
         actual_dst: destination,
-        protocol: "TCP",
+        protocol: TCP,
         verdict: None,
     };
     let tracked = pod.connections.track(worker, Some(attrs.clone()), view);
@@ -109,9 +112,24 @@ async fn handle(
         }
     };
     // The pod's socket is the near side, so the bytes sent are counted from the pod's view.
-    let relay = Box::pin(hbone::relay_tcp(application, client, record.meter()));
-    let (result, _tracked) = until_stopped(relay, tracked).await;
-    pod.hints.record(destination, record.meter());
-    record.close(result);
+    let sockets = SocketPair {
+        near: application,
+        far: client,
+        unsent: None,
+    };
+    relay(pod, sockets, destination, record, tracked).await;
     Ok(())
+}
+
+/// Relays until the connection ends.
+pub(super) async fn relay(
+    pod: &PodContext,
+    sockets: SocketPair,
+    destination: SocketAddr,
+    record: ConnectionRecord,
+    mut tracked: TrackedConnection,
+) {
+    let end = Box::pin(relay_sockets(sockets, record.meter(), &mut tracked)).await;
+    pod.hints.record(destination, record.meter());
+    Ending::from(end).finish(record, &tracked, None, None);
 }

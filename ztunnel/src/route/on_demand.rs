@@ -97,12 +97,18 @@ impl OnDemand {
         Ok(())
     }
 
-    /// Requests optional keys without waiting for the responses.
-    pub(crate) fn prefetch(&self, mesh: &MeshState, required: impl Fn(&Store) -> RequiredKeys) {
-        for MissingKey { key, .. } in self.missing(&required(&mesh.read())) {
-            // A failure only makes telemetry less detailed.
-            let _ = self.demand.request(&key);
+    /// Requests keys without waiting for the responses. Returns true if none was missing.
+    pub(crate) fn prefetch(
+        &self,
+        mesh: &MeshState,
+        required: impl Fn(&Store) -> RequiredKeys,
+    ) -> bool {
+        let missing = self.missing(&required(&mesh.read()));
+        for MissingKey { key, .. } in &missing {
+            // After a failure the key stays missing, and the next call requests it again.
+            let _ = self.demand.request(key);
         }
+        missing.is_empty()
     }
 
     fn missing(&self, required: &RequiredKeys) -> Vec<MissingKey> {

@@ -282,7 +282,7 @@ async fn access_log_is_exported_to_the_collectors_of_its_direction() {
     };
     open(Reporter::Source).close(Ok(()));
     open(Reporter::Destination).close(Err(refused()));
-    let limit = std::time::Duration::from_secs(60);
+    let limit = Duration::from_secs(60);
     let first = tokio::time::timeout(limit, receiver.recv()).await;
     let first = format!(
         "{:?}",

@@ -13,12 +13,13 @@ use crate::harness::{HANG_TIMEOUT, Node, SHORT_PROBATION, echoes};
 const TAKEOVER_LOG: &str = "took over from the predecessor";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_successor_takes_over_and_the_predecessor_drains_and_exits() {
+async fn the_predecessor_drains_and_exits_if_the_successor_takes_over_only_the_listeners() {
     let (mut node, _agent) = Node::start_with_settings(&[SHORT_PROBATION]).await;
     let mut before = node.connect().unwrap();
     echoes(&mut before, b"before").unwrap();
 
-    let mut successor = node.start_successor("log2", &[]);
+    // It closes the channel for connections, as a version that does not know it does.
+    let mut successor = node.start_successor("log2", &[("HANDOVER_CONNECTIONS", "false")]);
     let agent = node.accept_agent().await;
     node.send_snapshot(&agent).await;
     successor.wait_for_log(TAKEOVER_LOG).await;
@@ -33,6 +34,11 @@ async fn a_successor_takes_over_and_the_predecessor_drains_and_exits() {
     node.eventually("the predecessor's drain report", |node| {
         let dump = node.get(15000, "/config_dump");
         dump.contains("\"secondsSinceHandover\"") && dump.contains("\"default/server\": 1")
+    })
+    .await;
+    let drained = "culvert_handover_connections_drained_total";
+    node.eventually("the count of draining connections", |node| {
+        node.counter(drained, &["reason=\"unsupported\""]) == 2
     })
     .await;
     // ZDS requests still reach the predecessor's pods.
@@ -53,7 +59,6 @@ async fn a_successor_takes_over_and_the_predecessor_drains_and_exits() {
 async fn no_connection_is_refused_during_hot_restarts() {
     let (node, _agent) = Node::start_with_settings(&[SHORT_PROBATION]).await;
     let node = Arc::new(node);
-    // This connection keeps the first process alive, so that its drain report marks the end of the probation.
     let mut long_lived = node.connect().unwrap();
     echoes(&mut long_lived, b"held").unwrap();
     let stop = Arc::new(AtomicBool::new(false));
@@ -86,13 +91,9 @@ async fn no_connection_is_refused_during_hot_restarts() {
         let next = node.start_successor(log, &[SHORT_PROBATION]);
         let agent = node.accept_agent().await;
         node.send_snapshot(&agent).await;
-        next.wait_for_log(TAKEOVER_LOG).await;
-        // A process can be replaced only after its own probation has ended.
-        node.eventually("the predecessor's drain report", |node| {
-            node.get(15000, "/config_dump")
-                .contains("\"secondsSinceHandover\"")
-        })
-        .await;
+        next.wait_for_log("connections received from the predecessor")
+            .await;
+        echoes(&mut long_lived, b"moved").unwrap();
         wait_for_progress().await;
         successors.push((next, agent));
     }

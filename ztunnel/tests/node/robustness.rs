@@ -64,14 +64,11 @@ async fn a_misbehaving_agent_is_disconnected_without_affecting_pods() {
     });
     assert!(late.request(keep).await.contains("after the snapshot"));
     assert!(late.is_closed().await);
-    node.eventually("not ready", |node| {
-        node.get(15021, "/healthz/ready")
-            .contains("workload proxy manager")
-    })
-    .await;
     echoes(&mut socket, b"pods don't notice").unwrap();
 
     let healthy = node.accept_agent().await;
+    // A rollout would delete an unready ztunnel before its replacement is ready.
+    assert!(node.get(15021, "/healthz/ready").contains(" 200 "));
     node.send_snapshot(&healthy).await;
     node.wait_ready().await;
     echoes(&mut socket, b"nor now").unwrap();

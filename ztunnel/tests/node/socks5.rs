@@ -507,9 +507,9 @@ async fn a_successor_inherits_the_listener_and_the_predecessor_releases_it() {
         successor.log()
     );
     assert_eq!(reply_code(&node, &host(ECHO_HOST), SERVICE_PORT), 0);
-    echoes(&mut before.0, b"meanwhile").unwrap();
-    drop(before);
     assert!(node.exited().await.success());
+    echoes(&mut before.0, b"moved").unwrap();
+    drop(before);
     assert_eq!(reply_code(&node, &host(ECHO_HOST), SERVICE_PORT), 0);
     successor.kill();
     let error = SocksClient::connect(&node.client).map(|_| ()).unwrap_err();

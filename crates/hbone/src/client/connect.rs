@@ -21,8 +21,8 @@ use tokio_rustls::rustls::ClientConfig;
 
 use super::TLS_BUFFER_LIMIT;
 use crate::config::{self, Config, Engine};
-use crate::engine::driver::{CloseMode, Driver, DriverEvent};
-use crate::engine::handshake::{self as native_handshake, TlsConnection};
+use crate::engine::driver::{CloseMode, Driver, DriverEvent, Transport};
+use crate::engine::handshake as native_handshake;
 use crate::error::{OpenError, TunnelError, TunnelFault};
 use crate::io::TunnelIo;
 use crate::keepalive::H2Keepalive;
@@ -118,12 +118,14 @@ pub(crate) async fn handshake<T>(
     config: &Config,
 ) -> io::Result<NewTunnel>
 where
-    T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    T: Transport + Send + 'static,
 {
     match config.engine {
         Engine::Native => {
             let tls_stream = native_handshake::connect(io, &tls, certificate).await?;
-            Ok(open_native(tls_stream, close_mode, config))
+            let peer = tls_stream.peer.clone();
+            let (driver, _) = Driver::new(Role::Client, tls_stream, close_mode, config);
+            Ok(open_native(driver, peer, config))
         }
         Engine::H2 => {
             let tls = TlsConnector::from(tls);
@@ -137,13 +139,12 @@ where
     }
 }
 
-/// Starts HTTP/2 on the native engine.
-fn open_native<T>(tls_stream: TlsConnection<T>, close_mode: CloseMode, config: &Config) -> NewTunnel
+/// Makes a client tunnel of a native driver.
+pub(crate) fn open_native<T>(mut driver: Driver<T>, peer: SpiffeId, config: &Config) -> NewTunnel
 where
-    T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    T: Transport + Send + 'static,
 {
-    let (peer, valid_until) = (tls_stream.peer.clone(), tls_stream.valid_until());
-    let (mut driver, handle) = Driver::new(Role::Client, tls_stream, close_mode, config);
+    let (handle, valid_until) = (driver.handle().clone(), driver.valid_until());
     let engine = EngineHandle::Native(handle.clone());
     let opener = StreamOpener::Native(handle);
     let tunnel = Tunnel::new(peer, valid_until, engine, opener, config);
@@ -157,6 +158,7 @@ where
             match ready!(driver.poll_next(cx)) {
                 // A server opens no streams.
                 DriverEvent::Stream(..) => {}
+                DriverEvent::Settled => driver.suspend(),
                 DriverEvent::Ended(result) => return Poll::Ready(result),
             }
         }

@@ -11,11 +11,13 @@
 //! task. Only what the socket does not accept is copied and left to that task. A slow application never blocks the
 //! driver.
 
+mod handover;
+
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use http::Request;
@@ -25,6 +27,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep};
 
+pub(crate) use self::handover::{Transport, check_state};
 use super::flow_control::WindowLimits;
 use super::frame::Violation;
 use super::handshake::TlsConnection;
@@ -95,6 +98,8 @@ enum CloseState {
 /// An event that the driver returns to its caller.
 pub(crate) enum DriverEvent {
     Stream(Slot, Box<Request<()>>),
+    /// The tunnel is to be suspended and has settled, so the caller must call [`Driver::suspend`].
+    Settled,
     Ended(Result<(), TunnelError>),
 }
 
@@ -121,21 +126,43 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Driver<T> {
         let now = Instant::now();
         let session = Session::new(role, limits(role, config), &mut out, now);
         let handle = TunnelHandle::new(session, out);
-        let driver = Self {
+        let input = RecvBuffer::new(Opener::new(open), &leftover, role == Role::Client);
+        let mut driver = Self::from_parts(io, role, handle.clone(), input, validity, config);
+        driver.close_mode = close_mode;
+        (driver, handle)
+    }
+
+    fn from_parts(
+        io: T,
+        role: Role,
+        handle: TunnelHandle,
+        input: RecvBuffer,
+        validity: PeerValidity,
+        config: &Config,
+    ) -> Self {
+        Self {
             io,
             role,
-            handle: handle.clone(),
-            input: RecvBuffer::new(Opener::new(open), &leftover, role == Role::Client),
+            handle,
+            input,
             events: Vec::new(),
             requests: VecDeque::new(),
             needs_repoll: false,
             write_deferred: false,
             liveness: PingTimer::new(0, config),
             validity,
-            close_mode,
+            close_mode: CloseMode::Immediate,
             close_state: CloseState::Open,
-        };
-        (driver, handle)
+        }
+    }
+
+    pub(crate) fn handle(&self) -> &TunnelHandle {
+        &self.handle
+    }
+
+    /// The earliest certificate expiry of the two ends.
+    pub(crate) fn valid_until(&self) -> Option<SystemTime> {
+        self.validity.valid_until()
     }
 
     /// Drives the tunnel until there is a new stream or it closes.
@@ -144,14 +171,20 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Driver<T> {
         let core = &mut *handle.lock();
         core.register_driver(cx);
         // The caller polls once per request. Those polls must not extend the iteration's budget.
-        let may_run = !self.needs_repoll && self.requests.is_empty();
+        let may_run = !self.needs_repoll && (self.requests.is_empty() || core.suspend.is_some());
         if matches!(self.close_state, CloseState::Open)
             && may_run
             && let Err(error) = self.run_once(core, cx)
         {
             self.begin_close(core, error);
         }
-        while let Some((slot, request)) = self.requests.pop_front() {
+        if core.suspend.is_some() && self.is_settled(core) {
+            return Poll::Ready(DriverEvent::Settled);
+        }
+        // New requests are held back while the tunnel settles, or a busy one never would.
+        while core.suspend.is_none()
+            && let Some((slot, request)) = self.requests.pop_front()
+        {
             // Skip a stream that was opened and reset in the same iteration.
             if core.session.entry(slot).reset_cause().is_none() {
                 return Poll::Ready(DriverEvent::Stream(slot, request));

@@ -12,6 +12,8 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use crate::suspended::{ResumeError, WindowState, require};
+
 /// A window may grow to this size regardless of how much the application has consumed.
 const FREE_GROWTH_LIMIT: u32 = 256 * 1024;
 
@@ -110,6 +112,39 @@ impl RecvWindow {
             blocked: false,
             unsent_limited: false,
         }
+    }
+
+    pub(super) fn export(&self) -> WindowState {
+        WindowState {
+            granted: self.granted,
+            unconsumed: self.unconsumed,
+            size: self.size,
+            charged: self.charged,
+            consumed: self.consumed,
+            unsent_limited: self.unsent_limited,
+        }
+    }
+
+    /// Charges the window's growth even if that exceeds a budget, because granted credit cannot be revoked.
+    pub(super) fn import(
+        state: &WindowState,
+        budget: &mut GrowthBudget,
+        now: Instant,
+    ) -> Result<Self, ResumeError> {
+        let largest = state.granted.max(state.size).max(state.charged);
+        require(largest < 1 << 31, "receive window")?;
+        budget.0 += state.charged as usize;
+        PROCESS_GROWTH.fetch_add(state.charged as usize, Ordering::Relaxed);
+        Ok(Self {
+            granted: state.granted,
+            unconsumed: state.unconsumed,
+            size: state.size,
+            charged: state.charged,
+            consumed: state.consumed,
+            since: now,
+            blocked: false,
+            unsent_limited: state.unsent_limited,
+        })
     }
 
     /// Once the window has grown, calls `set_limit` to cap the application socket's unsent bytes. It returns true on

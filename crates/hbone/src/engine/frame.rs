@@ -10,6 +10,8 @@
 //!                       unknown: Skip ───────────────────────► Header
 //! ```
 
+mod handover;
+
 use super::hpack::HpackError;
 
 /// Length of a frame header.

@@ -3,7 +3,6 @@
 
 use std::io::{self, Read as _};
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use identity::{PeerRole, PeerValidity, WorkloadCertificate, tls};
 use spiffe::SpiffeId;
@@ -25,13 +24,6 @@ pub(crate) struct TlsConnection<T> {
     pub(super) secrets: Secrets,
     /// Bytes read beyond the end of the handshake.
     pub(super) leftover: Vec<u8>,
-}
-
-impl<T> TlsConnection<T> {
-    /// The earliest certificate expiry of the two ends.
-    pub(crate) fn valid_until(&self) -> Option<SystemTime> {
-        self.validity.valid_until()
-    }
 }
 
 /// Client handshake. `certificate` is the workload certificate that `config` presents.

@@ -12,7 +12,9 @@ use aws_lc_rs::aead::{
     Aad, NONCE_LEN, Nonce, TlsProtocolId, TlsRecordOpeningKey, TlsRecordSealingKey,
 };
 
-use super::secrets::{IV_LEN, TrafficSecret};
+use bytes::Bytes;
+
+use super::secrets::{IV_LEN, Suite, TrafficSecret};
 
 /// Bytes before the content.
 pub(super) const RECORD_HEADER_LEN: usize = 5;
@@ -139,6 +141,16 @@ impl Sealer {
     pub(super) fn update(&mut self) {
         *self = Self::new(self.secret.next());
     }
+
+    /// Gives up a secret that has sealed nothing. Whatever this sealer seals afterwards is meaningless.
+    ///
+    /// A used key cannot be continued elsewhere: AWS-LC requires the first nonce of a key to have sequence number 0.
+    pub(super) fn export(&mut self) -> Bytes {
+        assert_eq!(self.sealed(), 0, "broken invariant: exporting a used key");
+        let secret = self.secret.export();
+        self.update();
+        secret
+    }
 }
 
 /// The receiving direction of one connection.
@@ -158,6 +170,24 @@ impl Opener {
             key,
             nonces: NonceSequence::new(iv),
         }
+    }
+
+    /// An opener that has already opened `sequence` records.
+    pub(super) fn import(secret: TrafficSecret, sequence: u64) -> Self {
+        let mut opener = Self::new(secret);
+        opener.nonces.sequence = sequence;
+        opener
+    }
+
+    /// Gives up the secret, with its suite and the next sequence number. This opener opens nothing afterwards.
+    pub(super) fn export(&mut self) -> (Suite, Bytes, u64) {
+        let exported = (
+            self.secret.suite(),
+            self.secret.export(),
+            self.nonces.sequence,
+        );
+        self.update();
+        exported
     }
 
     /// Decrypts one complete record in place. Returns the type and length of its content, which follows the header.
@@ -210,7 +240,6 @@ pub(super) fn record_len(bytes: &[u8]) -> Result<Option<usize>, RecordError> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::secrets::Suite;
     use super::*;
 
     fn pair() -> (Sealer, Opener) {

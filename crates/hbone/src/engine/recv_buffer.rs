@@ -70,6 +70,12 @@ impl RecvBuffer {
         reader
     }
 
+    /// The opener, the bytes that it has not opened yet, and the incomplete handshake message.
+    pub(super) fn parts(&mut self) -> (&mut Opener, &[u8], &mut Vec<u8>) {
+        let unopened = &self.buffer[self.start..self.end];
+        (&mut self.opener, unopened, &mut self.message)
+    }
+
     /// Returns the free space to read into. Invalidates all ranges returned so far.
     pub(super) fn space(&mut self) -> &mut [u8] {
         if self.start == self.end {

@@ -1,10 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
 //! TLS 1.3 traffic secrets (RFC 8446 §7): capture from the handshake, key derivation and key update.
 //!
-//! They are plain values, so that a connection could later be handed over to another process. Each is zeroized on drop
-//! and never printed.
+//! They are plain values, so that a connection can be handed over to another process. Each is zeroized on drop and never
+//! printed.
 
 use aws_lc_rs::{aead, hkdf};
+use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio_rustls::rustls::{CipherSuite, KeyLog};
 use zeroize::Zeroizing;
@@ -29,6 +30,14 @@ impl Suite {
             CipherSuite::TLS13_AES_256_GCM_SHA384 => Some(Self::Aes256GcmSha384),
             _ => None,
         }
+    }
+
+    /// The TLS cipher suite identifier.
+    pub(super) fn id(self) -> u16 {
+        u16::from(match self {
+            Self::Aes128GcmSha256 => CipherSuite::TLS13_AES_128_GCM_SHA256,
+            Self::Aes256GcmSha384 => CipherSuite::TLS13_AES_256_GCM_SHA384,
+        })
     }
 
     pub(super) fn aead(self) -> &'static aead::Algorithm {
@@ -72,6 +81,13 @@ impl TrafficSecret {
 
     pub(super) fn suite(&self) -> Suite {
         self.suite
+    }
+
+    /// Moves the secret into bytes that are zeroized on drop, and leaves zeros behind.
+    pub(super) fn export(&mut self) -> Bytes {
+        let secret = Zeroizing::new(self.bytes[..self.suite.secret_len()].to_vec());
+        self.bytes.fill(0);
+        Bytes::from_owner(secret)
     }
 
     /// Derives the write key and IV (RFC 8446 §7.3).

@@ -11,6 +11,8 @@
 
 use std::io::{self, IoSliceMut};
 
+use bytes::Bytes;
+
 use super::buffer_pool;
 use super::frame::{self, FrameHeader, FrameType};
 use super::record::{
@@ -64,6 +66,23 @@ impl SendBuffer {
             records_per_key,
             update_pending: false,
         }
+    }
+
+    /// Seals everything queued and a KeyUpdate. Returns the unsent records and the next secret, and forgets both.
+    pub(super) fn export(&mut self) -> (Bytes, Bytes) {
+        self.update_key();
+        let unsent = Bytes::copy_from_slice(self.unsent());
+        self.advance(unsent.len());
+        (unsent, self.sealer.export())
+    }
+
+    /// A buffer that sends the sealed records `unsent` first.
+    pub(super) fn import(sealer: Sealer, records_per_key: u64, unsent: &[u8]) -> Self {
+        let mut out = Self::new(sealer, records_per_key);
+        out.buffer = buffer_pool::acquire(unsent.len());
+        out.buffer[..unsent.len()].copy_from_slice(unsent);
+        out.sealed = unsent.len();
+        out
     }
 
     /// Number of queued bytes.

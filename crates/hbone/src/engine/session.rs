@@ -15,6 +15,7 @@
 
 pub(super) mod fields;
 mod floods;
+mod handover;
 mod receive;
 mod settings;
 mod streams;

@@ -19,6 +19,7 @@ use super::session::{RecvState, ResetCause, SendState, Session, Slot};
 use crate::chunks::Chunks;
 use crate::error::{TunnelError, TunnelFault};
 use crate::meter::Meter;
+use crate::suspended::{Attachment, SuspendReply};
 
 /// Bytes that a stream may queue at once: the minimum with many competing streams, the maximum with none.
 const SEND_QUANTUM: std::ops::RangeInclusive<usize> = 16 * 1024..=256 * 1024;
@@ -42,6 +43,8 @@ pub(crate) struct TunnelCore {
     pub(super) end_stream_queued: bool,
     /// A stream was reset locally, so the peer may still be sending when the tunnel closes.
     pub(super) has_reset: bool,
+    /// Set while the tunnel is to be suspended as soon as it has settled.
+    pub(super) suspend: Option<SuspendReply>,
     driver: Option<Waker>,
     /// Streams with data to send that wait for send buffer capacity, in FIFO order.
     waiting: VecDeque<Slot>,
@@ -64,6 +67,8 @@ pub(crate) struct StreamData {
     pub(super) event: Option<Box<StreamEvent>>,
     pub(super) receiver: Option<Waker>,
     pub(super) sender: Option<Waker>,
+    /// A relay is running, and has no state that the stream and its socket do not also have.
+    pub(super) suspendable: bool,
     queue_state: QueueState,
     /// The driver iteration in which the stream last queued data.
     sent_in: u32,
@@ -74,6 +79,8 @@ pub(super) enum StreamEvent {
     Response(Box<Response<()>>),
     /// Never overwrites a response, because the sink is set only after the response was taken.
     SinkError(io::Error),
+    /// The tunnel was suspended. The socket must not be used any more.
+    Suspended(Attachment),
 }
 
 /// A stream's state in the queue for send capacity.
@@ -130,6 +137,7 @@ impl TunnelHandle {
             aborted: false,
             end_stream_queued: false,
             has_reset: false,
+            suspend: None,
             driver: None,
             waiting: VecDeque::new(),
             iteration: 1,
@@ -172,6 +180,22 @@ impl TunnelHandle {
         let core = &mut *self.lock();
         core.session.drain(&mut core.out);
         core.wake_driver();
+    }
+
+    /// Asks the driver to suspend the tunnel. `reply` is dropped if the tunnel closes first.
+    pub(crate) fn request_suspend(&self, reply: SuspendReply) {
+        let mut core = self.lock();
+        if core.fault.is_none() {
+            core.suspend = Some(reply);
+            core.wake_driver();
+        }
+    }
+
+    /// Withdraws the request to suspend. Returns false if it is too late.
+    pub(crate) fn cancel_suspend(&self) -> bool {
+        let mut core = self.lock();
+        core.wake_driver();
+        core.suspend.take().is_some()
     }
 
     /// Changes whenever data is received from the peer.
@@ -338,6 +362,7 @@ impl TunnelCore {
     /// Marks the tunnel as failed and wakes all its streams.
     pub(super) fn fail(&mut self, error: TunnelError) {
         self.fault.get_or_insert(error);
+        self.suspend = None;
         for (_, data) in self.session.stream_data() {
             data.wake();
         }

@@ -17,14 +17,15 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep, timeout};
 
-use super::session::{RecvState, Slot};
+use super::session::{RecvState, SendState, Slot};
 use super::shared::{DirectSink, StreamEvent, TunnelCore, TunnelHandle, register};
 use crate::chunks::MAX_IO_SLICES;
 use crate::error::TunnelError;
 use crate::meter::{Direction, Meter};
 use crate::poll_budget::{POLL_BUDGET_BYTES, yield_task};
 use crate::relay::{
-    RESET_GRACE, RelayEnd, RelayFault, RelayOutcome, RelayProgress, Side, flushed, outcome,
+    RESET_GRACE, RelayEnd, RelayFault, RelayOutcome, RelayProgress, Side, SideError, flushed,
+    outcome,
 };
 use crate::role::Role;
 use crate::wire;
@@ -227,15 +228,28 @@ impl NativeRelay {
         // of a killed process, and a FIN would make truncated data look complete.
         let _ = socket.set_zero_linger();
         let socket = Arc::new(socket);
-        stream.handle.lock().session.entry(stream.slot).data.sink = Some(DirectSink {
-            socket: Arc::clone(&socket),
-            meter: Arc::clone(meter),
-        });
+        let progress = RelayProgress::default();
+        {
+            let core = &mut *stream.handle.lock();
+            let entry = core.session.entry(stream.slot);
+            // A resumed stream may be half-closed.
+            if entry.sending() == SendState::Ended {
+                progress.set_done(Direction::Sent);
+            }
+            entry.data.suspendable = true;
+            entry.data.sink = Some(DirectSink {
+                socket: Arc::clone(&socket),
+                meter: Arc::clone(meter),
+            });
+            if core.suspend.is_some() {
+                core.wake_driver();
+            }
+        }
         Self {
             stream,
             socket,
             meter: Arc::clone(meter),
-            progress: RelayProgress::default(),
+            progress,
             read_size: *READ_SIZE_RANGE.start(),
             watch: None,
             lingers: false,
@@ -258,9 +272,11 @@ impl NativeRelay {
             Poll::Pending => self.poll_send(core, cx),
         };
         if self.progress.is_done(Direction::Sent) && self.progress.is_done(Direction::Received) {
+            core.session.entry(self.stream.slot).data.suspendable = false;
             return Poll::Ready(RelayEnd::Finished);
         }
         let fault = ready!(fault);
+        core.session.entry(self.stream.slot).data.suspendable = false;
         if fault.reset_by().is_none() {
             return Poll::Ready(fault.into_end(&self.progress));
         }
@@ -312,8 +328,12 @@ impl NativeRelay {
         let slot = self.stream.slot;
         register(&mut core.session.entry(slot).data.receiver, cx);
         let event = core.session.entry(slot).data.event.take();
-        if let Some(StreamEvent::SinkError(error)) = event.map(|event| *event) {
-            return Poll::Ready(RelayFault::near(error));
+        match event.map(|event| *event) {
+            Some(StreamEvent::SinkError(error)) => return Poll::Ready(RelayFault::near(error)),
+            Some(StreamEvent::Suspended(attachment)) => {
+                return Poll::Ready(RelayFault::far(SideError::Suspended(attachment)));
+            }
+            Some(StreamEvent::Response(_)) | None => {}
         }
         while let Some(buffered) = core.session.entry(slot).data.pending() {
             match self.socket.poll_write_ready(cx) {

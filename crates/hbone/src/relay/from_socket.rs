@@ -49,11 +49,22 @@ async fn copy<S: Sink>(
 ) -> Result<(), CopyFault> {
     let mut moved = 0;
     loop {
+        // First, because a resumed relay may start with buffered bytes.
+        while !reader.buffer.is_empty() {
+            let sent = send(reader.half.as_ref(), &mut reader.buffer, sink).await?;
+            meter.add(direction, sent);
+            moved += sent;
+        }
+        if moved >= POLL_BUDGET_BYTES {
+            moved = 0;
+            tokio::task::yield_now().await;
+        }
         if reader.is_bulk()
             && let Some(to) = sink.socket()
         {
             // Boxed: the future is large, and most connections never splice.
-            match Box::pin(splice::forward(reader.socket(), to, meter, direction)).await? {
+            let (from, pipe) = (reader.half.as_ref(), &mut reader.pipe);
+            match Box::pin(splice::forward(from, pipe, to, meter, direction)).await? {
                 SpliceExit::Copy => reader.reset_bulk(),
                 SpliceExit::Eof => return finish(sink, progress).await,
             }
@@ -70,15 +81,6 @@ async fn copy<S: Sink>(
         .await?;
         if count == 0 {
             return finish(sink, progress).await;
-        }
-        while !reader.buffer.is_empty() {
-            let sent = send(reader.half.as_ref(), &mut reader.buffer, sink).await?;
-            meter.add(direction, sent);
-            moved += sent;
-        }
-        if moved >= POLL_BUDGET_BYTES {
-            moved = 0;
-            tokio::task::yield_now().await;
         }
     }
 }

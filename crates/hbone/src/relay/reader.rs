@@ -15,6 +15,8 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::ReadHalf;
 use tokio_util::io::poll_read_buf;
 
+use super::splice::PipeLease;
+
 /// Initial and minimum read size.
 const MIN_READ_SIZE: usize = 16 * 1024;
 
@@ -37,6 +39,8 @@ thread_local! {
 pub(crate) struct SocketReader<'s> {
     pub(crate) half: ReadHalf<'s>,
     pub(crate) buffer: RelayBuffer,
+    /// Holds the bytes that were spliced from the socket and not yet forwarded. The buffer is empty meanwhile.
+    pub(super) pipe: Option<PipeLease>,
     read_size: usize,
     /// Bytes of large reads since the last small one.
     bulk_bytes: usize,
@@ -47,6 +51,7 @@ impl<'s> SocketReader<'s> {
         Self {
             half,
             buffer: RelayBuffer::default(),
+            pipe: None,
             read_size: MIN_READ_SIZE,
             bulk_bytes: 0,
         }
@@ -54,6 +59,14 @@ impl<'s> SocketReader<'s> {
 
     pub(crate) fn socket(&self) -> &TcpStream {
         self.half.as_ref()
+    }
+
+    /// The bytes that were read and not yet forwarded.
+    pub(super) fn into_unsent(self) -> io::Result<Bytes> {
+        match self.pipe {
+            Some(pipe) => pipe.into_bytes(),
+            None => Ok(self.buffer.0.freeze()),
+        }
     }
 
     /// Whether enough large reads have occurred to expect more.

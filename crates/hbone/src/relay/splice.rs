@@ -7,11 +7,12 @@
 
 use std::fs::File;
 use std::future::poll_fn;
-use std::io;
+use std::io::{self, Read as _};
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use bytes::Bytes;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, SpliceFFlags, fcntl, splice};
 use parking_lot::Mutex;
@@ -43,9 +44,11 @@ pub(super) enum SpliceExit {
     Copy,
 }
 
-/// Splices until EOF, the end of bulk traffic, or a failure. No bytes remain buffered when it returns `Ok`.
+/// Splices until EOF, the end of bulk traffic, or a failure. No bytes remain buffered when it returns `Ok`. If it is
+/// cancelled, they are in `filled`.
 pub(super) async fn forward(
     from: &TcpStream,
+    filled: &mut Option<PipeLease>,
     to: &TcpStream,
     meter: &Meter,
     direction: Direction,
@@ -65,12 +68,13 @@ pub(super) async fn forward(
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
             Err(error) => return Err(CopyFault::Source(map_not_connected(error))),
         }
+        let pipe = filled.insert(pipe);
         while pipe.buffered > 0 {
-            let sent = send(from, to, &mut pipe).await?;
+            let sent = send(from, to, pipe).await?;
             meter.add_spliced(direction, sent);
             moved += sent;
         }
-        drop(pipe);
+        *filled = None;
         if small >= MAX_SMALL_READS {
             return Ok(SpliceExit::Copy);
         }
@@ -153,7 +157,7 @@ thread_local! {
 
 /// A leased pipe and the number of bytes in it. A pipe that is not empty on drop is closed, so that its bytes cannot
 /// leak into another connection.
-struct PipeLease {
+pub(super) struct PipeLease {
     pipe: Option<Pipe>,
     buffered: usize,
     pipes: Arc<Mutex<PipePool>>,
@@ -180,6 +184,14 @@ impl PipeLease {
             buffered: 0,
             pipes,
         })
+    }
+
+    /// Empties the pipe.
+    pub(super) fn into_bytes(mut self) -> io::Result<Bytes> {
+        let mut bytes = vec![0; self.buffered];
+        (&self.pipe().read).read_exact(&mut bytes)?;
+        self.buffered = 0;
+        Ok(bytes.into())
     }
 
     fn pipe(&self) -> &Pipe {

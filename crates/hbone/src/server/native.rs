@@ -13,9 +13,9 @@ use tokio::task::JoinSet;
 
 use super::{Handler, Incoming, Peer, ResponseHandle, log_panic};
 use crate::engine::driver::{Driver, DriverEvent};
-use crate::engine::shared::TunnelHandle;
 use crate::engine::stream::NativeStream;
 use crate::error::ServeError;
+use crate::handover::Registration;
 use crate::role::Role;
 use crate::wire::{self, ConnectRequest};
 
@@ -29,11 +29,12 @@ pub(super) fn handshake_error(error: io::Error) -> ServeError {
 /// Serves a tunnel until it closes.
 pub(super) async fn serve<H: Handler>(
     mut driver: Driver<TcpStream>,
-    handle: TunnelHandle,
+    registration: Registration,
     peer: Peer,
     handler: Arc<H>,
     mut drain: BoxFuture<'static, ()>,
 ) -> Result<(), ServeError> {
+    let handle = driver.handle().clone();
     let mut tasks = JoinSet::new();
     let outcome = loop {
         let next = poll_fn(|cx| {
@@ -65,11 +66,12 @@ pub(super) async fn serve<H: Handler>(
                     }
                 }
             }
+            DriverEvent::Settled => driver.suspend(),
             DriverEvent::Ended(result) => break result,
         }
     };
     // Fails the streams that are still open.
-    drop(driver);
+    drop((driver, registration));
     while let Some(ended) = tasks.join_next().await {
         log_panic(ended);
     }

@@ -11,7 +11,7 @@ use tracing::{debug, info};
 use super::PodContext;
 use crate::config::DecisionLog;
 use crate::failure::Failure;
-use crate::proxy::connections::{InboundAttributes, ReauthResult};
+use crate::proxy::connections::{InboundAttributes, ReauthResult, TrackedConnection};
 use crate::proxy::dry_run::{DecisionChange, DryRunCandidates, DryRunReport, TrafficGroup};
 use crate::route;
 
@@ -159,6 +159,38 @@ impl PodContext {
             *self.policy_missing_since.lock() = None;
             return None;
         }
+        self.reauthorize_with(|authorize| self.connections.reauthorize(authorize))
+    }
+
+    /// Applies this process's policies to an inbound connection that it resumes.
+    pub(crate) fn reauthorize_resumed(&self, tracked: &TrackedConnection) {
+        let next_check = self.reauthorize_with(|authorize| tracked.reauthorize(authorize).into());
+        if next_check.is_some() {
+            self.shared.reauthorize.notify_one();
+        }
+    }
+
+    /// Whether the mesh state has what [`Self::reauthorize_resumed`] needs. If not, requests it where that is possible.
+    pub(crate) fn can_reauthorize(&self, attrs: &InboundAttributes) -> bool {
+        let Ok(workload) = self.workload() else {
+            return false;
+        };
+        let shared = &self.shared;
+        let (Some(on_demand), Some(_)) = (&shared.on_demand, &attrs.claimed_caller) else {
+            return true;
+        };
+        on_demand.prefetch(&shared.mesh, |store| {
+            let mut keys = route::required_keys::RequiredKeys::default();
+            keys.add_waypoint_check(store, &workload, attrs.source_ip, &shared.settings.network);
+            keys
+        })
+    }
+
+    /// `apply` runs the authorization on some connections and returns how many it stopped.
+    fn reauthorize_with(
+        &self,
+        apply: impl FnOnce(&dyn Fn(&InboundAttributes) -> ReauthResult) -> usize,
+    ) -> Option<Instant> {
         // If the control plane briefly removes the workload, open connections continue; new ones are rejected.
         let workload = self.workload().ok()?;
         let policies = self.shared.mesh.read().policies_for(&workload);
@@ -173,7 +205,7 @@ impl PodContext {
         };
         let now = Instant::now();
         let exempt = self.is_leaving() && self.is_plaintext();
-        let stopped = self.connections.reauthorize(|attrs| {
+        let stopped = apply(&|attrs| {
             if exempt && attrs.identity.is_none() {
                 return ReauthResult::Keep(LEFT_MESH_VERDICT.into());
             }

@@ -26,16 +26,13 @@ use crate::config::{AppTunnel, Baggage};
 use crate::failure::Failure;
 use crate::limits::ConnectionPermit;
 use crate::proxy::connections::{
-    ConnectionView, InboundAttributes, RequestedDestination, TrackedConnection,
+    ConnectionView, HBONE, InboundAttributes, RequestedDestination, SAME_NODE, TrackedConnection,
 };
 use crate::proxy::context::{ConnectTarget, PodContext};
 use crate::route::{self, ProxyHeaderInfo};
 use crate::telemetry::{
     ConnectionInfo, ConnectionLabels, ConnectionRecord, PeerLabels, Reporter, Security,
 };
-
-/// The protocol that the admin API shows for same-node connections.
-pub(crate) const SAME_NODE: &str = "SAMENODE";
 
 /// State shared by the inbound connections of one client.
 pub(crate) struct InboundContext {
@@ -71,11 +68,10 @@ pub(crate) struct AuthorizedConnection {
 /// A connection that is established to the application.
 pub(crate) struct AppConnection {
     pub application: TcpStream,
-    pub workload: Arc<Workload>,
     pub record: ConnectionRecord,
     pub tracked: TrackedConnection,
-    /// Held for the lifetime of the connection.
-    pub _permit: ConnectionPermit,
+    /// Held for the lifetime of the connection. A resumed connection may have none.
+    pub _permit: Option<ConnectionPermit>,
 }
 
 impl InboundContext {
@@ -109,7 +105,7 @@ impl InboundContext {
         let (local_addr, authority, protocol) = match self.security {
             Security::SameNode => (destination, None, SAME_NODE),
             Security::MutualTls | Security::Unknown => {
-                (self.local_addr, Some(request.authority.clone()), "HBONE")
+                (self.local_addr, Some(request.authority.clone()), HBONE)
             }
         };
         let record = pod.shared.recorder.open(
@@ -243,24 +239,26 @@ impl InboundContext {
 }
 
 impl AuthorizedConnection {
-    /// Connects to the application, unless the client cancels first.
+    /// Connects to the application, unless the client cancels first. Also returns the pod's workload.
     pub(crate) async fn connect(
         self,
         pod: &PodContext,
         cancelled: impl Future<Output = impl Display>,
-    ) -> Result<AppConnection, StatusCode> {
+    ) -> Result<(AppConnection, Arc<Workload>), StatusCode> {
         let connected = tokio::select! {
             connected = self.connect_app(pod) => connected,
             cancelled = cancelled => Err(Failure::Relay(format!("the client cancelled while connecting: {cancelled}"))),
         };
         match connected {
-            Ok(application) => Ok(AppConnection {
-                application,
-                workload: self.workload,
-                record: self.record,
-                tracked: self.tracked,
-                _permit: self.permit,
-            }),
+            Ok(application) => {
+                let app = AppConnection {
+                    application,
+                    record: self.record,
+                    tracked: self.tracked,
+                    _permit: Some(self.permit),
+                };
+                Ok((app, self.workload))
+            }
             Err(failure) => {
                 self.record.close(Err(failure));
                 Err(StatusCode::SERVICE_UNAVAILABLE)

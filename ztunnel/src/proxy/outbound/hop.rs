@@ -20,9 +20,10 @@ use crate::dns::hostnames::HostError;
 use crate::endpoints::endpoint_of;
 use crate::failure::Failure;
 use crate::proxy::baggage::baggage;
-use crate::proxy::connections::{ConnectionView, RequestedDestination};
+use crate::proxy::connections::{
+    ConnectionView, DOUBLE_HBONE, HBONE, RequestedDestination, SAME_NODE, TCP,
+};
 use crate::proxy::context::{ConnectTarget, PodContext};
-use crate::proxy::inbound::connection::SAME_NODE;
 use crate::route::{Route, RouteError};
 use crate::telemetry::{ConnectionInfo, PeerLabels, Security};
 
@@ -60,7 +61,7 @@ pub(super) struct RejectedRoute {
 }
 
 /// The upstream side of a connection.
-pub(super) enum Upstream {
+pub(crate) enum Upstream {
     Plain(TcpStream),
     Tunnel(Stream),
     SameNode(Box<SameNodeConnection>),
@@ -240,10 +241,10 @@ impl Hop {
 
     pub(super) fn view(&self, ctx: &OutboundContext<'_>) -> ConnectionView {
         let (original, protocol) = match self.transport {
-            Transport::Plain => (self.to, "TCP"),
+            Transport::Plain => (self.to, TCP),
             Transport::SameNode(_) => (ctx.original, SAME_NODE),
-            Transport::Tunnel { .. } => (ctx.original, "HBONE"),
-            Transport::Gateway { .. } => (ctx.original, "DOUBLEHBONE"),
+            Transport::Tunnel { .. } => (ctx.original, HBONE),
+            Transport::Gateway { .. } => (ctx.original, DOUBLE_HBONE),
         };
         ConnectionView {
             src: ctx.peer,

@@ -17,8 +17,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::task::Poll;
 
+use bytes::Bytes;
 use hbone::wire::{Authority, ConnectRequest};
-use hbone::{Meter, relay_tcp};
+use hbone::{Meter, SocketPair, ValidityState};
 use identity::{PeerRole, PeerValidity, WorkloadCertificate};
 use tokio::net::TcpStream;
 use tokio_util::task::task_tracker::TaskTrackerToken;
@@ -29,7 +30,8 @@ use crate::failure::Failure;
 use crate::proxy::connections::TrackedConnection;
 use crate::proxy::context::PodContext;
 use crate::proxy::inbound::connection::{AppConnection, InboundContext};
-use crate::proxy::relay::relay_result;
+use crate::proxy::relay::{Ending, SocketsEnd, relay_sockets};
+use crate::proxy::suspended::{ConnectionState, PodId, SameNodeState};
 use crate::route::Route;
 use crate::telemetry::Security;
 
@@ -43,10 +45,13 @@ pub(super) struct Shortcut {
 }
 
 /// A same-node connection that is open in both pods.
-pub(super) struct SameNodeConnection {
-    app: AppConnection,
-    validity: [PeerValidity; 2],
-    _drain_guard: TaskTrackerToken,
+pub(crate) struct SameNodeConnection {
+    /// The destination.
+    pub pod: Arc<PodContext>,
+    pub app: AppConnection,
+    /// Of the client and the destination.
+    pub validity: [PeerValidity; 2],
+    pub _drain_guard: TaskTrackerToken,
 }
 
 /// Returns the shortcut if the route may skip its tunnel.
@@ -111,11 +116,12 @@ impl Shortcut {
             () = self.pod.aborted() => return Err(Failure::SameNodeRejected { to: self.to, status: 503 }),
             app = Box::pin(connecting.instrument(span)) => app,
         };
-        let app = app.map_err(|status| Failure::SameNodeRejected {
+        let (app, _) = app.map_err(|status| Failure::SameNodeRejected {
             to: self.to,
             status: status.as_u16(),
         })?;
         Ok(SameNodeConnection {
+            pod: Arc::clone(&self.pod),
             app,
             validity,
             _drain_guard: drain_guard,
@@ -136,15 +142,17 @@ impl Shortcut {
 }
 
 impl SameNodeConnection {
-    /// Relays until the connection ends. Closes the destination's record and returns the result for the source's
-    /// record.
+    /// Relays until the connection ends. Closes or suspends the destination's record and returns the ending for the
+    /// source's record.
     pub(super) async fn relay(
         self,
         client: TcpStream,
+        unsent: Option<Box<[Bytes; 2]>>,
         meter: Arc<Meter>,
         mut source_tracked: TrackedConnection,
-    ) -> (Result<(), Failure>, TrackedConnection) {
+    ) -> (Ending, TrackedConnection) {
         let Self {
+            pod,
             app,
             mut validity,
             _drain_guard,
@@ -153,27 +161,55 @@ impl SameNodeConnection {
             application,
             record,
             mut tracked,
-            ..
+            _permit,
         } = app;
         let both = Arc::new(Meter::for_both_ends(&meter, record.meter()));
-        // Any branch that completes before the relay drops it, which resets both sides.
+        // The relay may be dropped before its first poll.
+        let _ = (client.set_zero_linger(), application.set_zero_linger());
+        let sockets = SocketPair {
+            near: client,
+            far: application,
+            unsent,
+        };
+        let closed = |result| Ending::Closed(result);
+        // Any branch that completes before the relay drops it, which resets both sides. A stop in one pod appears as a
+        // reset to the other, and a drain applies to both.
+        let relay = relay_sockets(sockets, &both, &mut source_tracked);
         let (source, destination) = tokio::select! {
             biased;
-            // A stop in one pod appears as a reset to the other.
-            failure = poll_fn(|cx| source_tracked.poll_stopped(cx)) => match failure {
-                Failure::Drained => (Err(failure), Err(Failure::Drained)),
-                _ => (Err(failure), Ok(())),
+            failure = poll_fn(|cx| tracked.poll_stopped(cx)) => match failure {
+                Failure::Drained => (closed(Err(Failure::Drained)), closed(Err(failure))),
+                _ => (closed(Ok(())), closed(Err(failure))),
             },
-            failure = poll_fn(|cx| tracked.poll_stopped(cx)) => (Ok(()), Err(failure)),
             reason = revoked(&mut validity) => {
-                (Err(Failure::Revoked(Arc::clone(&reason))), Err(Failure::Revoked(reason)))
+                let revoked = || closed(Err(Failure::Revoked(Arc::clone(&reason))));
+                (revoked(), revoked())
             }
-            outcome = relay_tcp(client, application, &both) => {
-                (relay_result(outcome.end.clone()), relay_result(outcome.end))
-            }
+            end = relay => match end {
+                SocketsEnd::Stopped(Failure::Drained) => {
+                    (closed(Err(Failure::Drained)), closed(Err(Failure::Drained)))
+                }
+                SocketsEnd::Stopped(failure) => (closed(Err(failure)), closed(Ok(()))),
+                SocketsEnd::Ended(end) => (end.clone().into(), end.into()),
+                SocketsEnd::Suspended(suspended) => (Ending::Sockets(suspended), closed(Ok(()))),
+            },
         };
-        record.close(destination);
-        (source, source_tracked)
+        let Ending::Sockets(mut suspended) = source else {
+            destination.finish(record, &tracked, None, None);
+            return (source, source_tracked);
+        };
+        let [Some(client), Some(server)] = validity.each_ref().map(ValidityState::export) else {
+            let revoked = || Err(Failure::Revoked("a certificate was revoked".into()));
+            record.close(revoked());
+            return (closed(revoked()), source_tracked);
+        };
+        suspended.same_node = Some(SameNodeState {
+            pod: PodId::of(&pod),
+            connection: ConnectionState::export(record, &tracked, None, None),
+            client,
+            server,
+        });
+        (Ending::Sockets(suspended), source_tracked)
     }
 }
 

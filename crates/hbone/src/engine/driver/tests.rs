@@ -57,6 +57,7 @@ async fn poll_once(driver: &mut Driver<DuplexStream>) -> usize {
         loop {
             match driver.poll_next(cx) {
                 Poll::Ready(DriverEvent::Stream(..)) => streams += 1,
+                Poll::Ready(DriverEvent::Settled) => panic!("nothing suspends this tunnel"),
                 Poll::Ready(DriverEvent::Ended(result)) => panic!("tunnel closed: {result:?}"),
                 Poll::Pending => return Poll::Ready(()),
             }

@@ -14,7 +14,7 @@ const MAX_FRAME_SIZE: u16 = 5;
 const MAX_HEADER_LIST_SIZE: u16 = 6;
 
 /// Valid range of SETTINGS_MAX_FRAME_SIZE.
-const FRAME_SIZE_RANGE: std::ops::RangeInclusive<u32> = 16_384..=16_777_215;
+pub(super) const FRAME_SIZE_RANGE: std::ops::RangeInclusive<u32> = 16_384..=16_777_215;
 
 /// Queues our SETTINGS. A header table size of 0 keeps connection state small enough to be handed over.
 pub(super) fn send(role: Role, limits: &SessionLimits, out: &mut SendBuffer) {
