@@ -35,6 +35,8 @@ pub struct ControlPlane {
     admin: SocketAddr,
     state: PathBuf,
     token: String,
+    /// Signs the tokens for a directory source.
+    issuer: Option<TokenIssuer>,
 }
 
 impl ControlPlane {
@@ -52,11 +54,18 @@ impl ControlPlane {
     ) -> Result<Self> {
         std::fs::create_dir_all(root)?;
         let state = root.join("state");
-        let (source, token) = match source {
-            Source::Directory(manifests) => directory_source(root, manifests)?,
+        let (source, token, issuer) = match source {
+            Source::Directory(manifests) => {
+                let (source, issuer) = directory_source(root, manifests)?;
+                (source, node_proxy_token(&issuer, 0)?, Some(issuer))
+            }
             Source::Kubernetes { kubeconfig, token } => {
                 let kubeconfig = format!("--kubeconfig={}", kubeconfig.display());
-                (vec!["--source=kubernetes".to_owned(), kubeconfig], token)
+                (
+                    vec!["--source=kubernetes".to_owned(), kubeconfig],
+                    token,
+                    None,
+                )
             }
         };
         let (listen, admin) = (free_port()?, free_port()?);
@@ -93,6 +102,7 @@ impl ControlPlane {
             admin,
             state,
             token,
+            issuer,
         })
     }
 
@@ -121,6 +131,12 @@ impl ControlPlane {
 
     pub fn token(&self) -> &str {
         &self.token
+    }
+
+    /// Signs a token for the node proxy's pod on another node. Needs a directory source.
+    pub(crate) fn token_for_node(&self, node: usize) -> Result<String> {
+        let issuer = self.issuer.as_ref();
+        node_proxy_token(issuer.context("only the API server issues tokens")?, node)
     }
 
     /// `VmRSS` or `VmHWM`.
@@ -155,11 +171,20 @@ impl ControlPlane {
     }
 }
 
-/// Generates a signing key. Returns the arguments for a directory source that trusts it, and a node proxy's token.
-fn directory_source(root: &Path, manifests: &Path) -> Result<(Vec<String>, String)> {
+/// Generates a signing key. Returns the arguments for a directory source that trusts it, and the key.
+fn directory_source(root: &Path, manifests: &Path) -> Result<(Vec<String>, TokenIssuer)> {
     let issuer = TokenIssuer::generate()?;
     let jwks = root.join("jwks.json");
     std::fs::write(&jwks, serde_json::to_vec(&issuer.jwks()?)?)?;
+    let arguments = vec![
+        format!("--source=dir:{}", manifests.display()),
+        format!("--jwks={}", jwks.display()),
+        format!("--issuer={ISSUER}"),
+    ];
+    Ok((arguments, issuer))
+}
+
+fn node_proxy_token(issuer: &TokenIssuer, node: usize) -> Result<String> {
     let object_ref = |name: &str| ObjectRef {
         name: name.to_owned(),
         uid: format!("uid-of-{name}"),
@@ -167,20 +192,15 @@ fn directory_source(root: &Path, manifests: &Path) -> Result<(Vec<String>, Strin
     let subject = TokenSubject {
         namespace: "istio-system".to_owned(),
         service_account: object_ref("ztunnel"),
-        pod: object_ref("ztunnel-0"),
-        node: object_ref("node-0"),
+        pod: object_ref(&format!("ztunnel-{node}")),
+        node: object_ref(&format!("node-{node}")),
     };
     let options = TokenOptions {
         audience: AUDIENCE.to_owned(),
         lifetime: Duration::from_secs(3600),
         issued_at: SystemTime::now(),
     };
-    let arguments = vec![
-        format!("--source=dir:{}", manifests.display()),
-        format!("--jwks={}", jwks.display()),
-        format!("--issuer={ISSUER}"),
-    ];
-    Ok((arguments, issuer.issue(&subject, &options)?))
+    issuer.issue(&subject, &options)
 }
 
 /// Reads a memory field of a process, in KiB (proc_pid_status(5)).

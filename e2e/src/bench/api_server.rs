@@ -20,8 +20,8 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::control_plane::{
-    CHANGES, ControlPlaneArgs, kib_per_client, median, memory_within_bounds, resolve_bin_dir,
-    run_concurrently,
+    CHANGES, ControlPlaneArgs, PodClients, kib_per_client, median, memory_within_bounds,
+    resolve_bin_dir,
 };
 use crate::control_plane::client::{ClientFactory, ResourceVersions, XdsClient};
 use crate::control_plane::{ControlPlane, Source};
@@ -100,11 +100,16 @@ async fn measure(bin_dir: &Path, pods: usize, args: &ControlPlaneArgs) -> Result
     let start = Instant::now();
     populate(&cluster, pods, services, policies).await?;
     let populated = start.elapsed();
+    let mut tokens = Vec::new();
+    for pod in (0..args.clients).map(ztunnel_pod) {
+        cluster.put(&pod).await?;
+        tokens.push(cluster.token(&pod, AUDIENCE).await?);
+    }
 
     let started = Instant::now();
     let source = Source::Kubernetes {
         kubeconfig: &cluster.kubeconfig(),
-        token: cluster.token(&ztunnel_pod(), AUDIENCE).await?,
+        token: tokens[0].clone(),
     };
     let plane = ControlPlane::start(bin_dir, cluster.dir(), source).await?;
     let connector = ClientFactory::new(&plane)?;
@@ -120,22 +125,10 @@ async fn measure(bin_dir: &Path, pods: usize, args: &ControlPlaneArgs) -> Result
     let first_kib = plane.memory_kib("VmRSS")?;
     let kib_per_pod = first_kib as f64 / pods as f64;
 
+    let pod_clients = PodClients::new(&plane, &tokens)?;
     let start = Instant::now();
-    let open = async |number: usize, versions: &ResourceVersions| {
-        XdsClient::open(&connector, number, versions).await
-    };
-    let mut clients = vec![first];
-    clients.extend(
-        run_concurrently(1..args.clients, |number| {
-            let connector = connector.clone();
-            async move {
-                let client =
-                    XdsClient::open(&connector, number, &ResourceVersions::default()).await?;
-                Ok(client.initial_sync().await?.0)
-            }
-        })
-        .await?,
-    );
+    let (mut clients, _) = pod_clients.sync(1, ResourceVersions::default()).await?;
+    clients.push(first);
     let all_clients = start.elapsed();
     let kib_per_client = kib_per_client(&plane, first_kib, args.clients)?;
 
@@ -149,20 +142,13 @@ async fn measure(bin_dir: &Path, pods: usize, args: &ControlPlaneArgs) -> Result
     let (rolling, clients) = rolling_update(&cluster, pods, services, replaced, clients).await?;
 
     drop(clients);
-    let versions = open(0, &ResourceVersions::default())
+    let versions = XdsClient::open(&connector, 0, &ResourceVersions::default())
         .await?
         .initial_sync()
         .await?
         .1;
     let start = Instant::now();
-    let resent = run_concurrently(0..args.clients, |number| {
-        let (connector, versions) = (connector.clone(), versions.clone());
-        async move {
-            let client = XdsClient::open(&connector, number, &versions).await?;
-            Ok(client.initial_sync().await?.1.len())
-        }
-    })
-    .await?;
+    let (_, sent_again) = pod_clients.sync(0, versions).await?;
     let reconnect = start.elapsed();
     let peak_mib = plane.memory_kib("VmHWM")? as f64 / 1024.0;
     plane.stop().await?;
@@ -182,7 +168,7 @@ async fn measure(bin_dir: &Path, pods: usize, args: &ControlPlaneArgs) -> Result
         replaced,
         rolling: milliseconds(rolling),
         reconnect: milliseconds(reconnect),
-        sent_again: resent.iter().sum(),
+        sent_again,
     })
 }
 
@@ -198,7 +184,6 @@ async fn populate(cluster: &Cluster, pods: usize, services: usize, policies: usi
         "metadata": {"namespace": "istio-system", "name": "ztunnel"},
     });
     cluster.put(&account).await?;
-    cluster.put(&ztunnel_pod()).await?;
     put_all(cluster, 0..services, service).await?;
     put_all(cluster, 0..policies, |number| policy(number, services)).await?;
     put_all(cluster, 0..pods, |number| pod(number, services, true)).await
@@ -284,8 +269,12 @@ async fn rolling_update(
     Ok((start.elapsed(), updated))
 }
 
-fn ztunnel_pod() -> Value {
-    running_pod("istio-system", "ztunnel-a", "ztunnel", "10.0.0.1", true)
+fn ztunnel_pod(node: usize) -> Value {
+    let name = format!("ztunnel-{node}");
+    let ip = format!("10.0.{}.{}", (node + 1) >> 8, (node + 1) & 255);
+    let mut pod = running_pod("istio-system", &name, "ztunnel", &ip, true);
+    pod["spec"]["nodeName"] = json!(format!("node-{node}"));
+    pod
 }
 
 fn pod(number: usize, services: usize, ready: bool) -> Value {

@@ -9,6 +9,7 @@
 //! ```
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -175,18 +176,10 @@ async fn measure(bin_dir: &std::path::Path, pods: usize, clients: usize) -> Resu
     let first_kib = plane.memory_kib("VmRSS")?;
     let kib_per_pod = first_kib as f64 / pods as f64;
 
+    let tokens = (0..clients).map(|node| plane.token_for_node(node));
+    let pod_clients = PodClients::new(&plane, &tokens.collect::<Result<Vec<_>>>()?)?;
     let start = Instant::now();
-    let mut connected = run_concurrently(1..clients, |number| {
-        let connector = connector.clone();
-        async move {
-            XdsClient::open(&connector, number, &ResourceVersions::default())
-                .await?
-                .initial_sync()
-                .await
-                .map(|(client, _)| client)
-        }
-    })
-    .await?;
+    let (mut connected, _) = pod_clients.sync(1, ResourceVersions::default()).await?;
     connected.push(first);
     let all_clients = start.elapsed();
     let kib_per_client = kib_per_client(&plane, first_kib, clients)?;
@@ -202,17 +195,7 @@ async fn measure(bin_dir: &std::path::Path, pods: usize, clients: usize) -> Resu
     let versions = current_versions(&connector).await?;
     drop(connected);
     let start = Instant::now();
-    let resent = run_concurrently(0..clients, |number| {
-        let (connector, versions) = (connector.clone(), versions.clone());
-        async move {
-            XdsClient::open(&connector, number, &versions)
-                .await?
-                .initial_sync()
-                .await
-                .map(|(_, resent)| resent.len())
-        }
-    })
-    .await?;
+    let (_, sent_again) = pod_clients.sync(0, versions).await?;
     let reconnect = start.elapsed();
     let peak_mib = plane.memory_kib("VmHWM")? as f64 / 1024.0;
     plane.stop().await?;
@@ -230,7 +213,7 @@ async fn measure(bin_dir: &std::path::Path, pods: usize, clients: usize) -> Resu
         push: milliseconds(median(&mut pushes)),
         push_one_file: milliseconds(push_one_file),
         reconnect: milliseconds(reconnect),
-        sent_again: resent.iter().sum(),
+        sent_again,
     })
 }
 
@@ -291,21 +274,39 @@ fn size(pods: usize) -> ClusterSize {
     ClusterSize { pods, services: 10 }
 }
 
-/// Runs `task` concurrently for each number.
-pub(super) async fn run_concurrently<T: Send + 'static, F>(
-    numbers: std::ops::Range<usize>,
-    task: impl Fn(usize) -> F,
-) -> Result<Vec<T>>
-where
-    F: Future<Output = Result<T>> + Send + 'static,
-{
-    let mut running = JoinSet::new();
-    numbers.for_each(|number| drop(running.spawn(task(number))));
-    let mut results = Vec::new();
-    while let Some(result) = running.join_next().await {
-        results.push(result.context("a client panicked")??);
+/// One client for each node proxy's pod, because the control plane limits the streams of a pod.
+pub(super) struct PodClients(Vec<ClientFactory>);
+
+impl PodClients {
+    pub(super) fn new(plane: &ControlPlane, tokens: &[String]) -> Result<Self> {
+        let factory = |token: &String| ClientFactory::with_token(plane, token);
+        Ok(Self(tokens.iter().map(factory).collect::<Result<_>>()?))
     }
-    Ok(results)
+
+    /// Connects all clients but the first `skip` at once, each with `versions`. Returns them when they are synced,
+    /// with the total number of resources that they were sent.
+    pub(super) async fn sync(
+        &self,
+        skip: usize,
+        versions: ResourceVersions,
+    ) -> Result<(Vec<XdsClient>, usize)> {
+        let versions = Arc::new(versions);
+        let mut running = JoinSet::new();
+        for (number, factory) in self.0.iter().cloned().enumerate().skip(skip) {
+            let versions = Arc::clone(&versions);
+            running.spawn(async move {
+                let client = XdsClient::open(&factory, number, &versions).await?;
+                client.next_push().await
+            });
+        }
+        let (mut clients, mut sent) = (Vec::new(), 0);
+        while let Some(result) = running.join_next().await {
+            let (client, resources) = result.context("a client panicked")??;
+            clients.push(client);
+            sent += resources;
+        }
+        Ok((clients, sent))
+    }
 }
 
 pub(super) fn median<T: Copy + PartialOrd>(values: &mut [T]) -> T {

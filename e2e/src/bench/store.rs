@@ -28,8 +28,8 @@ use crate::host::environment::Environment;
 use crate::host::loopback::{free_port, get};
 
 /// Bounds that apply when the state comes from the control plane.
-const MAX_SYNC_TIME: Duration = Duration::from_millis(500);
-const MAX_MIB: f64 = 50.0;
+const MAX_SYNC_TIME: Duration = Duration::from_millis(300);
+const MAX_MIB: f64 = 35.0;
 /// ztunnel's readiness address, which is not configurable.
 const READINESS_ADDR: &str = "127.0.0.1:15021";
 /// The readiness task that is pending until the initial sync.
@@ -338,9 +338,9 @@ mod tests {
 
     #[test]
     fn bounds_apply_only_to_control_plane_source() {
-        assert!(row(CONTROL_PLANE, 500.0, 50.0).within_bounds());
-        assert!(!row(CONTROL_PLANE, 500.1, 50.0).within_bounds());
-        assert!(!row(CONTROL_PLANE, 500.0, 50.1).within_bounds());
+        assert!(row(CONTROL_PLANE, 300.0, 35.0).within_bounds());
+        assert!(!row(CONTROL_PLANE, 300.1, 35.0).within_bounds());
+        assert!(!row(CONTROL_PLANE, 300.0, 35.1).within_bounds());
         assert!(row(FILE, 5000.0, 90.0).within_bounds());
     }
 

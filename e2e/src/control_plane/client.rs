@@ -26,7 +26,7 @@ const MAX_MESSAGE_SIZE: usize = 200 << 20;
 /// Resource versions by name.
 pub type ResourceVersions = BTreeMap<String, String>;
 
-/// The connection settings that all clients share.
+/// The connection settings of one pod's clients.
 #[derive(Clone)]
 pub struct ClientFactory {
     plane: Plane,
