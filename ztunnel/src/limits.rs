@@ -217,6 +217,13 @@ impl ConnectionLimiter {
         }
     }
 
+    /// Counts a connection that was admitted before, even if that exceeds the limit.
+    pub(crate) fn acquire(self: &Arc<Self>) -> ConnectionPermit {
+        self.open.fetch_add(1, Ordering::Relaxed);
+        self.limit.take(1);
+        ConnectionPermit(Arc::clone(self))
+    }
+
     fn reject(&self, open: usize, now: Instant) -> LimitExceeded {
         self.rejected.fetch_add(1, Ordering::Relaxed);
         let (kind, limit) = match self.limit {
@@ -352,6 +359,18 @@ mod tests {
         let _third = limiter.try_acquire(now).unwrap();
         let view = limiter.view();
         assert_eq!((view.open, view.limit, view.rejected), (2, 2, 1));
+    }
+
+    #[test]
+    fn connections_admitted_before_exceed_the_limit_and_keep_new_ones_out() {
+        let pod = PodLimiters::new(PodLimits::new(Some(2), 7, 20));
+        let mut resumed: Vec<_> = (0..3).map(|_| pod.connections.acquire()).collect();
+        let view = pod.view().connections;
+        assert_eq!((view.open, view.rejected), (3, 0));
+        resumed.pop();
+        assert!(fill(&pod).is_empty());
+        resumed.pop();
+        assert_eq!(fill(&pod).len(), 1);
     }
 
     #[test]

@@ -10,7 +10,6 @@
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -33,7 +32,6 @@ use super::suspended::{
     BatchState, ConnectionState, InvalidState, PodId, RelayState, SuspendedConnection,
 };
 use crate::failure::Failure;
-use crate::limits::ConnectionPermit;
 use crate::telemetry::{ConnectionRecord, Reporter};
 
 /// The pods that this process serves.
@@ -324,7 +322,7 @@ impl Target<'_> {
             application,
             record,
             tracked,
-            _permit: self.permit(),
+            _permit: self.pod.limiters.connections.acquire(),
         }
     }
 
@@ -339,12 +337,6 @@ impl Target<'_> {
         (record, tracked)
     }
 
-    /// A connection that was admitted once continues without a permit if the pod is at its limit.
-    fn permit(self) -> Option<ConnectionPermit> {
-        let limiter = &self.pod.limiters.connections;
-        limiter.try_acquire(Instant::now()).ok()
-    }
-
     fn fail(self, connection: SuspendedConnection, failure: Failure) {
         let recorder = &self.pod.shared.recorder;
         let record = recorder.resume(self.worker, connection.record);
@@ -355,7 +347,7 @@ impl Target<'_> {
     fn spawn_accepted(self, reporter: Reporter, task: impl Future<Output = ()> + Send + 'static) {
         let pod = self.pod;
         let socket_guard = pod.shared.recorder.track_socket(reporter);
-        let permit = self.permit();
+        let permit = pod.limiters.connections.acquire();
         let task = task.map(move |()| drop((socket_guard, permit)));
         (pod.shared.workers).spawn(self.worker, pod.tasks.track_future(task));
     }

@@ -70,8 +70,8 @@ pub(crate) struct AppConnection {
     pub application: TcpStream,
     pub record: ConnectionRecord,
     pub tracked: TrackedConnection,
-    /// Held for the lifetime of the connection. A resumed connection may have none.
-    pub _permit: Option<ConnectionPermit>,
+    /// Held for the lifetime of the connection.
+    pub _permit: ConnectionPermit,
 }
 
 impl InboundContext {
@@ -255,7 +255,7 @@ impl AuthorizedConnection {
                     application,
                     record: self.record,
                     tracked: self.tracked,
-                    _permit: Some(self.permit),
+                    _permit: self.permit,
                 };
                 Ok((app, self.workload))
             }
