@@ -140,6 +140,11 @@ impl StateDir {
         self.root.join("keep")
     }
 
+    /// The counter from which the traffic clients number their source ports.
+    pub(crate) fn port_counter(&self) -> PathBuf {
+        self.root.join("port-counter")
+    }
+
     pub fn hosts(&self) -> PathBuf {
         self.root.join("hosts")
     }

@@ -89,6 +89,34 @@ fn pod_reaches_pod_on_the_other_node_and_both_proxies_log_both_ends() {
     );
 }
 
+/// The suites find a connection in the access log by its source address.
+#[test]
+fn the_clients_of_a_lab_take_their_source_ports_from_its_counter() {
+    let reports = [9000, 9000, 7777].map(|port| {
+        let target = web_b(port).to_string();
+        lab().traffic("shop/client", &["echo", &target]).unwrap()
+    });
+    let ports = reports
+        .each_ref()
+        .map(|report| report.local.unwrap().port());
+    assert!(
+        ports.is_sorted_by(|a, b| a < b) && ports.iter().all(|port| port % 2 == 0),
+        "{ports:?}"
+    );
+    for report in reports {
+        let is_match = |entry: &e2e::handle::access_log::Entry| {
+            entry.source() == report.local && !entry.is_inbound()
+        };
+        let entry = lab()
+            .wait_for_access_log(Node::A, "the connection", is_match)
+            .unwrap();
+        assert!(
+            entry.is("dst.hbone_addr", &report.target.unwrap().to_string()),
+            "{entry}"
+        );
+    }
+}
+
 #[test]
 fn pod_reaches_pod_on_the_same_node() {
     echo(

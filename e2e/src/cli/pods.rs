@@ -14,7 +14,7 @@ use cluster::Documents;
 
 use crate::handle::status::workloads;
 use crate::handle::{LabHandle, status};
-use crate::host::environment::Environment;
+use crate::host::environment::{Environment, PORT_COUNTER};
 use crate::isolation::container_view::ContainerView;
 use crate::isolation::launch::{CapabilityGrant, Isolation, Launch};
 use crate::isolation::namespaces;
@@ -150,7 +150,9 @@ impl ExecArgs {
             &CapabilityGrant::Inherit,
             program,
         );
-        command.args(arguments);
+        command
+            .args(arguments)
+            .env(PORT_COUNTER, state.port_counter());
         namespaces::run_to_exit(command)
     }
 }

@@ -117,8 +117,7 @@ impl BackgroundLoad {
                 &format!("{count} {kind:?} connections work"),
                 |events| {
                     let good = events.iter().filter(|event| event.is_success(kind));
-                    let connections: BTreeSet<_> = good.map(|event| event.connection).collect();
-                    (connections.len() >= count as usize).then_some(())
+                    (count_connections(good) >= count as usize).then_some(())
                 },
             )
             .with_context(|| format!("traffic from {pod} to {targets:?}"))?;
@@ -229,8 +228,7 @@ impl BackgroundLoad {
             let far_enough = events
                 .iter()
                 .filter(|event| matches!(event.kind, LoadEventKind::Progress { bytes } if bytes > min_bytes));
-            let connections: BTreeSet<_> = far_enough.map(|event| event.connection).collect();
-            (connections.len() >= count).then_some(())
+            (count_connections(far_enough) >= count).then_some(())
         })
     }
 
@@ -321,6 +319,12 @@ impl Event {
             _ => None,
         }
     }
+}
+
+/// Counts the connections that these events are about.
+fn count_connections<'a>(events: impl Iterator<Item = &'a Event>) -> usize {
+    let ends = events.map(|event| (event.connection, event.target));
+    ends.collect::<BTreeSet<_>>().len()
 }
 
 /// One short-lived connection, with its start time.
@@ -516,6 +520,7 @@ mod tests {
             traffic: TrafficKind::NewConnection,
             kind,
             connection: None,
+            target: None,
         }
     }
 
@@ -523,6 +528,7 @@ mod tests {
         Event {
             at,
             connection: None,
+            target: None,
             traffic: TrafficKind::Transfer,
             kind: LoadEventKind::Ended {
                 outcome,
@@ -569,6 +575,20 @@ mod tests {
         assert_eq!(report.integrity_errors().len(), 2);
         assert_eq!(report.bytes(), 40);
         assert_eq!(report.between(2, 3).failures().len(), 1);
+    }
+
+    #[test]
+    fn connections_from_one_port_to_two_servers_count_as_two() {
+        let progress = |server: &str| -> Event {
+            let event = serde_json::json!({
+                "at": 1, "line": "transfer", "what": {"kind": "moved", "bytes": 1},
+                "connection": "10.0.0.1:40000", "target": server,
+            });
+            serde_json::from_value(event).unwrap()
+        };
+        let events = ["10.0.0.2:9000", "10.0.0.2:9000", "10.0.0.3:9000"].map(progress);
+        assert_eq!(count_connections(events[..2].iter()), 1);
+        assert_eq!(count_connections(events.iter()), 2);
     }
 
     #[test]

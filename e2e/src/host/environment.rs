@@ -9,6 +9,9 @@ use anyhow::{Context as _, Result, bail};
 /// See [`Environment::gateway_api`].
 pub(crate) const GATEWAY_API: &str = "E2E_GATEWAY_API";
 
+/// See [`Environment::port_counter`].
+pub(crate) const PORT_COUNTER: &str = "E2E_PORT_COUNTER";
+
 /// The variables of the process, read once.
 #[derive(Debug, Clone, Default)]
 pub struct Environment {
@@ -83,6 +86,11 @@ impl Environment {
     /// `E2E_GATEWAY_API`: a directory with the Gateway API CRDs, for a lab with an API server.
     pub(crate) fn gateway_api(&self) -> Option<PathBuf> {
         self.value(GATEWAY_API).map(PathBuf::from)
+    }
+
+    /// `E2E_PORT_COUNTER`, which `e2e exec` sets: the file from which the traffic clients number their source ports.
+    pub(crate) fn port_counter(&self) -> Option<PathBuf> {
+        self.value(PORT_COUNTER).map(PathBuf::from)
     }
 
     /// `E2E_IMAGES`: a directory with one subdirectory for each container image that the lab can run.

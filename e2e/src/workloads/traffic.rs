@@ -9,6 +9,7 @@ mod payload;
 pub mod proxy_protocol;
 mod requests;
 pub(crate) mod server;
+mod source_port;
 mod tls;
 mod web;
 
@@ -40,7 +41,7 @@ pub enum Outcome {
 pub struct Report {
     pub outcome: Outcome,
     pub target: Option<SocketAddr>,
-    /// The local address of the client's last connection.
+    /// The local address of the client's last connection, even if that was reset before `connect` returned.
     pub local: Option<SocketAddr>,
     pub connections: u64,
     pub sent: u64,

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Clients for the lab's servers. Each verifies every byte and reports how the exchange ended.
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
+use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -9,12 +9,12 @@ use clap::{Args, Subcommand};
 use tokio::io::{
     AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, BufReader,
 };
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::TcpStream;
 
 use crate::host::stdin_watch::stdin_closed;
 use crate::workloads::traffic::payload::{Payload, Receipt};
 use crate::workloads::traffic::requests::RequestsArgs;
-use crate::workloads::traffic::{Outcome, Report, http, load, requests, tls};
+use crate::workloads::traffic::{Outcome, Report, http, load, requests, source_port, tls};
 
 /// Subcommands of `e2e traffic`.
 #[derive(Debug, Clone, Subcommand)]
@@ -186,17 +186,14 @@ impl Progress {
     }
 
     async fn connect(&mut self, target: SocketAddr) -> Result<TcpStream, Outcome> {
-        let (socket, any) = match target {
-            SocketAddr::V4(_) => (TcpSocket::new_v4()?, Ipv4Addr::UNSPECIFIED.into()),
-            SocketAddr::V6(_) => (TcpSocket::new_v6()?, Ipv6Addr::UNSPECIFIED.into()),
-        };
-        if self.report.connections == 0 {
-            let _else_any_port = socket.bind(SocketAddr::new(any, source_port()));
-        }
+        let socket = source_port::socket(target)?;
+        // A failed `connect` consumes the socket, and a proxy's reset can arrive before it returns.
+        let duplicate = socket2::SockRef::from(&socket).try_clone()?;
         let connected = tokio::time::timeout(CONNECT_TIMEOUT, socket.connect(target)).await;
+        let local = duplicate.local_addr()?.as_socket();
+        self.report.local = local.filter(|local| !local.ip().is_unspecified());
         let stream = connected.map_err(|_| Outcome::TimedOut)??;
         stream.set_nodelay(true)?;
-        self.report.local = stream.local_addr().ok();
         self.report.connections += 1;
         Ok(stream)
     }
@@ -205,13 +202,6 @@ impl Progress {
         self.report.outcome = outcome.err().unwrap_or(Outcome::Done);
         self.report
     }
-}
-
-/// Returns a source port that no other client has used recently, so that the connection can be found in logs. The
-/// redirect rule would rewrite a port recently used for another destination. It is odd because the kernel's `connect`
-/// picks even ones.
-fn source_port() -> u16 {
-    20_001 + 2 * (std::process::id() % 20_000) as u16
 }
 
 /// `tls` is the server name and the file with its root certificates.
@@ -379,7 +369,7 @@ async fn finish_after_server(
         let deadline = Instant::now() + STALL_TIMEOUT;
         loop {
             let page = with_timeout(http::get(
-                TcpStream::connect(receipts).await?,
+                source_port::connect(receipts).await?,
                 &receipts.to_string(),
                 &path,
             ))
@@ -429,7 +419,7 @@ async fn parallel(target: SocketAddr, connections: u32) -> Report {
 }
 
 async fn open_one(target: SocketAddr) -> Result<TcpStream, Outcome> {
-    let connected = tokio::time::timeout(STALL_TIMEOUT, TcpStream::connect(target)).await;
+    let connected = tokio::time::timeout(STALL_TIMEOUT, source_port::connect(target)).await;
     let mut stream = connected.map_err(|_| Outcome::TimedOut)??;
     exchange(&mut stream, u64::MAX).await?;
     Ok(stream)
@@ -546,4 +536,33 @@ async fn with_timeout<T>(step: impl Future<Output = std::io::Result<T>>) -> Resu
     Ok(tokio::time::timeout(STALL_TIMEOUT, step)
         .await
         .map_err(|_| Outcome::TimedOut)??)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_connection_that_is_reset_before_connect_returns_has_its_local_address() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let target = listener.local_addr().unwrap();
+        let mut progress = Progress::new(target);
+        // Blocks the thread, so the client is polled again only after the reset.
+        let reset = async {
+            let (stream, peer) = listener.accept().unwrap();
+            let socket = socket2::Socket::from(stream);
+            socket.set_linger(Some(Duration::ZERO)).unwrap();
+            peer
+        };
+        let (connected, peer) = tokio::join!(biased; progress.connect(target), reset);
+        let outcome = match connected {
+            // The kernel may defer the delivery of the reset.
+            Ok(mut stream) => stream.read(&mut [0]).await.unwrap_err().into(),
+            Err(outcome) => outcome,
+        };
+        assert_eq!(
+            (outcome, progress.report.local),
+            (Outcome::Reset, Some(peer))
+        );
+    }
 }

@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::host::stdin_watch::stdin_closed;
 use crate::workloads::traffic::payload::Payload;
-use crate::workloads::traffic::{Outcome, Report};
+use crate::workloads::traffic::{Outcome, Report, source_port};
 
 /// Arguments of `e2e traffic load`.
 #[derive(Debug, Clone, Args)]
@@ -72,6 +72,9 @@ pub struct Event {
     /// The local address of the long-lived connection that made progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connection: Option<SocketAddr>,
+    /// The remote address of that connection. Connections to different servers may have the same local address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<SocketAddr>,
 }
 
 /// The kind of traffic that an event belongs to.
@@ -184,7 +187,7 @@ impl Generator {
         self.emit_for(None, traffic, kind);
     }
 
-    fn emit_for(&self, connection: Option<SocketAddr>, traffic: TrafficKind, kind: LoadEventKind) {
+    fn emit_for(&self, stream: Option<&TcpStream>, traffic: TrafficKind, kind: LoadEventKind) {
         let mut counts = self.counts.get();
         if let LoadEventKind::Ended {
             outcome,
@@ -202,7 +205,8 @@ impl Generator {
             at: now(),
             traffic,
             kind,
-            connection,
+            connection: stream.and_then(|stream| stream.local_addr().ok()),
+            target: stream.and_then(|stream| stream.peer_addr().ok()),
         };
         // Serializing plain data cannot fail.
         if let Ok(text) = serde_json::to_string(&event) {
@@ -217,7 +221,7 @@ impl Generator {
     }
 
     async fn connect(&self) -> Result<TcpStream, Outcome> {
-        let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(self.target())).await;
+        let connected = timeout(CONNECT_TIMEOUT, source_port::connect(self.target())).await;
         let stream = connected.map_err(|_| Outcome::TimedOut)??;
         stream.set_nodelay(true)?;
         let mut counts = self.counts.get();
@@ -408,7 +412,7 @@ async fn receive(
         if last_progress.elapsed() >= PROGRESS_INTERVAL {
             last_progress = Instant::now();
             generator.emit_for(
-                reading.local_addr().ok(),
+                Some(reading.as_ref()),
                 TrafficKind::Transfer,
                 LoadEventKind::Progress {
                     bytes: received.get(),
@@ -457,7 +461,7 @@ async fn send_requests(
         *bytes += request.len() as u64;
         let micros = micros(started);
         generator.emit_for(
-            stream.local_addr().ok(),
+            Some(stream),
             TrafficKind::KeepAlive,
             LoadEventKind::Succeeded { micros },
         );
@@ -549,6 +553,7 @@ mod tests {
         let event = Event {
             at: 7,
             connection: None,
+            target: None,
             traffic: TrafficKind::NewConnection,
             kind: LoadEventKind::Failed {
                 outcome: Outcome::Corrupted("x".into()),

@@ -18,7 +18,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::host::stdin_watch::stdin_closed;
-use crate::workloads::traffic::{Outcome, Report};
+use crate::workloads::traffic::{Outcome, Report, source_port};
 
 /// The kind of request to send to a `web` server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -120,7 +120,7 @@ fn error_chain(error: impl std::error::Error) -> String {
 }
 
 async fn connect(target: SocketAddr) -> Result<TokioIo<TcpStream>, String> {
-    let stream = TcpStream::connect(target).await.map_err(error_chain)?;
+    let stream = source_port::connect(target).await.map_err(error_chain)?;
     stream.set_nodelay(true).map_err(error_chain)?;
     Ok(TokioIo::new(stream))
 }
