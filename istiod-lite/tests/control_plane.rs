@@ -160,10 +160,29 @@ async fn messages_of_many_chunks_arrive_whole_in_both_directions() {
     versions[PODS / 2].1.clear();
     let mut stream = server.discover().await;
     stream.subscribe(&versions).await;
-    // On a slow machine, the wait for the policy subscription may time out.
-    let responses = [stream.accept().await, stream.accept().await];
-    let resent = update("address", &[&versions[PODS / 2].0]);
-    assert!(responses.contains(&resent), "{responses:?}");
+    stream.accept().await;
+    assert_eq!(
+        stream.accept().await,
+        update("address", &[&versions[PODS / 2].0])
+    );
+}
+
+/// ztunnel subscribes to addresses first.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_workloads_wait_for_the_policy_subscription() {
+    let server = TestServer::start(&[("web.json", web())]).await;
+    page_with(&server, "/ready", "HTTP/1.1 200").await;
+    let mut stream = server.discover().await;
+    let subscribed = Instant::now();
+    stream
+        .send(DeltaDiscoveryRequest {
+            node: Some(node("istio-system")),
+            type_url: proto::ADDRESS_TYPE_URL.into(),
+            ..Default::default()
+        })
+        .await;
+    assert_eq!(stream.accept().await, update("address", &[WEB]));
+    assert!(subscribed.elapsed() >= Duration::from_millis(100));
 }
 
 #[tokio::test(flavor = "multi_thread")]

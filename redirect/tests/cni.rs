@@ -126,7 +126,8 @@ fn agent(run_dir: &Path, response: &'static str) -> std::thread::JoinHandle<(Str
                 break (head.to_owned(), body.to_owned());
             }
         };
-        stream.write_all(response.as_bytes()).unwrap();
+        // DEL and GC succeed without the response, and wait only briefly for it.
+        let _plugin_may_be_gone = stream.write_all(response.as_bytes());
         let body = if body.is_empty() {
             Value::Null
         } else {

@@ -99,6 +99,9 @@ fn connections_survive_the_loss_and_repair_of_the_nat_table() {
 #[test]
 fn while_a_pod_leaves_captured_connections_stay_captured_and_new_ones_bypass() {
     let pair = NetnsPair::new();
+    // Below the node's range, so that a connection from the peer's address never gets a port that the peer uses.
+    let set_ports = || std::fs::write("/proc/sys/net/ipv4/ip_local_port_range", "20000 29999");
+    pair.pod.enter(set_ports).unwrap().unwrap();
     let (node_server, pod_server) = (application(&pair.node, 8080), application(&pair.pod, 8080));
     let (outbound, plaintext) = (proxy(&pair.pod, 15001), proxy(&pair.pod, 15006));
     let tunnels = proxy(&pair.pod, 15008);

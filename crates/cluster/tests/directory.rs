@@ -7,7 +7,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cluster::status::WriteOutcome;
 use cluster::{
@@ -196,11 +196,21 @@ async fn renaming_or_deleting_a_file_updates_its_objects() {
 
 #[tokio::test]
 async fn one_save_is_one_batch() {
-    let mut cluster = Cluster::with(&[("a.yaml", &pod("a", "1"))]).await;
-    // As editors do: a backup, a new file, a rename, a second file.
-    fs::rename(cluster.path("a.yaml"), cluster.path("a.yaml~")).unwrap();
-    cluster.write("a.yaml", &pod("a", "2"));
-    cluster.write("b.yaml", &pod("b", "2"));
+    const DEBOUNCE_DELAY: Duration = Duration::from_millis(5);
+    let deadline = Instant::now() + Duration::from_secs(60);
+    // A save that a busy machine interrupts for longer than the delay is two changes, so it is repeated.
+    let mut cluster = loop {
+        let cluster = Cluster::with(&[("a.yaml", &pod("a", "1"))]).await;
+        let started = Instant::now();
+        // As editors do: a backup, a new file, a rename, a second file.
+        fs::rename(cluster.path("a.yaml"), cluster.path("a.yaml~")).unwrap();
+        cluster.write("a.yaml", &pod("a", "2"));
+        cluster.write("b.yaml", &pod("b", "2"));
+        if started.elapsed() < DEBOUNCE_DELAY {
+            break cluster;
+        }
+        assert!(Instant::now() < deadline, "no save was uninterrupted");
+    };
     cluster.wait_for_state(&["a=2", "b=2"]).await;
     assert_eq!(cluster.batches, 2);
 }

@@ -339,9 +339,10 @@ async fn the_alternative_server_name_is_accepted() {
 
 #[tokio::test]
 async fn an_unreachable_control_plane_is_an_error_that_names_it() {
-    let free = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = free.local_addr().unwrap().to_string();
-    drop(free);
+    // Bound but not listening, so that no other test can get the port.
+    let closed = tokio::net::TcpSocket::new_v4().unwrap();
+    closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = closed.local_addr().unwrap().to_string();
     let control_plane = ControlPlane::new(ControlPlaneConfig {
         address: address.clone(),
         root: RootSource::Inline(TestCa::new("root").root_pem().into()),

@@ -224,6 +224,21 @@ impl Cluster {
         self.server.pid()
     }
 
+    /// Gives the API server three times the CPU share of other processes, if this process may. It aborts a write after
+    /// 34 s, and compiling or evaluating admission policies takes that long on an overloaded machine.
+    pub fn raise_priority(&self) {
+        let tasks = self
+            .pid()
+            .and_then(|pid| std::fs::read_dir(format!("/proc/{pid}/task")).ok());
+        // The priority is per thread, and new threads inherit it.
+        for task in tasks.into_iter().flatten().flatten() {
+            let id = task.file_name().to_string_lossy().parse().ok();
+            if let Some(thread) = id.and_then(rustix::process::Pid::from_raw) {
+                let _needs_root = rustix::process::setpriority_process(Some(thread), -5);
+            }
+        }
+    }
+
     /// A directory for the test's own files.
     pub fn dir(&self) -> &Path {
         self.dir.path()

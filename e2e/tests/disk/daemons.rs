@@ -33,12 +33,11 @@ pub(crate) fn fill_agent_disk() -> Duration {
         cni_error.contains("istio-cni/pods/"),
         "the error does not name the file: {cni_error}"
     );
-    let log = run.log("istio-cni-node-b").unwrap();
-    assert!(
-        log.lines()
-            .any(|line| line.contains("pod refused") && line.contains("No space left on device")),
-        "{log}"
-    );
+    run.wait_for_log(
+        "istio-cni-node-b",
+        &["pod refused", "No space left on device"],
+    )
+    .unwrap();
     let metrics = scrape_metrics(lab, "node-b", "127.0.0.1:15014").unwrap();
     assert!(metrics.sum("redirect_failures_total", &[("step", "remember")]) > 0.0);
 

@@ -55,12 +55,12 @@ spec:
                 ))
                 .unwrap();
         }
-        // Each pod gets a port range that no client uses, which avoids the port collision that docs/concepts.md lists
-        // as a known limit of leaving the mesh.
+        // ztunnel takes its ports in a pod from these ranges, and the traffic clients take theirs from 20000. That
+        // avoids the port collision that docs/concepts.md lists as a known limit of leaving the mesh.
         for (pod, ports) in test_namespace
             .pods
             .iter()
-            .zip(["10000 14999", "20000 24999"])
+            .zip(["10000 14999", "16000 19999"])
         {
             lab().wait_ready(pod).unwrap();
             let set = format!("echo {ports} >/proc/sys/net/ipv4/ip_local_port_range");

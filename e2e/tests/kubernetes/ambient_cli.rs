@@ -342,13 +342,18 @@ fn ztunnel_state_is_listed_checked_and_explained() -> Result<()> {
         cli.stdout(&local(args), 0).map(drop)
     })?;
 
-    let check = cli.stdout(&local("check"), 0)?;
+    // The check fails while a pod of another test waits for its certificate.
+    let check = eventually("check passes", HANG_TIMEOUT, || {
+        cli.stdout(&local("check"), 0)
+    })?;
     ensure!(
         check.starts_with("ztunnel 127.0.0.1:15000\n  ok    responds, version ")
             && check.contains("certificates are valid"),
         "{check}"
     );
-    let check = cli.json(&local("check"), 0)?;
+    let check = eventually("check passes", HANG_TIMEOUT, || {
+        cli.json(&local("check"), 0)
+    })?;
     assert_eq!(check["works"], true);
     // If one of two ztunnels is unreachable, the other is still listed.
     let output = cli.run_ambient(&local("ps workloads -n shop --ztunnel 127.0.0.1:1"))?;

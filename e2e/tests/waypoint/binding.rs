@@ -242,8 +242,8 @@ fn check_row(path: &str, caller: Caller, to: Destination, expected: ExpectedPath
         Through(waypoints) => {
             let expected_waypoints: BTreeSet<&str> = waypoints.iter().copied().collect();
             let mut seen = BTreeSet::new();
-            // With two equally weighted waypoints, 20 requests miss a given one once in a million runs.
-            for _request in 0..20 {
+            // With two equally weighted waypoints, 40 requests miss one of them in 2 of 10^12 runs.
+            for _request in 0..40 {
                 let (pod, waypoint) = parse_response(&send(path)?)?;
                 let waypoint = waypoint.context("no waypoint handled the request")?;
                 let name = expected_waypoints

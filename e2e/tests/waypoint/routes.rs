@@ -137,15 +137,15 @@ pub(crate) fn responding_pod(report: &Report) -> String {
 fn requests_are_split_by_weight_and_matched_by_header() {
     setup_routes();
     let mut new = 0;
-    for _ in 0..60 {
+    for _ in 0..100 {
         let report = get("/shared", None).unwrap();
         assert!(report.is_done(), "{report:?}");
         new += u32::from(responding_pod(&report) == "new");
     }
-    // 6 are expected; the standard deviation is 2.3.
+    // 10 are expected. More than 30 occur in 6 of 10^9 runs.
     assert!(
-        new <= 18,
-        "{new} of 60 went to the backend with weight 10 of 100"
+        new <= 30,
+        "{new} of 100 went to the backend with weight 10 of 100"
     );
     let report = get("/chosen", Some("x-version: new")).unwrap();
     assert_eq!(responding_pod(&report), "new");
@@ -167,7 +167,7 @@ fn requests_are_split_by_weight_and_matched_by_header() {
             ("response_code", "200"),
         ],
     );
-    assert!(counted >= 60.0 - f64::from(new), "{counted}");
+    assert!(counted >= 100.0 - f64::from(new), "{counted}");
 }
 
 #[test]

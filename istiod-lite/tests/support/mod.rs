@@ -318,9 +318,9 @@ impl XdsStream {
             .expect("the stream is open");
     }
 
-    /// Subscribes to everything of both types, addresses first, as ztunnel does.
+    /// Subscribes to everything of both types. Policies come first, because the server waits only briefly for them.
     pub async fn subscribe(&self, versions: &[(String, String)]) {
-        for type_url in [proto::ADDRESS_TYPE_URL, proto::AUTHORIZATION_TYPE_URL] {
+        for type_url in [proto::AUTHORIZATION_TYPE_URL, proto::ADDRESS_TYPE_URL] {
             let initial = versions.iter().filter(|(name, _)| {
                 name.starts_with("policy ") == (type_url == proto::AUTHORIZATION_TYPE_URL)
             });

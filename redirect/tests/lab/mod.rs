@@ -105,7 +105,12 @@ impl Lab {
     /// The conflist that a container runtime would use: the first by name.
     pub(crate) fn conflist(&self) -> Value {
         let entries = std::fs::read_dir(self.dir.path().join("net.d")).unwrap();
-        let first = entries.map(|entry| entry.unwrap().path()).min().unwrap();
+        let paths = entries.map(|entry| entry.unwrap().path());
+        // The agent's temporary file sorts first, but has another extension.
+        let first = paths
+            .filter(|path| path.extension() == Some("conflist".as_ref()))
+            .min()
+            .unwrap();
         serde_json::from_slice(&std::fs::read(first).unwrap()).unwrap()
     }
 

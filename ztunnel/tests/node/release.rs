@@ -22,20 +22,17 @@ async fn a_released_pod_keeps_its_connections_and_serves_late_peers_until_delete
     .await;
 
     node.plane.push_address(plain_server()).await;
-    let deadline = Instant::now() + HANG_TIMEOUT;
-    while agent.release("server").await != Ok((2, true)) {
-        assert!(Instant::now() < deadline, "{}", node.log());
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let wait_for_status = async |status| {
+        let deadline = Instant::now() + HANG_TIMEOUT;
+        while agent.release("server").await != Ok(status) {
+            assert!(Instant::now() < deadline, "{}", node.log());
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    wait_for_status((2, true)).await;
     echoes(&mut before, b"after").unwrap();
     drop(late);
-    node.eventually("one is left", |node| {
-        node.log()
-            .lines()
-            .any(|line| line.contains("inbound") && line.contains("bytes_sent=4"))
-    })
-    .await;
-    assert_eq!(agent.release("server").await, Ok((1, true)));
+    wait_for_status((1, true)).await;
 
     // The node agent deletes the pod at its deadline.
     assert_eq!(agent.delete("server").await, "");
