@@ -2,6 +2,7 @@
 //! Tools that several test suites, and the tour, share.
 //!
 //! - [`fault_run`], [`load`]: background traffic during a fault, and its results
+//! - [`rollout`]: replaces a ztunnel under its open connections
 //! - [`ca`]: the files of a plugged-in CA
 //! - [`ingress`]: an ingress gateway and its certificate
 //! - [`clients`]: `helm` and `kubectl`
@@ -11,3 +12,4 @@ pub mod clients;
 pub mod fault_run;
 pub mod ingress;
 pub mod load;
+pub mod rollout;

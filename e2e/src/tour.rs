@@ -8,7 +8,7 @@
 //! - byte counts: from the metrics of the same proxy
 //!
 //! It then sends HTTP requests through a waypoint ([`requests`]) and an ingress gateway ([`ingress`]), and checks what
-//! each hop reports.
+//! each hop reports. Last, it replaces both ztunnels under an open connection ([`upgrade`]).
 //!
 //! Every result is based on an observation.
 
@@ -17,6 +17,7 @@ mod ingress;
 mod requests;
 mod scenarios;
 mod table;
+mod upgrade;
 
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
@@ -35,6 +36,9 @@ pub struct TourReport {
     /// The checks of requests from outside the cluster.
     #[serde(rename = "ingress", default)]
     pub ingress_checks: Vec<Check>,
+    /// The checks of a ztunnel upgrade. There are none on the h2 engine.
+    #[serde(rename = "upgrade", default)]
+    pub upgrade_checks: Vec<Check>,
 }
 
 /// The result of checking one feature.
@@ -125,8 +129,13 @@ impl TourReport {
     /// Whether each scenario and check passed.
     fn results(&self) -> impl Iterator<Item = bool> {
         let scenarios = self.scenarios.iter().map(|result| result.passed);
-        let checks = self.waypoint_checks.iter().chain(&self.ingress_checks);
-        scenarios.chain(checks.map(|check| check.passed))
+        scenarios.chain(self.checks().map(|check| check.passed))
+    }
+
+    /// The checks that follow the scenarios.
+    pub fn checks(&self) -> impl Iterator<Item = &Check> {
+        let requests = self.waypoint_checks.iter().chain(&self.ingress_checks);
+        requests.chain(&self.upgrade_checks)
     }
 
     /// Renders the report as a table.
@@ -152,9 +161,12 @@ pub fn run(lab: &LabHandle, mut progress: impl FnMut(&str)) -> Result<TourReport
     let waypoint_checks = requests::run(lab)?;
     progress("requests through an ingress gateway");
     let ingress_checks = ingress::run(lab)?;
+    progress("an upgrade of both ztunnels under an open connection");
+    let upgrade_checks = upgrade::run(lab)?;
     Ok(TourReport {
         scenarios,
         waypoint_checks,
         ingress_checks,
+        upgrade_checks,
     })
 }

@@ -57,14 +57,11 @@ fn up_once_passes_the_tour_and_reports_it_as_json() {
             scenario.path, scenario.failures
         );
     }
-    for check in tour_report
-        .waypoint_checks
-        .iter()
-        .chain(&tour_report.ingress_checks)
-    {
+    for check in tour_report.checks() {
         assert!(check.passed, "{}: {}", check.name, check.observed);
     }
     assert_eq!(tour_report.ingress_checks.len(), 3);
+    assert_eq!(tour_report.upgrade_checks.len(), 3);
     assert_eq!(
         tour_report.waypoint_checks.len(),
         6,
@@ -508,7 +505,10 @@ fn an_ordinary_user_runs_the_tour_from_installed_binaries() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
     for binary in e2e::host::binaries::BINARIES.into_iter().chain(["e2e"]) {
-        std::fs::copy(build_binary(binary), dir.path().join(binary)).unwrap();
+        // In a child process: a file that is open for writing here leaks into other tests' children, and cannot be run.
+        let mut copy = Command::new("cp");
+        let status = copy.arg(build_binary(binary)).arg(dir.path()).status();
+        assert!(status.unwrap().success());
     }
     let output = Command::new(dir.path().join("e2e"))
         .args(["--lab", &format!("user-{}", std::process::id())])
@@ -532,12 +532,7 @@ fn an_ordinary_user_runs_the_tour_from_installed_binaries() {
         .filter(|scenario| !scenario.passed)
         .map(|scenario| (&scenario.path, &scenario.failures))
         .collect();
-    let failed_checks: Vec<_> = tour_report
-        .waypoint_checks
-        .iter()
-        .chain(&tour_report.ingress_checks)
-        .filter(|check| !check.passed)
-        .collect();
+    let failed_checks: Vec<_> = tour_report.checks().filter(|check| !check.passed).collect();
     assert!(
         failed.is_empty() && failed_checks.is_empty() && output.status.success(),
         "{failed:?} {failed_checks:?}"

@@ -49,6 +49,9 @@ pub(super) fn render(report: &TourReport, colour: Colour) -> String {
     }
     text += &checks("THROUGH A WAYPOINT", &report.waypoint_checks, colour);
     text += &checks("THROUGH AN INGRESS GATEWAY", &report.ingress_checks, colour);
+    if !report.upgrade_checks.is_empty() {
+        text += &checks("THROUGH AN UPGRADE", &report.upgrade_checks, colour);
+    }
     let passed = report.results().filter(|passed| *passed).count();
     let _infallible = writeln!(text, "\n  {passed} of {} passed", report.results().count());
     text
