@@ -5,9 +5,9 @@
 //! `.ci/full upgrade` builds the release and sets `RELEASED_BIN_DIR`. The lab starts every binary through a symbolic
 //! link; a step switches one link and replaces one process.
 //!
-//! No new connection and no request may fail. Established L4 connections must last through all steps: a replaced
-//! ztunnel keeps proxying them until they end. Only a replaced waypoint closes connections, and only between two
-//! requests.
+//! No new connection and no request may fail. Established L4 connections must last through all steps. They cannot move
+//! from or to a released ztunnel, so the replaced process keeps proxying them until they end. Only a replaced waypoint
+//! closes connections, and only between two requests.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,6 +24,7 @@ use e2e::handle::{
 use e2e::harness::clients::Client;
 use e2e::harness::fault_run::{FaultRun, TrafficSpec};
 use e2e::harness::load::{LoadEventKind, LoadProfile, TrafficKind, now};
+use e2e::harness::rollout::{HandoverCounts, replace_ztunnel};
 use e2e::host::binaries;
 use e2e::host::environment::Environment;
 use e2e::manifests::deploy;
@@ -80,6 +81,11 @@ spec:
 const HTTP: &str = "10.96.0.71:80";
 const GRPC: &str = "10.96.0.71:81";
 
+/// What a replaced ztunnel logs when its connections stay with it.
+const RELEASED_DRAINS: &str = "relieved; what is open is carried";
+const CURRENT_DRAINS: &str = "the successor does not take over connections";
+const DRAINED: &str = "culvert_handover_connections_drained_total";
+
 const PROFILE: LoadProfile = LoadProfile {
     rate: 64 << 10,
     connection_rate: 10,
@@ -93,16 +99,24 @@ enum Step {
     /// Both nodes share one plugin binary. This step lies between the two agents, so each plugin version meets an agent
     /// of the other version.
     CniPlugin,
+    /// From the release to the current version.
     Ztunnel(Node),
+    /// From the current version to the release.
+    ZtunnelRollback(Node),
+    /// From the current version to itself: its tunnels move while their peers are still released programs.
+    ZtunnelRestart(Node),
     Waypoint,
 }
 
-const STEPS: [Step; 7] = [
+const STEPS: [Step; 10] = [
     Step::ControlPlane,
     Step::NodeAgent(Node::A),
     Step::CniPlugin,
     Step::NodeAgent(Node::B),
     Step::Ztunnel(Node::A),
+    Step::ZtunnelRollback(Node::A),
+    Step::Ztunnel(Node::A),
+    Step::ZtunnelRestart(Node::A),
     Step::Ztunnel(Node::B),
     Step::Waypoint,
 ];
@@ -234,10 +248,14 @@ impl Binaries {
 
     /// Atomically points a link at the current binary, and returns that binary's path.
     fn switch(&self, name: &str) -> Result<PathBuf> {
-        let (current, link) = (self.current.join(name), self.links.path().join("next"));
-        symlink(&current, &link)?;
+        self.link(name, &self.current)
+    }
+
+    fn link(&self, name: &str, directory: &Path) -> Result<PathBuf> {
+        let (binary, link) = (directory.join(name), self.links.path().join("next"));
+        symlink(&binary, &link)?;
         fs::rename(link, self.links.path().join(name))?;
-        Ok(current)
+        Ok(binary)
     }
 
     /// A plugin process is too short-lived for `/proc`, so a script records each call and then runs the current binary.
@@ -349,10 +367,28 @@ impl<'a> Mesh<'a> {
             }
             Step::Ztunnel(node) => {
                 let program = self.programs.switch("ztunnel")?;
-                let old = lab.upgrade(proxy_of(node), &[])?;
-                // The released version's message for a completed handover. The current version words it differently.
-                lab.wait_for_log(proxy_of(node), &["relieved; what is open is carried"])?;
-                ensure!(old.is_running(), "the old process dropped its connections");
+                with_open_connection(lab, || {
+                    replace_and_drain(lab, node, RELEASED_DRAINS)?;
+                    eventually("the drain is counted", HANG_TIMEOUT, || {
+                        let metrics = lab.metrics(node)?;
+                        let unsupported = metrics.sum(DRAINED, &[("reason", "unsupported")]);
+                        let counts = HandoverCounts::read(lab, node)?;
+                        ensure!(unsupported > 0.0 && counts.moved == 0, "{counts:?}");
+                        Ok(())
+                    })
+                })?;
+                (proxy_of(node).to_owned(), program)
+            }
+            Step::ZtunnelRollback(node) => {
+                let program = self.programs.link("ztunnel", &self.programs.released)?;
+                with_open_connection(lab, || replace_and_drain(lab, node, CURRENT_DRAINS))?;
+                (proxy_of(node).to_owned(), program)
+            }
+            Step::ZtunnelRestart(node) => {
+                with_open_connection(lab, || replace_ztunnel(lab, node))?;
+                let counts = HandoverCounts::read(lab, node)?;
+                ensure!(counts.moved > 0 && counts.drained == 0, "{counts:?}");
+                let program = self.programs.current.join("ztunnel");
                 (proxy_of(node).to_owned(), program)
             }
             Step::Waypoint => {
@@ -448,6 +484,38 @@ fn create_agent_daemon_set(lab: &LabHandle) -> Result<()> {
     kubectl.arg("--kubeconfig").arg(lab.state().kubeconfig());
     let output = kubectl.arg("--filename").arg(file).output()?;
     ensure!(output.status.success(), "kubectl: {output:?}");
+    Ok(())
+}
+
+/// Runs `step` while a connection is open through the running ztunnel of each node. It must still work afterwards.
+fn with_open_connection(lab: &LabHandle, step: impl FnOnce() -> Result<()>) -> Result<()> {
+    let connection = lab.hold("shop/client", lab.v4("shop/web-b", 9000)?)?;
+    step()?;
+    succeeded(connection.close()?)
+}
+
+/// Starts a new ztunnel, and waits until the old one has logged `message` and the new one lists it as draining.
+fn replace_and_drain(lab: &LabHandle, node: Node, message: &str) -> Result<()> {
+    let daemon = proxy_of(node);
+    let logged = || anyhow::Ok(lab.log(daemon)?.matches(message).count());
+    let pid = |report: &Value| report["pid"].as_u64();
+    let predecessors = |dump: &Value| dump["predecessors"].as_array().cloned().unwrap_or_default();
+    let earlier = predecessors(&lab.config_dump(node)?);
+    let before = logged()?;
+    let old = lab.upgrade(daemon, &[])?;
+    eventually(message, HANG_TIMEOUT, || {
+        ensure!(logged()? > before, "{daemon} has not logged it");
+        Ok(())
+    })?;
+    lab.wait_for_config(node, "the old process reports its connections", |dump| {
+        let reports = predecessors(dump);
+        let is_new = |report: &&Value| earlier.iter().all(|other| pid(other) != pid(report));
+        let report = reports.iter().find(is_new);
+        let connections = report.and_then(|report| report["connections"].as_u64());
+        ensure!(connections > Some(0), "{reports:?}");
+        Ok(())
+    })?;
+    ensure!(old.is_running(), "the old process dropped its connections");
     Ok(())
 }
 

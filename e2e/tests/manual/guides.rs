@@ -36,7 +36,8 @@ const ONE_CLUSTER: [&str; 11] = [
 ];
 const TWO_NETWORKS: &str = "guides/multi-network.md";
 /// Guides that another suite runs, with its file.
-const RUN_ELSEWHERE: [(&str, &str); 1] = [("guides/migrating-from-istio.md", "e2e/tests/istio.rs")];
+const RUN_ELSEWHERE: [(&str, &str); 1] =
+    [("guides/migrating-from-istio.md", "e2e/tests/istio/main.rs")];
 
 /// Makes `e2e` and `ambient --lab` address the test's lab. With an alias, `$!` is the ID of the `e2e` process.
 const PRELUDE: &str = r#"shopt -s expand_aliases

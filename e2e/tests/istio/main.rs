@@ -1,10 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Migrates an Istio mesh to Culvert and back, under traffic, with the commands of
-//! `docs/guides/migrating-from-istio.md`.
+//! `docs/guides/migrating-from-istio.md`. [`peer`] upgrades a ztunnel whose peer is Istio's.
 //!
-//! `.ci/full istio` runs it. Helm installs both meshes from their charts into an empty lab, Kubernetes' controllers
+//! `.ci/full istio` runs both. Helm installs both meshes from their charts into an empty lab, Kubernetes' controllers
 //! create the pods, and the scripts in `e2e/istio` run them. No new connection may fail, and denied callers are probed
 //! throughout. Step 5 is left out: Istio's waypoint needs its build of Envoy.
+
+mod peer;
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -22,7 +24,7 @@ use e2e::workloads::traffic::Outcome;
 
 const E2E: &str = env!("CARGO_BIN_EXE_e2e");
 const CHECKOUT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-const GUIDE: &str = include_str!("../../docs/guides/migrating-from-istio.md");
+const GUIDE: &str = include_str!("../../../docs/guides/migrating-from-istio.md");
 
 /// A service with an endpoint on each node, and one whose endpoint is STRICT.
 const WEB: &str = "10.96.0.10:9000";
