@@ -36,14 +36,24 @@ impl Fields {
 
     /// Field names come from the source code and need no escaping.
     fn name(&mut self, name: &str) {
-        let (separator, prefix, suffix) = match self.format {
-            Format::Plain => (' ', "", "="),
-            Format::Json => (',', "\"", "\":"),
-        };
-        if !self.pairs.is_empty() {
-            self.pairs.push(separator);
+        let pairs = &mut self.pairs;
+        match self.format {
+            Format::Plain => {
+                if !pairs.is_empty() {
+                    pairs.push(' ');
+                }
+                pairs.push_str(name);
+                pairs.push('=');
+            }
+            Format::Json => {
+                match pairs.is_empty() {
+                    true => pairs.push('"'),
+                    false => pairs.push_str(",\""),
+                }
+                pairs.push_str(name);
+                pairs.push_str("\":");
+            }
         }
-        self.pairs.extend([prefix, name, suffix]);
     }
 }
 
@@ -57,7 +67,8 @@ impl Visit for Fields {
     }
 
     fn record_u64(&mut self, field: &Field, value: u64) {
-        self.put(field.name(), value);
+        self.name(field.name());
+        push_decimal(&mut self.pairs, value, 1);
     }
 
     fn record_i64(&mut self, field: &Field, value: i64) {
@@ -89,19 +100,42 @@ impl Visit for Fields {
         }
         self.name(field.name());
         let start = self.pairs.len();
-        let _ = write!(self.pairs, "{value:?}");
-        if self.format == Format::Json || !is_bare(&self.pairs[start..]) {
-            let text = self.pairs.split_off(start);
-            quote(&mut self.pairs, &text);
+        if self.format == Format::Json {
+            self.pairs.push('"');
         }
+        let text_start = self.pairs.len();
+        let _ = write!(self.pairs, "{value:?}");
+        let text = &self.pairs[text_start..];
+        match self.format {
+            Format::Json if !needs_escaping(text) => self.pairs.push('"'),
+            Format::Plain if is_bare(text) => {}
+            _ => {
+                let text = self.pairs.split_off(text_start);
+                self.pairs.truncate(start);
+                quote(&mut self.pairs, &text);
+            }
+        }
+    }
+}
+
+/// Appends `value` with at least `width` digits. Several times faster than `write!`, which matters for access logs.
+pub(super) fn push_decimal(line: &mut String, mut value: u64, width: usize) {
+    let mut digits = [b'0'; 20];
+    let mut start = digits.len();
+    while value > 0 || start > digits.len() - width {
+        start -= 1;
+        digits[start] += (value % 10) as u8;
+        value /= 10;
+    }
+    for digit in &digits[start..] {
+        // The mask tells the compiler that the character takes one byte.
+        line.push(char::from(digit & 0x7f));
     }
 }
 
 /// Appends `text` as a JSON string.
 pub(super) fn quote(line: &mut String, text: &str) {
-    // No early exit, so that the compiler can vectorize the scan. Very few strings need escaping.
-    let escaped = |any: bool, byte: u8| any | (byte < b' ') | (byte == b'"') | (byte == b'\\');
-    if text.bytes().fold(false, escaped) {
+    if needs_escaping(text) {
         let _ = write!(line, "{}", Value::from(text));
     } else {
         line.push('"');
@@ -110,8 +144,56 @@ pub(super) fn quote(line: &mut String, text: &str) {
     }
 }
 
+/// Whether `text` has a control character, a quote or a backslash. It tests eight bytes at a time.
+fn needs_escaping(text: &str) -> bool {
+    const ONES: u64 = u64::from_ne_bytes([1; 8]);
+    // Nonzero if any byte is below `limit`, which is at most 128.
+    let below =
+        |word: u64, limit: u8| word.wrapping_sub(ONES * u64::from(limit)) & !word & (ONES << 7);
+    let equal = |word: u64, byte: u8| below(word ^ (ONES * u64::from(byte)), 1);
+    let is_special = |chunk: &[u8; 8]| {
+        let word = u64::from_ne_bytes(*chunk);
+        (below(word, b' ') | equal(word, b'"') | equal(word, b'\\')) != 0
+    };
+    let bytes = text.as_bytes();
+    match bytes.last_chunk() {
+        Some(last) => is_special(last) || bytes.as_chunks().0.iter().any(is_special),
+        None => bytes
+            .iter()
+            .any(|byte| matches!(byte, ..b' ' | b'"' | b'\\')),
+    }
+}
+
 fn is_bare(text: &str) -> bool {
     let needs_quotes =
         |c: char| c.is_whitespace() || c.is_control() || matches!(c, '"' | '=' | '\\');
     !text.is_empty() && !text.contains(needs_quotes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quoting_equals_json_for_any_character_at_any_position() {
+        for special in ('\0'..='\u{ff}').chain(['€']) {
+            for (before, after) in (0..18).flat_map(|before| [(before, 0), (before, 9)]) {
+                let text = format!("{}{special}{}", "a".repeat(before), "b".repeat(after));
+                let mut line = String::new();
+                quote(&mut line, &text);
+                assert_eq!(line, Value::from(text).to_string());
+            }
+        }
+    }
+
+    #[test]
+    fn decimals_are_padded_and_never_truncated() {
+        for value in [0, 7, 10, 999_999, 1_000_000, u64::MAX] {
+            for width in [1, 2, 6] {
+                let mut line = String::new();
+                push_decimal(&mut line, value, width);
+                assert_eq!(line, format!("{value:0width$}"));
+            }
+        }
+    }
 }

@@ -11,7 +11,7 @@ use tracing::{Event, Level, Subscriber, span};
 use tracing_subscriber::layer::{Context, Layer};
 use tracing_subscriber::registry::LookupSpan;
 
-use super::fields::{Fields, quote};
+use super::fields::{Fields, push_decimal, quote};
 use super::{Format, Line, PREFORMATTED_TARGET, deferred};
 
 /// Sends each event to the writer as a line.
@@ -199,9 +199,15 @@ fn level_name(level: Level) -> &'static str {
 fn write_time(line: &mut String, timestamp: OffsetDateTime) {
     let (year, month, day) = timestamp.to_calendar_date();
     let (hour, minute, second, micro) = timestamp.to_hms_micro();
-    let month = u8::from(month);
-    let _ = write!(
-        line,
-        "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{micro:06}Z"
-    );
+    let mut push = |value: u32, width, separator| {
+        push_decimal(line, value.into(), width);
+        line.push(separator);
+    };
+    push(year.unsigned_abs(), 4, '-');
+    push(u8::from(month).into(), 2, '-');
+    push(day.into(), 2, 'T');
+    push(hour.into(), 2, ':');
+    push(minute.into(), 2, ':');
+    push(second.into(), 2, '.');
+    push(micro, 6, 'Z');
 }

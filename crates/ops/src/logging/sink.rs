@@ -48,16 +48,24 @@ impl<W: Write> Sink<W> {
         }
     }
 
-    /// Buffers complete lines and writes as much as possible.
+    /// Writes as much as possible of these complete lines, and buffers the rest.
     pub(super) fn append(&mut self, lines: &str, now: Instant) {
+        let Some(outage) = &mut self.outage else {
+            // Without an outage the buffer is empty, so the lines need no copy. `write` repeats a failed write.
+            let written = match lines.is_empty() {
+                true => 0,
+                false => self.out.write(lines.as_bytes()).unwrap_or(0),
+            };
+            self.buffer.extend_from_slice(&lines.as_bytes()[written..]);
+            return self.write(now);
+        };
         for line in lines.split_inclusive('\n') {
             let free = MAX_BUFFERED_BYTES.saturating_sub(self.buffer.len() - self.written);
-            match &mut self.outage {
-                Some(outage) if line.len() > free => {
-                    outage.lost += 1;
-                    metrics::counter!("culvert_log_lines_lost_total").increment(1);
-                }
-                _ => self.buffer.extend_from_slice(line.as_bytes()),
+            if line.len() > free {
+                outage.lost += 1;
+                metrics::counter!("culvert_log_lines_lost_total").increment(1);
+            } else {
+                self.buffer.extend_from_slice(line.as_bytes());
             }
         }
         self.write(now);
