@@ -18,12 +18,12 @@ mod entry;
 mod growth;
 mod lease;
 
-use std::collections::HashMap;
 use std::hash::{Hash, Hasher};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use foldhash::HashMap;
 use l7_rules::detect::HttpVersion;
 use l7_rules::traffic::tls::TlsSettings;
 use parking_lot::Mutex;
@@ -102,7 +102,7 @@ impl HttpPool {
     /// Creates an empty pool that keeps at most `max_idle` idle connections.
     pub(crate) fn new(max_idle: usize, headers: HeaderLimits) -> Self {
         Self(Arc::new(Mutex::new(PoolState {
-            entries: HashMap::new(),
+            entries: HashMap::default(),
             last_id: 0,
             idle: Arc::default(),
             max_idle,
@@ -197,7 +197,7 @@ impl HttpPool {
             return;
         };
         update(entry);
-        let grants = entry.grant(Instant::now());
+        let grants = entry.grant();
         drop(inner);
         for (waiter, available) in grants {
             let grant = match available {

@@ -110,6 +110,16 @@ pub(super) enum Sender {
     },
 }
 
+/// How far the request on a leased connection has come.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Usage {
+    /// Nothing was sent.
+    Unused,
+    Started,
+    /// The response was read.
+    Completed,
+}
+
 /// What the entry can offer a new request.
 pub(super) enum Slot {
     Ready(PooledConnection),
@@ -185,13 +195,13 @@ impl PoolEntry {
     }
 
     /// Serves waiters in FIFO order, each with a connection or with `None`, a permit to open one.
-    pub(super) fn grant(&mut self, now: Instant) -> Vec<(Waiter, Option<PooledConnection>)> {
+    pub(super) fn grant(&mut self) -> Vec<(Waiter, Option<PooledConnection>)> {
         let mut grants = Vec::new();
         while let Some(waiter) = self.waiters.pop_front() {
             if waiter.is_closed() {
                 continue;
             }
-            match self.take_connection(now) {
+            match self.take_connection(Instant::now()) {
                 Some(connection) => grants.push((waiter, Some(connection))),
                 None if self.can_connect() => {
                     self.connecting += 1;
@@ -289,13 +299,14 @@ impl PoolEntry {
         })
     }
 
-    /// Completes an HTTP/1 request. `kept` holds its connection and an idle token if the connection is reusable.
+    /// Ends an HTTP/1 lease. `kept` holds its connection and an idle token if the connection is reusable.
     pub(super) fn release_http1(
         &mut self,
+        usage: Usage,
         kept: Option<(http1::SendRequest<AnyBody>, ConnectionMeta, Arc<()>)>,
     ) {
         self.busy = self.busy.saturating_sub(1);
-        self.completed += 1;
+        self.completed += usize::from(usage == Usage::Completed);
         if let Some((sender, meta, token)) = kept {
             self.idle.push_back(IdleConnection {
                 sender,
@@ -317,12 +328,15 @@ impl PoolEntry {
         self.upgraded = self.upgraded.saturating_sub(1);
     }
 
-    /// Completes an HTTP/2 request.
-    pub(super) fn release_http2(&mut self, id: u64) {
+    /// Ends an HTTP/2 lease.
+    pub(super) fn release_http2(&mut self, usage: Usage, id: u64) {
         self.busy = self.busy.saturating_sub(1);
         let mut shared = self.shared.iter_mut();
         if let Some(shared) = shared.find(|connection| connection.id == id) {
             shared.streams = shared.streams.saturating_sub(1);
+            if usage == Usage::Unused {
+                shared.meta.requests = shared.meta.requests.saturating_sub(1);
+            }
             self.expire(Instant::now());
         }
     }

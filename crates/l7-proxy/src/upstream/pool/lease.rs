@@ -3,11 +3,13 @@
 
 use std::sync::Arc;
 
+use futures_util::FutureExt as _;
+use futures_util::future::Either;
 use http::header::{CONTENT_LENGTH, HeaderValue, TRANSFER_ENCODING};
 use http::{Request, Response};
 use hyper::body::{Body as _, Incoming};
 
-use super::entry::{PoolEntry, PooledConnection, Sender};
+use super::entry::{PoolEntry, PooledConnection, Sender, Usage};
 use super::{ConnectionKey, HttpPool};
 use crate::body::AnyBody;
 
@@ -19,8 +21,7 @@ pub(crate) struct Lease {
     connection: PooledConnection,
     /// Whether the connection came from the pool, in which case the server may have just closed it.
     pub reused: bool,
-    /// Whether no request is in flight on it.
-    clean: bool,
+    usage: Usage,
     /// Whether it is an upgraded HTTP/1 connection.
     upgraded: bool,
 }
@@ -44,7 +45,7 @@ impl Lease {
             key,
             connection,
             reused,
-            clean: true,
+            usage: Usage::Unused,
             upgraded: false,
         }
     }
@@ -53,28 +54,29 @@ impl Lease {
     ///
     /// # Errors
     /// The error includes the request if none of it was sent.
-    pub(crate) async fn send(
+    pub(crate) fn send(
         &mut self,
         mut request: Request<AnyBody>,
-    ) -> Result<Response<Incoming>, Box<SendError>> {
-        self.clean = false;
-        let sent = match &mut self.connection.sender {
+    ) -> impl Future<Output = Result<Response<Incoming>, Box<SendError>>> + use<> {
+        self.usage = Usage::Started;
+        // Not an async function, which would keep space for two more copies of the request.
+        let sending = match &mut self.connection.sender {
             Sender::Http1(Some(sender)) => {
                 frame_request(&mut request);
-                let mut sent = sender.try_send_request(request).await;
-                if let Ok(response) = &mut sent {
-                    remove_overridden_length(response);
-                }
-                sent
+                Either::Left(sender.try_send_request(request))
             }
-            Sender::Http2 { sender, .. } => sender.try_send_request(request).await,
+            Sender::Http2 { sender, .. } => Either::Right(sender.try_send_request(request)),
             Sender::Http1(None) => unreachable!("a lease holds its sender until it is dropped"),
         };
-        sent.map_err(|mut error| {
-            Box::new(SendError {
+        sending.map(|sent| match sent {
+            Ok(mut response) => {
+                remove_overridden_length(&mut response);
+                Ok(response)
+            }
+            Err(mut error) => Err(Box::new(SendError {
                 request: error.take_message(),
                 error: error.into_error(),
-            })
+            })),
         })
     }
 
@@ -89,7 +91,7 @@ impl Lease {
     /// Call after the response was read. Returns the connection to the pool once its task is ready for the next
     /// request.
     pub(crate) fn release(mut self) {
-        self.clean = true;
+        self.usage = Usage::Completed;
         if !self.is_between_requests() {
             tokio::spawn(async move {
                 if let Sender::Http1(Some(sender)) = &mut self.connection.sender {
@@ -134,18 +136,24 @@ impl Drop for Lease {
                 self.pool.update(&self.key, PoolEntry::release_upgraded);
             }
             Sender::Http1(sender) => {
-                let is_kept = self.clean && meta.is_reusable();
+                let is_kept = match self.usage {
+                    Usage::Unused => true,
+                    Usage::Started => false,
+                    Usage::Completed => meta.is_reusable(),
+                };
                 let sender = sender.take();
                 let sender = sender.filter(|sender| is_kept && !sender.is_closed());
                 let kept = sender.and_then(|sender| {
                     let token = self.pool.idle_token()?;
                     let mut meta = meta.clone();
-                    meta.requests = meta.requests.saturating_add(1);
+                    if self.usage == Usage::Completed {
+                        meta.requests = meta.requests.saturating_add(1);
+                    }
                     Some((sender, meta, token))
                 });
                 let is_kept = kept.is_some();
                 self.pool
-                    .update(&self.key, |entry| entry.release_http1(kept));
+                    .update(&self.key, |entry| entry.release_http1(self.usage, kept));
                 // A connection that closes wakes a waiter when its permit is dropped.
                 if is_kept {
                     meta.dest_state.notify_available(self.key.address);
@@ -153,7 +161,7 @@ impl Drop for Lease {
             }
             Sender::Http2 { id, .. } => {
                 self.pool
-                    .update(&self.key, |entry| entry.release_http2(*id));
+                    .update(&self.key, |entry| entry.release_http2(self.usage, *id));
                 meta.dest_state.notify_available(self.key.address);
             }
         }

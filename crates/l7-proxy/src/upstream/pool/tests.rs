@@ -19,6 +19,7 @@ struct Fixture {
     pool: HttpPool,
     endpoint: ResolvedEndpoint,
     dest_state: Arc<DestinationState>,
+    settings: ConnectionSettings,
     /// Until this is dropped, the paused clock stands still during I/O, so that no tick lets the pool grow.
     clock_hold: Option<std::sync::mpsc::Sender<()>>,
 }
@@ -54,6 +55,7 @@ async fn fixture(max_idle: usize) -> Fixture {
             tls: None,
         },
         dest_state: Arc::default(),
+        settings: ConnectionSettings::default(),
     }
 }
 
@@ -105,11 +107,7 @@ impl Fixture {
             .dest_state
             .acquire(BreakerResource::Connection, &BreakerLimits::default());
         let permit = permit.expect("there is no limit");
-        (
-            Arc::clone(&self.dest_state),
-            ConnectionSettings::default(),
-            permit,
-        )
+        (Arc::clone(&self.dest_state), self.settings, permit)
     }
 
     /// Checks out `count` requests and returns how many get a connection immediately.
@@ -242,9 +240,8 @@ async fn idle_connections_are_bounded_and_the_oldest_are_closed() {
     assert!(fixture.pool.0.lock().entries.is_empty());
 }
 
-#[tokio::test(start_paused = true)]
-async fn burst_exceeds_the_initial_limit_only_after_a_growth_tick() {
-    let mut fixture = fixture(200).await;
+/// Checks out 80 requests, and connects while the pool allows it. Returns the leases and the queued requests.
+async fn reach_initial_limit(fixture: &Fixture) -> (Vec<Lease>, Vec<GrantReceiver>) {
     let (mut permits, mut queued) = fixture.burst(80);
     let mut leases = Vec::new();
     let granted =
@@ -257,8 +254,56 @@ async fn burst_exceeds_the_initial_limit_only_after_a_growth_tick() {
         permits.extend(granted(&mut queued).map(|(permit, _)| permit));
     }
     assert_eq!((leases.len(), queued.len()), (64, 16));
+    (leases, queued)
+}
+
+#[tokio::test(start_paused = true)]
+async fn burst_exceeds_the_initial_limit_only_after_a_growth_tick() {
+    let mut fixture = fixture(200).await;
+    let (_leases, mut queued) = reach_initial_limit(&fixture).await;
     drop(fixture.clock_hold.take());
     // No responses arrive, so the limit grows without probing.
     let first = queued.remove(0).await;
     assert!(matches!(first, Ok(Grant::Permit(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn cancelled_leases_do_not_count_as_responses() {
+    let mut fixture = fixture(200).await;
+    let (mut leases, mut queued) = reach_initial_limit(&fixture).await;
+    // As many responses in one tick would mean a fast endpoint, whose limit grows only after probing.
+    let mut grant = leases.pop().map(Grant::Lease);
+    for mut waiter in queued.drain(..15) {
+        drop(grant);
+        grant = Some(waiter.try_recv().unwrap());
+    }
+    let start = tokio::time::Instant::now();
+    drop(fixture.clock_hold.take());
+    assert!(matches!(queued.remove(0).await, Ok(Grant::Permit(_))));
+    assert!(start.elapsed() < 2 * growth::TICK_INTERVAL);
+}
+
+#[tokio::test(start_paused = true)]
+async fn unused_leases_do_not_count_toward_the_requests_per_connection() {
+    for version in [HttpVersion::Http1, HttpVersion::Http2] {
+        let mut fixture = fixture(100).await;
+        fixture.settings.max_requests = Some(1);
+        let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        fixture.endpoint.address = silent.local_addr().unwrap();
+        let bounds = (1, Duration::from_secs(5));
+        let checkout = || fixture.pool.checkout(&fixture.endpoint, version, bounds);
+        let Ok(Checkout::Connect(permit)) = checkout() else {
+            panic!("there is no connection yet");
+        };
+        drop(fixture.connect(permit).await);
+        drop(checkout());
+        let Ok(Checkout::Ready(lease)) = checkout() else {
+            panic!("the {version:?} connection has served no request");
+        };
+        lease.release();
+        assert!(
+            matches!(checkout(), Ok(Checkout::Connect(_))),
+            "{version:?}"
+        );
+    }
 }
