@@ -18,7 +18,9 @@ metadata:
 spec:
   selector:
     matchLabels: {app: ztunnel}
-  # The new pod takes over the listeners before the old pod terminates.
+  # The new pod takes over the listeners. The old pod resumes if the new one fails within minReadySeconds. After that it is
+  # terminated, and moves its open connections to the new pod.
+  minReadySeconds: 5
   updateStrategy:
     type: RollingUpdate
     rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
@@ -34,7 +36,7 @@ spec:
     spec:
       serviceAccountName: ztunnel
       priorityClassName: system-node-critical
-      # Also the drain time for open connections after the new pod has taken over.
+      # The time to move open connections to the new pod, and to drain those that cannot move.
       terminationGracePeriodSeconds: 30
       nodeSelector: {kubernetes.io/os: linux}
       # Pods of the mesh may run on any node.
@@ -72,6 +74,9 @@ spec:
         - {name: ready, containerPort: 15021}
         readinessProbe:
           httpGet: {path: /healthz/ready, port: ready}
+          # A rollout waits for the first success on each node. It deletes an unready old pod without waiting for the new one.
+          periodSeconds: 2
+          failureThreshold: 15
         # No liveness probe: a restart would reset every connection on the node.
         resources:
           requests: {cpu: 200m, memory: 512Mi}

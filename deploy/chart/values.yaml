@@ -78,7 +78,7 @@ cni:
   env: {}
 
 ztunnel:
-  # Drain time for open connections after the new process has taken over.
+  # The time that a terminating pod has to move its connections to the new pod, and to drain those that cannot move.
   gracePeriodSeconds: 30
   requests: {cpu: 200m, memory: 512Mi}
   limits: {}

@@ -21,7 +21,9 @@ metadata:
 spec:
   selector:
     matchLabels: {app: ztunnel{{ $suffix }}}
-  # The new pod takes over the listeners before the old pod terminates.
+  # The new pod takes over the listeners. The old pod resumes if the new one fails within minReadySeconds. After that it is
+  # terminated, and moves its open connections to the new pod.
+  minReadySeconds: 5
   updateStrategy:
     type: RollingUpdate
     rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
@@ -37,7 +39,7 @@ spec:
     spec:
       serviceAccountName: ztunnel{{ $suffix }}
       priorityClassName: system-node-critical
-      # Also the drain time for open connections after the new pod has taken over.
+      # The time to move open connections to the new pod, and to drain those that cannot move.
       terminationGracePeriodSeconds: {{ .Values.ztunnel.gracePeriodSeconds }}
       nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") (.Values.ztunnel.nodeSelector | default dict) | toJson }}
       {{- if $settings.labelledNodes }}
@@ -104,6 +106,9 @@ spec:
         - {name: ready, containerPort: 15021}
         readinessProbe:
           httpGet: {path: /healthz/ready, port: ready}
+          # A rollout waits for the first success on each node. It deletes an unready old pod without waiting for the new one.
+          periodSeconds: 2
+          failureThreshold: 15
         # No liveness probe: a restart would reset every connection on the node.
         resources:
           requests: {{ toJson .Values.ztunnel.requests }}
