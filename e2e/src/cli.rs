@@ -19,7 +19,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use self::args::{Cli, CliCommand, UpArgs};
-use crate::bench::data_path::load;
+use crate::bench::data_path::{load, relay};
 use crate::control_plane::conformance;
 use crate::handle::{Lab, LabHandle, StartOptions, status};
 use crate::host::binaries;
@@ -168,6 +168,10 @@ fn run(cli: Cli) -> Result<ExitCode> {
             runtime()?
                 .block_on(local(load::serve()))
                 .map(|()| ExitCode::SUCCESS)
+        }
+        CliCommand::BenchRelay => {
+            raise_file_limit();
+            relay::run().map(|()| ExitCode::SUCCESS)
         }
         CliCommand::BenchLoad(load) => {
             raise_file_limit();

@@ -18,7 +18,7 @@ mod objects;
 mod probe;
 mod resolver;
 mod sandbox;
-mod services;
+pub(crate) mod services;
 mod variables;
 mod volumes;
 

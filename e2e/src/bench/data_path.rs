@@ -8,10 +8,13 @@
 //! Rates are compared within a round, so that background load affects all contestants equally.
 
 mod cases;
+mod cpu_ratios;
 mod envoy;
 pub(super) mod fixture;
 pub mod load;
 mod plot;
+mod policies;
+pub(crate) mod relay;
 mod report;
 pub(crate) mod results;
 
@@ -22,7 +25,7 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 
 use self::cases::{BenchCase, CASES};
-use self::fixture::{Fixture, Runner};
+use self::fixture::{Fixture, NodeProxy, Runner, VARIANTS};
 use self::results::{Machine, Memory, Results, Sample};
 use crate::host::binaries;
 use crate::host::environment::Environment;
@@ -44,7 +47,7 @@ pub struct DataPathArgs {
     /// Run only these benchmark cases
     #[arg(long, value_delimiter = ',', value_name = "WORK")]
     works: Vec<String>,
-    /// Also measure this binary as the nodes' ztunnel; may be repeated
+    /// Also measure this binary as the nodes' ztunnel; may be repeated. The targets apply if its name starts with `istio`
     #[arg(long, value_name = "PROGRAM")]
     ztunnel: Vec<PathBuf>,
     /// Impair the link between the nodes, as `e2e link` does: delay=20ms,loss=1%,rate=100mbit,mtu=1400
@@ -53,6 +56,9 @@ pub struct DataPathArgs {
     /// Skip Envoy, even if $ENVOY is set or it is on the PATH
     #[arg(long)]
     no_envoy: bool,
+    /// Skip Culvert with AES-128-GCM and with the h2 engine
+    #[arg(long)]
+    no_variants: bool,
     /// Idle connections to open from one pod for the memory measurement; 0 skips it
     #[arg(long, default_value_t = 10_000)]
     idle: usize,
@@ -121,24 +127,28 @@ fn measure(args: &DataPathArgs, environment: &Environment) -> Result<Results> {
         Some(dir) => dir.canonicalize()?,
         None => binaries::build(environment, &std::env::current_exe()?)?,
     };
-    let mut fixtures = vec![Fixture::start(
-        environment,
-        "culvert",
-        &bin_dir,
-        &bin_dir.join("ztunnel"),
-    )?];
-    for (number, binary) in args.ztunnel.iter().enumerate() {
-        let name = format!("other{number}");
-        let binary = binary
-            .canonicalize()
-            .with_context(|| format!("--ztunnel {}", binary.display()))?;
-        fixtures.push(Fixture::start(environment, &name, &bin_dir, &binary)?);
+    let start = |name: &str, proxy| Fixture::start(environment, name, &bin_dir, proxy);
+    let variants = if args.no_variants { &[][..] } else { &VARIANTS };
+    let others = args.ztunnel.iter().map(|binary| {
+        let found = binary.canonicalize();
+        found.with_context(|| format!("--ztunnel {}", binary.display()))
+    });
+    let others = others.collect::<Result<Vec<_>>>()?;
+    let mut fixtures = vec![start("culvert", NodeProxy::Culvert)?];
+    for variant in variants {
+        fixtures.push(start(variant.name, NodeProxy::Variant(variant))?);
+    }
+    for (number, binary) in others.iter().enumerate() {
+        fixtures.push(start(&format!("other{number}"), NodeProxy::Other(binary))?);
     }
     let envoy = super::envoy::find(environment).filter(|_| !args.no_envoy);
     if envoy.is_none() {
         eprintln!("skipping Envoy: disabled, or not found in $ENVOY or on the PATH");
     }
     let mut runners = Runner::builtin(&fixtures, envoy.as_deref())?;
+    for (number, variant) in variants.iter().enumerate() {
+        runners.push(Runner::for_variant(&fixtures, 1 + number, variant)?);
+    }
     for (number, binary) in args.ztunnel.iter().enumerate() {
         let name = fixture::name_of(binary);
         let taken = runners.iter().any(|runner| runner.contestant.name == name);
@@ -146,7 +156,8 @@ fn measure(args: &DataPathArgs, environment: &Environment) -> Result<Results> {
             true => format!("{name}-{}", number + 2),
             false => name,
         };
-        runners.push(Runner::for_binary(&fixtures, number + 1, &name, binary)?);
+        let fixture = 1 + variants.len() + number;
+        runners.push(Runner::for_binary(&fixtures, fixture, &name, binary)?);
     }
     let mut links = Vec::new();
     if let Some(terms) = &args.link {

@@ -166,6 +166,9 @@ pub(super) enum CliCommand {
     /// Serve `bench-load` until standard input closes; run it in a pod
     #[command(hide = true)]
     BenchServe,
+    /// Relay a pod's connections without TLS until standard input closes; run it in the pods at both ends
+    #[command(hide = true)]
+    BenchRelay,
     /// Run one benchmark workload and report the result as JSON; run it in a pod
     #[command(hide = true)]
     BenchLoad(LoadArgs),

@@ -27,7 +27,11 @@ pub struct LabProcess {
 impl LabHandle {
     /// The process of a daemon (`istiod-lite`, `kube-apiserver`, `ztunnel-a`, `istio-cni-node-a`) or of a pod's first container.
     pub fn process(&self, name: &str) -> Result<LabProcess> {
-        let inner_pid = lab_pid(self.state(), name)?;
+        self.process_with_pid(name, lab_pid(self.state(), name)?)
+    }
+
+    /// The process with this pid in the lab's pid namespace. `name` is for errors.
+    pub(crate) fn process_with_pid(&self, name: &str, inner_pid: u32) -> Result<LabProcess> {
         let pid = host_pid(&self.state().read_record()?, inner_pid)
             .with_context(|| format!("process {inner_pid} of {name}"))?;
         let started = process_start_time(pid).with_context(|| format!("{name} has just exited"))?;

@@ -10,7 +10,7 @@
 
 mod endpoints;
 mod load_balancer;
-mod nat;
+pub(crate) mod nat;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;

@@ -1,11 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Fixture of the data path benchmark: one lab per ztunnel binary, with a client and two servers per contestant. Also
-//! attributes CPU time to contestants.
+//! Fixture of the data path benchmark: one lab per ztunnel binary and setting, with a client and two servers per
+//! contestant. Also attributes CPU time to contestants.
 //!
 //! ```text
 //!  Culvert's lab       direct: pods outside the mesh      culvert: in it      shortcut: in it, SAME_NODE_SHORTCUT
+//!                      relay: pods that each run a plain relay
 //!                      envoy: pods that terminate their own tunnels with Envoy, if it is installed
-//!  each other lab      the same pods in the mesh, with the other binary as the nodes' ztunnel
+//!  each other lab      culvert: pods in the mesh, whose nodes run another ztunnel, or Culvert's with another setting
 //! ```
 
 use std::io::{BufRead as _, BufReader};
@@ -19,17 +20,50 @@ use anyhow::{Context as _, Result, ensure};
 use super::cases::BenchCase;
 use super::envoy::EnvoySidecars;
 use super::load::{ECHO_PORT, LoadKind, LoadResult};
-use super::results::{Contestant, DIRECT};
-use crate::handle::{Lab, StartOptions, eventually, proxy_of};
+use super::policies;
+use super::results::{AES_128, CULVERT, Contestant, DIRECT, RELAY, SHORTCUT};
+use crate::handle::{Lab, LabProcess, StartOptions, eventually, proxy_of};
 use crate::host::environment::Environment;
 use crate::topology::{Layout, Node};
 
 /// The mesh manifests, to which [`mesh_manifests`] adds the benchmark's proxy settings.
 const MESH: &str = include_str!("../../../manifests/mesh.yaml");
-const CULVERT: &str = "culvert";
-const SHORTCUT: &str = "culvert-shortcut";
+/// The namespaces of Culvert's lab. Other labs have only the first.
+const NAMESPACES: [&str; 5] = ["culvert", "shortcut", "direct", "relay", "envoy"];
+const MESH_NAMESPACES: [&str; 2] = ["culvert", "shortcut"];
 
-/// A lab for one ztunnel binary.
+/// Culvert's ztunnel with one setting changed.
+pub(super) struct Variant {
+    pub(super) name: &'static str,
+    about: &'static str,
+    variable: (&'static str, &'static str),
+}
+
+pub(super) const VARIANTS: [Variant; 2] = [
+    Variant {
+        name: AES_128,
+        about: "Culvert with AES-128-GCM first in MESH_CIPHER_SUITES",
+        variable: (
+            "MESH_CIPHER_SUITES",
+            "TLS_AES_128_GCM_SHA256,TLS_AES_256_GCM_SHA384",
+        ),
+    },
+    Variant {
+        name: "culvert-h2",
+        about: "Culvert with HBONE_ENGINE=h2",
+        variable: ("HBONE_ENGINE", "h2"),
+    },
+];
+
+/// What the nodes of a lab run.
+#[derive(Clone, Copy)]
+pub(super) enum NodeProxy<'a> {
+    Culvert,
+    Variant(&'a Variant),
+    Other(&'a Path),
+}
+
+/// A lab for one [`NodeProxy`].
 pub(super) struct Fixture {
     pub(super) lab: Lab,
     /// Directory of symlinks to the lab's binaries, removed on drop.
@@ -43,9 +77,25 @@ pub(super) struct Runner {
     pub(super) fixture: usize,
     /// Namespace of its pods: `client` and `near` on node a, `far` on node b.
     namespace: &'static str,
-    envoy: Option<EnvoySidecars>,
-    only_same_node: bool,
+    proxies: Proxies,
+    placement: Placement,
     _servers: [ToolProcess; 2],
+}
+
+/// The processes whose CPU time counts for a contestant.
+enum Proxies {
+    None,
+    Ztunnels,
+    Relays(Vec<(LabProcess, ToolProcess)>),
+    Envoy(EnvoySidecars),
+}
+
+/// Where the servers of a contestant's cases are.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Placement {
+    Both,
+    SameNode,
+    OtherNode,
 }
 
 /// A process in the lab that is killed on drop.
@@ -81,25 +131,35 @@ impl Drop for ToolProcess {
 }
 
 impl Fixture {
-    /// Starts a lab whose nodes run `ztunnel`. All other binaries come from `bin_dir`.
+    /// Starts a lab whose nodes run `proxy`. All other binaries come from `bin_dir`.
     pub(super) fn start(
         environment: &Environment,
         name: &str,
         bin_dir: &Path,
-        ztunnel: &Path,
+        proxy: NodeProxy<'_>,
     ) -> Result<Self> {
         let links = tempfile::tempdir().context("cannot create a directory for binaries")?;
         for binary in crate::host::binaries::BINARIES {
-            let target = match binary {
-                "ztunnel" => ztunnel.to_owned(),
-                other => bin_dir.join(other),
+            let target = match (binary, proxy) {
+                ("ztunnel", NodeProxy::Other(ztunnel)) => ztunnel.to_owned(),
+                _ => bin_dir.join(binary),
             };
             ensure!(target.is_file(), "binary not found: {}", target.display());
             std::os::unix::fs::symlink(&target, links.path().join(binary))?;
         }
         let manifests = tempfile::tempdir().context("cannot create a directory for manifests")?;
-        std::fs::write(manifests.path().join("mesh.yaml"), mesh_manifests()?)?;
-        std::fs::write(manifests.path().join("bench.yaml"), pod_manifests())?;
+        let (mesh, namespaces) = match proxy {
+            NodeProxy::Culvert => (mesh_manifests()?, &NAMESPACES[..]),
+            NodeProxy::Variant(variant) => {
+                (mesh_manifests_with(&[variant.variable])?, &NAMESPACES[..1])
+            }
+            NodeProxy::Other(_) => (mesh_manifests()?, &NAMESPACES[..1]),
+        };
+        std::fs::write(manifests.path().join("mesh.yaml"), mesh)?;
+        std::fs::write(
+            manifests.path().join("bench.yaml"),
+            pod_manifests(namespaces),
+        )?;
         let start = StartOptions {
             name: format!("bench-{name}-{}", std::process::id()),
             executable: std::env::current_exe().context("cannot find the current executable")?,
@@ -111,7 +171,7 @@ impl Fixture {
             api_server: false,
         };
         let lab = Lab::start(environment, &start, |line| eprintln!("  {name}: {line}"))?;
-        for namespace in ["direct", "culvert", "shortcut", "envoy"] {
+        for namespace in namespaces {
             for pod in ["client", "far", "near"] {
                 lab.wait_ready(&format!("{namespace}/{pod}"))?;
             }
@@ -142,26 +202,30 @@ impl Fixture {
 
 impl Runner {
     pub(super) fn builtin(fixtures: &[Fixture], envoy: Option<&Path>) -> Result<Vec<Self>> {
+        let lab = &fixtures[0].lab;
+        let new = |name, about, namespace| Self::new(fixtures, 0, name, about, namespace);
         let mut all = vec![
-            Self::new(
-                fixtures,
-                0,
-                DIRECT,
-                "no proxy: pods outside the mesh",
-                "direct",
-            )?,
-            Self::new(
-                fixtures,
-                0,
+            Self {
+                proxies: Proxies::None,
+                ..new(DIRECT, "no proxy: pods outside the mesh", "direct")?
+            },
+            Self {
+                proxies: start_relays(lab)?,
+                placement: Placement::OtherNode,
+                ..new(
+                    RELAY,
+                    "a plain TCP relay in each pod: no TLS, policy, metrics or log",
+                    "relay",
+                )?
+            },
+            new(
                 CULVERT,
                 "the nodes' ztunnels, every connection in a tunnel",
                 "culvert",
             )?,
             Self {
-                only_same_node: true,
-                ..Self::new(
-                    fixtures,
-                    0,
+                placement: Placement::SameNode,
+                ..new(
                     SHORTCUT,
                     "the same with SAME_NODE_SHORTCUT: no tunnel within a node",
                     "shortcut",
@@ -169,13 +233,25 @@ impl Runner {
             },
         ];
         if let Some(binary) = envoy {
-            let description = "an Envoy in each pod, statically configured to tunnel the same way; dialled on loopback instead of captured";
-            let mut runner = Self::new(fixtures, 0, "envoy", description, "envoy")?;
-            let lab = &fixtures[0].lab;
-            runner.envoy = Some(EnvoySidecars::start(lab, binary)?);
+            let about = "an Envoy in each pod, statically configured to tunnel the same way; dialled on loopback instead of captured";
+            let mut runner = new("envoy", about, "envoy")?;
+            runner.proxies = Proxies::Envoy(EnvoySidecars::start(lab, binary)?);
             all.push(runner);
         }
         Ok(all)
+    }
+
+    /// A runner for a variant, in its own fixture.
+    pub(super) fn for_variant(
+        fixtures: &[Fixture],
+        fixture: usize,
+        variant: &Variant,
+    ) -> Result<Self> {
+        let runner = Self::new(fixtures, fixture, variant.name, variant.about, "culvert")?;
+        Ok(Self {
+            placement: Placement::OtherNode,
+            ..runner
+        })
     }
 
     /// A runner for another ztunnel binary, in its own fixture.
@@ -185,7 +261,7 @@ impl Runner {
         name: &str,
         binary: &Path,
     ) -> Result<Self> {
-        let description = format!("{} as the nodes' ztunnel", binary.display());
+        let description = format!("the program `{}` as the nodes' ztunnel", name_of(binary));
         Self::new(fixtures, fixture, name, &description, "culvert")
     }
 
@@ -214,18 +290,23 @@ impl Runner {
             },
             fixture,
             namespace,
-            envoy: None,
-            only_same_node: false,
+            proxies: Proxies::Ztunnels,
+            placement: Placement::Both,
             _servers: [serve("far")?, serve("near")?],
         };
         Ok(runner)
     }
 
     pub(super) fn supports(&self, case: &BenchCase) -> bool {
-        case.same_node || !self.only_same_node
+        match self.placement {
+            Placement::Both => true,
+            Placement::SameNode => case.same_node,
+            Placement::OtherNode => !case.same_node,
+        }
     }
 
-    /// Waits until traffic flows, and checks that the shortcut contestant really uses the shortcut.
+    /// Waits until traffic flows, and checks that ztunnels enforce the policies, and that the shortcut contestant really
+    /// uses the shortcut.
     pub(super) fn warm_up(&self, fixtures: &[Fixture]) -> Result<()> {
         for same_node in [true, false] {
             eventually(
@@ -238,10 +319,14 @@ impl Runner {
                 },
             )?;
         }
+        let lab = &fixtures[self.fixture].lab;
+        if matches!(self.proxies, Proxies::Ztunnels) {
+            policies::require_enforced(lab, self.namespace)
+                .with_context(|| format!("the policies of {}", self.contestant.name))?;
+        }
         if self.contestant.name != SHORTCUT {
             return Ok(());
         }
-        let lab = &fixtures[self.fixture].lab;
         let labels = [
             ("source_workload_namespace", self.namespace),
             ("connection_security_policy", "none"),
@@ -255,9 +340,9 @@ impl Runner {
 
     fn target(&self, fixtures: &[Fixture], kind: LoadKind, same_node: bool) -> Result<SocketAddr> {
         let pod = if same_node { "near" } else { "far" };
-        match &self.envoy {
-            Some(envoy) => Ok(envoy.address(same_node, kind.port())),
-            None => {
+        match &self.proxies {
+            Proxies::Envoy(envoy) => Ok(envoy.address(same_node, kind.port())),
+            _ => {
                 let lab = &fixtures[self.fixture].lab;
                 lab.v4(&format!("{}/{pod}", self.namespace), kind.port())
             }
@@ -278,10 +363,11 @@ impl Runner {
     }
 
     fn cpu_seconds(&self, fixtures: &[Fixture]) -> Result<f64> {
-        match (&self.envoy, self.namespace) {
-            (_, "direct") => Ok(0.0),
-            (Some(envoy), _) => envoy.cpu_seconds(),
-            (None, _) => fixtures[self.fixture].proxy_cpu_seconds(),
+        match &self.proxies {
+            Proxies::None => Ok(0.0),
+            Proxies::Ztunnels => fixtures[self.fixture].proxy_cpu_seconds(),
+            Proxies::Relays(relays) => relays.iter().map(|(relay, _)| relay.cpu_seconds()).sum(),
+            Proxies::Envoy(envoy) => envoy.cpu_seconds(),
         }
     }
 
@@ -330,33 +416,56 @@ impl Runner {
         Ok(ToolProcess::start(lab.exec_command(&pod_name, &arguments))?.0)
     }
 
-    /// Whether its connections use memory in the nodes' ztunnels.
+    /// Whether the memory of its idle connections is measured.
     pub(super) fn is_node_proxy(&self) -> bool {
-        self.envoy.is_none() && self.namespace == "culvert"
+        matches!(self.proxies, Proxies::Ztunnels) && self.placement == Placement::Both
     }
+}
+
+fn start_relays(lab: &Lab) -> Result<Proxies> {
+    let relays = ["relay/client", "relay/far", "relay/near"].map(|pod| {
+        let (running, line) = ToolProcess::start(lab.exec_command(pod, &["bench-relay"]))
+            .with_context(|| format!("the relay in {pod}"))?;
+        let pid = line.trim().parse().context("the relay's process ID")?;
+        Ok((lab.process_with_pid(pod, pid)?, running))
+    });
+    relays
+        .into_iter()
+        .collect::<Result<_>>()
+        .map(Proxies::Relays)
 }
 
 /// Returns the mesh manifests with production logging: the default access log, no log of each authorization decision.
 pub(in crate::bench) fn mesh_manifests() -> Result<String> {
-    let verbose = "    - {name: AUTHZ_POLICY_INFO_LOGGING, value: \"true\"}\n";
-    ensure!(
-        MESH.contains(verbose),
-        "the proxies' manifests have changed"
-    );
-    let shortcut = "    - {name: SAME_NODE_SHORTCUT, value: shortcut}\n";
-    // Allow many connections even if the machine's file descriptor limit is low.
-    let limit = "    - {name: MAX_CONNECTIONS_PER_POD, value: \"60000\"}\n";
-    Ok(MESH.replace(verbose, &[shortcut, limit].concat()))
+    mesh_manifests_with(&[])
 }
 
-fn pod_manifests() -> String {
+/// `variables` follow the ztunnels' other variables, and so replace those with the same name.
+fn mesh_manifests_with(variables: &[(&str, &str)]) -> Result<String> {
+    let line =
+        |(name, value): &(&str, &str)| format!("    - {{name: {name}, value: \"{value}\"}}\n");
+    let verbose = line(&("AUTHZ_POLICY_INFO_LOGGING", "true"));
+    ensure!(
+        MESH.contains(&verbose),
+        "the proxies' manifests have changed"
+    );
+    let common = [
+        ("SAME_NODE_SHORTCUT", "shortcut"),
+        // Allow many connections even if the machine's file descriptor limit is low.
+        ("MAX_CONNECTIONS_PER_POD", "60000"),
+    ];
+    let lines: String = common.iter().chain(variables).map(line).collect();
+    Ok(MESH.replace(&verbose, &lines))
+}
+
+fn pod_manifests(namespaces: &[&str]) -> String {
     let mut text = String::new();
-    for (namespace, label) in [
-        ("direct", ""),
-        ("culvert", "istio.io/dataplane-mode: ambient"),
-        ("shortcut", "istio.io/dataplane-mode: ambient"),
-        ("envoy", ""),
-    ] {
+    for namespace in namespaces {
+        let mut label = "";
+        if MESH_NAMESPACES.contains(namespace) {
+            label = "istio.io/dataplane-mode: ambient";
+            text.push_str(&policies::manifests(namespace));
+        }
         text.push_str(&format!(
             "apiVersion: v1\nkind: Namespace\nmetadata: {{name: {namespace}, labels: {{{label}}}}}\n---\n"
         ));

@@ -31,7 +31,7 @@ pub(crate) const REQUESTS_PORT: u16 = 7504;
 const UP: u8 = b'u';
 const DOWN: u8 = b'd';
 /// Read and write size typical of a file transfer.
-const CHUNK_SIZE: usize = 256 << 10;
+pub(super) const CHUNK_SIZE: usize = 256 << 10;
 const REQUEST: &[u8] = b"GET /sixty-four HTTP/1.1\r\nHost: bench.example\r\nAccept: */*\r\n\r\n";
 /// Failed connects after which opening many connections is aborted.
 const MAX_ERRORS: u64 = 1000;
@@ -118,7 +118,7 @@ pub struct LoadResult {
 
 /// Selects a congestion control without pacing and enables TIME_WAIT reuse, in this network namespace only. Pacing
 /// would otherwise dominate the measurement.
-fn set_sysctls() -> Result<()> {
+pub(super) fn set_sysctls() -> Result<()> {
     for (name, value) in [("tcp_congestion_control", "reno"), ("tcp_tw_reuse", "1")] {
         let path = format!("/proc/sys/net/ipv4/{name}");
         std::fs::write(&path, value).with_context(|| format!("cannot set {path} to {value}"))?;

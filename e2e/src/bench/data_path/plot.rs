@@ -12,8 +12,8 @@ const BAR: f64 = 11.0;
 const GAP: f64 = 10.0;
 const TOP: f64 = 64.0;
 /// A colour-blind-safe palette.
-const COLOURS: [&str; 6] = [
-    "#0072b2", "#e69f00", "#009e73", "#cc79a7", "#56b4e9", "#d55e00",
+const COLOURS: [&str; 7] = [
+    "#0072b2", "#e69f00", "#009e73", "#cc79a7", "#56b4e9", "#d55e00", "#f0e442",
 ];
 
 /// Renders the chart.
@@ -72,7 +72,7 @@ pub(crate) fn svg(results: &Results) -> String {
 "##,
         LEFT + WIDTH + 50.0
     );
-    let mut x = LEFT;
+    let mut x = GAP;
     for (index, contestant) in others.iter().enumerate() {
         let colour = COLOURS[index % COLOURS.len()];
         let _ = writeln!(

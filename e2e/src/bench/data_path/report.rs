@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 
 use anyhow::{Context as _, Result};
 
+use super::cpu_ratios;
 use super::results::{DIRECT, Results};
 
 /// Markers that enclose the table in a document.
@@ -73,6 +74,7 @@ pub(crate) fn markdown(results: &Results) -> String {
     for contestant in &results.contestants {
         let _ = writeln!(text, "- `{}`: {}", contestant.name, contestant.about);
     }
+    text.push_str(&cpu_ratios::markdown(results));
     if !results.memory.is_empty() {
         let _ = writeln!(
             text,

@@ -9,6 +9,10 @@ use super::cases::{BenchCase, CASES};
 
 /// The baseline contestant, without a proxy.
 pub(crate) const DIRECT: &str = "direct";
+pub(super) const RELAY: &str = "relay";
+pub(super) const CULVERT: &str = "culvert";
+pub(super) const SHORTCUT: &str = "culvert-shortcut";
+pub(super) const AES_128: &str = "culvert-aes128";
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Results {
@@ -96,26 +100,34 @@ impl Results {
 
     /// Returns `None` if the contestant did not run this case.
     pub(crate) fn cell(&self, case: &BenchCase, contestant: &str) -> Option<Cell> {
-        let samples_of = |name: &str| {
-            let wanted = |sample: &&Sample| sample.case == case.id && sample.contestant == name;
-            let mut found: Vec<&Sample> = self.samples.iter().filter(wanted).collect();
-            found.sort_by_key(|sample| sample.round);
-            found
-        };
-        let (own, direct) = (samples_of(contestant), samples_of(DIRECT));
-        let rate = median(own.iter().map(|sample| sample.rate))?;
-        let ratios = own.iter().filter_map(|sample| {
-            let same = |other: &&&Sample| other.round == sample.round;
-            let base = direct.iter().find(same)?;
-            (base.rate > 0.0).then(|| sample.rate / base.rate)
-        });
+        let own: Vec<_> = self.samples_of(case, contestant).collect();
         Some(Cell {
-            rate,
-            ratio: median(ratios)?,
+            rate: median(own.iter().map(|sample| sample.rate))?,
+            ratio: self.ratio(case, contestant, DIRECT, |sample| sample.rate)?,
             cpu: median(own.iter().map(|sample| sample.cpu))?,
             p99_us: median(own.iter().filter_map(|sample| sample.p99_us)),
             errors: own.iter().map(|sample| sample.errors).sum(),
         })
+    }
+
+    /// The median over the rounds of a contestant's value divided by that of `reference` in the same round.
+    pub(super) fn ratio(
+        &self,
+        case: &BenchCase,
+        contestant: &str,
+        reference: &str,
+        value: fn(&Sample) -> f64,
+    ) -> Option<f64> {
+        median(self.samples_of(case, contestant).filter_map(|sample| {
+            let mut references = self.samples_of(case, reference);
+            let base = value(references.find(|other| other.round == sample.round)?);
+            (base > 0.0).then(|| value(sample) / base)
+        }))
+    }
+
+    fn samples_of(&self, case: &BenchCase, contestant: &str) -> impl Iterator<Item = &Sample> {
+        let samples = self.samples.iter();
+        samples.filter(move |sample| sample.case == case.id && sample.contestant == contestant)
     }
 }
 

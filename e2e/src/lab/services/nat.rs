@@ -1,15 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The lab's kube-proxy: an nftables table on each node that DNATs pods' Service connections to a random backend.
-//! The load balancer is the same table on the external host, for that host's own connections.
+//! The load balancer is the same table on the external host, for that host's own connections. The benchmark's relay
+//! captures a pod's connections with it.
 //!
 //! It is written over netlink in one batch, so the lab needs no `nft`. The constants are from
 //! linux/netfilter/nf_tables.h.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsRawFd as _;
 
 use anyhow::{Context as _, Result};
+use capture::contract::{OUTBOUND_PORT, PACKET_MARK};
 use nix::errno::Errno;
 use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, setsockopt, socket,
@@ -32,6 +34,7 @@ const DELETE_RULES: u16 = 0xa08;
 const PREROUTING: u32 = 0;
 const OUTPUT: u32 = 3;
 const POSTROUTING: u32 = 4;
+const META_MARK: u32 = 3;
 const META_FAMILY: u32 = 15;
 const META_PROTOCOL: u32 = 16;
 const META_RANDOM: u32 = 24;
@@ -72,6 +75,21 @@ pub(super) fn install_load_balancer(routes: &Routes) -> Result<()> {
         rule(SERVICES, &[destination_in(pool, prefix), refuse])
     });
     replace_table(OUTPUT, routes, refusals)
+}
+
+/// Redirects the outbound IPv4 TCP connections of the calling thread's pod as the node agent's rules do, except those
+/// with ztunnel's mark and those to the loopback network.
+pub(crate) fn capture_outbound() -> Result<()> {
+    let localhost = Ipv4Addr::LOCALHOST;
+    let expressions = [
+        meta(META_FAMILY, EQUAL, &[family(localhost.into())]),
+        meta(META_PROTOCOL, EQUAL, &[SockProtocol::Tcp as u8]),
+        meta(META_MARK, NOT_EQUAL, &PACKET_MARK.value.to_ne_bytes()),
+        payload(NETWORK_HEADER, 16, NOT_EQUAL, &localhost.octets()[..1]),
+        translate(DNAT, localhost.into(), Some(OUTBOUND_PORT)),
+    ];
+    let rules = [rule(SERVICES, &expressions)];
+    replace_table(OUTPUT, &Routes::new(), rules.into_iter())
 }
 
 fn replace_table(

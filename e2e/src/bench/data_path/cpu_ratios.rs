@@ -1,0 +1,114 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The table of Culvert's CPU time relative to the other proxies, with the targets.
+
+use super::cases::BenchCase;
+use super::load::LoadKind;
+use super::results::{AES_128, CULVERT, DIRECT, RELAY, Results, SHORTCUT};
+
+/// The highest acceptable ratios for a case: to the relay pair, and to Istio's ztunnel.
+const TARGETS: [(&str, f64, f64); 9] = [
+    ("bulk-up-1", 1.7, 0.60),
+    ("bulk-down-1", 1.7, 0.60),
+    ("bulk-up-8", 1.6, 0.55),
+    ("bulk-down-8", 1.6, 0.50),
+    ("http-16", 0.55, 0.42),
+    ("http-64", 0.47, 0.38),
+    ("connect-1", 0.55, 0.52),
+    ("connect-16", 0.28, 0.38),
+    ("ping-1", 1.05, 0.70),
+];
+
+fn target(case: &BenchCase, reference: &str) -> Option<f64> {
+    let (_, relay, istio) = TARGETS.iter().find(|(id, ..)| *id == case.id)?;
+    match reference {
+        RELAY => Some(*relay),
+        _ => reference.starts_with("istio").then_some(*istio),
+    }
+}
+
+/// Renders the table, or nothing if no other proxy was measured. Bulk cases have a second row for AES-128-GCM.
+pub(super) fn markdown(results: &Results) -> String {
+    let names = results
+        .contestants
+        .iter()
+        .map(|contestant| &*contestant.name);
+    let references: Vec<_> = names
+        .filter(|name| ![DIRECT, CULVERT, SHORTCUT, AES_128].contains(name))
+        .collect();
+    let row = |case: &BenchCase, contestant: &str, suffix: &str| {
+        let cells = references.iter().map(|reference| {
+            let ratio = results.ratio(case, contestant, reference, |sample| sample.cpu)?;
+            Some(match target(case, reference) {
+                Some(target) if ratio <= target => format!("{ratio:.2} (target {target:.2}: met)"),
+                Some(target) => format!("{ratio:.2} (target {target:.2}: missed)"),
+                None => format!("{ratio:.2}"),
+            })
+        });
+        let cells: Vec<_> = cells.collect();
+        cells.iter().any(Option::is_some).then(|| {
+            let cells: Vec<_> = cells
+                .iter()
+                .map(|cell| cell.as_deref().unwrap_or("-"))
+                .collect();
+            format!("| {}{suffix} | {} |\n", case.title, cells.join(" | "))
+        })
+    };
+    let mut rows = String::new();
+    for case in results.cases() {
+        rows.extend(row(case, CULVERT, ""));
+        if matches!(case.kind, LoadKind::BulkUp | LoadKind::BulkDown) {
+            rows.extend(row(case, AES_128, ", with AES-128-GCM"));
+        }
+    }
+    if rows.is_empty() {
+        return rows;
+    }
+    let (names, rule) = (references.join(" | "), "---|".repeat(references.len()));
+    format!("\n| Culvert's CPU time divided by that of | {names} |\n|---|{rule}\n{rows}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::results::tests::{results, sample};
+    use super::super::results::{Contestant, Sample};
+    use super::*;
+
+    #[test]
+    fn ratios_are_taken_per_round_and_compared_with_their_targets() {
+        let cpu = [
+            (CULVERT, [1.0, 4.0, 6.0]),
+            (AES_128, [0.5, 2.0, 3.0]),
+            (RELAY, [0.5, 4.0, 2.0]),
+            // 0.5, 0.8 and 0.2: the ratio of the medians would be 0.8.
+            ("istio-ztunnel", [2.0, 5.0, 30.0]),
+            ("envoy", [5.0, 20.0, 30.0]),
+        ];
+        let mut results = results(Vec::new());
+        assert_eq!(markdown(&results), "");
+        results.contestants.clear();
+        for (name, rounds) in cpu {
+            results.contestants.push(Contestant {
+                name: name.into(),
+                about: String::new(),
+            });
+            results.samples.extend((0..3).map(|round| Sample {
+                cpu: rounds[round],
+                ..sample("bulk-up-1", name, round, 1.0)
+            }));
+        }
+        let expected = "
+| Culvert's CPU time divided by that of | relay | istio-ztunnel | envoy |
+|---|---|---|---|
+| bulk up, 1 stream | 2.00 (target 1.70: missed) | 0.50 (target 0.60: met) | 0.20 |
+| bulk up, 1 stream, with AES-128-GCM | 1.00 (target 1.70: met) | 0.25 (target 0.60: met) | 0.10 |
+";
+        assert_eq!(markdown(&results), expected);
+    }
+
+    #[test]
+    fn every_target_names_a_case() {
+        for (id, ..) in TARGETS {
+            assert!(BenchCase::find(id).is_some(), "{id}");
+        }
+    }
+}
