@@ -100,6 +100,8 @@ pub(crate) struct DownstreamConnection {
     pub(crate) tracked: TrackedConnection,
     /// The service's request history, for policy dry runs. `None` if the destination is a workload.
     pub(crate) history: Option<Arc<ServiceHistory>>,
+    /// Computed once, because each request needs it.
+    pub(crate) info: ConnectionInfo,
     client_headers: OnceLock<ClientHeaders>,
     is_retired: AtomicBool,
     pub(crate) retired: Notify,
@@ -136,6 +138,7 @@ impl DownstreamConnection {
         let service = destination.service();
         let history = service.and_then(|service| proxy.history.for_service(&service.key()));
         Self {
+            info: peer.connection_info(),
             proxy,
             peer,
             destination,
@@ -168,9 +171,7 @@ impl DownstreamConnection {
 
     /// Records that the connection, or a mirrored request, failed before it reached an endpoint.
     pub(crate) fn record_rejection(&self, failure: &Failure) {
-        self.proxy
-            .recorder
-            .record_rejection(&self.peer.connection_info(), failure);
+        self.proxy.recorder.record_rejection(&self.info, failure);
     }
 
     pub(crate) fn is_closing(&self) -> bool {

@@ -15,11 +15,11 @@ mod queue;
 mod snapshot;
 mod transport;
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use foldhash::HashMap;
 use l7_rules::route::RouteError;
 use l7_rules::route::session::SessionPin;
 use l7_rules::traffic::TrafficPolicy;

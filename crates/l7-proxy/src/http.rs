@@ -7,6 +7,7 @@
 
 mod escape;
 mod limits;
+mod rarely_ready;
 mod stream;
 
 use std::convert::Infallible;
@@ -20,7 +21,7 @@ use std::task::{Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::{FutureExt as _, TryFutureExt as _};
+use futures_util::FutureExt as _;
 use http::header::{CONNECTION, HeaderValue};
 use http::{Method, Request, StatusCode};
 use hyper::body::Incoming;
@@ -34,6 +35,7 @@ use tokio::time::Instant;
 use tracing::debug;
 
 use self::limits::{StreamCounts, expiry, head_expiry};
+use self::rarely_ready::rarely_ready;
 use self::stream::{Http1Inspector, Http1State, ReturnSlot, RewindStream, TrackedBody, linger};
 use crate::downstream::DownstreamConnection;
 use crate::failure::Failure;
@@ -213,8 +215,7 @@ async fn serve_until_idle<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         let state = Arc::clone(&service_state);
         let downstream = Arc::clone(&service_downstream);
         let responding = request::respond(Arc::clone(&service_downstream), request, framing);
-        async move {
-            let mut response = responding.await?;
+        responding.map(move |mut response| {
             if response.status() == StatusCode::SWITCHING_PROTOCOLS {
                 state.detach();
             } else if downstream.is_closing() {
@@ -225,27 +226,32 @@ async fn serve_until_idle<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
                 body,
                 _in_flight: in_flight,
             }))
-        }
+        })
     });
     let stop = downstream.tracked.stop();
     let outside = outside_limits(downstream);
     let park_after = outside.map_or(PARK_TIMEOUT, |limits| limits.idle_timeout.min(PARK_TIMEOUT));
     let result = {
-        let connection = http1::Builder::new()
-            .max_buf_size(limits.bytes as usize)
-            .max_headers(limits.count)
+        let mut builder = http1::Builder::new();
+        builder.max_buf_size(limits.bytes as usize);
+        if let Some(count) = limits.custom_count() {
+            builder.max_headers(count);
+        }
+        let connection = builder
             .serve_connection(TokioIo::new(client), service)
             .with_upgrades();
         let mut connection = pin!(connection);
+        let stopped = pin!(stop.stopped());
+        let drained = pin!(drain_idle_deadline(&downstream.proxy));
         tokio::select! {
             biased;
-            _ = stop.stopped() => Some(Ok(())),
+            _ = rarely_ready(stopped) => Some(Ok(())),
             result = drive_until_idle(connection.as_mut(), &state, park_after) => result,
             limit = head_expiry(&state, outside.map(|limits| limits.header_timeout)) => {
                 record_header_timeout(downstream, limit);
                 Some(Ok(()))
             }
-            () = drain_idle_deadline(&downstream.proxy) => {
+            () = rarely_ready(drained) => {
                 connection.as_mut().graceful_shutdown();
                 tokio::select! {
                     result = connection => Some(result),
@@ -312,17 +318,17 @@ async fn serve_http2(
         let is_connect = request.method() == Method::CONNECT;
         // HTTP/2 framing is unambiguous.
         let responding = request::respond(Arc::clone(&service_downstream), request, Ok(()));
-        responding.map_ok(move |response| {
+        responding.map(move |response| {
             if let Some(stream) = &mut stream {
                 stream.mark_answered();
                 if is_connect && response.status().is_success() {
                     stream.mark_upgraded();
                 }
             }
-            response.map(|body| TrackedBody {
+            Ok::<_, Infallible>(response.map(|body| TrackedBody {
                 body,
                 _in_flight: stream,
-            })
+            }))
         })
     });
     let (draining, stop) = (&downstream.proxy.draining, downstream.tracked.stop());

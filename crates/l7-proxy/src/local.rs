@@ -49,6 +49,14 @@ pub struct HeaderLimits {
     pub count: usize,
 }
 
+impl HeaderLimits {
+    /// The count, unless it is hyper's default. With an explicit one, hyper initializes two arrays for each message.
+    pub(crate) fn custom_count(self) -> Option<usize> {
+        const HYPER_DEFAULT: usize = 100;
+        (self.count != HYPER_DEFAULT).then_some(self.count)
+    }
+}
+
 impl Default for HeaderLimits {
     fn default() -> Self {
         Self {

@@ -177,6 +177,10 @@ impl EffectivePolicies {
             .chain(per_service)
     }
 
+    pub(crate) fn has_jwt_rules(&self) -> bool {
+        self.jwt_rules().next().is_some()
+    }
+
     /// The headers that only a verified token may fill.
     pub fn claim_headers(&self) -> impl Iterator<Item = &HeaderName> {
         self.jwt_rules().flat_map(JwtRule::output_headers)

@@ -27,7 +27,6 @@ mod target;
 mod upgrade;
 mod uri;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
@@ -61,48 +60,23 @@ use crate::policy::{ConnectionAttrs, EffectivePolicies};
 use crate::request::response_body::ResponseBody;
 use crate::telemetry::request_record::RequestRecord;
 
+/// The retry policy of a request to a workload.
+static SAFE_RETRIES: RetryPolicy = RetryPolicy::safe();
+
 /// Handles one request. It is rejected if `framing` is an error.
-pub(crate) async fn respond(
+///
+/// A future is copied whenever it is moved, and an `async fn` keeps its arguments even after it has passed them on. On
+/// this path, large values are therefore boxed or borrowed. `*{ boxed }` takes the value and frees the box at once.
+pub(crate) fn respond(
     downstream: Arc<DownstreamConnection>,
     request: Request<Incoming>,
     framing: FramingResult,
-) -> Result<Response<ResponseBody>, Infallible> {
-    let (head, body) = request.into_parts();
-    let (proxy, peer) = (&downstream.proxy, &downstream.peer);
-    let service = downstream.destination.service();
-    let service = service.map(|service| service.as_ref().into());
-    let (conn, labels) = (peer.connection_info(), (peer.source.clone(), service));
-    let record = RequestRecord::begin(&proxy.recorder, peer.worker, conn, labels, &head);
-    // Boxed: hyper keeps this future for each request while it waits for the endpoint.
-    let mut ctx = Box::new(RequestContext {
-        downstream: &downstream,
-        record,
-        extra_headers: ExtraHeaders::default(),
-        filters: FilterState::default(),
-        backend_attrs: None,
-        handshakes: None,
-    });
-    match Box::pin(ctx.run(head, body, framing)).await {
-        Ok(Forwarded::Response(mut response, upstream)) => {
-            let record = ctx.record;
-            FILTERS.on_response(&ctx.filters, response.headers_mut());
-            ctx.extra_headers.apply(response.headers_mut());
-            let (lease, deadline) = (upstream.lease, upstream.deadline);
-            Ok(response.map(|body| ResponseBody::new(body, record, lease, deadline)))
-        }
-        Ok(Forwarded::Upgraded(response, upgraded)) => {
-            let handshakes = ctx.handshakes.take().unwrap_or_default();
-            upgraded.spawn_relay(ctx.record, Arc::clone(&downstream), handshakes);
-            Ok(response.map(ResponseBody::detached))
-        }
-        Err(reply) => {
-            let mut record = ctx.record;
-            let mut response = reply.into_response(&mut record);
-            ctx.extra_headers.add_cors(response.headers_mut());
-            FILTERS.on_response(&ctx.filters, response.headers_mut());
-            ctx.extra_headers.apply(response.headers_mut());
-            Ok(response.map(|body| ResponseBody::new(body, record, None, None)))
-        }
+) -> impl Future<Output = Response<ResponseBody>> {
+    let request = Box::new(request.into_parts());
+    async move {
+        let mut ctx = RequestContext::new(&downstream, &request.0);
+        let result = Box::pin(ctx.run(request, framing)).await;
+        ctx.into_response(result)
     }
 }
 
@@ -156,17 +130,55 @@ impl ClientRequest {
     }
 }
 
-impl RequestContext<'_> {
+impl<'c> RequestContext<'c> {
+    fn new(downstream: &'c Arc<DownstreamConnection>, head: &Parts) -> Self {
+        let (recorder, peer) = (&downstream.proxy.recorder, &downstream.peer);
+        let service = downstream.destination.service();
+        let service = service.map(|service| service.as_ref().into());
+        let (conn, labels) = (downstream.info.clone(), (peer.source.clone(), service));
+        Self {
+            downstream,
+            record: RequestRecord::begin(recorder, peer.worker, conn, labels, head),
+            extra_headers: ExtraHeaders::default(),
+            filters: FilterState::default(),
+            backend_attrs: None,
+            handshakes: None,
+        }
+    }
+
+    /// Runs the filters' response hooks, and attaches the request's record to the body.
+    fn into_response(mut self, result: Result<Forwarded, LocalReply>) -> Response<ResponseBody> {
+        match result {
+            Ok(Forwarded::Response(mut response, upstream)) => {
+                FILTERS.on_response(&self.filters, response.headers_mut());
+                self.extra_headers.apply(response.headers_mut());
+                let (lease, deadline) = (upstream.lease, upstream.deadline);
+                response.map(|body| ResponseBody::new(body, self.record, lease, deadline))
+            }
+            Ok(Forwarded::Upgraded(response, upgraded)) => {
+                let handshakes = self.handshakes.unwrap_or_default();
+                upgraded.spawn_relay(self.record, Arc::clone(self.downstream), handshakes);
+                response.map(ResponseBody::detached)
+            }
+            Err(reply) => {
+                let mut response = reply.into_response(&mut self.record);
+                self.extra_headers.add_cors(response.headers_mut());
+                FILTERS.on_response(&self.filters, response.headers_mut());
+                self.extra_headers.apply(response.headers_mut());
+                response.map(|body| ResponseBody::new(body, self.record, None, None))
+            }
+        }
+    }
+
     /// Runs the phases in order. Each can end the request with a local reply.
     async fn run(
         &mut self,
-        head: Parts,
-        body: Incoming,
+        request: Box<(Parts, Incoming)>,
         framing: FramingResult,
     ) -> Result<Forwarded, LocalReply> {
         framing?;
         let policies = self.policies()?;
-        let mut request = self.validate(&policies, head, body)?;
+        let mut request = self.validate(&policies, *{ request })?;
         let client_upgrade = request.head.extensions.remove::<OnUpgrade>();
         self.admit(&policies, &mut request).await?;
 
@@ -189,12 +201,11 @@ impl RequestContext<'_> {
         };
 
         let (hash_key, cookie) = self.affinity(&target, &request.head, &request.uri);
-        let request = self.upstream_request(request, forward, rewritten.as_deref())?;
         let upgrade = request.upgrade.clone();
-        let safe = RetryPolicy::safe();
-        let retry = port.map_or(&safe, |port| &port.retry);
+        let request = self.upstream_request(*{ request }, forward, rewritten.as_deref())?;
+        let retry = port.map_or(&SAFE_RETRIES, |port| &port.retry);
         let timeouts = forward.map_or(Timeouts::default(), |forward| forward.timeouts);
-        let forwarder = Forwarder {
+        let mut forwarder = Forwarder {
             downstream: self.downstream,
             target: target.for_request(&request.head.headers),
             retry: forward.map_or(retry, |forward| forward.retry),
@@ -203,7 +214,8 @@ impl RequestContext<'_> {
             hash_key,
             on_behalf_of: Some(&self.downstream.peer),
         };
-        let response = forwarder.run(request, &mut self.record).await?;
+        let mut request = forwarder.prepare(*{ request });
+        let response = forwarder.run(&mut request, &mut self.record).await?;
         self.client_response(response, forward, cookie, (upgrade, client_upgrade))
     }
 
@@ -211,9 +223,8 @@ impl RequestContext<'_> {
     fn validate(
         &mut self,
         policies: &EffectivePolicies,
-        mut head: Parts,
-        body: Incoming,
-    ) -> Result<ClientRequest, LocalReply> {
+        (mut head, body): (Parts, Incoming),
+    ) -> Result<Box<ClientRequest>, LocalReply> {
         let is_outside = self.downstream.outside().is_some();
         let trusted_hops = is_outside.then(|| policies.settings.hops_trusted_from(None));
         if let Some(hops) = trusted_hops {
@@ -234,13 +245,13 @@ impl RequestContext<'_> {
             self.ensure_request_id(&mut head.headers);
         }
         let body = RequestBody::new(body, Arc::clone(self.record.received()));
-        Ok(ClientRequest {
+        Ok(Box::new(ClientRequest {
             head,
             uri,
             body,
             upgrade,
             jwt: None,
-        })
+        }))
     }
 
     /// Runs the filters' request hooks, then RBAC.
@@ -327,7 +338,7 @@ impl RequestContext<'_> {
         request: ClientRequest,
         forward: Option<&ForwardAction<'_>>,
         rewritten: Option<&RewrittenRequest>,
-    ) -> Result<UpstreamRequest, LocalReply> {
+    ) -> Result<Box<UpstreamRequest>, LocalReply> {
         let ClientRequest {
             head,
             uri,
@@ -344,12 +355,12 @@ impl RequestContext<'_> {
         if let Some(forward) = forward {
             self.mirror((forward, rewritten), &head, &mut body, is_empty);
         }
-        Ok(UpstreamRequest {
+        Ok(Box::new(UpstreamRequest {
             head,
             body: (!is_empty).then_some(body),
             client_version,
             upgrade,
-        })
+        }))
     }
 
     /// Checks the endpoint's response against the requested upgrade, and edits its headers for the client.

@@ -5,11 +5,11 @@
 
 mod backend_certificate;
 
-use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use foldhash::HashMap;
 use l7_rules::gateway::{Listeners, Route, Routes};
 use l7_rules::route;
 use l7_rules::settings::Settings;

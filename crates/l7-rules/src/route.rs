@@ -26,12 +26,12 @@ pub(crate) mod split;
 mod tcp;
 
 use std::borrow::Cow;
-use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
 
 pub use error::RouteError;
 pub use fault::{Abort, DirectResponse};
+use foldhash::HashMap;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 pub use http_table::{HttpTable, RouteMatch};
 use mesh::NamespacedHostname;
@@ -314,7 +314,7 @@ impl Service {
         let jwt_rules = service.token_rules.iter().map(JwtRule::compile);
         let retry =
             RetryPolicy::compile(service.default_retry.as_ref()).map_err(ServiceError::Retry)?;
-        let mut ports = HashMap::new();
+        let mut ports = HashMap::default();
         for port in &service.ports {
             let number = port_number(port.number)?;
             let port = Port::compile(number, port, retry.clone())?;
@@ -384,7 +384,7 @@ impl Port {
             port: number,
             protocol,
         };
-        let mut by_namespace = HashMap::new();
+        let mut by_namespace = HashMap::default();
         let mut default_table = None;
         for table in &port.tables {
             let compiled = Table::compile(table).ok_or(ServiceError::Mixed { port: number })?;

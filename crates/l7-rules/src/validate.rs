@@ -246,39 +246,45 @@ fn connection_tokens(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
 /// The protocol that an HTTP/1.1 request wants to upgrade to, if `Connection` lists `upgrade` and `Upgrade` names
 /// exactly one. `h2c` is not supported (RFC 9113 §3.1 deprecates it).
 pub fn upgrade(version: Version, headers: &HeaderMap) -> Option<HeaderValue> {
-    let is_requested =
-        connection_tokens(headers).any(|token| token.eq_ignore_ascii_case(b"upgrade"));
     let mut protocols = headers.get_all(header::UPGRADE).iter();
+    let is_requested =
+        || connection_tokens(headers).any(|token| token.eq_ignore_ascii_case(b"upgrade"));
     let protocol = protocols
         .next()
-        .filter(|_| is_requested && version == Version::HTTP_11)?;
+        .filter(|_| version == Version::HTTP_11 && is_requested())?;
     let is_single = protocols.next().is_none() && !protocol.as_bytes().contains(&b',');
     let is_h2c = protocol.as_bytes().eq_ignore_ascii_case(b"h2c");
     (is_single && !is_h2c).then(|| protocol.clone())
 }
 
-/// Hop-by-hop headers (RFC 9110 §7.6.1), in addition to those that `Connection` lists.
-const HOP_BY_HOP: [HeaderName; 7] = [
-    header::CONNECTION,
-    HeaderName::from_static("keep-alive"),
-    HeaderName::from_static("proxy-connection"),
-    HeaderName::from_static("http2-settings"),
-    header::TRANSFER_ENCODING,
-    header::UPGRADE,
-    header::TE,
-];
+/// Whether a header is hop-by-hop (RFC 9110 §7.6.1) even if `Connection` does not list it.
+fn is_hop_by_hop(name: &HeaderName) -> bool {
+    matches!(
+        name.as_str(),
+        "connection"
+            | "keep-alive"
+            | "proxy-connection"
+            | "http2-settings"
+            | "transfer-encoding"
+            | "upgrade"
+            | "te"
+    )
+}
 
 /// Removes the hop-by-hop headers, except `TE: trailers`, which gRPC requires. A caller that forwards an upgrade must
 /// restore the value of [`upgrade`].
 pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    let listed: Vec<_> = connection_tokens(headers)
-        .filter_map(|token| HeaderName::from_bytes(token).ok())
-        .collect();
+    let present = headers.keys().filter(|name| is_hop_by_hop(name));
+    let mut names: Vec<_> = present.cloned().collect();
+    if names.is_empty() {
+        return;
+    }
+    names.extend(connection_tokens(headers).filter_map(|token| HeaderName::from_bytes(token).ok()));
     let values = headers.get_all(header::TE).iter();
     let mut codings = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
     let keeps_trailers =
         codings.any(|coding| coding.trim_ascii().eq_ignore_ascii_case(b"trailers"));
-    for name in listed.iter().chain(&HOP_BY_HOP) {
+    for name in names {
         headers.remove(name);
     }
     if keeps_trailers {
@@ -331,6 +337,17 @@ pub fn remove_header(headers: &mut HeaderMap, name: &HeaderName) {
     for key in matching.cloned().collect::<Vec<_>>() {
         headers.remove(key);
     }
+}
+
+/// Sets a header, and removes it under each other name for which [`is_same_name`] holds.
+pub fn replace_header(headers: &mut HeaderMap, name: HeaderName, value: HeaderValue) {
+    if headers
+        .keys()
+        .any(|key| *key != name && is_same_name(key, &name))
+    {
+        remove_header(headers, &name);
+    }
+    headers.insert(name, value);
 }
 
 /// Removes request trailers that a server could confuse with headers that the waypoint has checked: those about the

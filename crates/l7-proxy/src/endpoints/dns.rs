@@ -52,7 +52,8 @@ impl DnsCache {
         port: u16,
         preferred: IpAddr,
     ) -> Result<SocketAddr, Failure> {
-        let result = self.resolve(host, preferred).await;
+        // Boxed: few requests get here, but it would enlarge the future of every request.
+        let result = Box::pin(self.resolve(host, preferred)).await;
         let ip = result.map_err(|error| Failure::Unresolved {
             host: host.clone(),
             error,

@@ -299,6 +299,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> AsyncWrite for RewindSt
         self.client().poll_write(cx, buf)
     }
 
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        if let Some(state) = self.state() {
+            state.is_unflushed.store(true, Ordering::Relaxed);
+        }
+        self.client().poll_write_vectored(cx, slices)
+    }
+
+    /// Unless this is true, hyper copies each body into its write buffer.
+    fn is_write_vectored(&self) -> bool {
+        self.client.as_ref().is_some_and(S::is_write_vectored)
+    }
+
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.as_mut().client().poll_flush(cx))?;
         if let Some(state) = self.state() {

@@ -2,6 +2,7 @@
 //! The retry loop. Each attempt picks an endpoint, sends the request and waits for the response headers; the retry
 //! policy then decides whether to try again.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -41,6 +42,14 @@ pub(super) struct UpstreamRequest {
     pub(super) upgrade: Option<UpgradeRequest>,
 }
 
+/// An upstream request in the endpoint's HTTP version. Each attempt sends a copy of the head.
+pub(super) struct PreparedRequest {
+    head: Request<()>,
+    version: HttpVersion,
+    payload: RetryBody,
+    upload: Option<Arc<UploadProgress>>,
+}
+
 /// Sends one request to a target, with its retry policy, timeouts and affinity.
 pub(super) struct Forwarder<'a> {
     pub(super) downstream: &'a DownstreamConnection,
@@ -78,17 +87,11 @@ impl From<Failure> for AttemptError {
 }
 
 impl Forwarder<'_> {
-    pub(super) async fn run(
-        mut self,
-        mut outgoing: UpstreamRequest,
-        record: &mut RequestRecord,
-    ) -> Result<(Response<Incoming>, UpstreamState), LocalReply> {
-        let (policy, dest_state) = (&self.target.policy, &self.target.dest_state);
-        let permit = dest_state.acquire(BreakerResource::Request, &policy.limits);
-        record.request_permit = Some(permit.map_err(Failure::CircuitBreaker)?);
+    pub(super) fn prepare(&self, mut outgoing: UpstreamRequest) -> Box<PreparedRequest> {
         let upgrade = outgoing.upgrade.as_ref();
         let version = self.target.version(outgoing.client_version, upgrade);
-        let mut request = outgoing.head.to_request(version, policy.tls.as_deref());
+        let tls = self.target.policy.tls.as_deref();
+        let mut request = outgoing.head.into_request(version, tls);
         if let Some(upgrade) = upgrade {
             upgrade.apply_to(version, &mut request);
         }
@@ -97,7 +100,7 @@ impl Forwarder<'_> {
             .as_mut()
             .filter(|_| self.deadlines.excludes_upload());
         let upload: Option<Arc<UploadProgress>> = timed_body.map(RequestBody::track_upload);
-        let mut payload = match outgoing.body {
+        let payload = match outgoing.body {
             None => RetryBody::default(),
             Some(body) => {
                 let limit = self.replay_limit(version);
@@ -105,90 +108,117 @@ impl Forwarder<'_> {
                 RetryBody::new(body, limit, &mut request)
             }
         };
+        Box::new(PreparedRequest {
+            head: request,
+            version,
+            payload,
+            upload,
+        })
+    }
+
+    pub(super) async fn run(
+        &mut self,
+        request: &mut PreparedRequest,
+        record: &mut RequestRecord,
+    ) -> Result<(Response<Incoming>, UpstreamState), LocalReply> {
+        let (policy, dest_state) = (&self.target.policy, &self.target.dest_state);
+        let permit = dest_state.acquire(BreakerResource::Request, &policy.limits);
+        record.request_permit = Some(permit.map_err(Failure::CircuitBreaker)?);
+        let PreparedRequest {
+            head,
+            payload,
+            upload,
+            ..
+        } = request;
+        let version = request.version;
         let mut tried = Vec::new();
         let mut retries = 0;
         loop {
             let start = Instant::now();
-            let timer = AttemptTimer::start(self.deadlines, start, upload.as_ref());
-            let sending =
-                Box::pin(self.attempt(&request, version, &mut payload, &mut tried, record));
-            let result = match timer {
-                None => sending.await,
-                Some(timer) => tokio::select! {
-                    biased;
-                    result = sending => result,
-                    expiry = timer => Err(AttemptError {
-                        failure: Failure::Timeout,
-                        outcome: (expiry == TimeoutKind::Attempt).then_some(AttemptOutcome::TimedOut),
-                    }),
-                },
-            };
-            if let Some(upload) = &upload {
-                self.deadlines.restart(upload.active_until(Instant::now()));
-            }
-            if let Err(AttemptError { failure, .. }) = &result
-                && failure.is_forbidden()
-            {
-                let recorder = &self.downstream.proxy.recorder;
-                recorder.push_recent_failure(record.conn(), failure);
-            }
-            let outcome = match &result {
-                Ok((response, _)) => AttemptOutcome::Status(response.status().as_u16()),
-                Err(AttemptError {
-                    outcome: Some(outcome),
-                    ..
-                }) => *outcome,
-                Err(AttemptError { failure, .. }) => return Err(failure.clone().into()),
-            };
-            self.report_outcome(&tried, outcome, &result, start);
-            let mut retry_permit = None;
-            let next = self.retry.decide(
-                AttemptResult {
-                    outcome,
-                    headers: result.as_ref().ok().map(|(response, _)| response.headers()),
-                    retries,
-                    replayable: payload.can_be_sent(),
-                    remaining: self.deadlines.remaining(Instant::now()),
-                },
-                || {
-                    // Release the previous retry's share of the budget first.
-                    record.retry_permit = None;
-                    retry_permit = dest_state.acquire_retry(policy);
-                    retry_permit.is_some() && payload.rewind()
-                },
-                &mut rand::rng(),
-            );
-            match (next, result) {
-                (RetryDecision::Retry(backoff), result) => {
-                    // Discard this attempt's response before the backoff.
-                    drop(result);
-                    record.retry_permit = retry_permit;
-                    retries += 1;
-                    tokio::time::sleep(backoff).await;
+            // A block, so that the future does not keep space for the result.
+            let backoff = {
+                let timer = AttemptTimer::start(self.deadlines, start, upload.as_ref());
+                let sending = Box::pin(self.attempt(head, version, payload, &mut tried, record));
+                let result = match timer {
+                    None => sending.await,
+                    Some(timer) => tokio::select! {
+                        biased;
+                        result = sending => result,
+                        expiry = timer => Err(AttemptError {
+                            failure: Failure::Timeout,
+                            outcome: (expiry == TimeoutKind::Attempt).then_some(AttemptOutcome::TimedOut),
+                        }),
+                    },
+                };
+                let now = Instant::now();
+                if let Some(upload) = &upload {
+                    self.deadlines.restart(upload.active_until(now));
                 }
-                (RetryDecision::Stop(stop), Ok((response, lease))) => {
-                    let flag = match stop {
-                        StopReason::RetryLimit if retries > 0 => Some(Flag::UpstreamRetryLimit),
-                        StopReason::Budget => Some(Flag::Overflow),
-                        _ => None,
-                    };
-                    if let Some(flag) = flag {
-                        record.set_response_flag(flag, stop.to_string());
+                if let Err(AttemptError { failure, .. }) = &result
+                    && failure.is_forbidden()
+                {
+                    let recorder = &self.downstream.proxy.recorder;
+                    recorder.push_recent_failure(record.conn(), failure);
+                }
+                let outcome = match &result {
+                    Ok((response, _)) => AttemptOutcome::Status(response.status().as_u16()),
+                    Err(AttemptError {
+                        outcome: Some(outcome),
+                        ..
+                    }) => *outcome,
+                    Err(AttemptError { failure, .. }) => return Err(failure.clone().into()),
+                };
+                self.report_outcome(&tried, outcome, &result, start..now);
+                let mut retry_permit = None;
+                let next = self.retry.decide(
+                    AttemptResult {
+                        outcome,
+                        headers: result.as_ref().ok().map(|(response, _)| response.headers()),
+                        retries,
+                        replayable: payload.can_be_sent(),
+                        remaining: self.deadlines.remaining(now),
+                    },
+                    || {
+                        // Release the previous retry's share of the budget first.
+                        record.retry_permit = None;
+                        retry_permit = dest_state.acquire_retry(policy);
+                        retry_permit.is_some() && payload.rewind()
+                    },
+                    &mut rand::rng(),
+                );
+                match (next, result) {
+                    (RetryDecision::Retry(backoff), result) => {
+                        // Discard this attempt's response before the backoff.
+                        drop(result);
+                        record.retry_permit = retry_permit;
+                        retries += 1;
+                        backoff
                     }
-                    let upstream = UpstreamState {
-                        lease: Some(lease),
-                        endpoint: last_endpoint(&tried),
-                        version,
-                        deadline: AttemptTimer::start(
-                            self.deadlines.for_response_body(),
-                            start,
-                            upload.as_ref(),
-                        ),
-                    };
-                    return Ok((response, upstream));
+                    (RetryDecision::Stop(stop), Ok((response, lease))) => {
+                        let flag = match stop {
+                            StopReason::RetryLimit if retries > 0 => Some(Flag::UpstreamRetryLimit),
+                            StopReason::Budget => Some(Flag::Overflow),
+                            _ => None,
+                        };
+                        if let Some(flag) = flag {
+                            record.set_response_flag(flag, stop.to_string());
+                        }
+                        let upstream = UpstreamState {
+                            lease: Some(lease),
+                            endpoint: last_endpoint(&tried),
+                            version,
+                            deadline: AttemptTimer::start(
+                                self.deadlines.for_response_body(),
+                                start,
+                                upload.as_ref(),
+                            ),
+                        };
+                        return Ok((response, upstream));
+                    }
+                    (RetryDecision::Stop(_), Err(failed)) => return Err(failed.failure.into()),
                 }
-                (RetryDecision::Stop(_), Err(failed)) => return Err(failed.failure.into()),
-            }
+            };
+            Box::pin(tokio::time::sleep(backoff)).await;
         }
     }
 
@@ -206,7 +236,7 @@ impl Forwarder<'_> {
         tried: &[Endpoint],
         outcome: AttemptOutcome,
         result: &Result<(Response<Incoming>, Lease), AttemptError>,
-        start: Instant,
+        Range { start, end: now }: Range<Instant>,
     ) {
         let Some(endpoint) = tried.last() else {
             return;
@@ -216,7 +246,6 @@ impl Forwarder<'_> {
             Ok((response, _)) => outlier_outcome(response),
             Err(_) => outcome,
         };
-        let now = Instant::now();
         let ejected_for = dest_state.record_outcome(policy, endpoint, outcome, now - start, now);
         if let Some(ejected_for) = ejected_for {
             let Endpoint { workload, port } = endpoint;
@@ -253,8 +282,7 @@ impl Forwarder<'_> {
             let reused = lease.reused;
             let method = request.method();
             let is_safe_to_repeat = method.is_safe() || reused && method.is_idempotent();
-            let body = payload.take();
-            match lease.send(request.clone().map(|()| body)).await {
+            match lease.send(request.clone().map(|()| payload.take())).await {
                 Ok(response) => {
                     record.endpoint_guard = Some(endpoint_guard);
                     return Ok((response, lease));

@@ -21,19 +21,41 @@ pub(super) async fn checkout(
     chosen: &ResolvedEndpoint,
     version: HttpVersion,
 ) -> Result<Lease, Failure> {
-    let (proxy, peer) = (&downstream.proxy, &downstream.peer);
-    let pool = &proxy.worker(peer.worker).http;
-    let (policy, dest_state) = (&target.policy, &target.dest_state);
-    let (mut pending_permit, mut queued) = (None, None);
-    let timeout = connect::connect_timeout(&policy.connections);
+    let proxy = &downstream.proxy;
+    let pool = &proxy.worker(downstream.peer.worker).http;
+    let timeout = connect::connect_timeout(&target.policy.connections);
     // Wait at most half the connect timeout for other requests' connections, which leaves time to connect.
     let limits = (proxy.limits.requests_per_endpoint, timeout / 2);
+    let try_pool = || pool.checkout(chosen, version, limits);
+    // Boxed: few requests wait, but it would enlarge the future of every request.
+    let waiting = match try_pool()? {
+        Checkout::Ready(lease) => return Ok(lease),
+        result => Box::pin(wait_or_connect(
+            downstream,
+            target,
+            (chosen, version),
+            result,
+            try_pool,
+        )),
+    };
+    waiting.await
+}
+
+/// Continues a checkout whose first `result` is not a connection.
+async fn wait_or_connect(
+    downstream: &DownstreamConnection,
+    target: &UpstreamTarget,
+    (chosen, version): (&ResolvedEndpoint, HttpVersion),
+    result: Checkout,
+    try_pool: impl Fn() -> Result<Checkout, Failure>,
+) -> Result<Lease, Failure> {
+    let (proxy, peer) = (&downstream.proxy, &downstream.peer);
+    let (policy, dest_state) = (&target.policy, &target.dest_state);
+    let _pending_permit = dest_state.acquire(BreakerResource::Pending, &policy.limits)?;
+    let (mut first, mut queued) = (Some(result), None);
+    let timeout = connect::connect_timeout(&policy.connections);
     loop {
-        let result = pool.checkout(chosen, version, limits)?;
-        if pending_permit.is_none() && !matches!(result, Checkout::Ready(_)) {
-            pending_permit = Some(dest_state.acquire(BreakerResource::Pending, &policy.limits)?);
-        }
-        let slot = match result {
+        let slot = match first.take().map_or_else(&try_pool, Ok)? {
             Checkout::Ready(lease) => return Ok(lease),
             Checkout::Connect(slot) => slot,
             Checkout::Wait(waiter) => {
@@ -70,7 +92,7 @@ pub(super) async fn checkout(
             policy.connections,
             connection_permit,
         );
-        // Boxed: few requests get here, but it would enlarge the future of every request.
+        // Boxed, so that queued requests do not hold its memory.
         return Box::pin(slot.connect(connecting, accounting)).await;
     }
 }

@@ -61,7 +61,7 @@ pub(super) fn find_route(
         Routing::Misdirected => {
             let failure = Failure::Misdirected(client.listener.name.clone());
             let recorder = &downstream.proxy.recorder;
-            recorder.push_recent_failure(&downstream.peer.connection_info(), &failure);
+            recorder.push_recent_failure(&downstream.info, &failure);
             Err(failure.into())
         }
     }

@@ -93,7 +93,7 @@ fn send(
             on_behalf_of: Some(&downstream.peer),
         };
         let version = forwarder.target.version(http::Version::HTTP_11, None);
-        let request = head.to_request(version, forwarder.target.policy.tls.as_deref());
+        let request = head.into_request(version, forwarder.target.policy.tls.as_deref());
         let round_trip = async {
             let request = request.map(|()| mirror_body);
             let (response, guard) = forwarder.send_once(version, request).await?;

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Builds the upstream request head: removes hop-by-hop headers and adds the headers that identify the client.
 
-use http::header::{self, HeaderName, HeaderValue};
+use http::header::{self, Entry, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, Request, Uri};
@@ -29,16 +29,16 @@ pub(super) struct OutgoingHead {
 
 impl OutgoingHead {
     /// Builds the request for one HTTP version.
-    pub(super) fn to_request(
-        &self,
+    pub(super) fn into_request(
+        self,
         version: HttpVersion,
         tls: Option<&TlsSettings>,
     ) -> Request<()> {
         let mut request = Request::new(());
-        *request.method_mut() = self.method.clone();
-        *request.headers_mut() = self.headers.clone();
+        *request.method_mut() = self.method;
+        *request.headers_mut() = self.headers;
         let mut uri = http::uri::Parts::default();
-        uri.path_and_query = Some(self.path.clone());
+        uri.path_and_query = Some(self.path);
         if version == HttpVersion::Http2 {
             let host = request.headers_mut().remove(header::HOST);
             uri.scheme = Some(match tls {
@@ -71,8 +71,14 @@ impl RequestContext<'_> {
         if let Some(forward) = forward {
             forward.edit_request(headers);
         }
-        let (host, path) = uri.rewritten_by(forward)?;
-        headers.insert(header::HOST, host);
+        let path = match uri.as_received(forward, &head.uri, headers) {
+            Some(path) => path.clone(),
+            None => {
+                let (host, path) = uri.rewritten_by(forward)?;
+                headers.insert(header::HOST, host);
+                path
+            }
+        };
         Ok(OutgoingHead {
             method: head.method,
             path,
@@ -92,9 +98,9 @@ impl RequestContext<'_> {
 
     /// Overwrites `x-forwarded-client-cert` with the identity that the listener authenticated.
     fn set_xfcc(&self, headers: &mut HeaderMap) {
-        validate::remove_header(headers, &CLIENT_CERT);
-        if let Some(value) = &self.downstream.client_headers().xfcc {
-            headers.insert(CLIENT_CERT, value.clone());
+        match &self.downstream.client_headers().xfcc {
+            Some(value) => validate::replace_header(headers, CLIENT_CERT, value.clone()),
+            None => validate::remove_header(headers, &CLIENT_CERT),
         }
     }
 
@@ -102,18 +108,21 @@ impl RequestContext<'_> {
     fn add_forwarding_headers(&mut self, headers: &mut HeaderMap) {
         self.set_xfcc(headers);
         let client = self.downstream.client_headers();
-        let existing = headers.get_all(FORWARDED_FOR).iter();
-        let existing: Vec<&str> = existing.filter_map(|value| value.to_str().ok()).collect();
-        let appended = match &*existing {
-            [] => Ok(client.address.clone()),
-            existing => HeaderValue::try_from(format!("{}, {}", existing.join(", "), client.ip)),
-        };
-        if let Ok(value) = appended {
-            headers.insert(FORWARDED_FOR, value);
+        match headers.entry(FORWARDED_FOR) {
+            Entry::Vacant(entry) => {
+                entry.insert(client.address.clone());
+            }
+            Entry::Occupied(mut entry) => {
+                let existing = entry.iter().chain([&client.address]);
+                let addresses: Vec<_> = existing.filter_map(|value| value.to_str().ok()).collect();
+                if let Ok(value) = HeaderValue::try_from(addresses.join(", ")) {
+                    entry.insert(value);
+                }
+            }
         }
         headers
             .entry(FORWARDED_PROTO)
-            .or_insert(HeaderValue::from_static(self.downstream.scheme()));
+            .or_insert_with(|| HeaderValue::from_static(self.downstream.scheme()));
         self.ensure_request_id(headers);
     }
 

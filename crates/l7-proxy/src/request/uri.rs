@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The validated and normalized URI of a request.
 
-use http::HeaderValue;
 use http::request::Parts;
 use http::uri::PathAndQuery;
+use http::{HeaderMap, HeaderValue, Uri, header};
 use l7_rules::authz::jwt::VerifiedJwt;
 use l7_rules::authz::rbac;
 use l7_rules::route::ForwardAction;
@@ -49,6 +49,28 @@ impl NormalizedUri {
             jwt: jwt.map(|jwt| &jwt.claims),
             assumption: None,
         }
+    }
+
+    /// The path and query of `received`, if they and the `Host` header equal the result of [`Self::rewritten_by`].
+    pub(super) fn as_received<'u>(
+        &self,
+        forward: Option<&ForwardAction<'_>>,
+        received: &'u Uri,
+        headers: &HeaderMap,
+    ) -> Option<&'u PathAndQuery> {
+        let is_rewritten = |forward: &ForwardAction<'_>| {
+            forward.host().is_some() || forward.path_and_query.is_some()
+        };
+        let hosts = headers.get_all(header::HOST).iter();
+        let is_same_host = hosts
+            .map(HeaderValue::as_bytes)
+            .eq([self.authority.as_bytes()]);
+        received.path_and_query().filter(|target| {
+            is_same_host
+                && !forward.is_some_and(is_rewritten)
+                && target.as_str().starts_with('/')
+                && (target.path(), target.query()) == (&*self.path, self.query.as_deref())
+        })
     }
 
     /// The host and the path with its query, after a route's rewrites.

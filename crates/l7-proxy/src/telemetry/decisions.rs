@@ -1,6 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The metric and the access log fields for authorization decisions.
 
+use std::fmt::Write as _;
+
 use l7_rules::authz::rbac::{Decision, Verdict};
 use metrics::Counter;
 use ops::metrics::{HandleCache, Metrics};
@@ -9,13 +11,16 @@ use ops::workers::WorkerId;
 /// Decision counters that are cached per worker.
 const CACHED_DECISIONS: usize = 1024;
 
+/// Enough for most verdicts, so that formatting one allocates once.
+const VERDICT_CAPACITY: usize = 96;
+
 /// The access log fields of an authorization decision.
 #[derive(Debug, Clone, Default)]
 pub struct DecisionLog {
     /// The result, and the rule that determined it.
-    pub policy: Option<Box<str>>,
+    pub policy: Option<String>,
     /// The result if dry-run policies were enforced.
-    pub dry_run: Option<Box<str>>,
+    pub dry_run: Option<String>,
     /// The AUDIT rule that matched.
     pub audit: Option<Box<str>>,
 }
@@ -44,9 +49,12 @@ impl DecisionMetrics {
 
     pub(super) fn count(&self, worker: WorkerId, decision: &Decision<'_>) -> DecisionLog {
         let count_one = |cache: &HandleCache<Box<str>, Counter>, mode, verdict: &Verdict<'_>| {
-            let text: Box<str> = verdict.to_string().into();
-            let register = || (text.clone(), self.register(mode, verdict));
-            cache.get_or_insert(worker, &text, register).increment(1);
+            let mut text = String::with_capacity(VERDICT_CAPACITY);
+            let _ = write!(text, "{verdict}");
+            let register = || (text.as_str().into(), self.register(mode, verdict));
+            cache
+                .get_or_insert(worker, text.as_str(), register)
+                .increment(1);
             text
         };
         let dry_run = decision.dry_run.as_ref();

@@ -18,7 +18,7 @@ use l7_rules::telemetry::{EvaluatedOverrides, MetricOverrides};
 use metrics::{Counter, Histogram};
 use ops::metrics::{HandleCache, Metrics};
 use ops::workers::WorkerId;
-use proxy_core::telemetry::{ServiceName, WorkloadLabels};
+use proxy_core::telemetry::{DisplayAddr, ServiceName, WorkloadLabels};
 use tracing::Level;
 
 use self::telemetry_api::RequestTelemetry;
@@ -222,7 +222,8 @@ pub(crate) struct RequestRecord {
     recorder: Arc<Recorder>,
     worker: WorkerId,
     conn: ConnectionInfo,
-    labels: MetricLabels,
+    /// The labels, and the outcome as far as it is known.
+    key: RequestMetricKey,
     method: http::Method,
     path: Box<str>,
     version: http::Version,
@@ -230,8 +231,6 @@ pub(crate) struct RequestRecord {
     request_id: Option<Box<str>>,
     user_agent: Option<Box<str>>,
     forwarded_for: Option<Box<str>>,
-    grpc: bool,
-    grpc_status: Option<u8>,
     route: Option<Arc<str>>,
     decision: DecisionLog,
     upstream: Option<SocketAddr>,
@@ -243,7 +242,6 @@ pub(crate) struct RequestRecord {
     received: Arc<RequestBodyStats>,
     sent: u64,
     messages: Option<MessageCounter>,
-    code: u16,
     /// The response flag and reason, if the waypoint itself determined them.
     flag_and_reason: Option<(Flag, Box<str>)>,
     /// State for the Telemetry API; `None` unless a Telemetry resource applies.
@@ -269,11 +267,18 @@ impl RequestRecord {
             recorder: Arc::clone(recorder),
             worker,
             conn,
-            labels: MetricLabels {
-                source,
-                destination: WorkloadLabels::default(),
-                service,
-                security: ConnectionSecurity::MutualTls,
+            key: RequestMetricKey {
+                labels: MetricLabels {
+                    source,
+                    destination: WorkloadLabels::default(),
+                    service,
+                    security: ConnectionSecurity::MutualTls,
+                },
+                grpc: is_grpc,
+                code: 0,
+                flag: Flag::None.as_str(),
+                grpc_status: None,
+                overrides: None,
             },
             method: head.method.clone(),
             path: path.map_or("", |path| path.as_str()).into(),
@@ -285,8 +290,6 @@ impl RequestRecord {
             request_id: text(&REQUEST_ID),
             user_agent: text(&header::USER_AGENT),
             forwarded_for: text(&FORWARDED_FOR),
-            grpc: is_grpc,
-            grpc_status: None,
             route: None,
             decision: DecisionLog::default(),
             upstream: None,
@@ -297,7 +300,6 @@ impl RequestRecord {
             received: Arc::new(RequestBodyStats::new(is_grpc)),
             sent: 0,
             messages: is_grpc.then(MessageCounter::default),
-            code: 0,
             flag_and_reason: None,
             telemetry: None,
             started_at: Instant::now(),
@@ -306,7 +308,7 @@ impl RequestRecord {
     }
 
     pub(crate) fn is_grpc(&self) -> bool {
-        self.grpc
+        self.key.grpc
     }
 
     pub(crate) fn method(&self) -> &http::Method {
@@ -347,9 +349,9 @@ impl RequestRecord {
         self.attempts += 1;
         self.upstream = Some(endpoint.address);
         let (peer, security) = endpoint.peer_labels();
-        (self.labels.destination, self.labels.security) = (peer, security);
+        (self.key.labels.destination, self.key.labels.security) = (peer, security);
         if let Some(service) = service {
-            self.labels.service = Some(service);
+            self.key.labels.service = Some(service);
         }
     }
 
@@ -360,12 +362,12 @@ impl RequestRecord {
     }
 
     pub(crate) fn record_response(&mut self, status: StatusCode, headers: &HeaderMap) {
-        self.code = status.as_u16();
+        self.key.code = status.as_u16();
         if let Some(telemetry) = &mut self.telemetry {
             telemetry.capture_response_headers(headers);
         }
-        if self.grpc {
-            self.grpc_status = grpc_status(headers);
+        if self.key.grpc {
+            self.key.grpc_status = grpc_status(headers);
         }
     }
 
@@ -382,9 +384,9 @@ impl RequestRecord {
                 messages.feed(data);
             }
         } else if let Some(trailers) = frame.trailers_ref()
-            && self.grpc
+            && self.key.grpc
         {
-            self.grpc_status = grpc_status(trailers);
+            self.key.grpc_status = grpc_status(trailers);
         }
     }
 
@@ -403,15 +405,9 @@ impl RequestRecord {
         };
         let received = self.received.bytes();
         let duration = self.started_at.elapsed();
-        let key = RequestMetricKey {
-            labels: self.labels.clone(),
-            grpc: self.grpc,
-            code: self.code,
-            flag: flag.as_str(),
-            grpc_status: self.grpc_status,
-            overrides: self.metric_overrides(flag, error.as_deref(), duration),
-        };
-        let handles = self.recorder.requests.handles(self.worker, &key);
+        self.key.flag = flag.as_str();
+        self.key.overrides = self.metric_overrides(flag, error.as_deref(), duration);
+        let handles = self.recorder.requests.handles(self.worker, &self.key);
         handles.requests.increment(1);
         handles.milliseconds.record(duration.as_secs_f64() * 1000.0);
         handles.request_bytes.record(received as f64);
@@ -422,7 +418,7 @@ impl RequestRecord {
         }
         if let Some(route) = &self.route {
             let requests = &self.recorder.requests;
-            requests.count_route(self.worker, route, self.code);
+            requests.count_route(self.worker, route, self.key.code);
         }
         if self.recorder.taps().has_subscribers() {
             self.send_to_taps(flag, error.as_deref(), duration);
@@ -432,17 +428,17 @@ impl RequestRecord {
 
     fn send_to_taps(&self, flag: Flag, error: Option<&str>, duration: Duration) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
-        let source = &self.labels.source;
+        let source = &self.key.labels.source;
         self.recorder.taps().publish(&TapEvent {
             unix_milliseconds: now.unwrap_or_default().as_millis(),
             method: self.method.as_str(),
             path: &self.path,
             authority: &self.authority,
-            status: self.code,
+            status: self.key.code,
             flags: flag.as_str(),
             source: format!("{}/{}", source.namespace, source.workload),
             identity: self.conn.principal().unwrap_or_default(),
-            service: self.labels.service_host(),
+            service: self.key.labels.service_host(),
             endpoint: self.upstream.map(|endpoint| endpoint.to_string()),
             route: self.route.as_deref(),
             policy: self.decision.policy.as_deref(),
@@ -457,19 +453,19 @@ impl RequestRecord {
 
     /// Writes the default access log line.
     fn log(&self, flag: Flag, error: Option<&str>, duration: Duration) {
-        let service = self.labels.service_host();
-        let destination = &self.labels.destination;
+        let service = self.key.labels.service_host();
+        let destination = &self.key.labels.destination;
         tracing::event!(
             target: "access",
             parent: None,
             Level::INFO,
             {
-                src.addr = %self.conn.source,
+                src.addr = %DisplayAddr(self.conn.source),
                 src.identity = self.conn.principal(),
-                src.workload = &*self.labels.source.workload,
+                src.workload = &*self.key.labels.source.workload,
                 dst.hbone_addr = &*self.conn.authority,
                 dst.service = service,
-                dst.addr = self.upstream.map(tracing::field::display),
+                dst.addr = self.upstream.map(DisplayAddr).map(tracing::field::display),
                 dst.workload = Some(&*destination.workload).filter(|name| !name.is_empty()),
                 dst.identity = destination.principal.as_ref().map(spiffe::SpiffeId::as_str),
                 direction = self.recorder.reporter.direction(),
@@ -477,9 +473,9 @@ impl RequestRecord {
                 path = &*self.path,
                 protocol = ?self.version,
                 authority = &*self.authority,
-                response_code = self.code,
+                response_code = self.key.code,
                 response_flags = flag.as_str(),
-                grpc_status = self.grpc_status,
+                grpc_status = self.key.grpc_status,
                 route_name = self.route.as_deref(),
                 policy = self.decision.policy.as_deref(),
                 dry_run = self.decision.dry_run.as_deref(),

@@ -5,11 +5,11 @@
 //! An endpoint counts as slow after two slow responses in a row, so one slow request or a cold start changes nothing.
 //! The estimate decays with time, whether or not the endpoint is used, so every endpoint is eventually probed again.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use foldhash::HashMap;
 use mesh::Endpoint;
 
 /// An estimate decays to zero in this multiple of itself. Probing a slow endpoint then takes about 10 % of one client's

@@ -1,9 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The listeners of a gateway, by port and hostname.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use foldhash::HashMap;
 use proto::waypoint as wire;
 use proto::waypoint::listener::Kind;
 use proto::waypoint::{Dialect, ServerTls};
@@ -68,7 +69,7 @@ impl Listeners {
         let port = self.ports.entry(target_port).or_insert(ListenerPort {
             target_port,
             listeners: Vec::new(),
-            by_hostname: HashMap::new(),
+            by_hostname: HashMap::default(),
         });
         if let Some(first) = port.listeners.first()
             && first.kind != listener.kind

@@ -6,9 +6,9 @@
 //! the most specific hostname to the least. With Istio's Gateways, the servers of a port share their routes, and only the
 //! most specific hostname that has routes is tried.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
+use foldhash::HashMap;
 use proto::waypoint::gateway_route::Route as WireRoute;
 use proto::waypoint::listener::Kind;
 use proto::waypoint::{Dialect, GatewayRoute, TcpBackend};

@@ -12,7 +12,8 @@
 //! "/", so a catch-all rule hides every regex. Here "/" comes last.
 
 use std::cmp::Ordering;
-use std::collections::HashMap;
+
+use foldhash::HashMap;
 
 use super::conditions::Specificity;
 use crate::pattern::Pattern;
@@ -79,9 +80,9 @@ pub(super) enum NameMatcher {
 impl<T> Default for PathIndex<T> {
     fn default() -> Self {
         Self {
-            exact: HashMap::new(),
+            exact: HashMap::default(),
             nodes: vec![Node {
-                children: HashMap::new(),
+                children: HashMap::default(),
                 values: Vec::new(),
                 parent: 0,
                 length: 0,
@@ -187,7 +188,7 @@ impl<T> PathIndex<T> {
                     let new = self.free.pop().unwrap_or(self.nodes.len());
                     self.nodes[index].children.insert(segment.into(), new);
                     let node = Node {
-                        children: HashMap::new(),
+                        children: HashMap::default(),
                         values: Vec::new(),
                         parent: index,
                         length,

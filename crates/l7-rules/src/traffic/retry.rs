@@ -133,7 +133,7 @@ impl RetryPolicy {
     }
 
     /// The default policy: two retries, only where they are safe. It also applies to services without routes.
-    pub fn safe() -> Self {
+    pub const fn safe() -> Self {
         Self {
             attempts: DEFAULT_RETRIES,
             conditions: RetryConditions::Safe,

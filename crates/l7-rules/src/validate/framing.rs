@@ -13,6 +13,8 @@
 //!    └─ ambiguous ─► invalid
 //! ```
 
+use memchr::{memchr, memchr_iter, memchr3};
+
 use crate::validate::InvalidRequest;
 
 /// Limit on a chunk size line, including extensions, and on a trailer line. hyper accepts no longer ones.
@@ -162,7 +164,7 @@ impl FramingValidator {
 
     /// Consumes a chunk size line or a trailer line.
     fn read_line(&mut self, bytes: &[u8]) -> usize {
-        let end = bytes.iter().position(|byte| *byte == b'\n');
+        let end = memchr(b'\n', bytes);
         let consumed = end.map_or(bytes.len(), |end| end + 1);
         if self.partial.len() + consumed > MAX_LINE_BYTES {
             self.invalidate();
@@ -202,7 +204,7 @@ fn clamp_to_input(remaining: u64, bytes: &[u8]) -> usize {
 /// The offset after the empty line that ends a head. Accepts both CRLF and bare LF.
 fn end_of_head(bytes: &[u8], from: usize) -> Option<usize> {
     let mut at = from;
-    while let Some(found) = bytes.get(at..)?.iter().position(|byte| *byte == b'\n') {
+    while let Some(found) = memchr(b'\n', bytes.get(at..)?) {
         at += found + 1;
         match bytes.get(at..)? {
             [b'\n', ..] => return Some(at + 1),
@@ -214,7 +216,9 @@ fn end_of_head(bytes: &[u8], from: usize) -> Option<usize> {
 }
 
 fn validate_head(head: &[u8]) -> Result<BodyFraming, InvalidRequest> {
-    let mut lines = head.split(|byte| *byte == b'\n').map(|line| {
+    let mut start = 0;
+    let mut lines = memchr_iter(b'\n', head).map(|end| {
+        let line = &head[std::mem::replace(&mut start, end + 1)..end];
         let line = line.strip_suffix(b"\r").ok_or(InvalidRequest::BadLine)?;
         match is_text(line) {
             true => Ok(line),
@@ -255,9 +259,7 @@ fn validate_head(head: &[u8]) -> Result<BodyFraming, InvalidRequest> {
 
 /// Whether a line is free of CR, LF and NUL, which other parsers treat as terminators.
 fn is_text(line: &[u8]) -> bool {
-    !line
-        .iter()
-        .any(|byte| matches!(byte, b'\r' | b'\n' | b'\0'))
+    memchr3(b'\r', b'\n', b'\0', line).is_none()
 }
 
 /// Parses a `Content-Length` value; only digits are accepted.

@@ -302,7 +302,8 @@ impl RequestContext<'_> {
         let round_trip = async {
             let mut has_retried = false;
             let (response, guard) = loop {
-                let request = request.to_request(version, forwarder.target.policy.tls.as_deref());
+                let tls = forwarder.target.policy.tls.as_deref();
+                let request = request.clone().into_request(version, tls);
                 let request = request.map(|()| body::text(call.body.clone()));
                 match forwarder.send_once(version, request).await {
                     // A check is safe to repeat, and may have raced with the close of a pooled connection.

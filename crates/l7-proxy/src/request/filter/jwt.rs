@@ -14,6 +14,9 @@ impl Filter for JwtFilter {
         request: &mut FilterRequest<'_>,
     ) -> Result<(), LocalReply> {
         let (policies, uri) = (request.policies, request.uri);
+        if !policies.has_jwt_rules() {
+            return Ok(());
+        }
         let result = policies.authenticate(request.head, now().0.into());
         request.jwt = result.map_err(|error| {
             let recorder = &ctx.downstream.proxy.recorder;

@@ -54,7 +54,9 @@ fn state(policies: Vec<wire::Policy>) -> SharedState {
         ..wire::Service::default()
     });
     SharedState::with_xds(XdsState {
-        served: [(service(), Arc::new(served.unwrap()))].into(),
+        served: [(service(), Arc::new(served.unwrap()))]
+            .into_iter()
+            .collect(),
         settings: Some(Arc::new(Settings::default())),
         ..XdsState::default()
     })

@@ -92,7 +92,7 @@ impl RequestRecord {
             && let Some(tracing) = &state.telemetry.tracing
             && let Some(collector) = &tracing.collector
         {
-            let span = records::build_span(&attrs, span, &self.labels, tracing);
+            let span = records::build_span(&attrs, span, &self.key.labels, tracing);
             let exporters = &self.recorder.exporters;
             exporters.spans.enqueue(Arc::clone(collector), span);
         }
@@ -122,15 +122,15 @@ impl RequestRecord {
             user_agent: self.user_agent.as_deref(),
             bytes_received: self.received.bytes(),
             bytes_sent: self.sent,
-            status: Some(self.code),
-            grpc_status: self.grpc_status,
+            status: Some(self.key.code),
+            grpc_status: self.key.grpc_status,
             flags: flag.as_str(),
             error,
             source: self.conn.source,
             identity: self.conn.principal().unwrap_or_default(),
             connect_authority: &self.conn.authority,
             endpoint: self.upstream,
-            service: self.labels.service_host(),
+            service: self.key.labels.service_host(),
             route: self.route.as_deref(),
         }
     }

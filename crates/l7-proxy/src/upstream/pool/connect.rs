@@ -87,11 +87,12 @@ impl ConnectPermit {
         let io = TokioIo::new(stream);
         let sender = match self.key.version {
             HttpVersion::Http1 => {
-                let handshake = http1::Builder::new()
-                    .max_buf_size(headers.bytes as usize)
-                    .max_headers(headers.count)
-                    .handshake(io)
-                    .await;
+                let mut builder = http1::Builder::new();
+                builder.max_buf_size(headers.bytes as usize);
+                if let Some(count) = headers.custom_count() {
+                    builder.max_headers(count);
+                }
+                let handshake = builder.handshake(io).await;
                 let (sender, connection) = handshake.map_err(to_failure)?;
                 let connection = connection.with_upgrades();
                 tokio::spawn(drive(connection, address, permit));

@@ -128,7 +128,7 @@ fn mirrors_are_sampled_independently() {
     let forward = forwarded(&table, &TestRequest::new("/mirror"));
     assert_eq!(&*forward.destination.hostname, "v1");
     let mut rng = rng();
-    let mut counts = HashMap::<&str, u32>::new();
+    let mut counts = HashMap::<&str, u32>::default();
     for _ in 0..5000 {
         for mirrored in forward.mirrors(&mut rng) {
             *counts.entry(&mirrored.hostname).or_default() += 1;
