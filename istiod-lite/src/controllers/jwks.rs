@@ -13,8 +13,10 @@ mod fetch;
 mod schedule;
 
 use std::collections::BTreeSet;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
+use futures_util::FutureExt as _;
 use model::input::istio::request_authentication::JwksSource;
 use ops::shutdown::DrainSignal;
 use tokio::sync::{mpsc, watch};
@@ -46,7 +48,11 @@ pub(crate) async fn run(
         {
             let fetcher = Arc::clone(&fetcher);
             running.spawn(async move {
-                let fetched = fetcher.fetch(&source).await;
+                // A panic must count as a failure, or the source would never be scheduled again.
+                let fetched = AssertUnwindSafe(fetcher.fetch(&source))
+                    .catch_unwind()
+                    .await;
+                let fetched = fetched.unwrap_or_else(|_| Err("the fetch panicked".into()));
                 (source, fetched)
             });
         }
@@ -64,8 +70,8 @@ pub(crate) async fn run(
             () = drain.requested() => return,
             () = timer => {}
             Some(joined) = running.join_next() => {
-                // The runtime reports a panic in the task.
-                let Ok((source, fetched)) = joined else { continue };
+                // The tasks do not panic, and only the runtime's shutdown cancels them.
+                let Ok((source, fetched)) = joined else { return };
                 let result = if fetched.is_ok() { "fetched" } else { "failed" };
                 metrics::counter!("culvert_jwks_fetches_total", "result" => result).increment(1);
                 if let Err(reason) = &fetched {

@@ -184,6 +184,7 @@ impl JwksFetcher {
         // The document must be for the requested issuer (§4.3).
         let same = |claimed: &str| claimed.trim_end_matches('/') == issuer.trim_end_matches('/');
         match (text("issuer"), text("jwks_uri")) {
+            (None, _) => Err(content("has no issuer".into())),
             (Some(claimed), _) if !same(claimed) => {
                 Err(content(format!("is for another issuer, {claimed:?}")))
             }

@@ -272,15 +272,24 @@ async fn failed_fetches_report_their_cause() {
 
 #[tokio::test]
 async fn the_jwks_uri_is_discovered_from_the_issuer() {
-    let server = Server::start(None, |address, path| match path {
+    let forbidden = TcpListener::bind("127.0.0.9:0").await.unwrap();
+    let forbidden_address = forbidden.local_addr().unwrap();
+    let server = Server::start(None, move |address, path| match path {
         "/good/.well-known/openid-configuration" => ok(&format!(
             r#"{{"issuer": "http://{address}/good/", "jwks_uri": "http://{address}/keys"}}"#
         )),
         "/bad/.well-known/openid-configuration" => ok(&format!(
             r#"{{"issuer": "http://{address}/good", "jwks_uri": "http://{address}/keys"}}"#
         )),
-        "/none/.well-known/openid-configuration" => ok(r#"{}"#),
-        "/local/.well-known/openid-configuration" => ok(r#"{"jwks_uri": "http://127.0.0.9/"}"#),
+        "/none/.well-known/openid-configuration" => {
+            ok(&format!(r#"{{"issuer": "http://{address}/none"}}"#))
+        }
+        "/unnamed/.well-known/openid-configuration" => {
+            ok(&format!(r#"{{"jwks_uri": "http://{address}/keys"}}"#))
+        }
+        "/local/.well-known/openid-configuration" => ok(&format!(
+            r#"{{"issuer": "http://{address}/local", "jwks_uri": "http://{forbidden_address}/"}}"#
+        )),
         _ => ok(KEYS),
     })
     .await;
@@ -293,6 +302,7 @@ async fn the_jwks_uri_is_discovered_from_the_issuer() {
     for (path, expected) in [
         ("/bad", "is for another issuer"),
         ("/none", "has no jwks_uri"),
+        ("/unnamed", "has no issuer"),
         ("/local", "127.0.0.9, which"),
     ] {
         let error = fetcher.fetch(&issuer(path)).await.unwrap_err();
@@ -328,4 +338,24 @@ async fn a_failed_fetch_is_retried_until_it_succeeds() {
     drop(wanted);
     let joined = timeout(Duration::from_secs(60), task).await;
     joined.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn a_fetch_that_panics_is_retried() {
+    static CHECKS: AtomicUsize = AtomicUsize::new(0);
+    let panics_once = |address| {
+        assert!(CHECKS.fetch_add(1, Ordering::Relaxed) > 0, "on purpose");
+        only_localhost(address)
+    };
+    let fetcher = JwksFetcher::with_roots(RootCertStore::empty(), panics_once).unwrap();
+    let server = Server::start(None, |_, _| ok(KEYS)).await;
+    let source = JwksSource::uri(server.uri("/"), Duration::from_secs(60));
+    let (_wanted, wanted_rx) = tokio::sync::watch::channel([source.clone()].into());
+    let (sender, mut updates) = tokio::sync::mpsc::channel(1);
+    let (_shutdown, drain) = ops::shutdown::channel();
+    tokio::spawn(super::super::run(wanted_rx, sender, fetcher, drain));
+    for expected in [Err("the fetch panicked".into()), Ok(KEYS.into())] {
+        let update = timeout(Duration::from_secs(60), updates.recv()).await;
+        assert_eq!(update.unwrap(), Some((source.clone(), expected)));
+    }
 }
