@@ -11,6 +11,9 @@ use crate::bench::data_path::results::{Machine, median};
 /// The high-concurrency case is compared with the largest case of at most this many connections.
 const MAX_BASELINE_CONNECTIONS: usize = 256;
 
+/// A number of connections and a number of routes.
+type Case = (usize, usize);
+
 #[derive(Debug, Serialize)]
 pub(super) struct Results {
     pub(super) machine: Machine,
@@ -59,8 +62,7 @@ impl Results {
         errors == 0 && (met || !self.machine.is_optimized_build())
     }
 
-    /// Returns the measured cases as (connections, routes).
-    fn cases(&self) -> Vec<(usize, usize)> {
+    fn cases(&self) -> Vec<Case> {
         let mut cases = Vec::new();
         for sample in &self.samples {
             let case = (sample.connections, sample.routes);
@@ -71,18 +73,22 @@ impl Results {
         cases
     }
 
-    /// Returns the median of one value over the rounds, for a contestant and case.
-    fn median_of(
+    fn samples_of(&self, contestant: &str, case: Case) -> impl Iterator<Item = &Sample> {
+        self.samples.iter().filter(move |sample| {
+            sample.contestant == contestant && (sample.connections, sample.routes) == case
+        })
+    }
+
+    /// Returns the median over the rounds of one contestant's value in one case, divided by another's in the same round.
+    fn ratio(
         &self,
-        contestant: &str,
-        (connections, routes): (usize, usize),
-        value: impl Fn(&Sample) -> f64,
+        dividend: (&str, Case),
+        divisor: (&str, Case),
+        value: fn(&Sample) -> f64,
     ) -> Option<f64> {
-        let own = self.samples.iter().filter(|sample| {
-            sample.contestant == contestant
-                && (sample.connections, sample.routes) == (connections, routes)
-        });
-        median(own.map(value))
+        let dividends = self.samples_of(dividend.0, dividend.1);
+        let rounds = dividends.zip(self.samples_of(divisor.0, divisor.1));
+        median(rounds.map(|(dividend, divisor)| value(dividend) / value(divisor)))
     }
 
     fn memory(&self, contestant: &str, label: &str) -> Option<f64> {
@@ -96,21 +102,22 @@ impl Results {
         let mut add = |description: String, value: Option<f64>, met: fn(f64) -> bool| {
             goals.extend(Goal::check(description, value, met));
         };
-        let ratio = |a: Option<f64>, b: Option<f64>| a.zip(b).map(|(a, b)| a / b);
         for case in self.cases() {
             let (connections, routes) = case;
             let title = format!("{connections} connections, {routes} routes");
-            let cpu =
-                |contestant: &str| self.median_of(contestant, case, |sample| sample.cpu_per_10k);
+            let (culvert, envoy) = ((CULVERT, case), (ENVOY, case));
+            let (factor, met): (u8, fn(f64) -> bool) = match case {
+                (..=MAX_BASELINE_CONNECTIONS, 1) => (5, |value| value >= 5.0),
+                _ => (2, |value| value >= 2.0),
+            };
             add(
-                format!("requests per CPU second relative to Envoy, at least 2 ({title})"),
-                ratio(cpu(ENVOY), cpu(CULVERT)),
-                |value| value >= 2.0,
+                format!("requests per CPU second relative to Envoy, at least {factor} ({title})"),
+                self.ratio(envoy, culvert, |sample| sample.cpu_per_10k),
+                met,
             );
-            let p99 = |contestant: &str| self.median_of(contestant, case, |sample| sample.p99_us);
             add(
                 format!("p99 relative to Envoy, below 1 ({title})"),
-                ratio(p99(CULVERT), p99(ENVOY)),
+                self.ratio(culvert, envoy, |sample| sample.p99_us),
                 |value| value < 1.0,
             );
         }
@@ -121,13 +128,15 @@ impl Results {
             }
         }
         for label in labels {
+            let both = self.memory(CULVERT, label).zip(self.memory(ENVOY, label));
             add(
                 format!("memory relative to Envoy, at most 0.5 ({label})"),
-                ratio(self.memory(CULVERT, label), self.memory(ENVOY, label)),
+                both.map(|(culvert, envoy)| culvert / envoy),
                 |value| value <= 0.5,
             );
         }
-        let rate = |case| self.median_of(CULVERT, case, |sample| sample.rate);
+        let rate_ratio =
+            |case, baseline| self.ratio((CULVERT, case), (CULVERT, baseline), |sample| sample.rate);
         let baseline = self.cases().into_iter();
         let baseline = baseline.filter(|(connections, routes)| {
             *connections <= MAX_BASELINE_CONNECTIONS && *routes == 1
@@ -135,11 +144,11 @@ impl Results {
         if let Some(baseline) = baseline.max_by_key(|(connections, _)| *connections) {
             add(
                 format!(
-                    "rate at {} connections relative to {}, at least 0.8",
+                    "rate at {} connections relative to {}, at least 0.85",
                     self.peak_connections, baseline.0
                 ),
-                ratio(rate((self.peak_connections, 1)), rate(baseline)),
-                |value| value >= 0.8,
+                rate_ratio((self.peak_connections, 1), baseline),
+                |value| value >= 0.85,
             );
         }
         for (connections, routes) in self.cases().into_iter().filter(|(_, routes)| *routes != 1) {
@@ -147,7 +156,7 @@ impl Results {
                 format!(
                     "rate with {routes} routes relative to one route, at least 0.95 ({connections} connections)"
                 ),
-                ratio(rate((connections, routes)), rate((connections, 1))),
+                rate_ratio((connections, routes), (connections, 1)),
                 |value| value >= 0.95,
             );
         }
@@ -160,7 +169,9 @@ impl Results {
         text.push_str("| connections | routes | | requests/s | CPU per 10,000 | p50 | p99 | errors |\n|---|---|---|---|---|---|---|---|\n");
         for case in self.cases() {
             for contestant in [CULVERT, ENVOY] {
-                let median_of = |value: fn(&Sample) -> f64| self.median_of(contestant, case, value);
+                let median_of = |value: fn(&Sample) -> f64| {
+                    median(self.samples_of(contestant, case).map(value))
+                };
                 let Some(rate) = median_of(|sample| sample.rate) else {
                     continue;
                 };
@@ -234,7 +245,7 @@ mod tests {
             samples: vec![
                 sample(CULVERT, (256, 1), 2000.0),
                 sample(CULVERT, (2000, 1), 1900.0),
-                sample(ENVOY, (256, 1), 1000.0),
+                sample(ENVOY, (256, 1), 390.0),
                 sample(CULVERT, (15_000, 1), peak_rate),
                 sample(CULVERT, (256, 1000), 1950.0),
             ],
@@ -244,13 +255,13 @@ mod tests {
 
     #[test]
     fn goals_compare_within_a_run_and_apply_only_to_release_builds() {
-        let met = results("release", 1700.0);
+        let met = results("release", 1750.0);
         assert_eq!(met.goals().len(), 5);
         assert!(met.passed(), "{}", met.markdown());
         let missed = results("release", 1500.0);
         assert!(!missed.passed());
         assert!(
-            missed.markdown().contains("at least 0.8: 0.75, missed"),
+            missed.markdown().contains("at least 0.85: 0.75, missed"),
             "{}",
             missed.markdown()
         );
@@ -258,5 +269,22 @@ mod tests {
         let mut failed = results("debug", 1700.0);
         failed.samples[0].errors = 1;
         assert!(!failed.passed());
+    }
+
+    #[test]
+    fn ratios_are_computed_per_round_before_the_median() {
+        let mut results = results("release", 0.0);
+        // The medians are 600 and 100, and the ratios within the rounds are 4, 4.5 and 10.
+        let rounds = [(400.0, 100.0), (900.0, 200.0), (600.0, 60.0)].into_iter();
+        let rounds = rounds.flat_map(|(culvert, envoy)| {
+            [
+                sample(CULVERT, (16, 1), culvert),
+                sample(ENVOY, (16, 1), envoy),
+            ]
+        });
+        results.samples = rounds.collect();
+        let report = results.markdown();
+        let goal = "at least 5 (16 connections, 1 routes): 4.50, missed";
+        assert!(report.contains(goal), "{report}");
     }
 }
