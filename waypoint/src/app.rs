@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use identity::IstioCa;
+use identity::tls::{self, KeyExchange};
 use l7_proxy::otlp;
 use l7_proxy::proxy::{Proxy, ProxyParts};
 use l7_proxy::state::SharedState;
@@ -47,6 +48,7 @@ const TRIM_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs the waypoint until a signal or the admin port requests shutdown.
 pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
+    tls::install_provider(&config.cipher_suites, KeyExchange::Any)?;
     let metrics = bootstrap::install_metrics("waypoint", &config.local.istio_version)?;
     let readiness = Readiness::default();
     let xds_ready = readiness.register("control plane");

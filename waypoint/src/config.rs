@@ -11,6 +11,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
 use http::HeaderValue;
+use identity::tls::CipherSuites;
 use identity::{ControlPlaneConfig, TokenSource};
 use l7_proxy::dial_guard::DialGuard;
 use l7_proxy::gateway::HttpLimits;
@@ -48,6 +49,7 @@ pub struct Config {
     pub xds: ControlPlaneConfig,
     pub certificates: CertificateConfig,
     pub hbone: hbone::Config,
+    pub cipher_suites: CipherSuites,
     pub limits: Limits,
     pub drain_deadline: Duration,
     pub drain_idle_timeout: Duration,
@@ -85,6 +87,7 @@ impl Config {
             engine: hbone_engine(&mut reader),
             ..hbone::Config::default()
         };
+        let cipher_suites = reader.value("MESH_CIPHER_SUITES", CipherSuites::parse);
         let limits = Limits {
             tunnels: positive_number(&mut reader, "MAX_TUNNELS", 1_000_000),
             connections: positive_number(&mut reader, "MAX_CONNECTIONS", 10_000_000),
@@ -117,6 +120,7 @@ impl Config {
             xds,
             certificates,
             hbone,
+            cipher_suites,
             limits,
             drain_deadline,
             drain_idle_timeout,
@@ -326,6 +330,7 @@ mod tests {
             ("INSTANCE_IP", "here"),
             ("TRUST_DOMAIN", "NOT A DOMAIN"),
             ("MAX_TUNNELS", "0"),
+            ("MESH_CIPHER_SUITES", "RC4"),
             ("LOG_FORMAT", "xml"),
             ("XDS_ADDRESS", "http://plain"),
         ])
@@ -342,6 +347,7 @@ mod tests {
             "INSTANCE_IP",
             "TRUST_DOMAIN",
             "MAX_TUNNELS",
+            "MESH_CIPHER_SUITES",
             "LOG_FORMAT",
             "XDS_ADDRESS",
         ] {

@@ -58,7 +58,7 @@ const METRIC_EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 /// Runs until a signal or the admin API requests shutdown, or until a hot restart has drained this process.
 pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     config.warnings.log();
-    config.key_exchange.install()?;
+    identity::tls::install_provider(&config.cipher_suites, config.key_exchange)?;
     let own_netns = capture::Netns::current().context("cannot open ztunnel's network namespace")?;
     check_kernel(&own_netns, &config)?;
     let metrics = bootstrap::install_metrics("ztunnel", &config.node.istio_version)?;

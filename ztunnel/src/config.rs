@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use capture::socket::{Keepalive, TcpTuning};
 use identity::ControlPlaneConfig;
-use identity::tls::KeyExchange;
+use identity::tls::{CipherSuites, KeyExchange};
 use ops::env_vars::Reader;
 pub use ops::env_vars::{ConfigError, VariableError};
 use ops::logging::{LogConfig, TargetAliases};
@@ -57,6 +57,7 @@ pub struct Config {
     pub same_node: SameNode,
     pub tcp: TcpConfig,
     pub hbone: hbone::Config,
+    pub cipher_suites: CipherSuites,
     pub key_exchange: KeyExchange,
     pub warnings: ConfigWarnings,
     pub baggage: Baggage,
@@ -110,8 +111,10 @@ pub struct HandoverConfig {
     pub connections: OpenConnections,
     /// How long the old process may drain its open connections.
     pub deadline: Duration,
-    /// How long the replaced process stays ready to resume if its successor fails.
-    pub probation: Duration,
+    /// How long the replaced process stays ready to resume if its successor fails. The default depends on the successor.
+    pub probation: Option<Duration>,
+    /// How long the replaced process keeps trying to move connections that are being opened or reset.
+    pub settle_timeout: Duration,
     /// How long after the probation the replaced process keeps the state that only new connections need.
     pub trim_delay: Duration,
 }
@@ -271,6 +274,7 @@ impl Config {
                 Baggage::Exchanged,
                 Baggage::SentOnly,
             ),
+            cipher_suites: reader.value("MESH_CIPHER_SUITES", CipherSuites::parse),
             key_exchange: read::key_exchange(&mut reader, &mut warnings),
             decisions: read::decision_log(&mut reader, &mut warnings),
             connections_per_pod: Some(reader.number("MAX_CONNECTIONS_PER_POD"))

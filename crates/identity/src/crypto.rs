@@ -3,6 +3,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use rustls::SupportedCipherSuite;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 
 /// Which key exchange groups a process offers and accepts.
@@ -15,44 +16,81 @@ pub enum KeyExchange {
     PostQuantum,
 }
 
-static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
+/// The cipher suites that a process offers and accepts, the preferred one first. The client's order decides.
+#[derive(Debug, Clone, PartialEq)]
+pub struct CipherSuites(Vec<SupportedCipherSuite>);
 
-/// The key exchange groups of the process were already in use.
-#[derive(Debug, thiserror::Error)]
-#[error("the TLS key exchange groups must be set before the first use of TLS")]
-pub struct ProviderInUse;
+impl CipherSuites {
+    /// The default, in Istio's order, as [`Self::parse`] reads it.
+    pub const DEFAULT: &str = "TLS_AES_256_GCM_SHA384,TLS_AES_128_GCM_SHA256";
 
-impl KeyExchange {
-    /// Applies to every configuration that [`provider`] is used for in this process.
+    /// Parses IANA names, separated by commas.
     ///
     /// # Errors
-    /// When [`provider`] was called before.
-    pub fn install(self) -> Result<(), ProviderInUse> {
-        PROVIDER.set(self.provider()).map_err(|_| ProviderInUse)
-    }
-
-    fn provider(self) -> Arc<CryptoProvider> {
-        let mut kx_groups = vec![aws_lc_rs::kx_group::X25519MLKEM768];
-        if self == Self::Any {
-            kx_groups.extend([aws_lc_rs::kx_group::X25519, aws_lc_rs::kx_group::SECP256R1]);
+    /// A name is unsupported or repeated. The message continues a sentence that starts with `text`.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let mut suites = Vec::new();
+        for name in text.split(',').map(str::trim) {
+            let suite = match name {
+                "TLS_AES_256_GCM_SHA384" => aws_lc_rs::cipher_suite::TLS13_AES_256_GCM_SHA384,
+                "TLS_AES_128_GCM_SHA256" => aws_lc_rs::cipher_suite::TLS13_AES_128_GCM_SHA256,
+                _ => {
+                    let supported = Self::DEFAULT;
+                    return Err(format!("names {name:?}, which is not among {supported}"));
+                }
+            };
+            if suites.contains(&suite) {
+                return Err(format!("names {name} twice"));
+            }
+            suites.push(suite);
         }
-        Arc::new(CryptoProvider {
-            cipher_suites: vec![
-                aws_lc_rs::cipher_suite::TLS13_AES_256_GCM_SHA384,
-                aws_lc_rs::cipher_suite::TLS13_AES_128_GCM_SHA256,
-            ],
-            kx_groups,
-            ..aws_lc_rs::default_provider()
-        })
+        Ok(Self(suites))
     }
 }
 
-/// The mesh's crypto provider: AES-GCM, the 256-bit suite first, and the groups of the installed [`KeyExchange`].
-pub fn provider() -> Arc<CryptoProvider> {
-    Arc::clone(PROVIDER.get_or_init(|| KeyExchange::default().provider()))
+impl Default for CipherSuites {
+    fn default() -> Self {
+        Self::parse(Self::DEFAULT).expect("broken invariant: the default suites are supported")
+    }
 }
 
-/// Describes the TLS version, cipher suite and group that two mesh peers negotiate by default.
+static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
+
+/// The crypto provider of the process was already in use.
+#[derive(Debug, thiserror::Error)]
+#[error("the TLS cipher suites and key exchange groups must be set before the first use of TLS")]
+pub struct ProviderInUse;
+
+/// Sets the algorithms of every configuration that [`provider`] is used for in this process.
+///
+/// # Errors
+/// When [`provider`] was called before.
+pub fn install_provider(
+    suites: &CipherSuites,
+    key_exchange: KeyExchange,
+) -> Result<(), ProviderInUse> {
+    let provider = build(suites, key_exchange);
+    PROVIDER.set(provider).map_err(|_| ProviderInUse)
+}
+
+fn build(suites: &CipherSuites, key_exchange: KeyExchange) -> Arc<CryptoProvider> {
+    let mut kx_groups = vec![aws_lc_rs::kx_group::X25519MLKEM768];
+    if key_exchange == KeyExchange::Any {
+        kx_groups.extend([aws_lc_rs::kx_group::X25519, aws_lc_rs::kx_group::SECP256R1]);
+    }
+    Arc::new(CryptoProvider {
+        cipher_suites: suites.0.clone(),
+        kx_groups,
+        ..aws_lc_rs::default_provider()
+    })
+}
+
+/// The mesh's crypto provider: the one from [`install_provider`], or one with the default algorithms.
+pub fn provider() -> Arc<CryptoProvider> {
+    Arc::clone(PROVIDER.get_or_init(|| build(&CipherSuites::default(), KeyExchange::default())))
+}
+
+/// Describes the TLS version, cipher suite and group that this process prefers.
 pub fn describe_preferred() -> String {
     let provider = provider();
     let suite = provider.cipher_suites.first();
@@ -64,4 +102,43 @@ pub fn describe_preferred() -> String {
         suite.unwrap_or_default(),
         group.unwrap_or_default()
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::CipherSuite::{TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384};
+
+    use super::*;
+
+    #[test]
+    fn the_provider_has_the_named_suites_in_their_order() {
+        let (aes_128, aes_256) = (TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384);
+        for (text, expected) in [
+            (CipherSuites::DEFAULT, vec![aes_256, aes_128]),
+            (
+                "TLS_AES_128_GCM_SHA256, TLS_AES_256_GCM_SHA384",
+                vec![aes_128, aes_256],
+            ),
+            ("TLS_AES_128_GCM_SHA256", vec![aes_128]),
+        ] {
+            let provider = build(&CipherSuites::parse(text).unwrap(), KeyExchange::Any);
+            let suites = provider.cipher_suites.iter().map(|suite| suite.suite());
+            assert_eq!(suites.collect::<Vec<_>>(), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn unsupported_empty_and_repeated_names_are_rejected() {
+        for (text, reason) in [
+            (
+                "TLS_CHACHA20_POLY1305_SHA256",
+                "\"TLS_CHACHA20_POLY1305_SHA256\", which is not among",
+            ),
+            ("TLS_AES_128_GCM_SHA256,", "\"\", which is not among"),
+            ("TLS_AES_128_GCM_SHA256,TLS_AES_128_GCM_SHA256", "twice"),
+        ] {
+            let error = CipherSuites::parse(text).unwrap_err();
+            assert!(error.contains(reason), "{error}");
+        }
+    }
 }

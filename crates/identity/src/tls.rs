@@ -26,7 +26,9 @@ use spiffe::SpiffeId;
 
 pub use self::reason::handshake_reason;
 use crate::certificate::{parse, sole_spiffe_id, uri_sans, validity};
-pub use crate::crypto::{KeyExchange, ProviderInUse, describe_preferred, provider};
+pub use crate::crypto::{
+    CipherSuites, KeyExchange, ProviderInUse, describe_preferred, install_provider, provider,
+};
 use crate::path_validation::{self, PeerChain, VerifyOptions};
 use crate::{PeerRole, PeerValidity, RevocationChecker, RevocationList, WorkloadCertificate};
 

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The environment variables with their defaults and help texts, as printed by `waypoint help`.
 
+use identity::tls::CipherSuites;
 use ops::env_vars::{Variable, variable};
 
 pub const VARIABLES: &[Variable] = &[
@@ -147,6 +148,11 @@ pub const VARIABLES: &[Variable] = &[
         "ALLOW_LINK_LOCAL_ENDPOINTS",
         "false",
         "connect to link-local endpoints, such as a cloud's metadata service; any namespace's route can then name them",
+    ),
+    variable(
+        "MESH_CIPHER_SUITES",
+        CipherSuites::DEFAULT,
+        "cipher suites for tunnels and the control plane, the preferred one first; the client's order decides",
     ),
     variable(
         "HBONE_ENGINE",

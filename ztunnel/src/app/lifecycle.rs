@@ -27,7 +27,7 @@ use tracing::{info, warn};
 
 use crate::admin::servers::{AdminRoutes, AdminServers};
 use crate::config::{Config, HandoverConfig, OpenConnections};
-use crate::hot_restart::transfer::{self, DrainReason};
+use crate::hot_restart::transfer::{self, DrainReason, TransferLimits};
 use crate::hot_restart::{
     DrainReport, HandoverError, HandoverServer, HandoverSource, NamedSockets, Predecessor,
     Predecessors, Successor, hello, report_drain,
@@ -137,29 +137,28 @@ impl HotRestart {
     /// # Errors
     /// The predecessor did not stop accepting, so two processes would serve.
     pub(crate) async fn run(
-        mut self,
+        self,
         readiness: &Readiness,
         state: DrainState,
         terminating: &DrainSignal,
     ) -> anyhow::Result<()> {
         let mut receiving = None;
-        if let Some(predecessor) = self.predecessor.take() {
+        if let Some(predecessor) = &self.predecessor {
             let taking_over = async {
                 while readiness.report().is_err() {
                     sleep(READINESS_POLL_INTERVAL).await;
                 }
-                self.take_over(&predecessor, &state.proxies).await
+                self.take_over(predecessor, &state.proxies).await
             };
             tokio::select! {
-                biased;
-                () = terminating.requested() => return Ok(()),
-                result = taking_over => receiving = result?,
-            }
-        }
-        let Some(server) = self.bind_handover_server() else {
-            terminating.requested().await;
+                           biased;
+                           () = terminating.requested() => {
+            predecessor.release();
             return Ok(());
-        };
+            }
+                           result = taking_over => receiving = result?,
+                       }
+        }
         let source = HandoverState {
             proxies: Arc::clone(&state.proxies),
             predecessors: Arc::clone(&self.predecessors),
@@ -168,7 +167,15 @@ impl HotRestart {
             connections: self.config.connections,
             transfer_channel: Mutex::default(),
         };
-        let Some(successor) = server.until_replaced(&source, terminating).await else {
+        let successor = match self.bind_handover_server() {
+            Some(server) => server.until_replaced(&source, terminating).await,
+            None => terminating.requested().map(|()| None).await,
+        };
+        let Some(successor) = successor else {
+            // In a rollback, no process would accept while this one drains.
+            if let Some(predecessor) = &self.predecessor {
+                predecessor.release();
+            }
             return Ok(());
         };
         // From here on, the admin ports belong to the successor.
@@ -180,8 +187,11 @@ impl HotRestart {
                 self.finish_receiving(receiving, terminating).await;
             }
             if let Some(channel) = source.transfer_channel.into_inner() {
-                let limit = self.drain_deadline / 2;
-                transfer::send_connections(channel, &*state.proxies, terminating, limit).await;
+                let limits = TransferLimits {
+                    settle: self.config.settle_timeout,
+                    termination: self.drain_deadline / 2,
+                };
+                transfer::send_connections(channel, &*state.proxies, terminating, limits).await;
             }
             tokio::select! {
                 () = self.drain(&state) => {}
@@ -197,7 +207,7 @@ impl HotRestart {
         let termination_limit = |()| sleep(self.drain_deadline / 4);
         tokio::select! {
             _ = &mut receiving.task => return,
-            () = sleep(transfer::SETTLE_TIMEOUT) => {}
+            () = sleep(self.config.settle_timeout) => {}
             () = terminating.requested().then(termination_limit) => {}
         }
         receiving.stop.start();
@@ -378,8 +388,11 @@ impl HandoverSource for HandoverState {
         Ok(sockets)
     }
 
-    fn pause(&self) {
+    fn pause_pods(&self) {
         self.proxies.set_accepting(false);
+    }
+
+    fn pause_admin(&self) {
         if let Some(admin_servers) = &*self.admin_servers.lock() {
             admin_servers.pause();
         }

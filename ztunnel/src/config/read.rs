@@ -280,7 +280,8 @@ pub(super) fn handover(reader: &mut Reader<'_>, inpod: &InPodConfig) -> Handover
             OpenConnections::Drain,
         ),
         deadline: reader.duration("HANDOVER_DRAIN_DEADLINE"),
-        probation: reader.duration("HANDOVER_PROBATION"),
+        probation: reader.optional_duration("HANDOVER_PROBATION"),
+        settle_timeout: reader.duration("HANDOVER_SETTLE_TIMEOUT"),
         trim_delay: reader.duration("HANDOVER_TRIM_DELAY"),
     }
 }

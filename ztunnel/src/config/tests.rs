@@ -90,7 +90,7 @@ fn an_empty_environment_yields_the_defaults() {
     assert_eq!(config.inpod.app_tunnel, AppTunnel::Loopback);
     assert_eq!(config.certificates.ttl, Duration::from_secs(24 * 3600));
     assert_eq!(config.drain_deadline, Duration::from_secs(5));
-    assert_eq!(config.handover.probation, Duration::from_secs(10));
+    assert_eq!(config.handover.probation, None);
     assert_eq!(config.handover.trim_delay, Duration::from_secs(20));
     assert_eq!(config.config_wait.workload, Duration::from_secs(5));
     assert_eq!(config.config_wait.new_pod, Duration::from_secs(15));
@@ -155,6 +155,7 @@ fn unsupported_settings_are_rejected_by_name() {
         ("PROXY_MODE", "dedicated"),
         ("PROXY_MODE", "both"),
         ("COMPLIANCE_POLICY", "fips-140-2"),
+        ("MESH_CIPHER_SUITES", "TLS_CHACHA20_POLY1305_SHA256"),
     ];
     for (name, value) in cases {
         assert_eq!(

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The environment variables with their defaults, as `ztunnel help` prints them.
 
+use identity::tls::CipherSuites;
 use ops::env_vars::{Variable, variable};
 
 /// Names match Istio's where Istio has the setting.
@@ -84,6 +85,11 @@ pub const VARIABLES: &[Variable] = &[
         "COMPLIANCE_POLICY",
         "",
         "pqc: only the key exchange X25519MLKEM768, with peers and the control plane",
+    ),
+    variable(
+        "MESH_CIPHER_SUITES",
+        CipherSuites::DEFAULT,
+        "cipher suites for peers and the control plane, the preferred one first; the client's order decides",
     ),
     variable(
         "TLS12_ENABLED",
@@ -244,8 +250,13 @@ pub const VARIABLES: &[Variable] = &[
     ),
     variable(
         "HANDOVER_PROBATION",
-        "10s",
-        "time a replaced process stays ready to resume if its successor fails; connections move after it, or on SIGTERM",
+        "",
+        "time a replaced process stays ready to resume if its successor fails; connections move after it, or on SIGTERM; default: 10s, or no limit if the successor is in another pod",
+    ),
+    variable(
+        "HANDOVER_SETTLE_TIMEOUT",
+        "15s",
+        "time a replaced process keeps trying to move connections that are being opened or reset, or were refused",
     ),
     variable(
         "HANDOVER_TRIM_DELAY",

@@ -108,6 +108,12 @@ impl Predecessor {
         }
     }
 
+    /// Reports that this process stops serving. A predecessor that is still in its probation then resumes.
+    pub(crate) fn release(&self) {
+        // It fails only if the predecessor has exited.
+        let _ = socket2::SockRef::from(&*self.channel).shutdown(std::net::Shutdown::Both);
+    }
+
     /// The channel on which the predecessor sends drain reports after the takeover.
     pub(crate) fn channel(&self) -> Arc<SeqPacket> {
         Arc::clone(&self.channel)

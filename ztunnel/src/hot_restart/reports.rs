@@ -3,6 +3,7 @@
 //! reports of all its predecessors.
 
 use std::collections::BTreeMap;
+use std::os::fd::{AsFd as _, AsRawFd as _, RawFd};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,7 +39,8 @@ pub(crate) struct DrainReport {
 /// All predecessors that are still draining.
 #[derive(Default)]
 pub(crate) struct Predecessors {
-    reports: Mutex<BTreeMap<u32, DrainReport>>,
+    /// By channel, because processes in different containers can have the same pid.
+    reports: Mutex<BTreeMap<RawFd, DrainReport>>,
     /// The channels to them, which are passed on at the next hot restart.
     channels: Mutex<Vec<Arc<SeqPacket>>>,
 }
@@ -70,7 +72,7 @@ impl Predecessors {
     }
 
     async fn receive_reports(&self, channel: &SeqPacket, on_first: impl Fn(&DrainReport)) {
-        let mut pid = None;
+        let (key, mut pid) = (channel.as_fd().as_raw_fd(), None);
         loop {
             let report = match wire::receive(channel).await.and_then(read_report) {
                 Ok(report) => report,
@@ -84,11 +86,11 @@ impl Predecessors {
             if pid.replace(report.pid).is_none() {
                 on_first(&report);
             }
-            self.reports.lock().insert(report.pid, report);
+            self.reports.lock().insert(key, report);
         }
         if let Some(pid) = pid {
             info!(pid, "a predecessor has exited");
-            self.reports.lock().remove(&pid);
+            self.reports.lock().remove(&key);
         }
     }
 }
@@ -186,6 +188,23 @@ mod tests {
     #[test]
     fn resident_memory_is_plausible() {
         assert!(resident_memory() > 1 << 20);
+    }
+
+    #[tokio::test]
+    async fn predecessors_with_the_same_pid_are_listed_separately() {
+        let (predecessors, mut senders) = (Arc::new(Predecessors::default()), Vec::new());
+        let (reported, mut reports) = tokio::sync::mpsc::unbounded_channel();
+        for _ in 0..2 {
+            let (receiver, sender) = SeqPacket::pair().expect("makes a pair");
+            let (predecessors, reported) = (Arc::clone(&predecessors), reported.clone());
+            let on_first = move |_: &DrainReport| reported.send(()).expect("is awaited");
+            tokio::spawn(async move { predecessors.watch(Arc::new(receiver), on_first).await });
+            let report = response::Kind::Report(Report::default());
+            wire::respond(&sender, report).await.expect("sends");
+            reports.recv().await;
+            senders.push(sender);
+        }
+        assert_eq!(predecessors.view().len(), 2);
     }
 
     #[tokio::test]

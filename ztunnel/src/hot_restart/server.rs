@@ -13,6 +13,7 @@ use std::time::Duration;
 use capture::NetnsId;
 use capture::seqpacket::{SeqPacket, SeqPacketListener};
 use futures_util::FutureExt as _;
+use futures_util::future::OptionFuture;
 use mesh::PodUid;
 use ops::shutdown::DrainSignal;
 use proto::handover::{Hello, response};
@@ -25,6 +26,8 @@ use super::wire::{self, HandoverError, HandoverRequest, malformed};
 /// How long a terminating process waits for a connected successor to start serving. The successor's readiness, which
 /// causes the termination in a rollout, comes just before that.
 const TERMINATION_GRACE: Duration = Duration::from_secs(1);
+/// The probation of a successor in the same network namespace, unless one is configured.
+const DEFAULT_PROBATION: Duration = Duration::from_secs(10);
 
 /// The listeners that a [`HandoverServer`] hands over, and control over accepting on them.
 pub(crate) trait HandoverSource: Send + Sync {
@@ -32,8 +35,10 @@ pub(crate) trait HandoverSource: Send + Sync {
     fn listeners(&self, uid: &PodUid, netns: NetnsId) -> io::Result<NamedSockets>;
     /// Duplicates the admin listeners and the channels to earlier processes, and adds a channel for connections.
     fn admin_listeners(&self) -> io::Result<NamedSockets>;
-    /// Stops accepting on the pod and admin listeners.
-    fn pause(&self);
+    /// Stops accepting on the pods' listeners.
+    fn pause_pods(&self);
+    /// Stops accepting on the admin listeners.
+    fn pause_admin(&self);
     /// Resumes accepting.
     fn resume(&self);
 }
@@ -43,7 +48,7 @@ pub(crate) struct HandoverServer {
     path: PathBuf,
     listener: SeqPacketListener,
     hello: Hello,
-    probation: Duration,
+    probation: Option<Duration>,
 }
 
 /// The process that has taken over from this one.
@@ -65,7 +70,7 @@ impl HandoverServer {
     ///
     /// # Errors
     /// The socket cannot be bound.
-    pub(crate) fn bind(path: &Path, hello: Hello, probation: Duration) -> io::Result<Self> {
+    pub(crate) fn bind(path: &Path, hello: Hello, probation: Option<Duration>) -> io::Result<Self> {
         Ok(Self {
             path: path.to_owned(),
             listener: SeqPacketListener::bind_private(path)?,
@@ -129,7 +134,9 @@ impl HandoverServer {
         source: &dyn HandoverSource,
         terminating: &DrainSignal,
     ) -> Result<u32, HandoverFailure> {
-        let (pid, build) = match self.handshake(channel).await {
+        let Hello {
+            pid, build, netns, ..
+        } = match self.handshake(channel).await {
             Ok(hello) => hello,
             Err(error) => {
                 // Best effort: send the reason to the peer.
@@ -144,7 +151,7 @@ impl HandoverServer {
                 .map_err(HandoverFailure::BeforeTakeover)?;
             let request = wire::read_request(&packet).map_err(HandoverFailure::BeforeTakeover)?;
             let sent = match request {
-                HandoverRequest::Hello { .. } => Err(malformed("a second hello")),
+                HandoverRequest::Hello(_) => Err(malformed("a second hello")),
                 HandoverRequest::Pod { uid, netns } => {
                     send_sockets(channel, source.listeners(&uid, netns)).await
                 }
@@ -152,9 +159,17 @@ impl HandoverServer {
                     send_sockets(channel, source.admin_listeners()).await
                 }
                 HandoverRequest::Serving => {
-                    source.pause();
+                    source.pause_pods();
+                    let mut probation = self.probation;
+                    // A successor in another pod has its own admin ports. This process then waits for its pod to be
+                    // deleted: if it exited, the kubelet would start it again, and it would take over in turn.
+                    if netns == self.hello.netns {
+                        source.pause_admin();
+                        probation.get_or_insert(DEFAULT_PROBATION);
+                    }
                     info!(
                         pid,
+                        ?probation,
                         "the successor is serving, stopped accepting connections"
                     );
                     let done = wire::respond(channel, wire::done()).await;
@@ -166,7 +181,7 @@ impl HandoverServer {
                             let error = packet.err().unwrap_or_else(unexpected);
                             Err(HandoverFailure::DuringProbation(error))
                         }
-                        () = sleep(self.probation) => Ok(pid),
+                        Some(()) = OptionFuture::from(probation.map(sleep)) => Ok(pid),
                         () = terminating.requested() => Ok(pid),
                     };
                 }
@@ -175,7 +190,7 @@ impl HandoverServer {
         }
     }
 
-    async fn handshake(&self, channel: &SeqPacket) -> Result<(u32, String), HandoverError> {
+    async fn handshake(&self, channel: &SeqPacket) -> Result<Hello, HandoverError> {
         let own_uid = nix::unistd::geteuid().as_raw();
         let peer_uid = channel.peer_uid().map_err(|cause| HandoverError::Io {
             operation: "reading the peer's credentials",
@@ -185,12 +200,12 @@ impl HandoverServer {
             return Err(HandoverError::WrongUser { peer_uid, own_uid });
         }
         let packet = wire::receive_with_timeout(channel).await?;
-        let HandoverRequest::Hello { pid, build } = wire::read_request(&packet)? else {
+        let HandoverRequest::Hello(peer) = wire::read_request(&packet)? else {
             return Err(malformed("expected a hello"));
         };
         let hello = response::Kind::Hello(self.hello.clone());
         wire::respond(channel, hello).await?;
-        Ok((pid, build))
+        Ok(peer)
     }
 }
 

@@ -20,10 +20,13 @@ mod protocol;
 mod receiver;
 mod sender;
 
+use std::os::fd::AsFd;
+
+use nix::fcntl::{FcntlArg, fcntl};
 use ops::metrics::Metrics;
 
 pub(crate) use self::receiver::receive_connections;
-pub(crate) use self::sender::{SETTLE_TIMEOUT, send_connections};
+pub(crate) use self::sender::{TransferLimits, send_connections};
 
 /// The socket name under which the channel is passed to the successor.
 pub(crate) const CHANNEL: &str = "connections";
@@ -90,4 +93,13 @@ pub(crate) fn describe_metrics(metrics: &Metrics) {
 /// The number of file descriptors that this process has open.
 fn open_descriptors() -> u64 {
     std::fs::read_dir("/proc/self/fd").map_or(0, |entries| entries.count() as u64)
+}
+
+/// Grows the descriptor table to this size. Growing blocks for an RCU grace period, so it is done before any connection
+/// is suspended.
+fn reserve_descriptors(size: u64, any_descriptor: &impl AsFd) {
+    let highest = FcntlArg::F_DUPFD_CLOEXEC(size.try_into().unwrap_or_default());
+    if let Ok(duplicate) = fcntl(any_descriptor, highest) {
+        let _ = nix::unistd::close(duplicate);
+    }
 }

@@ -49,7 +49,7 @@ pub(crate) enum HandoverError {
 /// A validated request of the successor.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum HandoverRequest {
-    Hello { pid: u32, build: String },
+    Hello(Hello),
     Pod { uid: PodUid, netns: NetnsId },
     AdminSockets,
     Serving,
@@ -189,10 +189,7 @@ pub(super) fn read_request(packet: &Packet) -> Result<HandoverRequest, HandoverE
     match request.kind.ok_or_else(|| malformed("an empty request"))? {
         request::Kind::Hello(hello) => {
             check_version(&hello)?;
-            Ok(HandoverRequest::Hello {
-                pid: hello.pid,
-                build: hello.build,
-            })
+            Ok(HandoverRequest::Hello(hello))
         }
         request::Kind::Pod(pod) if pod.uid.is_empty() => Err(malformed("a pod without uid")),
         request::Kind::Pod(pod) => Ok(HandoverRequest::Pod {

@@ -295,15 +295,22 @@ async fn a_connection_that_would_loop_back_to_the_proxy_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn with_the_pqc_policy_pods_connect_and_a_classical_key_exchange_is_refused() {
+async fn with_restricted_algorithms_pods_connect_and_a_client_without_them_is_refused() {
     use rustls::ContentType::{Alert, Handshake};
-    for (policy, first_record) in [("", Handshake), ("pqc", Alert)] {
-        let (node, _agent) = Node::start_with_settings(&[("COMPLIANCE_POLICY", policy)]).await;
+    use rustls::crypto::aws_lc_rs::{cipher_suite, kx_group};
+    let aes_128_first = "TLS_AES_128_GCM_SHA256,TLS_AES_256_GCM_SHA384";
+    for (setting, first_record) in [
+        (("MESH_CIPHER_SUITES", aes_128_first), Handshake),
+        (("MESH_CIPHER_SUITES", "TLS_AES_128_GCM_SHA256"), Alert),
+        (("COMPLIANCE_POLICY", "pqc"), Alert),
+    ] {
+        let (node, _agent) = Node::start_with_settings(&[setting]).await;
         echoes(&mut node.connect().unwrap(), b"hello").unwrap();
 
-        let mut classical = (*identity::tls::provider()).clone();
-        classical.kx_groups = vec![rustls::crypto::aws_lc_rs::kx_group::X25519];
-        let mut config = rustls::ClientConfig::builder_with_provider(classical.into())
+        let mut provider = (*identity::tls::provider()).clone();
+        provider.cipher_suites = vec![cipher_suite::TLS13_AES_256_GCM_SHA384];
+        provider.kx_groups = vec![kx_group::X25519];
+        let mut config = rustls::ClientConfig::builder_with_provider(provider.into())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()
             .with_root_certificates(rustls::RootCertStore::empty())
@@ -314,6 +321,6 @@ async fn with_the_pqc_policy_pods_connect_and_a_classical_key_exchange_is_refuse
         client.unwrap().write_tls(&mut socket).unwrap();
         let mut content_type = [0];
         socket.read_exact(&mut content_type).unwrap();
-        assert_eq!(content_type, [u8::from(first_record)], "{policy:?}");
+        assert_eq!(content_type, [u8::from(first_record)], "{setting:?}");
     }
 }

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use capture::seqpacket::SeqPacket;
 use hbone::Engine;
-use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::resource::{Resource, getrlimit};
 use ops::shutdown::DrainSignal;
 use prost::Message as _;
@@ -15,7 +14,7 @@ use tracing::{info, warn};
 
 use super::channel::{Begin, Channel, Finished, Incoming, Kind, Reply};
 use super::protocol::{ReceiverStep, StepResult};
-use super::{DrainReason, MOVED, open_descriptors};
+use super::{DrainReason, MOVED, open_descriptors, reserve_descriptors};
 use crate::hot_restart::wire::{HandoverError, malformed};
 use crate::proxy::context::PodContext;
 use crate::proxy::resume::{ParsedBatch, ServedPods};
@@ -173,10 +172,6 @@ fn prepare(begin: &Begin, any_descriptor: &impl AsFd) -> Result<(), String> {
             "the new process needs {needed} file descriptors and its limit is {limit}"
         ));
     }
-    // Growing the descriptor table blocks for an RCU grace period. Do it now, while no connection is suspended.
-    let highest = FcntlArg::F_DUPFD_CLOEXEC(needed.try_into().unwrap_or_default());
-    if let Ok(duplicate) = fcntl(any_descriptor, highest) {
-        let _ = nix::unistd::close(duplicate);
-    }
+    reserve_descriptors(needed, any_descriptor);
     Ok(())
 }

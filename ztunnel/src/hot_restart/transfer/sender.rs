@@ -11,41 +11,49 @@ use hbone::{Engine, SuspendError};
 use mesh::PodUid;
 use ops::shutdown::DrainSignal;
 use ops::workers::WorkerId;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, error, info, warn};
 
 use super::channel::{Begin, Channel, Finished, Kind};
 use super::protocol::{SenderStep, StepResult};
-use super::{DrainReason, open_descriptors};
+use super::{DrainReason, open_descriptors, reserve_descriptors};
 use crate::hot_restart::HandoverError;
 use crate::proxy::connections::{DOUBLE_HBONE, HBONE, SAME_NODE, TCP};
 use crate::proxy::context::PodContext;
 use crate::proxy::resume::{ParsedBatch, ServedPods};
 use crate::proxy::suspended::{Batch, BatchState, PodId, RelayCollector, STATE_VERSION};
 
-/// How long connections that are being opened or reset are waited for. It exceeds the connect and handshake timeouts.
-pub(crate) const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long one attempt waits for a tunnel to settle. Its new streams wait too.
 const TUNNEL_SETTLE_TIMEOUT: Duration = Duration::from_millis(25);
 /// The most relays between two sockets in one batch.
 const RELAYS_PER_BATCH: usize = 32;
+/// Room for the duplicated sockets of one tunnel.
+const BATCH_DESCRIPTORS: u64 = 256;
 /// The delay between rounds doubles within this range.
 const ROUND_DELAY: std::ops::RangeInclusive<Duration> =
     Duration::from_millis(10)..=Duration::from_millis(500);
 
-/// Moves all connections that can move. Once this process is `terminating`, starts no batch after `termination_limit`.
-/// Cancelling the future may reset the connections of one batch.
+/// How long a transfer may go on.
+pub(crate) struct TransferLimits {
+    /// No round starts later than this after the first.
+    pub settle: Duration,
+    /// No batch starts later than this after the process began to terminate.
+    pub termination: Duration,
+}
+
+/// Moves all connections that can move. Cancelling the future may reset the connections of one batch.
 pub(crate) async fn send_connections(
     channel: SeqPacket,
     pods: &dyn ServedPods,
     terminating: &DrainSignal,
-    termination_limit: Duration,
+    limits: TransferLimits,
 ) {
     let mut sender = Sender {
         channel: Channel(channel),
         pods,
         terminating,
-        termination_limit,
+        limits,
         stop_at: None,
         accepts_tunnels: false,
         refused: BTreeSet::new(),
@@ -72,7 +80,7 @@ struct Sender<'a> {
     channel: Channel,
     pods: &'a dyn ServedPods,
     terminating: &'a DrainSignal,
-    termination_limit: Duration,
+    limits: TransferLimits,
     /// Set once this process is terminating.
     stop_at: Option<Instant>,
     accepts_tunnels: bool,
@@ -86,9 +94,11 @@ struct Sender<'a> {
 impl Sender<'_> {
     /// Returns the connections that are left, by reason.
     async fn run(&mut self) -> Result<BTreeMap<String, u64>, HandoverError> {
+        let descriptors = open_descriptors();
+        reserve_descriptors(descriptors + BATCH_DESCRIPTORS, &self.channel.0);
         let begin = Begin {
             state_version: STATE_VERSION,
-            descriptors: open_descriptors(),
+            descriptors,
         };
         self.channel.send(Kind::Begin(begin)).await?;
         let reply = self.channel.receive_reply().await?;
@@ -122,7 +132,7 @@ impl Sender<'_> {
     }
 
     async fn move_in_rounds(&mut self) -> Result<(), HandoverError> {
-        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        let deadline = Instant::now() + self.limits.settle;
         let mut delay = *ROUND_DELAY.start();
         loop {
             self.refused.clear();
@@ -158,8 +168,12 @@ impl Sender<'_> {
             if !self.accepts_tunnels || self.must_skip(pod) {
                 break;
             }
-            let started = Instant::now();
-            match tunnel.suspend(TUNNEL_SETTLE_TIMEOUT).await {
+            let (started, (reply, suspended)) = (Instant::now(), oneshot::channel());
+            // On the tunnel's worker, the timeout cannot fire before the driver has seen the request.
+            pod.shared.workers.spawn(worker, async move {
+                let _ = reply.send(tunnel.suspend(TUNNEL_SETTLE_TIMEOUT).await);
+            });
+            match suspended.await.unwrap_or(Err(SuspendError::Closed)) {
                 Ok(tunnel) => {
                     let batch = Batch {
                         state: BatchState {
@@ -261,7 +275,7 @@ impl Sender<'_> {
     fn must_stop(&mut self) -> bool {
         let now = Instant::now();
         self.terminating.is_draining()
-            && now >= *self.stop_at.get_or_insert(now + self.termination_limit)
+            && now >= *self.stop_at.get_or_insert(now + self.limits.termination)
     }
 
     fn moves_tunnels(&self, pod: &PodContext) -> bool {
