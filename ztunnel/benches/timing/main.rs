@@ -16,6 +16,10 @@ mod endpoints;
 mod harness;
 #[path = "../../tests/node/idle_connections.rs"]
 mod idle_connections;
+#[path = "../../tests/node/two_nodes.rs"]
+mod two_nodes;
+
+mod upgrade_stall;
 
 use std::io::Read as _;
 use std::net::{Ipv4Addr, TcpStream};

@@ -77,7 +77,13 @@ impl ControlPlane {
                 .resources
                 .insert(proto::AUTHORIZATION_TYPE_URL, by_name.collect());
         }
-        let serving = plane.clone();
+        plane.serve_in(node);
+        plane
+    }
+
+    /// Also serves inside this network namespace.
+    pub(crate) fn serve_in(&self, node: &Netns) {
+        let serving = self.clone();
         let (ready, is_ready) = std::sync::mpsc::channel();
         let serve = move || {
             let runtime = tokio::runtime::Builder::new_current_thread()
@@ -100,7 +106,10 @@ impl ControlPlane {
         };
         node.spawn_thread_in("control-plane", serve).unwrap();
         is_ready.recv_timeout(crate::harness::HANG_TIMEOUT).unwrap();
-        plane
+    }
+
+    pub(crate) fn issue(&self, identity: &spiffe::SpiffeId) -> Arc<identity::WorkloadCertificate> {
+        self.ca.issue(identity)
     }
 
     pub(crate) fn root_pem(&self) -> &str {

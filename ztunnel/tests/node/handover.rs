@@ -8,9 +8,7 @@ use capture::seqpacket::SeqPacket;
 use prost::Message as _;
 use proto::handover::{Hello, Request, Response, request, response};
 
-use crate::harness::{HANG_TIMEOUT, Node, SHORT_PROBATION, echoes};
-
-const TAKEOVER_LOG: &str = "took over from the predecessor";
+use crate::harness::{HANG_TIMEOUT, Node, SHORT_PROBATION, TAKEOVER_LOG, echoes};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_predecessor_drains_and_exits_if_the_successor_takes_over_only_the_listeners() {
@@ -88,14 +86,9 @@ async fn no_connection_is_refused_during_hot_restarts() {
     wait_for_progress().await;
     let mut successors = Vec::new();
     for log in ["log2", "log3"] {
-        let next = node.start_successor(log, &[SHORT_PROBATION]);
-        let agent = node.accept_agent().await;
-        node.send_snapshot(&agent).await;
-        next.wait_for_log("connections received from the predecessor")
-            .await;
+        successors.push(node.upgrade(log, &[SHORT_PROBATION]).await);
         echoes(&mut long_lived, b"moved").unwrap();
         wait_for_progress().await;
-        successors.push((next, agent));
     }
     stop.store(true, Ordering::Relaxed);
     for thread in clients {
@@ -132,6 +125,31 @@ async fn the_predecessor_resumes_if_the_successor_dies() {
     another.wait_for_log(TAKEOVER_LOG).await;
     let mut later = node.connect().unwrap();
     echoes(&mut later, b"later").unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_predecessor_in_another_pod_stays_ready_and_resumes_when_the_successor_is_terminated() {
+    let (node, _agent) = Node::start_with_settings(&[("HANDOVER_PROBATION", "")]).await;
+    let mut successor = node.start_successor_in(&node.create_netns(), "log2", &[]);
+    let agent = node.accept_agent().await;
+    node.send_snapshot(&agent).await;
+    successor.wait_for_log(TAKEOVER_LOG).await;
+    node.wait_for_log(&["stopped accepting", "probation=None"])
+        .await;
+    assert!(node.get(15021, "/healthz/ready").contains(" 200 "));
+    let mut in_successor = node.connect().unwrap();
+    echoes(&mut in_successor, b"before").unwrap();
+
+    successor.terminate();
+    node.wait_for_log(&["resuming service"]).await;
+    echoes(&mut node.connect().unwrap(), b"new").unwrap();
+    echoes(&mut in_successor, b"draining").unwrap();
+    drop(in_successor);
+    assert!(successor.exited().await.success());
+    node.eventually("the handover socket", |node| {
+        node.handover_socket().exists()
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

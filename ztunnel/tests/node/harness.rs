@@ -39,10 +39,11 @@ pub(crate) const APPLICATION_PORT: u16 = 8080;
 /// Only guards against a hang.
 pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeouts that are set long so that a slow test cannot trigger them. A test that waits for one sets it short.
-const LONG_TIMEOUTS: [&str; 5] = [
+const LONG_TIMEOUTS: [&str; 6] = [
     "CONNECTION_TERMINATION_DEADLINE",
     "DNS_TCP_IDLE_TIMEOUT",
     "HANDOVER_PROBATION",
+    "HANDOVER_SETTLE_TIMEOUT",
     "POLICY_WAIT_TIMEOUT",
     "SOCKS5_HANDSHAKE_TIMEOUT",
 ];
@@ -53,10 +54,17 @@ pub(crate) const SHORT_WORKLOAD_WAIT: [(&str, &str); 2] = [
 ];
 /// For tests in which a handover must become final.
 pub(crate) const SHORT_PROBATION: (&str, &str) = ("HANDOVER_PROBATION", "200ms");
+/// For tests in which a connection stays in the old process although it could move later.
+pub(crate) const SHORT_SETTLE: (&str, &str) = ("HANDOVER_SETTLE_TIMEOUT", "200ms");
 /// For tests whose upstream DNS server responds. Without it, a query times out after 1 s.
 pub(crate) const LONG_DNS_TIMEOUT: (&str, &str) = ("RESOLV_CONF", "resolv-long.conf");
 /// How many connections a denial test makes. Every one must be denied.
 pub(crate) const ATTEMPTS: u64 = 5;
+
+pub(crate) const TAKEOVER_LOG: &str = "took over from the predecessor";
+pub(crate) const RECEIVED_LOG: &str = "connections received from the predecessor";
+pub(crate) const CLOSE_LOG: &str = "connection complete";
+pub(crate) const DRAINED_TOTAL: &str = "culvert_handover_connections_drained_total";
 
 pub(crate) struct Node {
     pub(crate) client: Netns,
@@ -64,6 +72,8 @@ pub(crate) struct Node {
     pub(crate) plane: ControlPlane,
     /// The network namespace in which ztunnel runs.
     pub(crate) netns: Netns,
+    /// The pods that the agent adds.
+    pods: Vec<(&'static str, Netns)>,
     dir: TempDir,
     listener: SeqPacketListener,
     process: Child,
@@ -120,6 +130,24 @@ impl Node {
         Self::build(vec![], vec![], &[("XDS_ADDRESS", ""), ("LOCAL_XDS", text)])
     }
 
+    /// Starts the client's node and the server's node, with the same pods as a single node has and no mesh.
+    pub(crate) fn start_one_per_pod(settings: &[(&str, &str)]) -> [Self; 2] {
+        let mut first = Self::build(vec![], vec![], settings);
+        let pods = [first.client.clone(), first.server.clone()];
+        let netns = first.create_netns();
+        let mut second = Self::spawn(netns, pods, first.plane.clone(), settings);
+        second.pods = first.pods.split_off(1);
+        [first, second]
+    }
+
+    /// Another network namespace in which a ztunnel reaches the control plane.
+    pub(crate) fn create_netns(&self) -> Netns {
+        let netns = Netns::create().unwrap();
+        netns.loopback_up().unwrap();
+        self.plane.serve_in(&netns);
+        netns
+    }
+
     fn build(
         addresses: Vec<Address>,
         policies: Vec<Authorization>,
@@ -132,11 +160,21 @@ impl Node {
         connect_pods(&client, &server);
         start_echo_server(&server);
         let plane = ControlPlane::start(&netns, addresses, policies);
+        Self::spawn(netns, [client, server], plane, settings)
+    }
+
+    fn spawn(
+        netns: Netns,
+        [client, server]: [Netns; 2],
+        plane: ControlPlane,
+        settings: &[(&str, &str)],
+    ) -> Self {
         let dir = TempDir::new().unwrap();
         std::fs::write(dir.path().join("root.pem"), plane.root_pem()).unwrap();
         let listener = SeqPacketListener::bind(dir.path().join("agent.sock")).unwrap();
         let process = spawn_ztunnel(&netns, &dir, settings);
         Self {
+            pods: vec![("client", client.clone()), ("server", server.clone())],
             client,
             server,
             plane,
@@ -171,15 +209,33 @@ impl Node {
     }
 
     /// Starts a second ztunnel in the same network namespace, which takes over from the first by hot restart.
-    pub(crate) fn start_successor(
+    pub(crate) fn start_successor(&self, log: &str, settings: &[(&str, &str)]) -> Successor {
+        self.start_successor_in(&self.netns, log, settings)
+    }
+
+    pub(crate) fn start_successor_in(
         &self,
-        log: &'static str,
+        netns: &Netns,
+        log: &str,
         settings: &[(&str, &str)],
     ) -> Successor {
         Successor {
-            process: spawn_with_log(&self.netns, &self.dir, log, settings),
+            process: spawn_with_log(netns, &self.dir, log, settings),
             log: self.dir.path().join(log),
         }
+    }
+
+    /// Starts a successor and waits until the transfer of connections is over.
+    pub(crate) async fn upgrade(
+        &self,
+        log: &str,
+        settings: &[(&str, &str)],
+    ) -> (Successor, FakeAgent) {
+        let successor = self.start_successor(log, settings);
+        let agent = self.accept_agent().await;
+        self.send_snapshot(&agent).await;
+        successor.wait_for_log(RECEIVED_LOG).await;
+        (successor, agent)
     }
 
     /// The path of the hot restart socket.
@@ -187,10 +243,11 @@ impl Node {
         self.dir.path().join("agent.handover")
     }
 
-    /// Adds both pods and ends the snapshot.
+    /// Adds the pods and ends the snapshot.
     pub(crate) async fn send_snapshot(&self, agent: &FakeAgent) {
-        assert_eq!(agent.add("client", &self.client).await, "");
-        assert_eq!(agent.add("server", &self.server).await, "");
+        for (name, netns) in &self.pods {
+            assert_eq!(agent.add(name, netns).await, "");
+        }
         let snapshot_sent = workload_request::Payload::SnapshotSent(SnapshotSent {});
         assert_eq!(agent.request(snapshot_sent).await, "");
     }
@@ -337,20 +394,12 @@ impl Node {
 
     /// The number of file descriptors that the process has open.
     pub(crate) fn descriptors(&self) -> u64 {
-        let dir = format!("/proc/{}/fd", self.process.id());
-        std::fs::read_dir(dir).unwrap().count() as u64
+        descriptors(&self.process)
     }
 
     /// Sets the soft `RLIMIT_NOFILE` of the process. Open descriptors stay open.
     pub(crate) fn limit_descriptors(&self, soft_limit: u64) {
-        use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
-        let maximum = getrlimit(Resource::Nofile).maximum;
-        let pid = Pid::from_raw(self.process.id().try_into().unwrap());
-        let limit = Rlimit {
-            current: Some(soft_limit),
-            maximum,
-        };
-        prlimit(pid, Resource::Nofile, limit).unwrap();
+        limit_descriptors(&self.process, soft_limit);
     }
 
     /// The CPU time of each worker thread, in nanoseconds.
@@ -375,8 +424,12 @@ impl Node {
     }
 
     pub(crate) fn terminate(&self) {
-        let process = Pid::from_raw(self.process.id().try_into().unwrap());
-        kill(process, Signal::SIGTERM).unwrap();
+        terminate(&self.process);
+    }
+
+    pub(crate) fn kill(&mut self) {
+        self.process.kill().unwrap();
+        self.process.wait().unwrap();
     }
 
     pub(crate) async fn exited(&mut self) -> ExitStatus {
@@ -418,6 +471,15 @@ impl Successor {
         }
     }
 
+    /// Lets the process open only this many more file descriptors.
+    pub(crate) fn limit_spare_descriptors(&self, spare: u64) {
+        limit_descriptors(&self.process, descriptors(&self.process) + spare);
+    }
+
+    pub(crate) fn terminate(&self) {
+        terminate(&self.process);
+    }
+
     pub(crate) fn kill(&mut self) {
         self.process.kill().unwrap();
         self.process.wait().unwrap();
@@ -440,6 +502,27 @@ impl Drop for Successor {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
+}
+
+fn descriptors(process: &Child) -> u64 {
+    let dir = format!("/proc/{}/fd", process.id());
+    std::fs::read_dir(dir).unwrap().count() as u64
+}
+
+fn limit_descriptors(process: &Child, soft_limit: u64) {
+    use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let pid = Pid::from_raw(process.id().try_into().unwrap());
+    let limit = Rlimit {
+        current: Some(soft_limit),
+        maximum,
+    };
+    prlimit(pid, Resource::Nofile, limit).unwrap();
+}
+
+fn terminate(process: &Child) {
+    let process = Pid::from_raw(process.id().try_into().unwrap());
+    kill(process, Signal::SIGTERM).unwrap();
 }
 
 pub(crate) struct OverlappingProcess {
@@ -696,6 +779,13 @@ fn addresses(named_policies: Vec<String>) -> Vec<Address> {
     .collect()
 }
 
+/// `ZTUNNEL_BIN` selects another build, such as an optimized one for a benchmark.
+#[expect(clippy::disallowed_methods, reason = "the fixture's only setting")]
+fn program() -> PathBuf {
+    let other = std::env::var_os("ZTUNNEL_BIN");
+    other.map_or(env!("CARGO_BIN_EXE_ztunnel").into(), PathBuf::from)
+}
+
 fn spawn_ztunnel(node: &Netns, dir: &TempDir, settings: &[(&str, &str)]) -> Child {
     spawn_with_log(node, dir, "log", settings)
 }
@@ -713,7 +803,7 @@ fn spawn_with_log(node: &Netns, dir: &TempDir, log: &str, settings: &[(&str, &st
         .collect();
     let start = move || {
         let url = format!("https://localhost:{}", control_plane::PORT);
-        Command::new(env!("CARGO_BIN_EXE_ztunnel"))
+        Command::new(program())
             .env_clear()
             .env("NODE_NAME", "n1")
             .env("XDS_ADDRESS", &url)

@@ -12,6 +12,8 @@ mod control_plane;
 mod endpoints;
 mod harness;
 mod idle_connections;
+mod raw_tunnel;
+mod two_nodes;
 
 mod admin;
 mod dns;
@@ -25,4 +27,6 @@ mod robustness;
 mod same_node;
 mod socks5;
 mod transfer;
+mod transfer_faults;
 mod tunnel;
+mod upgrades;

@@ -14,25 +14,9 @@ use proto::zds::{SnapshotSent, workload_request};
 
 use crate::endpoints::{mesh_config, start_node};
 use crate::harness::{
-    FakeAgent, HANG_TIMEOUT, Node, SHORT_PROBATION, Successor, deny_client, echoes, is_reset,
+    CLOSE_LOG, DRAINED_TOTAL, HANG_TIMEOUT, Node, SHORT_PROBATION, SHORT_SETTLE, TAKEOVER_LOG,
+    deny_client, echoes, is_reset,
 };
-
-const RECEIVED_LOG: &str = "connections received from the predecessor";
-const CLOSE_LOG: &str = "connection complete";
-const DRAINED_TOTAL: &str = "culvert_handover_connections_drained_total";
-
-/// Starts a successor and waits until the transfer of connections is over.
-async fn upgrade(
-    node: &Node,
-    log: &'static str,
-    settings: &[(&str, &str)],
-) -> (Successor, FakeAgent) {
-    let successor = node.start_successor(log, settings);
-    let agent = node.accept_agent().await;
-    node.send_snapshot(&agent).await;
-    successor.wait_for_log(RECEIVED_LOG).await;
-    (successor, agent)
-}
 
 /// Writes a byte sequence to the echo server as fast as the connection takes it.
 struct Upload {
@@ -106,10 +90,10 @@ async fn survives_upgrades(
     let mut upload = Upload::start(node.connect().unwrap());
     upload.verify_some();
 
-    let (mut second, _agent) = upgrade(&node, "log2", settings).await;
+    let (mut second, _agent) = node.upgrade("log2", settings).await;
     assert!(node.exited().await.success());
     upload.verify_some();
-    let (third, _agent) = upgrade(&node, "log3", settings).await;
+    let (third, _agent) = node.upgrade("log3", settings).await;
     assert!(second.exited().await.success());
     let moved = format!("culvert_handover_connections_moved_total {}\n", 2 * records);
     let metrics = node.get(15020, "/metrics");
@@ -178,9 +162,7 @@ async fn sigterm_ends_the_probation_and_the_successor_enforces_policy_changes() 
     let successor = node.start_successor("log2", &[]);
     let agent = node.accept_agent().await;
     node.send_snapshot(&agent).await;
-    successor
-        .wait_for_log("took over from the predecessor")
-        .await;
+    successor.wait_for_log(TAKEOVER_LOG).await;
     node.terminate();
     assert!(node.exited().await.success());
     echoes(&mut socket, b"after").unwrap();
@@ -189,6 +171,29 @@ async fn sigterm_ends_the_probation_and_the_successor_enforces_policy_changes() 
     node.plane.push_policy(deny_client("from-now-on")).await;
     assert!(is_reset(&mut socket));
     successor.wait_for_log("default/from-now-on rule[0]").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connections_move_on_through_a_process_that_was_replaced_before_it_got_them() {
+    let (mut node, _agent) = Node::start(vec![]).await;
+    let mut socket = node.connect().unwrap();
+    echoes(&mut socket, b"before").unwrap();
+    let mut second = node.start_successor("log2", &[SHORT_PROBATION]);
+    let agent = node.accept_agent().await;
+    node.send_snapshot(&agent).await;
+    second.wait_for_log(TAKEOVER_LOG).await;
+    // It responds only after it has bound the handover socket.
+    node.wait_ready().await;
+    let third = node.start_successor("log3", &[]);
+    let agent = node.accept_agent().await;
+    node.send_snapshot(&agent).await;
+    second.wait_for_log("handover complete").await;
+    node.terminate();
+    assert!(node.exited().await.success());
+    assert!(second.exited().await.success());
+    echoes(&mut socket, b"after").unwrap();
+    drop(socket);
+    third.wait_for_log("bytes_sent=11 bytes_recv=11 ").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -202,9 +207,7 @@ async fn a_connection_that_only_the_successor_denies_is_reset_on_arrival() {
     let successor = node.start_successor("log2", &[("XDS_ADDRESS", ""), ("LOCAL_XDS", &config)]);
     let agent = node.accept_agent().await;
     node.send_snapshot(&agent).await;
-    successor
-        .wait_for_log("took over from the predecessor")
-        .await;
+    successor.wait_for_log(TAKEOVER_LOG).await;
     echoes(&mut socket, b"still in the old process").unwrap();
     node.terminate();
     assert!(is_reset(&mut socket));
@@ -219,7 +222,7 @@ async fn tunnels_drain_and_are_counted_if_either_process_uses_the_h2_engine() {
         let (mut node, _agent) = Node::start_with_settings(&settings).await;
         let mut socket = node.connect().unwrap();
         echoes(&mut socket, b"before").unwrap();
-        let _successor = upgrade(&node, "log2", &[("HBONE_ENGINE", new)]).await;
+        let _successor = node.upgrade("log2", &[("HBONE_ENGINE", new)]).await;
         assert_eq!(node.counter(DRAINED_TOTAL, &["reason=\"h2_engine\""]), 2);
         echoes(&mut socket, b"after").unwrap();
         assert!(node.is_running());
@@ -230,7 +233,7 @@ async fn tunnels_drain_and_are_counted_if_either_process_uses_the_h2_engine() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_that_the_successor_refuses_continue_in_the_predecessor() {
-    let (mut node, _agent) = Node::start_with_settings(&[SHORT_PROBATION]).await;
+    let (mut node, _agent) = Node::start_with_settings(&[SHORT_PROBATION, SHORT_SETTLE]).await;
     let mut upload = Upload::start(node.connect().unwrap());
     upload.verify_some();
     let successor = node.start_successor("log2", &[]);
@@ -245,6 +248,8 @@ async fn connections_that_the_successor_refuses_continue_in_the_predecessor() {
         metrics.contains("culvert_handover_connections_moved_total 1\n")
     })
     .await;
+    node.wait_for_counter(DRAINED_TOTAL, &["reason=\"refused\""], 1)
+        .await;
     upload.verify_some();
     upload.finish();
     assert!(node.exited().await.success());
