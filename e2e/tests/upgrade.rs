@@ -1,26 +1,30 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Hot restart of ztunnel under load: no connection is refused, reset or sent in plaintext, and the old process exits
-//! after its last connection closes.
+//! Hot restart of ztunnel under load: no connection is refused, reset or sent in plaintext. The old process exits
+//! once its connections have moved, or after the last one closes if they cannot move.
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
 use anyhow::ensure;
 use e2e::handle::{HANG_TIMEOUT, Lab, LabProcess, SharedLab, eventually, ztunnels_with};
 use e2e::harness::fault_run::{FaultRun, TrafficSpec};
-use e2e::harness::load::{BackgroundLoad, LoadEventKind, LoadProfile, TrafficKind, now};
+use e2e::harness::load::{
+    BackgroundLoad, LoadEventKind, LoadProfile, LoadReport, TrafficKind, now,
+};
 use e2e::topology::Node;
 use e2e::workloads::traffic::Outcome;
 
-static SHORT_PROBATION: SharedLab =
-    SharedLab::with_manifest("upgrade", env!("CARGO_BIN_EXE_e2e"), || {
-        // Together they equal the connect timeout, so that no connection is still being opened at the trim.
-        ztunnels_with(&[
-            ("HANDOVER_PROBATION", "1s"),
-            ("HANDOVER_TRIM_DELAY", "9s"),
-            // This lab tests the drain, which otherwise only connections that cannot move go through.
-            ("HANDOVER_CONNECTIONS", "false"),
-        ])
-    });
+static MOVING: SharedLab = SharedLab::with_manifest("handover", env!("CARGO_BIN_EXE_e2e"), || {
+    ztunnels_with(&[("HANDOVER_PROBATION", "1s")])
+});
+static DRAINING: SharedLab = SharedLab::with_manifest("upgrade", env!("CARGO_BIN_EXE_e2e"), || {
+    // Together they equal the connect timeout, so that no connection is still being opened at the trim.
+    ztunnels_with(&[
+        ("HANDOVER_PROBATION", "1s"),
+        ("HANDOVER_TRIM_DELAY", "9s"),
+        // This lab tests the drain, which otherwise only connections that cannot move go through.
+        ("HANDOVER_CONNECTIONS", "false"),
+    ])
+});
 static LONG_PROBATION: SharedLab =
     SharedLab::with_manifest("rollback", env!("CARGO_BIN_EXE_e2e"), || {
         ztunnels_with(&[("HANDOVER_PROBATION", "600s")])
@@ -49,7 +53,7 @@ fn start_run(lab: &'static Lab) -> FaultRun<'static> {
 
 /// Logged by the new process when it starts serving.
 const TAKEOVER_MESSAGE: &str = "took over from the predecessor";
-/// Logged by the old process when the probation ends; it then also signals its tunnels' peers to reconnect.
+/// Logged by the old process when the probation ends.
 const DRAINING_MESSAGE: &str = "handover complete, draining open connections";
 
 /// Upgrades a ztunnel and waits until it logs `message` once more. Returns the old process.
@@ -77,9 +81,71 @@ fn wait_for_exit(process: LabProcess) {
     .unwrap();
 }
 
+fn assert_uninterrupted(from: &str, summary: &LoadReport) {
+    let failures = summary.failures();
+    assert!(failures.is_empty(), "from {from}: {failures:?}");
+    assert_eq!(summary.integrity_errors(), Vec::<String>::new());
+    let ends = summary.events.iter().filter(|event| {
+        event.traffic == TrafficKind::Transfer && matches!(event.kind, LoadEventKind::Ended { .. })
+    });
+    assert_eq!(
+        ends.count(),
+        3,
+        "from {from}: each transfer was one connection"
+    );
+    println!(
+        "from {from}: {} short connections, {} bytes on transfers, connection latency: {}",
+        summary.successes(TrafficKind::NewConnection),
+        summary.bytes(),
+        summary.latency(TrafficKind::NewConnection).unwrap(),
+    );
+}
+
+#[test]
+fn tunnels_and_inbound_plaintext_move_under_load_and_the_old_processes_exit() {
+    let lab = MOVING.lab();
+    let web = lab.v4("shop/web-b", 9000).unwrap();
+    let plaintext = lab.hold("outside/legacy", web).unwrap();
+    let run = start_run(lab);
+    // Without the run's marker, which must not appear in plaintext.
+    let outside = BackgroundLoad::start(lab, "outside/legacy", &[web], &load_profile(), "outside");
+    let outside = outside.unwrap();
+    outside.next_new_connections(10).unwrap();
+    for (node, daemon) in [(Node::B, "ztunnel-b"), (Node::A, "ztunnel-a")].repeat(2) {
+        wait_for_exit(upgrade(lab, &run, daemon, DRAINING_MESSAGE));
+        let metrics = lab.metrics(node).unwrap();
+        let moved = metrics.sum("culvert_handover_connections_moved_total", &[]);
+        assert!(
+            moved >= f64::from(load_profile().transfers),
+            "{daemon}: {moved}"
+        );
+        run.load().next_new_connections(10).unwrap();
+    }
+    assert_uninterrupted("outside/legacy", &outside.stop().unwrap());
+    let result = run.finish().unwrap();
+    result.check().unwrap();
+    assert_uninterrupted("shop/client", &result.traffic);
+
+    lab.apply(
+        "apiVersion: security.istio.io/v1
+kind: PeerAuthentication
+metadata: {name: strict, namespace: shop}
+spec: {mtls: {mode: STRICT}}
+",
+    )
+    .unwrap();
+    let report = plaintext.wait_closed(HANG_TIMEOUT).unwrap();
+    assert_eq!(report.outcome, Outcome::Reset, "{report:?}");
+    lab.wait_for_access_log(Node::B, "the close reason", |entry| {
+        let error = entry.error().filter(|error| error.contains("policy"));
+        error.is_some() && entry.is("src.workload", "legacy")
+    })
+    .unwrap();
+}
+
 #[test]
 fn upgrades_under_load_lose_no_connection_or_byte_and_policies_stay_enforced() {
-    let lab = SHORT_PROBATION.lab();
+    let lab = DRAINING.lab();
     let vault_connection = lab
         .hold("shop/client", lab.v4("shop/vault", 9000).unwrap())
         .unwrap();
@@ -143,29 +209,8 @@ fn upgrades_under_load_lose_no_connection_or_byte_and_policies_stay_enforced() {
     let reverse_summary = reverse_load.stop().unwrap();
     let result = run.finish().unwrap();
     result.check().unwrap();
-    for (from, summary) in [
-        ("shop/client", &result.traffic),
-        ("shop/web-b", &reverse_summary),
-    ] {
-        let failures = summary.failures();
-        assert!(failures.is_empty(), "from {from}: {failures:?}");
-        assert_eq!(summary.integrity_errors(), Vec::<String>::new());
-        let ends = summary.events.iter().filter(|event| {
-            event.traffic == TrafficKind::Transfer
-                && matches!(event.kind, LoadEventKind::Ended { .. })
-        });
-        assert_eq!(
-            ends.count(),
-            3,
-            "from {from}: each transfer was one connection"
-        );
-        println!(
-            "from {from}: {} short connections, {} bytes on transfers, connection latency: {}",
-            summary.successes(TrafficKind::NewConnection),
-            summary.bytes(),
-            summary.latency(TrafficKind::NewConnection).unwrap(),
-        );
-    }
+    assert_uninterrupted("shop/client", &result.traffic);
+    assert_uninterrupted("shop/web-b", &reverse_summary);
     // The last connection of node a's second process closes cleanly.
     let report = second_connection.unwrap().close().unwrap();
     assert!(report.is_done() && report.sent > 0, "{report:?}");

@@ -2,7 +2,7 @@
 //! Hot restart of a container: starts a new process alongside the running one, like a rolling update with surge.
 //!
 //! ```text
-//!  request ─► the new process becomes the container's; the old one drains and exits
+//!  request ─► the new process becomes the container's; the old one hands over and exits
 //!                  │ exits during the probation period
 //!                  └─► the old process becomes the container's again
 //! ```
@@ -17,7 +17,7 @@ use crate::lab::progress;
 
 /// The default of ztunnel's `HANDOVER_PROBATION`.
 const DEFAULT_PROBATION: Duration = Duration::from_secs(10);
-/// A new process that exits within the probation period plus this margin has failed.
+/// The old process resumes if the new one exits, with any status, within the probation period plus this margin.
 const START_MARGIN: Duration = Duration::from_secs(2);
 
 impl ContainerState {
@@ -76,8 +76,8 @@ impl ContainerState {
     pub(super) fn roll_back_upgrade(&mut self) -> Option<Child> {
         let started = self.backoff.not_before - INITIAL_BACKOFF;
         let probation = self.process.environment.get("HANDOVER_PROBATION");
-        let seconds = probation.and_then(|text| text.strip_suffix('s')?.parse().ok());
-        let probation = seconds.map_or(DEFAULT_PROBATION, Duration::from_secs);
+        let probation = probation.and_then(|text| ops::env_vars::parse_duration(text).ok());
+        let probation = probation.unwrap_or(DEFAULT_PROBATION);
         (started.elapsed() < probation + START_MARGIN)
             .then(|| self.draining.pop())
             .flatten()
