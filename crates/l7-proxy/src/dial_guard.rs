@@ -105,7 +105,7 @@ mod tests {
         }];
         let mut pod = Workload::new("c//Pod/shop/wp-1", "shop", local.identity.clone());
         pod.name = "wp-1".into();
-        pod.addresses = vec![local.address, ip("fd00::1")];
+        pod.addresses = [local.address, ip("fd00::1")].into();
         pod.services = [Membership {
             service: service.key(),
             ports: [(15008, 15008)].into_iter().collect(),

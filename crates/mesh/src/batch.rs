@@ -4,6 +4,8 @@
 //! An invalid resource does not block the others. It becomes a [`Rejection`] for the NACK, and its previous version
 //! stays in the store.
 
+mod replicas;
+
 use std::sync::Arc;
 
 use prost::Message;
@@ -11,10 +13,10 @@ use proto::workload::Address;
 use proto::workload::address::Type;
 
 use crate::from_proto::{self, ConvertError};
-use crate::intern::BatchInterner;
 use crate::policy::Policy;
 use crate::service::Service;
 use crate::workload::Workload;
+use replicas::{ReplicaCache, ReplicaFields};
 
 /// An encoded xDS resource.
 #[derive(Debug, Clone, Copy)]
@@ -63,27 +65,33 @@ impl AddressBatch {
             ..Self::default()
         };
         let mut rejections = Vec::new();
-        let mut interner = BatchInterner::default();
+        let mut replicas = ReplicaCache::default();
         for update in updates {
-            if let Err(error) = batch.add(update, &mut interner) {
+            if let Err(error) = batch.add(update, &mut replicas) {
                 rejections.push(update.reject(&error));
             }
         }
         (batch, rejections)
     }
 
-    fn add(
+    fn add<'a>(
         &mut self,
-        update: Update<'_>,
-        interner: &mut BatchInterner,
+        update: Update<'a>,
+        replicas: &mut ReplicaCache<'a>,
     ) -> Result<(), ConvertError> {
+        let fields = ReplicaFields::split(update.body);
+        if let Some(workload) = fields
+            .as_ref()
+            .and_then(|fields| replicas.get(fields, update.name))
+        {
+            self.workloads.push(workload);
+            return Ok(());
+        }
         match decode::<Address>("Address", update)?.r#type {
             Some(Type::Workload(workload)) => {
-                let mut workload = from_proto::workload(workload)?;
-                interner.intern(&mut workload);
-                // The resource name is the UID, and the xDS client keeps the name anyway: share the allocation.
-                if workload.uid == *update.name {
-                    workload.uid = Arc::clone(update.name);
+                let workload = from_proto::workload(workload, update.name)?;
+                if let Some(fields) = fields {
+                    replicas.insert(fields, &workload);
                 }
                 self.workloads.push(workload);
             }

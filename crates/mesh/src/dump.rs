@@ -106,14 +106,14 @@ impl EndpointDump {
 impl Serialize for Workload {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = ObjectWriter::new(serializer)?;
-        map.put("workloadIps", &self.addresses)?;
+        map.put("workloadIps", &*self.addresses)?;
         map.put_some("waypoint", self.waypoint.as_ref())?;
         map.put_some("networkGateway", self.network_gateway.as_ref())?;
         map.put("protocol", &self.protocol)?;
         map.put("networkMode", &self.network_mode)?;
         map.put_str("uid", &self.uid)?;
         map.put_some("podUid", self.pod_uid.as_deref())?;
-        map.put("name", &self.name)?;
+        map.put("name", &*self.name)?;
         map.put("namespace", &self.namespace)?;
         map.put_str("trustDomain", self.identity.trust_domain())?;
         map.put_str("serviceAccount", self.identity.service_account())?;

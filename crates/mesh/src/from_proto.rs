@@ -99,7 +99,7 @@ fn ip(field: impl fmt::Display, bytes: &[u8]) -> Result<IpAddr, FieldError> {
 }
 
 /// Parses raw address bytes. An IPv4-mapped IPv6 address becomes IPv4.
-fn parse_ip(bytes: &[u8]) -> Result<IpAddr, String> {
+pub(crate) fn parse_ip(bytes: &[u8]) -> Result<IpAddr, String> {
     if let Ok(v4) = <[u8; 4]>::try_from(bytes) {
         Ok(IpAddr::from(v4))
     } else if let Ok(v6) = <[u8; 16]>::try_from(bytes) {

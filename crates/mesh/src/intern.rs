@@ -1,14 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Interning of values that many workloads share: namespaces, nodes, versions and service memberships.
+//! Interning of values that many workloads share: templates, nodes, namespaces and service memberships.
 
 use std::hash::Hash;
 use std::sync::Arc;
 
 use foldhash::HashSet;
-use spiffe::SpiffeId;
 
 use crate::address::GatewayAddress;
-use crate::workload::{Locality, Membership, Workload};
+use crate::workload::{Locality, Membership, Workload, WorkloadTemplate};
 
 /// Smaller pools are never swept: it would cost more than it frees.
 const MIN_SWEEP_SIZE: usize = 1024;
@@ -17,6 +16,7 @@ const MIN_SWEEP_SIZE: usize = 1024;
 #[derive(Debug, Default)]
 pub(crate) struct Interner {
     strings: Pool<str>,
+    templates: Pool<WorkloadTemplate>,
     services: Pool<[Membership]>,
     localities: Pool<Locality>,
     gateways: Pool<GatewayAddress>,
@@ -59,41 +59,40 @@ impl Interner {
         self.strings.intern(text);
     }
 
-    /// Interns the workload fields that are likely to be shared. Skips the UID and name, and the identity, which the
-    /// interner's owner deduplicates itself.
+    /// Interns the workload fields that are likely to be shared.
     pub(crate) fn intern_workload(&mut self, workload: &mut Workload) {
-        let Workload {
-            uid: _,
-            pod_uid: _,
-            name: _,
+        self.intern(&mut workload.node);
+        self.localities.intern(&mut workload.locality);
+        match self.templates.values.get(&*workload.template) {
+            Some(shared) => workload.template = Arc::clone(shared),
+            None => {
+                self.intern_template_fields(workload);
+                self.templates.intern(&mut workload.template);
+            }
+        }
+    }
+
+    fn intern_template_fields(&mut self, template: &mut WorkloadTemplate) {
+        let WorkloadTemplate {
             namespace,
-            addresses,
             hostname,
             network,
-            protocol: _,
             identity: _,
             waypoint,
             network_gateway,
-            node,
             canonical_name,
             canonical_revision,
             workload_type: _,
             workload_name,
-            native_tunnel: _,
             application_tunnel: _,
             services,
             authorization_policies,
-            status: _,
             cluster_id,
-            locality,
-            network_mode: _,
-            capacity: _,
-        } = workload;
+        } = template;
         for text in [
             namespace,
             hostname,
             network,
-            node,
             canonical_name,
             canonical_revision,
             workload_name,
@@ -105,11 +104,9 @@ impl Interner {
             self.gateways.intern(gateway);
         }
         self.intern_services(services);
-        self.localities.intern(locality);
         for policy in &mut *authorization_policies {
             self.intern(policy);
         }
-        addresses.shrink_to_fit();
         authorization_policies.shrink_to_fit();
     }
 
@@ -124,24 +121,6 @@ impl Interner {
             *services = memberships.into();
         }
         self.services.intern(services);
-    }
-}
-
-/// Interns the workloads of one update, so that a large update uses little memory.
-#[derive(Debug, Default)]
-pub(crate) struct BatchInterner {
-    interner: Interner,
-    identities: HashSet<SpiffeId>,
-}
-
-impl BatchInterner {
-    /// Interns a workload's fields, including its identity.
-    pub(crate) fn intern(&mut self, workload: &mut Workload) {
-        self.interner.intern_workload(workload);
-        match self.identities.get(&workload.identity) {
-            Some(shared) => workload.identity = shared.clone(),
-            None => _ = self.identities.insert(workload.identity.clone()),
-        }
     }
 }
 
@@ -186,20 +165,24 @@ mod tests {
         };
         let (mut first, mut second) = (replica("a"), replica("b"));
         let before = (first.clone(), second.clone());
-        let mut interner = BatchInterner::default();
-        interner.intern(&mut first);
-        interner.intern(&mut second);
-        assert!(Arc::ptr_eq(&first.namespace, &second.namespace));
-        assert!(Arc::ptr_eq(&first.services, &second.services));
+        let mut interner = Interner::default();
+        interner.intern_workload(&mut first);
+        interner.intern_workload(&mut second);
+        assert!(Arc::ptr_eq(&first.template, &second.template));
+        assert!(Arc::ptr_eq(&first.node, &second.node));
         assert!(Arc::ptr_eq(&first.locality, &second.locality));
         assert!(Arc::ptr_eq(
             &first.namespace,
             &first.services[0].service.namespace
         ));
-        assert!(std::ptr::eq(
-            first.identity.as_str(),
-            second.identity.as_str()
-        ));
-        assert_eq!((first, second), before);
+        assert_eq!((&first, &second), (&before.0, &before.1));
+
+        second.network = "other".into();
+        assert_eq!(first, before.0);
+    }
+
+    #[test]
+    fn a_workload_and_its_reference_counts_fit_128_bytes() {
+        assert!(size_of::<Workload>() <= 112);
     }
 }

@@ -53,4 +53,4 @@ pub use pod_uid::PodUid;
 pub use policy::Policy;
 pub use service::Service;
 pub use store::{AddressOwner, Changes, Store};
-pub use workload::Workload;
+pub use workload::{Workload, WorkloadName};

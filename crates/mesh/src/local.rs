@@ -16,14 +16,14 @@ use spiffe::{SpiffeId, TrustDomain};
 
 use crate::address::{NamespacedHostname, Ports};
 use crate::batch::{AddressBatch, PolicyBatch};
-use crate::intern::BatchInterner;
+use crate::intern::Interner;
 use crate::pod_uid::PodUid;
 use crate::policy::{Clause, Enforcement, Match, Policy, Rule, Sources, StringMatch, Values};
 use crate::service::Service;
 use crate::store::{Changes, Store};
 use crate::workload::{
     DEFAULT_CLUSTER, DEFAULT_SERVICE_ACCOUNT, HealthStatus, Membership, NetworkMode,
-    TunnelProtocol, Workload, WorkloadType,
+    TunnelProtocol, Workload, WorkloadName, WorkloadTemplate, WorkloadType,
 };
 use entry::{ConfigFile, MatchEntry, PolicyEntry, ServiceEntry, StringEntry, WorkloadEntry};
 
@@ -109,11 +109,11 @@ fn options(text: &str) -> serde_saphyr::Options {
 fn convert(file: ConfigFile) -> Result<LocalConfig, LocalConfigError> {
     let mut by_uid: HashMap<Arc<str>, usize> = HashMap::with_capacity(file.workloads.len());
     let mut workloads: Vec<Workload> = Vec::with_capacity(file.workloads.len());
-    let mut interner = BatchInterner::default();
+    let mut interner = Interner::default();
     for (i, entry) in file.workloads.into_iter().enumerate() {
         let location = EntryLocation::new(&entry, "workloads", i);
         let mut workload = workload(entry.value, &location)?;
-        interner.intern(&mut workload);
+        interner.intern_workload(&mut workload);
         if by_uid.insert(workload.uid.clone(), i).is_some() {
             return Err(location.error("uid", format!("{:?} is used twice", workload.uid)));
         }
@@ -191,29 +191,18 @@ fn workload(entry: WorkloadEntry, location: &EntryLocation) -> Result<Workload, 
             format!("do not form a valid SPIFFE ID: {error}"),
         )
     })?;
-    Ok(Workload {
+    let template = WorkloadTemplate {
         cluster_id: cluster_id.into(),
-        uid: uid.into(),
-        pod_uid: PodUid::non_empty(&entry.pod_uid),
         identity,
-        name: entry.name.into(),
         namespace: entry.namespace.into(),
-        addresses: entry
-            .workload_ips
-            .iter()
-            .map(IpAddr::to_canonical)
-            .collect(),
         hostname: entry.hostname.into(),
         network: entry.network.into(),
-        protocol: entry.protocol.unwrap_or(TunnelProtocol::None),
         waypoint: entry.waypoint,
         network_gateway: entry.network_gateway,
-        node: entry.node.into(),
         canonical_name: entry.canonical_name.into(),
         canonical_revision: entry.canonical_revision.into(),
         workload_type: entry.workload_type.unwrap_or(WorkloadType::Deployment),
         workload_name: entry.workload_name.into(),
-        native_tunnel: entry.native_tunnel,
         application_tunnel: entry.application_tunnel,
         services: entry
             .services
@@ -221,10 +210,25 @@ fn workload(entry: WorkloadEntry, location: &EntryLocation) -> Result<Workload, 
             .map(|(service, ports)| Membership { service, ports })
             .collect(),
         authorization_policies: entry.authorization_policies,
+    };
+    let uid = uid.into();
+    Ok(Workload {
+        name: WorkloadName::sharing(&uid, &entry.name),
+        uid,
+        pod_uid: PodUid::non_empty(&entry.pod_uid),
+        addresses: entry
+            .workload_ips
+            .iter()
+            .map(IpAddr::to_canonical)
+            .collect(),
+        protocol: entry.protocol.unwrap_or(TunnelProtocol::None),
+        node: entry.node.into(),
+        native_tunnel: entry.native_tunnel,
         status: entry.status.unwrap_or(HealthStatus::Healthy),
         locality: Arc::new(entry.locality),
         network_mode: entry.network_mode.unwrap_or(NetworkMode::Standard),
         capacity: entry.capacity.unwrap_or(1),
+        template: Arc::new(template),
     })
 }
 

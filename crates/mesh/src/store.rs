@@ -3,12 +3,12 @@
 //!
 //! Lookups depend only on the latest update for each resource, never on the order in which different resources arrived.
 
+mod addresses;
 mod policies;
 mod services;
 mod sorted;
 mod workloads;
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -37,14 +37,11 @@ pub struct Store {
     generation: u64,
 }
 
-/// How many workloads have an identity.
+/// How many local workloads have an identity.
 #[derive(Debug, Clone, Copy, Default)]
 struct IdentityCounts {
-    /// In the whole mesh.
-    workloads: usize,
-    /// On this node.
     local: usize,
-    /// On this node and in need of a certificate.
+    /// Those in need of a certificate.
     need_cert: usize,
 }
 
@@ -86,8 +83,8 @@ impl Changes {
 /// Accumulates changes while an update is applied.
 #[derive(Default)]
 struct PendingChanges {
-    workloads: BTreeSet<Arc<str>>,
-    services: BTreeSet<NamespacedHostname>,
+    workloads: Vec<Arc<str>>,
+    services: Vec<NamespacedHostname>,
     policies_changed: bool,
     /// The counts of each affected identity before the update.
     identities: HashMap<SpiffeId, IdentityCounts>,
@@ -376,29 +373,27 @@ impl Store {
     // Applying updates.
 
     fn put_workload(&mut self, mut workload: Workload, pending: &mut PendingChanges) {
-        if !self.workloads.is_local(&workload) {
+        let is_local = self.workloads.is_local(&workload);
+        if !is_local {
             // The UID is needed only for local pods. Dropping it saves memory with 50,000 remote pods.
             workload.pod_uid = None;
         }
-        let existing = self.workloads.get(&workload.uid);
-        if existing.is_some_and(|existing| **existing == workload) {
-            return;
+        if let Some(existing) = self.workloads.get(&workload.uid) {
+            if **existing == workload {
+                return;
+            }
+            self.take_workload(&workload.uid, pending);
         }
-        let uid = workload.uid.clone();
-        self.take_workload(&uid, pending);
         self.interner.intern_workload(&mut workload);
-        if let Some((identity, _)) = self.identities.get_key_value(&workload.identity) {
-            workload.identity = identity.clone();
+        if is_local {
+            let counts = self.identity_mut(&workload.identity, pending);
+            counts.local += 1;
+            counts.need_cert += usize::from(workload.needs_certificate());
         }
         let workload = Arc::new(workload);
-        let delta = self.identity_counts(&workload);
-        let counts = self.identity_mut(&workload.identity, pending);
-        counts.workloads += delta.workloads;
-        counts.local += delta.local;
-        counts.need_cert += delta.need_cert;
         self.workloads.insert(&workload);
         self.services.attach(&workload);
-        pending.workloads.insert(uid);
+        pending.workloads.push(workload.uid.clone());
     }
 
     fn take_workload(&mut self, uid: &str, pending: &mut PendingChanges) -> bool {
@@ -406,12 +401,12 @@ impl Store {
             return false;
         };
         self.services.detach(&workload);
-        let delta = self.identity_counts(&workload);
-        let counts = self.identity_mut(&workload.identity, pending);
-        counts.workloads -= delta.workloads;
-        counts.local -= delta.local;
-        counts.need_cert -= delta.need_cert;
-        pending.workloads.insert(workload.uid.clone());
+        if self.workloads.is_local(&workload) {
+            let counts = self.identity_mut(&workload.identity, pending);
+            counts.local -= 1;
+            counts.need_cert -= usize::from(workload.needs_certificate());
+        }
+        pending.workloads.push(workload.uid.clone());
         true
     }
 
@@ -422,8 +417,11 @@ impl Store {
         }
         self.interner.intern(&mut service.namespace);
         self.interner.intern(&mut service.hostname);
+        for vip in &mut service.vips {
+            self.interner.intern(&mut vip.network);
+        }
         let service = Arc::new(service);
-        pending.services.insert(service.key());
+        pending.services.push(service.key());
         self.services.insert(&service);
     }
 
@@ -436,17 +434,7 @@ impl Store {
             && !hostname.contains('/')
             && let Some(service) = self.services.remove(namespace, hostname)
         {
-            pending.services.insert(service.key());
-        }
-    }
-
-    /// One workload's contribution to the counts of its identity.
-    fn identity_counts(&self, workload: &Workload) -> IdentityCounts {
-        let local = self.workloads.is_local(workload);
-        IdentityCounts {
-            workloads: 1,
-            local: usize::from(local),
-            need_cert: usize::from(local && workload.needs_certificate()),
+            pending.services.push(service.key());
         }
     }
 
@@ -465,14 +453,14 @@ impl Store {
 
     fn finish(&mut self, pending: PendingChanges) -> Changes {
         let mut changes = Changes {
-            workloads: pending.workloads.into_iter().collect(),
-            services: pending.services.into_iter().collect(),
+            workloads: sorted_distinct(pending.workloads),
+            services: sorted_distinct(pending.services),
             policies_changed: pending.policies_changed,
             ..Changes::default()
         };
         for (identity, before) in pending.identities {
             let after = self.identities.get(&identity).copied().unwrap_or_default();
-            if after.workloads == 0 {
+            if after.local == 0 {
                 self.identities.remove(&identity);
             }
             if before.local > 0 && after.local == 0 {
@@ -489,6 +477,12 @@ impl Store {
         }
         changes
     }
+}
+
+fn sorted_distinct<T: Ord>(mut values: Vec<T>) -> Vec<T> {
+    values.sort_unstable();
+    values.dedup();
+    values
 }
 
 #[cfg(test)]

@@ -1,8 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The workload model: a pod, virtual machine or external endpoint, with its addresses, identity, protocol and health.
+//!
+//! Every proxy holds every workload of the mesh, so a [`Workload`] has only the fields in which replicas differ. The
+//! others are in a shared [`WorkloadTemplate`].
+
+mod addresses;
+mod name;
 
 use std::fmt;
-use std::net::IpAddr;
+use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -10,13 +16,15 @@ use spiffe::SpiffeId;
 
 use crate::address::{GatewayAddress, NamespacedHostname, Ports};
 use crate::pod_uid::PodUid;
+pub use addresses::IpAddresses;
+pub use name::WorkloadName;
 
 /// The cluster ID used if none is set.
 pub const DEFAULT_CLUSTER: &str = "Kubernetes";
 /// The service account used if none is set.
 pub const DEFAULT_SERVICE_ACCOUNT: &str = "default";
 
-/// A pod, virtual machine or external endpoint.
+/// A pod, virtual machine or external endpoint. Dereferences to its template; a write copies a shared template first.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Workload {
     /// Unique in the mesh.
@@ -25,24 +33,39 @@ pub struct Workload {
     /// which are the majority.
     pub pod_uid: Option<Box<PodUid>>,
     /// The pod's name.
-    pub name: Arc<str>,
+    pub name: WorkloadName,
+    /// Its addresses, all on `network`.
+    pub addresses: IpAddresses,
+    /// The tunnel protocol used to reach it.
+    pub protocol: TunnelProtocol,
+    pub node: Arc<str>,
+    /// Whether it terminates HBONE itself.
+    pub native_tunnel: bool,
+    /// Whether it is ready to serve.
+    pub status: HealthStatus,
+    pub locality: Arc<Locality>,
+    /// Whether it uses the host network.
+    pub network_mode: NetworkMode,
+    /// Its load balancing weight; 0 receives no traffic.
+    pub capacity: u32,
+    pub template: Arc<WorkloadTemplate>,
+}
+
+/// The fields of a workload that the replicas of a controller usually have in common.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct WorkloadTemplate {
     /// The pod's namespace, which determines the applicable policies and the preferred services.
     pub namespace: Arc<str>,
-    /// Its addresses, all on `network`.
-    pub addresses: Vec<IpAddr>,
     /// A hostname to resolve if there is no address, or the name of a headless service's pod; often empty.
     pub hostname: Arc<str>,
     /// The network that its addresses belong to.
     pub network: Arc<str>,
-    /// The tunnel protocol used to reach it.
-    pub protocol: TunnelProtocol,
     /// The SPIFFE identity in its certificate.
     pub identity: SpiffeId,
     /// The waypoint for traffic addressed to the workload.
     pub waypoint: Option<Arc<GatewayAddress>>,
     /// The gateway through which other networks reach it.
     pub network_gateway: Option<Arc<GatewayAddress>>,
-    pub node: Arc<str>,
     /// The service name that telemetry groups it by.
     pub canonical_name: Arc<str>,
     /// The version that telemetry groups it by.
@@ -51,22 +74,27 @@ pub struct Workload {
     pub workload_type: WorkloadType,
     /// That controller's name.
     pub workload_name: Arc<str>,
-    /// Whether it terminates HBONE itself.
-    pub native_tunnel: bool,
     /// How the node proxy hands a tunnelled connection to it.
     pub application_tunnel: Option<ApplicationTunnel>,
     /// The services it backs, each once.
     pub services: Arc<[Membership]>,
     /// Keys of the policies that select it by labels.
     pub authorization_policies: Vec<Arc<str>>,
-    /// Whether it is ready to serve.
-    pub status: HealthStatus,
     pub cluster_id: Arc<str>,
-    pub locality: Arc<Locality>,
-    /// Whether it uses the host network.
-    pub network_mode: NetworkMode,
-    /// Its load balancing weight; 0 receives no traffic.
-    pub capacity: u32,
+}
+
+impl Deref for Workload {
+    type Target = WorkloadTemplate;
+
+    fn deref(&self) -> &WorkloadTemplate {
+        &self.template
+    }
+}
+
+impl DerefMut for Workload {
+    fn deref_mut(&mut self) -> &mut WorkloadTemplate {
+        Arc::make_mut(&mut self.template)
+    }
 }
 
 impl Workload {
@@ -77,33 +105,43 @@ impl Workload {
         identity: SpiffeId,
     ) -> Self {
         let empty: Arc<str> = "".into();
-        Self {
-            uid: uid.into(),
-            pod_uid: None,
-            name: empty.clone(),
+        let template = WorkloadTemplate {
             namespace: namespace.into(),
-            addresses: Vec::new(),
             hostname: empty.clone(),
             network: empty.clone(),
-            protocol: TunnelProtocol::None,
             identity,
             waypoint: None,
             network_gateway: None,
-            node: empty.clone(),
             canonical_name: empty.clone(),
             canonical_revision: empty.clone(),
             workload_type: WorkloadType::Deployment,
             workload_name: empty.clone(),
-            native_tunnel: false,
             application_tunnel: None,
             services: Arc::default(),
             authorization_policies: Vec::new(),
-            status: HealthStatus::Healthy,
             cluster_id: DEFAULT_CLUSTER.into(),
+        };
+        Self {
+            uid: uid.into(),
+            pod_uid: None,
+            name: WorkloadName::default(),
+            addresses: IpAddresses::default(),
+            protocol: TunnelProtocol::None,
+            node: empty,
+            native_tunnel: false,
+            status: HealthStatus::Healthy,
             locality: Arc::default(),
             network_mode: NetworkMode::Standard,
             capacity: 1,
+            template: Arc::new(template),
         }
+    }
+
+    /// Changes fields of its template.
+    #[must_use]
+    pub fn with_template(mut self, change: impl FnOnce(&mut WorkloadTemplate)) -> Self {
+        change(&mut self);
+        self
     }
 
     /// The port map it has as an endpoint of a service; none if it does not back that service.

@@ -2,14 +2,17 @@
 //! The accepted version of each resource of a type, stored compactly because there is one entry per pod in the mesh.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 
 use foldhash::HashMap;
 
 /// Versions by resource name. The names share their allocation with those passed to the handler.
 #[derive(Debug, Default)]
-pub(crate) struct ResourceVersions(HashMap<Arc<str>, Version>);
+pub(crate) struct ResourceVersions {
+    /// A name is in at most one of the maps. Entries of [`Version`] would be a third larger.
+    numbers: HashMap<Arc<str>, u64>,
+    texts: HashMap<Arc<str>, Box<str>>,
+}
 
 /// A resource version. Formats back to the exact text that the control plane sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,30 +36,33 @@ impl From<&str> for Version {
     }
 }
 
-impl fmt::Display for Version {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Number(number) => write!(f, "{number:x}"),
-            Self::Text(text) => f.write_str(text),
-        }
-    }
-}
-
 impl ResourceVersions {
     pub(crate) fn insert(&mut self, name: Arc<str>, version: Version) {
-        self.0.insert(name, version);
+        match version {
+            Version::Number(number) => {
+                if !self.texts.is_empty() {
+                    self.texts.remove(&name);
+                }
+                self.numbers.insert(name, number);
+            }
+            Version::Text(text) => {
+                self.numbers.remove(&name);
+                self.texts.insert(name, text);
+            }
+        }
     }
 
     pub(crate) fn remove(&mut self, name: &str) {
-        self.0.remove(name);
+        self.numbers.remove(name);
+        self.texts.remove(name);
     }
 
     /// Returns the versions as `initial_resource_versions`.
     pub(crate) fn to_map(&self) -> BTreeMap<String, String> {
-        let entries = self.0.iter();
-        entries
-            .map(|(name, version)| (name.to_string(), version.to_string()))
-            .collect()
+        let (numbers, texts) = (self.numbers.iter(), self.texts.iter());
+        let numbers = numbers.map(|(name, number)| (name.to_string(), format!("{number:x}")));
+        let texts = texts.map(|(name, text)| (name.to_string(), text.to_string()));
+        numbers.chain(texts).collect()
     }
 }
 
@@ -66,10 +72,22 @@ mod tests {
 
     use super::*;
 
+    /// What is listed for one resource after it had these versions.
+    fn stored(texts: &[&str]) -> Vec<String> {
+        let mut versions = ResourceVersions::default();
+        for text in texts {
+            versions.insert("name".into(), Version::from(*text));
+        }
+        let listed = versions.to_map().into_values().collect();
+        versions.remove("name");
+        assert!(versions.to_map().is_empty());
+        listed
+    }
+
     #[track_caller]
     fn check(text: &str, expected: Version) {
         assert_eq!(Version::from(text), expected);
-        assert_eq!(expected.to_string(), text);
+        assert_eq!(stored(&[text]), [text]);
     }
 
     #[test]
@@ -94,14 +112,15 @@ mod tests {
     }
 
     #[test]
-    fn a_version_takes_at_most_24_bytes() {
-        assert!(size_of::<Version>() <= 24);
+    fn a_version_replaces_one_of_the_other_form() {
+        assert_eq!(stored(&["7f", "v1"]), ["v1"]);
+        assert_eq!(stored(&["v1", "7f"]), ["7f"]);
     }
 
     proptest! {
         #[test]
         fn versions_round_trip(text in "[0-9a-fA-F+x]{0,18}|\\PC*") {
-            prop_assert_eq!(Version::from(text.as_str()).to_string(), text);
+            prop_assert_eq!(stored(&[&text]), [text]);
         }
     }
 }

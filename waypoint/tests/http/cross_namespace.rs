@@ -102,7 +102,7 @@ fn rebind(env: &TestEnv, name: &str, waypoint: Option<[u8; 4]>) {
 fn declare_endpoint(env: &TestEnv, address: SocketAddr, protocol: TunnelProtocol) {
     let uid = "c/networking.istio.io/WorkloadEntry/shop/alias";
     let mut endpoint = mesh::Workload::new(uid, "shop", id(CLIENT));
-    (endpoint.addresses, endpoint.protocol) = (vec![address.ip()], protocol);
+    (endpoint.addresses, endpoint.protocol) = ([address.ip()].into(), protocol);
     endpoint.services = [member(&host("alias"), 80, address.port())].into();
     env.state.update_mesh(|mesh| mesh.upsert_workload(endpoint));
 }

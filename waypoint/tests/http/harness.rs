@@ -198,7 +198,7 @@ impl TestEnv {
         gateway.ports = [(15008, 15008)].into_iter().collect();
         let mut pod = Workload::new("c//Pod/shop/wp-1", "shop", id(WAYPOINT));
         pod.name = "wp-1".into();
-        pod.addresses = vec![LOCALHOST];
+        pod.addresses = [LOCALHOST].into();
         pod.services = [member(&gateway.hostname, 15008, 15008)].into();
         self.state.update_mesh(|mesh| mesh.upsert_service(gateway));
         self.state.update_mesh(|mesh| mesh.upsert_workload(pod));
@@ -233,7 +233,7 @@ impl TestEnv {
             pod.name = format!("{name}-{index}").into();
             pod.workload_name = name.into();
             // A separate IP, so that it is never mistaken for the waypoint.
-            pod.addresses = vec![application.ip()];
+            pod.addresses = [application.ip()].into();
             pod.services = [member(&hostname, 80, application.port())].into();
             self.state.update_mesh(|mesh| mesh.upsert_workload(pod));
         }
@@ -244,7 +244,7 @@ impl TestEnv {
     pub(crate) fn add_pod(&self, name: &str, application: SocketAddr) -> SocketAddr {
         let identity = id("spiffe://cluster.local/ns/shop/sa/app");
         let mut pod = Workload::new(format!("c//Pod/shop/{name}"), "shop", identity);
-        pod.addresses = vec![application.ip()];
+        pod.addresses = [application.ip()].into();
         pod.waypoint = Some(
             GatewayAddress {
                 destination: GatewayDestination::Address(vip(WAYPOINT_VIP)),

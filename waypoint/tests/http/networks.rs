@@ -73,7 +73,7 @@ async fn a_request_reaches_an_endpoint_behind_the_gateway_of_its_network() {
     env.serve("app", Protocol::Http1, vec![]);
 
     let mut gateway_pod = Workload::new("c//Pod/far/gateway", "far", id(GATEWAY_ID));
-    gateway_pod.addresses = vec![outer.ip()];
+    gateway_pod.addresses = [outer.ip()].into();
     let mut remote = Workload::new("d//Pod/shop/app", "shop", id(APP_ID));
     remote.network = "far".into();
     remote.protocol = mesh::workload::TunnelProtocol::Hbone;

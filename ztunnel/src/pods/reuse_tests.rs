@@ -399,7 +399,7 @@ proptest! {
         for used in uses.into_iter().flatten() {
             prop_assert_eq!(configured, at);
             prop_assert!(used.addresses.contains(&at));
-            prop_assert_eq!(&used.name, &info.name);
+            prop_assert_eq!(&*used.name, &*info.name);
             prop_assert_eq!(used.identity.service_account(), &*info.service_account);
         }
     }

@@ -314,7 +314,7 @@ impl PodContext {
             .workload()
             .map(|workload| PeerLabels::from_workload(&workload))
             .unwrap_or_else(|_| PeerLabels {
-                pod: self.info.name.clone(),
+                pod: self.info.name.clone().into(),
                 standard: WorkloadLabels {
                     namespace: self.info.namespace.clone(),
                     ..WorkloadLabels::default()

@@ -47,10 +47,7 @@ fn plain(pod: Workload) -> Workload {
 }
 
 fn on_other_network(pod: Workload) -> Workload {
-    Workload {
-        network: "elsewhere".into(),
-        ..pod
-    }
+    pod.with_template(|t| t.network = "elsewhere".into())
 }
 
 fn endpoint_of(mut pod: Workload, host: &str, ports: &[(u16, u16)]) -> Workload {
@@ -299,11 +296,7 @@ fn a_service_with_a_waypoint_is_reached_through_it_untranslated() {
 #[test]
 fn pod_addressed_directly_is_reached_through_its_waypoint() {
     let waypoint = at_host(WAYPOINT);
-    let mesh = Mesh::new([Workload {
-        waypoint,
-        ..server()
-    }])
-    .with_waypoint();
+    let mesh = Mesh::new([server().with_template(|t| t.waypoint = waypoint)]).with_waypoint();
     let expected = "waypoint 10.0.0.8:15008 CONNECT 10.0.0.2:8080 of wp (wp)";
     check(&mesh, "10.0.0.2:8080", expected);
 }
@@ -311,12 +304,9 @@ fn pod_addressed_directly_is_reached_through_its_waypoint() {
 #[test]
 fn service_never_uses_the_waypoint_of_its_endpoint() {
     let waypoint = at_host(WAYPOINT);
-    let mesh = Mesh::new([Workload {
-        waypoint,
-        ..server()
-    }])
-    .with(cart())
-    .with_waypoint();
+    let mesh = Mesh::new([server().with_template(|t| t.waypoint = waypoint)])
+        .with(cart())
+        .with_waypoint();
     let expected = "hbone 10.0.0.2:15008 CONNECT 10.0.0.2:8080 of server (server) for cart";
     check(&mesh, "10.96.0.2:80", expected);
 }
@@ -329,33 +319,19 @@ fn the_waypoint_itself_goes_straight_to_the_pod() {
         at_address("10.96.0.8"),
         at_address("10.0.0.8"),
     ] {
-        let mesh = Mesh::new([Workload {
-            waypoint: reference,
-            ..server()
-        }])
-        .with_waypoint();
+        let mesh = Mesh::new([server().with_template(|t| t.waypoint = reference)]).with_waypoint();
         check_from(&mesh, &waypoint(), "10.0.0.2:8080", expected);
     }
     let reference = at_address("10.0.0.8");
-    let mesh = Mesh::new([Workload {
-        waypoint: reference,
-        ..server()
-    }])
-    .with_waypoint();
-    let other = Workload {
-        identity: identity("wp"),
-        ..client()
-    };
+    let mesh = Mesh::new([server().with_template(|t| t.waypoint = reference)]).with_waypoint();
+    let other = client().with_template(|t| t.identity = identity("wp"));
     let through = "waypoint 10.0.0.8:15008 CONNECT 10.0.0.2:8080 of wp (wp)";
     check_from(&mesh, &other, "10.0.0.2:8080", through);
 }
 
 #[test]
 fn the_waypoint_of_the_source_does_not_matter() {
-    let source = Workload {
-        waypoint: at_host(WAYPOINT),
-        ..client()
-    };
+    let source = client().with_template(|t| t.waypoint = at_host(WAYPOINT));
     let mesh = Mesh::new([server()]).with_waypoint();
     let expected = "hbone 10.0.0.2:15008 CONNECT 10.0.0.2:8080 of server (server)";
     check_from(&mesh, &source, "10.0.0.2:8080", expected);
@@ -421,7 +397,7 @@ fn passthrough_service_uses_its_waypoint_or_the_original_destination() {
 fn an_ipv6_request_reaches_a_waypoint_named_by_ipv4() {
     let waypoint = at_address("10.0.0.8");
     let server = pod("server", &["fd00::2"]);
-    let mesh = Mesh::new([Workload { waypoint, ..server }]).with_waypoint();
+    let mesh = Mesh::new([server.with_template(|t| t.waypoint = waypoint)]).with_waypoint();
     let expected = "waypoint 10.0.0.8:15008 CONNECT [fd00::2]:80 of wp (wp)";
     check(&mesh, "[fd00::2]:80", expected);
 }
@@ -457,10 +433,7 @@ fn unknown_or_unavailable_waypoint_is_never_bypassed() {
         "10.96.0.2:80",
         "refused for cart: waypoint shop/wp.shop.svc.cluster.local cannot take the connection: no workload backs it",
     );
-    let mesh = Mesh::new([Workload {
-        waypoint: at_host(WAYPOINT),
-        ..server()
-    }]);
+    let mesh = Mesh::new([server().with_template(|t| t.waypoint = at_host(WAYPOINT))]);
     let expected = "refused: waypoint shop/wp.shop.svc.cluster.local is unknown";
     check(&mesh, "10.0.0.2:8080", expected);
 }
@@ -468,10 +441,7 @@ fn unknown_or_unavailable_waypoint_is_never_bypassed() {
 #[test]
 fn a_waypoint_may_be_a_workload_with_a_host_name() {
     let hostname = "wp.example.com".into();
-    let standalone = Workload {
-        hostname,
-        ..pod("lone", &["10.0.0.7"])
-    };
+    let standalone = pod("lone", &["10.0.0.7"]).with_template(|t| t.hostname = hostname);
     let waypoint = at_host("wp.example.com");
     let mesh = Mesh::new([server(), standalone]).with(Service { waypoint, ..cart() });
     let expected = "waypoint 10.0.0.7:15008 CONNECT 10.96.0.2:80 of lone (lone) for cart";
@@ -484,14 +454,8 @@ fn application_tunnel_allows_a_waypoint_port_that_the_service_lacks() {
         protocol: mesh::workload::ApplicationProtocol::Proxy,
         port: Some(15088),
     };
-    let sandwiched = Workload {
-        application_tunnel: Some(tunnel),
-        ..waypoint()
-    };
-    let sandwiched = Workload {
-        services: [].into(),
-        ..sandwiched
-    };
+    let sandwiched = waypoint().with_template(|t| t.application_tunnel = Some(tunnel));
+    let sandwiched = sandwiched.with_template(|t| t.services = [].into());
     let sandwiched = endpoint_of(sandwiched, WAYPOINT, &[]);
     let waypoint = at_host(WAYPOINT);
     let mesh = Mesh::new([server(), sandwiched])
@@ -585,10 +549,8 @@ fn check_named(mesh: &Mesh, destination: &str, host: &str, resolved: &str, unres
 #[test]
 fn hostname_endpoint_is_resolved_or_rejected() {
     let hostname = "db.example.com".into();
-    let named = Workload {
-        hostname,
-        ..endpoint_of(pod("db", &[]), SERVICE, &[(80, 8080)])
-    };
+    let named = endpoint_of(pod("db", &[]), SERVICE, &[(80, 8080)])
+        .with_template(|t| t.hostname = hostname);
     let refused =
         "refused for cart: workload c1//Pod/shop/db is at db.example.com, but it has no address";
     let tunnelled = "hbone 192.0.2.9:15008 CONNECT 192.0.2.9:8080 of db (db) for cart";
@@ -602,10 +564,7 @@ fn hostname_endpoint_is_resolved_or_rejected() {
 #[test]
 fn hostname_waypoint_is_resolved_or_rejected() {
     let hostname = "wp.example.com".into();
-    let standalone = Workload {
-        hostname,
-        ..pod("lone", &[])
-    };
+    let standalone = pod("lone", &[]).with_template(|t| t.hostname = hostname);
     let waypoint = at_host("wp.example.com");
     let mesh = Mesh::new([server(), standalone]).with(Service { waypoint, ..cart() });
     check_named(
@@ -635,10 +594,7 @@ fn service_not_visible_to_the_client_is_passed_through() {
         visibility,
         ..cart()
     });
-    let other_client = Workload {
-        namespace: "other".into(),
-        ..client()
-    };
+    let other_client = client().with_template(|t| t.namespace = "other".into());
     check_from(
         &mesh,
         &other_client,

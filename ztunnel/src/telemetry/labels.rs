@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use hbone::wire::Baggage;
-use mesh::Workload;
+use mesh::{Workload, WorkloadName};
 use proxy_core::telemetry::{ServiceName, WorkloadLabels, or_unknown, standard_labels};
 use spiffe::SpiffeId;
 
@@ -73,7 +73,7 @@ impl Security {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub(crate) struct PeerLabels {
     /// The pod, for the access log only.
-    pub pod: Arc<str>,
+    pub pod: WorkloadName,
     pub standard: WorkloadLabels,
     pub region: Arc<str>,
     pub zone: Arc<str>,
@@ -100,7 +100,7 @@ impl PeerLabels {
         let text =
             |value: &Option<String>| -> Arc<str> { value.as_deref().unwrap_or_default().into() };
         Self {
-            pod: Arc::default(),
+            pod: WorkloadName::default(),
             standard: WorkloadLabels::from_baggage(baggage),
             region: text(&baggage.region),
             zone: text(&baggage.zone),
@@ -114,9 +114,8 @@ impl PeerLabels {
 
     /// The name in the access log: the pod, or else the canonical service.
     pub(crate) fn log_name(&self) -> Option<&str> {
-        [&self.pod, &self.standard.canonical_service]
+        [&*self.pod, &*self.standard.canonical_service]
             .into_iter()
-            .map(|name| &**name)
             .find(|name| !name.is_empty())
     }
 }
@@ -149,8 +148,8 @@ impl ConnectionLabels {
     pub(super) fn same_series(&self, other: &Self) -> bool {
         let series = |labels: &Self| {
             let mut labels = labels.clone();
-            labels.source.pod = Arc::default();
-            labels.destination.pod = Arc::default();
+            labels.source.pod = WorkloadName::default();
+            labels.destination.pod = WorkloadName::default();
             labels
         };
         series(self) == series(other)

@@ -277,7 +277,7 @@ mod tests {
             let identity = SpiffeId::new(&TrustDomain::default(), "obs", "otel").expect("is valid");
             let mut workload = Workload::new("c//Pod/obs/otel", "obs", identity);
             workload.network = network.into();
-            workload.addresses = vec![address.ip()];
+            workload.addresses = [address.ip()].into();
             workload.services = [mesh::workload::Membership {
                 service: service.key(),
                 ports: service.ports.clone(),

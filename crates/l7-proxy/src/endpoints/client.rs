@@ -43,7 +43,7 @@ mod tests {
     fn node_local_service_uses_the_clients_node() {
         let pod_on = |node: &str, last: u8| Workload {
             node: node.into(),
-            addresses: vec![[10, 0, 0, last].into()],
+            addresses: [[10, 0, 0, last].into()].into(),
             ..Workload::new(
                 node,
                 "shop",

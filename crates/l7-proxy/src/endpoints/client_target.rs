@@ -62,12 +62,10 @@ impl ClientTarget<'_> {
         let port = target.filter(|target| *target != 0).unwrap_or(port);
         // One uid for all addresses keeps the state per endpoint bounded.
         let uid = format!("{}/original-destination", service.key());
-        let workload = Workload {
-            name: service.name.clone(),
-            workload_name: service.name.clone(),
-            network: local.network.clone(),
-            ..Workload::new(uid, service.namespace.clone(), local.identity.clone())
-        };
+        let mut workload = Workload::new(uid, service.namespace.clone(), local.identity.clone());
+        workload.name = (*service.name).into();
+        workload.workload_name = service.name.clone();
+        workload.network = local.network.clone();
         Ok(PickedEndpoint {
             workload: Arc::new(workload),
             port,

@@ -96,7 +96,7 @@ mod tests {
             .parse()
             .unwrap();
         let mut workload = Workload::new(format!("c/{kind}/{namespace}/w"), namespace, identity);
-        workload.addresses = vec![address.parse().unwrap()];
+        workload.addresses = [address.parse().unwrap()].into();
         workload
     }
 

@@ -18,7 +18,7 @@ const HOST: &str = "cart.shop.svc.cluster.local";
 fn workload(uid: &str, address: &str) -> Workload {
     let identity = "spiffe://cluster.local/ns/shop/sa/cart".parse().unwrap();
     let mut workload = Workload::new(uid, "shop", identity);
-    workload.addresses = vec![address.parse().unwrap()];
+    workload.addresses = [address.parse().unwrap()].into();
     workload.services = vec![Membership {
         service: NamespacedHostname::new("shop", HOST),
         ports: Ports::from_iter([(80, 8080)]),
@@ -30,8 +30,8 @@ fn workload(uid: &str, address: &str) -> Workload {
 fn workload_at(uid: &str, location: &str) -> Workload {
     let mut parts = location.split('/').map(Arc::<str>::from);
     let mut part = || parts.next().unwrap();
+    let network = part();
     Workload {
-        network: part(),
         locality: Arc::new(Locality {
             region: part(),
             zone: part(),
@@ -40,6 +40,7 @@ fn workload_at(uid: &str, location: &str) -> Workload {
         node: part(),
         ..workload(uid, "10.0.0.1")
     }
+    .with_template(|t| t.network = network)
 }
 
 fn service() -> Service {
@@ -421,7 +422,7 @@ fn health_policy_change_makes_unhealthy_endpoints_eligible() {
 #[test]
 fn error_identifies_the_step_that_left_no_endpoint() {
     let unreachable = Workload {
-        addresses: vec![],
+        addresses: [].into(),
         ..workload("a", "10.0.0.1")
     };
     let idle = Workload {
@@ -454,25 +455,23 @@ fn endpoint_without_address_is_reachable_only_via_a_remote_gateway() {
         destination: "m/10.9.9.9".parse().unwrap(),
         hbone_mtls_port: 15008,
     };
-    let behind_gateway = |network: &str| Workload {
-        addresses: vec![],
-        network: network.into(),
-        network_gateway: Some(gateway.clone().into()),
-        ..workload("a", "10.0.0.1")
+    let behind_gateway = |network: &str| {
+        Workload {
+            addresses: [].into(),
+            ..workload("a", "10.0.0.1")
+        }
+        .with_template(|t| {
+            t.network = network.into();
+            t.network_gateway = Some(gateway.clone().into());
+        })
     };
     assert!(is_reachable(&behind_gateway("m"), &source));
     assert!(!is_reachable(&behind_gateway("n"), &source));
     assert!(!is_reachable(
-        &Workload {
-            network_gateway: None,
-            ..behind_gateway("m")
-        },
+        &behind_gateway("m").with_template(|t| t.network_gateway = None),
         &source
     ));
-    let named = Workload {
-        hostname: "db.example.com".into(),
-        ..behind_gateway("n")
-    };
+    let named = behind_gateway("n").with_template(|t| t.hostname = "db.example.com".into());
     assert!(is_reachable(&named, &source));
 }
 
@@ -482,14 +481,13 @@ fn endpoint_target_port_overrides_the_service_target_port() {
     let port_of = |workload: &Workload, port, rule| target_port(&service, workload, port, rule);
     let mapped = workload("a", "10.0.0.1");
     assert_eq!(port_of(&mapped, 80, PortRule::Defined), Some(8080));
-    let plain = Workload {
-        services: vec![Membership {
+    let plain = workload("a", "10.0.0.1").with_template(|t| {
+        t.services = vec![Membership {
             service: service.key(),
             ports: Ports::default(),
         }]
-        .into(),
-        ..workload("a", "10.0.0.1")
-    };
+        .into()
+    });
     assert_eq!(port_of(&plain, 80, PortRule::Defined), Some(8000));
     assert_eq!(
         port_of(&plain, 90, PortRule::Defined),
@@ -497,12 +495,13 @@ fn endpoint_target_port_overrides_the_service_target_port() {
         "no endpoint maps the named port"
     );
     assert_eq!(port_of(&plain, 15008, PortRule::DefinedOrTunnelled), None);
-    let tunnelled = |port| Workload {
-        application_tunnel: Some(ApplicationTunnel {
-            protocol: ApplicationProtocol::None,
-            port,
-        }),
-        ..plain.clone()
+    let tunnelled = |port| {
+        plain.clone().with_template(|t| {
+            t.application_tunnel = Some(ApplicationTunnel {
+                protocol: ApplicationProtocol::None,
+                port,
+            })
+        })
     };
     let tunnel = PortRule::DefinedOrTunnelled;
     assert_eq!(port_of(&tunnelled(Some(15088)), 15008, tunnel), Some(15008));
@@ -519,7 +518,7 @@ fn address_choice_respects_original_destination_and_ip_families() {
     let dual = Workload {
         addresses: ["10.0.0.1", "10.0.0.2", "fd00::1"]
             .map(|a| a.parse().unwrap())
-            .to_vec(),
+            .into(),
         ..workload("a", "10.0.0.1")
     };
     let families = |ip_families| Service {
@@ -546,17 +545,14 @@ fn address_choice_respects_original_destination_and_ip_families() {
 fn workload_without_address_uses_its_hostname_or_is_unreachable() {
     let original = "10.9.9.9".parse().unwrap();
     let no_address = Workload {
-        addresses: vec![],
+        addresses: [].into(),
         ..workload("a", "10.0.0.1")
     };
     assert_eq!(
         choose_address(&no_address, None, original),
         EndpointAddress::Unreachable
     );
-    let named = Workload {
-        hostname: "db.example.com".into(),
-        ..no_address
-    };
+    let named = no_address.with_template(|t| t.hostname = "db.example.com".into());
     let by_name = EndpointAddress::Hostname("db.example.com".into());
     assert_eq!(choose_address(&named, None, original), by_name);
     let wrong_family = workload("a", "fd00::1");

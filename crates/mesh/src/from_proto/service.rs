@@ -19,7 +19,8 @@ pub(crate) fn service(wire: wire::Service) -> Result<Service, ConvertError> {
 fn convert(wire: wire::Service) -> Result<Service, FieldError> {
     validate_key_part("namespace", &wire.namespace)?;
     validate_key_part("hostname", &wire.hostname)?;
-    let (vips, cidr_vips) = addresses(wire.addresses)?;
+    let (mut vips, cidr_vips) = addresses(wire.addresses)?;
+    vips.shrink_to_fit();
     Ok(Service {
         vips,
         cidr_vips,

@@ -7,6 +7,10 @@ use crate::policy::StringMatch;
 use crate::service::{IpFamilies, Mode, Scope, Visibility};
 use crate::workload::{HealthStatus, TunnelProtocol, WorkloadType};
 
+fn workload(wire: wire::Workload) -> Result<crate::Workload, ConvertError> {
+    super::workload(wire, &"resource".into())
+}
+
 pub(crate) fn pod() -> wire::Workload {
     wire::Workload {
         uid: "c1//Pod/shop/cart-0".into(),
@@ -51,7 +55,7 @@ fn unset_fields_get_defaults() {
     assert_eq!(pod.pod_uid, None);
     assert_eq!(pod.protocol, TunnelProtocol::Hbone);
     assert_eq!(pod.status, HealthStatus::Healthy);
-    assert_eq!(pod.addresses, ["10.1.2.3".parse::<IpAddr>().unwrap()]);
+    assert_eq!(*pod.addresses, ["10.1.2.3".parse::<IpAddr>().unwrap()]);
 }
 
 #[test]

@@ -11,11 +11,19 @@ use crate::address::NamespacedHostname;
 use crate::pod_uid::PodUid;
 use crate::workload::{
     ApplicationProtocol, ApplicationTunnel, DEFAULT_CLUSTER, DEFAULT_SERVICE_ACCOUNT, HealthStatus,
-    Locality, Membership, NetworkMode, TunnelProtocol, Workload, WorkloadType,
+    Locality, Membership, NetworkMode, TunnelProtocol, Workload, WorkloadName, WorkloadTemplate,
+    WorkloadType,
 };
 
-pub(crate) fn workload(wire: wire::Workload) -> Result<Workload, ConvertError> {
-    let uid = Arc::from(&*wire.uid);
+/// The xDS client keeps the resource's name, which is normally the UID. If so, they share one allocation.
+pub(crate) fn workload(
+    wire: wire::Workload,
+    resource: &Arc<str>,
+) -> Result<Workload, ConvertError> {
+    let uid = match *wire.uid == **resource {
+        true => Arc::clone(resource),
+        false => Arc::from(&*wire.uid),
+    };
     convert(wire, &uid).map_err(|error| error.for_object(format!("Workload {uid}")))
 }
 
@@ -24,7 +32,6 @@ fn convert(wire: wire::Workload, uid: &Arc<str>) -> Result<Workload, FieldError>
     let identity = identity(&wire)?;
     let locality = wire.locality.unwrap_or_default();
     Ok(Workload {
-        identity,
         protocol: tunnel_protocol(wire.tunnel_protocol)?,
         addresses: wire
             .addresses
@@ -32,25 +39,36 @@ fn convert(wire: wire::Workload, uid: &Arc<str>) -> Result<Workload, FieldError>
             .enumerate()
             .map(|(i, bytes)| ip(format_args!("addresses[{i}]"), bytes))
             .collect::<Result<_, _>>()?,
-        waypoint: wire
-            .waypoint
-            .map(|w| gateway("waypoint", w).map(Arc::new))
-            .transpose()?,
-        network_gateway: wire
-            .network_gateway
-            .map(|g| gateway("network_gateway", g).map(Arc::new))
-            .transpose()?,
-        workload_type: workload_type(wire.workload_type),
-        application_tunnel: wire
-            .application_tunnel
-            .map(application_tunnel)
-            .transpose()
-            .map_err(|error| error.within("application_tunnel"))?,
-        services: wire
-            .services
-            .into_iter()
-            .map(|(name, list)| membership(&name, list))
-            .collect::<Result<_, _>>()?,
+        template: Arc::new(WorkloadTemplate {
+            identity,
+            waypoint: wire
+                .waypoint
+                .map(|w| gateway("waypoint", w).map(Arc::new))
+                .transpose()?,
+            network_gateway: wire
+                .network_gateway
+                .map(|g| gateway("network_gateway", g).map(Arc::new))
+                .transpose()?,
+            workload_type: workload_type(wire.workload_type),
+            application_tunnel: wire
+                .application_tunnel
+                .map(application_tunnel)
+                .transpose()
+                .map_err(|error| error.within("application_tunnel"))?,
+            services: wire
+                .services
+                .into_iter()
+                .map(|(name, list)| membership(&name, list))
+                .collect::<Result<_, _>>()?,
+            namespace: wire.namespace.into(),
+            hostname: wire.hostname.into(),
+            network: wire.network.into(),
+            canonical_name: wire.canonical_name.into(),
+            canonical_revision: wire.canonical_revision.into(),
+            workload_name: wire.workload_name.into(),
+            authorization_policies: distinct(wire.authorization_policies),
+            cluster_id: or_default(&wire.cluster_id, DEFAULT_CLUSTER).into(),
+        }),
         status: match parse_enum("status", wire.status)? {
             wire::WorkloadStatus::Healthy => HealthStatus::Healthy,
             wire::WorkloadStatus::Unhealthy => HealthStatus::Unhealthy,
@@ -66,17 +84,9 @@ fn convert(wire: wire::Workload, uid: &Arc<str>) -> Result<Workload, FieldError>
         }),
         uid: Arc::clone(uid),
         pod_uid: PodUid::non_empty(&wire.pod_uid),
-        name: wire.name.into(),
-        namespace: wire.namespace.into(),
-        hostname: wire.hostname.into(),
-        network: wire.network.into(),
+        name: WorkloadName::sharing(uid, &wire.name),
         node: wire.node.into(),
-        canonical_name: wire.canonical_name.into(),
-        canonical_revision: wire.canonical_revision.into(),
-        workload_name: wire.workload_name.into(),
         native_tunnel: wire.native_tunnel,
-        authorization_policies: distinct(wire.authorization_policies),
-        cluster_id: or_default(&wire.cluster_id, DEFAULT_CLUSTER).into(),
         capacity: wire.capacity.unwrap_or(1),
     })
 }

@@ -264,6 +264,7 @@ fn sort_key(service: &Service) -> (&str, &str) {
 
 fn insert_service(list: &mut Vec<Arc<Service>>, service: &Arc<Service>) {
     if let Err(index) = list.binary_search_by(|other| sort_key(other).cmp(&sort_key(service))) {
+        list.reserve_exact(1);
         list.insert(index, service.clone());
     }
 }

@@ -10,7 +10,7 @@ pub(crate) fn workload(uid: &str, address: &str) -> Workload {
     let mut workload = Workload::new(uid, "shop", id("cart"));
     workload.name = uid.rsplit('/').next().unwrap().into();
     workload.node = "n1".into();
-    workload.addresses = vec![ip(address)];
+    workload.addresses = [ip(address)].into();
     workload
 }
 
@@ -19,10 +19,7 @@ fn endpoint_of(uid: &str, address: &str, services: &[&str]) -> Workload {
         service: name.parse().unwrap(),
         ports: Ports::from_iter([(80, 8080)]),
     });
-    Workload {
-        services: memberships.collect(),
-        ..workload(uid, address)
-    }
+    workload(uid, address).with_template(|t| t.services = memberships.collect())
 }
 
 fn service(namespace: &str, hostname: &str, vip: &str) -> Service {
@@ -442,10 +439,10 @@ fn scope_change_removes_the_policy_from_its_old_index() {
 fn hbone_workload(uid: &str, account: &str, node: &str) -> Workload {
     Workload {
         protocol: TunnelProtocol::Hbone,
-        identity: id(account),
         node: node.into(),
         ..workload(uid, "10.0.0.1")
     }
+    .with_template(|t| t.identity = id(account))
 }
 
 #[test]
@@ -582,10 +579,10 @@ fn equal_strings_and_identities_are_interned() {
     };
     for (uid, address) in [("a", "10.0.0.1"), ("b", "10.0.0.2")] {
         let waypoint = Some(gateway());
-        store.upsert_workload(Workload {
-            waypoint: waypoint.map(Arc::new),
-            ..endpoint_of(uid, address, &["shop/cart"])
-        });
+        store.upsert_workload(
+            endpoint_of(uid, address, &["shop/cart"])
+                .with_template(|t| t.waypoint = waypoint.map(Arc::new)),
+        );
     }
     let (a, b) = (store.workload("a").unwrap(), store.workload("b").unwrap());
     assert!(Arc::ptr_eq(&a.namespace, &b.namespace));

@@ -2,14 +2,14 @@
 //! The workload index: by UID, address, hostname and, for local workloads, pod name.
 
 use std::borrow::Borrow;
-use std::collections::hash_map::Entry;
 use std::hash::{Hash, Hasher};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use foldhash::{HashMap, HashSet};
 
-use super::sorted::{self, AfterRemoval, SmallList};
+use super::addresses::AddressIndex;
+use super::sorted;
 use crate::workload::{NetworkMode, TunnelProtocol, Workload};
 
 /// Which workloads count as local.
@@ -35,8 +35,8 @@ impl LocalScope {
 pub(super) struct WorkloadIndex {
     local: LocalScope,
     by_uid: HashSet<ByUid>,
-    /// By network, then address. Each list is sorted by UID, so that arrival order does not matter.
-    by_address: HashMap<Arc<str>, HashMap<IpAddr, SmallList>>,
+    /// By network.
+    by_address: HashMap<Arc<str>, AddressIndex>,
     by_hostname: HashMap<Arc<str>, Vec<Arc<Workload>>>,
     local_by_name: HashMap<Arc<str>, Vec<Arc<Workload>>>,
 }
@@ -83,21 +83,14 @@ impl WorkloadIndex {
     pub(super) fn insert(&mut self, workload: &Arc<Workload>) {
         if workload.network_mode == NetworkMode::Standard && !workload.addresses.is_empty() {
             let network = self.by_address.entry(workload.network.clone()).or_default();
-            for address in &workload.addresses {
-                match network.entry(*address) {
-                    Entry::Vacant(entry) => {
-                        entry.insert(SmallList::One(Arc::clone(workload)));
-                    }
-                    Entry::Occupied(mut entry) => entry.get_mut().insert(workload),
-                }
-            }
+            network.insert(workload);
         }
         if !workload.hostname.is_empty() {
             let list = self.by_hostname.entry(workload.hostname.clone());
             sorted::insert(list.or_default(), workload);
         }
         if self.local.includes(workload) {
-            let list = self.local_by_name.entry(workload.name.clone());
+            let list = self.local_by_name.entry((*workload.name).into());
             sorted::insert(list.or_default(), workload);
         }
         self.by_uid.insert(ByUid(Arc::clone(workload)));
@@ -106,13 +99,7 @@ impl WorkloadIndex {
     pub(super) fn remove(&mut self, uid: &str) -> Option<Arc<Workload>> {
         let ByUid(workload) = self.by_uid.take(uid)?;
         if let Some(network) = self.by_address.get_mut(&workload.network) {
-            for address in &workload.addresses {
-                if let Entry::Occupied(mut entry) = network.entry(*address)
-                    && entry.get_mut().remove(uid) == AfterRemoval::Empty
-                {
-                    entry.remove();
-                }
-            }
+            network.remove(&workload);
             if network.is_empty() {
                 self.by_address.remove(&workload.network);
             }
@@ -138,11 +125,11 @@ impl WorkloadIndex {
     /// The workload with this address. If there are several, prefers pods, then WorkloadEntries over ServiceEntry
     /// endpoints, then HBONE workloads.
     pub(super) fn by_address(&self, network: &str, address: IpAddr) -> Option<&Arc<Workload>> {
-        let candidates = self.by_address.get(network)?.get(&address)?;
-        if let SmallList::One(only) = candidates {
+        let candidates = self.by_address.get(network)?.get(address);
+        if let [only] = candidates {
             return Some(only);
         }
-        candidates.as_slice().iter().min_by_key(|workload| {
+        candidates.iter().min_by_key(|workload| {
             (
                 !workload.uid.contains("//Pod/"),
                 workload.is_declared(),

@@ -135,7 +135,82 @@ fn full_policy() -> Vec<u8> {
     .encode_to_vec()
 }
 
+/// Decodes the bodies as one batch, all under the name of [`pod`].
+fn decode_all(bodies: &[&[u8]]) -> (Vec<crate::Workload>, Vec<crate::Rejection>) {
+    let name = &pod().uid.into();
+    let updates = bodies.iter().map(|body| Update { name, body });
+    let (batch, rejections) = AddressBatch::decode(updates, vec![]);
+    (batch.workloads, rejections)
+}
+
+/// An address with the concatenation of two encoded workloads, which protobuf merges.
+fn merged(first: &wire::Workload, second: &wire::Workload) -> Vec<u8> {
+    let (body, mut address) = (
+        [first, second].map(Message::encode_to_vec).concat(),
+        Vec::new(),
+    );
+    prost::encoding::bytes::encode(1, &body, &mut address);
+    address
+}
+
+/// The first body decodes to a workload. Returns whether the second was recognized as its replica.
+#[track_caller]
+fn assert_decodes_as_alone(first: &[u8], second: &[u8]) -> bool {
+    let (workloads, rejections) = decode_all(&[first, second]);
+    assert_eq!((workloads[1..].to_vec(), rejections), decode_all(&[second]));
+    matches!(&workloads[..], [a, b] if Arc::ptr_eq(&a.template, &b.template))
+}
+
+#[test]
+fn a_replica_is_recognized_by_its_bytes_and_decodes_as_it_would_alone() {
+    fn zone(zone: &str) -> Option<wire::Locality> {
+        Some(wire::Locality {
+            zone: zone.into(),
+            ..Default::default()
+        })
+    }
+    let base = wire::Workload {
+        locality: zone("a"),
+        ..pod()
+    };
+    let first = merged(&base, &wire::Workload::default());
+    type Change = fn(&mut wire::Workload);
+    let changes: [(Change, bool); 11] = [
+        (|w| w.name = "other".into(), true),
+        (|w| w.node = "other".into(), true),
+        (|w| w.pod_uid = "other".into(), true),
+        (
+            |w| w.addresses = vec![vec![7; 16].into(), vec![7; 4].into()],
+            true,
+        ),
+        (|w| w.addresses = vec![vec![7; 5].into()], false),
+        (|w| w.uid = "other".into(), false),
+        (|w| w.locality = zone("b"), false),
+        (|w| w.locality = Some(wire::Locality::default()), false),
+        (|w| w.status = 1, false),
+        (|w| w.service_account = "other".into(), false),
+        (|w| w.authorization_policies = vec!["a/b".into()], false),
+    ];
+    for (number, (change, is_replica)) in changes.into_iter().enumerate() {
+        let (mut changed, mut appended) = (base.clone(), wire::Workload::default());
+        change(&mut changed);
+        let second = merged(&changed, &wire::Workload::default());
+        assert_eq!(
+            assert_decodes_as_alone(&first, &second),
+            is_replica,
+            "{number}"
+        );
+        change(&mut appended);
+        assert_decodes_as_alone(&first, &merged(&base, &appended));
+    }
+}
+
 proptest! {
+    #[test]
+    fn a_corrupted_replica_decodes_as_it_would_alone(second in corrupted(full_address())) {
+        assert_decodes_as_alone(&full_address(), &second);
+    }
+
     #[test]
     fn address_decoding_never_panics(
         workload in corrupted(full_address()),

@@ -76,33 +76,37 @@ fn arb_workload() -> impl Strategy<Value = Workload> {
         prop::option::of(one_of(&POLICIES)),
     )
         .prop_map(
-            |(uid, addresses, services, (network, node, account), flags, policy)| Workload {
-                network: network.into(),
-                node: node.into(),
-                identity: id(account),
-                hostname: if flags.1 { "named" } else { "" }.into(),
-                addresses: addresses.into_iter().map(ip).collect(),
-                protocol: if flags.0 {
-                    TunnelProtocol::Hbone
-                } else {
-                    TunnelProtocol::None
-                },
-                network_mode: match flags.1 {
-                    true => NetworkMode::HostNetwork,
-                    false => NetworkMode::Standard,
-                },
-                services: services
-                    .into_iter()
-                    .map(|(namespace, host)| Membership {
-                        service: NamespacedHostname::new(namespace, host),
-                        ports: Ports::from_iter([(80, 8080)]),
-                    })
-                    .collect(),
-                authorization_policies: policy
-                    .map(|p| format!("shop/{p}").into())
-                    .into_iter()
-                    .collect(),
-                ..workload(&uid, "10.0.0.1")
+            |(uid, addresses, services, (network, node, account), flags, policy)| {
+                Workload {
+                    node: node.into(),
+                    addresses: addresses.into_iter().map(ip).collect(),
+                    protocol: if flags.0 {
+                        TunnelProtocol::Hbone
+                    } else {
+                        TunnelProtocol::None
+                    },
+                    network_mode: match flags.1 {
+                        true => NetworkMode::HostNetwork,
+                        false => NetworkMode::Standard,
+                    },
+                    ..workload(&uid, "10.0.0.1")
+                }
+                .with_template(|t| {
+                    t.network = network.into();
+                    t.identity = id(account);
+                    t.hostname = if flags.1 { "named" } else { "" }.into();
+                    t.services = services
+                        .into_iter()
+                        .map(|(namespace, host)| Membership {
+                            service: NamespacedHostname::new(namespace, host),
+                            ports: Ports::from_iter([(80, 8080)]),
+                        })
+                        .collect();
+                    t.authorization_policies = policy
+                        .map(|p| format!("shop/{p}").into())
+                        .into_iter()
+                        .collect();
+                })
             },
         )
 }
@@ -236,10 +240,7 @@ proptest! {
                 last.insert(policy.key().to_string(), policy);
             }
         }
-        let pod = Workload {
-            authorization_policies: named.iter().map(|key| (*key).into()).collect(),
-            ..Workload::new("c1//Pod/x/y", namespace, id("cart"))
-        };
+        let pod = Workload::new("c1//Pod/x/y", namespace, id("cart")).with_template(|t| t.authorization_policies = named.iter().map(|key| (*key).into()).collect());
         let applies = |policy: &&Policy| match policy.scope {
             PolicyScope::Global => true,
             // An empty namespace means global.

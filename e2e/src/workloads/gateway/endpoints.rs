@@ -107,7 +107,7 @@ mod tests {
         let mut pod = Workload::new(name, "shop", id);
         pod.network = "here".into();
         pod.protocol = TunnelProtocol::Hbone;
-        pod.addresses = vec![address.parse().unwrap()];
+        pod.addresses = [address.parse().unwrap()].into();
         pod.services = vec![Membership {
             service: NamespacedHostname::new("shop", HOST),
             ports: [(80, 8080)].into_iter().collect(),
@@ -132,10 +132,7 @@ mod tests {
 
     #[test]
     fn healthy_hbone_endpoint_on_the_local_network_is_picked() {
-        let remote = Workload {
-            network: "elsewhere".into(),
-            ..pod("b", "10.0.0.2")
-        };
+        let remote = pod("b", "10.0.0.2").with_template(|t| t.network = "elsewhere".into());
         let unhealthy = Workload {
             status: HealthStatus::Unhealthy,
             ..pod("c", "10.0.0.3")

@@ -142,7 +142,7 @@ async fn a_backends_waypoint_is_used_only_if_the_service_asks_for_it() {
     let behind = application("through-waypoint").await;
     let (address, waypoint) = start_proxy(&gw.env, [127, 0, 0, 3].into(), IDENTITY, behind).await;
     let mut pod = Workload::new("c//Pod/shop/other-waypoint", "shop", id(IDENTITY));
-    pod.addresses = vec![address.ip()];
+    pod.addresses = [address.ip()].into();
     pod.protocol = mesh::workload::TunnelProtocol::Hbone;
     let state = &gw.env.state;
     state.update_mesh(|mesh| mesh.upsert_workload(pod));

@@ -23,7 +23,7 @@ fn pod(name: &str, address: &str, host: Option<&str>) -> Workload {
     let mut pod = Workload::new(uid, "shop", identity.parse().unwrap());
     pod.name = name.into();
     pod.node = "node-a".into();
-    pod.addresses = vec![address.parse().unwrap()];
+    pod.addresses = [address.parse().unwrap()].into();
     pod.protocol = TunnelProtocol::Hbone;
     pod.services = host
         .map(|host| Membership {
@@ -151,7 +151,7 @@ fn endpoint_without_an_address_is_reported_by_its_host_name() {
     for (with_waypoint, hops) in [(false, vec![last]), (true, vec![WAYPOINT_HOP, last])] {
         let mut store = store(&[], with_waypoint);
         let mut server = pod("server", "10.0.0.2", Some(HOST));
-        server.addresses.clear();
+        server.addresses = [].into();
         server.hostname = "db.example.com".into();
         store.upsert_workload(server);
         let reason = "no ALLOW policy applies";

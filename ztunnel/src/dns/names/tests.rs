@@ -50,17 +50,19 @@ fn endpoint(name: &str, owner: &Service, addresses: &[&str]) -> Workload {
     let identity = format!("spiffe://cluster.local/ns/shop/sa/{name}");
     Workload {
         addresses: addresses.iter().map(|ip| ip.parse().unwrap()).collect(),
-        services: vec![Membership {
-            service: NamespacedHostname::new(owner.namespace.clone(), owner.hostname.clone()),
-            ports: Ports::default(),
-        }]
-        .into(),
         ..Workload::new(
             format!("c//Pod/shop/{name}"),
             "shop",
             identity.parse().unwrap(),
         )
     }
+    .with_template(|t| {
+        t.services = vec![Membership {
+            service: NamespacedHostname::new(owner.namespace.clone(), owner.hostname.clone()),
+            ports: Ports::default(),
+        }]
+        .into()
+    })
 }
 
 /// Formats the decision for a query: the sorted addresses, `-` for NODATA, or `forward`. For a CNAME, appends the
@@ -274,10 +276,9 @@ fn a_headless_service_is_answered_with_its_endpoints() {
         &["10.0.0.1", "10.0.0.9", "fd00::1"],
     ));
     store.upsert_workload(endpoint("b", &headless, &["10.0.0.2"]));
-    store.upsert_workload(Workload {
-        network: "far".into(),
-        ..endpoint("c", &headless, &["10.0.0.3"])
-    });
+    store.upsert_workload(
+        endpoint("c", &headless, &["10.0.0.3"]).with_template(|t| t.network = "far".into()),
+    );
     store.upsert_workload(Workload {
         status: HealthStatus::Unhealthy,
         ..endpoint("d", &headless, &["10.0.0.4"])

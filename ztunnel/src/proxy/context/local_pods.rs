@@ -33,7 +33,7 @@ impl LocalPods {
         let found = {
             let pods = self.0.read();
             pods.get(&workload.namespace)?
-                .get(&workload.name)?
+                .get(&*workload.name)?
                 .upgrade()
         };
         let pod = found.filter(|pod| pod.is_accepting())?;

@@ -42,7 +42,7 @@ fn destination(info: TunnelInfo) -> PeerLabels {
     let from_baggage = info.baggage.as_ref().map(PeerLabels::from_baggage);
     let labels = from_baggage.unwrap_or_default();
     PeerLabels {
-        pod: Arc::clone(&labels.standard.workload),
+        pod: Arc::clone(&labels.standard.workload).into(),
         ..labels.with_principal(Some(info.peer))
     }
 }

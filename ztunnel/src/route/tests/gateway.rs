@@ -27,10 +27,10 @@ fn at_gateway(address: &str, port: u16) -> Option<Arc<GatewayAddress>> {
 
 /// A cart endpoint on the other network, without an address.
 fn remote() -> Workload {
-    on_other_network(Workload {
-        network_gateway: at_gateway("10.9.0.1", 15009),
-        ..endpoint_of(pod("remote", &[]), SERVICE, &[(80, 8080)])
-    })
+    on_other_network(
+        endpoint_of(pod("remote", &[]), SERVICE, &[(80, 8080)])
+            .with_template(|t| t.network_gateway = at_gateway("10.9.0.1", 15009)),
+    )
 }
 
 /// The cart service with the SANs `far` and `further`.
@@ -63,7 +63,7 @@ fn remote_endpoint_is_reached_through_its_gateway_by_service_name() {
 fn remote_endpoint_address_is_ignored() {
     let addressed = Workload {
         // The same address as a pod on this network.
-        addresses: vec![ip("10.0.0.2")],
+        addresses: [ip("10.0.0.2")].into(),
         ..remote()
     };
     let mesh = Mesh::new([addressed, gateway()]).with(cart_with_sans());
@@ -84,10 +84,7 @@ fn remote_endpoint_without_a_gateway_is_rejected() {
         "10.96.0.2:80",
         "refused for cart: workload c1//Pod/shop/server is on network \"elsewhere\" and has no network gateway",
     );
-    let unreachable = Workload {
-        network_gateway: None,
-        ..remote()
-    };
+    let unreachable = remote().with_template(|t| t.network_gateway = None);
     check(
         &Mesh::new([unreachable, gateway()]).with(cart_with_sans()),
         "10.96.0.2:80",
@@ -103,10 +100,7 @@ fn unknown_gateway_is_rejected_even_if_its_address_could_be_dialed() {
         "10.96.0.2:80",
         "refused for cart: network gateway elsewhere/10.9.0.1 is unknown",
     );
-    let local = Workload {
-        network: "".into(),
-        ..gateway()
-    };
+    let local = gateway().with_template(|t| t.network = "".into());
     check(
         &Mesh::new([remote(), local]).with(cart_with_sans()),
         "10.96.0.2:80",
@@ -117,15 +111,16 @@ fn unknown_gateway_is_rejected_even_if_its_address_could_be_dialed() {
 #[test]
 fn a_gateway_may_be_a_service_which_maps_the_port_and_adds_identities() {
     const EAST_WEST: &str = "ew.shop.svc.cluster.local";
-    let remote_via = |destination, port| Workload {
-        network_gateway: Some(
-            GatewayAddress {
-                destination,
-                hbone_mtls_port: port,
-            }
-            .into(),
-        ),
-        ..remote()
+    let remote_via = |destination, port| {
+        remote().with_template(|t| {
+            t.network_gateway = Some(
+                GatewayAddress {
+                    destination,
+                    hbone_mtls_port: port,
+                }
+                .into(),
+            )
+        })
     };
     let by_host = GatewayDestination::Hostname(NamespacedHostname::new("shop", EAST_WEST));
     let by_vip = GatewayDestination::Address(NetworkAddress {
@@ -180,14 +175,8 @@ fn other_network_is_not_reachable_by_workload_address() {
     // Possible only for a source on the other network, because addresses are looked up on the source's network.
     let mut source = client();
     source.network = "elsewhere".into();
-    let local = Workload {
-        waypoint: at_host(WAYPOINT),
-        ..on_other_network(server())
-    };
-    let waypoint = Workload {
-        network_gateway: at_gateway("10.9.0.1", 15009),
-        ..waypoint()
-    };
+    let local = on_other_network(server()).with_template(|t| t.waypoint = at_host(WAYPOINT));
+    let waypoint = waypoint().with_template(|t| t.network_gateway = at_gateway("10.9.0.1", 15009));
     let mesh = Mesh::new([local, waypoint, gateway()]).with(service(
         WAYPOINT,
         "10.96.0.8",
@@ -210,10 +199,9 @@ fn other_network_is_not_reachable_by_workload_address() {
 
 #[test]
 fn remote_waypoint_is_reached_through_its_gateway_with_its_own_identities() {
-    let remote_pod = on_other_network(Workload {
-        network_gateway: at_gateway("10.9.0.1", 15008),
-        ..waypoint()
-    });
+    let remote_pod = on_other_network(
+        waypoint().with_template(|t| t.network_gateway = at_gateway("10.9.0.1", 15008)),
+    );
     let waypoint = |subject_alt_names| Service {
         subject_alt_names,
         ..service(WAYPOINT, "10.96.0.8", &[(15008, 15008)])
@@ -280,10 +268,7 @@ fn without_preference_networks_are_weighted_by_capacity() {
 
 #[test]
 fn local_network_gateway_is_not_used() {
-    let local = Workload {
-        network_gateway: at_gateway("10.9.0.1", 15009),
-        ..server()
-    };
+    let local = server().with_template(|t| t.network_gateway = at_gateway("10.9.0.1", 15009));
     let mesh = Mesh::new([local, gateway()]).with(cart_with_sans());
     check(&mesh, "10.96.0.2:80", LOCAL);
 }
@@ -291,7 +276,7 @@ fn local_network_gateway_is_not_used() {
 #[test]
 fn service_ip_families_do_not_restrict_the_gateway() {
     let gateway = Workload {
-        addresses: vec![ip("fd09::1"), ip("10.9.0.1")],
+        addresses: [ip("fd09::1"), ip("10.9.0.1")].into(),
         ..gateway()
     };
     let cart = Service {
@@ -344,7 +329,6 @@ impl Endpoint {
             &[(80, 8080)],
         );
         Workload {
-            network: if self.is_remote { "elsewhere" } else { "" }.into(),
             status: if self.ready {
                 HealthStatus::Healthy
             } else {
@@ -355,11 +339,14 @@ impl Endpoint {
             } else {
                 TunnelProtocol::None
             },
-            network_gateway: self
-                .gateway
-                .and_then(|known| at_gateway(if known { "10.9.0.1" } else { "10.9.0.7" }, 15008)),
             ..workload
         }
+        .with_template(|t| {
+            t.network = if self.is_remote { "elsewhere" } else { "" }.into();
+            t.network_gateway = self
+                .gateway
+                .and_then(|known| at_gateway(if known { "10.9.0.1" } else { "10.9.0.7" }, 15008));
+        })
     }
 
     /// Whether load balancing may pick it.

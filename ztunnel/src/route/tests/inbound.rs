@@ -43,10 +43,7 @@ fn waypoint_accepts_its_attached_pods_and_services() {
         at_address("10.96.0.8"),
         at_address("10.0.0.8"),
     ] {
-        let attached_pod = Workload {
-            waypoint: reference.clone(),
-            ..server()
-        };
+        let attached_pod = server().with_template(|t| t.waypoint = reference.clone());
         let attached_service = Service {
             waypoint: reference,
             ..cart()
@@ -68,10 +65,7 @@ fn waypoint_accepts_its_attached_pods_and_services() {
 #[test]
 fn only_the_pods_own_waypoint_may_act_on_behalf_of_clients() {
     let reference = || at_host(WAYPOINT);
-    let bound_pod = Workload {
-        waypoint: reference(),
-        ..server()
-    };
+    let bound_pod = server().with_template(|t| t.waypoint = reference());
     let bound_service = Service {
         waypoint: reference(),
         ..cart()
@@ -94,16 +88,10 @@ fn only_the_pods_own_waypoint_may_act_on_behalf_of_clients() {
     let unknown = Mesh::new([bound_pod.clone()]).with(cart());
     assert!(!trusted(&unknown, &bound_pod, "wp", "10.0.0.8"));
     for reference in [at_address("10.96.0.8"), at_address("10.0.0.8")] {
-        let bound_pod = Workload {
-            waypoint: reference,
-            ..server()
-        };
+        let bound_pod = server().with_template(|t| t.waypoint = reference);
         assert!(trusted(&unbound, &bound_pod, "wp", "10.0.0.8"));
     }
-    let other = Workload {
-        waypoint: at_address("10.0.0.9"),
-        ..server()
-    };
+    let other = server().with_template(|t| t.waypoint = at_address("10.0.0.9"));
     assert!(!trusted(&unbound, &other, "wp", "10.0.0.8"));
 }
 
@@ -127,10 +115,7 @@ fn application_tunnel_accepts_any_authority() {
         protocol: ApplicationProtocol::None,
         port: None,
     });
-    let local = Workload {
-        application_tunnel,
-        ..server()
-    };
+    let local = server().with_template(|t| t.application_tunnel = application_tunnel);
     assert!(accepts(&Mesh::new([]), &local, "192.0.2.1:80"));
 }
 
@@ -226,10 +211,7 @@ fn socks5_port_is_reserved_only_when_enabled() {
 }
 
 fn tunnelled(protocol: ApplicationProtocol, port: Option<u16>) -> Workload {
-    Workload {
-        application_tunnel: Some(ApplicationTunnel { protocol, port }),
-        ..server()
-    }
+    server().with_template(|t| t.application_tunnel = Some(ApplicationTunnel { protocol, port }))
 }
 
 #[test]

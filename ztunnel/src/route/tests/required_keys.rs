@@ -131,20 +131,15 @@ fn destination_and_its_waypoints_are_requested() {
         "10.96.0.2:80",
         &["/10.0.0.9", "/10.96.0.2", &waypoint],
     );
-    let of_pod = Workload {
-        waypoint: at_address("10.0.0.8"),
-        ..server()
-    };
+    let of_pod = server().with_template(|t| t.waypoint = at_address("10.0.0.8"));
     let mesh = Mesh::new([of_pod]).with_waypoint();
     check(&mesh, "10.0.0.2:8080", &["/10.0.0.2", "/10.0.0.8"]);
 }
 
 #[test]
 fn gateway_of_a_remote_endpoint_is_requested() {
-    let far = Workload {
-        network_gateway: at_address("10.0.0.8"),
-        ..on_other_network(server())
-    };
+    let far =
+        on_other_network(server()).with_template(|t| t.network_gateway = at_address("10.0.0.8"));
     let service = Service {
         subject_alt_names: vec![identity("server")],
         ..cart()
@@ -155,10 +150,11 @@ fn gateway_of_a_remote_endpoint_is_requested() {
 
 #[test]
 fn gateway_cycle_is_requested_once() {
-    let far = |name: &str, ip: &str, gateway: &str| Workload {
-        network_gateway: at_address(gateway),
-        network: "elsewhere".into(),
-        ..endpoint_of(pod(name, &[ip]), SERVICE, &[(80, 8080)])
+    let far = |name: &str, ip: &str, gateway: &str| {
+        endpoint_of(pod(name, &[ip]), SERVICE, &[(80, 8080)]).with_template(|t| {
+            t.network_gateway = at_address(gateway);
+            t.network = "elsewhere".into();
+        })
     };
     let one = far("one", "10.0.0.2", "10.96.0.2");
     check(
@@ -224,11 +220,10 @@ fn shared_waypoint_address_is_resolved_by_client_namespace() {
     }];
     let mut others = range(service("a.host", "10.0.0.2", &ports));
     others.namespace = "other".into();
-    let far = Workload {
-        network: "far".into(),
-        network_gateway: at_host("a.host"),
-        ..endpoint_of(pod("w0", &["10.0.0.2"]), "wp.host", &ports)
-    };
+    let far = endpoint_of(pod("w0", &["10.0.0.2"]), "wp.host", &ports).with_template(|t| {
+        t.network = "far".into();
+        t.network_gateway = at_host("a.host");
+    });
     let mesh = Mesh::new(vec![far]).with(near).with(others);
     let mesh = mesh.with(service("a.host", "10.0.0.2", &ports));
     let destination = "10.96.0.2:80".parse().unwrap();
@@ -281,9 +276,6 @@ fn any_workload() -> impl Strategy<Value = Workload> {
                 workload = endpoint_of(workload, host, &[(80, 8080), (15008, 15008)]);
             }
             Workload {
-                waypoint,
-                network_gateway,
-                network: network.into(),
                 protocol,
                 network_mode: if host {
                     NetworkMode::HostNetwork
@@ -292,6 +284,11 @@ fn any_workload() -> impl Strategy<Value = Workload> {
                 },
                 ..workload
             }
+            .with_template(|t| {
+                t.waypoint = waypoint;
+                t.network_gateway = network_gateway;
+                t.network = network.into();
+            })
         },
     )
 }

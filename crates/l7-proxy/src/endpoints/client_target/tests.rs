@@ -73,7 +73,7 @@ fn an_address_in_the_mesh_is_denied() {
         ("192.0.2.11", TunnelProtocol::None),
     ] {
         mesh.upsert_workload(Workload {
-            addresses: vec![ip.parse().unwrap()],
+            addresses: [ip.parse().unwrap()].into(),
             protocol,
             ..workload(&format!("c//Pod/shop/{ip}"))
         });

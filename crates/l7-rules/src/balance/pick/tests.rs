@@ -47,7 +47,7 @@ fn endpoint(name: &str) -> Endpoint {
 fn workload(name: &str) -> Workload {
     let identity = "spiffe://cluster.local/ns/shop/sa/cart".parse().unwrap();
     let mut workload = Workload::new(name, "shop", identity);
-    workload.addresses = vec!["10.0.0.1".parse().unwrap()];
+    workload.addresses = ["10.0.0.1".parse().unwrap()].into();
     let is_near = name.chars().all(char::is_uppercase);
     workload.node = if is_near { "here" } else { "there" }.into();
     workload.services = vec![Membership {
