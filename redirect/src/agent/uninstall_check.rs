@@ -3,8 +3,8 @@
 //! that no pod starts uncaptured. If no agent replaces this one, a leftover plugin would block every new pod on the
 //! node.
 //!
-//! The decision depends on whether the agent's DaemonSet still exists and selects the node.
-//! [`ExitAction::from_response`] and [`selects`] are pure.
+//! The decision depends on whether the agent's DaemonSet still exists, in a namespace that is not being deleted, and
+//! selects the node. [`ExitAction::from_response`] and [`selects`] are pure.
 
 use std::time::Duration;
 
@@ -46,6 +46,17 @@ impl ExitAction {
                 }
                 _ => None,
             },
+        }
+    }
+
+    /// Takes a list with the DaemonSet's namespace into account. Kubernetes deletes a namespace's pods before its
+    /// DaemonSets.
+    fn for_namespace(self, name: &str, list: &Value) -> Self {
+        let is_terminating = !list["items"][0]["metadata"]["deletionTimestamp"].is_null();
+        if self == Self::Keep && is_terminating {
+            Self::Uninstall(format!("namespace {name} is being deleted"))
+        } else {
+            self
         }
     }
 
@@ -114,6 +125,12 @@ pub(crate) async fn decide(client: &Client, namespace: &str, name: &str, node: &
     for _ in 0..MAX_ATTEMPTS {
         let response = get(client, &path).await;
         if let Some(action) = ExitAction::from_response(name, &response) {
+            // The agent may list namespaces, but not get one.
+            let list = format!("/api/v1/namespaces?fieldSelector=metadata.name%3D{namespace}");
+            let action = match get(client, &list).await {
+                Ok(list) => action.for_namespace(namespace, &list),
+                Err(_) => action,
+            };
             // Fails if the node is being re-created or the API server has just become unreachable.
             return match get(client, &format!("/api/v1/nodes/{node}")).await {
                 Ok(node) => action.for_node(name, response.ok().as_ref(), &node),
@@ -154,6 +171,18 @@ mod tests {
             ExitAction::Handover
         );
         assert_eq!(action_on(annotated), ExitAction::Handover);
+    }
+
+    #[test]
+    fn uninstalls_while_its_namespace_is_being_deleted() {
+        let action = |metadata| {
+            ExitAction::Keep.for_namespace("mesh", &json!({"items": [{"metadata": metadata}]}))
+        };
+        assert_eq!(action(json!({"name": "mesh"})), ExitAction::Keep);
+        assert_eq!(
+            action(json!({"deletionTimestamp": "2026-01-01T00:00:00Z"})),
+            ExitAction::Uninstall("namespace mesh is being deleted".into())
+        );
     }
 
     #[test]
