@@ -7,7 +7,7 @@
 //!
 //! A dedicated thread writes the lines from a bounded queue, so slow output does not affect the data plane until
 //! [`QUEUE_CAPACITY`] lines are queued. Then callers block, because losing an access log line is worse. The first line
-//! is written at once, and those of the next 5 ms as a batch. Repeated warnings are suppressed and counted; access log
+//! is written at once, and those of the next 20 ms as a batch. Repeated warnings are suppressed and counted; access log
 //! lines never are. If the disk is full, lines are buffered up to a limit without blocking (see `sink`).
 //!
 //! The format and the writer are hand-written, in place of those of `tracing-subscriber` and `tracing-appender`, for
@@ -43,7 +43,7 @@ pub const PREFORMATTED_TARGET: &str = "access::line";
 /// The maximum number of lines per write.
 const MAX_BATCH_LINES: usize = 256;
 /// How long lines accumulate after a write. Waking the writer for each line costs more than formatting it.
-const BATCH_DELAY: Duration = Duration::from_millis(5);
+const BATCH_DELAY: Duration = Duration::from_millis(20);
 
 /// The maximum number of directives in a filter. Each is checked against every event.
 const MAX_DIRECTIVES: usize = 64;
