@@ -13,8 +13,7 @@ use proto::ca::IstioCertificateRequest;
 use proto::ca::istio_certificate_service_client::IstioCertificateServiceClient;
 use serde_json::{Value, json};
 use support::{
-    Caller, HANG_TIMEOUT, Summary, TestServer, XdsStream, ZTUNNEL, node, pod, summarize,
-    waypoint_node,
+    Caller, HANG_TIMEOUT, Summary, TestServer, XdsStream, ZTUNNEL, node, pod, waypoint_node,
 };
 use tonic::Code;
 
@@ -116,6 +115,7 @@ async fn a_reconnecting_client_gets_only_changes_even_after_a_restart() {
     let mut versions = Vec::new();
     for prefix in ["policy ", ""] {
         let response = stream.next().await;
+        stream.reply(&response, None).await;
         versions.extend(
             response
                 .resources
@@ -446,7 +446,7 @@ async fn a_drain_ends_streams_with_a_reason() {
     let mut server = TestServer::start(&[]).await;
     let mut stream = server.discover().await;
     stream.subscribe(&[]).await;
-    assert_eq!(summarize(&stream.next().await), update("policy", &[]));
+    assert_eq!(stream.accept().await, update("policy", &[]));
     stream.next().await;
     server.shutdown.start();
     let end = stream.receive().await.expect_err("the end");
