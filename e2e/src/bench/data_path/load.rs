@@ -267,6 +267,11 @@ async fn run_client(load: &LoadArgs, client: Client, end: Instant) -> Result<Cli
                     count => stats.units += count as u64,
                 }
             }
+            // Count what is still in buffers too, because the proxies have spent CPU time on it.
+            socket.shutdown().await?;
+            while let count @ 1.. = socket.read(&mut block).await? {
+                stats.units += count as u64;
+            }
         }
         (LoadKind::Http, Client::Socket(mut socket)) => {
             let mut buffer = response();

@@ -63,9 +63,18 @@ pub(super) async fn bulk(mut socket: TcpStream) -> std::io::Result<()> {
             }
             socket.write_u64(total).await
         }
-        _ => loop {
-            socket.write_all(&block).await?;
-        },
+        _ => {
+            let (mut reader, mut writer) = socket.split();
+            let mut ignored = [0];
+            // Sends until the client closes its side.
+            loop {
+                tokio::select! {
+                    biased;
+                    closed = reader.read(&mut ignored) => return closed.map(drop),
+                    written = writer.write_all(&block) => written?,
+                }
+            }
+        }
     }
 }
 
