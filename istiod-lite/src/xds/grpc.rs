@@ -16,8 +16,9 @@ use tonic::body::Body;
 
 /// With its 9-byte HTTP/2 frame header, a chunk fills one TLS record.
 const CHUNK_BYTES: usize = 16 * 1024 - 9;
-/// How many chunks of a stream may wait to be written. hyper alone would buffer 400 KiB.
-const MAX_UNWRITTEN_CHUNKS: usize = 2;
+/// How many chunks of a stream may wait to be written, besides those in TLS and the socket. hyper alone would buffer
+/// 400 KiB.
+const MAX_UNWRITTEN_CHUNKS: usize = 1;
 
 /// A gRPC message whose bytes are produced on demand.
 pub(super) struct OutgoingMessage {
@@ -153,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_does_not_read_holds_two_chunks_and_an_idle_one_nothing() {
+    fn a_client_that_does_not_read_holds_one_chunk_and_an_idle_one_nothing() {
         let (sender, response) = streaming_response(1, ());
         let mut body = response.into_body();
         let source: Arc<[u8]> = (0..100_000_u32).map(|n| (n % 251) as u8).collect();
@@ -164,7 +165,7 @@ mod tests {
         assert!(sender.try_send(Ok(message)).is_ok());
 
         let unwritten: Vec<_> = std::iter::from_fn(|| ready(&mut body)).collect();
-        assert_eq!(unwritten.len(), 2);
+        assert_eq!(unwritten.len(), 1);
         let mut received = Vec::new();
         let later = std::iter::from_fn(|| ready(&mut body));
         for frame in unwritten.into_iter().chain(later) {

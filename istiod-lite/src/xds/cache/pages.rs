@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! A sorted map of copy-on-write pages, so that many clients can each hold a snapshot of it.
 //!
-//! A [`Selection`] refers to pages and has one bit for each entry. It takes 16 bytes per page, and later changes of the
-//! map do not affect it.
+//! A [`Selection`] refers to pages and has one bit for each entry. It takes at most 16 bytes per page, and none if it
+//! has every entry. Later changes of the map do not affect it.
 
 use std::sync::Arc;
 
@@ -15,21 +15,22 @@ type Page<V> = Arc<Vec<(Arc<str>, V)>>;
 /// Values by name.
 #[derive(Debug)]
 pub(crate) struct PagedMap<V> {
-    pages: Vec<Page<V>>,
+    pages: Arc<Vec<Page<V>>>,
     len: usize,
 }
 
 /// Some entries of a [`PagedMap`], as they were when the selection was created.
 #[derive(Debug, Clone)]
 pub(crate) struct Selection<V> {
-    pages: Vec<Page<V>>,
+    pages: Arc<Vec<Page<V>>>,
+    /// One for each page. If there are none, every entry is selected.
     masks: Vec<u64>,
 }
 
 impl<V> Default for PagedMap<V> {
     fn default() -> Self {
         Self {
-            pages: Vec::new(),
+            pages: Arc::default(),
             len: 0,
         }
     }
@@ -38,7 +39,7 @@ impl<V> Default for PagedMap<V> {
 impl<V> Default for Selection<V> {
     fn default() -> Self {
         Self {
-            pages: Vec::new(),
+            pages: Arc::default(),
             masks: Vec::new(),
         }
     }
@@ -72,10 +73,11 @@ impl<V: Clone> PagedMap<V> {
     /// Returns the value that is replaced.
     pub(crate) fn insert(&mut self, name: Arc<str>, value: V) -> Option<V> {
         let (at, slot) = locate(&self.pages, &name);
-        if self.pages.is_empty() {
-            self.pages.push(Page::default());
+        let pages = Arc::make_mut(&mut self.pages);
+        if pages.is_empty() {
+            pages.push(Page::default());
         }
-        let page = Arc::make_mut(&mut self.pages[at]);
+        let page = Arc::make_mut(&mut pages[at]);
         match slot {
             Ok(slot) => return Some(std::mem::replace(&mut page[slot], (name, value)).1),
             Err(slot) => page.insert(slot, (name, value)),
@@ -84,7 +86,7 @@ impl<V: Clone> PagedMap<V> {
         if page.len() > MAX_PAGE_ENTRIES {
             let upper = page.split_off(MAX_PAGE_ENTRIES / 2);
             page.shrink_to_fit();
-            self.pages.insert(at + 1, Arc::new(upper));
+            pages.insert(at + 1, Arc::new(upper));
         }
         None
     }
@@ -92,10 +94,11 @@ impl<V: Clone> PagedMap<V> {
     pub(crate) fn remove(&mut self, name: &str) -> Option<V> {
         let (at, slot) = locate(&self.pages, name);
         let slot = slot.ok()?;
-        let (_, value) = Arc::make_mut(&mut self.pages[at]).remove(slot);
+        let pages = Arc::make_mut(&mut self.pages);
+        let (_, value) = Arc::make_mut(&mut pages[at]).remove(slot);
         self.len -= 1;
-        if self.pages[at].is_empty() {
-            self.pages.remove(at);
+        if pages[at].is_empty() {
+            pages.remove(at);
         }
         self.merge_with_next(at);
         self.merge_with_next(at.saturating_sub(1));
@@ -107,14 +110,15 @@ impl<V: Clone> PagedMap<V> {
         if let Some([first, second]) = self.pages.get(at..at + 2)
             && first.len() + second.len() <= MAX_PAGE_ENTRIES / 2
         {
-            let second = self.pages.remove(at + 1);
-            Arc::make_mut(&mut self.pages[at]).extend_from_slice(&second);
+            let pages = Arc::make_mut(&mut self.pages);
+            let second = pages.remove(at + 1);
+            Arc::make_mut(&mut pages[at]).extend_from_slice(&second);
         }
     }
 
     /// Selects the entries with these names, which should be sorted. Names that are not in the map are skipped.
     pub(crate) fn select<'a>(&self, names: impl Iterator<Item = &'a str>) -> Selection<V> {
-        let mut selection = Selection::default();
+        let (mut pages, mut masks) = (Vec::new(), Vec::new());
         let mut last = 0..0;
         for name in names {
             let slot = match locate(&self.pages[last.clone()], name) {
@@ -124,48 +128,53 @@ impl<V: Clone> PagedMap<V> {
                         continue;
                     };
                     last = at..at + 1;
-                    selection.pages.push(Arc::clone(&self.pages[at]));
-                    selection.masks.push(0);
+                    pages.push(Arc::clone(&self.pages[at]));
+                    masks.push(0_u64);
                     slot
                 }
             };
-            if let Some(mask) = selection.masks.last_mut() {
+            if let Some(mask) = masks.last_mut() {
                 *mask |= 1 << slot;
             }
         }
-        selection
+        let pages = Arc::new(pages);
+        Selection { pages, masks }
     }
 
     /// Selects every entry.
     pub(crate) fn select_all(&self) -> Selection<V> {
         Selection {
-            pages: self.pages.clone(),
-            masks: vec![u64::MAX; self.pages.len()],
+            pages: Arc::clone(&self.pages),
+            masks: Vec::new(),
         }
     }
 
     /// An empty selection, to which [`Selection::insert_if`] can add any entry.
     pub(crate) fn select_none(&self) -> Selection<V> {
         Selection {
-            pages: self.pages.clone(),
+            pages: Arc::clone(&self.pages),
             masks: vec![0; self.pages.len()],
         }
     }
 }
 
-fn selected<V>(page: &Page<V>, mask: u64) -> impl Iterator<Item = (&Arc<str>, &V)> {
-    let entries = page.iter().enumerate();
-    entries
-        .filter(move |(slot, _)| mask & (1 << slot) != 0)
-        .map(|(_, (name, value))| (name, value))
-}
-
 impl<V> Selection<V> {
+    /// The selected entries of one page.
+    fn page(&self, at: usize) -> impl Iterator<Item = (&Arc<str>, &V)> {
+        let mask = self.masks.get(at).copied().unwrap_or(u64::MAX);
+        let entries = self.pages[at].iter().enumerate();
+        entries
+            .filter(move |(slot, _)| mask & (1 << slot) != 0)
+            .map(|(_, (name, value))| (name, value))
+    }
+
     /// Selects the entry of this name, if it is in the selection's pages and satisfies `condition`. Returns whether so.
     pub(crate) fn insert_if(&mut self, name: &str, condition: impl FnOnce(&V) -> bool) -> bool {
         match locate(&self.pages, name) {
             (at, Ok(slot)) if condition(&self.pages[at][slot].1) => {
-                self.masks[at] |= 1 << slot;
+                if let Some(mask) = self.masks.get_mut(at) {
+                    *mask |= 1 << slot;
+                }
                 true
             }
             _ => false,
@@ -173,15 +182,13 @@ impl<V> Selection<V> {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&Arc<str>, &V)> {
-        let pages = self.pages.iter().zip(&self.masks);
-        pages.flat_map(|(page, mask)| selected(page, *mask))
+        (0..self.pages.len()).flat_map(|at| self.page(at))
     }
 
-    /// Converts the entries one page at a time, and releases each page afterwards.
+    /// Converts the entries one page at a time.
     pub(crate) fn into_map<T>(self, convert: impl Fn(&str, &V) -> T) -> impl Iterator<Item = T> {
-        let pages = self.pages.into_iter().zip(self.masks);
-        pages.flat_map(move |(page, mask)| {
-            let converted = selected(&page, mask).map(|(name, value)| convert(name, value));
+        (0..self.pages.len()).flat_map(move |at| {
+            let converted = self.page(at).map(|(name, value)| convert(name, value));
             converted.collect::<Vec<_>>()
         })
     }
@@ -240,8 +247,10 @@ mod tests {
         }
         let selection = map.select(map.iter().step_by(2).map(|(name, _)| &**name));
         map.insert("500".into(), 0);
-        let pairs = selection.pages.iter().zip(&map.pages);
+        let pairs = selection.pages.iter().zip(map.pages.iter());
         assert_eq!(pairs.filter(|(a, b)| !Arc::ptr_eq(a, b)).count(), 1);
         assert_eq!(selection.pages.len(), map.pages.len());
+        let all = map.select_all();
+        assert!(Arc::ptr_eq(&all.pages, &map.pages) && all.masks.is_empty());
     }
 }
