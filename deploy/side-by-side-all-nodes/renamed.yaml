@@ -525,6 +525,7 @@ metadata:
 spec:
   selector:
     matchLabels: {app: ztunnel-culvert}
+  minReadySeconds: 5
   updateStrategy:
     type: RollingUpdate
     rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
@@ -575,6 +576,8 @@ spec:
         - {name: ready, containerPort: 15021}
         readinessProbe:
           httpGet: {path: /healthz/ready, port: ready}
+          periodSeconds: 2
+          failureThreshold: 15
         resources:
           requests: {"cpu":"200m","memory":"512Mi"}
         securityContext:
