@@ -151,13 +151,13 @@ impl HotRestart {
                 self.take_over(predecessor, &state.proxies).await
             };
             tokio::select! {
-                           biased;
-                           () = terminating.requested() => {
-            predecessor.release();
-            return Ok(());
+                biased;
+                () = terminating.requested() => {
+                    predecessor.release();
+                    return Ok(());
+                }
+                result = taking_over => receiving = result?,
             }
-                           result = taking_over => receiving = result?,
-                       }
         }
         let source = HandoverState {
             proxies: Arc::clone(&state.proxies),

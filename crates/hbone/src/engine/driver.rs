@@ -58,7 +58,7 @@ const ERROR_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How a graceful close treats the underlying transport.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CloseMode {
-    /// Close it at once. For a tunnel on its own socket.
+    /// A client closes it at once. For a tunnel on its own socket.
     Immediate,
     /// Wait for the peer to close first. For an inner tunnel, where resetting the outer stream could overtake the final
     /// bytes.
@@ -429,8 +429,11 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Driver<T> {
             Some(TunnelFault::Protocol | TunnelFault::Revoked) => ERROR_CLOSE_TIMEOUT,
             Some(_) => Duration::ZERO,
         };
-        // Closing a socket that is still receiving sends RST, which could overtake the final bytes.
-        let may_be_reset = self.close_mode == CloseMode::WaitForPeer || core.has_reset;
+        // Closing a socket that is still receiving sends RST, which could overtake the final bytes. A draining
+        // server is done once it has written its last frames, but the client sends WINDOW_UPDATE while it reads them.
+        let may_be_reset = self.close_mode == CloseMode::WaitForPeer
+            || core.has_reset
+            || self.role == Role::Server;
         self.close_state = CloseState::Closing {
             wait_for_peer: protocol || error.is_none() && may_be_reset,
             deadline: Box::pin(sleep(timeout)),
