@@ -37,7 +37,7 @@ pub(crate) fn require(is_valid: bool, field: &'static str) -> Result<(), ResumeE
     is_valid.then_some(()).ok_or(ResumeError::Invalid(field))
 }
 
-/// The TLS traffic secrets. Whoever holds them may run the tunnel, so at most one process must ever use them.
+/// The TLS traffic secrets. Any process with them can run the tunnel, so at most one must ever use them.
 ///
 /// The secrets are zeroized on drop. To keep that property, decode from [`Bytes`] whose owner zeroizes itself.
 #[derive(Message)]

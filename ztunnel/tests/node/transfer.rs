@@ -201,7 +201,7 @@ async fn a_connection_that_only_the_successor_denies_is_reset_on_arrival() {
     let (mut node, _agent) = start_node(&[], "[]").await;
     let mut socket = node.connect().unwrap();
     echoes(&mut socket, b"before").unwrap();
-    let policies = "[{name: nobody, namespace: default, scope: Namespace, action: Deny, dryRun: false, rules: [[[\
+    let policies = "[{name: deny, namespace: default, scope: Namespace, action: Deny, dryRun: false, rules: [[[\
                     {principals: [{Exact: cluster.local/ns/default/sa/client}]}]]]}]";
     let config = mesh_config(&[], policies);
     let successor = node.start_successor("log2", &[("XDS_ADDRESS", ""), ("LOCAL_XDS", &config)]);
@@ -211,7 +211,7 @@ async fn a_connection_that_only_the_successor_denies_is_reset_on_arrival() {
     echoes(&mut socket, b"still in the old process").unwrap();
     node.terminate();
     assert!(is_reset(&mut socket));
-    successor.wait_for_log("default/nobody rule[0]").await;
+    successor.wait_for_log("default/deny rule[0]").await;
     assert!(node.exited().await.success());
 }
 
