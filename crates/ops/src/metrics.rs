@@ -6,7 +6,7 @@
 //! the same label set share that value.
 //!
 //! Two limits bound memory. [`Metrics::expire`] drops a series that has no live handle and has not changed for
-//! [`Limits::idle_timeout`]; a series with a live handle is always exposed. A family has at most
+//! [`Limits::idle_timeout`]; a series with a live handle is always exposed, and so is a gauge. A family has at most
 //! [`Limits::series_per_family`] series. Further label sets share one series labelled `overflow="true"`, so sums stay
 //! correct and the loss of detail is visible.
 //!
@@ -219,13 +219,15 @@ impl Metrics {
     }
 
     /// Drops the series that have no live handle and have not changed for [`Limits::idle_timeout`]. Call periodically.
+    /// Gauges stay: an unchanged value is still current, and alerts depend on it.
     pub fn expire(&self, now: Instant) {
         let idle_timeout = self.0.limits.idle_timeout;
         let mut families = self.0.families.write();
         for family in families.values_mut() {
             family.series.retain(|_, series| {
                 let value = series.cell.fingerprint();
-                if value != series.last.value || series.cell.is_shared() {
+                let is_gauge = matches!(series.cell, Cell::Gauge(_));
+                if is_gauge || value != series.last.value || series.cell.is_shared() {
                     series.last = LastChange {
                         value,
                         changed: now,
@@ -472,6 +474,16 @@ mod tests {
             ["x_total{a=\"held\"} 5"],
             "a live handle was detached"
         );
+    }
+
+    #[test]
+    fn an_unchanged_gauge_does_not_expire() {
+        let metrics = Metrics::default();
+        metrics.gauge("leader", &[]).set(1.0);
+        let start = Instant::now();
+        metrics.expire(start);
+        metrics.expire(start + 2 * Limits::default().idle_timeout);
+        assert_eq!(samples(&metrics), ["leader 1"]);
     }
 
     #[test]
