@@ -368,6 +368,8 @@ impl Agent {
             });
         let desired: DesiredPods = pods.collect();
         metrics::gauge!("redirect_captured_pods").set(desired.len() as f64);
+        let uncaptured = self.parts.state.uncaptured_pods();
+        metrics::gauge!("redirect_uncaptured_pods").set(uncaptured as f64);
         let without_listener = self.parts.state.missing_dns_listeners();
         metrics::gauge!("redirect_dns_unanswered_pods").set(without_listener as f64);
         self.parts.desired.send_if_modified(|current| {

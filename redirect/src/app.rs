@@ -191,6 +191,10 @@ fn describe_metrics(metrics: &Metrics) {
         "Pods of this node that are in the mesh.",
     );
     metrics.describe(
+        "redirect_uncaptured_pods",
+        "Started pods of this node that should be in the mesh and are not.",
+    );
+    metrics.describe(
         "redirect_wrong_namespaces_total",
         "Network namespaces rejected because they do not belong to the pod.",
     );

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 use crate::config::CertificateConfig;
 use crate::crl::CrlWatcher;
-use crate::roots;
+use crate::{certificate_metrics, roots};
 
 /// Installs the process-wide metrics recorder and reports the build.
 pub fn install_metrics(component: &str, version: &str) -> anyhow::Result<Metrics> {
@@ -45,6 +45,7 @@ pub fn start_certificates(
         ..identity::Config::default()
     };
     let certificates = Certificates::new(Arc::new(ca_client(ca)), settings, Handle::current());
+    certificate_metrics::register(metrics, certificates.clone());
     if let Some(crl) = crl {
         task::spawn("revocation list", crl.run(certificates.clone()));
     }

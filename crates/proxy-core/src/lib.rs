@@ -5,6 +5,7 @@
 //! |---|---|
 //! | [`config`] | the settings that both proxies read |
 //! | [`bootstrap`] | starts metrics, certificates and the xDS client |
+//! | `certificate_metrics` | the expiry of the proxy's certificates |
 //! | `crl`, `roots` | watch the CRL and root certificate files |
 //! | [`xds_handlers`] | decode addresses and L4 policies, and report rejections |
 //! | [`admin`] | the index, log level and shutdown routes |
@@ -12,10 +13,12 @@
 //! | [`host_cache`] | DNS cache for endpoints that have only a host name |
 //! | [`log_throttle`] | limits the log lines that clients can cause |
 //! | [`proxy_protocol`] | reads and writes PROXY protocol headers |
+//! | [`tap`] | live streams of requests or connections on the admin port |
 //! | [`telemetry`] | Istio's labels and TCP metrics, recent failures, OTLP export |
 
 pub mod admin;
 pub mod bootstrap;
+mod certificate_metrics;
 pub mod config;
 mod crl;
 pub mod dry_run;
@@ -23,5 +26,6 @@ pub mod host_cache;
 pub mod log_throttle;
 pub mod proxy_protocol;
 mod roots;
+pub mod tap;
 pub mod telemetry;
 pub mod xds_handlers;

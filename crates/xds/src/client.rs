@@ -122,6 +122,8 @@ pub trait Observer: Send {
     fn message(&mut self, type_url: &str, bytes: usize);
     /// This many resources of a response of this type were rejected.
     fn rejected(&mut self, type_url: &str, resources: usize);
+    /// The latest version of this many resources of this type is rejected.
+    fn out_of_sync(&mut self, _type_url: &str, _resources: usize) {}
     /// The control plane implementation changed.
     fn control_plane(&mut self, _current: ControlPlane) {}
 }
@@ -214,6 +216,10 @@ impl<C, O: Observer> Client<C, O> {
                 Err(error) => (Termination::ConnectionError, error.to_string()),
             };
             self.observer.terminated(reason);
+            for Subscriber { subscription, .. } in &mut self.subscribers {
+                subscription.stream_ended();
+                self.observer.out_of_sync(subscription.type_url(), 0);
+            }
             let random = rand::rng().random_range(0.0..1.0);
             let delay = backoff.next_delay(progress, opened.elapsed(), random);
             tracing::warn!(reason = reason.label(), %detail, ?delay, "xDS stream ended");
@@ -370,6 +376,8 @@ impl<C, O: Observer> Client<C, O> {
             subscription.fail_closed(&rejections);
         }
         let reply = subscription.reply(pending, rejections);
+        self.observer
+            .out_of_sync(subscription.type_url(), subscription.out_of_sync());
         if let Some((demand, names)) = demand.as_ref().zip(keys) {
             demand.resolve_all(names.iter().map(String::as_str));
         }

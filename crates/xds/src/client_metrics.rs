@@ -8,12 +8,14 @@ const MESSAGES: &str = "istio_xds_message_total";
 const BYTES: &str = "istio_xds_message_bytes_total";
 const REJECTED: &str = "culvert_xds_resources_refused_total";
 const FOREIGN_CONTROL_PLANE: &str = "culvert_xds_foreign_control_plane";
+const CONNECTED: &str = "culvert_xds_connected";
+const OUT_OF_SYNC: &str = "culvert_xds_resources_out_of_sync";
 
 /// Counts streams, responses and rejected resources in the global metrics recorder.
 #[derive(Debug)]
 pub struct ClientMetrics {
-    /// Kept so that the series does not expire.
     foreign: metrics::Gauge,
+    connected: metrics::Gauge,
 }
 
 impl ClientMetrics {
@@ -34,8 +36,17 @@ impl ClientMetrics {
             FOREIGN_CONTROL_PLANE,
             "1 while the control plane does not serve Culvert's own xDS types (unstable)"
         );
+        metrics::describe_gauge!(
+            CONNECTED,
+            "1 from the first response of an xDS stream until the stream ends (unstable)"
+        );
+        metrics::describe_gauge!(
+            OUT_OF_SYNC,
+            "The number of xDS resources whose latest version was rejected (unstable)"
+        );
         Self {
             foreign: metrics::gauge!(FOREIGN_CONTROL_PLANE),
+            connected: metrics::gauge!(CONNECTED),
         }
     }
 }
@@ -52,12 +63,18 @@ impl Observer for ClientMetrics {
     }
 
     fn terminated(&mut self, reason: Termination) {
+        self.connected.set(0);
         metrics::counter!(TERMINATIONS, "reason" => reason.label()).increment(1);
     }
 
     fn message(&mut self, type_url: &str, bytes: usize) {
+        self.connected.set(1);
         metrics::counter!(MESSAGES, "url" => type_url.to_owned()).increment(1);
         metrics::counter!(BYTES, "url" => type_url.to_owned()).increment(bytes as u64);
+    }
+
+    fn out_of_sync(&mut self, type_url: &str, resources: usize) {
+        metrics::gauge!(OUT_OF_SYNC, "url" => type_url.to_owned()).set(resources as f64);
     }
 
     fn rejected(&mut self, type_url: &str, resources: usize) {

@@ -19,6 +19,9 @@ use proto::ads::{DeltaDiscoveryRequest, DeltaDiscoveryResponse, Node, Status};
 
 use crate::versions::{ResourceVersions, Version};
 
+/// The most names per type that [`Subscription::out_of_sync`] counts.
+const MAX_OUT_OF_SYNC: usize = 1024;
+
 const WILDCARD: &str = "*";
 
 /// Maximum number of rejection reasons in one NACK.
@@ -76,6 +79,8 @@ pub(crate) struct Subscription {
     type_url: &'static str,
     versions: ResourceVersions,
     acknowledged: bool,
+    /// The resources whose latest version on this stream was rejected.
+    out_of_sync: BTreeSet<String>,
 }
 
 impl Subscription {
@@ -85,11 +90,22 @@ impl Subscription {
             type_url,
             versions: ResourceVersions::default(),
             acknowledged: false,
+            out_of_sync: BTreeSet::new(),
         }
     }
 
     pub(crate) fn type_url(&self) -> &'static str {
         self.type_url
+    }
+
+    /// The number of resources whose latest version on this stream was rejected.
+    pub(crate) fn out_of_sync(&self) -> usize {
+        self.out_of_sync.len()
+    }
+
+    /// Drops the rejections of the stream that ended. The next stream resends those resources that still exist.
+    pub(crate) fn stream_ended(&mut self) {
+        self.out_of_sync.clear();
     }
 
     /// The accepted versions by resource name.
@@ -182,10 +198,17 @@ impl Subscription {
             .collect();
         for (name, version) in pending.versions {
             if !names.contains(&*name) {
+                self.out_of_sync.remove(&*name);
                 self.versions.insert(name, version);
             }
         }
+        for name in names {
+            if self.out_of_sync.len() < MAX_OUT_OF_SYNC {
+                self.out_of_sync.insert(name.to_owned());
+            }
+        }
         for name in &pending.removed {
+            self.out_of_sync.remove(name);
             self.versions.remove(name);
         }
         rejected

@@ -388,6 +388,20 @@ impl AgentState {
         self.sandboxes.values().filter(lacks_listener).count()
     }
 
+    /// The number of started pods that should be in the mesh, but lack their rules or were rejected by ztunnel.
+    pub(crate) fn uncaptured_pods(&self) -> usize {
+        let is_uncaptured = |pod: &&Pod| {
+            let uid = &pod.uid;
+            let sandbox = self.sandboxes.get(uid);
+            let started = sandbox.is_some() || !pod.ips.is_empty() && !self.torn_down.contains(uid);
+            let ack = sandbox.and_then(|sandbox| self.ack_result(uid, sandbox.netns_id()));
+            started
+                && matches!(self.desired(uid), DesiredState::Captured(_))
+                && (!self.is_captured(uid) || matches!(ack, Some(Err(_))))
+        };
+        self.pods.values().filter(is_uncaptured).count()
+    }
+
     /// The plan that is currently applied in a pod.
     pub(crate) fn plan(&self, uid: &str) -> Option<PodPlan> {
         let rules = self.rules.get(uid)?;

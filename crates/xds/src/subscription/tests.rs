@@ -313,3 +313,21 @@ fn a_resource_that_fails_closed_completes_the_sync_and_is_requested_again() {
         [("a".into(), String::new())].into()
     );
 }
+
+#[test]
+fn a_rejected_resource_is_out_of_sync_until_it_is_accepted_or_removed_or_the_stream_ends() {
+    let mut subscription = Subscription::new(TYPE);
+    let mut push = |updates: &[(&str, &str)], removed: &[&str], rejected: &[(&str, &str)]| {
+        let update = subscription.receive(response("nonce", updates, removed));
+        subscription.reply(update.pending, reject(rejected));
+        subscription.out_of_sync()
+    };
+    let rejected = [("a", "invalid"), ("b", "invalid"), ("c", "invalid")];
+    let versions = [("a", "1"), ("b", "1"), ("c", "1")];
+    assert_eq!(push(&versions, &[], &rejected), 3);
+    assert_eq!(push(&[("d", "1")], &[], &[]), 3);
+    assert_eq!(push(&[("a", "2")], &[], &[]), 2);
+    assert_eq!(push(&[], &["b"], &[]), 1);
+    subscription.stream_ended();
+    assert_eq!(subscription.out_of_sync(), 0);
+}

@@ -493,3 +493,28 @@ fn listener_is_not_checked_if_dns_capture_is_disabled() {
     assert_eq!(state.missing_dns_listeners(), 0);
     assert_eq!(state.next_retry(Instant::now()), None);
 }
+
+#[test]
+fn a_started_mesh_pod_counts_as_uncaptured_until_it_has_rules_and_ztunnel_serves_it() {
+    let mut state = state(&[]);
+    state.pod_applied(pod("a"));
+    assert_eq!(state.uncaptured_pods(), 0, "not started");
+    state.pod_applied(Pod {
+        ips: sandbox("a", 1).ips,
+        ..pod("a")
+    });
+    assert_eq!(state.uncaptured_pods(), 1, "its sandbox is unknown");
+    state.sandbox_added(sandbox("a", 1));
+    reconcile(&mut state, RuleOrigin::Existing);
+    assert_eq!(state.uncaptured_pods(), 1, "no ACK");
+    ack(&mut state, "a", 1, "");
+    reconcile(&mut state, RuleOrigin::Existing);
+    assert_eq!(state.uncaptured_pods(), 0, "captured");
+    ack(&mut state, "a", 1, "cannot bind");
+    assert_eq!(state.uncaptured_pods(), 1, "rejected by ztunnel");
+    state.namespace_applied("shop", labels("none"));
+    assert_eq!(state.uncaptured_pods(), 0, "not in the mesh");
+    state.namespace_applied("shop", labels("ambient"));
+    state.sandbox_torn_down("a");
+    assert_eq!(state.uncaptured_pods(), 0, "stopped");
+}
