@@ -6,15 +6,15 @@ mod explain;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
 
-use http::StatusCode;
 use identity::CertificateState;
 use l7_proxy::endpoints::EjectedEndpoint;
 use l7_proxy::proxy::Proxy;
-use l7_proxy::telemetry::{FailureEntry, TapParams};
+use l7_proxy::telemetry::FailureEntry;
 use l7_rules::authz::jwt::JwtRule;
 use l7_rules::route::Service;
-use ops::admin::{AdminRequest, AdminResponse, Routes, json, stream_lines, text};
+use ops::admin::{AdminResponse, Routes, json};
 use ops::logging::Logs;
 use ops::shutdown::Shutdown;
 use proxy_core::admin::OpenConnections;
@@ -28,7 +28,7 @@ const INDEX: &str = "<!DOCTYPE html><title>waypoint</title><ul>\
 <li><a href=\"/config_dump\">config_dump</a>: current state of this process\
 <li><a href=\"/debug/rules\">debug/rules</a>: counters per route rule and policy rule\
 <li><a href=\"/debug/requests?seconds=10\">debug/requests</a>: live stream of completed requests, one per line; \
-?method=, path= (prefix), status= (404, 5xx), source=, service=, slower_than_ms=, limit=, seconds=\
+?method=, path= (prefix), status= (404, 5xx), authority=, source=, service=, slower_than_ms=, resource=, from=, to=, headers=true, limit=, seconds=, max_rps=, follow=true\
 <li><a href=\"/debug/explain?service=NAMESPACE/HOST&port=PORT&source=SPIFFE&method=GET&path=/\">debug/explain</a>: how a request would be authorized and routed\
 <li><a href=\"/debug/dry-run\">debug/dry-run</a>: effect of dry-run policies on recent traffic; \
 POST evaluates a submitted policy\
@@ -65,7 +65,7 @@ pub(crate) fn routes(
             json(&BTreeMap::from(telemetry.rule_counters()))
         })
         .get("/debug/requests", move |request| {
-            stream_requests(&for_requests, &request)
+            for_requests.recorder.taps().respond(&request)
         })
         .any("/debug/dry-run", move |request| {
             dry_run::handle(&for_dry_run, &request)
@@ -90,12 +90,38 @@ struct ConfigDump<'a> {
     config: &'a BTreeMap<String, String>,
     /// State of the waypoint's certificate, including any issuance or renewal error.
     certificates: BTreeMap<String, String>,
+    /// The certificates that have been issued, by identity.
+    certificate_details: BTreeMap<String, CertificateDetails>,
     connections: ConnectionStats,
     /// Currently ejected endpoints, with the reasons.
     ejected_endpoints: Vec<EjectedEndpoint>,
     /// The latest failures, oldest first. The JSON key is released and must not change.
     #[serde(rename = "refusals")]
     recent_failures: Vec<FailureEntry>,
+}
+
+/// Times are in seconds since the Unix epoch.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct CertificateDetails {
+    serial: String,
+    not_before: u64,
+    not_after: u64,
+}
+
+impl CertificateDetails {
+    fn of(state: &CertificateState) -> Option<Self> {
+        let CertificateState::Available { certificate, .. } = state else {
+            return None;
+        };
+        let leaf = certificate.chain().into_iter().next()?;
+        let seconds = |at: SystemTime| at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        Some(Self {
+            serial: leaf.serial,
+            not_before: seconds(leaf.not_before),
+            not_after: seconds(leaf.not_after),
+        })
+    }
 }
 
 #[derive(Serialize)]
@@ -115,6 +141,13 @@ fn config_dump(
     config: &BTreeMap<String, String>,
 ) -> AdminResponse {
     let certificates = proxy.certificates.states();
+    let details = certificates.iter().filter_map(|status| {
+        Some((
+            status.identity.to_string(),
+            CertificateDetails::of(&status.state)?,
+        ))
+    });
+    let certificate_details = details.collect();
     let certificates = certificates.iter().map(|status| {
         let state = match &status.state {
             CertificateState::Initializing => "initializing".to_owned(),
@@ -167,6 +200,7 @@ fn config_dump(
         problems,
         config,
         certificates,
+        certificate_details,
         connections: ConnectionStats {
             open: proxy.connections.count(),
             max: proxy.limits.connections,
@@ -176,20 +210,6 @@ fn config_dump(
         ejected_endpoints: proxy.endpoints.ejected(),
         recent_failures: proxy.recorder.recent_failures().latest(),
     })
-}
-
-/// Subscribes the client to the request tap, which streams the completed requests that match the query.
-fn stream_requests(proxy: &Proxy, request: &AdminRequest) -> AdminResponse {
-    let params = match TapParams::parse(&request.query) {
-        Ok(params) => params,
-        Err(error) => return text(StatusCode::BAD_REQUEST, format!("{error}\n")),
-    };
-    let duration = params.duration;
-    match proxy.recorder.taps().subscribe(params) {
-        Some(receiver) => stream_lines("application/jsonl", receiver, duration),
-        // The tap is at its limit of subscribers.
-        None => text(StatusCode::TOO_MANY_REQUESTS, "too many watchers\n"),
-    }
 }
 
 fn port_protocols(service: &Service) -> BTreeMap<u16, String> {

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Admin API (port 15000, loopback only): config dump, log level, profiling and shutdown.
 //!
-//! Paths and responses match Istio's ztunnel. `/debug/drain`, `/debug/dry-run` and `/debug/explain` are Culvert
-//! additions.
+//! Paths and responses match Istio's ztunnel. `/debug/connections`, `/debug/drain`, `/debug/dry-run` and
+//! `/debug/explain` are Culvert additions.
 
 mod dry_run;
 mod dump;
@@ -35,6 +35,8 @@ const INDEX: &str = "<!DOCTYPE html><title>ztunnel</title><ul>\
 <li><a href=\"/debug/pprof/profile?seconds=10\">debug/pprof/profile</a>: CPU profile, for pprof\
 <li><a href=\"/debug/pprof/heap\">debug/pprof/heap</a>: heap profile, for pprof\
 <li><a href=\"/debug/pprof/heap/profiling\">debug/pprof/heap/profiling</a>: heap profiling status; ?activate=true, false\
+<li><a href=\"/debug/connections?seconds=10\">debug/connections</a>: live stream of connection events, one per line; \
+?event= (opened, closed, denied, failed), direction=, resource=, from=, to=, limit=, seconds=, max_rps=, follow=true\
 <li><a href=\"/debug/drain\">debug/drain</a>: drain status and open connections\
 <li><a href=\"/debug/explain?source=NAMESPACE/POD&destination=SERVICE&port=PORT\">debug/explain</a>: route and policy decision for a connection\
 <li><a href=\"/debug/dry-run\">debug/dry-run</a>: effect of dry-run policies on recent connections; \
@@ -68,9 +70,11 @@ pub(crate) fn routes(state: AdminState, logs: Logs, shutdown: Shutdown) -> Route
         }
     };
     let dry_run_proxies = Arc::clone(&state.proxies);
+    let taps = Arc::clone(&state.recorder.taps);
     let explain_state = state.clone();
     proxy_core::admin::routes(INDEX, logs, shutdown, state.drain_deadline, open)
         .any("/config_dump", move |_| dump::config_dump(&state))
+        .get("/debug/connections", move |request| taps.respond(&request))
         .get("/debug/explain", move |request| {
             explain_page::page(&explain_state, &request)
         })

@@ -14,6 +14,7 @@ mod error_text;
 mod failure_entry;
 mod labels;
 pub(crate) mod otlp;
+mod tap;
 
 use std::hash::{Hash, Hasher};
 use std::net::{IpAddr, SocketAddr};
@@ -33,6 +34,7 @@ use proxy_core::telemetry::{NearSide, RecentFailures, TcpCounters};
 use self::access_log_config::AccessLogConfig;
 pub(crate) use self::failure_entry::FailureEntry;
 pub(crate) use self::labels::{ConnectionLabels, PeerLabels, Reporter, Security};
+use self::tap::{Change, ConnectionTaps};
 use crate::failure::{Failure, ResponseFlag};
 use crate::intern::Interner;
 
@@ -71,6 +73,7 @@ pub(crate) struct Recorder {
     metrics: Metrics,
     cached: HandleCache<Arc<ConnectionLabels>, Counters>,
     pub recent_failures: RecentFailures<FailureEntry>,
+    pub taps: Arc<ConnectionTaps>,
     /// By [`Reporter`].
     sockets: [Gauge; 2],
     /// From the Telemetry API.
@@ -179,6 +182,7 @@ impl Recorder {
             sockets: [sockets(Reporter::Source), sockets(Reporter::Destination)],
             cached: HandleCache::new(workers, CACHED_LABEL_SETS),
             recent_failures: RecentFailures::default(),
+            taps: Arc::default(),
             log_config: Arc::default(),
             exporter: Exporter::new("logs", metrics.clone()),
             metrics,
@@ -196,6 +200,12 @@ impl Recorder {
         worker: WorkerId,
         info: ConnectionInfo,
     ) -> ConnectionRecord {
+        let record = self.begin(worker, info);
+        tap::publish(&self.taps, || (record.log_fields(), Change::Opened));
+        record
+    }
+
+    fn begin(self: &Arc<Self>, worker: WorkerId, info: ConnectionInfo) -> ConnectionRecord {
         let source_port = info.source.port();
         let flow = self.flow(worker, info);
         flow.counters.tcp.opened.increment(1);
@@ -217,7 +227,7 @@ impl Recorder {
         worker: WorkerId,
         suspended: SuspendedRecord,
     ) -> ConnectionRecord {
-        let mut record = self.open(worker, suspended.info);
+        let mut record = self.begin(worker, suspended.info);
         record.meter.resume(suspended.sent, suspended.received);
         record.attempts = suspended.attempts;
         let now = record.opened_at;
@@ -234,15 +244,16 @@ impl Recorder {
         destination: SocketAddr,
         failure: &Failure,
     ) {
-        if failure.is_suppressed() {
-            return self.count_failure(labels, failure);
-        }
         let fields = access_log::LogFields {
             labels,
             source,
             destination,
             authority: None,
         };
+        tap::publish(&self.taps, || (fields, Change::Rejected(failure)));
+        if failure.is_suppressed() {
+            return self.count_failure(labels, failure);
+        }
         self.record_failure(&fields, failure);
         access_log::log_failed(&fields, failure);
     }
@@ -380,6 +391,14 @@ impl ConnectionRecord {
         {
             recorder.record_failure(&self.log_fields(), failure);
         }
+        tap::publish(&recorder.taps, || {
+            let ended = Change::Ended {
+                failure,
+                meter: &self.meter,
+                duration: self.opened_at.elapsed(),
+            };
+            (self.log_fields(), ended)
+        });
         self.emit_access_log(failure, flag);
     }
 

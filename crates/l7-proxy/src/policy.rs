@@ -181,6 +181,11 @@ impl EffectivePolicies {
         self.jwt_rules().next().is_some()
     }
 
+    /// The names of the headers, query parameters and cookies that hold tokens.
+    pub(crate) fn token_names(&self) -> impl Iterator<Item = &str> {
+        self.jwt_rules().flat_map(JwtRule::token_names)
+    }
+
     /// The headers that only a verified token may fill.
     pub fn claim_headers(&self) -> impl Iterator<Item = &HeaderName> {
         self.jwt_rules().flat_map(JwtRule::output_headers)

@@ -225,6 +225,9 @@ impl<'c> RequestContext<'c> {
         policies: &EffectivePolicies,
         (mut head, body): (Parts, Incoming),
     ) -> Result<Box<ClientRequest>, LocalReply> {
+        if self.downstream.proxy.recorder.taps().has_subscribers() {
+            self.capture_for_taps(policies, &head.headers);
+        }
         let is_outside = self.downstream.outside().is_some();
         let trusted_hops = is_outside.then(|| policies.settings.hops_trusted_from(None));
         if let Some(hops) = trusted_hops {
@@ -252,6 +255,18 @@ impl<'c> RequestContext<'c> {
             upgrade,
             jwt: None,
         }))
+    }
+
+    #[cold]
+    fn capture_for_taps(&mut self, policies: &EffectivePolicies, headers: &HeaderMap) {
+        let (proxy, peer) = (&self.downstream.proxy, &self.downstream.peer);
+        let xds = proxy.state.read();
+        let client = xds
+            .mesh
+            .workload_by_ip(&proxy.local.network, peer.addr.ip());
+        let client = client.filter(|client| Some(&client.identity) == peer.identity.as_ref());
+        self.record.capture_for_taps(headers, client.cloned());
+        self.record.hide_from_taps(policies.token_names());
     }
 
     /// Runs the filters' request hooks, then RBAC.

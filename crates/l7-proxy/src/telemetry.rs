@@ -31,7 +31,7 @@ use tracing::Level;
 pub use self::decisions::DecisionLog;
 use self::decisions::DecisionMetrics;
 pub use self::failure_entry::FailureEntry;
-pub use self::tap::{RequestTaps, TapEvent, TapFilter, TapParams};
+pub use self::tap::{RequestFilter, RequestTaps, TapParams};
 use crate::failure::{Failure, Flag};
 use crate::labels::{MetricLabels, Reporter};
 use crate::telemetry::records::Exporters;
@@ -80,7 +80,7 @@ pub struct Recorder {
     requests: RequestMetrics,
     decisions: DecisionMetrics,
     recent_failures: RecentFailures<FailureEntry>,
-    taps: RequestTaps,
+    taps: Arc<RequestTaps>,
     /// Limits the log lines for rejected clients outside the mesh, who could flood the log. Metrics count all.
     rejection_log: LogThrottle<MAX_REJECTIONS_LOGGED>,
     pub(crate) exporters: Exporters,
@@ -211,12 +211,12 @@ impl Recorder {
             metrics,
             cached: HandleCache::new(workers, CACHED_LABEL_SETS),
             recent_failures: RecentFailures::default(),
-            taps: RequestTaps::default(),
+            taps: Arc::default(),
             rejection_log: LogThrottle::default(),
         })
     }
 
-    pub fn taps(&self) -> &RequestTaps {
+    pub fn taps(&self) -> &Arc<RequestTaps> {
         &self.taps
     }
 

@@ -16,6 +16,7 @@ use super::{ConnectionLabels, ConnectionRecord};
 use crate::failure::{Failure, ResponseFlag};
 
 /// The source and destination fields of a log line. Unknown values are omitted.
+#[derive(Clone, Copy)]
 pub(super) struct LogFields<'a> {
     pub(super) labels: &'a ConnectionLabels,
     pub(super) source: SocketAddr,

@@ -103,6 +103,7 @@ impl RequestContext<'_> {
         let recorder = &self.downstream.proxy.recorder;
         let backend = backend
             .inspect_err(|failure| recorder.push_recent_failure(self.record.conn(), failure))?;
+        self.record.hide_from_taps(backend.policies.token_names());
         let connection = self.downstream.tracked.attrs();
         let is_same_port =
             backend.attrs.service == connection.service && to.port == connection.destination.port();

@@ -4,12 +4,13 @@
 //!
 //! A record starts with the request headers and ends with the last byte of the response, or with a failure.
 
+mod tap_capture;
 mod telemetry_api;
 
 use std::hash::{Hash, Hasher};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, StatusCode, header, request};
@@ -21,12 +22,13 @@ use ops::workers::WorkerId;
 use proxy_core::telemetry::{DisplayAddr, ServiceName, WorkloadLabels};
 use tracing::Level;
 
+use self::tap_capture::TapCapture;
 use self::telemetry_api::RequestTelemetry;
 use crate::body::grpc_messages::{MessageCounter, RequestBodyStats};
 use crate::endpoints::{BreakerPermit, EndpointGuard, ResolvedEndpoint};
 use crate::failure::{Failure, Flag};
 use crate::labels::{ConnectionSecurity, MetricLabels, Reporter};
-use crate::telemetry::{ConnectionInfo, DecisionLog, Recorder, TapEvent};
+use crate::telemetry::{ConnectionInfo, DecisionLog, Recorder};
 
 /// Label sets whose metric handles are cached per worker.
 const CACHED_LABEL_SETS: usize = 4096;
@@ -246,6 +248,7 @@ pub(crate) struct RequestRecord {
     flag_and_reason: Option<(Flag, Box<str>)>,
     /// State for the Telemetry API; `None` unless a Telemetry resource applies.
     telemetry: Option<Box<RequestTelemetry>>,
+    tap: Option<Box<TapCapture>>,
     started_at: Instant,
     finished: bool,
 }
@@ -302,6 +305,7 @@ impl RequestRecord {
             messages: is_grpc.then(MessageCounter::default),
             flag_and_reason: None,
             telemetry: None,
+            tap: None,
             started_at: Instant::now(),
             finished: false,
         })
@@ -348,6 +352,9 @@ impl RequestRecord {
     ) {
         self.attempts += 1;
         self.upstream = Some(endpoint.address);
+        if let Some(tap) = &mut self.tap {
+            tap.record_attempt(endpoint);
+        }
         let (peer, security) = endpoint.peer_labels();
         (self.key.labels.destination, self.key.labels.security) = (peer, security);
         if let Some(service) = service {
@@ -363,6 +370,9 @@ impl RequestRecord {
 
     pub(crate) fn record_response(&mut self, status: StatusCode, headers: &HeaderMap) {
         self.key.code = status.as_u16();
+        if let Some(tap) = &mut self.tap {
+            tap.record_response(headers, self.started_at.elapsed());
+        }
         if let Some(telemetry) = &mut self.telemetry {
             telemetry.capture_response_headers(headers);
         }
@@ -424,31 +434,6 @@ impl RequestRecord {
             self.send_to_taps(flag, error.as_deref(), duration);
         }
         self.report(flag, error.as_deref(), duration);
-    }
-
-    fn send_to_taps(&self, flag: Flag, error: Option<&str>, duration: Duration) {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH);
-        let source = &self.key.labels.source;
-        self.recorder.taps().publish(&TapEvent {
-            unix_milliseconds: now.unwrap_or_default().as_millis(),
-            method: self.method.as_str(),
-            path: &self.path,
-            authority: &self.authority,
-            status: self.key.code,
-            flags: flag.as_str(),
-            source: format!("{}/{}", source.namespace, source.workload),
-            identity: self.conn.principal().unwrap_or_default(),
-            service: self.key.labels.service_host(),
-            endpoint: self.upstream.map(|endpoint| endpoint.to_string()),
-            route: self.route.as_deref(),
-            policy: self.decision.policy.as_deref(),
-            attempts: self.attempts,
-            bytes_received: self.received.bytes(),
-            bytes_sent: self.sent,
-            milliseconds: duration.as_secs_f64() * 1000.0,
-            request_id: self.request_id.as_deref(),
-            error,
-        });
     }
 
     /// Writes the default access log line.

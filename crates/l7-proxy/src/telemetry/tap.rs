@@ -1,41 +1,50 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Request tap: streams completed requests to the clients of `/debug/requests`.
-//!
-//! A slow subscriber never blocks a request: it misses events and is sent their count. Without subscribers, a request
-//! costs one atomic load.
+//! Request tap: the events and filters of `/debug/requests`, which streams completed requests.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+pub(super) mod credentials;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use bytes::Bytes;
-use parking_lot::Mutex;
+use proxy_core::tap::{ParamError, Peers, TapFilter, Taps, json_line};
 use serde::Serialize;
-use tokio::sync::mpsc;
 
-/// Maximum number of concurrent subscribers.
-const MAX_SUBSCRIBERS: usize = 8;
+/// The open request taps.
+pub type RequestTaps = Taps<RequestFilter>;
 
-/// Lines that are queued per subscriber.
-const QUEUE_LINES: usize = 256;
+/// The parameters of a request tap.
+pub type TapParams = proxy_core::tap::TapParams<RequestFilter>;
 
-/// A completed request, sent as one line of JSON.
-#[derive(Debug, Serialize)]
+/// A completed request, sent as one line of JSON. Credentials are already hidden, so no filter can probe them.
+#[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct TapEvent<'e> {
+pub(super) struct TapEvent<'e> {
     /// When the request ended, in milliseconds since the Unix epoch.
     pub unix_milliseconds: u128,
     pub method: &'e str,
     pub path: &'e str,
     pub authority: &'e str,
     pub status: u16,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub grpc_status: Option<u8>,
     pub flags: &'static str,
     /// `namespace/workload`; unknown parts are empty.
     pub source: String,
     pub identity: &'e str,
+    #[serde(flatten)]
+    pub peers: Peers<'e>,
+    /// The host name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<&'e str>,
+    /// `waypoint` or `gateway`.
+    pub proxy: &'static str,
+    /// Of the client's connection.
+    pub tls: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub endpoint: Option<String>,
+    pub upstream_mutual_tls: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub endpoint: Option<SocketAddr>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub route: Option<&'e str>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -43,6 +52,10 @@ pub struct TapEvent<'e> {
     pub attempts: u32,
     pub bytes_received: u64,
     pub bytes_sent: u64,
+    /// Until the response head.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub latency_milliseconds: Option<f64>,
+    /// Until the end of the response.
     pub milliseconds: f64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request_id: Option<&'e str>,
@@ -50,18 +63,59 @@ pub struct TapEvent<'e> {
     pub error: Option<&'e str>,
 }
 
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct TapHeaders<'e> {
+    pub request_headers: BTreeMap<&'e str, String>,
+    pub response_headers: BTreeMap<&'e str, String>,
+}
+
+impl TapEvent<'_> {
+    /// Sends the event to the matching taps. `headers` is called only if one of them asked for headers.
+    pub(super) fn publish<'h>(
+        &self,
+        taps: &RequestTaps,
+        headers: impl Fn() -> Option<TapHeaders<'h>>,
+    ) {
+        #[derive(Serialize)]
+        struct Line<'l> {
+            #[serde(flatten)]
+            event: &'l TapEvent<'l>,
+            #[serde(flatten)]
+            headers: Option<TapHeaders<'l>>,
+        }
+        // Without and with headers.
+        let mut lines = [None, None];
+        let line = |filter: &RequestFilter| {
+            let serialize = || {
+                let headers = filter.with_headers.then(&headers).flatten();
+                json_line(&Line {
+                    event: self,
+                    headers,
+                })
+            };
+            let line = &mut lines[usize::from(filter.with_headers)];
+            line.get_or_insert_with(serialize).clone()
+        };
+        taps.publish(&self.peers, |filter| filter.matches(self), line);
+    }
+}
+
 /// Selects requests. All conditions that are set must match.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct TapFilter {
+pub struct RequestFilter {
     method: Option<String>,
     /// A path prefix.
     path: Option<String>,
+    /// With or without the port.
+    authority: Option<String>,
     status: Option<StatusMatch>,
     /// A substring of the source's name or identity.
     source: Option<String>,
     /// A substring of the service's name.
     service: Option<String>,
     slower_than: Option<Duration>,
+    with_headers: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,63 +124,6 @@ enum StatusMatch {
     /// The first digit, as in `5xx`.
     Class(u16),
 }
-
-/// The parameters of a tap.
-#[derive(Debug, Clone, PartialEq)]
-pub struct TapParams {
-    pub filter: TapFilter,
-    /// The tap ends after this many events.
-    pub max_events: usize,
-    /// The tap ends after this time at the latest.
-    pub duration: Duration,
-}
-
-impl Default for TapParams {
-    fn default() -> Self {
-        Self {
-            filter: TapFilter::default(),
-            max_events: 1000,
-            duration: Duration::from_secs(60),
-        }
-    }
-}
-
-impl TapParams {
-    /// Parses the query parameters.
-    ///
-    /// # Errors
-    /// Names the unknown key or the invalid value.
-    pub fn parse(query: &[(String, String)]) -> Result<Self, String> {
-        let mut params = Self::default();
-        for (key, value) in query {
-            let invalid = || format!("invalid parameter {key}={value}");
-            let number = || value.parse::<u64>().map_err(|_| invalid());
-            let filter = &mut params.filter;
-            match key.as_str() {
-                "method" => filter.method = Some(value.to_ascii_uppercase()),
-                "path" => filter.path = Some(value.clone()),
-                "status" => filter.status = Some(StatusMatch::parse(value).ok_or_else(invalid)?),
-                "source" => filter.source = Some(value.clone()),
-                "service" => filter.service = Some(value.clone()),
-                "slower_than_ms" => filter.slower_than = Some(Duration::from_millis(number()?)),
-                "limit" => {
-                    let max_events = usize::try_from(number()?).ok();
-                    let max_events =
-                        max_events.filter(|max_events| (1..=100_000).contains(max_events));
-                    params.max_events = max_events.ok_or_else(invalid)?;
-                }
-                "seconds" => {
-                    let seconds = Some(number()?).filter(|seconds| (1..=600).contains(seconds));
-                    params.duration = Duration::from_secs(seconds.ok_or_else(invalid)?);
-                }
-                _ => return Err(format!("unknown parameter {key:?}, expected one of {KEYS}")),
-            }
-        }
-        Ok(params)
-    }
-}
-
-const KEYS: &str = "method, path, status, source, service, slower_than_ms, limit, seconds";
 
 impl StatusMatch {
     fn parse(text: &str) -> Option<Self> {
@@ -148,14 +145,43 @@ impl StatusMatch {
     }
 }
 
-impl TapFilter {
+impl TapFilter for RequestFilter {
+    const KEYS: &str = "method, path, authority, status, source, service, slower_than_ms, headers";
+
+    fn set(&mut self, key: &str, value: &str) -> Result<(), ParamError> {
+        let invalid = ParamError::InvalidValue;
+        match key {
+            "method" => self.method = Some(value.to_ascii_uppercase()),
+            "path" => self.path = Some(value.into()),
+            "authority" => self.authority = Some(value.into()),
+            "status" => self.status = Some(StatusMatch::parse(value).ok_or(invalid)?),
+            "source" => self.source = Some(value.into()),
+            "service" => self.service = Some(value.into()),
+            "slower_than_ms" => {
+                let milliseconds = value.parse().map_err(|_| invalid)?;
+                self.slower_than = Some(Duration::from_millis(milliseconds));
+            }
+            "headers" => self.with_headers = value.parse().map_err(|_| invalid)?,
+            _ => return Err(ParamError::UnknownKey),
+        }
+        Ok(())
+    }
+}
+
+impl RequestFilter {
     fn matches(&self, event: &TapEvent<'_>) -> bool {
         let is_source = |part: &str| event.source.contains(part) || event.identity.contains(part);
         let is_service = |part: &str| event.service.is_some_and(|name| name.contains(part));
         let is_slower = |min: Duration| event.milliseconds >= min.as_secs_f64() * 1000.0;
+        let is_authority = |wanted: &str| {
+            let host = event.authority.rsplit_once(':').map(|(host, _)| host);
+            wanted.eq_ignore_ascii_case(event.authority)
+                || host.is_some_and(|host| wanted.eq_ignore_ascii_case(host))
+        };
         let (method, path) = (self.method.as_deref(), self.path.as_deref());
         method.is_none_or(|method| method == event.method)
             && path.is_none_or(|path| event.path.starts_with(path))
+            && self.authority.as_deref().is_none_or(is_authority)
             && self
                 .status
                 .is_none_or(|status| status.matches(event.status))
@@ -165,105 +191,21 @@ impl TapFilter {
     }
 }
 
-/// The open request taps.
-#[derive(Default)]
-pub struct RequestTaps {
-    count: AtomicUsize,
-    subscribers: Mutex<Vec<Subscriber>>,
-}
-
-struct Subscriber {
-    filter: TapFilter,
-    remaining: usize,
-    lines: mpsc::Sender<Bytes>,
-    missed: u64,
-}
-
-impl RequestTaps {
-    pub(crate) fn has_subscribers(&self) -> bool {
-        self.count.load(Ordering::Relaxed) > 0
-    }
-
-    /// Opens a tap and returns its lines, or `None` if the subscriber limit is reached.
-    pub fn subscribe(&self, params: TapParams) -> Option<mpsc::Receiver<Bytes>> {
-        let mut subscribers = self.subscribers.lock();
-        subscribers.retain(|subscriber| !subscriber.lines.is_closed());
-        let has_capacity = subscribers.len() < MAX_SUBSCRIBERS;
-        let receiver = has_capacity.then(|| {
-            let (lines, receiver) = mpsc::channel(QUEUE_LINES);
-            subscribers.push(Subscriber {
-                filter: params.filter,
-                remaining: params.max_events,
-                lines,
-                missed: 0,
-            });
-            receiver
-        });
-        self.count.store(subscribers.len(), Ordering::Relaxed);
-        receiver
-    }
-
-    pub(crate) fn publish(&self, event: &TapEvent<'_>) {
-        let mut line = None;
-        let mut subscribers = self.subscribers.lock();
-        subscribers.retain_mut(|subscriber| {
-            if subscriber.filter.matches(event) {
-                let line: &Bytes = line.get_or_insert_with(|| to_json_line(event));
-                subscriber.send(line);
-            }
-            subscriber.remaining > 0 && !subscriber.lines.is_closed()
-        });
-        self.count.store(subscribers.len(), Ordering::Relaxed);
-    }
-}
-
-impl Subscriber {
-    fn send(&mut self, line: &Bytes) {
-        if self.missed > 0 {
-            let missed = format!("{{\"missed\":{}}}\n", self.missed);
-            if self.lines.try_send(missed.into()).is_err() {
-                self.missed += 1;
-                return;
-            }
-            self.missed = 0;
-        }
-        match self.lines.try_send(line.clone()) {
-            Ok(()) => self.remaining -= 1,
-            Err(_) => self.missed += 1,
-        }
-    }
-}
-
-fn to_json_line(event: &TapEvent<'_>) -> Bytes {
-    let mut line = serde_json::to_vec(event).unwrap_or_default();
-    line.push(b'\n');
-    line.into()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn event() -> TapEvent<'static> {
         TapEvent {
-            unix_milliseconds: 1,
             method: "GET",
             path: "/cart/1?x=y",
-            authority: "app.shop",
+            authority: "app.shop:80",
             status: 503,
-            flags: "UH",
             source: "shop/client".into(),
             identity: "spiffe://td/ns/shop/sa/client",
             service: Some("app.shop.svc.cluster.local"),
-            endpoint: None,
-            route: None,
-            policy: None,
-            attempts: 0,
-            bytes_received: 0,
-            bytes_sent: 5,
             milliseconds: 12.5,
-            request_id: None,
-            error: Some("no \"endpoint\""),
+            ..TapEvent::default()
         }
     }
 
@@ -299,6 +241,8 @@ mod tests {
         check("source=other", false);
         check("service=other", false);
         check("slower_than_ms=13", false);
+        check("authority=app.shop", true);
+        check("authority=app", false);
     }
 
     #[test]
@@ -312,46 +256,5 @@ mod tests {
         check("limit=0", "limit=0");
         check("seconds=601", "seconds=601");
         check("slower_than_ms=-1", "slower_than_ms=-1");
-    }
-
-    #[test]
-    fn a_tap_ends_at_its_event_limit() {
-        let taps = RequestTaps::default();
-        assert!(!taps.has_subscribers());
-        let mut lines = taps.subscribe(params("limit=2").unwrap()).unwrap();
-        for _ in 0..3 {
-            taps.publish(&event());
-        }
-        assert!(!taps.has_subscribers(), "the tap ends after two events");
-        let line = lines.try_recv().unwrap();
-        let line: serde_json::Value = serde_json::from_slice(&line).unwrap();
-        assert_eq!(line["error"], "no \"endpoint\"");
-        assert_eq!(line["status"], 503);
-        assert!(lines.try_recv().is_ok() && lines.try_recv().is_err());
-    }
-
-    #[test]
-    fn a_slow_subscriber_gets_the_count_of_missed_events() {
-        let taps = RequestTaps::default();
-        let mut lines = taps.subscribe(TapParams::default()).unwrap();
-        for _ in 0..QUEUE_LINES + 3 {
-            taps.publish(&event());
-        }
-        while lines.try_recv().is_ok() {}
-        taps.publish(&event());
-        assert_eq!(lines.try_recv().unwrap(), "{\"missed\":3}\n");
-        assert!(lines.try_recv().is_ok());
-    }
-
-    #[test]
-    fn subscribers_are_limited_and_closed_ones_are_removed() {
-        let taps = RequestTaps::default();
-        let mut subscribers: Vec<_> = (0..MAX_SUBSCRIBERS)
-            .filter_map(|_| taps.subscribe(TapParams::default()))
-            .collect();
-        assert_eq!(subscribers.len(), MAX_SUBSCRIBERS);
-        assert!(taps.subscribe(TapParams::default()).is_none());
-        subscribers.pop();
-        assert!(taps.subscribe(TapParams::default()).is_some());
     }
 }

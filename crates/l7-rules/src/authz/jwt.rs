@@ -116,6 +116,11 @@ impl JwtRule {
         claims.chain(&self.payload_header)
     }
 
+    /// The names of the headers, query parameters and cookies that it reads tokens from.
+    pub fn token_names(&self) -> impl Iterator<Item = &str> {
+        self.locations.names()
+    }
+
     /// Whether it has no usable key, so that no JWT can be verified.
     pub fn is_keyless(&self) -> bool {
         self.keys.is_err()

@@ -50,6 +50,14 @@ impl JwtLocations {
         Ok(Self(locations.into()))
     }
 
+    /// The names of the headers, query parameters and cookies.
+    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().map(|location| match location {
+            JwtLocation::Header(name, _) => name.as_str(),
+            JwtLocation::Param(name) | JwtLocation::Cookie(name) => name,
+        })
+    }
+
     /// Extracts the tokens at these locations. Stops at [`MAX_TOKENS`] + 1, so that the caller can detect an excess.
     pub(super) fn extract(&self, headers: &HeaderMap, query: Option<&str>) -> Vec<ExtractedJwt> {
         let tokens = self.0.iter().flat_map(|location| -> Vec<ExtractedJwt> {

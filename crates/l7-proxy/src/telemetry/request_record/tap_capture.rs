@@ -1,0 +1,124 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Builds a request's tap event.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use http::HeaderMap;
+use mesh::Workload;
+use proxy_core::tap::{Peer, Peers};
+
+use super::RequestRecord;
+use crate::endpoints::{ResolvedEndpoint, UpstreamTransport};
+use crate::failure::Flag;
+use crate::labels::ConnectionSecurity;
+use crate::telemetry::tap::credentials::{Credentials, without_user};
+use crate::telemetry::tap::{TapEvent, TapHeaders};
+
+/// What only a tap needs of a request. It is kept if a tap was open when the request arrived.
+#[derive(Default)]
+pub(super) struct TapCapture {
+    credentials: Credentials,
+    client: Option<Arc<Workload>>,
+    server: Option<Arc<Workload>>,
+    via_waypoint: bool,
+    request_headers: HeaderMap,
+    response_headers: HeaderMap,
+    /// The time until the response head.
+    latency: Option<Duration>,
+}
+
+impl TapCapture {
+    pub(super) fn record_attempt(&mut self, endpoint: &ResolvedEndpoint) {
+        self.server = Some(Arc::clone(&endpoint.workload));
+        self.via_waypoint = matches!(endpoint.transport, UpstreamTransport::Waypoint(_));
+    }
+
+    pub(super) fn record_response(&mut self, headers: &HeaderMap, latency: Duration) {
+        (self.response_headers, self.latency) = (headers.clone(), Some(latency));
+    }
+}
+
+impl RequestRecord {
+    /// Keeps the request's headers and its client's pod for the open taps.
+    pub(crate) fn capture_for_taps(&mut self, headers: &HeaderMap, client: Option<Arc<Workload>>) {
+        self.tap = Some(Box::new(TapCapture {
+            client,
+            request_headers: headers.clone(),
+            ..TapCapture::default()
+        }));
+    }
+
+    /// Hides the headers and query parameters with these names from taps.
+    pub(crate) fn hide_from_taps<'n>(&mut self, names: impl Iterator<Item = &'n str>) {
+        if let Some(tap) = &mut self.tap {
+            tap.credentials.add(names);
+        }
+    }
+
+    pub(super) fn send_to_taps(&self, flag: Flag, error: Option<&str>, duration: Duration) {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH);
+        let (tap, source) = (self.tap.as_deref(), &self.key.labels.source);
+        let path = match (tap, self.path.split_once('?')) {
+            (Some(tap), _) => tap.credentials.hide_in_uri(&self.path),
+            // Without a capture, it is unknown which parameters hold tokens.
+            (None, Some((path, _))) => Credentials::default().hide_in_uri(path) + "?[hidden]",
+            (None, None) => Credentials::default().hide_in_uri(&self.path),
+        };
+        let milliseconds = |duration: Duration| duration.as_secs_f64() * 1000.0;
+        let event = TapEvent {
+            unix_milliseconds: now.unwrap_or_default().as_millis(),
+            method: self.method.as_str(),
+            path: &path,
+            authority: without_user(&self.authority),
+            status: self.key.code,
+            grpc_status: self.key.grpc_status,
+            flags: flag.as_str(),
+            source: format!("{}/{}", source.namespace, source.workload),
+            identity: self.conn.principal().unwrap_or_default(),
+            peers: self.tap_peers(),
+            service: self.key.labels.service_host(),
+            proxy: self.recorder.reporter.direction(),
+            tls: match (&self.conn.identity, self.conn.scheme) {
+                (Some(_), _) => "mutual",
+                (None, "https") => "terminated",
+                (None, _) => "none",
+            },
+            upstream_mutual_tls: (self.upstream)
+                .map(|_| self.key.labels.security == ConnectionSecurity::MutualTls),
+            endpoint: self.upstream,
+            route: self.route.as_deref(),
+            policy: self.decision.policy.as_deref(),
+            attempts: self.attempts,
+            bytes_received: self.received.bytes(),
+            bytes_sent: self.sent,
+            latency_milliseconds: tap.and_then(|tap| tap.latency).map(milliseconds),
+            milliseconds: milliseconds(duration),
+            request_id: self.request_id.as_deref(),
+            error,
+        };
+        event.publish(self.recorder.taps(), || {
+            tap.map(|tap| TapHeaders {
+                request_headers: tap.credentials.hide_in_headers(&tap.request_headers),
+                response_headers: tap.credentials.hide_in_headers(&tap.response_headers),
+            })
+        });
+    }
+
+    fn tap_peers(&self) -> Peers<'_> {
+        fn pod(workload: Option<&Workload>) -> &str {
+            workload.map_or("", |workload| &workload.name)
+        }
+        let (tap, labels) = (self.tap.as_deref(), &self.key.labels);
+        let client_pod = pod(tap.and_then(|tap| tap.client.as_deref()));
+        let server_pod = pod(tap.and_then(|tap| tap.server.as_deref()));
+        let (address, identity) = (Some(self.conn.source), self.conn.identity.as_ref());
+        let client = Peer::new(address, &labels.source, client_pod, identity);
+        let identity = labels.destination.principal.as_ref();
+        let server = Peer::new(self.upstream, &labels.destination, server_pod, identity);
+        Peers {
+            via_waypoint: tap.is_some_and(|tap| tap.via_waypoint),
+            ..Peers::new(client, server, labels.service.as_ref())
+        }
+    }
+}

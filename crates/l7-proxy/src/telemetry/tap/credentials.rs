@@ -1,0 +1,205 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Hides credentials in the headers and URIs of a tapped request.
+//!
+//! A value is hidden if its name suggests a credential, if a RequestAuthentication reads tokens from that name, or if
+//! it looks like a JWT or an HTTP authentication value.
+
+use std::collections::BTreeMap;
+
+use http::HeaderMap;
+
+const HIDDEN: &str = "[hidden]";
+
+/// The names and values that are shown of one header block, in bytes.
+const MAX_HEADER_BYTES: usize = 8 * 1024;
+const MAX_VALUE_BYTES: usize = 1024;
+
+/// A name that contains one of these holds a credential.
+const NAME_PARTS: [&str; 14] = [
+    "assertion",
+    "auth",
+    "bearer",
+    "cookie",
+    "credential",
+    "csrf",
+    "jwt",
+    "key",
+    "pass",
+    "secret",
+    "session",
+    "signature",
+    "token",
+    "xsrf",
+];
+
+/// A name with one of these words holds a credential. They are too short to search inside other words.
+const NAME_WORDS: [&str; 5] = ["code", "otp", "pwd", "sid", "sig"];
+
+/// The names of the headers and query parameters that the request's JWT rules read tokens from.
+#[derive(Debug, Default)]
+pub(crate) struct Credentials(Vec<Box<str>>);
+
+impl Credentials {
+    pub(crate) fn add<'n>(&mut self, names: impl Iterator<Item = &'n str>) {
+        self.0.extend(names.map(Box::from));
+    }
+
+    fn is_credential(&self, name: &str, value: &str) -> bool {
+        let name = name.to_ascii_lowercase();
+        let mut words = name.split(|c: char| !c.is_ascii_alphanumeric());
+        let scheme = value.split_once(' ').map_or("", |(scheme, _)| scheme);
+        self.0.iter().any(|known| known.eq_ignore_ascii_case(&name))
+            || NAME_PARTS.iter().any(|part| name.contains(part))
+            || words.any(|word| NAME_WORDS.contains(&word))
+            // Percent-encoding could disguise any name.
+            || name.contains('%')
+            || ["basic", "bearer"].iter().any(|known| known.eq_ignore_ascii_case(scheme))
+            || has_jwt(value)
+    }
+
+    /// A URI or a path, without user information and the values of credential parameters.
+    pub(crate) fn hide_in_uri(&self, uri: &str) -> String {
+        let (base, parameters) = uri.split_at(uri.find(['?', '#', ';']).unwrap_or(uri.len()));
+        let is_absolute = !base.starts_with('/') && base.contains("://");
+        let segments = base
+            .split('/')
+            .enumerate()
+            .map(|(index, segment)| match index {
+                2 if is_absolute => without_user(segment),
+                _ if has_jwt(segment) => HIDDEN,
+                _ => segment,
+            });
+        let mut shown = segments.collect::<Vec<_>>().join("/");
+        // Only `&` certainly ends a value, so a credential is hidden up to the next one.
+        for (index, pair) in parameters.split('&').enumerate() {
+            shown += if index > 0 { "&" } else { "" };
+            for part in pair.split_inclusive(['?', '#', ';']) {
+                let (name, value) = part.split_once('=').unwrap_or(("", part));
+                if self.is_credential(name, value) {
+                    shown.extend([&part[..part.len() - value.len()], HIDDEN]);
+                    break;
+                }
+                shown += part;
+            }
+        }
+        shown
+    }
+
+    /// The headers, with repeated values joined. `...` marks what exceeds the size limits.
+    pub(crate) fn hide_in_headers<'h>(&self, headers: &'h HeaderMap) -> BTreeMap<&'h str, String> {
+        let mut shown = BTreeMap::<&str, String>::new();
+        let mut size = 0;
+        for (name, value) in headers {
+            let (name, value) = (name.as_str(), String::from_utf8_lossy(value.as_bytes()));
+            let mut value = match name {
+                _ if self.is_credential(name, &value) => HIDDEN.to_owned(),
+                "host" => without_user(&value).to_owned(),
+                _ => self.hide_in_uri(&value),
+            };
+            if value.len() > MAX_VALUE_BYTES {
+                value.replace_range(value.floor_char_boundary(MAX_VALUE_BYTES).., "...");
+            }
+            size += name.len() + value.len();
+            if size > MAX_HEADER_BYTES {
+                shown.insert("...", "...".to_owned());
+                break;
+            }
+            let entry = shown.entry(name);
+            entry
+                .and_modify(|joined| joined.extend([", ", &value]))
+                .or_insert_with(|| value.clone());
+        }
+        shown
+    }
+}
+
+/// An authority without its user information.
+pub(crate) fn without_user(authority: &str) -> &str {
+    authority.rsplit('@').next().unwrap_or_default()
+}
+
+/// `eyJ` is the start of a JSON object in base64.
+fn has_jwt(text: &str) -> bool {
+    text.contains("eyJ")
+}
+
+#[cfg(test)]
+mod tests {
+    use http::{HeaderName, HeaderValue};
+
+    use super::*;
+
+    fn credentials() -> Credentials {
+        let mut credentials = Credentials::default();
+        credentials.add(["x-who", "Who"].into_iter());
+        credentials
+    }
+
+    #[test]
+    fn credentials_in_uris_are_hidden() {
+        for (uri, expected) in [
+            ("/a/b?x=1&y&z=", "/a/b?x=1&y&z="),
+            ("/a@b/c@d?", "/a@b/c@d?"),
+            ("/?access_token=s&x=1", "/?access_token=[hidden]&x=1"),
+            ("/?x=1&Who=s;t?u", "/?x=1&Who=[hidden]"),
+            (
+                "/?apiKey=s&sig=s&design=1",
+                "/?apiKey=[hidden]&sig=[hidden]&design=1",
+            ),
+            ("/?access%5Ftok%65n=s", "/?access%5Ftok%65n=[hidden]"),
+            ("/?next=/b?token=s", "/?next=/b?token=[hidden]"),
+            ("/a;jsessionid=s", "/a;jsessionid=[hidden]"),
+            (
+                "/eyJa.b.c/d?eyJa.b.c&x=eyJa",
+                "/[hidden]/d?[hidden]&x=[hidden]",
+            ),
+            (
+                "https://u:s@host/#id_token=s",
+                "https://host/#id_token=[hidden]",
+            ),
+        ] {
+            assert_eq!(credentials().hide_in_uri(uri), expected);
+        }
+    }
+
+    #[test]
+    fn credential_headers_are_hidden() {
+        let shown = |name: &'static str, value: &'static str| {
+            let header = (
+                HeaderName::from_static(name),
+                HeaderValue::from_static(value),
+            );
+            let headers = HeaderMap::from_iter([header]);
+            credentials().hide_in_headers(&headers)[name].clone()
+        };
+        for name in [
+            "authorization",
+            "proxy-authorization",
+            "cookie",
+            "set-cookie",
+            "x-api-key",
+            "apikey",
+            "x-amz-security-token",
+            "x-who",
+        ] {
+            assert_eq!(shown(name, "s"), HIDDEN, "{name}");
+        }
+        assert_eq!(shown("x-other", "bearer s"), HIDDEN);
+        assert_eq!(shown("x-other", "prefix eyJa.b.c"), HIDDEN);
+        assert_eq!(shown("referer", "/?token=s"), "/?token=[hidden]");
+        assert_eq!(shown("host", "u:s@web"), "web");
+        assert_eq!(shown("accept", "text/html;q=0.9"), "text/html;q=0.9");
+    }
+
+    #[test]
+    fn shown_headers_are_bounded() {
+        let mut headers = HeaderMap::new();
+        let long = HeaderValue::from_bytes("aé".repeat(1000).as_bytes()).unwrap();
+        for _ in 0..100 {
+            headers.append("x-long", long.clone());
+        }
+        let shown = credentials().hide_in_headers(&headers);
+        assert!(shown["x-long"].len() <= MAX_HEADER_BYTES && shown["x-long"].contains("..., aé"));
+        assert!(shown.contains_key("..."));
+    }
+}
