@@ -94,6 +94,11 @@ pub(crate) const ROUTE_REQUESTS: (&str, &str) = (
     "Requests by matched route rule and response code class",
 );
 
+const ROUTE_DURATION: (&str, &str) = (
+    "culvert_route_request_duration_milliseconds",
+    "Request duration by matched route rule, backend service and result",
+);
+
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
@@ -132,20 +137,37 @@ struct RequestHandles {
     messages: Option<[Counter; 2]>,
 }
 
+#[derive(Clone, PartialEq, Eq)]
+struct RouteMetricKey {
+    route: Arc<str>,
+    service: Option<ServiceName>,
+    code_class: u16,
+    grpc_status: Option<u8>,
+}
+
+/// Omits the service, since a rule has few backends.
+impl Hash for RouteMetricKey {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.route.hash(state);
+        self.code_class.hash(state);
+    }
+}
+
 /// The request metrics, with cached handles.
 pub(crate) struct RequestMetrics {
     reporter: Reporter,
     metrics: Metrics,
     cached: HandleCache<RequestMetricKey, RequestHandles>,
-    by_route: HandleCache<(Arc<str>, u16), Counter>,
+    by_route: HandleCache<RouteMetricKey, (Counter, Histogram)>,
 }
 
 impl RequestMetrics {
     pub(crate) fn new(reporter: Reporter, metrics: Metrics, workers: usize) -> Self {
-        for (name, help) in FAMILIES.into_iter().chain([ROUTE_REQUESTS]) {
+        for (name, help) in FAMILIES.into_iter().chain([ROUTE_REQUESTS, ROUTE_DURATION]) {
             metrics.describe(name, help);
         }
         metrics.buckets("istio_request_duration_milliseconds", DURATION_BUCKETS);
+        metrics.buckets(ROUTE_DURATION.0, DURATION_BUCKETS);
         metrics.buckets("istio_request_bytes", SIZE_BUCKETS);
         metrics.buckets("istio_response_bytes", SIZE_BUCKETS);
         Self {
@@ -166,16 +188,37 @@ impl RequestMetrics {
             .get_or_insert(worker, key, || (key.clone(), self.register(key)))
     }
 
-    fn count_route(&self, worker: WorkerId, route: &Arc<str>, code: u16) {
-        let key = (Arc::clone(route), code / 100);
-        let register = || {
-            let class = format!("{}xx", code / 100);
-            let labels = [("route", &**route), ("response_code_class", &class)];
-            (key.clone(), self.metrics.counter(ROUTE_REQUESTS.0, &labels))
+    fn record_route(
+        &self,
+        worker: WorkerId,
+        route: &Arc<str>,
+        request: &RequestMetricKey,
+        duration: Duration,
+    ) {
+        let key = RouteMetricKey {
+            route: Arc::clone(route),
+            service: request.labels.service.clone(),
+            code_class: request.code / 100,
+            grpc_status: request.grpc_status,
         };
-        self.by_route
-            .get_or_insert(worker, &key, register)
-            .increment(1);
+        let register = || (key.clone(), self.register_route(&key));
+        let (requests, milliseconds) = &*self.by_route.get_or_insert(worker, &key, register);
+        requests.increment(1);
+        milliseconds.record(duration.as_secs_f64() * 1000.0);
+    }
+
+    fn register_route(&self, key: &RouteMetricKey) -> (Counter, Histogram) {
+        let class = format!("{}xx", key.code_class);
+        let mut labels = vec![("route", &*key.route), ("response_code_class", &class)];
+        let requests = self.metrics.counter(ROUTE_REQUESTS.0, &labels);
+        let service = key.service.as_ref();
+        let namespace = service.map_or("unknown", |service| &service.namespace);
+        let name = service.map_or("unknown", |service| &service.name);
+        labels.push(("destination_service_namespace", namespace));
+        labels.push(("destination_service_name", name));
+        let status = key.grpc_status.map(|status| status.to_string());
+        labels.extend(status.as_deref().map(|code| ("grpc_response_status", code)));
+        (requests, self.metrics.histogram(ROUTE_DURATION.0, &labels))
     }
 
     fn register(&self, key: &RequestMetricKey) -> RequestHandles {
@@ -428,7 +471,7 @@ impl RequestRecord {
         }
         if let Some(route) = &self.route {
             let requests = &self.recorder.requests;
-            requests.count_route(self.worker, route, self.key.code);
+            requests.record_route(self.worker, route, &self.key, duration);
         }
         if self.recorder.taps().has_subscribers() {
             self.send_to_taps(flag, error.as_deref(), duration);
