@@ -1,7 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Access to the mesh: [`kubectl`] reaches the cluster, [`ztunnels`] discovers the proxies in it, and [`admin`] queries
-//! their admin ports.
+//! Access to the mesh: [`kubectl`] reaches the cluster, [`ztunnels`] and [`proxies`] discover the proxies in it, and
+//! [`admin`] queries their admin ports. A [`port`] stays open for repeated queries.
 
 pub(crate) mod admin;
 pub(crate) mod kubectl;
+pub(crate) mod port;
+pub(crate) mod proxies;
 pub(crate) mod ztunnels;
+
+pub(crate) use self::ztunnels::concurrently;

@@ -4,10 +4,14 @@
 pub(crate) mod analyze;
 pub(crate) mod check;
 pub(crate) mod dry_run;
+pub(crate) mod edges;
 pub(crate) mod explain;
 mod finding;
 pub(crate) mod migrate;
 pub(crate) mod ps;
+pub(crate) mod stat;
+pub(crate) mod tap;
+pub(crate) mod top;
 pub(crate) mod waypoint;
 
 use clap::Args;

@@ -10,12 +10,16 @@ mod commands;
 mod json;
 mod output;
 mod table;
+mod traffic;
+mod web;
 
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
 
-use self::commands::{QueryArgs, analyze, check, dry_run, explain, migrate, ps, waypoint};
+use self::commands::{
+    QueryArgs, analyze, check, dry_run, edges, explain, migrate, ps, stat, tap, top, waypoint,
+};
 use self::output::report_error;
 
 #[derive(Debug, Parser)]
@@ -44,6 +48,16 @@ enum Command {
         #[command(flatten)]
         args: QueryArgs,
     },
+    /// Measures success rate, request rate, latency and connections by namespace, workload, service or route
+    #[command(
+        after_help = "Examples:\n  ambient stat namespaces\n  ambient stat deploy --namespace shop --window 30s --output wide\n  ambient stat svc/web --from deploy/client\n  ambient stat deploy --to svc/shop/web\n  ambient stat routes -- ./load-test.sh\n\nA row shows the traffic that it receives; with --to, a namespace or workload shows what it sends. The exit status is 2 if a proxy could not be queried."
+    )]
+    Stat(stat::Arguments),
+    /// Lists who calls whom, with both identities and whether mutual TLS is used
+    #[command(
+        after_help = "Examples:\n  ambient edges --namespace shop\n  ambient edges --to deploy/web --output json\n\nIdle edges are listed while a proxy has their counters. The exit status is 2 if a proxy could not be queried."
+    )]
+    Edges(edges::Arguments),
     /// Explains how a connection would be routed and authorized, or dry-runs a policy against recent traffic
     #[command(
         after_help = "Examples:\n  ambient explain shop/web-7c5 cart.shop:80\n  ambient explain 10.0.0.7 10.96.0.2:80 --ztunnel 10.0.0.1:15000 --output json\n  ambient explain shop/web-7c5 cart.shop:80 --waypoint shop/waypoint --method POST --path /items --header 'x-user: a'\n  ambient explain --policy deny.yaml\n\nThe ztunnel on the client's node gives the most accurate result. The exit status is 1 if the connection would not be allowed, and 2 if no proxy could be queried."
@@ -62,6 +76,21 @@ enum Command {
         #[command(flatten)]
         args: QueryArgs,
     },
+    /// Prints live requests and connections
+    #[command(
+        after_help = "Examples:\n  ambient tap ns/shop\n  ambient tap deploy/web --namespace shop --to svc/cart --status 5xx --headers\n  ambient tap --only connections --node node-a --duration 30s --output json\n\nRequests are visible only where they pass a waypoint or gateway. The exit status is 2 if a proxy could not be tapped at the start."
+    )]
+    Tap(tap::Arguments),
+    /// Shows live requests and connections as a sorted table
+    #[command(
+        after_help = "Examples:\n  ambient top ns/shop\n  ambient top svc/web --namespace shop --sort worst\n  ambient top --duration 10s --output json | tail -n 1\n\nWithout a terminal, it prints a snapshot each second and a final one. The exit status is 2 if a proxy could not be tapped at the start."
+    )]
+    Top(top::Arguments),
+    /// Serves a read-only web view of the mesh on 127.0.0.1
+    #[command(
+        after_help = "Examples:\n  ambient dashboard\n  ambient dashboard --context staging --port 8000 --no-open\n\nIt runs until it is interrupted. Every user of this machine can open its address."
+    )]
+    Dashboard(web::Arguments),
     /// Checks that the mesh is installed and healthy
     #[command(
         after_help = "Examples:\n  ambient check\n  ambient check --context staging --output json\n  ambient check --ztunnel 10.0.0.1:15000\n\nThe exit status is 1 if a check fails."
@@ -113,6 +142,11 @@ fn main() -> ExitCode {
                 )
             }
         },
+        Command::Tap(arguments) => tap::run(arguments),
+        Command::Top(arguments) => top::run(arguments),
+        Command::Stat(arguments) => stat::run(&arguments),
+        Command::Edges(arguments) => edges::run(&arguments),
+        Command::Dashboard(arguments) => web::run(arguments),
         Command::Check { args } => Ok(check::run(&args)),
         Command::Analyze(arguments) => analyze::run(&arguments),
         Command::Waypoint(action) => waypoint::run(action),
@@ -124,10 +158,7 @@ fn main() -> ExitCode {
         }
     };
     match result {
-        Ok((text, code)) => {
-            print!("{text}");
-            code
-        }
+        Ok((text, code)) => output::exit_code(output::print(&text), code),
         Err(error) => report_error(&error),
     }
 }

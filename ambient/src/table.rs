@@ -1,8 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Formats a text table, with each column as wide as its widest cell.
 
-/// Each row must have one cell per heading.
+use crate::output::escape;
+
+/// Each row must have one cell per heading. Control characters in cells are escaped.
 pub(crate) fn render(headings: &[&str], rows: &[Vec<String>]) -> String {
+    let escaped = |row: &Vec<String>| row.iter().map(|cell| escape(cell)).collect();
+    let rows: Vec<Vec<String>> = rows.iter().map(escaped).collect();
     let width = |column: usize| {
         let cells = rows.iter().filter_map(|row| row.get(column));
         let widest = cells.map(|cell| cell.chars().count()).max();
@@ -17,7 +21,7 @@ pub(crate) fn render(headings: &[&str], rows: &[Vec<String>]) -> String {
         padded.join("  ").trim_end().to_owned() + "\n"
     };
     let mut text = line(headings.to_vec());
-    for row in rows {
+    for row in &rows {
         text += &line(row.iter().map(String::as_str).collect());
     }
     text
@@ -35,5 +39,11 @@ mod tests {
             "NS    COUNT\nshop  1\na     22\n"
         );
         assert_eq!(render(&["NS"], &[]), "NS\n");
+    }
+
+    #[test]
+    fn a_cell_cannot_add_a_row_or_shift_a_column() {
+        let rows = [vec!["a\nb".to_owned(), "1".to_owned()]];
+        assert_eq!(render(&["NS", "N"], &rows), "NS        N\na\\u000ab  1\n");
     }
 }

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A blocking HTTP client for admin ports: one request, one JSON response.
+//! A blocking HTTP client for admin ports: one request per connection.
 
-use std::io::{self, Read, Write};
+use std::io::{self, BufRead as _, BufReader, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
@@ -11,6 +11,8 @@ use serde_json::Value;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 /// Enough for the config dump of a mesh with 100,000 workloads.
 pub(crate) const MAX_RESPONSE_SIZE: u64 = 512 * 1024 * 1024;
+/// Includes the body of an error response.
+const MAX_HEAD_SIZE: u64 = 64 * 1024;
 
 /// A failed operation: its target (URL, command or object) and the cause.
 #[derive(Debug)]
@@ -20,6 +22,11 @@ pub(crate) struct Error {
 }
 
 impl Error {
+    /// Whether the API server's authorization denied the request. Its message names the verb and the resource.
+    pub(crate) fn is_forbidden(&self) -> bool {
+        self.cause.contains(" is forbidden: ")
+    }
+
     /// Whether the API server reported that the object with this name does not exist.
     pub(crate) fn is_not_found(&self, name: &str) -> bool {
         self.cause.contains("(NotFound)") && self.cause.contains(&format!("\"{name}\" not found"))
@@ -49,61 +56,97 @@ impl<'q> AdminRequest<'q> {
     }
 }
 
+/// Why a request failed.
+#[derive(Debug)]
+pub(crate) enum Failure {
+    /// No HTTP response arrived.
+    Connection(io::Error),
+    /// The status line and body of a response other than 200.
+    Status(String),
+}
+
+impl std::fmt::Display for Failure {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Connection(error) => error.fmt(f),
+            Self::Status(response) => response.fmt(f),
+        }
+    }
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        Self::Connection(error)
+    }
+}
+
 /// Sends a request to `address` (HOST:PORT) and parses the JSON response.
 pub(crate) fn query(address: &str, request: AdminRequest<'_>) -> Result<Value, Error> {
-    let (method, path, body) = request.parts();
     let failed = |cause: String| Error {
-        target: format!("http://{address}{path}"),
+        target: format!("http://{address}{}", request.parts().1),
         cause,
     };
+    let body = send(address, request).map_err(|error| failed(error.to_string()))?;
+    let mut bytes = Vec::new();
+    let read = body.take(MAX_RESPONSE_SIZE).read_to_end(&mut bytes);
+    read.map_err(|error| failed(error.to_string()))?;
+    serde_json::from_slice(&bytes)
+        .map_err(|error| failed(format!("invalid JSON response: {error}")))
+}
+
+/// Sends a request to `address` and returns the body of a 200 response.
+pub(crate) fn send(
+    address: &str,
+    request: AdminRequest<'_>,
+) -> Result<BufReader<TcpStream>, Failure> {
+    let (method, path, body) = request.parts();
     // With HTTP/1.0 the response is not chunked and ends when the connection closes. Admin ports only accept a local
     // `Host`.
     let length = body.len();
     let message = format!(
         "{method} {path} HTTP/1.0\r\nhost: localhost\r\ncontent-length: {length}\r\n\r\n{body}"
     );
-    let response = fetch(address, &message).map_err(|error| failed(error.to_string()))?;
-    parse(&response).map_err(failed)
-}
+    let mut stream = connect(address)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
+    stream.write_all(message.as_bytes())?;
 
-fn fetch(address: &str, request: &str) -> io::Result<Vec<u8>> {
-    let mut last_error = io::Error::other("the host name resolves to no address");
-    for addr in address.to_socket_addrs()? {
-        let mut stream = match TcpStream::connect_timeout(&addr, TIMEOUT) {
-            Ok(stream) => stream,
-            Err(error) => {
-                last_error = error;
-                continue;
-            }
-        };
-        stream.set_read_timeout(Some(TIMEOUT))?;
-        stream.set_write_timeout(Some(TIMEOUT))?;
-        stream.write_all(request.as_bytes())?;
-        let mut response = Vec::new();
-        stream.take(MAX_RESPONSE_SIZE).read_to_end(&mut response)?;
-        return Ok(response);
-    }
-    Err(last_error)
-}
-
-fn parse(response: &[u8]) -> Result<Value, String> {
+    let mut response = BufReader::new(stream);
+    let mut limited = response.by_ref().take(MAX_HEAD_SIZE);
+    let mut bytes = Vec::new();
+    while !bytes.ends_with(b"\r\n\r\n") && limited.read_until(b'\n', &mut bytes)? > 0 {}
     let mut headers = [httparse::EMPTY_HEADER; 64];
     let mut head = httparse::Response::new(&mut headers);
-    let Ok(httparse::Status::Complete(length)) = head.parse(response) else {
-        return Err("the response is not HTTP".to_owned());
+    let Ok(httparse::Status::Complete(_)) = head.parse(&bytes) else {
+        let cause = match bytes.is_empty() {
+            true => "the connection closed without a response",
+            false => "the response is not HTTP",
+        };
+        return Err(io::Error::other(cause).into());
     };
-    let body = &response[length..];
-    match head.code.unwrap_or_default() {
-        200 => {
-            serde_json::from_slice(body).map_err(|error| format!("invalid JSON response: {error}"))
-        }
-        code => Err(format!(
-            "HTTP/1.{} {code} {}: {}",
-            head.version.unwrap_or_default(),
-            head.reason.unwrap_or_default(),
-            String::from_utf8_lossy(body).trim()
-        )),
+    if head.code == Some(200) {
+        return Ok(response);
     }
+    let mut body = Vec::new();
+    limited.read_to_end(&mut body)?;
+    Err(Failure::Status(format!(
+        "HTTP/1.{} {} {}: {}",
+        head.version.unwrap_or_default(),
+        head.code.unwrap_or_default(),
+        head.reason.unwrap_or_default(),
+        String::from_utf8_lossy(&body).trim()
+    )))
+}
+
+fn connect(address: &str) -> io::Result<TcpStream> {
+    let mut last_error = io::Error::other("the host name resolves to no address");
+    for addr in address.to_socket_addrs()? {
+        match TcpStream::connect_timeout(&addr, TIMEOUT) {
+            Ok(stream) => return Ok(stream),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
 }
 
 #[cfg(test)]

@@ -4,9 +4,11 @@
 
 use std::ffi::OsStr;
 use std::io::{BufRead as _, BufReader, Read, Write as _};
+use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
-use std::process::{Child, ChildStdout, Command, Stdio};
-use std::sync::mpsc;
+use std::process::{Child, Command, Stdio};
+use std::sync::{OnceLock, mpsc};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use clap::Args;
@@ -181,26 +183,38 @@ impl Cluster {
             &port,
         ];
         let failed = |cause: String| self.error(&arguments, cause);
-        let mut child = self.spawn(&arguments, Stdio::null())?;
-        let stdout = child.stdout.take();
+        let mut child = self.spawn(&arguments, |command| {
+            command.stdin(Stdio::null());
+            if let Some(group) = supervised_process_group() {
+                command.process_group(group);
+            }
+        })?;
+        // kubectl writes a line for each connection, and blocks if a pipe is full.
+        let (stdout, mut stderr) = (child.stdout.take(), child.stderr.take());
+        let stderr = std::thread::spawn(move || {
+            let message = read_limited(stderr.as_mut(), MAX_STDERR_SIZE);
+            discard(stderr);
+            message
+        });
         let (sender, receiver) = mpsc::sync_channel(1);
         std::thread::spawn(move || {
             let mut line = String::new();
-            let mut stdout = stdout.map(|stdout| BufReader::new(stdout.take(MAX_STDERR_SIZE)));
+            let mut stdout = stdout.map(BufReader::new);
             if let Some(stdout) = &mut stdout {
                 // A read error is handled as a missing address.
-                _ = stdout.read_line(&mut line);
+                _ = stdout.take(MAX_STDERR_SIZE).read_line(&mut line);
             }
             // The receiver may have timed out.
-            _ = sender.send((line, stdout));
+            _ = sender.send(line);
+            discard(stdout);
         });
-        let (line, stdout) = receiver.recv_timeout(TIMEOUT).unwrap_or_default();
+        let line = receiver.recv_timeout(TIMEOUT).unwrap_or_default();
         // "Forwarding from 127.0.0.1:40001 -> 15000"
         let address = line.split(' ').find(|word| word.starts_with("127.0.0.1:"));
         let guard = |address: &str| PortForward {
             address: address.to_owned(),
             child,
-            _stdout: stdout,
+            stderr: Some(stderr),
         };
         match address.map(str::to_owned) {
             Some(address) => Ok(guard(&address)),
@@ -232,7 +246,7 @@ impl Cluster {
             Some(_) => Stdio::piped(),
             None => Stdio::null(),
         };
-        let mut child = self.spawn(arguments, input)?;
+        let mut child = self.spawn(arguments, |command| _ = command.stdin(input))?;
         if let (Some(mut pipe), Some(object)) = (child.stdin.take(), stdin) {
             // If kubectl exits without reading, its stderr has the reason.
             _ = pipe.write_all(object.to_string().as_bytes());
@@ -252,7 +266,11 @@ impl Cluster {
         }
     }
 
-    fn spawn(&self, arguments: &[&str], stdin: Stdio) -> Result<Child, Error> {
+    fn spawn(
+        &self,
+        arguments: &[&str],
+        configure: impl FnOnce(&mut Command),
+    ) -> Result<Child, Error> {
         let mut command = match &self.lab {
             Some(lab) => lab_kubectl(lab),
             None => Command::new(&self.kubectl),
@@ -265,7 +283,7 @@ impl Cluster {
                 command.arg(flag).arg(value);
             }
         }
-        command.args(arguments).stdin(stdin);
+        configure(command.args(arguments));
         let child = command
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -316,21 +334,41 @@ fn read_limited(pipe: Option<impl Read>, limit: u64) -> Vec<u8> {
     bytes
 }
 
+fn discard(pipe: Option<impl Read>) {
+    if let Some(mut pipe) = pipe {
+        // An error ends the output as well.
+        _ = std::io::copy(&mut pipe, &mut std::io::sink());
+    }
+}
+
+/// A process group that is killed when this process ends, even by a signal: its leader is a shell that waits for the
+/// end of a pipe from this process. None if there is no shell.
+fn supervised_process_group() -> Option<i32> {
+    static LEADER: OnceLock<Option<Child>> = OnceLock::new();
+    let leader = LEADER.get_or_init(|| {
+        let mut shell = Command::new("/bin/sh");
+        shell.args(["-c", "read -r line; kill -s KILL 0"]);
+        shell.process_group(0).stdin(Stdio::piped());
+        shell.stdout(Stdio::null()).stderr(Stdio::null());
+        shell.spawn().ok()
+    });
+    leader.as_ref()?.id().try_into().ok()
+}
+
 /// A running `kubectl port-forward`, killed on drop.
 pub(crate) struct PortForward {
     /// The local HOST:PORT.
     pub(crate) address: String,
     child: Child,
-    /// Kept open because kubectl exits when its stdout is closed.
-    _stdout: Option<BufReader<std::io::Take<ChildStdout>>>,
+    stderr: Option<JoinHandle<Vec<u8>>>,
 }
 
 impl PortForward {
     /// Stops kubectl and returns why forwarding failed.
     fn into_error(mut self) -> String {
         self.stop();
-        let stderr = read_limited(self.child.stderr.take(), MAX_STDERR_SIZE);
-        match String::from_utf8_lossy(&stderr).trim() {
+        let stderr = self.stderr.take().and_then(|reader| reader.join().ok());
+        match String::from_utf8_lossy(&stderr.unwrap_or_default()).trim() {
             "" => format!("no address within {TIMEOUT:?}"),
             stderr => stderr.to_owned(),
         }

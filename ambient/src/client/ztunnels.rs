@@ -12,9 +12,9 @@ use crate::client::admin::{AdminRequest, Error};
 use crate::client::kubectl::{Cluster, name};
 use crate::json::{items, text};
 
-const ADMIN_PORT: u16 = 15000;
+pub(super) const ADMIN_PORT: u16 = 15000;
 pub(crate) const ISTIOD_ADMIN_PORT: u16 = 8080;
-const GATEWAY_NAME: &str = "gateway.networking.k8s.io/gateway-name";
+pub(super) const GATEWAY_NAME: &str = "gateway.networking.k8s.io/gateway-name";
 /// The revision of an install beside Istio.
 pub(crate) const SIDE_BY_SIDE_REVISION: &str = "culvert";
 const MAX_CONCURRENT_QUERIES: usize = 16;
@@ -23,10 +23,10 @@ const MAX_CONCURRENT_QUERIES: usize = 16;
 pub(crate) struct Ztunnels {
     /// Admin address of a ztunnel to query instead of a cluster's; may be repeated
     #[arg(long, value_name = "HOST:PORT")]
-    ztunnel: Vec<String>,
+    pub(super) ztunnel: Vec<String>,
     /// Only query the ztunnel on this node
     #[arg(long, value_parser = name)]
-    node: Option<String>,
+    pub(super) node: Option<String>,
     /// The namespace of the mesh's components
     #[arg(long, value_parser = name, default_value = "istio-system")]
     pub(crate) system_namespace: String,
@@ -209,7 +209,7 @@ impl Ztunnels {
     }
 
     /// Lists the pods of a mesh component. Fails if there are none.
-    fn running(&self, app: &str, node: Option<&str>) -> Result<Vec<Pod>, Error> {
+    pub(super) fn running(&self, app: &str, node: Option<&str>) -> Result<Vec<Pod>, Error> {
         let path = self.pods_path("app", app);
         let list = self.cluster.get(&path)?;
         let pods = pods(&list, node);
@@ -271,7 +271,7 @@ fn selector_path(namespace: &str, (key, value): (&str, &str)) -> String {
     format!("/api/v1/namespaces/{namespace}/pods?labelSelector={key}%3D{value}")
 }
 
-fn runs_ingress_gateway(pod: &Value) -> bool {
+pub(super) fn runs_ingress_gateway(pod: &Value) -> bool {
     let containers = items(&pod["spec"], "containers");
     let mut variables = containers
         .into_iter()
@@ -301,10 +301,11 @@ fn pods(list: &Value, node: Option<&str>) -> Vec<Pod> {
     pods
 }
 
-fn concurrently<T: Sync>(
+/// Runs a blocking query for each target, and returns the results in the same order.
+pub(crate) fn concurrently<T: Sync, R: Send>(
     targets: &[T],
-    query: impl Fn(&T) -> QueryResult + Sync,
-) -> Vec<QueryResult> {
+    query: impl Fn(&T) -> R + Sync,
+) -> Vec<R> {
     let query = &query;
     let mut results = Vec::new();
     for chunk in targets.chunks(MAX_CONCURRENT_QUERIES) {

@@ -15,14 +15,14 @@ use crate::client::admin::AdminRequest;
 use crate::client::ztunnels::Ztunnels;
 use crate::commands::finding::Finding;
 use crate::json::{items, text};
-use crate::output::{Output, pretty_json};
+use crate::output::{Output, note, pretty_json};
 use crate::table::render;
 
 /// The most changes that a table lists.
 const MAX_ROWS: usize = 20;
 
 /// The policy to dry-run, and the control plane and waypoints to query.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(crate) struct DryRunArgs {
     /// A file or directory of AuthorizationPolicies to dry-run against recent traffic, or - for standard input
     #[arg(long, value_name = "FILE", conflicts_with_all = ["source", "destination"])]
@@ -91,10 +91,12 @@ fn policies(documents: Documents) -> Result<Vec<Document>, String> {
     let (policies, others): (Vec<_>, Vec<_>) =
         objects.partition(|object| object.kind() == "AuthorizationPolicy");
     for other in &others {
-        eprintln!(
-            "ambient: {}",
-            Finding::new((), other, "", "skipped: not an AuthorizationPolicy")
-        );
+        note(Finding::new(
+            (),
+            other,
+            "",
+            "skipped: not an AuthorizationPolicy",
+        ));
     }
     match policies.is_empty() {
         true => Err("the input holds no AuthorizationPolicy".to_owned()),

@@ -9,7 +9,7 @@ use std::fmt::Write as _;
 use clap::Args;
 use serde_json::Value;
 
-pub(crate) use self::command::run;
+pub(crate) use self::command::{evaluate, run};
 use crate::client::admin;
 use crate::json::{items, text};
 
@@ -18,13 +18,13 @@ use crate::json::{items, text};
 pub(crate) struct RequestArgs {
     /// Method of the request to evaluate at --waypoint
     #[arg(long, requires = "waypoint", default_value = "GET")]
-    method: String,
+    pub(crate) method: String,
     /// Path of the request, with the query
     #[arg(long, requires = "waypoint", default_value = "/")]
-    path: String,
+    pub(crate) path: String,
     /// A request header, "name: value"; may be repeated
     #[arg(long, requires = "waypoint", value_name = "NAME: VALUE")]
-    header: Vec<String>,
+    pub(crate) header: Vec<String>,
 }
 
 impl RequestArgs {

@@ -13,7 +13,7 @@ use self::gateway::{DATAPLANE_MODE, Traffic, USE_WAYPOINT};
 use crate::client::admin::Error;
 use crate::client::kubectl;
 use crate::client::kubectl::Cluster;
-use crate::output::{CommandResult, Output, pretty_json};
+use crate::output::{CommandResult, Output, note, pretty_json};
 use crate::table;
 
 #[derive(Debug, Subcommand)]
@@ -191,9 +191,9 @@ fn apply(
             _ => {}
         }
         if label(DATAPLANE_MODE) != Some("ambient") {
-            eprintln!(
-                "ambient: namespace {namespace} is not in the mesh: kubectl label namespace {namespace} {DATAPLANE_MODE}=ambient"
-            );
+            note(format_args!(
+                "namespace {namespace} is not in the mesh: kubectl label namespace {namespace} {DATAPLANE_MODE}=ambient"
+            ));
         }
     }
     let mut applied = cluster.apply(&spec.object(&namespace))?;
@@ -273,9 +273,9 @@ fn delete(
         if let Some(used) = object["metadata"]["labels"][USE_WAYPOINT].as_str()
             && names.iter().any(|name| name == used)
         {
-            eprintln!(
-                "ambient: namespace {namespace} still uses the deleted waypoint: kubectl label namespace {namespace} {USE_WAYPOINT}-"
-            );
+            note(format_args!(
+                "namespace {namespace} still uses the deleted waypoint: kubectl label namespace {namespace} {USE_WAYPOINT}-"
+            ));
         }
     }
     let text = match target.output {
@@ -354,10 +354,10 @@ impl TargetArgs {
             let remaining = deadline.saturating_duration_since(Instant::now());
             let remaining = remaining.max(Duration::from_secs(1));
             if let Err(error) = self.cluster.wait_for_gateway(&namespace, &name, remaining) {
-                eprintln!(
-                    "ambient: waypoint {namespace}/{name} is not ready: {}",
+                note(format_args!(
+                    "waypoint {namespace}/{name} is not ready: {}",
                     error.cause
-                );
+                ));
                 code = ExitCode::FAILURE;
             }
         }

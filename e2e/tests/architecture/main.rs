@@ -27,7 +27,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
         "model ca cluster kinds identity ops spiffe proto",
     ),
     ("redirect", "cluster kinds capture ops proto"),
-    ("ambient", "model cluster kinds"),
+    ("ambient", "model cluster kinds ops"),
     (
         "l7-proxy",
         "l7-rules proxy-core hbone mesh xds identity ops spiffe proto",

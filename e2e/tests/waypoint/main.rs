@@ -7,6 +7,7 @@
 mod backend_tls;
 mod backends;
 mod binding;
+mod dashboard;
 mod ext_authz;
 mod fixture;
 mod graph_metrics;
@@ -18,5 +19,7 @@ mod on_behalf_of;
 mod policies;
 mod rolling_update;
 mod routes;
+mod stat;
+mod tap;
 mod tcp;
 mod virtual_service;

@@ -12,7 +12,18 @@ use crate::commands::QueryArgs;
 use crate::output::{Output, pretty_json};
 
 pub(crate) fn run(args: &QueryArgs) -> (String, ExitCode) {
-    let ztunnels = &args.ztunnels;
+    let findings = findings(&args.ztunnels);
+    let text = match args.output {
+        Output::Table => super::table(&findings),
+        Output::Json => pretty_json(&super::json(&findings)),
+    };
+    match super::is_healthy(&findings) {
+        true => (text, ExitCode::SUCCESS),
+        false => (text, ExitCode::FAILURE),
+    }
+}
+
+pub(crate) fn findings(ztunnels: &Ztunnels) -> Vec<Finding> {
     let mut findings = Vec::new();
     if ztunnels.uses_cluster() {
         let namespace = &ztunnels.system_namespace;
@@ -43,14 +54,7 @@ pub(crate) fn run(args: &QueryArgs) -> (String, ExitCode) {
             message: format!("can't be queried: {error}"),
         }),
     }
-    let text = match args.output {
-        Output::Table => super::table(&findings),
-        Output::Json => pretty_json(&super::json(&findings)),
-    };
-    match super::is_healthy(&findings) {
-        true => (text, ExitCode::SUCCESS),
-        false => (text, ExitCode::FAILURE),
-    }
+    findings
 }
 
 /// Runs the checks that query the mesh's own pods. Missing pods are reported by the install check.

@@ -11,29 +11,54 @@ use crate::commands::{QueryArgs, dry_run, explain};
 use crate::json;
 use crate::output::{CommandResult, Output, pretty_json};
 
+pub(crate) struct Explanation {
+    pub(crate) is_allowed: bool,
+    /// All lines but the last, which is `result`.
+    pub(crate) table: String,
+    pub(crate) result: String,
+    json: Value,
+}
+
 pub(crate) fn run(
-    (source, destination): (&str, &str),
+    ends: (&str, &str),
     (request, dry_run): (&explain::RequestArgs, &dry_run::DryRunArgs),
     args: &QueryArgs,
 ) -> CommandResult {
-    let waypoints = &dry_run.waypoint;
+    let waypoints = |_: &Value| dry_run.waypoint.clone();
+    let explanation = evaluate(ends, (request, dry_run), &args.ztunnels, waypoints)?;
+    let text = match args.output {
+        Output::Table => explanation.table + &explanation.result,
+        Output::Json => pretty_json(&explanation.json),
+    };
+    Ok(match explanation.is_allowed {
+        true => (text, ExitCode::SUCCESS),
+        false => (text, ExitCode::FAILURE),
+    })
+}
+
+/// `waypoints` gets the ztunnel's response, and names the waypoints that evaluate the request.
+pub(crate) fn evaluate(
+    (source, destination): (&str, &str),
+    (request, dry_run): (&explain::RequestArgs, &dry_run::DryRunArgs),
+    ztunnels: &Ztunnels,
+    waypoints: impl FnOnce(&Value) -> Vec<String>,
+) -> Result<Explanation, Error> {
     let path = explain::path(source, destination);
-    let responses = args.ztunnels.query(AdminRequest::Get(&path))?;
+    let responses = ztunnels.query(AdminRequest::Get(&path))?;
     let mut explanation =
         explain::best_response(responses.into_iter().map(|response| response.result))?;
-    check_no_ingress_gateway(&explanation, &args.ztunnels)?;
+    check_no_ingress_gateway(&explanation, ztunnels)?;
+    let waypoints = waypoints(&explanation);
     let mut text = explain::table(&explanation);
     let mut is_allowed = explain::allowed(&explanation);
     let request_path = request.query_path(&explanation, destination);
     let mut requests = Vec::new();
-    for waypoint in waypoints {
+    for waypoint in &waypoints {
         let Some(request_path) = &request_path else {
             text += &format!("note         the path has no waypoint: {waypoint} was not queried\n");
             continue;
         };
-        let instances = args
-            .ztunnels
-            .query_waypoint(waypoint, AdminRequest::Get(request_path))?;
+        let instances = ztunnels.query_waypoint(waypoint, AdminRequest::Get(request_path))?;
         let verdict =
             explain::best_response(instances.into_iter().map(|response| response.result))?;
         text += &request.table(waypoint, &verdict);
@@ -48,8 +73,8 @@ pub(crate) fn run(
     } else if is_unchecked {
         text += "note         --waypoint NAMESPACE/NAME also evaluates a request at the waypoint\n";
     }
-    if dry_run.has_istiod(&args.ztunnels) {
-        match dry_run.query_istiod(&args.ztunnels, AdminRequest::Get("/debug/problems")) {
+    if dry_run.has_istiod(ztunnels) {
+        match dry_run.query_istiod(ztunnels, AdminRequest::Get("/debug/problems")) {
             Ok(problems) => {
                 let findings = explain::findings::on_path(&explanation, &problems);
                 for finding in &findings {
@@ -62,13 +87,11 @@ pub(crate) fn run(
             }
         }
     }
-    let text = match args.output {
-        Output::Table => text + &result,
-        Output::Json => pretty_json(&explanation),
-    };
-    Ok(match is_allowed {
-        true => (text, ExitCode::SUCCESS),
-        false => (text, ExitCode::FAILURE),
+    Ok(Explanation {
+        is_allowed,
+        table: text,
+        result,
+        json: explanation,
     })
 }
 

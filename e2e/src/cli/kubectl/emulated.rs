@@ -105,7 +105,7 @@ fn parse_kind(resource: &str) -> Result<Kind> {
         .with_context(|| format!("(NotFound): the lab lists no {resource}"))
 }
 
-/// Returns the object or list at a Kubernetes API path. Label selectors support only equality.
+/// Returns the object or list at a Kubernetes API path. Label selectors support only equality and existence.
 fn get(state: &StateDir, path: &str) -> Result<Value> {
     let (path, query) = path.split_once('?').unwrap_or((path, ""));
     let parts: Vec<&str> = path.split('/').collect();
@@ -138,8 +138,10 @@ fn get(state: &StateDir, path: &str) -> Result<Value> {
         .values("labelSelector")
         .flat_map(|selector| selector.split(','))
     {
-        let (key, value) = term.split_once('=').context(UNSUPPORTED)?;
-        items.retain(|item| item["metadata"]["labels"][key] == value);
+        items.retain(|item| match term.split_once('=') {
+            Some((key, value)) => item["metadata"]["labels"][key] == value,
+            None => !item["metadata"]["labels"][term].is_null(),
+        });
     }
     let Some(name) = name else {
         return Ok(json!({"items": items}));

@@ -1,0 +1,75 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The figures as table cells, under the headings of `linkerd viz stat`. A figure that no proxy has is `-`.
+
+use crate::output::note;
+use crate::traffic::Stats;
+
+pub(crate) const RATES: [&str; 2] = ["SUCCESS", "RPS"];
+pub(crate) const LATENCIES: [&str; 3] = ["LATENCY_P50", "LATENCY_P95", "LATENCY_P99"];
+pub(crate) const CONNECTIONS: [&str; 2] = ["TCP_CONN", "DENIED"];
+pub(crate) const WIDE: [&str; 4] = [
+    "TCP_OPENED",
+    "TCP_FAILED",
+    "READ_BYTES/SEC",
+    "WRITE_BYTES/SEC",
+];
+
+pub(crate) fn or_dash(cell: Option<impl ToString>) -> String {
+    cell.map_or_else(|| "-".to_owned(), |cell| cell.to_string())
+}
+
+pub(crate) fn rates(stats: &Stats) -> [String; 2] {
+    let requests = stats.requests.as_ref();
+    let success = requests.and_then(|requests| requests.success_rate());
+    // One failure in many must not read as 100.00%.
+    let percent = |rate: f64| {
+        if rate < 1.0 {
+            (rate * 100.0).min(99.99)
+        } else {
+            100.0
+        }
+    };
+    [
+        success.map(|rate| format!("{:.2}%", percent(rate))),
+        requests.map(|requests| format!("{:.1}rps", requests.total.per_second)),
+    ]
+    .map(or_dash)
+}
+
+pub(crate) fn latencies(stats: &Stats) -> [String; 3] {
+    [0.5, 0.95, 0.99].map(|quantile| {
+        let latency = stats
+            .requests
+            .as_ref()
+            .and_then(|r| r.latency.quantile(quantile));
+        or_dash(latency.map(|ms| format!("{ms:.*}ms", usize::from(ms < 10.0))))
+    })
+}
+
+pub(crate) fn connections(stats: &Stats) -> [String; 2] {
+    let denied = (*stats != Stats::default()).then(|| stats.denied());
+    [stats.tcp.map(|tcp| tcp.open), denied].map(or_dash)
+}
+
+pub(crate) fn wide(stats: &Stats) -> [String; 4] {
+    let cells = stats.tcp.map(|tcp| {
+        let rate = |per_second: f64| format!("{per_second:.1}B/s");
+        let (read, written) = (rate(tcp.read.per_second), rate(tcp.written.per_second));
+        [
+            tcp.opened.to_string(),
+            tcp.failed.to_string(),
+            read,
+            written,
+        ]
+    });
+    cells.unwrap_or_else(|| WIDE.map(|_| "-".to_owned()))
+}
+
+/// Explains the dashes of traffic that only ztunnels have seen.
+pub(crate) fn explain_missing_requests<'s>(mut all: impl Iterator<Item = &'s Stats>) {
+    if all.any(|stats| stats.requests.is_none() && stats.tcp.is_some()) {
+        note(
+            "request figures are \"-\" where no waypoint or ingress gateway has counted HTTP requests; see `ambient waypoint apply`",
+        );
+    }
+}

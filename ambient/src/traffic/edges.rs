@@ -1,0 +1,96 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Who calls whom: an edge goes from a client to the workload that served it, with a waypoint as a hop between them.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+
+use super::filter::Filter;
+use super::flows::{Flows, Leg, View};
+use super::sample::{Name, Path, Peer, Reporter, Security};
+use super::stats::{Connections, Stats};
+use crate::client::proxies::ProxyKind;
+
+#[derive(Debug)]
+pub(crate) struct Edge {
+    pub(crate) path: Path,
+    pub(crate) waypoint: Option<Reporter>,
+    /// Of the source and the destination, if they are waypoints or gateways.
+    kinds: [Option<ProxyKind>; 2],
+    pub(crate) stats: Stats,
+}
+
+impl Edge {
+    pub(crate) fn json(&self) -> Value {
+        let peer = |peer: &Peer, kind: Option<ProxyKind>| {
+            json!({
+                "kind": kind.map_or("workload", ProxyKind::as_str),
+                "namespace": peer.workload.namespace,
+                "workload": peer.workload.name,
+                "identity": peer.identity,
+            })
+        };
+        let service =
+            |service: &Name| json!({"namespace": service.namespace, "name": service.name});
+        let hop = |hop: &Reporter| json!({"kind": hop.kind.as_str(), "namespace": hop.workload.namespace, "name": hop.gateway});
+        let mut edge = self.stats.json();
+        edge["source"] = peer(&self.path.source, self.kinds[0]);
+        edge["destination"] = peer(&self.path.destination, self.kinds[1]);
+        edge["service"] = json!(self.path.service.as_ref().map(service));
+        edge["hops"] = self.waypoint.iter().map(hop).collect();
+        edge["mutualTls"] = json!(self.path.security == Security::MutualTls);
+        edge["security"] = json!(match self.path.security {
+            Security::MutualTls => "mutual_tls",
+            Security::SameNode => "same_node",
+            Security::Plaintext => "plaintext",
+        });
+        edge["active"] = json!(self.stats.is_active());
+        edge
+    }
+}
+
+pub(super) fn edges(flows: &Flows, filter: &Filter) -> Vec<Edge> {
+    let mut selected = flows.view(View::EndToEnd);
+    let mut relayed = BTreeSet::new();
+    for &(path, leg, _) in &selected {
+        if let Leg::Through(waypoint) = leg {
+            relayed.insert((&path.source.workload, waypoint));
+            relayed.insert((waypoint, &path.destination.workload));
+        }
+    }
+    // A waypoint is the end of an edge only for what its own report lacks: failed connections, and peers such as
+    // mirrors and ext_authz servers.
+    for ((path, leg), stats) in &flows.paths {
+        let (Leg::ToWaypoint | Leg::FromWaypoint, Some(mut tcp)) = (leg, stats.tcp) else {
+            continue;
+        };
+        if relayed.contains(&(&path.source.workload, &path.destination.workload)) {
+            if tcp.failed == 0 {
+                continue;
+            }
+            tcp = Connections {
+                failed: tcp.failed,
+                denied: tcp.denied,
+                ..Connections::default()
+            };
+        }
+        let (requests, tcp) = (None, Some(tcp));
+        selected.push((path, leg, Stats { requests, tcp }));
+    }
+    selected.retain(|(path, ..)| {
+        let mut ends = [&path.source, &path.destination].into_iter();
+        filter.has_ends(path) && ends.any(|end| filter.has_namespace(&end.workload.namespace))
+    });
+    selected.sort_by_key(|&(path, leg, _)| (path, leg));
+    let kind = |peer: &Peer| flows.proxies.get(&peer.workload).map(|proxy| proxy.kind);
+    let edges = selected.into_iter().map(|(path, leg, stats)| Edge {
+        path: path.clone(),
+        waypoint: match leg {
+            Leg::Through(waypoint) => flows.proxies.get(waypoint).cloned(),
+            _ => None,
+        },
+        kinds: [&path.source, &path.destination].map(kind),
+        stats,
+    });
+    edges.collect()
+}

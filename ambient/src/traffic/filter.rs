@@ -1,0 +1,97 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Selects traffic by namespace, workload or service, in kubectl's `KIND/NAME` notation.
+
+use std::str::FromStr;
+
+use clap::ValueEnum;
+
+use super::sample::{Name, Path};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Grouping {
+    #[value(aliases = ["namespace", "ns"])]
+    Namespaces,
+    #[value(aliases = [
+        "workload", "deployments", "deployment", "deploy", "statefulsets", "statefulset", "sts", "daemonsets",
+        "daemonset", "ds",
+    ])]
+    Workloads,
+    #[value(aliases = ["service", "svc"])]
+    Services,
+    #[value(alias = "route")]
+    Routes,
+}
+
+/// `KIND/NAME`, `KIND/NAMESPACE/NAME`, or a workload's `NAME` or `NAMESPACE/NAME`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Selector {
+    pub(crate) kind: Grouping,
+    namespace: Option<String>,
+    name: String,
+}
+
+impl FromStr for Selector {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let parts: Vec<&str> = text.split('/').collect();
+        let (kind, rest) = match (Grouping::from_str(parts[0], true), &parts[1..]) {
+            (Ok(kind), rest @ [_, ..]) => (kind, rest),
+            _ => (Grouping::Workloads, &parts[..]),
+        };
+        let (namespace, name) = match (kind, rest) {
+            _ if parts.contains(&"") => None,
+            (Grouping::Routes, _) => None,
+            (_, [name]) => Some((None, name)),
+            (Grouping::Workloads | Grouping::Services, [namespace, name]) => {
+                Some((Some((*namespace).to_owned()), name))
+            }
+            _ => None,
+        }
+        .ok_or("expected ns/NAME, deploy/[NAMESPACE/]NAME or svc/[NAMESPACE/]NAME")?;
+        Ok(Self {
+            kind,
+            namespace,
+            name: (*name).to_owned(),
+        })
+    }
+}
+
+impl Selector {
+    /// Whether it selects this workload or service, or its namespace.
+    pub(super) fn matches(&self, object: &Name) -> bool {
+        match self.kind {
+            Grouping::Namespaces => self.name == object.namespace,
+            _ => {
+                let namespace = self.namespace.as_ref();
+                self.name == object.name && namespace.is_none_or(|name| *name == object.namespace)
+            }
+        }
+    }
+}
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Filter {
+    pub(crate) namespace: Option<String>,
+    /// The name of a row. For a route, the name of its object or of its service.
+    pub(crate) name: Option<String>,
+    /// A namespace or a workload.
+    pub(crate) from: Option<Selector>,
+    pub(crate) to: Option<Selector>,
+}
+
+impl Filter {
+    pub(super) fn has_namespace(&self, namespace: &str) -> bool {
+        self.namespace.as_ref().is_none_or(|name| name == namespace)
+    }
+
+    /// Applies `from` and `to`.
+    pub(super) fn has_ends(&self, path: &Path) -> bool {
+        let is_destination = |to: &Selector| match to.kind {
+            Grouping::Services => path.service.as_ref().is_some_and(|name| to.matches(name)),
+            _ => to.matches(&path.destination.workload),
+        };
+        (self.from.as_ref()).is_none_or(|from| from.matches(&path.source.workload))
+            && self.to.as_ref().is_none_or(is_destination)
+    }
+}

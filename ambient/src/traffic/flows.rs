@@ -1,0 +1,178 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Reconciles the reports of all proxies.
+//!
+//! Both ztunnels report a direct connection. The client's report counts, because it knows which service was called;
+//! the server's adds the denials, and the clients that have no ztunnel. Traffic through a waypoint has three
+//! [`Leg`]s, of which a [`View`] takes one.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::sample::{Name, Path, Reporter, Security, Subject};
+use super::stats::Stats;
+use crate::client::proxies::ProxyKind;
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Leg {
+    Direct,
+    /// From a client to a waypoint.
+    ToWaypoint,
+    /// From a client to the endpoint, as this waypoint reports it: requests, and connections that are not HTTP.
+    Through(Name),
+    /// From a waypoint to an endpoint. Many clients share these connections.
+    FromWaypoint,
+}
+
+/// Which connections of traffic through a waypoint count. If no proxy reports those, the waypoint's own do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum View {
+    /// Those that clients open.
+    Client,
+    /// Those that workloads accept.
+    Server,
+    /// Those whose client and endpoint are both known.
+    EndToEnd,
+}
+
+#[derive(Default)]
+pub(super) struct Flows {
+    pub(super) paths: BTreeMap<(Path, Leg), Stats>,
+    /// By namespace and rule, and service.
+    pub(super) routes: BTreeMap<(Name, Option<Name>), Stats>,
+    /// The waypoints and gateways that have reported, by workload.
+    pub(super) proxies: BTreeMap<Name, Reporter>,
+}
+
+/// What both ends of a connection agree on.
+type Ends = (Name, Name, Security);
+
+fn ends(path: &Path) -> Ends {
+    let (source, destination) = (&path.source.workload, &path.destination.workload);
+    (source.clone(), destination.clone(), path.security)
+}
+
+impl Flows {
+    pub(super) fn new(reports: Vec<(&Reporter, Vec<(&Subject, Stats)>)>) -> Self {
+        let mut flows = Self::default();
+        let mut inbound: BTreeMap<&Path, Stats> = BTreeMap::new();
+        let mut outbound: BTreeMap<Ends, BTreeMap<Path, Stats>> = BTreeMap::new();
+        for (reporter, report) in reports {
+            if reporter.kind != ProxyKind::Ztunnel {
+                flows
+                    .proxies
+                    .insert(reporter.workload.clone(), reporter.clone());
+            }
+            for (subject, stats) in report {
+                let sum = match subject {
+                    Subject::Route { rule, service } => {
+                        let owner = service.as_ref().unwrap_or(&reporter.workload);
+                        let key = (Name::new(&owner.namespace, rule), service.clone());
+                        flows.routes.entry(key).or_default()
+                    }
+                    Subject::Inbound(path) => inbound.entry(path).or_default(),
+                    Subject::Outbound(path) if reporter.kind == ProxyKind::Waypoint => {
+                        let leg = Leg::Through(reporter.workload.clone());
+                        flows.paths.entry((path.clone(), leg)).or_default()
+                    }
+                    Subject::Outbound(path) => {
+                        let paths = outbound.entry(ends(path)).or_default();
+                        paths.entry(path.clone()).or_default()
+                    }
+                };
+                sum.add(&stats);
+            }
+        }
+        let direct = merge(outbound, inbound);
+        flows.add_direct(direct);
+        flows
+    }
+
+    fn add_direct(&mut self, direct: Vec<(Path, Stats)>) {
+        for (path, mut stats) in direct {
+            let (source, destination) = (&path.source.workload, &path.destination.workload);
+            let leg = if self.is(ProxyKind::Waypoint, destination) {
+                // The waypoint counts a gateway's requests again.
+                stats.requests = None;
+                Leg::ToWaypoint
+            } else if self.is(ProxyKind::Waypoint, source) {
+                Leg::FromWaypoint
+            } else {
+                Leg::Direct
+            };
+            self.paths.entry((path, leg)).or_default().add(&stats);
+        }
+    }
+
+    fn is(&self, kind: ProxyKind, workload: &Name) -> bool {
+        self.proxies
+            .get(workload)
+            .is_some_and(|proxy| proxy.kind == kind)
+    }
+
+    /// The paths with the figures that count in this view.
+    pub(super) fn view(&self, view: View) -> Vec<(&Path, &Leg, Stats)> {
+        let mut legs = BTreeSet::new();
+        for ((path, leg), stats) in &self.paths {
+            let (source, destination) = (&path.source.workload, &path.destination.workload);
+            if matches!(leg, Leg::ToWaypoint | Leg::FromWaypoint) && stats.tcp.is_some() {
+                legs.insert((source, destination));
+            }
+        }
+        let mut counted = Vec::new();
+        for ((path, leg), stats) in &self.paths {
+            let has_connections = match (leg, view) {
+                (Leg::Direct, _) | (Leg::Through(_), View::EndToEnd) => true,
+                (Leg::ToWaypoint, view) => view != View::EndToEnd,
+                (Leg::FromWaypoint, view) => view == View::Server,
+                (Leg::Through(waypoint), View::Client) => {
+                    !legs.contains(&(&path.source.workload, waypoint))
+                }
+                (Leg::Through(waypoint), View::Server) => {
+                    !legs.contains(&(waypoint, &path.destination.workload))
+                }
+            };
+            let stats = Stats {
+                requests: stats.requests.clone(),
+                tcp: stats.tcp.filter(|_| has_connections),
+            };
+            if stats != Stats::default() {
+                counted.push((path, leg, stats));
+            }
+        }
+        counted
+    }
+}
+
+/// Merges the reports of the two ends of each connection.
+fn merge(
+    mut outbound: BTreeMap<Ends, BTreeMap<Path, Stats>>,
+    inbound: BTreeMap<&Path, Stats>,
+) -> Vec<(Path, Stats)> {
+    // A gateway counts requests, but not the connections that carry them.
+    let mut has_connections = BTreeSet::new();
+    for (ends, paths) in &outbound {
+        if paths.values().any(|stats| stats.tcp.is_some()) {
+            has_connections.insert(ends.clone());
+        }
+    }
+    let mut merged = Vec::new();
+    for (path, stats) in inbound {
+        let ends = ends(path);
+        // The server's ztunnel infers the service from the port, so it may name another one than the client's.
+        let clients = outbound.get_mut(&ends).into_iter().flatten();
+        let client = clients.max_by_key(|(client, stats)| {
+            let has_failed = stats.tcp.is_some_and(|tcp| tcp.failed > 0);
+            (has_failed, client.service == path.service)
+        });
+        match (client, stats.tcp) {
+            (Some((_, client)), Some(server)) if has_connections.contains(&ends) => {
+                let tcp = client.tcp.get_or_insert_default();
+                tcp.denied = tcp.denied.saturating_add(server.denied);
+                tcp.failed = tcp.failed.max(tcp.denied);
+            }
+            (Some((_, client)), _) => client.add(&stats),
+            (None, _) => merged.push((path.clone(), stats)),
+        }
+    }
+    merged.extend(outbound.into_values().flatten());
+    merged
+}

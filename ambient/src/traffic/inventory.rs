@@ -1,0 +1,72 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The namespaces, workloads and services that a proxy knows, with the number of their pods that are in the mesh.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+use super::filter::Grouping;
+use super::sample::Name;
+use crate::json::{items, text};
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Meshed {
+    pub(crate) meshed: usize,
+    pub(crate) total: usize,
+}
+
+impl Meshed {
+    fn count(&mut self, workload: &Value) {
+        self.total += 1;
+        self.meshed += usize::from(workload["protocol"] == "HBONE");
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Inventory {
+    namespaces: BTreeMap<Name, Meshed>,
+    workloads: BTreeMap<Name, Meshed>,
+    services: BTreeMap<Name, Meshed>,
+}
+
+impl Inventory {
+    /// Reads a proxy's `/config_dump`.
+    pub(crate) fn from_dump(dump: &Value) -> Self {
+        let mut inventory = Self::default();
+        let mut by_uid = BTreeMap::new();
+        for workload in items(dump, "workloads") {
+            let namespace = text(&workload["namespace"]);
+            let name = text(&workload["workloadName"]);
+            by_uid.insert(text(&workload["uid"]), workload);
+            if name.is_empty() {
+                continue;
+            }
+            let namespaces = inventory
+                .namespaces
+                .entry(Name::new(&namespace, &namespace));
+            namespaces.or_default().count(workload);
+            let workloads = inventory.workloads.entry(Name { namespace, name });
+            workloads.or_default().count(workload);
+        }
+        for service in items(dump, "services") {
+            let name = Name::new(&text(&service["namespace"]), &text(&service["name"]));
+            let pods = inventory.services.entry(name).or_default();
+            for endpoint in items(service, "endpoints") {
+                if let Some(workload) = by_uid.get(&text(&endpoint["workloadUid"])) {
+                    pods.count(workload);
+                }
+            }
+        }
+        inventory
+    }
+
+    /// A namespace's key has its name in both fields.
+    pub(super) fn of(&self, grouping: Grouping) -> Option<&BTreeMap<Name, Meshed>> {
+        match grouping {
+            Grouping::Namespaces => Some(&self.namespaces),
+            Grouping::Workloads => Some(&self.workloads),
+            Grouping::Services => Some(&self.services),
+            Grouping::Routes => None,
+        }
+    }
+}

@@ -1,0 +1,211 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The service graph: the topology's nodes, with the figures and edges of `ambient stat` and `ambient edges`. Pure.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use super::topology::{Node, NodeKind, Topology, service_id, workload_id};
+use crate::json::{items, text};
+
+/// The name in metrics of a peer that the mesh does not know.
+const UNKNOWN: &str = "unknown";
+
+/// The traffic of one window, as JSON rows and edges.
+#[derive(Default)]
+pub(super) struct Figures {
+    pub(super) workloads: Vec<Value>,
+    pub(super) services: Vec<Value>,
+    pub(super) edges: Vec<Value>,
+}
+
+pub(super) struct Graph {
+    /// By id.
+    pub(super) nodes: BTreeMap<String, Value>,
+    pub(super) edges: Vec<Value>,
+}
+
+impl Graph {
+    pub(super) fn new(topology: &Topology, figures: Figures) -> Self {
+        let nodes = topology.nodes.values();
+        let mut graph = Self {
+            nodes: nodes.map(|node| (node.id.clone(), json_of(node))).collect(),
+            edges: Vec::new(),
+        };
+        for mut edge in figures.edges {
+            if let Some(path) = graph.path(topology, &edge) {
+                edge["path"] = path.into();
+                graph.edges.push(edge);
+            }
+        }
+        // Workloads come last, because a proxy has a row as a service too.
+        let services = figures.services.iter();
+        let services = services.map(|row| (row, service_id as fn(&str, &str) -> String));
+        let workloads = figures.workloads.iter().map(|row| (row, workload_id as _));
+        for (row, id_of) in services.chain(workloads) {
+            let id = id_of(&text(&row["namespace"]), &text(&row["name"]));
+            let id = topology.get(&id).map_or(&id, |node| &node.id);
+            if let Some(node) = graph.nodes.get_mut(id) {
+                node["requests"] = row["requests"].clone();
+                node["tcp"] = row["tcp"].clone();
+            }
+        }
+        graph
+    }
+
+    /// The ids of the nodes that an edge passes. Adds those that the topology lacks. None for an inactive edge of a
+    /// workload or service that is gone.
+    fn path(&mut self, topology: &Topology, edge: &Value) -> Option<Vec<String>> {
+        let named = |peer: &Value, key: &str, kind| {
+            let (namespace, name) = (text(&peer["namespace"]), text(&peer[key]));
+            let id = match kind {
+                NodeKind::Service => service_id(&namespace, &name),
+                _ => workload_id(&namespace, &name),
+            };
+            (!name.is_empty() && name != UNKNOWN).then(|| Node {
+                id,
+                kind,
+                namespace: if namespace == UNKNOWN {
+                    String::new()
+                } else {
+                    namespace
+                },
+                name,
+                in_mesh: !peer["identity"].is_null() || kind == NodeKind::Waypoint,
+                ..Node::default()
+            })
+        };
+        let workload = |key: &str| named(&edge[key], "workload", NodeKind::Workload);
+        let service = named(&edge["service"], "name", NodeKind::Service);
+        let destination = match (workload("destination"), &service) {
+            (None, None) => Some(external("destinations")),
+            (destination, _) => destination,
+        };
+        let hops = items(edge, "hops").into_iter().filter_map(|hop| {
+            let mut node = named(hop, "name", NodeKind::Waypoint)?;
+            if hop["kind"] == "gateway" {
+                node.kind = NodeKind::Gateway;
+            }
+            if let Some(proxy) = topology.proxy(&format!("{}/{}", node.namespace, node.name)) {
+                node.id.clone_from(&proxy.id);
+            }
+            Some(node)
+        });
+        let source = workload("source").unwrap_or_else(|| external("clients"));
+        let ends = match edge["destination"]["kind"] == "waypoint" {
+            true => [destination, service],
+            false => [service, destination],
+        };
+        let stops = [source].into_iter().chain(hops);
+        let stops: Vec<Node> = stops.chain(ends.into_iter().flatten()).collect();
+        let is_gone = |node: &Node| {
+            let is_named = !node.namespace.is_empty();
+            is_named && !topology.nodes.is_empty() && topology.get(&node.id).is_none()
+        };
+        if edge["active"] == false && stops.iter().any(is_gone) {
+            return None;
+        }
+        let mut path = Vec::new();
+        for stop in &stops {
+            let node = topology.get(&stop.id).unwrap_or(stop);
+            let entry = self.nodes.entry(node.id.clone());
+            entry.or_insert_with(|| json_of(node));
+            path.push(node.id.clone());
+        }
+        path.dedup();
+        // A workload that calls itself.
+        if let [only] = &path[..] {
+            path.push(only.clone());
+        }
+        Some(path)
+    }
+}
+
+/// Clients and destinations are two nodes, so that the graph has no false cycle through them.
+fn external(role: &str) -> Node {
+    Node {
+        id: format!("external:{role}"),
+        kind: NodeKind::External,
+        name: format!("external {role}"),
+        ..Node::default()
+    }
+}
+
+fn json_of(node: &Node) -> Value {
+    json!({
+        "id": node.id,
+        "kind": node.kind.as_str(),
+        "namespace": node.namespace,
+        "name": node.name,
+        "inMesh": node.in_mesh,
+        "pods": node.pods.len() + node.endpoints,
+        "backends": node.backends,
+        "waypoint": node.waypoint,
+        "requests": null,
+        "tcp": null,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::fixture::{self, edge};
+    use super::*;
+
+    fn graph(edges: Vec<Value>) -> Graph {
+        let figures = Figures {
+            edges,
+            workloads: vec![json!({"namespace": "shop", "name": "db", "tcp": {"open": 2}})],
+            services: vec![json!({"namespace": "shop", "name": "db", "tcp": {"open": 3}})],
+        };
+        Graph::new(&fixture::topology(), figures)
+    }
+
+    #[test]
+    fn idle_nodes_appear_and_a_proxy_is_one_node_with_its_service() {
+        let graph = graph(Vec::new());
+        let nodes = graph.nodes.values();
+        let nodes = nodes.map(|n| json!([n["kind"], n["name"], n["pods"], n["inMesh"]]));
+        assert_eq!(
+            Value::from_iter(nodes),
+            json!([
+                ["service", "db", 2, true],
+                ["workload", "db", 2, true],
+                ["workload", "legacy", 1, false],
+                ["workload", "web", 1, true],
+                ["waypoint", "wp-istio", 1, true],
+            ])
+        );
+        let service = &graph.nodes[fixture::DB_SERVICE];
+        assert_eq!(service["waypoint"], "workload:shop/wp-istio");
+        assert_eq!(service["backends"], json!(["workload:shop/db"]));
+        assert_eq!(service["tcp"]["open"], 3);
+        assert_eq!(graph.nodes["workload:shop/db"]["tcp"]["open"], 2);
+    }
+
+    #[test]
+    fn an_edge_passes_its_waypoint_and_service_and_ends_where_the_traffic_did() {
+        let (web, waypoint) = ("workload:shop/web", "workload:shop/wp-istio");
+        let (service, db) = (fixture::DB_SERVICE, "workload:shop/db");
+        for (names, expected) in [
+            (["web", "wp", "db", "db"], vec![web, waypoint, service, db]),
+            (["web", "wp", "db", UNKNOWN], vec![web, waypoint, service]),
+            (["web", "", "", UNKNOWN], vec![web, "external:destinations"]),
+            ([UNKNOWN, "", "", "db"], vec!["external:clients", db]),
+            (["web", "", "", "web"], vec![web, web]),
+            (["new", "", "", "db"], vec!["workload:shop/new", db]),
+        ] {
+            let graph = graph(vec![edge(names)]);
+            assert_eq!(graph.edges[0]["path"], json!(expected));
+            assert!(expected.iter().all(|id| graph.nodes.contains_key(*id)));
+        }
+    }
+
+    #[test]
+    fn a_deleted_workload_leaves_the_graph_when_its_edges_are_inactive() {
+        let mut edges = [["gone", "", "", "db"], ["web", "", "", "db"]].map(edge);
+        edges.iter_mut().for_each(|e| e["active"] = false.into());
+        let graph = graph(edges.into());
+        assert_eq!(graph.edges.len(), 1);
+        assert!(!graph.nodes.contains_key("workload:shop/gone"));
+    }
+}

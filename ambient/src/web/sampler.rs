@@ -1,0 +1,198 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Samples the proxies' counters on a thread, while a browser asks for them, and builds the graph of a sliding window.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use http::StatusCode;
+use serde_json::{Value, json};
+
+use super::error::{ApiError, unread};
+use super::graph::{Figures, Graph};
+use super::mesh::{Mesh, MeshSource};
+use crate::commands::stat;
+use crate::traffic::{Filter, Grouping, Inventory, Sample, Snapshot, Traffic};
+
+/// The pause between two samples.
+const INTERVAL: Duration = Duration::from_secs(3);
+/// The earlier samples that are kept. The window starts at the oldest.
+const WINDOW_SAMPLES: usize = 10;
+/// Sampling stops this long after the last request.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const FIRST_SAMPLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The mesh and its traffic at the latest sample.
+pub(super) struct Observation {
+    pub(super) mesh: Arc<Mesh>,
+    pub(super) graph: Graph,
+    pub(super) unread: Vec<Value>,
+    /// The response to `/api/graph`.
+    pub(super) body: Bytes,
+    /// None after the first sample.
+    window: Option<Duration>,
+}
+
+impl Observation {
+    pub(super) fn add_status(&self, response: &mut Value, unread: &[Value]) {
+        response["sampling"] = self.window.is_none().into();
+        response["windowSeconds"] = self.window.unwrap_or_default().as_secs_f64().into();
+        response["unread"] = unread.into();
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Sampler {
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    last_request: Option<Instant>,
+    latest: Option<Result<Arc<Observation>, ApiError>>,
+}
+
+impl State {
+    fn is_idle(&self) -> bool {
+        self.last_request
+            .is_none_or(|at| at.elapsed() > IDLE_TIMEOUT)
+    }
+}
+
+impl Sampler {
+    pub(super) fn start(source: Arc<MeshSource>) -> Arc<Self> {
+        let sampler = Arc::new(Self::default());
+        let shared = Arc::clone(&sampler);
+        std::thread::spawn(move || shared.run(&source));
+        sampler
+    }
+
+    /// Keeps the sampling going. If it had stopped, waits for its first sample.
+    pub(super) fn latest(&self) -> Result<Arc<Observation>, ApiError> {
+        let mut state = self.lock();
+        state.last_request = Some(Instant::now());
+        self.changed.notify_all();
+        let is_empty = |state: &mut State| state.latest.is_none();
+        let waited = self
+            .changed
+            .wait_timeout_while(state, FIRST_SAMPLE_TIMEOUT, is_empty);
+        let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        state.latest.clone().unwrap_or_else(|| {
+            let message = "the proxies have not responded yet";
+            Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, message))
+        })
+    }
+
+    fn run(&self, source: &MeshSource) {
+        let mut window = Window::default();
+        loop {
+            let mut state = self.lock();
+            if state.is_idle() {
+                state.latest = None;
+                window = Window::default();
+            }
+            drop(self.changed.wait_while(state, |state| state.is_idle()));
+            let observation = source.mesh().map(|mesh| observe(mesh, &mut window));
+            if observation.is_err() {
+                window = Window::default();
+            }
+            let mut state = self.lock();
+            state.latest = Some(observation.map(Arc::new));
+            self.changed.notify_all();
+            drop(self.changed.wait_timeout_while(state, INTERVAL, |_| true));
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The earlier samples. Each proxy has its own, so that a new proxy counts from its second sample.
+#[derive(Default)]
+struct Window {
+    oldest: Snapshot,
+    later: BTreeMap<String, VecDeque<Sample>>,
+}
+
+impl Window {
+    /// Forgets the proxies that `snapshot` lacks.
+    fn push(&mut self, snapshot: Snapshot) {
+        self.oldest.retain(|name, _| snapshot.contains_key(name));
+        self.later.retain(|name, _| snapshot.contains_key(name));
+        for (name, sample) in snapshot {
+            let later = self.later.entry(name.clone()).or_default();
+            later.push_back(sample);
+            if later.len() == WINDOW_SAMPLES || !self.oldest.contains_key(&name) {
+                self.oldest
+                    .extend(later.pop_front().map(|next| (name, next)));
+            }
+        }
+    }
+}
+
+fn observe(mesh: Arc<Mesh>, window: &mut Window) -> Observation {
+    let proxies = Vec::from_iter(mesh.proxies.iter().map(|entry| Arc::clone(&entry.proxy)));
+    let (snapshot, errors) = stat::sample(&proxies);
+    // The first sample already shows which edges exist.
+    let is_first = window.oldest.is_empty() && !snapshot.is_empty();
+    let start = if is_first { &snapshot } else { &window.oldest };
+    let traffic = Traffic::between(start, &snapshot);
+    let (filter, inventory) = (Filter::default(), Inventory::default());
+    let rows = |grouping| {
+        let rows = traffic.rows(grouping, &filter, &inventory);
+        rows.iter().map(|row| row.json()).collect()
+    };
+    let figures = Figures {
+        workloads: rows(Grouping::Workloads),
+        services: rows(Grouping::Services),
+        edges: Vec::from_iter(traffic.edges(&filter).iter().map(|edge| edge.json())),
+    };
+    let mut observation = Observation {
+        graph: Graph::new(&mesh.topology, figures),
+        unread: [mesh.unread.clone(), errors.iter().map(unread).collect()].concat(),
+        body: Bytes::new(),
+        window: (!is_first).then_some(traffic.window),
+        mesh,
+    };
+    let Graph { nodes, edges } = &observation.graph;
+    let mut response = json!({"nodes": Vec::from_iter(nodes.values()), "edges": edges});
+    observation.add_status(&mut response, &observation.unread);
+    observation.body = response.to_string().into();
+    window.push(snapshot);
+    observation
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::proxies::ProxyKind;
+    use crate::traffic::{Name, Reporter};
+
+    #[test]
+    fn the_window_slides_for_each_proxy_and_forgets_those_that_are_gone() {
+        let start = Instant::now();
+        let snapshot = |second: u64, proxies: &[&str]| -> Snapshot {
+            let sample = |name: &&str| {
+                let reporter = Reporter {
+                    kind: ProxyKind::Ztunnel,
+                    workload: Name::default(),
+                    gateway: String::new(),
+                };
+                let at = start + Duration::from_secs(second);
+                (name.to_string(), Sample::parse("", reporter, at))
+            };
+            proxies.iter().map(sample).collect()
+        };
+        let mut window = Window::default();
+        (0..48).for_each(|second| window.push(snapshot(second, &["gone", "old"])));
+        (48..50).for_each(|second| window.push(snapshot(second, &["new", "old"])));
+        let traffic = Traffic::between(&window.oldest, &snapshot(50, &["gone", "new", "old"]));
+        let windows = traffic.windows.iter();
+        let seconds = Vec::from_iter(windows.map(|(name, time)| (&**name, time.as_secs())));
+        assert_eq!(seconds, [("new", 2), ("old", WINDOW_SAMPLES as u64)]);
+        assert_eq!(window.later.len(), 2);
+    }
+}

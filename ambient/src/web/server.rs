@@ -1,0 +1,94 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The dashboard's HTTP/1.1 server. Connections, header size and header read time are limited. No body is read.
+
+use std::convert::Infallible;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::request::Parts;
+use http::{HeaderValue, Request, Response, StatusCode};
+use http_body_util::Full;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use serde_json::json;
+use tokio::net::{TcpListener, TcpStream};
+
+use super::api::Api;
+use super::error::ApiError;
+use super::{assets, guard};
+
+const MAX_CONNECTIONS: usize = 64;
+/// Browsers also send the cookies of all other applications on localhost.
+const MAX_HEAD_SIZE: usize = 64 * 1024;
+/// Also closes idle connections.
+const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(10);
+const JSON: &str = "application/json";
+
+const SECURITY_HEADERS: [(&str, &str); 6] = [
+    (
+        "content-security-policy",
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+         base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+    ),
+    ("x-content-type-options", "nosniff"),
+    ("cache-control", "no-store"),
+    ("referrer-policy", "no-referrer"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("cross-origin-opener-policy", "same-origin"),
+];
+
+/// Returns only if the listener fails.
+pub(super) fn serve(listener: std::net::TcpListener, api: Arc<Api>) -> io::Result<()> {
+    listener.set_nonblocking(true)?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    runtime.block_on(async {
+        let listener = TcpListener::from_std(listener)?;
+        let (_shutdown, drain) = ops::shutdown::channel();
+        let handle = |socket, _| serve_connection(socket, Arc::clone(&api));
+        ops::serve::serve(listener, "dashboard", MAX_CONNECTIONS, drain, handle).await
+    })
+}
+
+async fn serve_connection(socket: TcpStream, api: Arc<Api>) {
+    let service = service_fn(|request: Request<_>| {
+        let (api, (request, _)) = (Arc::clone(&api), request.into_parts());
+        async move { Ok::<_, Infallible>(respond(&api, &request).await) }
+    });
+    let connection = hyper::server::conn::http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_READ_TIMEOUT)
+        .max_buf_size(MAX_HEAD_SIZE)
+        .serve_connection(TokioIo::new(socket), service);
+    // hyper has answered a malformed request, and a browser may close a connection at any time.
+    _ = connection.await;
+}
+
+async fn respond(api: &Arc<Api>, request: &Parts) -> Response<Full<Bytes>> {
+    let (status, content_type, body) = match content(api, request).await {
+        Ok((content_type, body)) => (StatusCode::OK, content_type, body),
+        Err(ApiError { status, message }) => {
+            (status, JSON, json!({"error": message}).to_string().into())
+        }
+    };
+    let mut response = Response::new(Full::new(body));
+    *response.status_mut() = status;
+    let allow = (status == StatusCode::METHOD_NOT_ALLOWED).then_some(("allow", "GET, HEAD"));
+    let own = [("content-type", content_type)].into_iter().chain(allow);
+    for (name, value) in own.chain(SECURITY_HEADERS) {
+        let value = HeaderValue::from_static(value);
+        response.headers_mut().insert(name, value);
+    }
+    response
+}
+
+async fn content(api: &Arc<Api>, request: &Parts) -> Result<(&'static str, Bytes), ApiError> {
+    guard::check(request)?;
+    match assets::get(request.uri.path()) {
+        Some((content_type, file)) => Ok((content_type, file.into())),
+        None => Ok((JSON, api.get(&request.uri).await?)),
+    }
+}
