@@ -27,9 +27,9 @@ function results({ findings }) {
     html("p", { class: `notice ${tone}`, role: "status" }, `${count(failures, "failure")}, ${count(warnings, "warning")}, ${passed} passed.`),
     section(
       "Findings",
-      table("Findings", groups.flat(), (finding) => finding.message, [
+      table("Findings", groups.flat(), ({ category, message }) => `${category} ${message}`, [
         { title: "Result", cell: ({ level }) => badge(TONES[level], level) },
-        { title: "Category", cell: ({ category }) => category },
+        { title: "Category", cell: ({ category }) => html("span", { class: "nowrap" }, category) },
         { title: "Finding", cell: ({ message }) => html("span", { class: "prose" }, message) },
       ]),
     ),

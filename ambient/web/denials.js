@@ -70,6 +70,8 @@ function decision({ policy, rule, allowPolicies, reason }) {
 
 /** @param {Denial} denial */
 function explainLink({ source, destination, proxy }) {
-  const href = link("explain", { source: host(source.address), destination: destination.address, denied: proxy.kind === "ztunnel" ? null : "request" });
+  const hasPort = host(destination.address) !== destination.address;
+  const missing = proxy.kind !== "ztunnel" ? "request" : hasPort ? null : "port";
+  const href = link("explain", { source: host(source.address), destination: destination.address, missing });
   return html("a", { href, "aria-label": `Explain ${qualified(source) || source.address} to ${qualified(destination) || destination.address}` }, "Explain");
 }

@@ -6,6 +6,12 @@ import { html, update } from "./dom.js";
 import { current, link } from "./location.js";
 import { empty, failure, heading, loading, section } from "./page.js";
 
+/** What a link from a denial cannot fill in, by its parameter `missing`. */
+const REMINDERS = new Map([
+  ["port", "The denial does not record the destination's port. Add :PORT to the destination."],
+  ["request", "The denial does not record the method, path and headers. Enter them to evaluate the same request."],
+]);
+
 /** @type {import("./app.js").View} */
 export function explainPage(main, signal) {
   const { parameters } = current();
@@ -24,9 +30,10 @@ export function explainPage(main, signal) {
     field("Headers", headers, "One NAME: VALUE on each line"),
     html("div", {}, html("button", { class: "primary" }, "Explain")),
   );
-  const result = html("div", { "aria-live": "polite" }, empty("Enter a source and a destination", "No traffic is sent."));
-  const reminder = parameters.has("denied") && html("p", { class: "notice" }, "A denial does not record the method, path and headers. Enter them to evaluate the same request.");
-  update(main, heading("Explain", "How a connection or request would be routed and authorized."), reminder, form, result);
+  const reminder = REMINDERS.get(parameters.get("missing") ?? "");
+  const prompt = reminder ? html("p", { class: "notice" }, reminder) : empty("Enter a source and a destination", "No traffic is sent.");
+  const result = html("div", { "aria-live": "polite" }, prompt);
+  update(main, heading("Explain", "How a connection or request would be routed and authorized."), form, result);
 
   let pending = new AbortController();
   async function run() {
@@ -39,13 +46,13 @@ export function explainPage(main, signal) {
     for (const line of headers.value.split("\n")) if (line.trim()) query.append("header", line.trim());
     update(result, loading("Querying the proxies…"));
     const { data, error } = await get("explain", query, cancelled);
-    if (!cancelled.aborted) update(result, ...(data ? explanation(data) : [failure(html("strong", {}, "Cannot explain this. "), error)]));
+    if (!cancelled.aborted) update(result, ...(data ? explanation(data) : [failure(html("strong", {}, "Cannot explain this: "), html("span", { class: "prose" }, error))]));
   }
   form.addEventListener("submit", (event) => {
     event.preventDefault();
     run();
   });
-  if (source.value && destination.value) run();
+  if (source.value && destination.value && !reminder) run();
 }
 
 /**

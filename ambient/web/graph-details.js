@@ -47,8 +47,8 @@ function describeNode(node) {
     ];
   }
   const workload = members.find(hasPage);
-  // The workload's figures include calls that bypass its service.
-  const member = workload ?? members[0];
+  // The service's figures include requests that reached no workload.
+  const member = members.find(({ kind, requests }) => kind === "service" && requests) ?? workload ?? members[0];
   return [
     html(
       "p",

@@ -18,7 +18,7 @@ const GAP = 20;
  * @returns {Layout}
  */
 export function arrange({ nodes, arrows }) {
-  const graph = new Graph().setGraph({ rankdir: "LR", nodesep: GAP, edgesep: 12, ranksep: 28, marginx: GAP, marginy: GAP });
+  const graph = new Graph().setGraph({ rankdir: "LR", nodesep: GAP, edgesep: 12, ranksep: 44, marginx: GAP, marginy: GAP });
   // The library keeps nodes in plain objects, so it gets numbers in place of names from the mesh.
   const names = new Map(nodes.map((node, index) => [node.id, `n${index}`]));
   const name = (/** @type {string} */ id) => names.get(id) ?? "";
@@ -64,7 +64,7 @@ function curve(source, between, target, labelX) {
   const direction = Math.sign(target.x - source.x);
   // An edge against the main direction attaches lower, so that it does not cover the opposite edge.
   const offset = direction < 0 ? 12 : 0;
-  const flat = direction * 14;
+  const flat = direction * 24;
   const points = between.flatMap(({ x, y }) => (x === labelX ? [{ x: x - flat, y }, { x: x + flat, y }] : [{ x, y }]));
   let from = { x: source.x + (direction * source.width) / 2, y: source.y + offset };
   let path = `M${from.x},${from.y}`;

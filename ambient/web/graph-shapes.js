@@ -69,9 +69,11 @@ export function nodeShape(node, box, windowSeconds) {
  * @param {number} windowSeconds
  */
 export function arrowShape(arrow, { path, label }, windowSeconds) {
-  const { perSecond, rate, active, plaintext, problems } = summarize([...arrow.edges], windowSeconds);
+  // What a waypoint denies does not leave it.
+  const edges = [...arrow.edges].filter(({ requests }) => arrow.labelled || !requests?.denied || requests.denied < requests.count);
+  const { perSecond, rate, active, plaintext, problems } = summarize(edges, windowSeconds);
   const tone = problems[0]?.tone ?? (active ? "neutral" : "idle");
-  const width = Math.min(7, 1.25 + 1.6 * Math.log10(1 + perSecond));
+  const width = Math.min(6, 1 + 1.2 * Math.log10(1 + perSecond));
   const name = [`${qualified(arrow.source)} to ${qualified(arrow.target)}`, rate, ...problems.map((problem) => problem.text)].filter(Boolean).join(", ");
   return svg(
     "g",
@@ -100,7 +102,7 @@ export function legend() {
     entry("Waypoint", node("waypoint")),
     entry("Gateway", node("gateway")),
     entry("Namespace", node("namespace")),
-    entry("Mutual TLS; width by rate", line("neutral")),
+    entry("Mutual TLS or same node; width by rate", line("neutral")),
     entry("Plaintext", line("plaintext dashed")),
     entry("Denials or errors", line("warning")),
     entry(`${percent(HIGH_ERROR_RATIO)} errors or more`, line("bad")),

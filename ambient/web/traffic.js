@@ -28,12 +28,12 @@ export function summarize(edges, windowSeconds) {
     } else if (tcp) {
       connectionRate += tcp.opened / (windowSeconds || 1);
       open += tcp.open;
-      attempts += Math.max(tcp.opened, tcp.failed + tcp.denied);
-      failures += tcp.failed;
+      attempts += Math.max(tcp.opened, tcp.failed);
+      failures += tcp.failed - tcp.denied;
       denied += tcp.denied;
     }
   }
-  const plaintext = edges.filter((edge) => !edge.mutualTls).length;
+  const plaintext = edges.filter((edge) => edge.security === "plaintext").length;
   /** @type {Problem[]} The most serious is first. */
   const problems = [];
   if (failures > 0) problems.push({ tone: failures / attempts >= HIGH_ERROR_RATIO ? "bad" : "warning", text: `${percent(failures / attempts)} errors` });
@@ -80,7 +80,7 @@ export function peerLink({ namespace, workload }) {
 
 /** @param {GraphEdge} edge */
 export function edgeKey(edge) {
-  return JSON.stringify([edge.path, edge.source.identity, edge.destination.identity, edge.mutualTls]);
+  return JSON.stringify([edge.path, edge.source.identity, edge.destination.identity, edge.security]);
 }
 
 /**
@@ -88,7 +88,8 @@ export function edgeKey(edge) {
  * @param {number} windowSeconds
  */
 export function badges(edge, windowSeconds) {
-  return [edge.mutualTls && badge("good", "mTLS"), ...summarize([edge], windowSeconds).problems.map(({ tone, text }) => badge(tone, text))];
+  const protection = edge.security !== "plaintext" && badge("good", edge.security === "same_node" ? "same node" : "mTLS");
+  return [protection, ...summarize([edge], windowSeconds).problems.map(({ tone, text }) => badge(tone, text))];
 }
 
 /**

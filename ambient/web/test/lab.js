@@ -51,7 +51,7 @@ export async function startLab() {
 }
 
 export async function startDashboard() {
-  const { child, exited, found } = await start(AMBIENT, ["dashboard", `--lab=${NAME}`, "--port", "0"], /http:\/\/127\.0\.0\.1:\d+(?=\/)/);
+  const { child, exited, found } = await start(AMBIENT, ["dashboard", `--lab=${NAME}`, "--no-open", "--port", "0"], /http:\/\/127\.0\.0\.1:\d+(?=\/)/);
   return { origin: found, stop: () => (child.kill(), exited) };
 }
 
@@ -92,7 +92,9 @@ export function deployManyServices() {
     const spec = { address: `10.88.${index >> 7}.${(index & 127) + 1}` };
     return [service(name, { namespace }), { apiVersion: "networking.istio.io/v1", kind: "WorkloadEntry", metadata: { name, namespace, labels: { app: name } }, spec }];
   });
-  e2e(["apply", "-f", "-"], documents(objects.flat()));
+  const labels = { "istio.io/dataplane-mode": "ambient" };
+  const namespaces = Array.from({ length: 20 }, (_, index) => ({ apiVersion: "v1", kind: "Namespace", metadata: { name: `team-${index}`, labels } }));
+  e2e(["apply", "-f", "-"], documents([...namespaces, ...objects.flat()]));
 }
 
 /**
