@@ -1,16 +1,23 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Runs the control plane's Gateway controller on a snapshot. No I/O.
 //!
-//! A Gateway whose manifest has `status.addresses` is skipped: its proxy is deployed manually.
+//! A Gateway whose manifest has `status.addresses` has a manually deployed proxy. It only gets a condition that says
+//! whether a pod of that proxy is ready.
 
 use cluster::{Kind, Object};
 use model::deployment::{self, PodSettings, WaypointSettings, WriteTask};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::snapshot::{Key, NO_OWNER, Snapshot, text, uid};
 use crate::topology::{CONTROL_PLANE_PORT, Cluster, SYSTEM_NAMESPACE, TRUST_DOMAIN};
 
 pub(super) fn reconcile(snapshot: &mut Snapshot, cluster: Cluster) {
+    for gateway in snapshot.list("Gateway") {
+        if is_deployed_manually(&gateway) && gateway["status"]["conditions"].is_null() {
+            let status = json!({"conditions": [programmed(snapshot, &gateway)]});
+            snapshot.statuses.insert(uid(&gateway).to_owned(), status);
+        }
+    }
     let settings = settings(cluster);
     let objects: Vec<Object> = Kind::ALL
         .iter()
@@ -21,9 +28,7 @@ pub(super) fn reconcile(snapshot: &mut Snapshot, cluster: Cluster) {
                 .all(kind.as_str())
                 .map(move |(_, object)| (kind, object))
         })
-        .filter(|(kind, object)| {
-            *kind != Kind::Gateway || !object["status"]["addresses"][0].is_object()
-        })
+        .filter(|(kind, object)| *kind != Kind::Gateway || !is_deployed_manually(object))
         .filter_map(|(kind, object)| {
             let mut object = object.clone();
             if let Some(status) = snapshot.statuses.get(uid(&object)) {
@@ -53,6 +58,37 @@ pub(super) fn reconcile(snapshot: &mut Snapshot, cluster: Cluster) {
             }
         }
     }
+}
+
+fn is_deployed_manually(gateway: &Value) -> bool {
+    gateway["status"]["addresses"][0].is_object()
+}
+
+/// The `Programmed` condition of a Gateway whose proxy is deployed manually.
+fn programmed(snapshot: &Snapshot, gateway: &Value) -> Value {
+    let own = Key::of(gateway);
+    let is_ready = snapshot.all("Pod").any(|(key, pod)| {
+        key.namespace == own.namespace
+            && pod["metadata"]["labels"]["gateway.networking.k8s.io/gateway-name"] == *own.name
+            && snapshot.is_ready(pod)
+    });
+    let (status, reason, message) = match is_ready {
+        true => ("True", "Programmed", "a manually deployed pod is ready"),
+        false => ("False", "Pending", "no manually deployed pod is ready"),
+    };
+    let before = snapshot.statuses.get(uid(gateway));
+    let before = before.map(|status| &status["conditions"][0]);
+    let since = match before.filter(|before| before["status"] == status) {
+        Some(before) => text(before, "/lastTransitionTime"),
+        None => &snapshot.now,
+    };
+    let mut condition = json!({
+        "type": "Programmed", "status": status, "reason": reason, "message": message, "lastTransitionTime": since,
+    });
+    if let Some(generation) = gateway["metadata"].get("generation") {
+        condition["observedGeneration"] = generation.clone();
+    }
+    condition
 }
 
 fn settings(cluster: Cluster) -> WaypointSettings {

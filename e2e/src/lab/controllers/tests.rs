@@ -311,4 +311,14 @@ fn a_gateway_gets_a_waypoint_unless_it_is_deployed_manually() {
     cluster.apply(manual);
     cluster.settle();
     assert_eq!(cluster.images(), "");
+    let programmed = |cluster: &Snapshot| {
+        text(&cluster.statuses["Gateway app/wp"], "/conditions/0/status").to_owned()
+    };
+    assert_eq!(programmed(&cluster), "False");
+    cluster.apply(yaml(
+        "{kind: Pod, spec: {containers: [{name: proxy, image: culvert/waypoint}]},
+          metadata: {name: own, namespace: app, labels: {gateway.networking.k8s.io/gateway-name: wp}}}",
+    ));
+    cluster.settle();
+    assert_eq!(programmed(&cluster), "True");
 }
