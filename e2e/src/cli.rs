@@ -5,6 +5,7 @@
 
 mod args;
 mod capture;
+mod dashboard;
 mod kubectl;
 mod objects;
 mod pods;
@@ -19,6 +20,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use self::args::{Cli, CliCommand, UpArgs};
+use self::dashboard::Dashboard;
 use crate::bench::data_path::{load, relay};
 use crate::control_plane::conformance;
 use crate::handle::{Lab, LabHandle, StartOptions, status};
@@ -241,7 +243,11 @@ fn start(environment: &Environment, name: &str, up: &UpArgs) -> Result<ExitCode>
         Some(dir) => dir
             .canonicalize()
             .with_context(|| format!("--bin-dir {}", dir.display()))?,
-        None => binaries::build(environment, &executable)?,
+        None if up.once => binaries::build(environment, &executable)?,
+        None => {
+            let with_dashboard = [&binaries::BINARIES[..], &["ambient"]].concat();
+            binaries::build_only(&with_dashboard, environment, &executable)?
+        }
     };
     let manifests = up
         .manifests
@@ -293,10 +299,16 @@ fn start(environment: &Environment, name: &str, up: &UpArgs) -> Result<ExitCode>
             ExitCode::FAILURE
         });
     }
+    let dashboard = Dashboard::start(environment, &options.bin_dir, name);
+    match &dashboard {
+        Ok(dashboard) => eprintln!("\n{}", dashboard.announcement.trim_end()),
+        Err(error) => eprintln!("\nThere is no dashboard: {error:#}"),
+    }
     eprintln!(
-        "\nThe mesh stays up until Ctrl-C or `e2e down`. Try `e2e status`, `e2e exec shop/client -- e2e traffic get web.shop:80`."
+        "The mesh stays up until Ctrl-C or `e2e down`. Try `e2e status`, `e2e exec shop/client -- e2e traffic get web.shop:80`."
     );
     wait_for_interrupt(&mut lab)?;
+    drop(dashboard);
     lab.stop()?;
     Ok(if passed {
         ExitCode::SUCCESS

@@ -440,9 +440,18 @@ fn no_process_remains_after_down_or_kill() {
             .args(["--lab", &name, "up", "--no-tour"])
             .stdin(Stdio::null())
             .stdout(Stdio::null())
-            .stderr(Stdio::null())
+            .stderr(Stdio::piped())
             .spawn()
             .unwrap();
+        let mut stderr = BufReader::new(up.stderr.take().unwrap()).lines();
+        let lines = stderr.by_ref().map_while(Result::ok);
+        let lines: Vec<_> = lines
+            .take_while(|line| !line.contains("stays up"))
+            .collect();
+        let dashboard = format!("--lab={name}");
+        let is_address = |line: &String| line.starts_with("The dashboard is at http://127.0.0.1:");
+        assert!(lines.iter().any(is_address), "{lines:?}");
+        assert_eq!(processes_with(&dashboard).len(), 1);
         let environment = Environment::from_process();
         let handle =
             e2e::handle::eventually("the lab is up", std::time::Duration::from_secs(120), || {
@@ -460,7 +469,7 @@ fn no_process_remains_after_down_or_kill() {
             "every process is gone",
             std::time::Duration::from_secs(60),
             || {
-                let remaining = processes_with(root);
+                let remaining = [root, &dashboard].map(processes_with).concat();
                 anyhow::ensure!(remaining.is_empty(), "{remaining:?}");
                 Ok(())
             },
