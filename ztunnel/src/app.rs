@@ -187,14 +187,6 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         let proxies = Arc::clone(&proxies);
         async move { proxies.watch_policies().await }
     });
-    task::spawn("tap handover", {
-        let (taps, replaced) = (Arc::clone(&recorder.taps), hot_restart.replaced());
-        async move {
-            // The successor has the admin port and the new connections, so the readers must reconnect.
-            replaced.requested().await;
-            taps.close_all();
-        }
-    });
     task::spawn("metric expiry", expire_series(metrics, recorder));
 
     // Keeps the admin servers running during a drain, which drops the hot restart task.

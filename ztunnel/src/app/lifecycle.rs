@@ -396,6 +396,8 @@ impl HandoverSource for HandoverState {
         if let Some(admin_servers) = &*self.admin_servers.lock() {
             admin_servers.pause();
         }
+        // New connections go to the successor, so the readers must reconnect to see them.
+        self.proxies.close_taps();
     }
 
     fn resume(&self) {

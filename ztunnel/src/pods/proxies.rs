@@ -163,6 +163,11 @@ impl Proxies {
         self.accept_switch.send_replace(accepting);
     }
 
+    /// Ends the streams of `/debug/connections`.
+    pub(crate) fn close_taps(&self) {
+        self.shared.recorder.taps.close_all();
+    }
+
     /// The pods that have open connections, with the count for each.
     pub(crate) fn active_pods(&self) -> Vec<(PodInfo, usize)> {
         let pods = self.running.lock();

@@ -26,6 +26,7 @@ mod resilience;
 mod robustness;
 mod same_node;
 mod socks5;
+mod tap;
 mod transfer;
 mod transfer_faults;
 mod tunnel;
