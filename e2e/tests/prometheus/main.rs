@@ -185,7 +185,7 @@ fn alerts_fire_and_resolve(fixture: &Fixture) -> Result<()> {
         ),
         ("ComponentDown", "pod", &["ztunnel-a"]),
     ] {
-        // The lab removes the address of the stopped control plane's pod.
+        // The lab rewrites the stopped control plane's pod, which may remove its target.
         let labels = r#"alertstate="firing", role!="control-plane""#;
         let firing = format!(r#"ALERTS{{alertname="Culvert{alert}", {labels}}}"#);
         fixture.wait_for(&firing, label, expected)?;
