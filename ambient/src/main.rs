@@ -4,6 +4,8 @@
 //! [`commands`] has one module per command, and [`client`] reaches the cluster and the admin ports. [`json`] reads their
 //! responses; [`output`] and [`table`] format the results. Commands and columns follow `istioctl ztunnel-config` and
 //! `istioctl waypoint`. Exit status: 0, 1 if a check fails, 2 for a usage error or a failed query.
+//!
+//! [`traffic`] turns the proxies' counters into figures, and [`web`] is the dashboard's server.
 
 mod client;
 mod commands;
