@@ -33,7 +33,7 @@ export async function get(name, parameters, signal) {
     return response.ok && body ? { data: body } : { error: body?.error ?? `The response is invalid (HTTP status ${response.status}).` };
   } catch {
     if (timeout.aborted) return { error: `There was no response within ${REQUEST_TIMEOUT_MS / 1000} s.` };
-    return { error: "The dashboard's server is not reachable. Is `ambient dashboard` still running?" };
+    return { error: "The dashboard's server is not reachable. Check that the command is still running." };
   }
 }
 

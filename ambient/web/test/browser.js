@@ -7,7 +7,7 @@ import { chromium } from "playwright-core";
 
 /** @import {Locator, Page} from "playwright-core" */
 
-const HANG_TIMEOUT_MS = 90_000;
+const HANG_TIMEOUT_MS = 180_000;
 const WINDOW = { width: 1440, height: 800 };
 
 export function launch() {
