@@ -210,6 +210,7 @@ fn waypoint_commands_apply_list_report_and_delete_waypoints() -> Result<()> {
     assert_eq!(rows[1][..4], ["idle", "Unknown", "Accepted", "Pending"]);
 
     check_forbidden(&cli)?;
+    check_one_namespace_user(&cli)?;
 
     let error = cli.stderr("waypoint delete idle never -n desk")?;
     ensure!(
@@ -240,7 +241,7 @@ fn waypoint_commands_apply_list_report_and_delete_waypoints() -> Result<()> {
     Ok(())
 }
 
-/// A user without permission to create or delete Gateways gets the API server's error, and nothing changes.
+/// A user without permission to change Gateways or to reach proxies gets the API server's error, and nothing changes.
 fn check_forbidden(cli: &CliRunner<'_>) -> Result<()> {
     let kubeconfig = cli.lab.state().kubernetes().join("istiod.json");
     let other = CliRunner {
@@ -260,9 +261,42 @@ fn check_forbidden(cli: &CliRunner<'_>) -> Result<()> {
             "{args}: {error}"
         );
     }
+    // This user may list pods, but not get one, which a port-forward starts with.
+    for args in ["stat namespaces", "edges -n desk"] {
+        let error = other.stderr(args)?;
+        let right = r#"cannot get resource "pods""#;
+        ensure!(error.contains(right), "{args}: {error}");
+    }
     let remaining = cli.json("waypoint list -n desk", 0)?;
     assert_eq!(remaining.as_array().map(Vec::len), Some(2));
     Ok(())
+}
+
+/// A user with rights in one namespace gets the statistics of its waypoint, and an error for the ztunnels.
+fn check_one_namespace_user(cli: &CliRunner<'_>) -> Result<()> {
+    cli.kubectl(
+        "create role observer -n desk --verb=get,list,create --resource=pods,pods/portforward",
+    )?;
+    cli.kubectl("create rolebinding observer -n desk --role=observer --user=observer")?;
+    let mut config: Value = serde_json::from_str(&cli.kubectl("config view --raw --output=json")?)?;
+    config["users"][0]["user"]["as"] = json!("observer");
+    let observer = CliRunner {
+        kubeconfig: cli.lab.state().kubernetes().join("observer.json"),
+        ..CliRunner::new(cli.lab)?
+    };
+    std::fs::write(&observer.kubeconfig, config.to_string())?;
+    eventually("the observer reads the waypoint", HANG_TIMEOUT, || {
+        let stat = observer.json("stat services -n desk --window 1ms", 2)?;
+        let (proxy, cause) = (&stat["proxies"][0], &stat["errors"][0]["cause"]);
+        let refusal =
+            r#"cannot list resource "pods" in API group "" in the namespace "istio-system""#;
+        ensure!(proxy["kind"] == "waypoint", "{stat}");
+        ensure!(
+            cause.as_str().is_some_and(|cause| cause.contains(refusal)),
+            "{stat}"
+        );
+        Ok(())
+    })
 }
 
 const DENY_POLICY: &str = r#"
@@ -383,6 +417,13 @@ fn check_passes_through_the_kubelets_and_from_outside_the_lab() -> Result<()> {
     }
     let error = cli.stderr("ps workloads --node node-z")?;
     ensure!(error.contains("no ztunnel runs on node node-z"));
+
+    // Another test's waypoint may be starting or ending, which makes the exit status 2.
+    let stat = cli.run_ambient("stat namespaces shop --window 1ms --output json")?;
+    let stat: Value = serde_json::from_str(&stat.stdout).context(stat.stderr)?;
+    let proxies = stat["proxies"].as_array().context("proxies")?.iter();
+    let ztunnels = proxies.filter(|proxy| proxy["kind"] == "ztunnel").count();
+    ensure!(ztunnels == 2 && stat["rows"][0]["name"] == "shop", "{stat}");
 
     let mut outside = Command::new(&cli.ambient);
     outside.args(["ps", "workloads", &format!("--lab={}", lab.name())]);

@@ -21,13 +21,14 @@ use crate::page::{self, Block};
 use crate::{E2E, REPOSITORY, metrics, program};
 
 /// These share a lab, in this order. Each cleans up in its last block, except that the last page leaves its CA.
-const ONE_CLUSTER: [&str; 11] = [
+const ONE_CLUSTER: [&str; 12] = [
     "troubleshooting.md",
     "quickstart.md",
     "guides/authorization.md",
     "guides/egress-and-dns.md",
     "guides/ingress.md",
     "guides/jwt-and-ext-authz.md",
+    "guides/observing-traffic.md",
     "guides/rate-limiting.md",
     "guides/resilience.md",
     "guides/routing.md",

@@ -160,7 +160,7 @@ fn traffic_through_a_waypoint_is_counted_exactly_once() -> Result<()> {
     let services = Window::open("stat svc/metered -n guarded")?;
     let clients = Window::open("stat ns --to svc/guarded/metered")?;
     let routes = Window::open("stat routes metered")?;
-    let edges = Window::open("edges --to deploy/metered")?;
+    let edges = Window::open("edges --from deploy/client --to deploy/metered")?;
     for path in [["/fail/3/metered"; 8].as_slice(), &["/slow/120/metered"; 2]].concat() {
         lab().traffic("shop/client", &["get", HTTP, path])?;
     }
