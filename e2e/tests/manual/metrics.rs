@@ -151,7 +151,10 @@ type Declarations = BTreeMap<String, BTreeMap<String, String>>;
 
 /// Finds string literals with a metric's prefix in the product's code.
 fn scan(directory: &Path, top: &str, declared: &mut Declarations) -> Result<()> {
-    const SKIPPED: [&str; 6] = ["benches", "e2e", "examples", "fuzz", "target", "tests"];
+    // `ambient` reads metrics and exports none.
+    const SKIPPED: [&str; 7] = [
+        "ambient", "benches", "e2e", "examples", "fuzz", "target", "tests",
+    ];
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         let stem = path.file_stem().unwrap().to_string_lossy();
