@@ -14,6 +14,7 @@
 //! survive idle expiry, and the number of series must be capped.
 
 mod cells;
+mod expiry;
 mod handle_cache;
 mod process;
 mod runtime;
@@ -219,23 +220,11 @@ impl Metrics {
     }
 
     /// Drops the series that have no live handle and have not changed for [`Limits::idle_timeout`]. Call periodically.
-    /// Gauges stay: an unchanged value is still current, and alerts depend on it.
+    /// Gauges stay: an unchanged value is still current, and alerts depend on it. The counters of an edge's opened and
+    /// closed connections expire together.
     pub fn expire(&self, now: Instant) {
-        let idle_timeout = self.0.limits.idle_timeout;
         let mut families = self.0.families.write();
-        for family in families.values_mut() {
-            family.series.retain(|_, series| {
-                let value = series.cell.fingerprint();
-                let is_gauge = matches!(series.cell, Cell::Gauge(_));
-                if is_gauge || value != series.last.value || series.cell.is_shared() {
-                    series.last = LastChange {
-                        value,
-                        changed: now,
-                    };
-                }
-                now.saturating_duration_since(series.last.changed) < idle_timeout
-            });
-        }
+        expiry::expire(&mut families, now, self.0.limits.idle_timeout);
     }
 
     /// Renders the exposition, with families and series sorted. Empty families are omitted.
