@@ -23,7 +23,7 @@ pub(crate) use self::filter::{Filter, Grouping, Selector};
 use self::flows::Flows;
 pub(crate) use self::inventory::Inventory;
 pub(crate) use self::rows::Row;
-pub(crate) use self::sample::{GRPC_FAILURES, Name, Reporter, Sample, Security};
+pub(crate) use self::sample::{DENIAL_FLAGS, GRPC_FAILURES, Name, Reporter, Sample, Security};
 pub(crate) use self::stats::Stats;
 
 /// A sample of each proxy, by the proxy's name.

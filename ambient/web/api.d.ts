@@ -27,7 +27,7 @@ export interface Requests {
   failures: number;
   denied: number;
   perSecond: number;
-  /** 0 to 1; null without requests. */
+  /** 0 to 1, of the requests that were not denied; null without any. */
   successRate: number | null;
   latencyMs: { p50: number; p95: number; p99: number } | null;
 }

@@ -15,6 +15,8 @@ const OVERFLOW: &str = "(overflow)";
 /// The codes that Linkerd counts as failures: UNKNOWN, DEADLINE_EXCEEDED, PERMISSION_DENIED, INTERNAL, UNAVAILABLE and
 /// DATA_LOSS.
 pub(crate) const GRPC_FAILURES: [&str; 6] = ["2", "4", "7", "13", "14", "15"];
+/// The response flags of traffic that a policy or its external authorizer denied.
+pub(crate) const DENIAL_FLAGS: [&str; 2] = ["DENY", "UAEX"];
 
 /// A workload or a service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -163,7 +165,7 @@ impl Sample {
         let series = Series {
             subject: *self.subjects.entry(subject).or_insert(next),
             measure,
-            is_denial: matches!(flags, "DENY" | "UAEX"),
+            is_denial: DENIAL_FLAGS.contains(&flags),
             value: line.value,
         };
         let mut hasher = DefaultHasher::new();
@@ -200,7 +202,7 @@ impl Sample {
                 Measure::Requests { is_failure } => {
                     stats.add_requests(Some(&Requests {
                         total: increase,
-                        failures: count_if(is_failure),
+                        failures: count_if(is_failure && !series.is_denial),
                         denied: count_if(series.is_denial),
                         ..Default::default()
                     }));

@@ -54,14 +54,16 @@ impl Histogram {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Requests {
     pub(crate) total: Increase,
+    /// Excludes the denied ones.
     pub(crate) failures: u64,
     pub(crate) denied: u64,
     pub(crate) latency: Histogram,
 }
 
 impl Requests {
+    /// Of the requests that were not denied.
     pub(crate) fn success_rate(&self) -> Option<f64> {
-        let total = self.total.count;
+        let total = self.total.count.saturating_sub(self.denied);
         (total > 0).then(|| total.saturating_sub(self.failures) as f64 / total as f64)
     }
 }

@@ -191,7 +191,27 @@ fn server_errors_and_some_grpc_codes_are_failures() {
     let requests = &edges(&between(&[("wp", &[], &page)]))[0]["requests"];
     let figures = ["count", "failures", "denied"].map(|key| &requests[key]);
     assert_eq!(figures, [127, 16 + 32 + 64, 4]);
-    assert_eq!(requests["successRate"], 15.0 / 127.0);
+    assert_eq!(requests["successRate"], 11.0 / 123.0);
+}
+
+#[test]
+fn denied_requests_are_neither_successes_nor_failures() {
+    let route = "culvert_route_request_duration_milliseconds_count";
+    for labels in [
+        r#"response_code="403",response_flags="DENY""#,
+        r#"response_code="200",grpc_response_status="7",response_flags="DENY""#,
+        r#"response_code="503",response_flags="UAEX""#,
+    ] {
+        let path = "waypoint client web web mutual_tls";
+        let page = [REQUESTS, route].map(|metric| series(metric, path, labels, 3));
+        let traffic = between(&[("wp", &[], &page)]);
+        for grouping in [Grouping::Services, Grouping::Routes] {
+            let rows = traffic.rows(grouping, &Filter::default(), &Inventory::default());
+            let requests = &rows[0].json()["requests"];
+            let figures = ["count", "failures", "denied", "successRate"].map(|key| &requests[key]);
+            assert_eq!(json!(figures), json!([3, 0, 3, null]), "{labels}");
+        }
+    }
 }
 
 #[test]

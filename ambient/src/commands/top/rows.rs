@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::commands::tap::lines::peer_name;
 use crate::json::text;
-use crate::traffic::GRPC_FAILURES;
+use crate::traffic::{DENIAL_FLAGS, GRPC_FAILURES};
 
 /// At this many rows, the half with the lowest counts is merged into [`OTHER`].
 const MAX_ROWS: usize = 1000;
@@ -62,6 +62,8 @@ struct Totals {
     opened: u64,
     ended: u64,
     failed: u64,
+    /// Denied requests, which are neither successes nor failures.
+    denied: u64,
     best: Option<f64>,
     worst: Option<f64>,
     last: Option<f64>,
@@ -72,6 +74,7 @@ impl Totals {
         self.opened += other.opened;
         self.ended += other.ended;
         self.failed += other.failed;
+        self.denied += other.denied;
         self.best = self.best.into_iter().chain(other.best).reduce(f64::min);
         self.worst = self.worst.into_iter().chain(other.worst).reduce(f64::max);
         self.last = other.last.or(self.last);
@@ -83,7 +86,8 @@ impl Totals {
     }
 
     fn success_rate(&self) -> Option<f64> {
-        (self.ended > 0).then(|| (self.ended - self.failed) as f64 / self.ended as f64)
+        let total = self.ended - self.denied;
+        (total > 0).then(|| (total - self.failed) as f64 / total as f64)
     }
 }
 
@@ -184,7 +188,8 @@ impl Row<'_> {
         let Self(key, totals) = self;
         json!({
             "source": key.source, "destination": key.destination, "method": key.method, "path": key.path,
-            "count": totals.count(), "failures": totals.failed, "successRate": totals.success_rate(),
+            "count": totals.count(), "failures": totals.failed, "deniedRequests": totals.denied,
+            "successRate": totals.success_rate(),
             "bestMs": totals.best, "worstMs": totals.worst, "lastMs": totals.last,
         })
     }
@@ -193,11 +198,12 @@ impl Row<'_> {
 /// The row of an event and what it adds, or `None` if another proxy's event counts instead.
 fn classify(event: &Value) -> Option<(Key, Totals)> {
     let change = event["event"].as_str();
+    let is_denied = change.is_none() && DENIAL_FLAGS.contains(&&*text(&event["flags"]));
     let has_failed = match change {
         Some(change) => matches!(change, "denied" | "failed"),
-        None => is_failed_request(event),
+        None => !is_denied && is_failed_request(event),
     };
-    let failed_on_the_way = has_failed && !event["error"].is_null();
+    let failed_on_the_way = (has_failed || is_denied) && !event["error"].is_null();
     let is_from_mesh = event["direction"] == "inbound" && event["tls"] != "none";
     if is_from_mesh || (event["viaWaypoint"] == true && !failed_on_the_way) {
         return None;
@@ -234,6 +240,7 @@ fn classify(event: &Value) -> Option<(Key, Totals)> {
         opened: u64::from(!had_opening),
         ended: u64::from(!is_opening),
         failed: u64::from(has_failed),
+        denied: u64::from(is_denied),
         best: time,
         worst: time,
         last: time,
@@ -278,6 +285,19 @@ mod tests {
         assert_eq!(table(&events, Sort::Success), [b, a]);
         assert_eq!(table(&events, Sort::Worst), [a, b]);
         assert_eq!(table(&events, Sort::Path), [a, b]);
+    }
+
+    #[test]
+    fn denied_requests_are_left_out_of_the_success_rate() {
+        let mut events = vec![request("/", 403, 1.0), request("/", 200, 1.0)];
+        events[0]["flags"] = json!("UAEX");
+        events[1]["flags"] = json!("DENY");
+        events[1]["grpcStatus"] = json!(7);
+        let row = "shop/client web.shop GET / 2 1ms 1ms 1ms -";
+        assert_eq!(table(&events, Sort::Count), [row]);
+        events.extend([200, 200, 200, 500].map(|status| request("/", status, 1.0)));
+        let row = "shop/client web.shop GET / 6 1ms 1ms 1ms 75.00%";
+        assert_eq!(table(&events, Sort::Count), [row]);
     }
 
     #[test]

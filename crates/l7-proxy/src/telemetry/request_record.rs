@@ -143,6 +143,8 @@ struct RouteMetricKey {
     service: Option<ServiceName>,
     code_class: u16,
     grpc_status: Option<u8>,
+    /// The response flag of a request that a policy denied.
+    denial: Option<&'static str>,
 }
 
 /// Omits the service, since a rule has few backends.
@@ -195,11 +197,13 @@ impl RequestMetrics {
         request: &RequestMetricKey,
         duration: Duration,
     ) {
+        let denials = [Flag::Denied, Flag::ExternalAuthorization].map(Flag::as_str);
         let key = RouteMetricKey {
             route: Arc::clone(route),
             service: request.labels.service.clone(),
             code_class: request.code / 100,
             grpc_status: request.grpc_status,
+            denial: denials.contains(&request.flag).then_some(request.flag),
         };
         let register = || (key.clone(), self.register_route(&key));
         let (requests, milliseconds) = &*self.by_route.get_or_insert(worker, &key, register);
@@ -218,6 +222,7 @@ impl RequestMetrics {
         labels.push(("destination_service_name", name));
         let status = key.grpc_status.map(|status| status.to_string());
         labels.extend(status.as_deref().map(|code| ("grpc_response_status", code)));
+        labels.extend(key.denial.map(|flag| ("response_flags", flag)));
         (requests, self.metrics.histogram(ROUTE_DURATION.0, &labels))
     }
 
