@@ -2,6 +2,7 @@
 //! `ambient tap`: prints the live requests of waypoints and gateways, and the connections of ztunnels.
 
 pub(super) mod lines;
+mod missing;
 pub(super) mod selection;
 pub(super) mod session;
 

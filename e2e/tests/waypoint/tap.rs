@@ -257,6 +257,7 @@ fn the_proxy_hides_credentials() {
 #[test]
 fn tap_shows_a_denied_connection_with_its_policy_and_ends_on_ctrl_c() {
     let mut tap = Listening::start("tap pod/tapped -n guarded --only connections --output wide");
+    assert!(!tap.notes.contains("the mesh has no"), "{}", tap.notes);
     let stdout = tap.stdout();
     let target = lab().v4("guarded/tapped", 9099).unwrap().to_string();
     lab()
@@ -279,6 +280,8 @@ fn tap_shows_a_denied_connection_with_its_policy_and_ends_on_ctrl_c() {
 #[test]
 fn tap_ends_without_traffic_when_its_pipe_is_closed() {
     let mut tap = Listening::start("tap ns/nobody --only connections");
+    let warning = "the mesh has no namespace nobody now";
+    assert!(tap.notes.contains(warning), "{}", tap.notes);
     drop(tap.child.stdout.take());
     tap.assert_ends();
 }

@@ -65,6 +65,8 @@ pub(super) struct Queries {
     pub(super) connections: Option<String>,
     /// The selected peers, for the user.
     pub(super) description: String,
+    /// The same as `namespace/NAME` or `KIND/NAMESPACE/NAME`.
+    pub(super) selectors: Vec<String>,
 }
 
 #[derive(Debug, Clone)]
@@ -114,6 +116,7 @@ impl Selection {
             _ => format!(" {key} {selector}"),
         });
         let description = description.collect();
+        let selectors = common.iter().map(|(_, name)| name.clone()).collect();
         common.push(("follow", "true".to_owned()));
         common.push(("max_rps", options.max_rps.to_string()));
         let filters = [
@@ -149,6 +152,7 @@ impl Selection {
             requests: query(TrafficKind::Requests, "/debug/requests", &of_requests),
             connections: query(TrafficKind::Connections, "/debug/connections", &[]),
             description,
+            selectors,
         })
     }
 

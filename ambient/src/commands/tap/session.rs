@@ -18,6 +18,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 
+use super::missing;
 use super::selection::{Queries, Selection, StreamOptions};
 use crate::client::admin::Error;
 use crate::client::proxies::{Proxy, ProxyKind};
@@ -79,6 +80,7 @@ impl Session {
     pub(crate) fn start(selection: Selection, options: StreamOptions) -> Result<Self, Error> {
         let queries = selection.queries(options)?;
         let mut found = selection.proxies.discover(selection.namespace.as_deref())?;
+        let warnings = missing::warnings(&queries.selectors, &found.proxies);
         (found.proxies).retain(|proxy| path_for(proxy, &queries).is_some());
         let mut notes: VecDeque<_> = found.errors.iter().map(Error::to_string).collect();
         let needs_waypoint = "requests are visible only where they pass a waypoint or gateway";
@@ -92,6 +94,7 @@ impl Session {
                 cause: Vec::from(notes).join("; "),
             });
         }
+        notes.extend(warnings);
         notes.extend(queries.requests.as_ref().map(|_| needs_waypoint.to_owned()));
         let (sender, messages) = mpsc::sync_channel(QUEUE_EVENTS);
         forward_signals(sender.clone()).map_err(|error| Error {
