@@ -11,7 +11,7 @@ use tokio::sync::Semaphore;
 
 use super::cache::Cached;
 use super::error::ApiError;
-use super::mesh::MeshSource;
+use super::mesh::{MeshSource, ProxyEntry, read_report, reports};
 use super::sampler::Sampler;
 use super::{denials, explain, workload};
 use crate::commands::check;
@@ -23,7 +23,6 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_QUERY_SIZE: usize = 2048;
 const CHECK_MAX_AGE: Duration = Duration::from_secs(10);
 const DENIALS_MAX_AGE: Duration = Duration::from_secs(3);
-const CERTIFICATES_MAX_AGE: Duration = Duration::from_secs(10);
 /// The most proxies that are asked for a workload's certificates.
 const MAX_CERTIFICATE_HOLDERS: usize = 16;
 
@@ -34,6 +33,7 @@ pub(super) struct Api {
     source: Arc<MeshSource>,
     sampler: Arc<Sampler>,
     check: Cached<Bytes>,
+    denials: Cached<Result<Bytes, ApiError>>,
     graph_permits: Arc<Semaphore>,
     query_permits: Arc<Semaphore>,
 }
@@ -45,6 +45,7 @@ impl Api {
             sampler: Sampler::start(Arc::clone(&source)),
             source,
             check: Cached::default(),
+            denials: Cached::default(),
             graph_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)),
             query_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)),
         })
@@ -112,24 +113,31 @@ impl Api {
             })
         });
         let holders = Vec::from_iter(holders.take(MAX_CERTIFICATE_HOLDERS));
-        let reports = super::mesh::reports(&holders, CERTIFICATES_MAX_AGE, &mut unread);
+        let reports = reports(&holders, ProxyEntry::cached_report, &mut unread);
         let mut page = workload::page(node, &mesh.topology, &latest.graph, &l7, &reports);
         latest.add_status(&mut page, &unread);
         Ok(body(&page))
     }
 
     fn check(&self, _: &Query) -> Result<Bytes, ApiError> {
-        let read = || body(&check::json(&check::findings(self.source.ztunnels())));
+        let source = Arc::clone(&self.source);
+        let read = move |_| body(&check::json(&check::findings(source.ztunnels())));
         Ok(self.check.get(CHECK_MAX_AGE, read))
     }
 
     fn denials(&self, _: &Query) -> Result<Bytes, ApiError> {
-        let mesh = self.source.mesh()?;
+        let source = Arc::clone(&self.source);
+        let read = move |_| Self::read_denials(&source);
+        self.denials.get(DENIALS_MAX_AGE, read)
+    }
+
+    fn read_denials(source: &Arc<MeshSource>) -> Result<Bytes, ApiError> {
+        let mesh = source.mesh()?;
         let mut unread = mesh.unread.clone();
         let proxies = Vec::from_iter(&mesh.proxies);
-        let reports = super::mesh::reports(&proxies, DENIALS_MAX_AGE, &mut unread);
+        let reports = reports(&proxies, |entry| read_report(&entry.proxy), &mut unread);
         let l7 = match reports.iter().any(denials::needs_l7_config) {
-            true => self.source.l7_config(),
+            true => source.l7_config(),
             false => Ok(Arc::default()),
         };
         let l7 = l7.unwrap_or_else(|error| {

@@ -1,42 +1,76 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A cache for one slow result.
+//! A cache for one slow result, which it refreshes in the background.
 
 use std::sync::{Mutex, PoisonError};
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-pub(super) struct Cached<T>(Mutex<Option<(Instant, T)>>);
+pub(super) struct Cached<T>(Mutex<State<T>>);
+
+struct State<T> {
+    latest: Option<(Instant, T)>,
+    refresh: Option<JoinHandle<(Instant, T)>>,
+}
 
 impl<T> Default for Cached<T> {
     fn default() -> Self {
-        Self(Mutex::new(None))
+        Self(Mutex::new(State {
+            latest: None,
+            refresh: None,
+        }))
     }
 }
 
-impl<T: Clone> Cached<T> {
-    /// Returns the value if it is younger than `max_age`, or else reads a new one. Concurrent callers wait for that
-    /// read, so only one runs at a time.
-    pub(super) fn get(&self, max_age: Duration, read: impl FnOnce() -> T) -> T {
-        let mut slot = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((at, value)) = &*slot
-            && at.elapsed() < max_age
-        {
-            return value.clone();
+impl<T: Clone + Send + 'static> Cached<T> {
+    /// Returns the latest value, and waits only for the first. If it is older than `max_age`, a thread calls `read`
+    /// with it. Only one read runs at a time.
+    pub(super) fn get(
+        &self,
+        max_age: Duration,
+        read: impl FnOnce(Option<T>) -> T + Send + 'static,
+    ) -> T {
+        let read = |earlier| {
+            let value = read(earlier);
+            (Instant::now(), value)
+        };
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(refresh) = state.refresh.take_if(|refresh| refresh.is_finished()) {
+            state.latest = refresh.join().ok();
         }
-        let value = read();
-        *slot = Some((Instant::now(), value.clone()));
+        let Some((at, value)) = state.latest.clone() else {
+            return state.latest.insert(read(None)).1.clone();
+        };
+        if at.elapsed() >= max_age && state.refresh.is_none() {
+            let earlier = Some(value.clone());
+            state.refresh = Some(thread::spawn(move || read(earlier)));
+        }
         value
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::mpsc;
+
     use super::*;
 
     #[test]
-    fn a_value_is_read_again_only_when_it_is_too_old() {
+    fn an_old_value_is_served_while_one_refresh_runs() {
+        let hang_timeout = Duration::from_secs(60);
         let cached = Cached::default();
-        assert_eq!(cached.get(Duration::MAX, || 1), 1);
-        assert_eq!(cached.get(Duration::MAX, || 2), 1);
-        assert_eq!(cached.get(Duration::ZERO, || 3), 3);
+        assert_eq!(cached.get(Duration::MAX, |_| 1), 1);
+        assert_eq!(cached.get(Duration::MAX, |_| 2), 1);
+        let (finish, finished) = mpsc::channel();
+        let slow = move |earlier: Option<i32>| {
+            earlier.unwrap() + finished.recv_timeout(hang_timeout).unwrap()
+        };
+        assert_eq!(cached.get(Duration::ZERO, slow), 1);
+        assert_eq!(cached.get(Duration::ZERO, |_| 3), 1);
+        finish.send(10).unwrap();
+        let start = Instant::now();
+        while cached.get(Duration::MAX, |_| 4) == 1 && start.elapsed() < hang_timeout {
+            thread::yield_now();
+        }
+        assert_eq!(cached.get(Duration::MAX, |_| 5), 11);
     }
 }

@@ -2,6 +2,8 @@
 //! The `explain` form: validates its fields and runs `ambient explain`. The fields reach only the proxies' admin ports,
 //! percent-encoded, and never kubectl.
 
+use std::sync::Arc;
+
 use http::{HeaderName, Method};
 use serde_json::{Value, json};
 
@@ -58,7 +60,7 @@ impl Form {
         })
     }
 
-    pub(super) fn evaluate(&self, source: &MeshSource) -> Result<Value, ApiError> {
+    pub(super) fn evaluate(&self, source: &Arc<MeshSource>) -> Result<Value, ApiError> {
         let mesh = source.mesh()?;
         let waypoints_on_path = |connection: &Value| {
             let hops = items(connection, "hops");

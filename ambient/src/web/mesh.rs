@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Reads the proxies and the configuration of the mesh, and caches them briefly. Blocking.
+//! Reads the proxies and the configuration of the mesh, and caches them. Only the first read blocks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +34,15 @@ pub(super) struct Mesh {
 
 pub(super) struct ProxyEntry {
     pub(super) proxy: Arc<Proxy>,
-    report: Cached<Result<Arc<Report>, Value>>,
+    /// Kept when the mesh is read again.
+    report: Arc<Cached<Result<Arc<Report>, Value>>>,
+}
+
+impl ProxyEntry {
+    pub(super) fn cached_report(&self) -> Result<Arc<Report>, Value> {
+        let proxy = Arc::clone(&self.proxy);
+        self.report.get(MAX_AGE, move |_| read_report(&proxy))
+    }
 }
 
 impl MeshSource {
@@ -53,16 +61,22 @@ impl MeshSource {
 
     /// # Errors
     /// No proxy is found.
-    pub(super) fn mesh(&self) -> Result<Arc<Mesh>, ApiError> {
-        self.mesh.get(MAX_AGE, || Ok(Arc::new(self.read_mesh()?)))
+    pub(super) fn mesh(self: &Arc<Self>) -> Result<Arc<Mesh>, ApiError> {
+        let source = Arc::clone(self);
+        self.mesh.get(MAX_AGE, move |earlier| {
+            let earlier = earlier.and_then(Result::ok);
+            let known = earlier.as_ref().map_or(&[][..], |mesh| &mesh.proxies);
+            Ok(Arc::new(source.read_mesh(known)?))
+        })
     }
 
     /// # Errors
     /// An entry for the `unread` list.
-    pub(super) fn l7_config(&self) -> Result<Arc<L7Config>, Value> {
-        self.l7_config.get(MAX_AGE, || {
-            let dump = match self.proxies.uses_cluster() {
-                true => self.ztunnels().query_istiod(L7_CONFIG),
+    pub(super) fn l7_config(self: &Arc<Self>) -> Result<Arc<L7Config>, Value> {
+        let source = Arc::clone(self);
+        self.l7_config.get(MAX_AGE, move |_| {
+            let dump = match source.proxies.uses_cluster() {
+                true => source.ztunnels().query_istiod(L7_CONFIG),
                 false => Err(Error {
                     target: "L7 policies and routes".to_owned(),
                     cause: "they come from the control plane, which needs a cluster".to_owned(),
@@ -73,7 +87,7 @@ impl MeshSource {
         })
     }
 
-    fn read_mesh(&self) -> Result<Mesh, Error> {
+    fn read_mesh(&self, known: &[ProxyEntry]) -> Result<Mesh, Error> {
         let discovery = self.proxies.discover(self.namespace.as_deref())?;
         let mut errors = discovery.errors;
         let mut topology = Topology::builder();
@@ -87,9 +101,10 @@ impl MeshSource {
             }
         }
         let pods = Vec::from_iter(discovery.proxies.iter().map(|proxy| pod_of(proxy)));
-        let entries = discovery.proxies.into_iter().map(|proxy| ProxyEntry {
-            proxy,
-            report: Cached::default(),
+        let entries = discovery.proxies.into_iter().map(|proxy| {
+            let same = known.iter().find(|entry| Arc::ptr_eq(&entry.proxy, &proxy));
+            let report = same.map_or_else(Arc::default, |entry| Arc::clone(&entry.report));
+            ProxyEntry { proxy, report }
         });
         Ok(Mesh {
             proxies: entries.collect(),
@@ -99,19 +114,20 @@ impl MeshSource {
     }
 }
 
-/// Reads the proxies' certificates and recent failures. Adds those that do not respond to `failed`.
+/// Reads a proxy's certificates and recent failures.
+pub(super) fn read_report(proxy: &Proxy) -> Result<Arc<Report>, Value> {
+    let dump = proxy.admin().json(CONFIG_DUMP);
+    let dump = dump.map_err(|error| unread(&error))?;
+    Ok(Arc::new(Report::new(pod_of(proxy), dump)))
+}
+
+/// Calls `read` for each proxy. Adds those that do not respond to `failed`.
 pub(super) fn reports(
     proxies: &[&ProxyEntry],
-    max_age: Duration,
+    read: fn(&ProxyEntry) -> Result<Arc<Report>, Value>,
     failed: &mut Vec<Value>,
 ) -> Vec<Arc<Report>> {
-    let results = concurrently(proxies, |entry| {
-        entry.report.get(max_age, || {
-            let dump = entry.proxy.admin().json(CONFIG_DUMP);
-            let dump = dump.map_err(|error| unread(&error))?;
-            Ok(Arc::new(Report::new(pod_of(&entry.proxy), dump)))
-        })
-    });
+    let results = concurrently(proxies, |entry| read(entry));
     let mut reports = Vec::new();
     for result in results {
         match result {

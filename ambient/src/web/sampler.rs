@@ -69,7 +69,7 @@ impl Sampler {
         sampler
     }
 
-    /// Keeps the sampling going. If it had stopped, waits for its first sample.
+    /// Keeps the sampling going. Waits only if there is no earlier sample.
     pub(super) fn latest(&self) -> Result<Arc<Observation>, ApiError> {
         let mut state = self.lock();
         state.last_request = Some(Instant::now());
@@ -85,15 +85,23 @@ impl Sampler {
         })
     }
 
-    fn run(&self, source: &MeshSource) {
+    fn run(&self, source: &Arc<MeshSource>) {
         let mut window = Window::default();
         loop {
-            let mut state = self.lock();
-            if state.is_idle() {
-                state.latest = None;
+            if self.lock().is_idle() {
+                // The next request gets the graph at once, but without rates, which would be outdated by then.
+                let earlier = self.lock().latest.clone().and_then(Result::ok);
+                let without_rates = |earlier: Arc<Observation>| {
+                    Arc::new(observe(Arc::clone(&earlier.mesh), &mut Window::default()))
+                };
+                let latest = earlier.map(without_rates).map(Ok);
+                self.lock().latest = latest;
                 window = Window::default();
             }
-            drop(self.changed.wait_while(state, |state| state.is_idle()));
+            drop(
+                self.changed
+                    .wait_while(self.lock(), |state| state.is_idle()),
+            );
             let observation = source.mesh().map(|mesh| observe(mesh, &mut window));
             if observation.is_err() {
                 window = Window::default();
