@@ -70,19 +70,31 @@ impl Credentials {
                 _ => segment,
             });
         let mut shown = segments.collect::<Vec<_>>().join("/");
-        // Only `&` certainly ends a value, so a credential is hidden up to the next one.
+        let (in_path, query) =
+            parameters.split_at(parameters.find('?').unwrap_or(parameters.len()));
+        // A `?` ends the parameters of the path, but not those of a fragment.
+        if in_path.contains('#') {
+            self.push_parameters(parameters, &mut shown);
+        } else {
+            self.push_parameters(in_path, &mut shown);
+            self.push_parameters(query, &mut shown);
+        }
+        shown
+    }
+
+    /// Only `&` certainly ends a value, so a credential is hidden up to the next one.
+    fn push_parameters(&self, parameters: &str, shown: &mut String) {
         for (index, pair) in parameters.split('&').enumerate() {
-            shown += if index > 0 { "&" } else { "" };
+            *shown += if index > 0 { "&" } else { "" };
             for part in pair.split_inclusive(['?', '#', ';']) {
                 let (name, value) = part.split_once('=').unwrap_or(("", part));
                 if self.is_credential(name, value) {
                     shown.extend([&part[..part.len() - value.len()], HIDDEN]);
                     break;
                 }
-                shown += part;
+                *shown += part;
             }
         }
-        shown
     }
 
     /// The headers, with repeated values joined. `...` marks what exceeds the size limits.
@@ -149,6 +161,12 @@ mod tests {
             ("/?access%5Ftok%65n=s", "/?access%5Ftok%65n=[hidden]"),
             ("/?next=/b?token=s", "/?next=/b?token=[hidden]"),
             ("/a;jsessionid=s", "/a;jsessionid=[hidden]"),
+            (
+                "/a;jsessionid=s?page=2&q=x",
+                "/a;jsessionid=[hidden]?page=2&q=x",
+            ),
+            ("/a;sid=s;t?token=s?t", "/a;sid=[hidden]?token=[hidden]"),
+            ("/a#token=s?t", "/a#token=[hidden]"),
             (
                 "/eyJa.b.c/d?eyJa.b.c&x=eyJa",
                 "/[hidden]/d?[hidden]&x=[hidden]",
