@@ -233,6 +233,9 @@ async fn a_cross_namespace_route_cannot_bypass_the_l4_policies_of_an_endpoint() 
         .update_mesh(|mesh| mesh.upsert_policy("shop/only-the-waypoint", allow));
     assert_eq!(env.get(app, "/").await.status, 403);
     assert!(last_failure(&env).contains("shop/only-the-waypoint"));
+    let by_route = "culvert_route_request_duration_milliseconds_count";
+    env.wait_for_metric(&[by_route, "response_flags=\"DENY\""])
+        .await;
     // Nor through a WorkloadEntry with the pod's address.
     env.add_service("alias", &[]);
     rebind(&env, "alias", None);
