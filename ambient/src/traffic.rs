@@ -9,6 +9,7 @@ mod exposition;
 mod filter;
 mod flows;
 mod inventory;
+mod resource;
 mod rows;
 mod sample;
 mod stats;
@@ -22,8 +23,11 @@ pub(crate) use self::edges::Edge;
 pub(crate) use self::filter::{Filter, Grouping, Selector};
 use self::flows::Flows;
 pub(crate) use self::inventory::Inventory;
+pub(crate) use self::resource::{Kind, Resource};
 pub(crate) use self::rows::Row;
-pub(crate) use self::sample::{DENIAL_FLAGS, GRPC_FAILURES, Name, Reporter, Sample, Security};
+pub(crate) use self::sample::{
+    DENIAL_FLAGS, GRPC_FAILURES, NO_ENDPOINT, Name, Reporter, Sample, Security,
+};
 pub(crate) use self::stats::Stats;
 
 /// A sample of each proxy, by the proxy's name.
@@ -35,6 +39,8 @@ pub(crate) struct Traffic {
     pub(crate) window: Duration,
     /// That time for each proxy. Rates are per second of the reporting proxy's own window.
     pub(crate) windows: BTreeMap<String, Duration>,
+    /// The proxies whose counts from before a restart are missing.
+    pub(crate) restarted: Vec<String>,
     flows: Flows,
 }
 
@@ -42,16 +48,18 @@ impl Traffic {
     /// Ignores a proxy that is in only one of the snapshots.
     pub(crate) fn between(before: &Snapshot, after: &Snapshot) -> Self {
         let mut windows = BTreeMap::new();
-        let mut reports = Vec::new();
+        let (mut reports, mut restarted) = (Vec::new(), Vec::new());
         for (proxy, sample) in after {
             if let Some(earlier) = before.get(proxy) {
                 windows.insert(proxy.clone(), sample.elapsed_since(earlier));
+                restarted.extend((!sample.is_same_process(earlier)).then(|| proxy.clone()));
                 reports.push((&sample.reporter, sample.since(earlier)));
             }
         }
         Self {
             window: windows.values().copied().max().unwrap_or_default(),
             windows,
+            restarted,
             flows: Flows::new(reports),
         }
     }

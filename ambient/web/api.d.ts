@@ -34,6 +34,7 @@ export interface Requests {
 
 export interface Tcp {
   open: number;
+  /** All attempts, so it includes the failed ones. */
   opened: number;
   failed: number;
   denied: number;
@@ -85,8 +86,8 @@ export interface GraphEdge extends Stats {
   service: { namespace: string; name: string } | null;
   hops: { kind: "waypoint" | "gateway"; namespace: string; name: string }[];
   mutualTls: boolean;
-  /** "same_node": authenticated inside one ztunnel, and never on the network. */
-  security: "mutual_tls" | "same_node" | "plaintext";
+  /** "same_node": authenticated inside one ztunnel, and never on the network. Null if no connection was established. */
+  security: "mutual_tls" | "same_node" | "plaintext" | null;
   /** False if it had traffic only before the window. */
   active: boolean;
 }

@@ -11,6 +11,8 @@ import { badge, facts, table } from "./page.js";
 
 /** From this share of failed requests or connections, errors are red instead of amber. */
 export const HIGH_ERROR_RATIO = 0.05;
+/** The names of peers that have no workload page. */
+const NO_WORKLOAD = ["unknown", "(no endpoint)"];
 
 /**
  * The rate and the problems of some edges together. An edge counts by its requests if a proxy saw them, else by its connections.
@@ -38,10 +40,12 @@ export function summarize(edges, windowSeconds) {
   const problems = [];
   if (failures > 0) problems.push({ tone: failures / attempts >= HIGH_ERROR_RATIO ? "bad" : "warning", text: `${percent(failures / attempts)} errors` });
   if (denied > 0) problems.push({ tone: "warning", text: `${percent(denied / attempts)} denied` });
-  if (plaintext > 0) problems.push({ tone: "plaintext", text: plaintext < edges.length ? "some plaintext" : "plaintext" });
+  if (plaintext > 0) problems.push({ tone: "plaintext", text: plaintext < edges.filter((edge) => edge.security).length ? "some plaintext" : "plaintext" });
   const rates = [requestRate > 0 && `${number(requestRate)} req/s`, connectionRate > 0 && `${number(connectionRate)} conn/s`, open > 0 && `${open} open`];
-  const active = edges.some((edge) => edge.active);
-  return { perSecond: requestRate + connectionRate, rate: rates.find((rate) => rate) || (active ? "" : "idle"), active, plaintext: plaintext > 0, problems };
+  // Before the first window ends, it is not known which edges are idle.
+  const isMeasuring = windowSeconds === 0;
+  const active = isMeasuring || edges.some((edge) => edge.active);
+  return { perSecond: requestRate + connectionRate, rate: rates.find((rate) => rate) || (isMeasuring ? "measuring…" : active ? "" : "idle"), active, plaintext: plaintext > 0, problems };
 }
 
 /** @param {Stats} stats */
@@ -75,7 +79,7 @@ export function workloadLink({ namespace, name }) {
 
 /** @param {import("./api.d.ts").Peer} peer */
 export function peerLink({ namespace, workload }) {
-  return workload === "unknown" || namespace === "unknown" || !namespace ? workload : workloadLink({ namespace, name: workload });
+  return NO_WORKLOAD.includes(workload) || namespace === "unknown" || !namespace ? workload : workloadLink({ namespace, name: workload });
 }
 
 /** @param {GraphEdge} edge */
@@ -88,7 +92,7 @@ export function edgeKey(edge) {
  * @param {number} windowSeconds
  */
 export function badges(edge, windowSeconds) {
-  const protection = edge.security !== "plaintext" && badge("good", edge.security === "same_node" ? "same node" : "mTLS");
+  const protection = edge.security !== null && edge.security !== "plaintext" && badge("good", edge.security === "same_node" ? "same node" : "mTLS");
   return [protection, ...summarize([edge], windowSeconds).problems.map(({ tone, text }) => badge(tone, text))];
 }
 
@@ -104,7 +108,7 @@ export function edgeTable(label, edges, windowSeconds) {
     { title: "Source", cell: (edge) => peerLink(edge.source) },
     { title: "Via", cell: (edge) => edge.hops.map((hop) => (hop.name === hop.kind ? hop.kind : `${hop.kind} ${hop.name}`)).join(", ") || "–" },
     { title: "Service", cell: (edge) => (edge.service ? qualified(edge.service) : "–") },
-    { title: "Destination", cell: (edge) => (edge.destination.workload === "unknown" ? "–" : peerLink(edge.destination)) },
+    { title: "Destination", cell: (edge) => (NO_WORKLOAD.includes(edge.destination.workload) ? "–" : peerLink(edge.destination)) },
     { title: "Status", cell: (edge) => badges(edge, windowSeconds) },
     { title: "Rate", numeric: true, cell: (edge) => summarize([edge], windowSeconds).rate },
     { title: "Success", numeric: true, cell: ({ requests }) => (typeof requests?.successRate === "number" ? percent(requests.successRate) : "–") },

@@ -55,11 +55,11 @@ fn render(format: Format, edges: &[Edge]) -> String {
             (Some(identity), Format::Table) => short_identity(identity),
             (identity, _) => or_dash(identity),
         }));
-        cells.push(String::from(match edge.path.security {
+        cells.push(or_dash(edge.security().map(|security| match security {
             Security::MutualTls => "mTLS",
             Security::SameNode => "same-node",
             Security::Plaintext => "no",
-        }));
+        })));
         cells.extend(columns::rates(&edge.stats));
         cells.extend(columns::connections(&edge.stats));
         cells.extend(columns::latencies(&edge.stats));

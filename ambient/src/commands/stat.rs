@@ -12,33 +12,57 @@ pub(crate) use self::measure::{inventory, sample};
 use crate::client::admin::Error;
 use crate::output::{CommandResult, note};
 use crate::table;
-use crate::traffic::{Filter, Grouping, Inventory, Row};
+use crate::traffic::{Filter, Grouping, Inventory, Row, Selector};
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
     /// namespaces (ns), workloads (deploy, sts, ds), services (svc) or routes; or one of them as KIND/NAME
     #[arg(value_name = "KIND", value_parser = resource)]
-    resource: (Grouping, Option<String>),
+    resource: Listed,
     /// Only list this name
     name: Option<String>,
     #[command(flatten)]
     measure: MeasureArgs,
 }
 
-fn resource(text: &str) -> Result<(Grouping, Option<String>), String> {
-    let (kind, name) = match text.split_once('/') {
-        Some((kind, name)) => (kind, Some(name.to_owned())),
-        None => (text, None),
+#[derive(Debug, Clone)]
+struct Listed {
+    grouping: Grouping,
+    namespace: Option<String>,
+    name: Option<String>,
+}
+
+fn resource(text: &str) -> Result<Listed, String> {
+    let grouping = |kind| Grouping::from_str(kind, true);
+    let (grouping, namespace, name) = match text.split_once('/') {
+        None => {
+            let expected = "expected namespaces, workloads, services or routes";
+            (grouping(text).map_err(|_| expected)?, None, None)
+        }
+        Some((kind, name)) if grouping(kind) == Ok(Grouping::Routes) => {
+            (Grouping::Routes, None, Some(name.to_owned()))
+        }
+        Some(_) => {
+            let selector: Selector = text.parse()?;
+            (selector.kind, selector.namespace, Some(selector.name))
+        }
     };
-    let grouping = Grouping::from_str(kind, true);
-    let grouping = grouping.map_err(|_| "expected namespaces, workloads, services or routes")?;
-    Ok((grouping, name))
+    Ok(Listed {
+        grouping,
+        namespace,
+        name,
+    })
 }
 
 impl Arguments {
     fn filter(&self) -> Result<Filter, Error> {
-        let (grouping, name) = &self.resource;
+        let Listed {
+            grouping,
+            namespace,
+            name,
+        } = &self.resource;
         let mut filter = self.measure.filter();
+        filter.namespace = namespace.clone().or(filter.namespace);
         filter.name = name.clone().or(self.name.clone());
         let to_workload = (filter.to.as_ref()).is_some_and(|to| to.kind == Grouping::Workloads);
         let cause = if name.is_some() && self.name.is_some() {
@@ -62,7 +86,7 @@ impl Arguments {
 }
 
 pub(crate) fn run(arguments: &Arguments) -> CommandResult {
-    let (grouping, filter) = (arguments.resource.0, arguments.filter()?);
+    let (grouping, filter) = (arguments.resource.grouping, arguments.filter()?);
     let mut measurement = arguments.measure.measure()?;
     let inventory = match grouping {
         Grouping::Routes => Ok(Inventory::default()),
@@ -119,4 +143,41 @@ fn render(grouping: Grouping, format: Format, rows: &[Row]) -> String {
         cells
     };
     table::render(&headings, &rows.iter().map(cells).collect::<Vec<_>>())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Command {
+        #[command(flatten)]
+        arguments: Arguments,
+    }
+
+    #[test]
+    fn a_name_without_a_namespace_is_in_that_of_the_flag_or_in_any() {
+        for (line, expected) in [
+            ("stat svc/web --from deploy/a", [None, None]),
+            (
+                "stat svc/web --from deploy/a -n shop",
+                [Some("shop"), Some("shop")],
+            ),
+            (
+                "stat db/svc/web --from deploy/b/a -n shop",
+                [Some("db"), Some("b")],
+            ),
+        ] {
+            let command = Command::parse_from(line.split(' '));
+            let filter = command.arguments.filter().unwrap();
+            let from = filter.from.unwrap();
+            assert_eq!(
+                [filter.namespace.as_deref(), from.namespace.as_deref()],
+                expected,
+                "{line}"
+            );
+        }
+    }
 }

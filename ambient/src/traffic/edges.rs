@@ -21,6 +21,13 @@ pub(crate) struct Edge {
 }
 
 impl Edge {
+    /// None if no connection was established.
+    pub(crate) fn security(&self) -> Option<Security> {
+        let Stats { requests, tcp } = &self.stats;
+        (requests.is_some() || tcp.is_some_and(|tcp| tcp.was_established))
+            .then_some(self.path.security)
+    }
+
     pub(crate) fn json(&self) -> Value {
         let peer = |peer: &Peer, kind: Option<ProxyKind>| {
             json!({
@@ -38,12 +45,12 @@ impl Edge {
         edge["destination"] = peer(&self.path.destination, self.kinds[1]);
         edge["service"] = json!(self.path.service.as_ref().map(service));
         edge["hops"] = self.waypoint.iter().map(hop).collect();
-        edge["mutualTls"] = json!(self.path.security == Security::MutualTls);
-        edge["security"] = json!(match self.path.security {
+        edge["mutualTls"] = json!(self.security() == Some(Security::MutualTls));
+        edge["security"] = json!(self.security().map(|security| match security {
             Security::MutualTls => "mutual_tls",
             Security::SameNode => "same_node",
             Security::Plaintext => "plaintext",
-        });
+        }));
         edge["active"] = json!(self.stats.is_active());
         edge
     }
@@ -69,7 +76,9 @@ pub(super) fn edges(flows: &Flows, filter: &Filter) -> Vec<Edge> {
                 continue;
             }
             tcp = Connections {
+                opened: tcp.failed,
                 failed: tcp.failed,
+                was_established: tcp.was_established,
                 denied: tcp.denied,
                 ..Connections::default()
             };

@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use clap::ValueEnum;
 
+use super::resource::{Kind, Resource};
 use super::sample::{Name, Path};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -22,37 +23,35 @@ pub(crate) enum Grouping {
     Routes,
 }
 
-/// `KIND/NAME`, `KIND/NAMESPACE/NAME`, or a workload's `NAME` or `NAMESPACE/NAME`.
+/// A [`Resource`] that metrics can tell apart. Without a namespace, it matches in all of them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Selector {
     pub(crate) kind: Grouping,
-    namespace: Option<String>,
-    name: String,
+    pub(crate) namespace: Option<String>,
+    pub(crate) name: String,
 }
 
 impl FromStr for Selector {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let parts: Vec<&str> = text.split('/').collect();
-        let (kind, rest) = match (Grouping::from_str(parts[0], true), &parts[1..]) {
-            (Ok(kind), rest @ [_, ..]) => (kind, rest),
-            _ => (Grouping::Workloads, &parts[..]),
-        };
-        let (namespace, name) = match (kind, rest) {
-            _ if parts.contains(&"") => None,
-            (Grouping::Routes, _) => None,
-            (_, [name]) => Some((None, name)),
-            (Grouping::Workloads | Grouping::Services, [namespace, name]) => {
-                Some((Some((*namespace).to_owned()), name))
+        let Resource {
+            kind,
+            namespace,
+            name,
+        } = text.parse()?;
+        let kind = match kind {
+            Kind::Namespace => Grouping::Namespaces,
+            Kind::Workload => Grouping::Workloads,
+            Kind::Service => Grouping::Services,
+            Kind::Pod => {
+                return Err("metrics do not name pods; select the pod's workload".to_owned());
             }
-            _ => None,
-        }
-        .ok_or("expected ns/NAME, deploy/[NAMESPACE/]NAME or svc/[NAMESPACE/]NAME")?;
+        };
         Ok(Self {
             kind,
             namespace,
-            name: (*name).to_owned(),
+            name,
         })
     }
 }

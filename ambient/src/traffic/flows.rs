@@ -168,6 +168,7 @@ fn merge(
                 let tcp = client.tcp.get_or_insert_default();
                 tcp.denied = tcp.denied.saturating_add(server.denied);
                 tcp.failed = tcp.failed.max(tcp.denied);
+                tcp.was_established |= server.was_established;
             }
             (Some((_, client)), _) => client.add(&stats),
             (None, _) => merged.push((path.clone(), stats)),

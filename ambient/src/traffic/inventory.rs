@@ -16,9 +16,13 @@ pub(crate) struct Meshed {
 }
 
 impl Meshed {
-    fn count(&mut self, workload: &Value) {
+    fn count(&mut self, workload: &Value, gateways: &[Name]) {
+        let name = Name::new(
+            &text(&workload["namespace"]),
+            &text(&workload["workloadName"]),
+        );
         self.total += 1;
-        self.meshed += usize::from(workload["protocol"] == "HBONE");
+        self.meshed += usize::from(workload["protocol"] == "HBONE" || gateways.contains(&name));
     }
 }
 
@@ -30,8 +34,9 @@ pub(crate) struct Inventory {
 }
 
 impl Inventory {
-    /// Reads a proxy's `/config_dump`.
-    pub(crate) fn from_dump(dump: &Value) -> Self {
+    /// Reads a proxy's `/config_dump`. The workloads in `gateways` are waypoints and gateways, which are in the mesh
+    /// without a ztunnel.
+    pub(crate) fn from_dump(dump: &Value, gateways: &[Name]) -> Self {
         let mut inventory = Self::default();
         let mut by_uid = BTreeMap::new();
         for workload in items(dump, "workloads") {
@@ -44,16 +49,16 @@ impl Inventory {
             let namespaces = inventory
                 .namespaces
                 .entry(Name::new(&namespace, &namespace));
-            namespaces.or_default().count(workload);
+            namespaces.or_default().count(workload, gateways);
             let workloads = inventory.workloads.entry(Name { namespace, name });
-            workloads.or_default().count(workload);
+            workloads.or_default().count(workload, gateways);
         }
         for service in items(dump, "services") {
             let name = Name::new(&text(&service["namespace"]), &text(&service["name"]));
             let pods = inventory.services.entry(name).or_default();
             for endpoint in items(service, "endpoints") {
                 if let Some(workload) = by_uid.get(&text(&endpoint["workloadUid"])) {
-                    pods.count(workload);
+                    pods.count(workload, gateways);
                 }
             }
         }

@@ -12,6 +12,8 @@ use crate::client::proxies::ProxyKind;
 const UNKNOWN: &str = "unknown";
 /// Stands for the label sets beyond a proxy's limit of series.
 const OVERFLOW: &str = "(overflow)";
+/// Stands for the server of traffic that a proxy sent to no workload, as when a waypoint responds itself.
+pub(crate) const NO_ENDPOINT: &str = "(no endpoint)";
 /// The codes that Linkerd counts as failures: UNKNOWN, DEADLINE_EXCEEDED, PERMISSION_DENIED, INTERNAL, UNAVAILABLE and
 /// DATA_LOSS.
 pub(crate) const GRPC_FAILURES: [&str; 6] = ["2", "4", "7", "13", "14", "15"];
@@ -98,6 +100,15 @@ struct Series {
     value: f64,
 }
 
+/// The closed connections of a subject.
+#[derive(Clone, Copy, Default)]
+struct Closed {
+    ever: u64,
+    ever_failed: u64,
+    /// In the window.
+    failed: u64,
+}
+
 pub(crate) struct Sample {
     pub(super) reporter: Reporter,
     at: Instant,
@@ -178,12 +189,15 @@ impl Sample {
         self.at.saturating_duration_since(earlier.at)
     }
 
+    pub(super) fn is_same_process(&self, earlier: &Self) -> bool {
+        self.process_start == earlier.process_start
+    }
+
     /// A series that is new, has decreased, or is from a new process has started at 0 within the window.
     pub(super) fn since(&self, earlier: &Self) -> Vec<(&Subject, Stats)> {
         let seconds = self.elapsed_since(earlier).as_secs_f64();
-        let is_same_process = self.process_start == earlier.process_start;
-        // With the number of connections ever closed.
-        let mut totals = vec![(Stats::default(), 0_u64); self.subjects.len()];
+        let is_same_process = self.is_same_process(earlier);
+        let mut totals = vec![(Stats::default(), Closed::default()); self.subjects.len()];
         for (id, series) in &self.series {
             let before = earlier.series.get(id).map(|series| series.value);
             let before = before.filter(|before| is_same_process && *before <= series.value);
@@ -218,13 +232,19 @@ impl Sample {
                 }
                 Measure::Opened => (tcp.opened, tcp.open) = (count, series.value as u64),
                 Measure::Closed { is_failure } => {
-                    *closed = closed.saturating_add(series.value as u64);
+                    closed.ever = closed.ever.saturating_add(series.value as u64);
+                    if is_failure {
+                        closed.failed = closed.failed.saturating_add(count);
+                        closed.ever_failed = closed.ever_failed.saturating_add(series.value as u64);
+                    }
                     has_failed = is_failure && !self.counts_failures;
                 }
                 Measure::Failed => has_failed = true,
                 Measure::Read => tcp.read = increase,
                 Measure::Written => tcp.written = increase,
             }
+            let has_bytes = matches!(series.measure, Measure::Read | Measure::Written);
+            tcp.was_established = series.value > 0.0 && (has_bytes || series.is_denial);
             tcp.failed = count_if(has_failed);
             tcp.denied = count_if(has_failed && series.is_denial);
             stats.add_connections(Some(&tcp));
@@ -232,7 +252,11 @@ impl Sample {
         let subjects = self.subjects.iter().map(|(subject, index)| {
             let (mut stats, closed) = std::mem::take(&mut totals[*index]);
             if let Some(tcp) = &mut stats.tcp {
-                tcp.open = tcp.open.saturating_sub(closed);
+                tcp.was_established |= tcp.open > closed.ever_failed;
+                tcp.open = tcp.open.saturating_sub(closed.ever);
+                // A ztunnel counts a connection that it rejects at once only as failed.
+                let rejected = tcp.failed.saturating_sub(closed.failed);
+                tcp.opened = tcp.opened.saturating_add(rejected);
             }
             (subject, stats)
         });
@@ -288,12 +312,18 @@ fn subject(line: &Line<'_>, kind: ProxyKind) -> Subject {
     };
     let source_namespace = known("source_workload_namespace");
     let namespace = known("destination_workload_namespace").or(service_namespace);
-    let path = Path {
+    let mut path = Path {
         source: peer(source_namespace, "source_workload", "source_principal"),
         destination: peer(namespace, "destination_workload", "destination_principal"),
         service,
         security,
     };
+    // Without a service, a ztunnel's unknown destination is an address outside the mesh.
+    if line.label("destination_workload") == Some(UNKNOWN)
+        && (!is_ztunnel || path.service.is_some())
+    {
+        NO_ENDPOINT.clone_into(&mut path.destination.workload.name);
+    }
     match is_ztunnel && line.label("reporter") == Some("destination") {
         true => Subject::Inbound(path),
         false => Subject::Outbound(path),

@@ -72,6 +72,7 @@ impl Requests {
 pub(crate) struct Connections {
     /// At the end of the window.
     pub(crate) open: u64,
+    /// All attempts, so it includes the failed ones.
     pub(crate) opened: u64,
     /// Includes the denied ones.
     pub(crate) failed: u64,
@@ -80,6 +81,8 @@ pub(crate) struct Connections {
     pub(crate) read: Increase,
     /// To the client.
     pub(crate) written: Increase,
+    /// Whether any connection has reached the server or its policies, even before the window.
+    pub(crate) was_established: bool,
 }
 
 /// A part is None if no proxy has a counter for it.
@@ -115,12 +118,18 @@ impl Stats {
         sum.denied = sum.denied.saturating_add(other.denied);
         sum.read.add(other.read);
         sum.written.add(other.written);
+        sum.was_established |= other.was_established;
     }
 
     /// Whether anything happened in the window, or a connection is open.
     pub(crate) fn is_active(&self) -> bool {
         self.requests.as_ref().is_some_and(|r| r.total.count > 0)
-            || self.tcp.is_some_and(|tcp| tcp != Connections::default())
+            || self.tcp.is_some_and(|tcp| {
+                Connections {
+                    was_established: false,
+                    ..tcp
+                } != Connections::default()
+            })
     }
 
     /// Denied requests and connections.

@@ -433,10 +433,13 @@ fn routes_count_once_with_or_without_the_histogram() {
 #[test]
 fn the_inventory_adds_idle_rows_and_counts_meshed_pods() {
     let pod = |uid, protocol| json!({"uid": uid, "namespace": "shop", "workloadName": "web", "protocol": protocol});
-    let inventory = Inventory::from_dump(&json!({
-        "workloads": [pod("a", "HBONE"), pod("b", "TCP")],
-        "services": [{"namespace": "shop", "name": "web", "endpoints": {"a": {"workloadUid": "a"}}}],
-    }));
+    let inventory = Inventory::from_dump(
+        &json!({
+            "workloads": [pod("a", "HBONE"), pod("b", "TCP")],
+            "services": [{"namespace": "shop", "name": "web", "endpoints": {"a": {"workloadUid": "a"}}}],
+        }),
+        &[],
+    );
     for (grouping, total) in [
         (Grouping::Namespaces, 2),
         (Grouping::Workloads, 2),
@@ -451,6 +454,88 @@ fn the_inventory_adds_idle_rows_and_counts_meshed_pods() {
 }
 
 #[test]
+fn a_waypoints_pods_are_meshed() {
+    let dump = json!({
+        "workloads": [{"uid": "a", "namespace": "shop", "workloadName": "wp", "protocol": "TCP"}],
+        "services": [{"namespace": "shop", "name": "wp", "endpoints": {"a": {"workloadUid": "a"}}}],
+    });
+    let inventory = Inventory::from_dump(&dump, &[Name::new("shop", "wp")]);
+    for grouping in [
+        Grouping::Namespaces,
+        Grouping::Workloads,
+        Grouping::Services,
+    ] {
+        let rows = between(&[]).rows(grouping, &Filter::default(), &inventory);
+        assert_eq!(rows[0].json()["meshed"], json!({"meshed": 1, "total": 1}));
+    }
+}
+
+#[test]
+fn every_failed_connection_is_an_attempt_and_has_no_security() {
+    let flag = r#"response_flags="CONNECT""#;
+    let (rejected, refused) = (
+        "source client vault unknown unknown",
+        "source client unknown legacy unknown",
+    );
+    let page = [
+        series(FAILED, rejected, flag, 3),
+        series(OPENED, refused, "", 2),
+        series(READ, refused, "", 0),
+        series(CLOSED, refused, flag, 2),
+        series(FAILED, refused, flag, 2),
+    ];
+    let summaries = |page: &[String]| -> Value {
+        let summary = |edge: &Value| {
+            let (server, tcp) = (&edge["destination"]["workload"], &edge["tcp"]);
+            json!([
+                server,
+                edge["security"],
+                tcp["opened"],
+                tcp["failed"],
+                tcp["open"]
+            ])
+        };
+        edges(&between(&[("a", &[], page)]))
+            .iter()
+            .map(summary)
+            .collect()
+    };
+    assert_eq!(
+        summaries(&page),
+        json!([["(no endpoint)", null, 3, 3, 0], ["legacy", null, 2, 2, 0]])
+    );
+    // A connection that fails after it has carried bytes was established.
+    let reset = [&page[..], &[series(READ, refused, "", 9)]].concat();
+    assert_eq!(summaries(&reset)[1][1], "plaintext");
+}
+
+#[test]
+fn a_waypoints_own_responses_have_no_endpoint() {
+    let page = [series(
+        REQUESTS,
+        "waypoint client web unknown mutual_tls",
+        DENY,
+        4,
+    )];
+    let traffic = between(&[("wp", &[], &page)]);
+    assert_eq!(
+        all(&traffic, Grouping::Workloads, "/requests/count"),
+        json!({"(no endpoint)": 4})
+    );
+    assert_eq!(
+        edges(&traffic)[0]["destination"]["workload"],
+        "(no endpoint)"
+    );
+}
+
+#[test]
+fn a_restarted_proxy_is_named() {
+    let [first, second] = [1, 2].map(|at| [format!("process_start_time_seconds {at}\n")]);
+    let traffic = between(&[("a", &first, &first), ("b", &first, &second)]);
+    assert_eq!(traffic.restarted, ["b"]);
+}
+
+#[test]
 fn malformed_selectors_are_rejected() {
     for bad in [
         "",
@@ -458,6 +543,7 @@ fn malformed_selectors_are_rejected() {
         "/web",
         "ns/a/b",
         "route/web",
+        "pod/web",
         "a/b/c",
         "svc/a/b/c",
     ] {

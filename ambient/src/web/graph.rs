@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::topology::{Node, NodeKind, Topology, service_id, workload_id};
 use crate::json::{items, text};
+use crate::traffic::NO_ENDPOINT;
 
 /// The name in metrics of a peer that the mesh does not know.
 const UNKNOWN: &str = "unknown";
@@ -62,7 +63,7 @@ impl Graph {
                 NodeKind::Service => service_id(&namespace, &name),
                 _ => workload_id(&namespace, &name),
             };
-            (!name.is_empty() && name != UNKNOWN).then(|| Node {
+            (!["", UNKNOWN, NO_ENDPOINT].contains(&&*name)).then(|| Node {
                 id,
                 kind,
                 namespace: if namespace == UNKNOWN {
@@ -188,7 +189,10 @@ mod tests {
         let (service, db) = (fixture::DB_SERVICE, "workload:shop/db");
         for (names, expected) in [
             (["web", "wp", "db", "db"], vec![web, waypoint, service, db]),
-            (["web", "wp", "db", UNKNOWN], vec![web, waypoint, service]),
+            (
+                ["web", "wp", "db", NO_ENDPOINT],
+                vec![web, waypoint, service],
+            ),
             (["web", "", "", UNKNOWN], vec![web, "external:destinations"]),
             ([UNKNOWN, "", "", "db"], vec!["external:clients", db]),
             (["web", "", "", "web"], vec![web, web]),

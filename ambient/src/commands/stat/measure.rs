@@ -86,11 +86,15 @@ pub(crate) struct Measurement {
 
 impl MeasureArgs {
     pub(crate) fn filter(&self) -> Filter {
+        let qualified = |selector: &Selector| Selector {
+            namespace: selector.namespace.clone().or(self.namespace.clone()),
+            ..selector.clone()
+        };
         Filter {
             namespace: self.namespace.clone(),
             name: None,
-            from: self.from.clone(),
-            to: self.to.clone(),
+            from: self.from.as_ref().map(qualified),
+            to: self.to.as_ref().map(qualified),
         }
     }
 
@@ -114,8 +118,13 @@ impl MeasureArgs {
         let before = read(&mut errors)?;
         errors.extend(self.wait()?);
         let after = read(&mut errors)?;
+        let traffic = Traffic::between(&before, &after);
+        errors.extend(traffic.restarted.iter().map(|proxy| Error {
+            target: proxy.clone(),
+            cause: "it restarted within the window, so its earlier counts are missing".to_owned(),
+        }));
         Ok(Measurement {
-            traffic: Traffic::between(&before, &after),
+            traffic,
             proxies,
             errors,
         })
@@ -187,6 +196,11 @@ pub(crate) fn sample(proxies: &[Arc<Proxy>]) -> (Snapshot, Vec<Error>) {
 
 /// What the first ztunnel that responds knows. Empty if there is no ztunnel.
 pub(crate) fn inventory(proxies: &[Arc<Proxy>]) -> Result<Inventory, Error> {
+    let gateways = proxies
+        .iter()
+        .filter(|proxy| proxy.kind != ProxyKind::Ztunnel);
+    let gateways =
+        Vec::from_iter(gateways.map(|proxy| Name::new(&proxy.workload.0, &proxy.workload.1)));
     let mut result = Ok(Inventory::default());
     for proxy in proxies
         .iter()
@@ -195,7 +209,7 @@ pub(crate) fn inventory(proxies: &[Arc<Proxy>]) -> Result<Inventory, Error> {
         result = proxy
             .admin()
             .json(CONFIG_DUMP)
-            .map(|dump| Inventory::from_dump(&dump));
+            .map(|dump| Inventory::from_dump(&dump, &gateways));
         if result.is_ok() {
             break;
         }

@@ -1,27 +1,31 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The arguments that `tap` and `top` share, and the queries that they become. The proxies do the filtering.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use serde_json::Value;
 
 use crate::client::admin::Error;
 use crate::client::kubectl::name;
-use crate::client::proxies::Proxies;
+use crate::client::proxies::{Proxies, ProxyKind};
+use crate::client::ztunnels::CONFIG_DUMP;
+use crate::json::{items, text};
+use crate::traffic::{Kind, Resource};
 
 #[derive(Debug, Args)]
 pub(crate) struct Selection {
     /// Only traffic from or to ns/NAME, deploy/NAME, pod/NAME or svc/NAME. Default: the namespace if one is given, else the whole mesh
-    #[arg(value_parser = Resource::parse)]
     resource: Option<Resource>,
-    /// The namespace of the resources; NAMESPACE/KIND/NAME overrides it. Default: that of the kubeconfig context
+    /// The namespace of the resources; KIND/NAMESPACE/NAME overrides it. Default: the one that has the name
     #[arg(short, long, value_parser = name)]
     pub(super) namespace: Option<String>,
     /// Only traffic to this resource
-    #[arg(long, value_name = "RESOURCE", value_parser = Resource::parse)]
+    #[arg(long, value_name = "RESOURCE")]
     to: Option<Resource>,
     /// Only traffic from this resource
-    #[arg(long, value_name = "RESOURCE", value_parser = Resource::parse)]
+    #[arg(long, value_name = "RESOURCE")]
     from: Option<Resource>,
     /// Only requests or only connections
     #[arg(long, value_enum)]
@@ -69,44 +73,60 @@ pub(super) struct Queries {
     pub(super) selectors: Vec<String>,
 }
 
-#[derive(Debug, Clone)]
-struct Resource {
-    /// As the proxies name it.
-    kind: &'static str,
-    namespace: Option<String>,
-    name: String,
-}
-
-impl Resource {
-    fn parse(text: &str) -> Result<Self, String> {
-        let expected = || "expected ns/NAME, deploy/NAME, pod/NAME or svc/NAME".to_owned();
-        let (namespace, kind, resource) = match text.split('/').collect::<Vec<_>>()[..] {
-            [kind, resource] => (None, kind, resource),
-            [namespace, kind, resource] => (Some(name(namespace)?), kind, resource),
-            _ => return Err(expected()),
-        };
-        let kind = match kind
-            .strip_suffix('s')
-            .filter(|kind| kind.len() > 2)
-            .unwrap_or(kind)
-        {
-            "ns" | "namespace" if namespace.is_none() => "namespace",
-            "deploy" | "deployment" | "sts" | "statefulset" | "ds" | "daemonset" | "workload" => {
-                "workload"
-            }
-            "po" | "pod" => "pod",
-            "svc" | "service" => "service",
-            _ => return Err(expected()),
-        };
-        Ok(Self {
-            kind,
-            namespace,
-            name: name(resource)?,
+impl Selection {
+    /// The resources whose namespace no argument gives.
+    fn unqualified(&mut self) -> impl Iterator<Item = &mut Resource> {
+        let has_default = self.namespace.is_some();
+        let resources = [&mut self.resource, &mut self.from, &mut self.to]
+            .into_iter()
+            .flatten();
+        resources.filter(move |resource| {
+            !has_default && resource.kind != Kind::Namespace && resource.namespace.is_none()
         })
     }
-}
 
-impl Selection {
+    /// Looks for names without a namespace in all namespaces, if a ztunnel can be read.
+    ///
+    /// # Errors
+    /// No proxy is found, or several namespaces have such a name.
+    pub(super) fn find_namespaces(&mut self) -> Result<(), Error> {
+        if self.unqualified().next().is_none() {
+            return Ok(());
+        }
+        let proxies = self.proxies.discover(None)?.proxies;
+        let mut ztunnels = proxies
+            .iter()
+            .filter(|proxy| proxy.kind == ProxyKind::Ztunnel);
+        let dump = ztunnels.find_map(|proxy| proxy.admin().json(CONFIG_DUMP).ok());
+        self.qualify(&dump.unwrap_or_default())
+    }
+
+    fn qualify(&mut self, dump: &Value) -> Result<(), Error> {
+        for resource in self.unqualified() {
+            let (list, key) = match resource.kind {
+                Kind::Service => ("services", "name"),
+                Kind::Pod => ("workloads", "name"),
+                Kind::Workload | Kind::Namespace => ("workloads", "workloadName"),
+            };
+            let named = items(dump, list)
+                .into_iter()
+                .filter(|object| object[key] == *resource.name);
+            let mut namespaces =
+                BTreeSet::from_iter(named.map(|object| text(&object["namespace"])));
+            if namespaces.len() > 1 {
+                let namespaces = Vec::from_iter(namespaces).join(", ");
+                return Err(Error {
+                    target: format!("{}/{}", resource.kind.as_str(), resource.name),
+                    cause: format!(
+                        "it is in the namespaces {namespaces}; choose one with --namespace"
+                    ),
+                });
+            }
+            resource.namespace = namespaces.pop_first();
+        }
+        Ok(())
+    }
+
     /// # Errors
     /// The arguments contradict each other, or the kubeconfig cannot be read.
     pub(super) fn queries(&self, options: StreamOptions) -> Result<Queries, Error> {
@@ -178,7 +198,8 @@ impl Selection {
             else {
                 continue;
             };
-            let selector = match (*kind, namespace) {
+            let kind = kind.as_str();
+            let selector = match (kind, namespace) {
                 ("service", _) if key == "from" => {
                     return Err(Error {
                         target: format!("svc/{name}"),
@@ -201,7 +222,7 @@ impl Selection {
     fn default_namespace(&self) -> Result<String, Error> {
         match (&self.namespace, &self.resource) {
             (Some(namespace), _) => Ok(namespace.clone()),
-            (None, Some(resource)) if resource.kind == "namespace" => Ok(resource.name.clone()),
+            (None, Some(resource)) if resource.kind == Kind::Namespace => Ok(resource.name.clone()),
             _ if self.proxies.uses_cluster() => self.proxies.ztunnels.cluster.namespace(),
             _ => Ok("default".to_owned()),
         }
@@ -282,6 +303,26 @@ mod tests {
     }
 
     #[test]
+    fn a_name_without_a_namespace_is_found_in_any() {
+        let dump = serde_json::json!({
+            "services": [{"namespace": "shop", "name": "web"}],
+            "workloads": [{"namespace": "a", "workloadName": "web"}, {"namespace": "b", "workloadName": "web"}],
+        });
+        let selector = |line: &str| {
+            let mut selection = Command::parse_from(line.split(' ')).selection;
+            selection.qualify(&dump).map_err(|error| error.cause)?;
+            Ok::<_, String>(selection.selectors().unwrap().remove(0).1)
+        };
+        assert_eq!(selector("tap svc/web").unwrap(), "service/shop/web");
+        assert_eq!(selector("tap deploy/web -n b").unwrap(), "workload/b/web");
+        assert!(
+            selector("tap deploy/web")
+                .unwrap_err()
+                .contains("namespaces a, b;")
+        );
+    }
+
+    #[test]
     fn a_request_filter_is_encoded_and_excludes_connections() {
         let filtered = queries("--path /a&b=c --status 5xx").unwrap();
         assert_eq!(
@@ -300,8 +341,7 @@ mod tests {
     #[test]
     fn errors_name_the_argument_and_the_cause() {
         for (arguments, expected) in [
-            ("web", "expected ns/NAME"),
-            ("secret/web", "expected ns/NAME"),
+            ("secret/shop/web", "expected ns/NAME"),
             ("pod/", "a name may only"),
             ("--status often", "404 or 5xx"),
             ("--duration 0s", "30s or 5m"),

@@ -77,7 +77,8 @@ pub(crate) struct Session {
 impl Session {
     /// # Errors
     /// The selection is invalid, or no proxy reports the selected traffic.
-    pub(crate) fn start(selection: Selection, options: StreamOptions) -> Result<Self, Error> {
+    pub(crate) fn start(mut selection: Selection, options: StreamOptions) -> Result<Self, Error> {
+        selection.find_namespaces()?;
         let queries = selection.queries(options)?;
         let mut found = selection.proxies.discover(selection.namespace.as_deref())?;
         let warnings = missing::warnings(&queries.selectors, &found.proxies);
