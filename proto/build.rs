@@ -2,7 +2,7 @@
 //! Compiles the schemas with protox, so that building needs no protoc.
 
 /// Every schema, by owner.
-const SCHEMAS: [&str; 18] = [
+const SCHEMAS: [&str; 19] = [
     "istio/workload.proto",
     "istio/security.proto",
     "istio/zds.proto",
@@ -12,6 +12,7 @@ const SCHEMAS: [&str; 18] = [
     "mesh/handover.proto",
     "mesh/connection_logs.proto",
     "mesh/gateway.proto",
+    "mesh/plugin.proto",
     "mesh/waypoint.proto",
     "mesh/waypoint_policy.proto",
     "mesh/waypoint_telemetry.proto",
@@ -37,6 +38,12 @@ const BOXED: [&str; 2] = [
     ".culvert.waypoint.Destination.traffic_policy",
 ];
 
+/// Messages that hold secrets. `lib.rs` implements `Debug` for them.
+const REDACTED: [&str; 2] = [
+    ".culvert.waypoint.RegistryCredentials",
+    ".culvert.waypoint.PluginVariable",
+];
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     for schema in SCHEMAS {
         println!("cargo:rerun-if-changed={schema}");
@@ -44,7 +51,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=build.rs");
     let descriptors = protox::compile(SCHEMAS, ["."])?;
     // Ordered maps, so that equal messages have equal bytes and content hashes are stable.
-    let mut config = tonic_prost_build::configure().btree_map(".");
+    let mut config = tonic_prost_build::configure()
+        .btree_map(".")
+        .skip_debug(REDACTED);
     for field in SHARED_BYTES {
         config = config.bytes(field);
     }

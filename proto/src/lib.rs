@@ -23,6 +23,13 @@ pub const GATEWAY_ROUTE_TYPE_URL: &str = "type.googleapis.com/culvert.waypoint.G
 /// Type URL of [`waypoint::GatewaySecret`] resources.
 pub const GATEWAY_SECRET_TYPE_URL: &str = "type.googleapis.com/culvert.waypoint.GatewaySecret";
 
+/// Type URL of [`waypoint::Plugin`] resources.
+pub const PLUGIN_TYPE_URL: &str = "type.googleapis.com/culvert.waypoint.Plugin";
+
+/// The nonce of a request that only reports [`ads::ResourceState`]s. A control plane that does not serve the type ignores
+/// a request with a nonce.
+pub const RESOURCE_STATES_NONCE: &str = "states";
+
 /// Type URL of [`telemetry::ConnectionLogs`] resources.
 pub const CONNECTION_LOGS_TYPE_URL: &str = "type.googleapis.com/culvert.telemetry.ConnectionLogs";
 
@@ -79,6 +86,22 @@ package! {
 package! {
     /// `culvert.waypoint`: waypoint routes, policies and telemetry settings.
     waypoint = "culvert.waypoint"
+}
+
+impl std::fmt::Debug for waypoint::RegistryCredentials {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RegistryCredentials")
+            .finish_non_exhaustive()
+    }
+}
+
+impl std::fmt::Debug for waypoint::PluginVariable {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("PluginVariable")
+            .field("name", &self.name)
+            .field("from_host", &self.from_host)
+            .finish_non_exhaustive()
+    }
 }
 
 package! {

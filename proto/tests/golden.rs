@@ -489,6 +489,7 @@ fn ads_node_and_status() {
 fn ads_delta_messages() {
     check(
         ads::DeltaDiscoveryRequest {
+            resource_states: Vec::new(),
             node: Some(node()),
             type_url: text("t"),
             resource_names_subscribe: vec![text("a")],
@@ -754,6 +755,7 @@ fn waypoint_settings_and_policies() {
     let rule = |clauses| waypoint::PolicyRule { index: 7, clauses };
     check(
         waypoint::Waypoint {
+            plugins: Vec::new(),
             namespace: text("n"),
             name: text("w"),
             policies: vec![waypoint::Policy {
@@ -797,6 +799,7 @@ fn waypoint_settings_and_policies() {
                 space_delimited: vec![text("s")],
             }],
             closures: vec![waypoint::Closure {
+                without_plugins: false,
                 why: text("w"),
                 ports: vec![80],
                 requests_only: true,

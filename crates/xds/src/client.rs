@@ -11,7 +11,7 @@ use std::fmt;
 use std::pin::Pin;
 use std::task::Poll;
 
-use proto::ads::{DeltaDiscoveryRequest, DeltaDiscoveryResponse, Node};
+use proto::ads::{DeltaDiscoveryRequest, DeltaDiscoveryResponse, Node, ResourceState};
 use rand::RngExt;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -41,6 +41,12 @@ pub trait Handler: Send {
 
     /// The keys of an on-demand subscription, or `None` for a wildcard subscription.
     fn demand(&self) -> Option<OnDemandKeys> {
+        None
+    }
+
+    /// The states of resources that load in the background. The whole list is sent when a stream opens, and whenever it
+    /// changes.
+    fn states(&self) -> Option<watch::Receiver<Vec<ResourceState>>> {
         None
     }
 
@@ -153,14 +159,34 @@ struct Subscriber {
     subscription: Subscription,
     handler: Box<dyn Handler>,
     demand: Option<OnDemandKeys>,
+    states: Option<watch::Receiver<Vec<ResourceState>>>,
 }
 
 impl Subscriber {
-    fn open(&self, node: &Node) -> DeltaDiscoveryRequest {
-        match &self.demand {
+    fn open(&mut self, node: &Node) -> DeltaDiscoveryRequest {
+        let mut request = match &self.demand {
             Some(demand) => self.subscription.open_keys(node, &demand.open()),
             None => self.subscription.open(node),
+        };
+        if let Some(states) = &mut self.states {
+            request.resource_states = states.borrow_and_update().clone();
         }
+        request
+    }
+
+    /// Waits until the handler's states change, and returns the request that reports them. Cancel safe.
+    async fn next_states(&mut self) -> DeltaDiscoveryRequest {
+        if let Some(states) = &mut self.states
+            && states.changed().await.is_ok()
+        {
+            return DeltaDiscoveryRequest {
+                type_url: self.subscription.type_url().into(),
+                response_nonce: proto::RESOURCE_STATES_NONCE.into(),
+                resource_states: states.borrow_and_update().clone(),
+                ..DeltaDiscoveryRequest::default()
+            };
+        }
+        std::future::pending().await
     }
 
     /// Whether this type no longer blocks the initial sync. On-demand types never do.
@@ -177,6 +203,7 @@ impl<C, O: Observer> Client<C, O> {
             .map(|handler| Subscriber {
                 subscription: Subscription::new(handler.type_url()),
                 demand: handler.demand(),
+                states: handler.states(),
                 handler,
             })
             .collect();
@@ -258,9 +285,14 @@ impl<C, O: Observer> Client<C, O> {
         let demands: Vec<_> = on_demand.collect();
         let mut chunks = AppliedChunks::default();
         loop {
+            let reports_states = self.control_plane == ControlPlane::Culvert;
             let response = tokio::select! {
                 response = responses.next() => response,
                 request = next_demand(&demands) => {
+                    let _ = requests.send(request).await;
+                    continue;
+                }
+                request = next_states(&mut self.subscribers), if reports_states => {
                     let _ = requests.send(request).await;
                     continue;
                 }
@@ -289,12 +321,14 @@ impl<C, O: Observer> Client<C, O> {
 
     /// Returns the initial requests of those `deferred` subscribers that the control plane serves; the others stay
     /// deferred.
-    fn subscribe(&self, deferred: &mut Vec<usize>) -> Vec<DeltaDiscoveryRequest> {
+    fn subscribe(&mut self, deferred: &mut Vec<usize>) -> Vec<DeltaDiscoveryRequest> {
         let served = deferred.extract_if(.., |index| {
             let type_url = self.subscribers[*index].subscription.type_url();
             self.control_plane.serves(type_url)
         });
+        let served: Vec<_> = served.collect();
         served
+            .into_iter()
             .map(|index| self.subscribers[index].open(&self.node))
             .collect()
     }
@@ -344,6 +378,7 @@ impl<C, O: Observer> Client<C, O> {
             subscription,
             handler,
             demand,
+            ..
         }) = subscriber
         else {
             tracing::warn!(type_url = %response.type_url, "response of a type that was not subscribed to");
@@ -418,6 +453,17 @@ async fn next_demand(demands: &[(&'static str, OnDemandKeys)]) -> DeltaDiscovery
             }
         }
         Poll::Pending
+    })
+    .await
+}
+
+/// Waits for the next report of any type. Never completes if no handler has states.
+async fn next_states(subscribers: &mut [Subscriber]) -> DeltaDiscoveryRequest {
+    let reporting = subscribers.iter_mut().filter(|s| s.states.is_some());
+    let mut reports: Vec<_> = reporting.map(|s| Box::pin(s.next_states())).collect();
+    std::future::poll_fn(|cx| {
+        let mut polls = reports.iter_mut().map(|report| report.as_mut().poll(cx));
+        polls.find(Poll::is_ready).unwrap_or(Poll::Pending)
     })
     .await
 }

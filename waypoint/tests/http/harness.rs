@@ -349,6 +349,7 @@ impl TestEnv {
             namespace: "shop".into(),
             hostname: host(name).to_string(),
             ports: vec![wire::Port {
+                with_plugins: None,
                 number: 80,
                 protocol: protocol.into(),
                 tables,

@@ -236,6 +236,7 @@ async fn a_pod_port_that_fails_closed_rejects_http_and_tcp() {
     let fail_closed = |requests_only| {
         let settings = Settings::compile(&wire::Waypoint {
             closures: vec![wire::Closure {
+                without_plugins: false,
                 why: "the plugin is not run".into(),
                 ports: vec![pod.port().into()],
                 requests_only,

@@ -101,6 +101,7 @@ impl Index {
             explain: gateway.is_some_and(|gateway| gateway.explain_policies),
             token_rules: jwt_rules,
             closures: blocks.map(TrafficBlock::into_proto).collect(),
+            plugins: Vec::new(),
             telemetry: self.telemetry_for(name, None),
         };
         self.add_gateway_policies(name, &mut message);

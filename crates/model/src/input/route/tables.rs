@@ -89,6 +89,7 @@ impl TrafficBlock {
             why: self.reason,
             ports: self.ports.into_iter().map(u32::from).collect(),
             requests_only: self.requests_only,
+            without_plugins: false,
         }
     }
 
@@ -152,6 +153,7 @@ pub(crate) fn service_config(
             protocol: protocol.into(),
             tables: port_tables(&service, port, protocol, resolver),
             traffic_policy: None,
+            with_plugins: None,
         };
         match resolver.policy(&service, port.port) {
             Ok(policy) => message.traffic_policy = policy,
@@ -177,6 +179,7 @@ pub(crate) fn service_config(
         telemetry: None,
         default_retry: None,
         backends: Vec::new(),
+        plugins: Vec::new(),
     }
 }
 
