@@ -1,2 +1,206 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Fetches Wasm modules.
+//! Fetches Wasm modules from files, HTTP servers and OCI registries, by the rules of Istio's agent.
+//!
+//! A tenant chooses the URL. So every connection passes a guard, every read has a size limit and a timeout, and no error
+//! quotes what was read. The requests are made here, not by an OCI client library, because the guard must also see
+//! redirects and token services.
+//!
+//! | module | job |
+//! |---|---|
+//! | `client` | HTTP requests: guard, TLS, redirects, retries |
+//! | `registry` | image references, authentication, manifests |
+//! | `content` | files, gzip, tar, digests |
+//! | `cache` | downloaded modules |
+//! | `error` | why a fetch failed |
+
+mod cache;
+mod client;
+mod content;
+mod error;
+mod registry;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+pub use self::cache::Module;
+use self::cache::{Cache, Key};
+use self::client::{Client, Get};
+pub use self::client::{ClientConfig, Guard};
+pub use self::error::FetchError;
+pub use self::registry::Credentials;
+use self::registry::{Pull, Reference};
+
+/// The settings of a [`Fetcher`].
+pub struct Config {
+    pub client: ClientConfig,
+    /// The time for one fetch, with all its requests and retries.
+    pub deadline: Duration,
+    /// The limit for a download, and for the result of unpacking it.
+    pub max_module_bytes: usize,
+    pub max_cache_bytes: usize,
+}
+
+/// When a cached module is used. One that a digest identifies always is.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum PullPolicy {
+    /// `Always` for an image with the tag `latest` or no tag, otherwise `IfNotPresent`.
+    #[default]
+    Unspecified,
+    IfNotPresent,
+    Always,
+}
+
+/// Where a module comes from.
+#[derive(Clone, Default)]
+pub struct Source {
+    /// `file://`, `http://`, `https://` or `oci://`, which is the default scheme.
+    pub url: String,
+    /// In lower case hexadecimal: the digest of the unpacked module, or for `oci://` of the image or its index.
+    pub sha256: Option<String>,
+    pub pull_policy: PullPolicy,
+    /// Only for `oci://`.
+    pub credentials: Option<Credentials>,
+}
+
+/// Fetches modules and caches the downloads.
+pub struct Fetcher {
+    client: Client,
+    cache: Mutex<Cache>,
+    deadline: Duration,
+    limit: usize,
+}
+
+impl Fetcher {
+    pub fn new(config: Config) -> Self {
+        Self {
+            client: Client::new(config.client),
+            cache: Mutex::new(Cache::new(config.max_cache_bytes)),
+            deadline: config.deadline,
+            limit: config.max_module_bytes,
+        }
+    }
+
+    /// Returns the module. A file is read each time. Cancel safe.
+    ///
+    /// # Errors
+    /// If the source is invalid or unavailable, or its content is no module, too large, or has another digest.
+    pub async fn fetch(&self, source: &Source) -> Result<Module, FetchError> {
+        let fetch = tokio::time::timeout(self.deadline, Box::pin(self.fetch_any(source)));
+        let expired = Err(FetchError::Deadline(self.deadline));
+        fetch.await.unwrap_or(expired)
+    }
+
+    /// Drops the cached modules that have not been used for that long.
+    pub fn purge(&self, unused_for: Duration) {
+        self.cache.lock().purge(unused_for);
+    }
+
+    /// The size of all cached modules.
+    pub fn cached_bytes(&self) -> usize {
+        self.cache.lock().bytes()
+    }
+
+    async fn fetch_any(&self, source: &Source) -> Result<Module, FetchError> {
+        let (scheme, rest) = source.url.split_once("://").unwrap_or(("oci", &source.url));
+        let key = Key {
+            url: source.url.clone(),
+            sha256: source.sha256.clone(),
+            credentials: source.credentials.clone(),
+        };
+        let cached = self.cache.lock().get(&key);
+        let module = match scheme {
+            "file" => return self.read(source, rest).await,
+            "http" | "https" => self.download(source, cached).await?,
+            "oci" => self.pull(source, &Reference::parse(rest)?, cached).await?,
+            _ => {
+                let problem = "the scheme is not file, http, https or oci";
+                return Err(FetchError::InvalidUrl(problem));
+            }
+        };
+        self.cache.lock().insert(key, module.clone());
+        Ok(module)
+    }
+
+    async fn read(&self, source: &Source, path: &str) -> Result<Module, FetchError> {
+        let (path, limit) = (PathBuf::from(path), self.limit);
+        verified(source, move || content::read_file(&path, limit)).await
+    }
+
+    async fn download(
+        &self,
+        source: &Source,
+        cached: Option<Module>,
+    ) -> Result<Module, FetchError> {
+        let may_change = source.sha256.is_none() && source.pull_policy == PullPolicy::Always;
+        if let Some(module) = cached.filter(|_| !may_change) {
+            return Ok(module);
+        }
+        let url = client::parse_url(&source.url);
+        let url = url.ok_or(FetchError::InvalidUrl(
+            "the host, port or path is not valid",
+        ))?;
+        let (authorization, limit) = (client::authorization_of(&url), self.limit);
+        let get = Get {
+            url: &url,
+            accept: "*/*",
+            authorization: authorization.as_ref(),
+            limit,
+        };
+        let body = self.client.get(get).await?.into_body()?;
+        verified(source, move || content::unpack_download(body, limit)).await
+    }
+
+    async fn pull(
+        &self,
+        source: &Source,
+        reference: &Reference,
+        cached: Option<Module>,
+    ) -> Result<Module, FetchError> {
+        let is_pinned = source.sha256.is_some() || reference.sha256.is_some();
+        let is_always = match source.pull_policy {
+            PullPolicy::Unspecified => reference.tag == "latest",
+            PullPolicy::IfNotPresent => false,
+            PullPolicy::Always => true,
+        };
+        if let Some(module) = cached.clone().filter(|_| is_pinned || !is_always) {
+            return Ok(module);
+        }
+        let mut pull = Pull::start(&self.client, reference, source.credentials.as_ref()).await?;
+        let image = pull.image(source.sha256.as_deref()).await?;
+        if let Some(module) = cached.filter(|module| module.sha256 == image.sha256) {
+            return Ok(module);
+        }
+        let limit = self.limit;
+        let layer = pull.layer(&image, limit).await?;
+        blocking(move || {
+            let (bytes, sha256) = (image.unpack(layer, limit)?, image.sha256);
+            Ok(Module { bytes, sha256 })
+        })
+        .await
+    }
+}
+
+/// Obtains a module on a blocking thread, and checks its digest.
+async fn verified(
+    source: &Source,
+    obtain: impl FnOnce() -> Result<Bytes, FetchError> + Send + 'static,
+) -> Result<Module, FetchError> {
+    let expected = source.sha256.clone();
+    blocking(move || {
+        let bytes = obtain()?;
+        let sha256 = content::sha256(&bytes);
+        content::check_digest(expected.as_deref(), &sha256)?;
+        Ok(Module { bytes, sha256 })
+    })
+    .await
+}
+
+async fn blocking(
+    work: impl FnOnce() -> Result<Module, FetchError> + Send + 'static,
+) -> Result<Module, FetchError> {
+    let result = tokio::task::spawn_blocking(work).await;
+    result.unwrap_or(Err(FetchError::Archive("unpacking was interrupted")))
+}
