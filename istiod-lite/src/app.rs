@@ -31,6 +31,7 @@ use crate::clusters::{Controller, SharedState, StatusSink};
 use crate::config::{CaConfig, Config, TokenConfig, TokenVerifier};
 use crate::controllers::istiod_detector::IstiodDetector;
 use crate::controllers::jwks::JwksFetcher;
+use crate::controllers::plugin_sync::PluginSync;
 use crate::controllers::{gateways, root_configmaps};
 use crate::serving::{ListenerLimits, ServingCertResolver};
 use crate::xds::cache::XdsCache;
@@ -172,6 +173,12 @@ pub async fn start(
             .await;
         })
     });
+    let plugin_sync = cluster.client().map(|client| {
+        let sync = PluginSync::new(client, namespace, &config.replica);
+        let (index, connections) = (Arc::clone(&state.index), Arc::clone(&connections));
+        let running = sync.run(index, connections, config.poll_interval, drain.clone());
+        task::spawn("plugin states", running)
+    });
     ca_task.start();
     if let Some(((source, client), istiod)) = cluster
         .watch(root_configmaps::watches())?
@@ -247,7 +254,7 @@ pub async fn start(
         };
         tokio::try_join!(server, admin_server, monitoring_server)?;
         // Wait until the Lease is released and the record of issued certificates is published.
-        for handle in election.into_iter().chain(replica_sync) {
+        for handle in election.into_iter().chain(replica_sync).chain(plugin_sync) {
             handle
                 .await
                 .context("a leader election or replica state task panicked")?;

@@ -199,6 +199,12 @@ impl Controller {
                     self.publish(changes, problems);
                     continue;
                 }
+                reports = self.state.connections.plugins.changed() => {
+                    let changes = self.state.index.write().set_load_reports(reports);
+                    let problems = self.state.source_problems.read().clone();
+                    self.publish(changes, problems);
+                    continue;
+                }
                 _ = mixed_check.tick() => {
                     self.check_mixed_ztunnels(&mut mixed_checked);
                     continue;

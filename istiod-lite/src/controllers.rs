@@ -5,6 +5,7 @@ pub(crate) mod gateways;
 pub(crate) mod istiod_detector;
 pub(crate) mod jwks;
 pub(crate) mod leader;
+pub(crate) mod plugin_sync;
 pub(crate) mod references;
 pub(crate) mod root_configmaps;
 pub(crate) mod status;

@@ -7,6 +7,7 @@ mod grpc;
 pub(crate) mod istioctl;
 mod node;
 pub(crate) mod pilot_metrics;
+pub(crate) mod plugin_states;
 mod refusal;
 mod rejections;
 mod request;

@@ -5,6 +5,9 @@
 #[allow(unreachable_pub, reason = "shared by the tests of this directory")]
 mod support;
 
+#[path = "control_plane/plugins.rs"]
+mod plugins;
+
 use std::fs;
 use std::time::{Duration, Instant};
 

@@ -10,7 +10,9 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use crate::istio::destination_rule::DestinationRuleSpec;
-use crate::istio::extension::{RequestAuthenticationSpec, TelemetrySpec, WasmPluginSpec};
+use crate::istio::extension::{
+    RequestAuthenticationSpec, TelemetrySpec, TrafficExtensionSpec, WasmPluginSpec,
+};
 use crate::istio::istio_gateway::IstioGatewaySpec;
 use crate::istio::virtual_service::VirtualServiceSpec;
 use crate::istio::{
@@ -173,6 +175,12 @@ fn traffic_crds() -> Vec<Crd> {
             "A WebAssembly plugin that processes traffic",
             "wasm",
             WasmPluginSpec::schema(),
+        ),
+        Crd::new(
+            Kind::TrafficExtension,
+            "A WebAssembly or Lua filter that processes traffic",
+            "trafficextension",
+            TrafficExtensionSpec::schema(),
         ),
     ]
 }

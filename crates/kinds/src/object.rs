@@ -269,6 +269,7 @@ objects! {
         RequestAuthentication, "requestauthentications", Namespace, with_status, "security.istio.io", ["v1", "v1beta1"];
         Telemetry, "telemetries", Namespace, with_status, "telemetry.istio.io", ["v1", "v1alpha1"];
         WasmPlugin, "wasmplugins", Namespace, with_status, "extensions.istio.io", ["v1alpha1"];
+        TrafficExtension, "trafficextensions", Namespace, with_status, "extensions.istio.io", ["v1alpha1"];
     }
     advisory {
         NetworkPolicy, "networkpolicies", Namespace, without_status, "networking.k8s.io", ["v1"];
@@ -276,9 +277,8 @@ objects! {
         ProxyConfig, "proxyconfigs", Namespace, without_status, "networking.istio.io", ["v1beta1"];
         Sidecar, "sidecars", Namespace, without_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
         WorkloadGroup, "workloadgroups", Namespace, without_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
-        TrafficExtension, "trafficextensions", Namespace, without_status, "extensions.istio.io", ["v1alpha1"];
     }
-    // In neither list: only the objects that a gateway refers to are read from an API server.
+    // In neither list: only the objects that a gateway or a plugin refers to are read from an API server.
     by_name {
         Secret, "secrets", Namespace, without_status, "", ["v1"];
     }
@@ -317,6 +317,7 @@ defects!(
     RequestAuthentication,
     ServiceEntry,
     Telemetry,
+    TrafficExtension,
     VirtualService,
     WasmPlugin,
     WorkloadEntry
@@ -382,6 +383,7 @@ impl Kind {
                 | Self::RequestAuthentication
                 | Self::Telemetry
                 | Self::WasmPlugin
+                | Self::TrafficExtension
         ) || self.controller_status_list().is_some()
     }
 }

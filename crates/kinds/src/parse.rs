@@ -19,7 +19,7 @@ use crate::defect::{Defect, Loss};
 use crate::object::{Kind, Object, ObjectKey, with_type};
 use crate::packed::PackedObject;
 use crate::problem::{Problem, Severity};
-use crate::secret::TLS_KEYS;
+use crate::secret::USED_KEYS;
 use crate::tree::{self, DecodeError, Documents, Node, Step, SyntaxError, Value, decode};
 
 pub use crate::tree::MAX_COPIED_BYTES;
@@ -356,7 +356,7 @@ impl DocumentReader<'_> {
             KindSupport::Ignored if kind_name == "Secret" => {
                 let first = self.items.len();
                 self.read_supported(node, path, Kind::Secret);
-                if !has_tls_key(node) {
+                if !has_used_key(node) {
                     // Only its existence matters, to a listener that refers to it.
                     let mut own = self.items.split_off(first);
                     own.retain(|item| matches!(item, ParsedItem::Object { .. }));
@@ -463,11 +463,11 @@ impl DocumentReader<'_> {
     }
 }
 
-/// Whether a Secret holds a certificate or a key that a gateway could use.
-fn has_tls_key(secret: &Node<'_>) -> bool {
+/// Whether a Secret holds a value that a gateway or a plugin could use.
+fn has_used_key(secret: &Node<'_>) -> bool {
     let sections = ["data", "stringData"].into_iter();
     let mut sections = sections.filter_map(|name| secret.field(name));
-    sections.any(|values| TLS_KEYS.iter().any(|key| values.field(key).is_some()))
+    sections.any(|values| USED_KEYS.iter().any(|key| values.field(key).is_some()))
 }
 
 fn type_of<'n>(

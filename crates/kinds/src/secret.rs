@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A Secret, reduced to the keys that hold a gateway's certificates. No value appears in `Debug` output or in a
-//! decoding error.
+//! A Secret, reduced to the keys that hold a gateway's certificates or a registry's credentials. No value appears in
+//! `Debug` output or in a decoding error.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,9 +11,17 @@ use serde_json::Value;
 
 use crate::kubernetes::ObjectMeta;
 
-/// The keys of a `kubernetes.io/tls` Secret, and those of Istio's generic format.
-pub(crate) const TLS_KEYS: [&str; 8] = [
-    "tls.crt", "tls.key", "ca.crt", "ca.crl", "cert", "key", "cacert", "crl",
+/// The keys of a `kubernetes.io/tls` Secret, those of Istio's generic format, and that of a pull Secret.
+pub(crate) const USED_KEYS: [&str; 9] = [
+    "tls.crt",
+    "tls.key",
+    "ca.crt",
+    "ca.crl",
+    "cert",
+    "key",
+    "cacert",
+    "crl",
+    ".dockerconfigjson",
 ];
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -24,12 +32,12 @@ pub struct Secret {
     pub secret_type: Option<String>,
     pub immutable: Option<bool>,
     /// In base64.
-    data: TlsValues,
-    string_data: TlsValues,
+    data: Values,
+    string_data: Values,
 }
 
 impl Secret {
-    /// The decoded value of a key. None if it is absent, empty, not base64 or not text, or if it is not a TLS key.
+    /// The decoded value of a key. None if it is absent, empty, not base64 or not text, or if it is not one of the kept keys.
     pub fn get(&self, key: &str) -> Option<String> {
         let decoded = || {
             let encoded: String = self.data.0.get(key)?.split_whitespace().collect();
@@ -42,19 +50,19 @@ impl Secret {
 }
 
 #[derive(Clone, Default, PartialEq, Serialize)]
-struct TlsValues(BTreeMap<String, String>);
+struct Values(BTreeMap<String, String>);
 
-impl fmt::Debug for TlsValues {
+impl fmt::Debug for Values {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_set().entries(self.0.keys()).finish()
     }
 }
 
 /// Accepts any value, because a type error would quote it.
-impl<'de> Deserialize<'de> for TlsValues {
+impl<'de> Deserialize<'de> for Values {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let all = Value::deserialize(deserializer)?;
         let entry = |key: &&str| Some(((*key).to_owned(), all.get(key)?.as_str()?.to_owned()));
-        Ok(Self(TLS_KEYS.iter().filter_map(entry).collect()))
+        Ok(Self(USED_KEYS.iter().filter_map(entry).collect()))
     }
 }

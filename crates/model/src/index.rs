@@ -45,12 +45,14 @@ pub use self::findings::{AffectedTraffic, Findings};
 use self::gateway_api::routes::Use;
 use self::intern::Interner;
 use self::istio::service_entry::allocate::Allocator;
+pub use self::istio::wasm_plugin::load_state::{LoadReport, LoadReports, LoadState};
 use self::links::{link, unlink};
 use self::route::siblings::SiblingCache;
 pub use self::store::StatusTarget;
 use self::store::Store;
 use crate::input::istio::mesh_config::MeshConfig;
 use crate::input::istio::request_authentication::JwksSource;
+use crate::input::istio::wasm_plugin::PluginId;
 use crate::input::route::status::ParentStatus;
 use crate::input::route::{ParentKey, RouteId};
 use crate::installation::Installation;
@@ -82,8 +84,8 @@ enum DirtyKey {
     IstioGateway(NamespacedName),
     /// The status of a DestinationRule.
     DestinationRule(NamespacedName),
-    /// The status of a WasmPlugin.
-    Plugin(NamespacedName),
+    /// The status of a WasmPlugin or TrafficExtension, and its resource for each proxy that it applies to.
+    Plugin(PluginId),
     /// The status of a BackendTLSPolicy.
     TlsPolicy(NamespacedName),
     /// The status of a Telemetry.
@@ -532,7 +534,7 @@ impl DirtyKey {
             Self::Route(id) => (id.kind, &id.name),
             Self::DestinationRule(name) => (Kind::DestinationRule, name),
             Self::IstioGateway(name) => (Kind::IstioGateway, name),
-            Self::Plugin(name) => (Kind::WasmPlugin, name),
+            Self::Plugin(id) => (id.kind, &id.name),
             Self::Telemetry(name) => (Kind::Telemetry, name),
             Self::TlsPolicy(name) => (Kind::BackendTLSPolicy, name),
             Self::Authentication(name) => (Kind::RequestAuthentication, name),

@@ -15,13 +15,15 @@ pub(crate) const WAYPOINT_BOUND: &str = "istio.io/WaypointBound";
 pub(crate) const WAYPOINT_MISSING: &str = "istio.io/WaypointMissing";
 pub(crate) const VISIBILITY_APPLIED: &str = "istio.io/VisibilityApplied";
 pub(crate) const ADDRESS_CONFLICT: &str = "culvert.io/AddressConflict";
+pub(crate) const LOADED: &str = "culvert.io/Loaded";
 pub(crate) const PROXY_REJECTED: &str = "culvert.io/ProxyRejected";
 pub(crate) const UNKNOWN_FIELDS: &str = "culvert.io/UnknownFields";
 pub(crate) const ZTUNNEL_ACCEPTED: &str = "ZtunnelAccepted";
 pub(crate) const CANARY_UNUSED: &str = ". The canary waypoint receives no traffic";
 
 /// The condition types that this controller owns. It never changes other types.
-pub(crate) const OWNED_TYPES: [&str; 10] = [
+pub(crate) const OWNED_TYPES: [&str; 11] = [
+    LOADED,
     GATEWAY_ACCEPTED,
     ZTUNNELS_DIFFER,
     UNKNOWN_FIELDS,
@@ -58,6 +60,8 @@ pub enum Verdict {
     True,
     /// The condition does not hold.
     False,
+    /// It is not known yet.
+    Unknown,
 }
 
 impl Condition {
@@ -95,6 +99,7 @@ impl Verdict {
         match self {
             Self::True => "True",
             Self::False => "False",
+            Self::Unknown => "Unknown",
         }
     }
 }

@@ -56,11 +56,6 @@ const NO_EFFECT: &[(&str, &str, &str)] = &[
         "spec.servers.[].port.name",
         "a label; a listener is named after its position",
     ),
-    (
-        "WasmPlugin",
-        "spec",
-        "plugins are not run, and the condition of each reports that",
-    ),
 ];
 
 /// Parts of reports that reject a sample value, and not its field.

@@ -356,19 +356,34 @@ fn rule() -> impl Strategy<Value = Object> {
 fn plugin() -> impl Strategy<Value = Object> {
     let target = one_of(&["Gateway", "GatewayClass", "Service", "ServiceEntry"]);
     let strategy = one_of(&["FAIL_CLOSE", "FAIL_OPEN"]);
-    (namespace(), name(), target, name(), strategy).prop_map(
-        |(namespace, name, kind, to, strategy)| {
+    let url = one_of(&["a.com/1", "a.com/2", ""]);
+    (namespace(), name(), (target, name()), strategy, url, 0..5).prop_map(
+        |(namespace, name, (kind, to), strategy, url, variant)| {
             let group = match kind {
                 "Service" => "",
                 "ServiceEntry" => "networking.istio.io",
                 _ => "gateway.networking.k8s.io",
             };
             let to = if kind == "GatewayClass" { "k1" } else { to };
-            object::<kinds::WasmPlugin>(json!({
-                "metadata": {"name": name, "namespace": namespace},
-                "spec": {"targetRefs": [{"group": group, "kind": kind, "name": to}],
-                         "type": "NETWORK", "failStrategy": strategy},
-            }))
+            let metadata = json!({"name": name, "namespace": namespace});
+            let targets = json!([{"group": group, "kind": kind, "name": to}]);
+            let mut wasm = json!({"url": url, "imagePullSecret": "pull", "type": "NETWORK", "failStrategy": strategy});
+            match variant {
+                0 => {
+                    let config = json!({"auths": {"a.com": {"password": url}}}).to_string();
+                    object::<kinds::Secret>(json!({
+                        "metadata": {"name": "pull", "namespace": namespace},
+                        "type": "kubernetes.io/dockerconfigjson", "stringData": {".dockerconfigjson": config},
+                    }))
+                }
+                1 => object::<kinds::TrafficExtension>(json!({
+                    "metadata": metadata, "spec": {"targetRefs": targets, "priority": 1, "wasm": wasm},
+                })),
+                _ => {
+                    wasm["targetRefs"] = targets;
+                    object::<kinds::WasmPlugin>(json!({"metadata": metadata, "spec": wasm}))
+                }
+            }
         },
     )
 }
@@ -596,6 +611,7 @@ fn deletion() -> impl Strategy<Value = Event> {
         Kind::VirtualService,
         Kind::DestinationRule,
         Kind::WasmPlugin,
+        Kind::TrafficExtension,
         Kind::BackendTLSPolicy,
         Kind::ConfigMap,
     ];
@@ -615,7 +631,7 @@ fn deletion() -> impl Strategy<Value = Event> {
 fn event() -> impl Strategy<Value = Event> {
     let applied = prop_oneof![
         4 => pod(), 3 => service(), 2 => slice(), 2 => cluster_wide(), 2 => gateway(), 2 => policy(), 2 => peer(),
-        3 => entry(), 2 => workload_entry(), 1 => mesh_config(), 4 => route(), 3 => prop_oneof![virtual_service(), rule(), plugin()],
+        3 => entry(), 2 => workload_entry(), 1 => mesh_config(), 4 => route(), 2 => prop_oneof![virtual_service(), rule()], 3 => plugin(),
         3 => prop_oneof![tls_policy(), ca_config_map()],
     ];
     prop_oneof![3 => applied.prop_map(Event::Applied), 1 => deletion()]
@@ -930,4 +946,46 @@ fn a_consumer_routes_waypoint_gets_the_policies_of_a_backend_behind_another_wayp
         policies_after(vec![Event::Deleted(service_policy.key())]),
         "q"
     );
+}
+
+#[test]
+fn only_the_oldest_plugins_of_a_namespace_are_run_and_none_is_repeated_in_a_service() {
+    let plugin = |number: usize, config: &str| {
+        object::<kinds::WasmPlugin>(json!({
+            "metadata": {"name": format!("p{number:02}"), "namespace": "x"},
+            "spec": {"targetRefs": [{"group": "", "kind": "Service", "name": "a"}], "url": "a.com/a", "pluginConfig": {"a": config}},
+        }))
+    };
+    let mut index = Index::new(mesh());
+    let mut objects = vec![
+        object::<kinds::Gateway>(json!({
+            "metadata": {"name": "gate", "namespace": "x"},
+            "spec": {"gatewayClassName": "istio-waypoint", "listeners": [{"name": "mesh", "port": 15008, "protocol": "HBONE"}]},
+            "status": {"addresses": [{"type": "IPAddress", "value": "10.96.0.9"}]},
+        })),
+        object::<kinds::Service>(json!({
+            "metadata": {"name": "a", "namespace": "x", "labels": {"istio.io/use-waypoint": "gate"}},
+            "spec": {"clusterIP": "10.96.0.1", "ports": [{"name": "http", "port": 80}]},
+        })),
+    ];
+    objects.extend((0..=64).map(|number| plugin(number, "1")));
+    let keys = pushed(&mut index, objects);
+    assert_eq!(
+        keys.iter().filter(|key| key.starts_with("plugin ")).count(),
+        64
+    );
+    let last = plugin(64, "1").key();
+    assert_eq!(index.conditions(&last)[0].reason, "TooManyPlugins");
+    assert_eq!(
+        pushed(&mut index, [plugin(1, "2")]),
+        ["plugin WasmPlugin/x/p01"]
+    );
+    let changes = index.apply([Event::Deleted(plugin(0, "1").key())]);
+    assert!(
+        changes
+            .resources
+            .iter()
+            .any(|change| &*change.key.name == "WasmPlugin/x/p64")
+    );
+    assert_eq!(index.conditions(&last)[0].reason, "Accepted");
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Polls, by name, the CA ConfigMaps and the Secrets that policies and listeners reference.
+//! Polls, by name, the CA ConfigMaps and the Secrets that policies, listeners and plugins reference.
 //!
 //! A watch, even for one name, would need a permission that also reveals all other objects of the kind. With `get` alone
 //! they cannot be enumerated.
@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Limits polling to 100 requests per second.
 const TIME_PER_OBJECT: Duration = Duration::from_millis(10);
 const CONCURRENT_READS: usize = 8;
-/// The Secrets of the root namespace that hold the CA's key. No gateway may have them.
+/// The Secrets of the root namespace that hold the CA's key. No proxy may have them.
 const CA_SECRETS: [&str; 2] = ["cacerts", "istio-ca-secret"];
 
 /// The content of an object. `None` if it does not exist or is no longer referenced.

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::node::NodeMetadata;
+use super::plugin_states::PluginStates;
 use super::session::{Session, TypeReport};
 use super::unserved::UnservedClients;
 use crate::serving::PeerAddr;
@@ -31,6 +32,8 @@ pub struct Connections {
     rejections_changed: Notify,
     /// Clients that requested a type that is not served.
     pub unserved: UnservedClients,
+    /// What the proxies report about their plugins.
+    pub(crate) plugins: PluginStates,
 }
 
 /// One of a pod's streams; dropping it frees the slot.
@@ -205,6 +208,7 @@ impl Drop for Connection {
     fn drop(&mut self) {
         self.connections.open.lock().remove(&self.id);
         self.set_rejections(&Rejections::new());
+        self.connections.plugins.close(self.id);
         metrics::gauge!("pilot_xds").decrement(1.0);
     }
 }

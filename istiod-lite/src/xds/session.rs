@@ -11,7 +11,8 @@
 //! Turns requests and the published tables into the next responses. One push is in flight at a time. Within a push, new
 //! policies go before the workloads that may reference them, and removed policies after; that is why the first workload
 //! response waits for the client's policy subscription. Likewise, a gateway's keys are added before its listeners and
-//! removed after them. Routes and per-service configuration go after the services.
+//! removed after them, and so are plugins and the resources that refer to them. Routes and per-service configuration go
+//! after the services.
 //!
 //! The client's resources are not tracked by name: they follow from the generation last sent, and from the versions
 //! that it lists when it reconnects.
@@ -40,9 +41,11 @@ use super::response::Response;
 const MAX_REJECTION_BYTES: usize = 8 * 1024;
 
 /// Types whose removals are sent last, if the push also changes the type that references them.
-const REFERENCES: [(ResourceType, ResourceType); 2] = [
+const REFERENCES: [(ResourceType, ResourceType); 4] = [
     (ResourceType::Authorization, ResourceType::Address),
     (ResourceType::GatewaySecret, ResourceType::Gateway),
+    (ResourceType::Plugin, ResourceType::Waypoint),
+    (ResourceType::Plugin, ResourceType::WaypointService),
 ];
 
 /// The protocol state of one client.
@@ -57,9 +60,10 @@ pub struct Session {
     /// The waypoint that the client is an instance of, if any.
     waypoint: Option<NamespacedName>,
     key_access: KeyAccess,
+    plugin_access: KeyAccess,
 }
 
-/// Whether a client may receive the private keys of its gateway.
+/// Whether a client may receive the secrets of its gateway: private keys, or plugins with their credentials.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum KeyAccess {
     #[default]
@@ -114,6 +118,21 @@ impl Session {
     pub fn set_key_access(&mut self, access: KeyAccess) -> bool {
         let secrets = &self.subscriptions[ResourceType::GatewaySecret as usize];
         mem::replace(&mut self.key_access, access) != access && secrets.generation > 0
+    }
+
+    /// The same for plugins.
+    pub(super) fn set_plugin_access(&mut self, access: KeyAccess) -> bool {
+        let plugins = &self.subscriptions[ResourceType::Plugin as usize];
+        mem::replace(&mut self.plugin_access, access) != access && plugins.generation > 0
+    }
+
+    pub(super) fn plugin_access(&self) -> KeyAccess {
+        self.plugin_access
+    }
+
+    /// Whether the client has accepted a response of a type.
+    pub(super) fn has_acked(&self, kind: ResourceType) -> bool {
+        self.subscriptions[kind as usize].report.acked_generation > 0
     }
 
     /// Whether the client has subscribed to a type.
@@ -297,8 +316,11 @@ impl Session {
 
     /// The resources of a type that the client may receive.
     fn table<'a>(&self, kind: ResourceType, tables: &'a ResourceTables) -> &'a ResourceTable {
-        let is_allowed =
-            kind != ResourceType::GatewaySecret || self.key_access == KeyAccess::Granted;
+        let is_allowed = match kind {
+            ResourceType::GatewaySecret => self.key_access == KeyAccess::Granted,
+            ResourceType::Plugin => self.plugin_access == KeyAccess::Granted,
+            _ => true,
+        };
         match &self.waypoint {
             Some(waypoint) if is_allowed => tables.for_waypoint(kind, waypoint),
             _ => tables.table(kind),

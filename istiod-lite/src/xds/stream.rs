@@ -24,6 +24,7 @@ use super::connections::{ClientRole, Connection, Connections};
 use super::grpc::{MessageSender, OutgoingMessage};
 use super::node::{GatewayClaimError, NodeMetadata};
 use super::pilot_metrics::count;
+use super::plugin_states::ClientStates;
 use super::refusal::Refusal;
 use super::request::{DeltaRequest, RequestDecoder, RequestError};
 use super::session::{KeyAccess, RequestOutcome, Session};
@@ -56,6 +57,7 @@ pub(super) struct ClientStream {
     changed_at: Option<Instant>,
     responses: MessageSender,
     rejections: Rejections,
+    plugins: ClientStates,
 }
 
 /// Why a stream ended.
@@ -82,6 +84,7 @@ impl ClientStream {
             changed_at: None,
             responses,
             rejections: Rejections::new(),
+            plugins: ClientStates::default(),
         }
     }
 
@@ -196,6 +199,7 @@ impl ClientStream {
             self.push().await?;
             connection.update(&self.session);
             connection.set_rejections(&self.rejections);
+            self.report_plugins(connection);
             tokio::select! {
                 request = requests.next() => self.handle_request(request?, connection).await?,
                 changed = updates.changed() => {
@@ -215,9 +219,20 @@ impl ClientStream {
 
     async fn handle_request(
         &mut self,
-        request: DeltaRequest,
+        mut request: DeltaRequest,
         connection: &Connection,
     ) -> Result<(), StreamEnd> {
+        if request.fields.type_url == proto::PLUGIN_TYPE_URL {
+            let is_report = request.fields.response_nonce == proto::RESOURCE_STATES_NONCE;
+            let states = std::mem::take(&mut request.fields.resource_states);
+            let is_first = !self.session.subscribes_to(ResourceType::Plugin);
+            if (is_report || is_first) && self.session.waypoint().is_some() {
+                self.plugins = ClientStates::new(states);
+            }
+            if is_report {
+                return Ok(());
+            }
+        }
         let outcome = self.session.handle_request(request);
         let outcome =
             outcome.map_err(|e| StreamEnd::Error(Status::resource_exhausted(e.to_string())))?;
@@ -277,6 +292,7 @@ impl ClientStream {
             self.context.cache.enable_lookup();
         }
         self.authorize_keys()?;
+        self.authorize_plugins()?;
         let changed_at = self.changed_at.take_if(|_| self.session.is_idle());
         let started = Instant::now();
         let responses = {
@@ -334,6 +350,41 @@ impl ClientStream {
                 "the Gateway was created or deleted: reconnect to resync",
             ))),
             false => Ok(()),
+        }
+    }
+
+    /// Plugins hold credentials, so they too need the Gateway's service account. A waypoint with another one keeps its stream
+    /// and gets no plugins, so that their fail strategy applies. While its Gateway is missing, the last decision stands.
+    fn authorize_plugins(&mut self) -> Result<(), StreamEnd> {
+        let Some(gateway) = self.session.waypoint() else {
+            return Ok(());
+        };
+        let access = match self.context.index.read().gateway_service_account(gateway) {
+            None if self.node.gateway.is_none() => KeyAccess::Granted,
+            None => return Ok(()),
+            Some(account) if account == self.caller.service_account => KeyAccess::Granted,
+            Some(_) => KeyAccess::Denied,
+        };
+        match self.session.set_plugin_access(access) {
+            true => Err(StreamEnd::Error(Status::unavailable(
+                "the Gateway's service account has changed: reconnect to resync",
+            ))),
+            false => Ok(()),
+        }
+    }
+
+    fn report_plugins(&self, connection: &Connection) {
+        let Some(gateway) = self.session.waypoint() else {
+            return;
+        };
+        let reports = {
+            let tables = self.context.cache.read();
+            let plugins = tables.for_waypoint(ResourceType::Plugin, gateway);
+            self.plugins.reports(&self.session, &self.caller, plugins)
+        };
+        if let Some(reports) = reports {
+            let all = &self.context.connections.plugins;
+            all.set(connection.id(), &self.caller.pod.uid, reports);
         }
     }
 

@@ -110,10 +110,14 @@ fn stops_working(document: &Document, system_namespace: &str) -> Option<Finding>
             );
             finding("data.mesh", &message)
         }
-        ("extensions.istio.io", "WasmPlugin") => finding(
-            "",
-            "Culvert runs no plugins: the requests that it covers fail, or pass unfiltered with failStrategy FAIL_OPEN",
-        ),
+        ("extensions.istio.io", "TrafficExtension")
+            if document.value["spec"]["lua"].is_object() =>
+        {
+            finding(
+                "spec.lua",
+                "Culvert does not run Lua: the requests that it covers fail",
+            )
+        }
         ("networking.k8s.io", "Ingress") => {
             let annotated = text(&metadata["annotations"]["kubernetes.io/ingress.class"]);
             let classes = [annotated, document.text("/spec/ingressClassName")];

@@ -105,11 +105,11 @@ fn objects_that_need_envoy_sidecars_or_istiod_stop_working() {
         (
             object(
                 "extensions.istio.io/v1alpha1",
-                "WasmPlugin",
+                "TrafficExtension",
                 "",
-                "spec: {url: 'oci://a/b', targetRefs: [{kind: Service, name: s}]}",
+                "spec: {lua: {inlineCode: a}, targetRefs: [{kind: Service, name: s}]}",
             ),
-            "",
+            "spec.lua",
         ),
         (
             rule("insecureSkipVerify: true"),

@@ -144,6 +144,7 @@ mod tests {
                 &Kind::RequestAuthentication,
                 &Kind::Telemetry,
                 &Kind::WasmPlugin,
+                &Kind::TrafficExtension,
             ]
         );
     }

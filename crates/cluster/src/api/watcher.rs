@@ -161,6 +161,11 @@ impl KindWatcher {
     /// Reports the error if failures have outlasted the grace period, and waits for the next attempt.
     async fn back_off(&mut self, error: &RequestError) {
         tracing::debug!(kind = %self.spec.kind, %error, "watch interrupted");
+        // An older installation's role may lack this kind, and must still start.
+        let is_optional = self.spec.kind == Kind::TrafficExtension && error.code() == Some(403);
+        if is_optional && !self.synced {
+            self.send_empty_list().await;
+        }
         // A watch that fails right after it starts does not reset the backoff.
         let healthy_since = self.healthy_since.take();
         if healthy_since.is_some_and(|since| since.elapsed() > FAILURE_GRACE_PERIOD) {
@@ -177,6 +182,10 @@ impl KindWatcher {
                 true => (
                     Severity::Warning,
                     format!("can't be watched, so it is not checked: {error}"),
+                ),
+                false if is_optional => (
+                    Severity::Warning,
+                    format!("can't be watched, so new objects are not applied: {error}"),
                 ),
                 false => (
                     Severity::Error,

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! WasmPlugin, RequestAuthentication and Telemetry: the kinds that extend waypoints, workloads or services.
+//! WasmPlugin, TrafficExtension, RequestAuthentication and Telemetry: the kinds that extend waypoints, workloads or
+//! services.
 
 use std::collections::BTreeMap;
 
@@ -28,6 +29,7 @@ macro_rules! object {
 }
 
 object!(WasmPlugin, WasmPluginSpec);
+object!(TrafficExtension, TrafficExtensionSpec);
 object!(RequestAuthentication, RequestAuthenticationSpec);
 object!(Telemetry, TelemetrySpec);
 
@@ -44,6 +46,16 @@ open_enum! {
     /// When a plugin runs.
     PluginPhase {
         Unspecified = "UNSPECIFIED_PHASE",
+        Authentication = "AUTHN",
+        Authorization = "AUTHZ",
+        Statistics = "STATS",
+    }
+}
+
+open_enum! {
+    /// When a TrafficExtension runs.
+    ExtensionPhase {
+        Unspecified = "UNSPECIFIED",
         Authentication = "AUTHN",
         Authorization = "AUTHZ",
         Statistics = "STATS",
@@ -111,6 +123,45 @@ pub struct WasmPluginSpec {
     pub r#type: Option<PluginType>,
     #[serde(flatten)]
     pub unknown_fields: UnknownFields,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct TrafficExtensionSpec {
+    pub selector: Option<Selector>,
+    pub target_refs: Vec<TargetReference>,
+    pub phase: Option<ExtensionPhase>,
+    pub priority: Option<i64>,
+    /// All traffic when empty.
+    pub r#match: Vec<TrafficSelector>,
+    pub wasm: Option<WasmConfig>,
+    pub lua: Option<LuaConfig>,
+    #[serde(flatten)]
+    pub unknown_fields: UnknownFields,
+}
+
+/// The fields are as in [`WasmPluginSpec`].
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct WasmConfig {
+    pub url: String,
+    pub sha256: Option<String>,
+    pub image_pull_policy: Option<PullPolicy>,
+    pub image_pull_secret: Option<String>,
+    pub verification_key: Option<String>,
+    pub plugin_config: Option<serde_json::Value>,
+    pub plugin_name: Option<String>,
+    pub fail_strategy: Option<FailStrategy>,
+    pub vm_config: Option<serde_json::Value>,
+    pub r#type: Option<PluginType>,
+    #[serde(flatten)]
+    pub unknown_fields: UnknownFields,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct LuaConfig {
+    pub inline_code: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

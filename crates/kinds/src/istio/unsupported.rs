@@ -15,10 +15,4 @@ macro_rules! metadata_only {
     )+};
 }
 
-metadata_only!(
-    EnvoyFilter,
-    ProxyConfig,
-    Sidecar,
-    TrafficExtension,
-    WorkloadGroup
-);
+metadata_only!(EnvoyFilter, ProxyConfig, Sidecar, WorkloadGroup);

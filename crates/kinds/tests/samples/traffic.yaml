@@ -172,3 +172,27 @@ spec:
   - port: {number: 443, name: https, protocol: HTTPS}
     hosts: [./bookinfo.example.com]
     tls: {mode: SIMPLE, credentialName: bookinfo, minProtocolVersion: TLSV1_3}
+---
+apiVersion: extensions.istio.io/v1alpha1
+kind: TrafficExtension
+metadata:
+  name: headers
+  namespace: default
+spec:
+  targetRefs:
+  - {group: "", kind: Service, name: reviews}
+  phase: AUTHZ
+  priority: 10
+  match:
+  - mode: SERVER
+    ports:
+    - number: 9080
+  wasm:
+    url: oci://registry.example.com/plugins/headers:1.0
+    imagePullPolicy: IfNotPresent
+    imagePullSecret: registry
+    pluginConfig: {header: x-plugin}
+    failStrategy: FAIL_RELOAD
+    vmConfig:
+      env:
+      - {name: POD_NAME, valueFrom: HOST}

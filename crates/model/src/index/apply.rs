@@ -155,7 +155,19 @@ impl Index {
             }
             Object::WasmPlugin(o) => {
                 let parsed = wasm_plugin::parse(o, &self.mesh.root_namespace);
-                self.set_plugin(&name, Some(take_value(parsed, &mut problems)));
+                self.set_plugin(
+                    Kind::WasmPlugin,
+                    &name,
+                    Some(take_value(parsed, &mut problems)),
+                );
+            }
+            Object::TrafficExtension(o) => {
+                let parsed = wasm_plugin::parse_extension(o, &self.mesh.root_namespace);
+                self.set_plugin(
+                    Kind::TrafficExtension,
+                    &name,
+                    Some(take_value(parsed, &mut problems)),
+                );
             }
             Object::NetworkPolicy(o) => {
                 self.set_network_policy(name.clone(), network_policy::parse(o))
@@ -232,7 +244,9 @@ impl Index {
             Kind::VirtualService => self.set_virtual_service(&name, None, &mut Vec::new()),
             Kind::DestinationRule => self.set_destination_rule(&name, None),
             Kind::IstioGateway => self.set_istio_gateway(&name, None),
-            Kind::WasmPlugin => self.set_plugin(&name, None),
+            kind @ (Kind::WasmPlugin | Kind::TrafficExtension) => {
+                self.set_plugin(kind, &name, None)
+            }
             Kind::NetworkPolicy => self.set_network_policy(name, None),
             _ => {}
         }

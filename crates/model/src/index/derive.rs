@@ -26,7 +26,7 @@ impl Index {
             DirtyKey::Route(id) => self.derive_route(id, siblings),
             DirtyKey::DestinationRule(name) => self.derive_destination_rule(name),
             DirtyKey::IstioGateway(name) => self.derive_istio_gateway(name),
-            DirtyKey::Plugin(name) => self.derive_plugin(name),
+            DirtyKey::Plugin(id) => self.derive_plugin(id),
             DirtyKey::Telemetry(name) => self.derive_telemetry(name),
             DirtyKey::TlsPolicy(name) => self.derive_tls_policy(name),
             DirtyKey::Authentication(name) => self.derive_authentication(name),

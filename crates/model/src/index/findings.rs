@@ -210,6 +210,9 @@ impl Index {
                     WorkloadScope::All => for_targets(&policy.targets),
                 })
             }
+            Kind::WasmPlugin | Kind::TrafficExtension => {
+                self.plugin_targets(object.kind, name).map(for_targets)
+            }
             Kind::RequestAuthentication => ns
                 .and_then(|ns| ns.authentications.get(&name.name))
                 .map(|policy| for_targets(&policy.targets)),

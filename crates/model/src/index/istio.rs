@@ -12,5 +12,5 @@ mod target_refs;
 mod telemetry;
 mod unapplied;
 mod virtual_service;
-mod wasm_plugin;
+pub(super) mod wasm_plugin;
 mod workload_entry;

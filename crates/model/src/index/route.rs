@@ -233,7 +233,9 @@ impl Index {
             let policies = |backend| self.backend_policies(backend, waypoint);
             config.backends = backends.iter().filter_map(policies).collect();
             config.telemetry = self.telemetry_for(waypoint, Some(&target));
-            for block in self.blocked_by_plugins(Some(parent), waypoint) {
+            let plugins = self.plugins_at_waypoint(Some(&target), waypoint);
+            config.plugins = plugins.references;
+            for block in plugins.blocks {
                 block.apply(&mut config);
             }
             let kind = ResourceType::WaypointService;

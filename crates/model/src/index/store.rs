@@ -10,6 +10,7 @@ use super::addresses::AddressClaims;
 use super::gateway_api::IngressStore;
 use super::hosts::Claimants;
 use super::istio::gateway::IstioIngress;
+use super::istio::wasm_plugin::PluginStore;
 use super::label_index::{LabelIndex, SelectorIndex};
 use crate::input::gateway_api::backend_tls::BackendTls;
 use crate::input::gateway_api::gateway::{Class, Gateway};
@@ -23,7 +24,6 @@ use crate::input::istio::selector::WorkloadScope;
 use crate::input::istio::service_entry::ServiceEntry;
 use crate::input::istio::target_refs::TargetKey;
 use crate::input::istio::telemetry::Telemetry;
-use crate::input::istio::wasm_plugin::{Plugin, Target};
 use crate::input::istio::workload_entry::WorkloadEntry;
 use crate::input::kubernetes::namespace::{Locality, Namespace};
 use crate::input::kubernetes::network_policy::NetworkPolicy;
@@ -80,8 +80,7 @@ pub(super) struct Store {
     /// DestinationRules by host, which may be a wildcard.
     pub(super) rules_by_host: HashMap<Host, BTreeSet<NamespacedName>>,
     pub(super) istio_ingress: IstioIngress,
-    /// WasmPlugins by target.
-    pub(super) plugins_by_target: HashMap<Target, BTreeSet<NamespacedName>>,
+    pub(super) plugins: PluginStore,
     /// NetworkPolicies that restrict ingress. No resource depends on them.
     pub(super) network_policies: BTreeMap<NamespacedName, NetworkPolicy>,
     /// The claims on each IP address.
@@ -113,7 +112,6 @@ pub(super) struct NamespaceObjects {
     pub(super) workload_entries_by_labels: LabelIndex,
     pub(super) routes: BTreeMap<(Kind, Arc<str>), Route>,
     pub(super) rules: BTreeMap<Arc<str>, DestinationRule>,
-    pub(super) plugins: BTreeMap<Arc<str>, Plugin>,
 }
 
 /// An object that conditions are written to.
@@ -218,6 +216,7 @@ impl ObservedStatus {
             Object::DestinationRule(o) => conditions(o.status.as_ref()),
             Object::IstioGateway(o) => conditions(o.status.as_ref()),
             Object::WasmPlugin(o) => conditions(o.status.as_ref()),
+            Object::TrafficExtension(o) => conditions(o.status.as_ref()),
             Object::BackendTLSPolicy(o) => ancestors(o.status.as_ref()),
             Object::HTTPRoute(o) => parents(o.status.as_ref()),
             Object::GRPCRoute(o) => parents(o.status.as_ref()),
@@ -394,6 +393,5 @@ impl NamespaceObjects {
             && self.workload_entries.is_empty()
             && self.routes.is_empty()
             && self.rules.is_empty()
-            && self.plugins.is_empty()
     }
 }

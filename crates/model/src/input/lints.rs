@@ -46,7 +46,6 @@ pub fn unsupported_kind(kind: Kind) -> Option<&'static str> {
             "has no effect; configure a waypoint with its Gateway's infrastructure.parametersRef"
         }
         Kind::WorkloadGroup => "has no effect: Culvert does not register virtual machines",
-        Kind::TrafficExtension => "has no effect: Culvert's waypoint runs no extensions",
         _ => return None,
     })
 }

@@ -15,7 +15,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use proto::{
     ADDRESS_TYPE_URL, AUTHORIZATION_TYPE_URL, CONNECTION_LOGS_TYPE_URL, GATEWAY_ROUTE_TYPE_URL,
-    GATEWAY_SECRET_TYPE_URL, GATEWAY_TYPE_URL, WAYPOINT_SERVICE_TYPE_URL, WAYPOINT_TYPE_URL,
+    GATEWAY_SECRET_TYPE_URL, GATEWAY_TYPE_URL, PLUGIN_TYPE_URL, WAYPOINT_SERVICE_TYPE_URL,
+    WAYPOINT_TYPE_URL,
 };
 use xxhash_rust::xxh64::xxh64;
 
@@ -40,13 +41,16 @@ pub enum ResourceType {
     Gateway,
     /// A route on one port of an ingress gateway. Sent only to that gateway.
     GatewayRoute,
+    /// A Wasm plugin, with its pull credentials. Sent only to the waypoints and gateways that it applies to.
+    Plugin,
 }
 
 impl ResourceType {
     /// All served types, each after those that it may reference.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Authorization,
         Self::Address,
+        Self::Plugin,
         Self::Waypoint,
         Self::WaypointService,
         Self::ConnectionLogs,
@@ -78,6 +82,7 @@ impl ResourceType {
             Self::GatewaySecret => GATEWAY_SECRET_TYPE_URL,
             Self::Gateway => GATEWAY_TYPE_URL,
             Self::GatewayRoute => GATEWAY_ROUTE_TYPE_URL,
+            Self::Plugin => PLUGIN_TYPE_URL,
         }
     }
 
@@ -92,6 +97,7 @@ impl ResourceType {
             Self::GatewaySecret => "gateway_secret",
             Self::Gateway => "gateway",
             Self::GatewayRoute => "gateway_route",
+            Self::Plugin => "plugin",
         }
     }
 }

@@ -60,7 +60,11 @@ fn any_object() -> impl Strategy<Value = Object> {
             11 => object::<kinds::AuthorizationPolicy>(with_spec(json!({"selector": selector}))),
             12 => object::<kinds::RequestAuthentication>(with_spec(json!({"selector": selector, "jwtRules": [{"issuer": "a", "jwks": "{}"}]}))),
             13 => object::<kinds::Telemetry>(with_spec(json!({"selector": selector, "accessLogging": [{}]}))),
-            14 => object::<kinds::WasmPlugin>(with_spec(json!({"selector": selector}))),
+            14 => object::<kinds::WasmPlugin>(with_spec(match servers.len() {
+                1 => json!({"selector": selector, "url": "a.com/a"}),
+                _ => json!({"targetRefs": [{"group": "gateway.networking.k8s.io", "kind": "Gateway", "name": "a"}],
+                            "url": "a.com/a", "match": [{"mode": if variant == 0 { "SERVER" } else { "CLIENT" }}]}),
+            })),
             15 => object::<kinds::DestinationRule>(with_spec(json!({
                 "host": "a.x.svc.cluster.local", "trafficPolicy": {"loadBalancer": {"simple": "RANDOM"}}}))),
             16..18 => object::<kinds::Pod>(json!({"metadata": {"namespace": namespace, "name": "app", "labels": labels}})),

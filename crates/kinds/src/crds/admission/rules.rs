@@ -66,7 +66,18 @@ pub(super) fn for_kind(kind: Kind) -> Vec<Rule> {
                 &["credentialName", "credentialNames", "tlsCertificates"],
             ),
         Kind::Telemetry => rules.attachment().telemetry(),
-        Kind::WasmPlugin => rules.attachment().required("", &["url"]),
+        Kind::WasmPlugin => rules.attachment().required("", &["url"]).module(""),
+        Kind::TrafficExtension => rules
+            .one_of("", &["selector", "targetRefs"])
+            .targets(&[".targetRefs[]"])
+            .add(
+                "",
+                "has(self.wasm) != has(self.lua)",
+                "exactly one of wasm and lua must be set",
+            )
+            .required(".lua", &["inlineCode"])
+            .required(".wasm", &["url"])
+            .module(".wasm"),
         _ => &mut rules,
     };
     rules.0
@@ -122,11 +133,30 @@ impl Rules {
 
     fn attachment(&mut self) -> &mut Self {
         self.one_of("", &["selector", "targetRef", "targetRefs"])
-            .labels(".selector.matchLabels")
+            .targets(&[".targetRef", ".targetRefs[]"])
+    }
+
+    /// The fields that WasmPlugin and TrafficExtension share.
+    fn module(&mut self, path: &str) -> &mut Self {
+        self.add(
+            &format!("{path}.url"),
+            "!self.contains('://') || self.matches('^(file|https?|oci)://')",
+            "the scheme must be file, http, https or oci",
+        )
+        .add(
+            &format!("{path}.sha256"),
+            "self.matches('^([a-f0-9]{64})?$')",
+            "must be 64 lower case hexadecimal digits",
+        )
+        .max_len(&format!("{path}.pluginName"), 256)
+    }
+
+    fn targets(&mut self, paths: &[&str]) -> &mut Self {
+        self.labels(".selector.matchLabels")
             .max_len(".targetRefs", 16);
         let is_target =
             format!("self.?group.orValue('') + '/' + self.?kind.orValue('') in {TARGETS}");
-        for path in [".targetRef", ".targetRefs[]"] {
+        for path in paths {
             self.required(path, &["name"])
                 .add(
                     path,

@@ -68,6 +68,11 @@ impl Index {
         }
     }
 
+    /// The service account that a Gateway's pods run as.
+    pub fn gateway_service_account(&self, name: &NamespacedName) -> Option<&str> {
+        Some(&self.store.gateway(name)?.0.service_account)
+    }
+
     /// Derives the configuration that applies to all traffic of a waypoint.
     pub(in crate::index) fn derive_waypoint(&self, name: &NamespacedName) -> Option<Derived> {
         let gateway = self.store.gateway(name).map(|(gateway, _)| gateway);
@@ -84,7 +89,7 @@ impl Index {
         policies.extend(self.policies_for(&class));
         let mut jwt_rules = self.jwt_rules_for(&TargetKey::Gateway(name.clone()));
         jwt_rules.extend(self.jwt_rules_for(&class));
-        let blocks = self.blocked_by_plugins(None, name).into_iter();
+        let plugins = self.plugins_for_all_traffic(name);
         let config = &self.store.mesh_config;
         let trust_domain = std::iter::once(self.mesh.trust_domain.as_str());
         let aliases = config.trust_domain_aliases.iter().map(String::as_str);
@@ -100,8 +105,12 @@ impl Index {
             authorizers: config.authorizers().collect(),
             explain: gateway.is_some_and(|gateway| gateway.explain_policies),
             token_rules: jwt_rules,
-            closures: blocks.map(TrafficBlock::into_proto).collect(),
-            plugins: Vec::new(),
+            closures: plugins
+                .blocks
+                .into_iter()
+                .map(TrafficBlock::into_proto)
+                .collect(),
+            plugins: plugins.references,
             telemetry: self.telemetry_for(name, None),
         };
         self.add_gateway_policies(name, &mut message);

@@ -66,6 +66,11 @@ impl Index {
         self
     }
 
+    /// Without ingress gateways, the control plane has no right to read Secrets.
+    pub(in crate::index) fn may_read_secrets(&self) -> bool {
+        !self.store.ingress.disabled
+    }
+
     pub(in crate::index) fn set_ingress(&mut self, name: &NamespacedName, after: Option<Ingress>) {
         if self.store.ingress.gateways.get(name) == after.as_ref() {
             return;

@@ -173,7 +173,7 @@ impl Builder<'_> {
             };
             let programmed = match accepted.verdict {
                 Verdict::True => unless(PROGRAMMED, None),
-                Verdict::False => Condition {
+                Verdict::False | Verdict::Unknown => Condition {
                     kind: PROGRAMMED,
                     ..accepted.clone()
                 },

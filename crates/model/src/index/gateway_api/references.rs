@@ -106,6 +106,7 @@ impl Index {
         };
         self.mark_gateways_referencing(|referenced| referenced.secrets.contains(name));
         self.mark_gateway_workloads(&name.namespace);
+        self.mark_plugins_in(&name.namespace);
     }
 
     pub(in crate::index) fn secret(&self, name: &NamespacedName) -> Option<&kinds::Secret> {
@@ -135,11 +136,13 @@ impl Index {
         })
     }
 
-    /// The Secrets that ingress gateways are permitted to use and refer to. No other Secret has to be read.
+    /// The Secrets that ingress gateways are permitted to use and refer to, and the pull Secrets of plugins. No other
+    /// Secret has to be read.
     pub fn referenced_secrets(&self) -> BTreeSet<NamespacedName> {
         let gateways = self.store.ingress.resolved.values();
         let secrets = gateways.flat_map(|gateway| &gateway.referenced.secrets);
-        secrets.chain(self.istio_secrets()).cloned().collect()
+        let secrets = secrets.chain(self.istio_secrets());
+        secrets.chain(self.pull_secrets()).cloned().collect()
     }
 
     pub(super) fn mark_gateways_referencing(&mut self, is_affected: impl Fn(&Referenced) -> bool) {

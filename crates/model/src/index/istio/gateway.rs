@@ -110,6 +110,11 @@ impl Index {
         }
     }
 
+    /// Whether a gateway is an ingress gateway, as of the last time that its listeners were resolved.
+    pub(in crate::index) fn has_gateway_workload(&self, gateway: &NamespacedName) -> bool {
+        self.store.istio_ingress.workloads.contains_key(gateway)
+    }
+
     /// The Secrets that Istio Gateways refer to.
     pub(in crate::index) fn istio_secrets(&self) -> impl Iterator<Item = &NamespacedName> {
         let workloads = self.store.istio_ingress.workloads.values();

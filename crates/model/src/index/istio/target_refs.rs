@@ -50,7 +50,7 @@ impl Index {
         }
     }
 
-    /// Marks the status of the AuthorizationPolicies, RequestAuthentications and Telemetries that attach to `target`.
+    /// Marks the status of the policies and plugins that attach to `target`.
     pub(in crate::index) fn mark_policies_for(&mut self, target: &TargetKey) {
         let names = self.store.policies_by_target.get(target);
         let names = names.into_iter().flatten().cloned();
@@ -59,10 +59,10 @@ impl Index {
         let names = names.into_iter().flatten().cloned();
         self.dirty.extend(names.map(DirtyKey::Authentication));
         self.mark_telemetries_for(|key| key == target);
+        self.mark_plugins_for(target);
     }
 
-    /// Marks the status of the AuthorizationPolicies, RequestAuthentications and Telemetries that attach to any object
-    /// in a namespace.
+    /// Marks the status of the policies and plugins that attach to any object in a namespace.
     pub(in crate::index) fn mark_policies_in(&mut self, namespace: &str) {
         let in_namespace = |target: &TargetKey| match target {
             TargetKey::Gateway(name) | TargetKey::Service(name) | TargetKey::ServiceEntry(name) => {
@@ -82,6 +82,7 @@ impl Index {
         self.dirty
             .extend(names.cloned().map(DirtyKey::Authentication));
         self.mark_telemetries_for(in_namespace);
+        self.mark_plugins_in(namespace);
     }
 
     /// Resolves each of a policy's target references.

@@ -123,7 +123,7 @@ fn amend_condition(
         return condition;
     };
     let (verdict, reason) = match condition.verdict {
-        Verdict::False => (Verdict::False, condition.reason),
+        Verdict::False | Verdict::Unknown => (condition.verdict, condition.reason),
         Verdict::True if unapplied.len() == hosts => (Verdict::False, first.reason),
         Verdict::True => (Verdict::True, "PartiallyInvalid"),
     };

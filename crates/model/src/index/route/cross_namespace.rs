@@ -97,7 +97,9 @@ impl Index {
         let backend = self.unique_owner(namespace, hostname)?;
         let (_, binding) = self.parent_service(&backend, &mut Vec::new())?;
         let waypoint = binding.gateways().next()?;
-        let is_blocked = !self.blocked_by_plugins(Some(&backend), waypoint).is_empty();
+        // The caller does not run the plugins of another waypoint.
+        let plugins = self.plugins_at_waypoint(Some(&backend.target()), waypoint);
+        let is_blocked = !plugins.blocks.is_empty();
         if is_blocked || binding.gateways().any(|gateway| gateway == caller) {
             return None;
         }

@@ -32,6 +32,8 @@ pub(crate) struct Gateway {
     pub explain_policies: bool,
     /// The service accounts whose `X-Forwarded-For` its waypoints trust, as `namespace/name`.
     pub trusted_gateways: Vec<String>,
+    /// The service account that its pods run as.
+    pub service_account: String,
 }
 
 /// Whether a Gateway can be used.
@@ -117,6 +119,7 @@ pub(crate) fn parse(gateway: &kinds::Gateway) -> Parsed<Gateway> {
         trusted_gateways: annotation(meta, wellknown::TRUSTED_GATEWAYS)
             .map(|text| trusted_gateways(text, &mut problems))
             .unwrap_or_default(),
+        service_account: super::names::service_account(gateway),
     };
     Parsed { value, problems }
 }

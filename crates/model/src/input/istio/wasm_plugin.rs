@@ -1,215 +1,324 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Model of a WasmPlugin. Culvert does not run plugins, so only the affected traffic and the fail strategy matter.
+//! Model of a WasmPlugin or a TrafficExtension: the traffic that it covers, its place among other plugins, and its module.
+//!
+//! An invalid plugin is not run. Its scope is then read as widely as its fields allow, and its fail strategy applies.
 
-use kinds::extension::{FailStrategy, PluginType, WorkloadMode};
+mod module;
+pub(crate) mod pull_secret;
+#[cfg(test)]
+mod tests;
 
+use std::fmt;
+
+use kinds::extension::{
+    ExtensionPhase, FailStrategy, PluginPhase, PluginType, TrafficExtensionSpec, TrafficSelector,
+    WasmConfig, WorkloadMode,
+};
+use kinds::{Defect, Kind, Loss, ObjectMeta, TargetReference};
+use proto::waypoint as wire;
+use proto::waypoint::plugin_reference::Phase;
+
+use self::module::Module;
 use crate::input::istio::selector::{WorkloadScope, gateway_scope};
+use crate::input::istio::target_refs::{Target, parse_targets, target_warnings};
 use crate::input::kubernetes::service::port_number;
-use crate::input::route::tables::TrafficBlock;
-use crate::object::{NamespacedName, Parsed, Problem, namespace_of};
+use crate::object::{NamespacedName, Parsed, Problem, created, namespace_of};
 
-const GATEWAY_GROUP: &str = "gateway.networking.k8s.io";
-const ISTIO_GROUP: &str = "networking.istio.io";
+const UNKNOWN_FIELD: &str = "is an unknown field";
+const LUA_FIELD: &str = "spec.lua";
 
-/// The traffic that a plugin applies to, and its fail strategy.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// Identifies a plugin. Those of one namespace sort together.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct PluginId {
+    pub name: NamespacedName,
+    pub kind: Kind,
+}
+
+/// Prints the name of its xDS resource.
+impl fmt::Display for PluginId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.kind, self.name)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Plugin {
     /// The objects that it attaches to.
     pub targets: Vec<Target>,
     /// The gateways that it selects as workloads.
     pub scope: Option<WorkloadScope>,
-    /// Whether it filters requests or connections.
-    pub layer: PluginLayer,
     /// The ports that it applies to at waypoints, which act as servers. Empty means all, and None none.
     pub ports: Option<Vec<u16>>,
     /// The same at gateways, which act as clients.
     pub gateway_ports: Option<Vec<u16>>,
-    /// Whether traffic passes without the plugin.
-    pub fail_mode: FailMode,
+    pub phase: Phase,
+    /// Within a phase, the highest runs first, and a plugin without one last.
+    pub priority: Option<i32>,
+    pub created: Option<i64>,
+    /// Whether it filters requests or connections.
+    pub layer: wire::PluginType,
+    pub fail_strategy: wire::FailStrategy,
+    /// What it runs, or why it cannot run.
+    pub module: Result<Module, Vec<Problem>>,
+    /// The fields that have no effect.
+    pub warnings: Vec<Problem>,
 }
 
 impl Plugin {
-    /// Blocks the traffic of these ports, or of all if there are none.
-    pub(crate) fn block(&self, name: &NamespacedName, ports: Vec<u16>) -> TrafficBlock {
-        TrafficBlock {
-            kind: "WasmPlugin",
-            name: name.clone(),
-            reason: format!(
-                "WasmPlugin {name} is not run, and its failStrategy blocks all traffic without it"
-            ),
-            ports,
-            requests_only: self.layer == PluginLayer::Http,
+    /// What happens to its traffic because it is not run.
+    pub(crate) fn effect(&self) -> &'static str {
+        match (self.fail_strategy, self.layer) {
+            (wire::FailStrategy::FailOpen, _) => {
+                "the plugin is not run, and traffic passes without it"
+            }
+            (_, wire::PluginType::Http) => {
+                "the plugin is not run, and requests that it covers are refused"
+            }
+            (_, wire::PluginType::Network) => {
+                "the plugin is not run, and traffic that it covers is refused"
+            }
         }
     }
 }
 
-/// An object that a plugin attaches to.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum Target {
-    /// All traffic of a waypoint.
-    Gateway(NamespacedName),
-    /// All traffic of the waypoints of a GatewayClass.
-    Class(String),
-    /// Traffic to a Service.
-    Service(NamespacedName),
-    /// Traffic to a ServiceEntry's hosts.
-    Entry(NamespacedName),
+/// The reason of the condition that reports these errors.
+pub(crate) fn invalid_reason(errors: &[Problem]) -> &'static str {
+    match errors.iter().all(|error| error.field == LUA_FIELD) {
+        true => "UnsupportedValue",
+        false => "Invalid",
+    }
 }
 
-/// The layer at which a plugin filters traffic.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum PluginLayer {
-    /// HTTP requests.
-    Http,
-    /// Connections of any protocol.
-    Network,
+/// Either kind, in the form of a TrafficExtension.
+struct Source<'a> {
+    kind: Kind,
+    metadata: &'a ObjectMeta,
+    defects: &'a [Defect],
+    spec: &'a TrafficExtensionSpec,
+    target_ref: Option<&'a TargetReference>,
+    /// The path of the fields in `spec.wasm`.
+    wasm_path: &'static str,
 }
 
-/// What happens to traffic when its plugin cannot run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum FailMode {
-    /// It is rejected.
-    Closed,
-    /// It passes without the plugin.
-    Open,
-}
-
-/// Parses a WasmPlugin. An invalid field widens the plugin's scope rather than narrowing it.
+/// Parses a WasmPlugin.
 pub(crate) fn parse(plugin: &kinds::WasmPlugin, root_namespace: &str) -> Parsed<Plugin> {
-    let spec = &plugin.spec;
-    let namespace = namespace_of(&plugin.metadata);
-    let mut problems = Vec::new();
-    for field in spec.unknown_fields.keys() {
-        problems.push(Problem::new(
-            format!("spec.{field}"),
-            "is an unknown field and is ignored",
-        ));
-    }
-    let references = spec.target_refs.iter().chain(&spec.target_ref);
-    let mut targets = Vec::new();
-    for (position, reference) in references.enumerate() {
-        let name = NamespacedName::new(namespace, reference.name.as_str());
-        match (reference.group.as_str(), reference.kind.as_str()) {
-            (GATEWAY_GROUP, "Gateway") => targets.push(Target::Gateway(name)),
-            (GATEWAY_GROUP, "GatewayClass") if namespace == root_namespace => {
-                targets.push(Target::Class(reference.name.clone()));
-            }
-            ("", "Service") => targets.push(Target::Service(name)),
-            (ISTIO_GROUP, "ServiceEntry") => targets.push(Target::Entry(name)),
-            (group, kind) => problems.push(Problem::new(
-                format!("spec.targetRefs[{position}]"),
-                format!("{kind} of group {group:?} is not a supported plugin target"),
-            )),
-        }
-    }
-    let ports_except = |other_mode: WorkloadMode| {
-        let selectors = spec.r#match.iter();
-        let selectors = selectors.filter(|selector| selector.mode.as_ref() != Some(&other_mode));
-        let mut ports = Vec::new();
-        for selector in selectors {
-            let numbers = selector.ports.iter().map(|port| port_number(port.number));
-            match numbers.collect::<Option<Vec<_>>>() {
-                Some(numbers) if !numbers.is_empty() => ports.extend(numbers),
-                _ => return Some(Vec::new()),
-            }
-        }
-        (spec.r#match.is_empty() || !ports.is_empty()).then_some(ports)
+    let spec = plugin.spec.clone();
+    let phase = spec
+        .phase
+        .filter(|phase| *phase != PluginPhase::Unspecified);
+    let converted = TrafficExtensionSpec {
+        selector: spec.selector,
+        target_refs: spec.target_refs,
+        phase: phase.map(|phase| phase.as_str().into()),
+        priority: spec.priority,
+        r#match: spec.r#match,
+        wasm: Some(WasmConfig {
+            url: spec.url,
+            sha256: spec.sha256,
+            image_pull_policy: spec.image_pull_policy,
+            image_pull_secret: spec.image_pull_secret,
+            verification_key: spec.verification_key,
+            plugin_config: spec.plugin_config,
+            plugin_name: spec.plugin_name,
+            fail_strategy: spec.fail_strategy,
+            vm_config: spec.vm_config,
+            r#type: spec.r#type,
+            unknown_fields: spec.unknown_fields,
+        }),
+        ..TrafficExtensionSpec::default()
     };
-    for (position, selector) in spec.r#match.iter().enumerate() {
-        let numbers = selector.ports.iter().map(|port| port.number);
-        problems.extend(
-            numbers
-                .filter(|number| port_number(*number).is_none())
-                .map(|number| {
-                    let reason =
-                        format!("{number} is not a port number: the plugin applies to all ports");
-                    Problem::new(format!("spec.match[{position}].ports"), reason)
-                }),
-        );
-    }
-    Parsed {
-        value: Plugin {
+    let source = Source {
+        kind: Kind::WasmPlugin,
+        metadata: &plugin.metadata,
+        defects: &plugin.defects,
+        spec: &converted,
+        target_ref: spec.target_ref.as_ref(),
+        wasm_path: "spec",
+    };
+    source.parse(root_namespace)
+}
+
+/// Parses a TrafficExtension.
+pub(crate) fn parse_extension(
+    extension: &kinds::TrafficExtension,
+    root_namespace: &str,
+) -> Parsed<Plugin> {
+    let source = Source {
+        kind: Kind::TrafficExtension,
+        metadata: &extension.metadata,
+        defects: &extension.defects,
+        spec: &extension.spec,
+        target_ref: None,
+        wasm_path: "spec.wasm",
+    };
+    source.parse(root_namespace)
+}
+
+impl Source<'_> {
+    fn parse(&self, root_namespace: &str) -> Parsed<Plugin> {
+        let (spec, namespace) = (self.spec, namespace_of(self.metadata));
+        let references = (self.target_ref, &spec.target_refs[..]);
+        let mut warnings = target_warnings(references, namespace);
+        let mut problems = Vec::new();
+        let targets = parse_targets(references, namespace, root_namespace, &mut problems);
+        let mut errors = self.unknown_fields();
+        let (layer, fail_strategy) = self.layer_and_strategy(&mut errors);
+        let (phase, priority) = self.position(&mut errors);
+        check_match(&spec.r#match, &mut errors);
+        if spec.lua.is_some() {
+            errors.push(Problem::new(LUA_FIELD, "Lua is not supported"));
+        } else if spec.wasm.is_none() {
+            errors.push(Problem::new("spec.wasm", "is required"));
+        }
+        let module = spec.wasm.as_ref().map(|wasm| {
+            let mut module =
+                module::parse(wasm, self.wasm_path, namespace, &mut errors, &mut warnings);
+            let message = &mut module.message;
+            message.kind = self.kind.to_string();
+            message.name = self.metadata.name.clone().unwrap_or_default();
+            message.generation = self.metadata.generation.unwrap_or_default();
+            message.set_type(layer);
+            message.set_fail_strategy(fail_strategy);
+            module
+        });
+        // The index reports defects as problems for all kinds.
+        let own_errors = errors.len();
+        let lost = self
+            .defects
+            .iter()
+            .filter(|defect| defect.loss != Loss::Nothing && !defect.field.starts_with("metadata"));
+        errors.extend(lost.map(Problem::from));
+        let value = Plugin {
             targets,
-            layer: match spec.r#type {
-                Some(PluginType::Network) => PluginLayer::Network,
-                // The type may be among the unknown keys.
-                None if !spec.unknown_fields.is_empty() => PluginLayer::Network,
-                _ => PluginLayer::Http,
-            },
-            scope: gateway_scope(
-                spec.selector.as_ref(),
-                (spec.target_ref.as_ref(), &spec.target_refs),
-            ),
-            ports: ports_except(WorkloadMode::Client),
-            gateway_ports: ports_except(WorkloadMode::Server),
-            fail_mode: match spec.fail_strategy {
-                Some(FailStrategy::Open) => FailMode::Open,
-                _ => FailMode::Closed,
-            },
-        },
-        problems,
+            scope: gateway_scope(spec.selector.as_ref(), references),
+            ports: ports_except(&spec.r#match, &WorkloadMode::Client),
+            gateway_ports: ports_except(&spec.r#match, &WorkloadMode::Server),
+            phase,
+            priority,
+            created: created(self.metadata),
+            layer,
+            fail_strategy,
+            module: module
+                .filter(|_| errors.is_empty())
+                .ok_or_else(|| errors.clone()),
+            warnings: warnings.clone(),
+        };
+        problems.extend(errors.into_iter().take(own_errors).map(|error| Problem {
+            reason: format!("{}; {}", error.reason, value.effect()),
+            ..error
+        }));
+        problems.extend(warnings);
+        Parsed { value, problems }
+    }
+
+    fn unknown_fields(&self) -> Vec<Problem> {
+        let mut fields: Vec<_> = self
+            .spec
+            .unknown_fields
+            .keys()
+            .map(|key| format!("spec.{key}"))
+            .collect();
+        let of_wasm = self
+            .spec
+            .wasm
+            .iter()
+            .flat_map(|wasm| wasm.unknown_fields.keys());
+        fields.extend(of_wasm.map(|key| format!("{}.{key}", self.wasm_path)));
+        fields
+            .into_iter()
+            .map(|field| Problem::new(field, UNKNOWN_FIELD))
+            .collect()
+    }
+
+    fn layer_and_strategy(
+        &self,
+        errors: &mut Vec<Problem>,
+    ) -> (wire::PluginType, wire::FailStrategy) {
+        let wasm = self.spec.wasm.as_ref();
+        let field = |name: &str| format!("{}.{name}", self.wasm_path);
+        let layer = match wasm.and_then(|wasm| wasm.r#type.as_ref()) {
+            Some(PluginType::Http | PluginType::Unspecified) => wire::PluginType::Http,
+            // The type may be among the unknown fields.
+            None if self.unknown_fields().is_empty() => wire::PluginType::Http,
+            None | Some(PluginType::Network) => wire::PluginType::Network,
+            Some(PluginType::Unknown(text)) => {
+                errors.push(not_one_of(field("type"), text, "HTTP or NETWORK"));
+                wire::PluginType::Network
+            }
+        };
+        let strategy = match wasm.and_then(|wasm| wasm.fail_strategy.as_ref()) {
+            // The strategy is the module's, and does not excuse a script.
+            _ if self.spec.lua.is_some() => wire::FailStrategy::FailClose,
+            None | Some(FailStrategy::Close) => wire::FailStrategy::FailClose,
+            Some(FailStrategy::Open) => wire::FailStrategy::FailOpen,
+            Some(FailStrategy::Reload) => wire::FailStrategy::FailReload,
+            Some(FailStrategy::Unknown(text)) => {
+                let values = "FAIL_CLOSE, FAIL_OPEN or FAIL_RELOAD";
+                errors.push(not_one_of(field("failStrategy"), text, values));
+                wire::FailStrategy::FailClose
+            }
+        };
+        (layer, strategy)
+    }
+
+    fn position(&self, errors: &mut Vec<Problem>) -> (Phase, Option<i32>) {
+        let phase = match &self.spec.phase {
+            None | Some(ExtensionPhase::Unspecified) => Phase::UnspecifiedPhase,
+            Some(ExtensionPhase::Authentication) => Phase::Authn,
+            Some(ExtensionPhase::Authorization) => Phase::Authz,
+            Some(ExtensionPhase::Statistics) => Phase::Stats,
+            Some(ExtensionPhase::Unknown(text)) => {
+                errors.push(not_one_of("spec.phase", text, "AUTHN, AUTHZ or STATS"));
+                Phase::UnspecifiedPhase
+            }
+        };
+        let priority = self.spec.priority.map(i32::try_from).transpose();
+        if priority.is_err() {
+            errors.push(Problem::new("spec.priority", "is not a 32-bit integer"));
+        }
+        (phase, priority.unwrap_or_default())
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use serde_json::{Value, json};
+fn not_one_of(field: impl Into<String>, text: &str, values: &str) -> Problem {
+    Problem::new(field, format!("{text:?} is not {values}"))
+}
 
-    use super::*;
-
-    fn parse_spec(spec: Value) -> Parsed<Plugin> {
-        let plugin = json!({"metadata": {"namespace": "shop", "name": "p"}, "spec": spec});
-        parse(
-            &serde_json::from_value(plugin).expect("a plugin"),
-            "istio-system",
-        )
+fn check_match(selectors: &[TrafficSelector], errors: &mut Vec<Problem>) {
+    for (position, selector) in selectors.iter().enumerate() {
+        let field = |name: &str| format!("spec.match[{position}].{name}");
+        let unknown = selector.unknown_fields.keys();
+        errors.extend(unknown.map(|key| Problem::new(field(key), UNKNOWN_FIELD)));
+        if let Some(WorkloadMode::Unknown(text)) = &selector.mode {
+            errors.push(not_one_of(
+                field("mode"),
+                text,
+                "CLIENT, SERVER or CLIENT_AND_SERVER",
+            ));
+        }
+        for port in &selector.ports {
+            if port_number(port.number).is_none() {
+                let reason = format!("{} is not a port number", port.number);
+                errors.push(Problem::new(field("ports"), reason));
+            }
+        }
     }
+}
 
-    #[test]
-    fn targets_ports_and_fail_strategy_are_parsed() {
-        let gateway =
-            json!([{"group": "gateway.networking.k8s.io", "kind": "Gateway", "name": "wp"}]);
-        let parsed = parse_spec(json!({
-            "targetRefs": gateway, "match": [{"mode": "SERVER", "ports": [{"number": 80}]}],
-        }));
-        let expected = Plugin {
-            targets: vec![Target::Gateway(NamespacedName::new("shop", "wp"))],
-            layer: PluginLayer::Http,
-            ports: Some(vec![80]),
-            gateway_ports: None,
-            scope: None,
-            fail_mode: FailMode::Closed,
-        };
-        assert_eq!((parsed.value, parsed.problems), (expected, Vec::new()));
-        let open = parse_spec(json!({
-            "targetRefs": gateway, "type": "NETWORK", "failStrategy": "FAIL_OPEN",
-        }));
-        assert_eq!(
-            (open.value.layer, open.value.fail_mode),
-            (PluginLayer::Network, FailMode::Open)
-        );
-        let client = parse_spec(json!({"targetRefs": gateway, "match": [{"mode": "CLIENT"}]}));
-        assert_eq!(
-            (client.value.ports, client.value.gateway_ports),
-            (None, Some(Vec::new()))
-        );
+/// The ports of the selectors that do not have `other_mode`. Empty means all, which an invalid port also selects.
+fn ports_except(selectors: &[TrafficSelector], other_mode: &WorkloadMode) -> Option<Vec<u16>> {
+    let mut ports = Vec::new();
+    for selector in selectors
+        .iter()
+        .filter(|selector| selector.mode.as_ref() != Some(other_mode))
+    {
+        let numbers = selector.ports.iter().map(|port| port_number(port.number));
+        match numbers.collect::<Option<Vec<_>>>() {
+            Some(numbers) if !numbers.is_empty() => ports.extend(numbers),
+            _ => return Some(Vec::new()),
+        }
     }
-
-    #[test]
-    fn invalid_fields_widen_scope_and_class_target_needs_root_namespace() {
-        let service = json!({"group": "", "kind": "Service", "name": "web"});
-        let class =
-            json!({"group": "gateway.networking.k8s.io", "kind": "GatewayClass", "name": "c"});
-        let parsed = parse_spec(json!({
-            "targetRefs": [service, class], "failStrategy": "FAIL_LATER",
-            "match": [{"ports": [{"number": 80}, {"number": 0}]}],
-        }));
-        let service = Target::Service(NamespacedName::new("shop", "web"));
-        assert_eq!(parsed.value.targets, [service]);
-        assert_eq!(
-            (parsed.value.ports, parsed.value.fail_mode),
-            (Some(Vec::new()), FailMode::Closed)
-        );
-        assert_eq!(parsed.problems.len(), 2);
-    }
+    ports.sort_unstable();
+    ports.dedup();
+    (selectors.is_empty() || !ports.is_empty()).then_some(ports)
 }

@@ -80,6 +80,8 @@ pub(crate) struct TrafficBlock {
     pub ports: Vec<u16>,
     /// Whether only HTTP requests are blocked, and other connections are not.
     pub requests_only: bool,
+    /// Whether it stands in for a valid plugin, and applies only at proxies that do not know plugins.
+    pub without_plugins: bool,
 }
 
 impl TrafficBlock {
@@ -89,7 +91,7 @@ impl TrafficBlock {
             why: self.reason,
             ports: self.ports.into_iter().map(u32::from).collect(),
             requests_only: self.requests_only,
-            without_plugins: false,
+            without_plugins: self.without_plugins,
         }
     }
 
@@ -138,7 +140,14 @@ impl TrafficBlock {
                 }],
             });
         }
-        port.tables = vec![table];
+        let tables = std::mem::replace(&mut port.tables, vec![table]);
+        match self.without_plugins {
+            true => drop(
+                port.with_plugins
+                    .get_or_insert(wire::RouteTables { tables }),
+            ),
+            false => port.with_plugins = None,
+        }
     }
 }
 
@@ -164,6 +173,7 @@ pub(crate) fn service_config(
                     reason: error.message,
                     ports: Vec::new(),
                     requests_only: false,
+                    without_plugins: false,
                 };
                 block.apply_to_port(&mut message);
             }

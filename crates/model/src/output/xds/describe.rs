@@ -162,6 +162,15 @@ fn adjust(message: &str, value: &mut Value) {
             let chain = take_text(value, "/chain");
             *value = json!({ "certificates": chain.matches("BEGIN CERTIFICATE").count() });
         }
+        // A configuration may hold passwords, and a URL may hold them before its host or in its query.
+        "waypoint.Plugin" => {
+            if let Some(Value::String(json)) = take(value, "/configuration") {
+                value["configurationBytes"] = json.len().into();
+            }
+            value["url"] = without_secrets(&take_text(value, "/url")).into();
+        }
+        "waypoint.RegistryCredentials" => *value = "redacted".into(),
+        "waypoint.PluginVariable" => drop(take(value, "/value")),
         "waypoint.Tls" => {
             if let Some(Value::String(pem)) = take(value, "/givenAuthorities") {
                 value["inlineCaCertificates"] = pem.matches("BEGIN CERTIFICATE").count().into();
@@ -240,6 +249,15 @@ fn take_text(value: &mut Value, pointer: &str) -> String {
         Some(Value::String(text)) => text,
         _ => String::new(),
     }
+}
+
+/// A URL without its user information and its query.
+fn without_secrets(url: &str) -> String {
+    let url = url.split('?').next().unwrap_or_default();
+    let (scheme, rest) = url.split_at(url.find("://").map_or(0, |at| at + 3));
+    let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+    let host = authority.rsplit('@').next().unwrap_or_default();
+    format!("{scheme}{host}{path}")
 }
 
 fn take_name(value: &mut Value) -> String {

@@ -10,7 +10,6 @@ use super::served_by;
 use crate::index::store::NamespaceObjects;
 use crate::index::{DirtyKey, Index};
 use crate::input::istio::selector::WorkloadScope;
-use crate::input::istio::wasm_plugin::{FailMode, Plugin, Target};
 use crate::input::kubernetes::pod::Pod;
 use crate::object::{Labels, NamespacedName};
 use crate::status::{Condition, GATEWAY_ACCEPTED, Verdict, condition};
@@ -26,7 +25,7 @@ impl Index {
         workload.is_some_and(|workload| workload.is_selected_by(selector))
     }
 
-    pub(super) fn is_in_scope(
+    pub(in crate::index) fn is_in_scope(
         &self,
         scope: Option<&WorkloadScope>,
         gateway: &NamespacedName,
@@ -112,7 +111,6 @@ impl Index {
                     .map(qualify)
                     .map(DirtyKey::Authentication),
             );
-            dirty.extend(ns.plugins.keys().map(qualify).map(DirtyKey::Plugin));
         }
         dirty.extend(
             self.store
@@ -122,6 +120,7 @@ impl Index {
                 .map(DirtyKey::Telemetry),
         );
         self.dirty.extend(dirty);
+        self.mark_plugins_selecting(namespace);
     }
 
     /// Adds what applies only to ingress gateways to their settings.
@@ -136,8 +135,7 @@ impl Index {
         message.trusted_hops = workload.topology.trusted_hops;
         // Outside clients have no identity to trust.
         message.trusted_gateways.clear();
-        message.closures.clear();
-        for (namespace, ns) in self.policy_namespaces(gateway) {
+        for (_, ns) in self.policy_namespaces(gateway) {
             let policies = ns.policies.values();
             let policies = policies.filter(|policy| self.is_in_scope(Some(&policy.scope), gateway));
             message
@@ -151,30 +149,7 @@ impl Index {
                         .extend(authentication.rules.iter().map(|rule| self.with_jwks(rule)));
                 }
             }
-            for (name, plugin) in &ns.plugins {
-                if let Some(ports) = self.blocked_ports(plugin, gateway) {
-                    let name = NamespacedName::new(namespace.clone(), name.clone());
-                    message
-                        .closures
-                        .push(plugin.block(&name, ports).into_proto());
-                }
-            }
         }
-    }
-
-    /// The ports that a fail-closed plugin blocks; empty for all.
-    fn blocked_ports(&self, plugin: &Plugin, gateway: &NamespacedName) -> Option<Vec<u16>> {
-        let class = self.store.gateway(gateway).map(|(found, _)| &found.class);
-        let is_targeted = plugin.targets.iter().any(|target| match target {
-            Target::Gateway(name) => name == gateway,
-            Target::Class(name) => Some(name) == class,
-            Target::Service(_) | Target::Entry(_) => false,
-        });
-        let applies = is_targeted || self.is_in_scope(plugin.scope.as_ref(), gateway);
-        plugin
-            .gateway_ports
-            .clone()
-            .filter(|_| applies && plugin.fail_mode == FailMode::Closed)
     }
 
     /// The condition of a policy without `targetRefs`, if it applies to any gateway. `warning` says how it is not

@@ -13,6 +13,7 @@ fn gateway(waypoint_for: Option<WaypointFor>) -> Gateway {
         network_gateway: None,
         explain_policies: false,
         trusted_gateways: Vec::new(),
+        service_account: String::new(),
     }
 }
 

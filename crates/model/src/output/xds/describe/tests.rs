@@ -106,3 +106,25 @@ fn jwt_signing_keys_are_not_rendered() {
         assert!(!text.contains("TokenRule.keys"), "{text}");
     }
 }
+
+#[test]
+fn secrets_of_a_plugin_are_not_rendered() {
+    let text = rendered(ResourceType::Plugin);
+    assert!(text.contains("PluginVariable.name"), "{text}");
+    for secret in [
+        "RegistryCredentials",
+        "PluginVariable.value",
+        "Plugin.configuration",
+    ] {
+        assert!(!text.contains(secret), "{text}");
+    }
+    for (url, shown) in [
+        (
+            "https://me:hush@a.com/b.wasm?key=hush",
+            "https://a.com/b.wasm",
+        ),
+        ("oci://a.com/b@sha256:00", "oci://a.com/b@sha256:00"),
+    ] {
+        assert_eq!(without_secrets(url), shown);
+    }
+}

@@ -1,0 +1,91 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Finds an image's credentials in a `kubernetes.io/dockerconfigjson` Secret. No error quotes the Secret's content.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use proto::waypoint as wire;
+use serde_json::Value;
+
+const KEY: &str = ".dockerconfigjson";
+const TYPE: &str = "kubernetes.io/dockerconfigjson";
+const DOCKER_HUB: &str = "docker.io";
+/// The maximum size of the credentials for one registry.
+const MAX_BYTES: usize = 16 << 10;
+
+/// The credentials for an `oci://` URL. Of several entries, the one with the longest matching path is used.
+pub(crate) fn credentials(
+    secret: &kinds::Secret,
+    url: &str,
+) -> Result<wire::RegistryCredentials, String> {
+    if secret.secret_type.as_deref() != Some(TYPE) {
+        return Err(format!("its type is not {TYPE}"));
+    }
+    let config = secret.get(KEY).ok_or(format!("it lacks {KEY}"))?;
+    let config: Value =
+        serde_json::from_str(&config).map_err(|_| format!("its {KEY} is not JSON"))?;
+    let (registry, repository) = split_image(url.trim_start_matches("oci://"));
+    let entries = config["auths"].as_object().into_iter().flatten();
+    let matching = entries.filter_map(|(key, entry)| {
+        let (host, path) = split_key(key);
+        let rest = repository.strip_prefix(path)?;
+        let is_parent = path.is_empty() || rest.is_empty() || rest.starts_with(['/', ':', '@']);
+        (host.eq_ignore_ascii_case(registry) && is_parent).then_some((path.len(), entry))
+    });
+    let (_, entry) = matching
+        .max_by_key(|(length, _)| *length)
+        .ok_or("it has no entry for the image's registry")?;
+    parse_entry(entry).map_err(|error| format!("its entry for the image's registry {error}"))
+}
+
+fn parse_entry(entry: &Value) -> Result<wire::RegistryCredentials, &'static str> {
+    let text = |key: &str| entry[key].as_str().unwrap_or_default().to_owned();
+    let (mut username, mut password) = (text("username"), text("password"));
+    let (auth, token) = (text("auth"), text("registrytoken"));
+    if !auth.is_empty() {
+        let decoded = BASE64
+            .decode(auth)
+            .ok()
+            .and_then(|bytes| String::from_utf8(bytes).ok());
+        let pair = decoded.as_deref().and_then(|pair| pair.split_once(':'));
+        let pair = pair.ok_or("has an auth that is not name:password in base64")?;
+        (username, password) = (pair.0.to_owned(), pair.1.to_owned());
+    }
+    if password.is_empty() && token.is_empty() {
+        return Err("has no password, auth or registrytoken");
+    }
+    if username.len() + password.len() + token.len() > MAX_BYTES {
+        return Err("is too long");
+    }
+    Ok(wire::RegistryCredentials {
+        username,
+        password,
+        token,
+    })
+}
+
+/// The registry of an image, and the rest. As in Docker, a first part that is no host name is a Docker Hub user.
+fn split_image(image: &str) -> (&str, &str) {
+    match image.split_once('/') {
+        Some((host, rest)) if host.contains(['.', ':']) || host == "localhost" => {
+            (canonical(host), rest)
+        }
+        _ => (DOCKER_HUB, image),
+    }
+}
+
+/// The registry and the repository prefix of a key in `auths`, such as `https://index.docker.io/v1/`.
+fn split_key(key: &str) -> (&str, &str) {
+    let key = key.split_once("://").map_or(key, |(_, rest)| rest);
+    let (host, path) = key.split_once('/').unwrap_or((key, ""));
+    match path.trim_end_matches('/') {
+        "v1" | "v2" => (canonical(host), ""),
+        path => (canonical(host), path),
+    }
+}
+
+fn canonical(host: &str) -> &str {
+    match host {
+        "index.docker.io" | "registry-1.docker.io" => DOCKER_HUB,
+        other => other,
+    }
+}
