@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use http::HeaderName;
 use http_body_util::combinators::UnsyncBoxBody;
-use http_body_util::{BodyExt as _, Empty, Full};
+use http_body_util::{BodyExt as _, Either, Empty, Full};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use l7_rules::validate;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
@@ -46,6 +46,13 @@ pub fn text(text: impl Into<Bytes>) -> AnyBody {
         .boxed_unsync()
 }
 
+/// A body that resets its stream.
+#[cfg(feature = "wasm")]
+pub(crate) fn failing(error: impl Into<Error>) -> AnyBody {
+    let frames = futures_util::stream::iter([Err(error.into())]);
+    http_body_util::StreamBody::new(frames).boxed_unsync()
+}
+
 /// Boxes a streaming body.
 pub fn streamed<B>(body: B) -> AnyBody
 where
@@ -67,7 +74,7 @@ pub(crate) async fn discard(mut body: Incoming) -> bool {
 /// The client's request body, with byte and message counts. With `Expect: 100-continue` it is not read until the
 /// endpoint has sent `100 Continue`.
 pub struct RequestBody {
-    inner: Incoming,
+    inner: Source,
     stats: Arc<RequestBodyStats>,
     messages: MessageCounter,
     continue_wait: Option<(oneshot::Receiver<()>, Pin<Box<Sleep>>)>,
@@ -79,6 +86,9 @@ pub struct RequestBody {
     upload: Option<Arc<UploadProgress>>,
 }
 
+/// The client's body, or what plugins make of it.
+type Source = Either<Incoming, AnyBody>;
+
 struct ReadAhead {
     frames: VecDeque<Frame<Bytes>>,
     bytes: u64,
@@ -87,6 +97,18 @@ struct ReadAhead {
 
 impl RequestBody {
     pub fn new(inner: Incoming, stats: Arc<RequestBodyStats>) -> Self {
+        Self::from_source(Either::Left(inner), stats)
+    }
+
+    /// Replaces the body with what `filter` makes of it. The counts remain those of the client's body.
+    #[cfg(feature = "wasm")]
+    pub(crate) fn filter(&mut self, filter: impl FnOnce(Self) -> AnyBody) {
+        let filtered = Self::from_source(Either::Right(empty()), Arc::default());
+        let original = std::mem::replace(self, filtered);
+        self.inner = Either::Right(filter(original));
+    }
+
+    fn from_source(inner: Source, stats: Arc<RequestBodyStats>) -> Self {
         Self {
             inner,
             stats,
@@ -131,7 +153,8 @@ impl RequestBody {
             if buffered.bytes > max_bytes as u64 {
                 break false;
             }
-            let Some(frame) = self.inner.frame().await.transpose()? else {
+            let frame = std::future::poll_fn(|cx| Pin::new(&mut self.inner).poll_frame(cx));
+            let Some(frame) = frame.await.transpose()? else {
                 break true;
             };
             buffered.bytes += frame.data_ref().map_or(0, |data| data.len() as u64);
@@ -146,7 +169,7 @@ impl RequestBody {
     }
 
     /// Returns buffered frames first, then those from the client.
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> PollFrame<hyper::Error> {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> PollFrame {
         if let Some(buffered) = &mut self.buffered {
             if let Some(frame) = buffered.frames.pop_front() {
                 buffered.bytes -= frame.data_ref().map_or(0, |data| data.len() as u64);
@@ -200,7 +223,9 @@ impl Body for RequestBody {
         {
             validate::sanitize_trailers(trailers, &this.forbidden_trailers);
         }
-        if let Some(Err(error)) = &frame {
+        if let Some(Err(error)) = &frame
+            && let Some(error) = error.downcast_ref()
+        {
             this.stats.set_failure(client_failure(error));
         }
         if let Some(Ok(frame)) = &frame
@@ -216,7 +241,7 @@ impl Body for RequestBody {
                 let _too_slow = mirror.try_send(Frame::data(Bytes::new()));
             }
         }
-        Poll::Ready(frame.map(|frame| frame.map_err(Into::into)))
+        Poll::Ready(frame)
     }
 
     fn is_end_stream(&self) -> bool {

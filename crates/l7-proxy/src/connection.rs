@@ -11,22 +11,30 @@
 //! Connecting during detection means that server-first protocols need not wait for the client. If the destination was
 //! last detected as HTTP, the waypoint connects only after the client has been silent for 500 ms.
 
+#[cfg(feature = "wasm")]
+mod plugins;
+
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use futures_util::future::Either;
 use hbone::PeekedBytes;
 use l7_rules::detect;
 use l7_rules::detect::{DetectedProtocol, HttpVersion};
+use l7_rules::plugin::PluginKind;
 use l7_rules::route::{Protocol, Table};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::time::sleep;
 
+#[cfg(feature = "wasm")]
+use self::plugins::serve_with_plugins;
 use crate::connect::UpstreamConnection;
 use crate::destination::Destination;
 use crate::downstream::{Downstream, DownstreamConnection, Transport};
 use crate::failure::Failure;
+use crate::policy::EffectivePolicies;
 use crate::proxy::Proxy;
 use crate::{connect, http, tcp};
 
@@ -47,6 +55,49 @@ pub fn serve<T: Transport>(
     incoming: T,
 ) -> impl Future<Output = ()> {
     let downstream = Arc::new(DownstreamConnection::new(proxy, downstream));
+    match network_plugins(&downstream) {
+        None => Either::Left(serve_protocol(downstream, incoming)),
+        Some(policies) => {
+            Either::Right(Box::pin(serve_with_plugins(downstream, policies, incoming)))
+        }
+    }
+}
+
+/// The configuration of the connection's network plugins, if it has any.
+fn network_plugins(downstream: &DownstreamConnection) -> Option<EffectivePolicies> {
+    let waypoint_wide = EffectivePolicies::lookup(&downstream.proxy.state.read(), None).ok()?;
+    let policies = match &downstream.destination {
+        Destination::Service { config, .. } => waypoint_wide.for_service(config),
+        _ => waypoint_wide,
+    };
+    let port = downstream.destination.port_number();
+    policies.any_plugin(PluginKind::Network, port)?;
+    Some(policies)
+}
+
+#[cfg(not(feature = "wasm"))]
+async fn serve_with_plugins(
+    downstream: Arc<DownstreamConnection>,
+    policies: EffectivePolicies,
+    incoming: impl Transport,
+) {
+    let port = downstream.destination.port_number();
+    let plugins = policies.plugins().select(PluginKind::Network, port);
+    if let Err(failure) = crate::plugin::skip_unsupported(&downstream.proxy.recorder, plugins) {
+        downstream.record_rejection(&failure);
+        return incoming.reject(failure.status());
+    }
+    serve_protocol(downstream, incoming).await;
+}
+
+#[expect(
+    clippy::manual_async_fn,
+    reason = "an async function's future would hold its arguments twice"
+)]
+fn serve_protocol<T: Transport>(
+    downstream: Arc<DownstreamConnection>,
+    incoming: T,
+) -> impl Future<Output = ()> {
     async move {
         let protocol = protocol(&downstream);
         if matches!(protocol, Protocol::Tcp | Protocol::Tls) {
@@ -149,7 +200,7 @@ async fn sniff(
             sleep(SPECULATIVE_CONNECT_DELAY).await;
         }
         let (proxy, peer) = (&downstream.proxy, &downstream.peer);
-        let target = downstream.requested(None);
+        let target = peer.requested(None);
         connect::connect(proxy, peer, &downstream.destination, target).await
     };
     let mut connecting = pin!(connecting);

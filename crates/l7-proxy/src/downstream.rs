@@ -65,6 +65,14 @@ impl DownstreamPeer {
         self.identity.as_ref().map_or("", SpiffeId::namespace)
     }
 
+    /// The authority that the client dialled, with the host of one request or the SNI.
+    pub(crate) fn requested<'a>(&'a self, host: Option<&'a str>) -> ClientTarget<'a> {
+        ClientTarget {
+            dialled: Some(&self.authority),
+            host,
+        }
+    }
+
     pub fn connection_info(&self) -> ConnectionInfo {
         ConnectionInfo {
             source: self.addr,
@@ -194,14 +202,6 @@ impl DownstreamConnection {
             || (is_other(&self.proxy.local.namespace) && backends.any(|to| is_other(&to.namespace)))
     }
 
-    /// The authority that the client dialled, with the host of one request or the SNI.
-    pub(crate) fn requested<'a>(&'a self, host: Option<&'a str>) -> ClientTarget<'a> {
-        ClientTarget {
-            dialled: Some(&self.peer.authority),
-            host,
-        }
-    }
-
     /// Computed on the first request.
     pub(crate) fn client_headers(&self) -> &ClientHeaders {
         self.client_headers.get_or_init(|| {
@@ -218,5 +218,25 @@ impl DownstreamConnection {
                 address: address.expect("broken invariant: an IP address is a valid header value"),
             }
         })
+    }
+}
+
+#[cfg(feature = "wasm")]
+impl crate::plugin::runtime::Connection for DownstreamConnection {
+    fn facts(&self) -> crate::plugin::runtime::ConnectionFacts<'_> {
+        let (attrs, outside) = (self.tracked.attrs(), self.outside());
+        let (service, port) = (self.destination.service(), self.destination.port_number());
+        crate::plugin::runtime::ConnectionFacts {
+            recorder: &self.proxy.recorder,
+            info: &self.info,
+            id: self.tracked.id(),
+            source: &self.peer.source,
+            destination: attrs.destination,
+            service: service.map(|service| (&**service, port)),
+            server_name: attrs.server_name.get().and_then(Option::as_deref),
+            local_identity: &self.proxy.local.identity,
+            listener: outside.map(|client| &*client.listener.name),
+            has_client_certificate: outside.is_some_and(|client| client.xfcc.is_some()),
+        }
     }
 }

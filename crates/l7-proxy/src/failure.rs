@@ -110,9 +110,88 @@ pub enum Failure {
     UpstreamReset(Arc<str>),
     #[error("client disconnected: {0}")]
     ClientGone(Arc<str>),
+    /// A plugin, or its fail strategy, ended the request or connection.
+    #[error("plugin {name} {fault}: {reason}")]
+    Plugin {
+        name: Arc<str>,
+        fault: PluginFault,
+        reason: Arc<str>,
+    },
     /// The waypoint is shutting down.
     #[error("closed by drain")]
     Drained,
+}
+
+/// How a plugin ended a request or connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum PluginFault {
+    #[error("is not loaded")]
+    NotLoaded,
+    /// Its VM trapped, on this stream or on another.
+    #[error("failed")]
+    Trapped,
+    #[error("timed out")]
+    PauseTimeout,
+    #[error("cannot buffer the client's data")]
+    RequestTooLarge,
+    #[error("cannot buffer the endpoint's data")]
+    ResponseTooLarge,
+    #[error("made the message invalid")]
+    InvalidMessage,
+    #[error("closed the stream")]
+    Closed,
+    #[error("responded")]
+    Replied,
+}
+
+impl PluginFault {
+    /// The metric label.
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::NotLoaded => "not_loaded",
+            Self::Trapped => "trap",
+            Self::PauseTimeout => "pause_timeout",
+            Self::RequestTooLarge | Self::ResponseTooLarge => "buffer_limit",
+            Self::InvalidMessage => "invalid_message",
+            Self::Closed => "closed",
+            Self::Replied => "replied",
+        }
+    }
+
+    fn status(self) -> StatusCode {
+        match self {
+            Self::NotLoaded | Self::ResponseTooLarge | Self::InvalidMessage => {
+                StatusCode::INTERNAL_SERVER_ERROR
+            }
+            Self::Trapped | Self::Closed | Self::Replied => StatusCode::SERVICE_UNAVAILABLE,
+            Self::PauseTimeout => StatusCode::GATEWAY_TIMEOUT,
+            Self::RequestTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+        }
+    }
+
+    fn flag(self) -> Flag {
+        match self {
+            Self::NotLoaded => Flag::NoFilterConfig,
+            Self::Closed | Self::Replied => Flag::None,
+            Self::Trapped
+            | Self::PauseTimeout
+            | Self::RequestTooLarge
+            | Self::ResponseTooLarge
+            | Self::InvalidMessage => Flag::PluginError,
+        }
+    }
+}
+
+/// gRPC's standard mapping from HTTP status to gRPC status.
+pub(crate) fn grpc_status_for(status: StatusCode) -> u8 {
+    match status.as_u16() {
+        400 => 13,
+        401 => 16,
+        403 => 7,
+        404 => 12,
+        429 | 502 | 503 | 504 => 14,
+        _ => 2,
+    }
 }
 
 /// The `response_flags` label, with Envoy's codes.
@@ -149,6 +228,10 @@ pub enum Flag {
     Identity,
     /// Fault injection aborted the request.
     FaultInjected,
+    /// A plugin that fails closed is not loaded.
+    NoFilterConfig,
+    /// A plugin failed or exceeded a limit.
+    PluginError,
 }
 
 impl Flag {
@@ -170,6 +253,30 @@ impl Flag {
             Self::ExternalAuthorization => "UAEX",
             Self::Identity => "IDENTITY_ERROR",
             Self::FaultInjected => "FI",
+            Self::NoFilterConfig => "NFCF",
+            Self::PluginError => "PLUGIN_ERROR",
+        }
+    }
+
+    /// The flag's bit in Envoy's attribute `response.flags`, or 0 if Envoy has none.
+    #[cfg(feature = "wasm")]
+    pub(crate) fn envoy_bit(self) -> u64 {
+        1 << match self {
+            Self::None | Self::Denied | Self::Identity | Self::PluginError => return 0,
+            Self::NoHealthyUpstream => 1,
+            Self::UpstreamTimeout => 2,
+            Self::UpstreamConnectionFailure => 5,
+            Self::UpstreamConnectionTermination => 6,
+            Self::Overflow => 7,
+            Self::NoRoute => 8,
+            Self::FaultInjected => 10,
+            Self::RateLimited => 11,
+            Self::ExternalAuthorization => 12,
+            Self::DownstreamConnectionTermination => 14,
+            Self::UpstreamRetryLimit => 15,
+            Self::DownstreamProtocolError => 18,
+            Self::NoFilterConfig => 21,
+            Self::NoCluster => 24,
         }
     }
 
@@ -231,6 +338,7 @@ impl Failure {
             | Self::TlsSettings { .. } => Flag::UpstreamConnectionFailure,
             Self::UpstreamReset(_) | Self::Http { .. } => Flag::UpstreamConnectionTermination,
             Self::ClientGone(_) => Flag::DownstreamConnectionTermination,
+            Self::Plugin { fault, .. } => fault.flag(),
             Self::Drained => Flag::None,
         }
     }
@@ -256,6 +364,7 @@ impl Failure {
             | Self::ClientTls(_) => StatusCode::BAD_REQUEST,
             Self::RateLimited(_) => StatusCode::TOO_MANY_REQUESTS,
             Self::Timeout => StatusCode::GATEWAY_TIMEOUT,
+            Self::Plugin { fault, .. } => fault.status(),
             Self::Unserved(
                 UnservedError::OwnPodMissing(_)
                 | UnservedError::SettingsMissing

@@ -4,7 +4,6 @@
 //! The client has no identity, and the gateway itself is the source in telemetry and on upstream tunnels. Only the
 //! policies in the gateway's settings apply: the L4 policies of its pod, such as strict mTLS, are for mesh clients.
 
-mod accepted;
 mod certificate;
 
 use std::net::SocketAddr;
@@ -16,7 +15,6 @@ use l7_rules::gateway::Listener;
 use ops::workers::WorkerId;
 use proxy_core::telemetry::WorkloadLabels;
 
-pub use self::accepted::Accepted;
 pub use self::certificate::ClientCertificate;
 use crate::connection;
 use crate::destination::{Destination, ListenerClient};
@@ -26,6 +24,7 @@ pub use crate::local::HttpLimits;
 use crate::proxy::Proxy;
 pub use crate::state::BackendCertificate;
 use crate::state::{UnservedError, XdsState, own_workload};
+pub use crate::tcp::accepted::Accepted;
 use crate::telemetry::ConnectionInfo;
 
 /// How long a connection waits for missing xDS configuration before it is rejected.

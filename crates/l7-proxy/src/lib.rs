@@ -13,6 +13,7 @@
 //! | [`gateway`] | the entry point for a client outside the mesh, on a listener of an ingress gateway |
 //! | `http`, `tcp` | the HTTP server and the TCP proxy |
 //! | `request` | the phases of a request, its filters, retries and mirrors |
+//! | [`plugin`] | Wasm plugins: their state, their VMs and their fail strategies |
 //! | [`policy`] | selects and evaluates authorization policies; closes connections after a change |
 //! | [`destination`], [`endpoints`] | what the client addressed, and the endpoint that serves it |
 //! | `connect`, [`dial_guard`] | connects to an endpoint, unless its address is forbidden |
@@ -37,6 +38,7 @@ mod http;
 pub mod labels;
 pub mod local;
 pub mod otlp;
+pub mod plugin;
 pub mod policy;
 pub mod proxy;
 mod request;
@@ -45,3 +47,5 @@ pub mod state;
 mod tcp;
 pub mod telemetry;
 mod upstream;
+
+pub use self::upstream::tls::system_roots;

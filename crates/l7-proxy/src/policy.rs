@@ -18,6 +18,7 @@ use l7_rules::authz::rbac::{
     AccessContext, CustomMatch, Decision, Policy, RequestAttrs, ServerName,
 };
 use l7_rules::authz::{jwt, rbac};
+use l7_rules::plugin::{PluginKind, PluginList};
 use l7_rules::route;
 use l7_rules::settings::{Settings, TrafficKind};
 use l7_rules::telemetry::Telemetry;
@@ -149,6 +150,20 @@ impl EffectivePolicies {
         self.waypoint_wide(&self.settings.policies)
             .iter()
             .chain(per_service)
+    }
+
+    /// The service's plugins, which include the waypoint's, or else the waypoint's.
+    pub(crate) fn plugins(&self) -> &PluginList {
+        match (&self.service, self.is_served) {
+            (Some(service), _) => &service.plugins,
+            (None, true) => &self.settings.plugins,
+            (None, false) => PluginList::none(),
+        }
+    }
+
+    /// The name of a plugin of this kind for the port, if there is one.
+    pub(crate) fn any_plugin(&self, kind: PluginKind, port: u16) -> Option<&str> {
+        Some(&self.plugins().select(kind, port).next()?.name)
     }
 
     /// The service's telemetry configuration, or else the waypoint's.

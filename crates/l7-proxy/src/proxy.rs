@@ -20,6 +20,7 @@ use crate::dial_guard::DialGuard;
 use crate::endpoints::dns::DnsCache;
 use crate::endpoints::{DestinationState, Endpoints, ResolvedEndpoint};
 use crate::local::{Limits, LocalInfo};
+use crate::plugin::Plugins;
 use crate::policy;
 use crate::policy::tracker::ConnectionTracker;
 use crate::policy::{ConnectionVerdict, EffectivePolicies};
@@ -59,6 +60,7 @@ pub struct Proxy {
     pub tls: TlsConfigCache,
     pub rate_limits: BucketStore,
     pub history: RequestHistory,
+    pub plugins: Plugins,
     mirror_permits: Arc<Semaphore>,
     body_permits: Arc<Semaphore>,
     per_worker: Box<[WorkerPools]>,
@@ -114,6 +116,7 @@ impl Proxy {
             tls: TlsConfigCache::default(),
             rate_limits: BucketStore::default(),
             history: RequestHistory::default(),
+            plugins: Plugins::default(),
             mirror_permits: Arc::new(Semaphore::new(MAX_MIRRORED_REQUESTS)),
             body_permits: Arc::new(Semaphore::new(MAX_BUFFERED_BODY_KIB)),
         }

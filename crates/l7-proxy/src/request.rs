@@ -4,7 +4,8 @@
 //! ```text
 //!  validate ─► admit ──────► match_route ─► select_backend ─► upstream_request ─► attempts ─► client_response
 //!              ext_authz,    rate limit,    cross-namespace   route filters,      retries,    route filters
-//!              JWT, RBAC     local reply    checks            mirrors             timeouts
+//!              JWT, RBAC,    local reply    checks            mirrors             timeouts
+//!              plugins
 //! ```
 //!
 //! Each request is authorized with the policies that are current when it arrives. Bodies are streamed in both
@@ -12,6 +13,8 @@
 
 mod admission;
 mod attempt;
+#[cfg(feature = "wasm")]
+mod callout;
 mod checkout;
 mod filter;
 mod ingress;
@@ -19,6 +22,8 @@ mod mirror;
 mod oneshot;
 mod outgoing;
 mod payload;
+#[cfg(feature = "wasm")]
+mod plugins;
 mod reauthorize;
 mod recheck;
 mod reply;
@@ -47,8 +52,8 @@ use l7_rules::validate;
 use l7_rules::validate::framing::FramingResult;
 
 use self::admission::ExtraHeaders;
-use self::attempt::{Forwarder, UpstreamRequest, UpstreamState};
-use self::filter::{FILTERS, Filter as _, FilterRequest, FilterState};
+use self::attempt::{Forwarder, Origin, UpstreamRequest, UpstreamState};
+use self::filter::{FILTERS, FILTERS_WITH_PLUGINS, Filter as _, FilterRequest, FilterState};
 use self::reauthorize::RewrittenRequest;
 pub(crate) use self::reply::LocalReply;
 use self::target::{CurrentPort, UpstreamTarget};
@@ -76,6 +81,10 @@ pub(crate) fn respond(
     async move {
         let mut ctx = RequestContext::new(&downstream, &request.0);
         let result = Box::pin(ctx.run(request, framing)).await;
+        #[cfg(feature = "wasm")]
+        if let Some(chain) = ctx.filters.plugins.take() {
+            return Box::pin(ctx.respond_through_plugins(chain, result)).await;
+        }
         ctx.into_response(result)
     }
 }
@@ -84,6 +93,9 @@ pub(crate) fn respond(
 enum Forwarded {
     Response(Response<AnyBody>, UpstreamState),
     Upgraded(Response<AnyBody>, upgrade::UpgradedStreams),
+    /// A local reply that passes through plugins.
+    #[cfg(feature = "wasm")]
+    Local(Response<AnyBody>),
 }
 
 struct RequestContext<'c> {
@@ -160,14 +172,25 @@ impl<'c> RequestContext<'c> {
                 upgraded.spawn_relay(self.record, Arc::clone(self.downstream), handshakes);
                 response.map(ResponseBody::detached)
             }
+            #[cfg(feature = "wasm")]
+            Ok(Forwarded::Local(response)) => self.finish_local_response(response),
             Err(reply) => {
-                let mut response = reply.into_response(&mut self.record);
-                self.extra_headers.add_cors(response.headers_mut());
-                FILTERS.on_response(&self.filters, response.headers_mut());
-                self.extra_headers.apply(response.headers_mut());
-                response.map(|body| ResponseBody::new(body, self.record, None, None))
+                let response = self.local_response(reply);
+                self.finish_local_response(response)
             }
         }
+    }
+
+    fn local_response(&mut self, reply: LocalReply) -> Response<AnyBody> {
+        let mut response = reply.into_response(&mut self.record);
+        self.extra_headers.add_cors(response.headers_mut());
+        response
+    }
+
+    fn finish_local_response(self, mut response: Response<AnyBody>) -> Response<ResponseBody> {
+        FILTERS.on_response(&self.filters, response.headers_mut());
+        self.extra_headers.apply(response.headers_mut());
+        response.map(|body| ResponseBody::new(body, self.record, None, None))
     }
 
     /// Runs the phases in order. Each can end the request with a local reply.
@@ -206,16 +229,26 @@ impl<'c> RequestContext<'c> {
         let retry = port.map_or(&SAFE_RETRIES, |port| &port.retry);
         let timeouts = forward.map_or(Timeouts::default(), |forward| forward.timeouts);
         let mut forwarder = Forwarder {
-            downstream: self.downstream,
+            proxy: &self.downstream.proxy,
+            peer: &self.downstream.peer,
+            origin: Origin::Client,
             target: target.for_request(&request.head.headers),
             retry: forward.map_or(retry, |forward| forward.retry),
             deadlines: timeouts.start(start),
             pin: forward.and_then(|forward| forward.pin),
             hash_key,
-            on_behalf_of: Some(&self.downstream.peer),
         };
         let mut request = forwarder.prepare(*{ request });
-        let response = forwarder.run(&mut request, &mut self.record).await?;
+        let record = &mut self.record;
+        #[cfg_attr(not(feature = "wasm"), expect(unused_labels))]
+        let response = 'forwarded: {
+            #[cfg(feature = "wasm")]
+            if let Some(chain) = &self.filters.plugins {
+                let forwarding = plugins::forward(chain, &mut forwarder, &mut request, record);
+                break 'forwarded Box::pin(forwarding).await?;
+            }
+            forwarder.run(&mut request, record).await?
+        };
         self.client_response(response, forward, cookie, (upgrade, client_upgrade))
     }
 
@@ -275,14 +308,29 @@ impl<'c> RequestContext<'c> {
         policies: &EffectivePolicies,
         request: &mut ClientRequest,
     ) -> Result<(), LocalReply> {
-        let mut filtered =
-            FilterRequest::new(policies, &mut request.head, &request.uri, &mut request.body);
-        FILTERS.on_request(self, &mut filtered).await?;
-        self.authorize(&filtered)?;
+        let ClientRequest {
+            head, uri, body, ..
+        } = request;
+        let mut filtered = FilterRequest::new(policies, head, uri, body);
+        if policies.plugins().is_empty() {
+            FILTERS.on_request(self, &mut filtered).await?;
+            self.authorize(&filtered)?;
+        } else {
+            Box::pin(self.admit_with_plugins(&mut filtered)).await?;
+        }
         request.jwt = filtered.jwt;
         // Routes may copy it into another header.
         self.ensure_request_id(&mut request.head.headers);
         Ok(())
+    }
+
+    async fn admit_with_plugins(
+        &mut self,
+        request: &mut FilterRequest<'_>,
+    ) -> Result<(), LocalReply> {
+        FILTERS_WITH_PLUGINS.on_request(self, request).await?;
+        self.authorize(request)?;
+        FILTERS_WITH_PLUGINS.on_authorized(self, request).await
     }
 
     /// Finds the route's action, if a route table applies, and runs the filters' route hooks.
@@ -339,8 +387,7 @@ impl<'c> RequestContext<'c> {
         let original = (&request.head, &request.uri);
         let rewritten =
             Box::new(self.rewrite(policies, original, request.jwt.as_ref(), forward)?);
-        let (head, target) = Box::pin(self.reauthorize(&rewritten, to, &mut request.body)).await?;
-        request.head = head;
+        let target = Box::pin(self.reauthorize(&rewritten, to, request)).await?;
         if let Some([_, backend_handshake]) = self.handshakes.as_deref_mut() {
             backend_handshake.backend = Some(to.clone());
         }
@@ -362,10 +409,7 @@ impl<'c> RequestContext<'c> {
             ..
         } = request;
         let client_version = head.version;
-        let head = match rewritten {
-            Some(rewritten) => self.outgoing_head(head, &rewritten.uri, None)?,
-            None => self.outgoing_head(head, &uri, forward)?,
-        };
+        let head = self.outgoing_head(head, &uri, forward.filter(|_| rewritten.is_none()))?;
         let is_empty = body.is_end_stream();
         if let Some(forward) = forward {
             self.mirror((forward, rewritten), &head, &mut body, is_empty);
@@ -428,6 +472,8 @@ impl<'c> RequestContext<'c> {
                     client,
                     endpoint,
                     lease: upstream.lease,
+                    #[cfg(feature = "wasm")]
+                    plugins: None,
                 },
             )),
             (Some(_), None) => Err(LocalReply::bad_gateway(

@@ -5,7 +5,8 @@
 //! exception is a connection that is routed or authorized by SNI: it must be accepted to read the ClientHello, and is
 //! reset on failure.
 
-pub(crate) mod tls_relay;
+pub(crate) mod accepted;
+mod tls_relay;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -224,10 +225,10 @@ async fn connect(
     let (proxy, peer, original) = (&downstream.proxy, &downstream.peer, &downstream.destination);
     if let Some(client) = downstream.outside() {
         let destination = listener_backend(&proxy.state.read(), client)?;
-        let requested = downstream.requested(client.server_name.as_deref());
+        let requested = peer.requested(client.server_name.as_deref());
         return connect::connect(proxy, peer, &destination, requested).await;
     }
-    let requested = downstream.requested(server_name);
+    let requested = peer.requested(server_name);
     let table = original
         .port()
         .and_then(|port| port.table(peer.namespace()));

@@ -19,6 +19,7 @@ use std::time::Instant;
 use hbone::Meter;
 use l7_rules::authz::jwt::JwtError;
 use l7_rules::authz::rbac::Decision;
+use l7_rules::plugin::OnFailure;
 use l7_rules::telemetry::{EvaluatedOverrides, MetricOverrides, Telemetry};
 use metrics::Counter;
 use ops::metrics::{HandleCache, Metrics};
@@ -32,7 +33,7 @@ pub use self::decisions::DecisionLog;
 use self::decisions::DecisionMetrics;
 pub use self::failure_entry::FailureEntry;
 pub use self::tap::{RequestFilter, RequestTaps, TapParams};
-use crate::failure::{Failure, Flag};
+use crate::failure::{Failure, Flag, PluginFault};
 use crate::labels::{MetricLabels, Reporter};
 use crate::telemetry::records::Exporters;
 use crate::telemetry::request_record::RequestMetrics;
@@ -71,6 +72,21 @@ const JWT_REJECTIONS: (&str, &str) = (
 const RATE_LIMITED: (&str, &str) = (
     "culvert_rate_limited_requests_total",
     "Requests rejected by a rate limit, by route",
+);
+
+const PLUGIN_FAILED_STREAMS: (&str, &str) = (
+    "culvert_wasm_failed_streams_total",
+    "Requests and connections that a plugin could not process or closed, by reason and by action: rejected or bypassed",
+);
+
+const PLUGIN_REPLIES: (&str, &str) = (
+    "culvert_wasm_local_replies_total",
+    "Responses that a plugin sent itself, by response code class",
+);
+
+const PLUGIN_VM_FAILURES: (&str, &str) = (
+    "culvert_wasm_vm_failures_total",
+    "Plugin VMs that trapped or could not start again, by reason",
 );
 
 pub struct Recorder {
@@ -196,10 +212,10 @@ impl Recorder {
 
     fn with_reporter(reporter: Reporter, metrics: Metrics, workers: usize) -> Arc<Self> {
         TcpCounters::describe(&metrics);
-        for (name, help) in
-            FAMILIES
-                .into_iter()
-                .chain([EXT_AUTHZ_CHECKS, JWT_REJECTIONS, RATE_LIMITED])
+        for (name, help) in FAMILIES
+            .into_iter()
+            .chain([EXT_AUTHZ_CHECKS, JWT_REJECTIONS, RATE_LIMITED])
+            .chain([PLUGIN_FAILED_STREAMS, PLUGIN_REPLIES, PLUGIN_VM_FAILURES])
         {
             metrics.describe(name, help);
         }
@@ -288,6 +304,36 @@ impl Recorder {
         let counter = self.metrics.counter(RATE_LIMITED.0, &[("route", route)]);
         counter.increment(1);
         self.push_recent_failure(conn, failure);
+    }
+
+    pub(crate) fn count_plugin_failure(&self, plugin: &str, fault: PluginFault, action: OnFailure) {
+        let action = match action {
+            OnFailure::Reject => "rejected",
+            OnFailure::Bypass => "bypassed",
+        };
+        let labels = [
+            ("plugin", plugin),
+            ("reason", fault.as_str()),
+            ("action", action),
+        ];
+        self.metrics
+            .counter(PLUGIN_FAILED_STREAMS.0, &labels)
+            .increment(1);
+    }
+
+    #[cfg(feature = "wasm")]
+    pub(crate) fn count_plugin_reply(&self, plugin: &str, status: http::StatusCode) {
+        let class = format!("{}xx", status.as_u16() / 100);
+        let labels = [("plugin", plugin), ("response_code_class", &class)];
+        self.metrics.counter(PLUGIN_REPLIES.0, &labels).increment(1);
+    }
+
+    #[cfg(feature = "wasm")]
+    pub(crate) fn count_plugin_vm_failure(&self, plugin: &str, reason: &str) {
+        let labels = [("plugin", plugin), ("reason", reason)];
+        self.metrics
+            .counter(PLUGIN_VM_FAILURES.0, &labels)
+            .increment(1);
     }
 
     /// Adds a denied request or a failed connection to the recent failures. Its own record writes the access log and metrics.

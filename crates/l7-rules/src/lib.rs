@@ -8,6 +8,7 @@
 //! | [`authz`] | JWT, RBAC, ext_authz requests and results |
 //! | [`route`] | route tables, route filters, traffic splitting, session persistence |
 //! | [`gateway`] | an ingress gateway's listeners, its routes by hostname, and untrusted headers |
+//! | [`plugin`] | selection of Wasm plugins |
 //! | [`rate_limit`] | token buckets |
 //! | [`traffic`] | traffic policy: retries, timeouts, circuit breaker, outlier detection, locality, TLS settings |
 //! | [`balance`] | load balancing |
@@ -20,6 +21,7 @@ pub mod balance;
 pub mod detect;
 pub mod gateway;
 mod pattern;
+pub mod plugin;
 pub mod rate_limit;
 pub mod route;
 pub mod settings;

@@ -42,6 +42,7 @@ pub use tcp::{TcpTable, TcpTarget, TlsTable};
 
 use crate::authz::jwt::{JwtRule, JwtRuleError};
 use crate::authz::rbac::{Policy, PolicyError};
+use crate::plugin::{PluginError, PluginList};
 use crate::telemetry::Telemetry;
 use crate::traffic::TrafficPolicy;
 use crate::traffic::retry::RetryPolicy;
@@ -237,6 +238,8 @@ pub enum ServiceError {
     Authorization(#[from] PolicyError),
     #[error("token_rules: {0}")]
     JwtRule(#[from] JwtRuleError),
+    #[error("{0}")]
+    Plugin(#[from] PluginError),
     #[error("ports: duplicate port {0}")]
     DuplicatePort(u16),
     /// The resource was generated for a newer waypoint.
@@ -268,6 +271,8 @@ pub struct Service {
     jwt_rules: Box<[JwtRule]>,
     /// The policies and JWT rules of its cross-namespace routes' backends that other waypoints serve.
     backends: HashMap<NamespacedHostname, Arc<Self>>,
+    /// Its plugins, including those of the whole waypoint.
+    pub plugins: PluginList,
     /// Its telemetry configuration; `None` to use the waypoint's.
     pub telemetry: Option<Arc<Telemetry>>,
 }
@@ -335,6 +340,7 @@ impl Service {
             ports,
             policies: policies.collect::<Result<_, _>>()?,
             jwt_rules: jwt_rules.collect::<Result<_, _>>()?,
+            plugins: PluginList::compile(&service.plugins)?,
             telemetry: telemetry::compile_or_warn(service.telemetry.as_ref(), &service.hostname),
         })
     }
@@ -386,7 +392,8 @@ impl Port {
         };
         let mut by_namespace = HashMap::default();
         let mut default_table = None;
-        for table in &port.tables {
+        let tables = port.with_plugins.as_ref();
+        for table in tables.map_or(&port.tables, |with_plugins| &with_plugins.tables) {
             let compiled = Table::compile(table).ok_or(ServiceError::Mixed { port: number })?;
             let previous = match table.client_namespace.as_str() {
                 "" => default_table.replace(compiled),
@@ -420,7 +427,7 @@ impl Port {
         specific.or(self.default_table.as_ref())
     }
 
-    /// Whether its routes reject all traffic, as when a plugin or traffic policy is unsupported by the control plane.
+    /// Whether its routes reject all traffic, as when a plugin is invalid or a traffic policy is unsupported.
     pub fn rejects_all(&self) -> bool {
         self.by_namespace.is_empty()
             && match &self.default_table {

@@ -11,6 +11,7 @@ use spiffe::SpiffeId;
 use crate::authz::ext_authz::{Authorizer, ExtAuthzConfig};
 use crate::authz::jwt::{JwtRule, JwtRuleError};
 use crate::authz::rbac::{Policy, PolicyError};
+use crate::plugin::{PluginError, PluginList};
 use crate::telemetry::Telemetry;
 use crate::validate::path::Normalization;
 use crate::{pattern, telemetry};
@@ -34,6 +35,8 @@ pub struct Settings {
     pub explain: bool,
     /// Deny-all rules for traffic that is addressed to a workload.
     pub deny_all: Box<[DenyAllRule]>,
+    /// The plugins for traffic that is not addressed to a service, which is all traffic of an ingress gateway.
+    pub plugins: PluginList,
     /// The default Telemetry configuration, for destinations without their own.
     pub telemetry: Option<Arc<Telemetry>>,
 }
@@ -54,6 +57,8 @@ pub enum SettingsError {
     Policy(#[from] PolicyError),
     #[error("{0}")]
     Jwt(#[from] JwtRuleError),
+    #[error("{0}")]
+    Plugin(#[from] PluginError),
     #[error("unsupported path normalization {0}")]
     Normalization(i32),
 }
@@ -78,11 +83,14 @@ impl Settings {
         let jwt_rules = waypoint.token_rules.iter().map(JwtRule::compile);
         let authorizers = waypoint.authorizers.iter().map(Authorizer::compile);
         let trust_domains = waypoint.trust_domains.iter();
-        let deny_all = waypoint.closures.iter().map(|rule| DenyAllRule {
-            reason: rule.why.as_str().into(),
-            ports: rule.ports.as_slice().into(),
-            http_only: rule.requests_only,
-        });
+        let closures = waypoint.closures.iter();
+        let deny_all = closures
+            .filter(|rule| !rule.without_plugins)
+            .map(|rule| DenyAllRule {
+                reason: rule.why.as_str().into(),
+                ports: rule.ports.as_slice().into(),
+                http_only: rule.requests_only,
+            });
         Ok(Self {
             policies: policies.collect::<Result<_, _>>()?,
             jwt_rules: jwt_rules.collect::<Result<_, _>>()?,
@@ -93,6 +101,7 @@ impl Settings {
             authorizers: authorizers.collect(),
             explain: waypoint.explain,
             deny_all: deny_all.collect(),
+            plugins: PluginList::compile(&waypoint.plugins)?,
             telemetry: pattern::with_budgets(|| {
                 telemetry::compile_or_warn(waypoint.telemetry.as_ref(), &waypoint.name)
             }),
@@ -187,9 +196,10 @@ mod tests {
             why: format!("{ports:?}"),
             ports: ports.to_vec(),
             requests_only: http_only,
+            without_plugins: ports == [81],
         };
         let settings = Settings::compile(&wire::Waypoint {
-            closures: vec![rule(&[80], true), rule(&[9000], false)],
+            closures: vec![rule(&[80], true), rule(&[81], true), rule(&[9000], false)],
             ..wire::Waypoint::default()
         })
         .unwrap();

@@ -10,10 +10,13 @@
 //! | served by this waypoint | the policies of the waypoint and of the backend |
 //! | served by another waypoint | the policies of that waypoint and of the backend, then the endpoint's L4 policies |
 //! | without a waypoint | the endpoint's L4 policies |
+//!
+//! The backend's HTTP plugins run with its policies. Its network plugins must be among those of the client's connection.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
+use l7_rules::plugin::PluginKind;
 use l7_rules::route;
 use l7_rules::route::Protocol;
 use mesh::workload::TunnelProtocol;
@@ -70,17 +73,32 @@ impl CrossNamespaceBackend {
             Some(config) if config.port(to.port).is_none_or(route::Port::rejects_all) => {
                 return Err(deny("its port is closed to all clients"));
             }
-            Some(config) => parent.for_service(config),
+            Some(config) => parent.clone().for_service(config),
             None if tls.is_some_and(|tls| tls.client_cert.is_some()) => {
                 return Err(deny(
                     "the connection would use this waypoint's client certificate",
                 ));
             }
             None if has_waypoint => parent
+                .clone()
                 .for_backend(&key)
                 .ok_or_else(|| deny("the policies of its waypoint are not known here"))?,
-            None => parent.without_policies(),
+            None => parent.clone().without_policies(),
         };
+        let port = connection.destination.port();
+        let required = policies.plugins();
+        let bypassed = required
+            .select(PluginKind::Network, to.port)
+            .find(|plugin| {
+                let mut running = parent.plugins().select(PluginKind::Network, port);
+                running.all(|other| other.name != plugin.name)
+            });
+        if let Some(plugin) = bypassed {
+            let name = &plugin.name;
+            return Err(deny(&format!(
+                "the connection has not passed its network plugin {name}"
+            )));
+        }
         let destination_ips: Arc<[_]> = service.vips.iter().map(|vip| vip.address).collect();
         let vip = destination_ips.first().copied();
         let ip = vip.unwrap_or(connection.destination.ip());

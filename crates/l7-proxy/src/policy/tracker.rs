@@ -74,6 +74,11 @@ impl ConnectionTracker {
 }
 
 impl TrackedConnection {
+    #[cfg(feature = "wasm")]
+    pub(crate) fn id(&self) -> u64 {
+        self.id
+    }
+
     pub(crate) fn stop(&self) -> &StopToken {
         &self.state.stop
     }

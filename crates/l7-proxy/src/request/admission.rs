@@ -35,7 +35,7 @@ impl RequestContext<'_> {
 
     /// Authorizes the request with RBAC, after the filters have run.
     pub(super) fn authorize(&mut self, request: &FilterRequest<'_>) -> Result<(), LocalReply> {
-        let (policies, head, uri) = (request.policies, &*request.head, request.uri);
+        let (policies, head, uri) = (request.policies, &*request.head, &*request.uri);
         let jwt = request.jwt.as_ref();
         let DownstreamConnection { proxy, peer, .. } = &**self.downstream;
         if let Some(reason) = policies.deny_all_reason(self.attrs(), TrafficKind::Http) {

@@ -27,9 +27,10 @@ use super::upgrade::UpgradeRequest;
 use crate::body::RequestBody;
 use crate::body::timer::{AttemptTimer, UploadProgress};
 use crate::connect;
-use crate::downstream::{DownstreamConnection, DownstreamPeer};
+use crate::downstream::DownstreamPeer;
 use crate::endpoints::{ClientTarget, EndpointGuard, PickInput, PickedEndpoint, ResolvedEndpoint};
 use crate::failure::{Failure, Flag};
+use crate::proxy::Proxy;
 use crate::telemetry::request_record::RequestRecord;
 use crate::upstream::pool::{Lease, SendError};
 
@@ -52,14 +53,22 @@ pub(super) struct PreparedRequest {
 
 /// Sends one request to a target, with its retry policy, timeouts and affinity.
 pub(super) struct Forwarder<'a> {
-    pub(super) downstream: &'a DownstreamConnection,
+    pub(super) proxy: &'a Proxy,
+    /// The client, which also selects the worker's pools.
+    pub(super) peer: &'a DownstreamPeer,
+    pub(super) origin: Origin,
     pub(super) target: UpstreamTarget,
     pub(super) retry: &'a RetryPolicy,
     pub(super) deadlines: Deadlines,
     pub(super) pin: Option<SessionPin>,
     pub(super) hash_key: Option<Key>,
-    /// The client, or `None` for the waypoint's own requests.
-    pub(super) on_behalf_of: Option<&'a DownstreamPeer>,
+}
+
+/// On whose behalf a request is sent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    Client,
+    Proxy,
 }
 
 /// The upstream state that is kept until the last byte of the response.
@@ -157,7 +166,7 @@ impl Forwarder<'_> {
                 if let Err(AttemptError { failure, .. }) = &result
                     && failure.is_forbidden()
                 {
-                    let recorder = &self.downstream.proxy.recorder;
+                    let recorder = &self.proxy.recorder;
                     recorder.push_recent_failure(record.conn(), failure);
                 }
                 let outcome = match &result {
@@ -226,7 +235,7 @@ impl Forwarder<'_> {
     /// endpoint refused need a replay.
     fn replay_limit(&self, version: HttpVersion) -> Option<usize> {
         let may_retry = self.retry.is_explicit() || version == HttpVersion::Http2;
-        let limit = self.downstream.proxy.limits.retry_body_bytes;
+        let limit = self.proxy.limits.retry_body_bytes;
         (may_retry && self.retry.attempts > 0).then_some(limit)
     }
 
@@ -250,7 +259,7 @@ impl Forwarder<'_> {
         if let Some(ejected_for) = ejected_for {
             let Endpoint { workload, port } = endpoint;
             tracing::warn!(endpoint = %workload, port, ?ejected_for, "endpoint ejected by outlier detection");
-            self.downstream.proxy.recorder.count_ejection();
+            self.proxy.recorder.count_ejection();
         }
     }
 
@@ -276,7 +285,7 @@ impl Forwarder<'_> {
         // If a pooled connection closes before the request is sent, take another one. That does not count as an
         // attempt.
         loop {
-            let lease = checkout(self.downstream, &self.target, &chosen, version).await;
+            let lease = checkout(self.proxy, self.peer, &self.target, &chosen, version).await;
             let mut lease = lease.inspect_err(connect_failed)?;
             endpoint_guard.record_success();
             let reused = lease.reused;
@@ -320,14 +329,15 @@ impl Forwarder<'_> {
         &self,
         choice: PickedEndpoint,
     ) -> Result<ResolvedEndpoint, Failure> {
-        connect::resolve(&self.downstream.proxy, &self.target.destination, choice).await
+        connect::resolve(self.proxy, &self.target.destination, choice).await
     }
 
     pub(super) fn pick(
         &self,
         tried: &[Endpoint],
     ) -> Result<(PickedEndpoint, EndpointGuard), Failure> {
-        let proxy = &self.downstream.proxy;
+        let proxy = self.proxy;
+        let client = (self.origin == Origin::Client).then_some(self.peer);
         let xds = proxy.state.read();
         let pick = |tried: &[Endpoint]| {
             let input = PickInput {
@@ -337,11 +347,11 @@ impl Forwarder<'_> {
                 key: self.hash_key,
                 pin: self.pin,
                 tried,
-                caller: self.on_behalf_of.and_then(|peer| peer.identity.as_ref()),
-                client: self.on_behalf_of.map(|peer| peer.addr.ip()),
+                caller: client.and_then(|peer| peer.identity.as_ref()),
+                client: client.map(|peer| peer.addr.ip()),
                 // A client must not influence where the waypoint's own requests go.
-                requested: self.on_behalf_of.map_or_else(ClientTarget::default, |_| {
-                    self.downstream.requested(self.target.host.as_deref())
+                requested: client.map_or_else(ClientTarget::default, |peer| {
+                    peer.requested(self.target.host.as_deref())
                 }),
             };
             let endpoints = &proxy.endpoints;

@@ -9,20 +9,21 @@ use l7_rules::traffic::circuit_breaker::BreakerResource;
 
 use super::target::UpstreamTarget;
 use crate::connect;
-use crate::downstream::DownstreamConnection;
+use crate::downstream::DownstreamPeer;
 use crate::endpoints::ResolvedEndpoint;
 use crate::failure::Failure;
+use crate::proxy::Proxy;
 use crate::upstream::pool::{Checkout, Grant, Lease};
 
 /// Returns a pooled or new connection to the endpoint. At the connection limit, waits for one to become free.
 pub(super) async fn checkout(
-    downstream: &DownstreamConnection,
+    proxy: &Proxy,
+    peer: &DownstreamPeer,
     target: &UpstreamTarget,
     chosen: &ResolvedEndpoint,
     version: HttpVersion,
 ) -> Result<Lease, Failure> {
-    let proxy = &downstream.proxy;
-    let pool = &proxy.worker(downstream.peer.worker).http;
+    let pool = &proxy.worker(peer.worker).http;
     let timeout = connect::connect_timeout(&target.policy.connections);
     // Wait at most half the connect timeout for other requests' connections, which leaves time to connect.
     let limits = (proxy.limits.requests_per_endpoint, timeout / 2);
@@ -31,7 +32,7 @@ pub(super) async fn checkout(
     let waiting = match try_pool()? {
         Checkout::Ready(lease) => return Ok(lease),
         result => Box::pin(wait_or_connect(
-            downstream,
+            (proxy, peer),
             target,
             (chosen, version),
             result,
@@ -43,13 +44,12 @@ pub(super) async fn checkout(
 
 /// Continues a checkout whose first `result` is not a connection.
 async fn wait_or_connect(
-    downstream: &DownstreamConnection,
+    (proxy, peer): (&Proxy, &DownstreamPeer),
     target: &UpstreamTarget,
     (chosen, version): (&ResolvedEndpoint, HttpVersion),
     result: Checkout,
     try_pool: impl Fn() -> Result<Checkout, Failure>,
 ) -> Result<Lease, Failure> {
-    let (proxy, peer) = (&downstream.proxy, &downstream.peer);
     let (policy, dest_state) = (&target.policy, &target.dest_state);
     let _pending_permit = dest_state.acquire(BreakerResource::Pending, &policy.limits)?;
     let (mut first, mut queued) = (Some(result), None);

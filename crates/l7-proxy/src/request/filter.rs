@@ -3,15 +3,18 @@
 //!
 //! | hook | called | users |
 //! |---|---|---|
-//! | [`Filter::on_request`] | after validation, before RBAC; again for the backend of a cross-namespace route | ext_authz, JWT |
+//! | [`Filter::on_request`] | after validation, before RBAC; again for the backend of a cross-namespace route | ext_authz, plugins, JWT |
+//! | [`Filter::on_authorized`] | after RBAC, before routing; again for such a backend | plugins |
 //! | [`Filter::on_route`] | when a route rule has matched | rate limit |
 //! | [`Filter::on_upstream_response`] | with the endpoint's response, after the route's own edits | rate limit |
 //! | [`Filter::on_response`] | last, with a forwarded response or a local reply, but not with an accepted upgrade | ext_authz |
 //!
-//! A request hook ends the request by returning a local reply. The chain is a type, so every call is static.
+//! A request hook ends the request by returning a local reply. The chain is a type, so every call is static, and a
+//! request without plugins runs a chain without them. Plugins see bodies and responses in `request::plugins`.
 
 mod ext_authz;
 mod jwt;
+mod plugin;
 mod rate_limit;
 
 use http::HeaderMap;
@@ -19,11 +22,13 @@ use http::request::Parts;
 use l7_rules::authz::ext_authz::HeaderMutations;
 use l7_rules::authz::jwt::VerifiedJwt;
 use l7_rules::authz::rbac::RuleRef;
+use l7_rules::plugin::Phase;
 use l7_rules::rate_limit::RateLimitStatus;
 use l7_rules::route::Rule;
 
 use self::ext_authz::ExtAuthzFilter;
 use self::jwt::JwtFilter;
+use self::plugin::PluginFilter;
 use self::rate_limit::RateLimitFilter;
 use super::RequestContext;
 use super::reply::LocalReply;
@@ -35,9 +40,29 @@ use crate::policy::EffectivePolicies;
 pub(super) const FILTERS: (ExtAuthzFilter, (JwtFilter, RateLimitFilter)) =
     (ExtAuthzFilter, (JwtFilter, RateLimitFilter));
 
+/// The hooks before routing, if there are plugins.
+pub(super) const FILTERS_WITH_PLUGINS: (
+    (ExtAuthzFilter, PluginFilter),
+    (JwtFilter, (PluginFilter, PluginFilter)),
+) = (
+    (ExtAuthzFilter, PluginFilter(Phase::Authn)),
+    (
+        JwtFilter,
+        (PluginFilter(Phase::Authz), PluginFilter(Phase::Authorized)),
+    ),
+);
+
 /// A filter holds no request state. It keeps that in [`FilterState`].
 pub(super) trait Filter {
     async fn on_request(
+        &self,
+        _ctx: &mut RequestContext<'_>,
+        _request: &mut FilterRequest<'_>,
+    ) -> Result<(), LocalReply> {
+        Ok(())
+    }
+
+    async fn on_authorized(
         &self,
         _ctx: &mut RequestContext<'_>,
         _request: &mut FilterRequest<'_>,
@@ -59,12 +84,12 @@ pub(super) trait Filter {
     fn on_response(&self, _state: &FilterState, _headers: &mut HeaderMap) {}
 }
 
-/// A request before RBAC, with the policies that apply to it and the filters' results.
+/// A request before routing, with the policies that apply to it and the filters' results.
 pub(super) struct FilterRequest<'r> {
     pub(super) policies: &'r EffectivePolicies,
     pub(super) head: &'r mut Parts,
-    pub(super) uri: &'r NormalizedUri,
-    body: &'r mut RequestBody,
+    pub(super) uri: &'r mut NormalizedUri,
+    pub(super) body: &'r mut RequestBody,
     pub(super) jwt: Option<VerifiedJwt>,
     /// The first dry-run CUSTOM rule whose authorizer would have denied the request.
     pub(super) dry_run_denial: Option<RuleRef<'r>>,
@@ -74,7 +99,7 @@ impl<'r> FilterRequest<'r> {
     pub(super) fn new(
         policies: &'r EffectivePolicies,
         head: &'r mut Parts,
-        uri: &'r NormalizedUri,
+        uri: &'r mut NormalizedUri,
         body: &'r mut RequestBody,
     ) -> Self {
         Self {
@@ -94,6 +119,9 @@ pub(super) struct FilterState {
     /// Header mutations from the authorizers that allowed the request.
     pub(super) ext_authz: Vec<HeaderMutations>,
     rate_limit: Option<RateLimitStatus>,
+    /// Set once a plugin applies to the request.
+    #[cfg(feature = "wasm")]
+    pub(super) plugins: Option<Box<crate::plugin::runtime::Chain>>,
 }
 
 impl<A: Filter, B: Filter> Filter for (A, B) {
@@ -104,6 +132,15 @@ impl<A: Filter, B: Filter> Filter for (A, B) {
     ) -> Result<(), LocalReply> {
         self.0.on_request(ctx, request).await?;
         self.1.on_request(ctx, request).await
+    }
+
+    async fn on_authorized(
+        &self,
+        ctx: &mut RequestContext<'_>,
+        request: &mut FilterRequest<'_>,
+    ) -> Result<(), LocalReply> {
+        self.0.on_authorized(ctx, request).await?;
+        self.1.on_authorized(ctx, request).await
     }
 
     fn on_route(

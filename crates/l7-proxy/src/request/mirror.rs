@@ -9,7 +9,7 @@ use l7_rules::traffic::retry::RetryPolicy;
 use l7_rules::traffic::timeouts::Timeouts;
 
 use super::RequestContext;
-use super::attempt::Forwarder;
+use super::attempt::{Forwarder, Origin};
 use super::outgoing::{OutgoingHead, REQUEST_ID};
 use super::reauthorize::RewrittenRequest;
 use super::target::UpstreamTarget;
@@ -84,13 +84,14 @@ fn send(
     tokio::spawn(async move {
         let _permit = permit;
         let forwarder = Forwarder {
-            downstream: &downstream,
+            proxy: &downstream.proxy,
+            peer: &downstream.peer,
+            origin: Origin::Client,
             target,
             retry: &RetryPolicy::safe(),
             deadlines: Timeouts::default().start(Instant::now()),
             pin: None,
             hash_key: None,
-            on_behalf_of: Some(&downstream.peer),
         };
         let version = forwarder.target.version(http::Version::HTTP_11, None);
         let request = head.into_request(version, forwarder.target.policy.tls.as_deref());

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Sends a request that the waypoint originates (a mirror or an ext_authz check), without the retry policy.
+//! Sends a request that the waypoint originates (a mirror, an ext_authz check or a plugin's callout), without the retry policy.
 
 use http::{Request, Response};
 use hyper::body::Incoming;
@@ -38,7 +38,7 @@ impl Forwarder<'_> {
             tried.push(choice.endpoint());
             let connected = async {
                 let chosen = self.resolve(choice).await?;
-                let lease = checkout(self.downstream, &self.target, &chosen, version);
+                let lease = checkout(self.proxy, self.peer, &self.target, &chosen, version);
                 Ok::<_, Failure>((lease.await?, chosen.address))
             };
             let (mut lease, to) = match connected.await {

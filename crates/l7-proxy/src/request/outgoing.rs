@@ -97,7 +97,7 @@ impl RequestContext<'_> {
     }
 
     /// Overwrites `x-forwarded-client-cert` with the identity that the listener authenticated.
-    fn set_xfcc(&self, headers: &mut HeaderMap) {
+    pub(super) fn set_xfcc(&self, headers: &mut HeaderMap) {
         match &self.downstream.client_headers().xfcc {
             Some(value) => validate::replace_header(headers, CLIENT_CERT, value.clone()),
             None => validate::remove_header(headers, &CLIENT_CERT),

@@ -8,15 +8,15 @@ use http::header::{self, HeaderMap, HeaderName};
 use http::request::Parts;
 use http::{Request, Uri};
 use l7_rules::authz::jwt::VerifiedJwt;
+use l7_rules::plugin::PluginKind;
 use l7_rules::route::{Destination, ForwardAction};
 use l7_rules::validate;
 
-use super::filter::{FILTERS, Filter as _, FilterRequest};
+use super::filter::{FILTERS_WITH_PLUGINS, Filter as _, FilterRequest};
 use super::reply::LocalReply;
 use super::target::UpstreamTarget;
 use super::uri::{NormalizedUri, normalize_uri};
-use super::{RequestContext, now};
-use crate::body::RequestBody;
+use super::{ClientRequest, RequestContext, now};
 use crate::destination::Caller;
 use crate::failure::Failure;
 use crate::policy::EffectivePolicies;
@@ -92,13 +92,13 @@ impl RequestContext<'_> {
         })
     }
 
-    /// Authorizes the request for its backend, and returns the head to send.
+    /// Authorizes the request for its backend, and gives it the head and URI to send.
     pub(super) async fn reauthorize(
         &mut self,
         rewritten: &RewrittenRequest,
         to: &Destination,
-        body: &mut RequestBody,
-    ) -> Result<(Parts, UpstreamTarget), LocalReply> {
+        request: &mut ClientRequest,
+    ) -> Result<UpstreamTarget, LocalReply> {
         let backend = self.backend(to).map_err(Failure::Denied);
         let recorder = &self.downstream.proxy.recorder;
         let backend = backend
@@ -108,19 +108,27 @@ impl RequestContext<'_> {
         let is_same_port =
             backend.attrs.service == connection.service && to.port == connection.destination.port();
         let target = self.backend_target(to, backend.caller.clone())?;
+        let ClientRequest {
+            head, uri, body, ..
+        } = request;
+        *uri = rewritten.uri.clone();
         if is_same_port && rewritten.is_unchanged {
-            return Ok((rewritten.head.clone(), target));
+            *head = rewritten.head.clone();
+            return Ok(target);
         }
-        let mut head = rewritten.head_for(&backend, self);
-        let (policies, uri) = (&backend.policies, &rewritten.uri);
+        *head = rewritten.head_for(&backend, self);
+        let policies = &backend.policies;
         self.backend_attrs = Some(Box::new(backend.attrs));
-        let mut request = FilterRequest::new(policies, &mut head, uri, body);
-        FILTERS.on_request(self, &mut request).await?;
+        let mut request = FilterRequest::new(policies, head, uri, body);
+        FILTERS_WITH_PLUGINS.on_request(self, &mut request).await?;
         if !policies.is_empty() {
             self.authorize(&request)?;
         }
-        rewritten.remove_jwt_headers(&mut head);
-        Ok((head, target))
+        FILTERS_WITH_PLUGINS
+            .on_authorized(self, &mut request)
+            .await?;
+        rewritten.remove_jwt_headers(head);
+        Ok(target)
     }
 
     /// Returns the head of a mirrored request, and the caller that the mirror's endpoint must allow.
@@ -136,6 +144,10 @@ impl RequestContext<'_> {
         let CrossNamespaceBackend {
             policies, attrs, ..
         } = &backend;
+        if let Some(plugin) = policies.any_plugin(PluginKind::Http, to.port) {
+            let reason = format!("its plugin {plugin} is not run for mirrored requests");
+            return Err(backend.denial(&reason));
+        }
         let mut head = rewritten.head_for(&backend, self);
         let jwt = policies.authenticate(&mut head, now().0.into());
         let jwt = jwt.map_err(|reason| backend.denial(&reason.to_string()))?;

@@ -12,7 +12,7 @@ use l7_rules::validate::InvalidRequest;
 use l7_rules::validate::path::PathError;
 
 use crate::body::AnyBody;
-use crate::failure::{Failure, Flag};
+use crate::failure::{Failure, Flag, PluginFault, grpc_status_for};
 use crate::telemetry::request_record::RequestRecord;
 
 const OVERLOADED: HeaderName = HeaderName::from_static("x-envoy-overloaded");
@@ -30,8 +30,17 @@ pub(crate) struct LocalReply {
     grpc_status: Option<u8>,
     /// Overrides the default body, which describes the flag.
     body: Option<Bytes>,
-    /// Set for replies that are not errors: they have no body and no gRPC status.
-    is_success: bool,
+    kind: ReplyKind,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReplyKind {
+    Error,
+    /// It has no body and no gRPC status.
+    Success,
+    /// The stream is reset instead.
+    #[cfg(feature = "wasm")]
+    Reset,
 }
 
 impl LocalReply {
@@ -43,7 +52,7 @@ impl LocalReply {
             reason: reason.into(),
             grpc_status: None,
             body: None,
-            is_success: false,
+            kind: ReplyKind::Error,
         }
     }
 
@@ -51,7 +60,7 @@ impl LocalReply {
     pub(crate) fn success(status: StatusCode, headers: HeaderMap, reason: &str) -> Self {
         Self {
             headers: Box::new(headers),
-            is_success: true,
+            kind: ReplyKind::Success,
             ..Self::new(status, Flag::None, reason)
         }
     }
@@ -148,8 +157,14 @@ impl LocalReply {
         record.set_response_flag(flag, reason.clone());
         let mut response = Response::new(());
         *response.headers_mut() = *self.headers;
+        #[cfg(feature = "wasm")]
+        if self.kind == ReplyKind::Reset {
+            // hyper discards the headers of a body that fails at once.
+            *response.status_mut() = status;
+            return response.map(|()| crate::body::failing(reason));
+        }
         let headers = response.headers_mut();
-        if record.is_grpc() && !self.is_success {
+        if record.is_grpc() && self.kind == ReplyKind::Error {
             // A gRPC error is a trailers-only response with status 200.
             let code = self.grpc_status.unwrap_or_else(|| grpc_status_for(status));
             let grpc = HeaderValue::from_static("application/grpc");
@@ -169,7 +184,7 @@ impl LocalReply {
             return response.map(|()| crate::body::empty());
         }
         *response.status_mut() = status;
-        if self.is_success {
+        if self.kind == ReplyKind::Success {
             record.record_response(status, response.headers());
             return response.map(|()| crate::body::empty());
         }
@@ -195,6 +210,34 @@ impl LocalReply {
     }
 }
 
+#[cfg(feature = "wasm")]
+impl LocalReply {
+    pub(crate) fn from_plugin(reply: crate::plugin::runtime::PluginReply) -> Self {
+        let reason = reply.failure().to_string();
+        Self {
+            headers: Box::new(reply.headers),
+            body: Some(reply.body),
+            grpc_status: reply.grpc_status,
+            ..Self::new(reply.status, Flag::None, reason)
+        }
+    }
+
+    pub(crate) fn reset(failure: Failure) -> Self {
+        Self {
+            kind: ReplyKind::Reset,
+            ..failure.into()
+        }
+    }
+
+    pub(crate) fn is_reset(&self) -> bool {
+        self.kind == ReplyKind::Reset
+    }
+
+    pub(crate) fn into_reason(self) -> String {
+        self.reason
+    }
+}
+
 /// The generic text for the client; the details go only to the log.
 fn flag_description(flag: Flag) -> &'static str {
     match flag {
@@ -214,18 +257,8 @@ fn flag_description(flag: Flag) -> &'static str {
         Flag::ExternalAuthorization => "not authorized",
         Flag::Identity => "identity error",
         Flag::FaultInjected => "fault injected",
-    }
-}
-
-/// gRPC's standard mapping from HTTP status to gRPC status.
-fn grpc_status_for(status: StatusCode) -> u8 {
-    match status.as_u16() {
-        400 => 13,
-        401 => 16,
-        403 => 7,
-        404 => 12,
-        429 | 502 | 503 | 504 => 14,
-        _ => 2,
+        Flag::NoFilterConfig => "plugin not loaded",
+        Flag::PluginError => "plugin error",
     }
 }
 
@@ -266,6 +299,18 @@ impl From<Failure> for LocalReply {
             return Self::denied(reason.to_string());
         }
         let mut reply = Self::new(failure.status(), failure.flag(), failure.to_string());
+        // Envoy's bodies.
+        reply.body = match failure {
+            Failure::Plugin {
+                fault: PluginFault::Trapped,
+                ..
+            } => Some(Bytes::new()),
+            Failure::Plugin {
+                fault: PluginFault::RequestTooLarge,
+                ..
+            } => Some("Payload Too Large".into()),
+            _ => None,
+        };
         if reply.flag == Flag::Overflow {
             // Envoy's header, on which some clients back off.
             reply

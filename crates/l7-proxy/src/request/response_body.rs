@@ -87,7 +87,8 @@ impl Body for ResponseBody {
             Some(Err(error)) => {
                 let record = this.record.as_ref();
                 let client_error = record.and_then(|record| record.received().failure());
-                let failure = client_error.unwrap_or_else(|| Failure::upstream_reset(&error));
+                let failure = error.downcast_ref().cloned().or(client_error);
+                let failure = failure.unwrap_or_else(|| Failure::upstream_reset(&error));
                 this.finish(Err(failure));
                 Poll::Ready(Some(Err(error)))
             }

@@ -23,6 +23,8 @@ use tokio::io::copy_bidirectional;
 use super::recheck::{self, UpgradeHandshake};
 use crate::downstream::DownstreamConnection;
 use crate::failure::Failure;
+#[cfg(feature = "wasm")]
+use crate::plugin::runtime::Chain;
 use crate::telemetry::request_record::RequestRecord;
 use crate::upstream::pool::Lease;
 
@@ -182,6 +184,9 @@ pub(super) struct UpgradedStreams {
     pub(super) endpoint: OnUpgrade,
     /// The upstream connection, or a stream slot on it.
     pub(super) lease: Option<Lease>,
+    /// They see the relayed data as the bodies of the request and the response.
+    #[cfg(feature = "wasm")]
+    pub(super) plugins: Option<Box<Chain>>,
 }
 
 impl UpgradedStreams {
@@ -200,6 +205,10 @@ impl UpgradedStreams {
                 let (client, endpoint) = tokio::try_join!(self.client, self.endpoint)
                     .map_err(Failure::upstream_reset)?;
                 let (mut client, mut endpoint) = (TokioIo::new(client), TokioIo::new(endpoint));
+                #[cfg(feature = "wasm")]
+                if let Some(chain) = &self.plugins {
+                    return Box::pin(super::plugins::relay(chain, client, endpoint)).await;
+                }
                 copy_bidirectional(&mut client, &mut endpoint)
                     .await
                     .map_err(Failure::upstream_reset)
@@ -210,6 +219,10 @@ impl UpgradedStreams {
                 reason = recheck::wait_for_denial(&downstream, &handshakes) => Err(Failure::PolicyChanged(reason)),
             };
             let result = result.map(|(received, sent)| record.add_upgraded_bytes(received, sent));
+            #[cfg(feature = "wasm")]
+            if let Some(chain) = self.plugins {
+                record.set_observer(chain);
+            }
             record.finish(result);
         });
     }

@@ -39,7 +39,7 @@ pub(super) async fn relay<T: Transport>(
 }
 
 /// Copies until both directions have ended. The client is the near side.
-pub(crate) async fn copy_both(
+pub(super) async fn copy_both(
     client: impl AsyncRead + AsyncWrite,
     upstream: impl AsyncRead + AsyncWrite,
     peeked: &PeekedBytes,

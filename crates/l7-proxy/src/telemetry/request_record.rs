@@ -4,6 +4,8 @@
 //!
 //! A record starts with the request headers and ends with the last byte of the response, or with a failure.
 
+#[cfg(feature = "wasm")]
+mod summary;
 mod tap_capture;
 mod telemetry_api;
 
@@ -22,6 +24,8 @@ use ops::workers::WorkerId;
 use proxy_core::telemetry::{DisplayAddr, ServiceName, WorkloadLabels};
 use tracing::Level;
 
+#[cfg(feature = "wasm")]
+pub(crate) use self::summary::{RequestObserver, RequestSummary};
 use self::tap_capture::TapCapture;
 use self::telemetry_api::RequestTelemetry;
 use crate::body::grpc_messages::{MessageCounter, RequestBodyStats};
@@ -297,6 +301,8 @@ pub(crate) struct RequestRecord {
     /// State for the Telemetry API; `None` unless a Telemetry resource applies.
     telemetry: Option<Box<RequestTelemetry>>,
     tap: Option<Box<TapCapture>>,
+    #[cfg(feature = "wasm")]
+    observer: Option<Box<dyn RequestObserver>>,
     started_at: Instant,
     finished: bool,
 }
@@ -354,6 +360,8 @@ impl RequestRecord {
             flag_and_reason: None,
             telemetry: None,
             tap: None,
+            #[cfg(feature = "wasm")]
+            observer: None,
             started_at: Instant::now(),
             finished: false,
         })
@@ -482,6 +490,8 @@ impl RequestRecord {
             self.send_to_taps(flag, error.as_deref(), duration);
         }
         self.report(flag, error.as_deref(), duration);
+        #[cfg(feature = "wasm")]
+        self.notify_observer(flag, error.as_deref(), duration);
     }
 
     /// Writes the default access log line.

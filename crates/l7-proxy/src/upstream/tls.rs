@@ -24,6 +24,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 pub(crate) use self::configs::TlsConfigCache;
+pub use self::configs::system_roots;
 use crate::failure::Failure;
 
 /// The proxy that originates TLS.

@@ -29,7 +29,7 @@ use crate::downstream::DownstreamConnection;
 use crate::failure::{Failure, Flag};
 use crate::policy::EffectivePolicies;
 use crate::request::RequestContext;
-use crate::request::attempt::Forwarder;
+use crate::request::attempt::{Forwarder, Origin};
 use crate::request::outgoing::OutgoingHead;
 use crate::request::reply::LocalReply;
 use crate::request::target::UpstreamTarget;
@@ -285,13 +285,14 @@ impl RequestContext<'_> {
             time: SystemTime::now(),
         })?;
         let forwarder = Forwarder {
-            downstream: self.downstream,
+            proxy,
+            peer,
+            origin: Origin::Proxy,
             target: self.authorizer_target(config)?,
             retry: &RetryPolicy::safe(),
             deadlines: Timeouts::default().start(Instant::now()),
             pin: None,
             hash_key: None,
-            on_behalf_of: None,
         };
         let version = forwarder.target.version(http::Version::HTTP_11, None);
         let request = OutgoingHead {

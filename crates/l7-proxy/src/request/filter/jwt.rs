@@ -13,7 +13,7 @@ impl Filter for JwtFilter {
         ctx: &mut RequestContext<'_>,
         request: &mut FilterRequest<'_>,
     ) -> Result<(), LocalReply> {
-        let (policies, uri) = (request.policies, request.uri);
+        let (policies, uri) = (request.policies, &*request.uri);
         if !policies.has_jwt_rules() {
             return Ok(());
         }

@@ -172,7 +172,7 @@ fn build(tls: &TlsSettings, contents: &FileContents) -> Result<ClientConfig, Str
     let (roots, ca_certs) = match (&tls.ca, &contents.ca) {
         (CaSource::File(path), Some(pem)) => parse_roots(&format!("file {path}"), pem)?,
         (CaSource::Inline(pem), _) => parse_roots("inline CA certificates", pem.as_bytes())?,
-        _ => (Arc::clone(&SYSTEM_ROOTS), Vec::new()),
+        _ => (system_roots(), Vec::new()),
     };
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
@@ -235,6 +235,10 @@ fn parse_certified_key(
 }
 
 /// The system trust store. If it is empty, as in an image with only this binary, the bundled Mozilla roots are used.
+pub fn system_roots() -> Arc<RootCertStore> {
+    Arc::clone(&SYSTEM_ROOTS)
+}
+
 static SYSTEM_ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
     let mut roots = RootCertStore::empty();
     let native = rustls_native_certs::load_native_certs();
