@@ -103,12 +103,14 @@ fn service(routes: usize) -> Service {
         ..RouteTable::default()
     };
     let port = Port {
+        with_plugins: None,
         number: 80,
         protocol: 0,
         tables: vec![table],
         traffic_policy: None,
     };
     let wire = Wire {
+        plugins: Vec::new(),
         namespace: "shop".into(),
         hostname: "cart.shop.svc.cluster.local".into(),
         policies: Vec::new(),

@@ -23,6 +23,7 @@ use serde::Serialize;
 use crate::config::Config;
 use crate::gateway::Gateway;
 use crate::gateway::dump::GatewayDump;
+use crate::plugins::{PluginDump, Plugins};
 
 const INDEX: &str = "<!DOCTYPE html><title>waypoint</title><ul>\
 <li><a href=\"/config_dump\">config_dump</a>: current state of this process\
@@ -39,6 +40,7 @@ POST evaluates a submitted policy\
 pub(crate) fn routes(
     proxy: &Arc<Proxy>,
     gateway: Option<Arc<Gateway>>,
+    plugins: &Arc<Plugins>,
     config: &Config,
     logs: Logs,
     shutdown: Shutdown,
@@ -55,10 +57,11 @@ pub(crate) fn routes(
         total: for_drain.connections.count(),
         by_pod: None,
     };
+    let plugins = Arc::clone(plugins);
     let effective_config = config.effective.clone();
     proxy_core::admin::routes(INDEX, logs, shutdown, config.drain_deadline, open)
         .any("/config_dump", move |_| {
-            config_dump(&for_dump, gateway.as_deref(), &effective_config)
+            config_dump(&for_dump, gateway.as_deref(), &plugins, &effective_config)
         })
         .get("/debug/rules", move |_| {
             let telemetry = &for_rules.recorder;
@@ -85,6 +88,8 @@ struct ConfigDump<'a> {
     /// The protocol of each service port that this waypoint serves.
     #[serde(rename = "served")]
     port_protocols: BTreeMap<String, BTreeMap<u16, String>>,
+    /// The Wasm plugins by resource name.
+    plugins: BTreeMap<String, PluginDump>,
     /// Invalid or unsupported configuration, with the reasons.
     problems: Vec<String>,
     config: &'a BTreeMap<String, String>,
@@ -138,6 +143,7 @@ struct ConnectionStats {
 fn config_dump(
     proxy: &Proxy,
     gateway: Option<&Gateway>,
+    plugins: &Plugins,
     config: &BTreeMap<String, String>,
 ) -> AdminResponse {
     let certificates = proxy.certificates.states();
@@ -197,6 +203,7 @@ fn config_dump(
         mesh,
         gateway,
         port_protocols: protocols,
+        plugins: plugins.dump(),
         problems,
         config,
         certificates,

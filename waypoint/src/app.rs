@@ -37,8 +37,9 @@ use crate::admin;
 use crate::config::{Config, Mode};
 use crate::gateway::{self, Gateway};
 use crate::listener::hbone;
-use crate::xds::handlers;
+use crate::plugins::Plugins;
 use crate::xds::node::node;
+use crate::xds::{PluginHandler, handlers};
 
 /// How often unused metric series and idle connections are expired.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(30);
@@ -93,7 +94,16 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         None => Listeners::Hbone,
     };
 
-    let debug = admin::routes(&proxy, gateway.clone(), &config, logs, shutdown.clone());
+    let plugins = Plugins::new(&proxy, &config.plugins, &metrics);
+
+    let debug = admin::routes(
+        &proxy,
+        gateway.clone(),
+        &plugins,
+        &config,
+        logs,
+        shutdown.clone(),
+    );
     let ports = AdminPorts::DEFAULT;
     let admin_addr = SocketAddr::from((Ipv4Addr::LOCALHOST, ports.admin));
     let admin_listener = TcpListener::bind(admin_addr)
@@ -106,8 +116,10 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     spawn_server(ready, listen(ports.readiness)?, "readiness", admin_drain);
 
     let node = node(&config.local, &config.mode);
-    let synced =
-        bootstrap::start_xds_client(&config.xds, node, handlers(&state, gateway.as_ref()))?;
+    let mut handlers = handlers(&state, gateway.as_ref());
+    // Subscribed to first, so that the plugins are known when the initial sync ends.
+    handlers.insert(0, Box::new(PluginHandler(Arc::clone(&plugins))));
+    let synced = bootstrap::start_xds_client(&config.xds, node, handlers)?;
     let worker = proxy.workers.assign_home();
     let exporter = otlp::run(&proxy, worker);
     proxy
@@ -126,6 +138,8 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     let mut serving = tokio::spawn(serve(
         Arc::clone(&proxy),
         listeners,
+        plugins,
+        readiness.clone(),
         synced,
         xds_ready,
         cert_ready,
@@ -162,10 +176,12 @@ enum Listeners {
 }
 
 /// Accepts connections until the drain starts, then waits for the open ones. Starts listening only after the initial xDS
-/// sync, and once the waypoint has its certificate.
+/// sync and the first attempt to load each plugin, and once the waypoint has its certificate.
 async fn serve(
     proxy: Arc<Proxy>,
     listeners: Listeners,
+    plugins: Arc<Plugins>,
+    readiness: Readiness,
     mut synced: watch::Receiver<bool>,
     xds_ready: ReadyHandle,
     cert_ready: ReadyHandle,
@@ -174,7 +190,10 @@ async fn serve(
     let identity = &proxy.local.identity;
     let prepared = async {
         let _ = synced.wait_for(|synced| *synced).await;
+        let plugins_ready = readiness.register("plugins");
         xds_ready.ready();
+        plugins.settled().await;
+        plugins_ready.ready();
         while let Err(error) = proxy.certificates.certificate(identity).await {
             warn!(%identity, %error, "no certificate yet");
             tokio::time::sleep(Duration::from_secs(1)).await;

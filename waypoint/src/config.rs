@@ -24,6 +24,7 @@ use spiffe::{SpiffeId, TrustDomain};
 
 pub use self::variables::VARIABLES;
 use crate::gateway::GatewayConfig;
+use crate::plugins::{HostVariables, PluginsConfig};
 
 /// The default of `HTTP2_MAX_CONCURRENT_STREAMS` for a gateway, whose clients are untrusted.
 const GATEWAY_STREAMS: &str = "100";
@@ -56,6 +57,7 @@ pub struct Config {
     /// The protocols that a request may upgrade to.
     pub upgrades: Vec<HeaderValue>,
     pub dial_guard: DialGuard,
+    pub plugins: PluginsConfig,
     pub workers: usize,
     pub log: LogConfig,
     /// The effective value of each variable, for the startup log and the config dump.
@@ -110,6 +112,7 @@ impl Config {
             allow_link_local: reader.select_by_bool("ALLOW_LINK_LOCAL_ENDPOINTS", true, false),
             exempt: Vec::new(),
         };
+        let plugins = plugins(&mut reader, &variables);
         let workers = workers(&mut reader, sources.cpus);
         let log = log(&mut reader);
         let effective = reader.finish()?;
@@ -126,6 +129,7 @@ impl Config {
             drain_idle_timeout,
             upgrades,
             dial_guard,
+            plugins,
             workers,
             log,
             effective,
@@ -151,6 +155,30 @@ fn mode(reader: &mut Reader<'_>, drain_deadline: Duration) -> Mode {
         drain_accept_period: reader.duration("DRAIN_ACCEPT_PERIOD"),
         listener_drain_deadline: drain_deadline,
     })
+}
+
+fn plugins(reader: &mut Reader<'_>, variables: &BTreeMap<String, String>) -> PluginsConfig {
+    let allowed = reader.list("WASM_ALLOWED_HOST_ENV").into_iter();
+    let allowed = allowed.map(|name| (name.clone(), variables.get(&name).cloned()));
+    PluginsConfig {
+        max_plugins: positive_number(reader, "WASM_MAX_PLUGINS", 1000),
+        host_variables: HostVariables(allowed.collect()),
+        insecure_registries: reader.list("WASM_INSECURE_REGISTRIES"),
+        request_timeout: positive_duration(reader, "WASM_HTTP_REQUEST_TIMEOUT"),
+        request_attempts: reader.number_within("WASM_HTTP_REQUEST_MAX_RETRIES", 1..=100),
+        fetch_timeout: positive_duration(reader, "WASM_FETCH_TIMEOUT"),
+        max_module_bytes: positive_number(reader, "ISTIO_WASM_MAX_BINARY_SIZE_BYTES", 1 << 30),
+        max_cache_bytes: reader.number("WASM_MAX_CACHE_BYTES"),
+        module_expiry: positive_duration(reader, "WASM_MODULE_EXPIRY"),
+        purge_interval: positive_duration(reader, "WASM_PURGE_INTERVAL"),
+        max_memory_bytes: positive_number(reader, "WASM_MAX_MEMORY_BYTES", u32::MAX),
+        max_buffer_bytes: positive_number(reader, "WASM_MAX_BUFFER_BYTES", 1 << 30),
+        max_shared_bytes: positive_number(reader, "WASM_MAX_SHARED_BYTES", 1 << 30),
+        max_callouts: positive_number(reader, "WASM_MAX_CALLOUTS", 1_000_000),
+        max_metrics: positive_number(reader, "WASM_MAX_METRICS", 1_000_000),
+        callback_time: positive_duration(reader, "WASM_CALLBACK_CPU_TIME"),
+        start_time: positive_duration(reader, "WASM_START_CPU_TIME"),
+    }
 }
 
 fn positive_duration(reader: &mut Reader<'_>, name: &str) -> Duration {

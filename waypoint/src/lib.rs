@@ -12,6 +12,7 @@
 //! | [`xds`] | applies the control plane's resources |
 //! | [`listener`] | accepts HBONE tunnels |
 //! | [`gateway`] | accepts connections from outside the mesh |
+//! | [`plugins`] | loads Wasm plugins and reports their state |
 //! | `worker` | hands a socket to a worker thread |
 //! | `admin` | config dump and debug pages |
 
@@ -20,5 +21,6 @@ pub mod app;
 pub mod config;
 pub mod gateway;
 pub mod listener;
+pub mod plugins;
 mod worker;
 pub mod xds;

@@ -6,6 +6,7 @@
 
 mod gateway;
 pub(crate) mod node;
+mod plugins;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use proxy_core::xds_handlers::{AddressHandler, AuthorizationHandler, log_rejecti
 use tracing::warn;
 use xds::{Handler, Rejection, Resource};
 
+pub use self::plugins::PluginHandler;
 use crate::gateway::Gateway;
 
 /// The handlers of the resource types that a waypoint subscribes to, or a gateway if there is one.

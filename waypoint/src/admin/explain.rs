@@ -11,6 +11,7 @@ use l7_proxy::policy::{ConnectionAttrs, EffectivePolicies};
 use l7_proxy::proxy::Proxy;
 use l7_proxy::state::XdsState;
 use l7_rules::authz::rbac;
+use l7_rules::plugin::PluginKind;
 use l7_rules::route::session::UnixTime;
 use l7_rules::route::{LocalAction, RouteAction, Table};
 use l7_rules::validate::path;
@@ -147,6 +148,13 @@ fn evaluate(
 ) -> Result<String, String> {
     let policies = EffectivePolicies::lookup(state, Some(&input.service))
         .map_err(|error| error.to_string())?;
+    let served = state.served.get(&input.service);
+    let plugins = served.map_or(&policies.settings.plugins, |service| &service.plugins);
+    let applies = |kind| plugins.select(kind, input.port).next().is_some();
+    if applies(PluginKind::Http) || applies(PluginKind::Network) {
+        let note = "Wasm plugins apply to this request, and are not evaluated here";
+        explanation.notes.push(note);
+    }
     let head = &mut input.head;
     let target = validate::request(&head.method, head.version, &head.uri, &head.headers);
     let target = target.map_err(|error| error.to_string())?;
@@ -202,7 +210,6 @@ fn evaluate(
     if decision.verdict.is_denied() {
         return Err(verdict);
     }
-    let served = state.served.get(name);
     let port = served.and_then(|served| served.port(input.port));
     let port = port.ok_or_else(|| format!("the service has no port {}", input.port))?;
     match port.table(input.source.namespace()) {

@@ -150,6 +150,91 @@ pub const VARIABLES: &[Variable] = &[
         "connect to link-local endpoints, such as a cloud's metadata service; any namespace's route can then name them",
     ),
     variable(
+        "WASM_MAX_PLUGINS",
+        "32",
+        "maximum Wasm plugins; further ones fail to load",
+    ),
+    variable(
+        "WASM_ALLOWED_HOST_ENV",
+        "",
+        "variables of this process that any plugin may read with valueFrom: HOST, separated by commas",
+    ),
+    variable(
+        "WASM_INSECURE_REGISTRIES",
+        "",
+        "registries and HTTPS servers of modules that need no valid certificate, as host or host:port, separated by commas, or *; such a registry may also use plain HTTP",
+    ),
+    variable(
+        "WASM_HTTP_REQUEST_TIMEOUT",
+        "15s",
+        "how long a module's server or registry may stay silent",
+    ),
+    variable(
+        "WASM_HTTP_REQUEST_MAX_RETRIES",
+        "5",
+        "attempts of each request for a module",
+    ),
+    variable(
+        "WASM_FETCH_TIMEOUT",
+        "1m",
+        "time to fetch one module, with all attempts; a failed fetch is repeated after 1 s to 5 min",
+    ),
+    variable(
+        "ISTIO_WASM_MAX_BINARY_SIZE_BYTES",
+        "67108864",
+        "size of a module, as downloaded and as unpacked",
+    ),
+    variable(
+        "WASM_MAX_CACHE_BYTES",
+        "67108864",
+        "size of all downloaded modules that are kept in memory; 0: no cache",
+    ),
+    variable(
+        "WASM_MODULE_EXPIRY",
+        "24h",
+        "how long a module stays in the cache after it was last loaded",
+    ),
+    variable(
+        "WASM_PURGE_INTERVAL",
+        "1h",
+        "how often expired modules are removed from the cache",
+    ),
+    variable(
+        "WASM_MAX_MEMORY_BYTES",
+        "268435456",
+        "memory of one VM; a plugin has one VM per worker thread",
+    ),
+    variable(
+        "WASM_MAX_BUFFER_BYTES",
+        "1048576",
+        "size of a body or message that is buffered for a plugin",
+    ),
+    variable(
+        "WASM_MAX_SHARED_BYTES",
+        "16777216",
+        "size of the shared data of one namespace's plugins, and of their shared queues",
+    ),
+    variable(
+        "WASM_MAX_CALLOUTS",
+        "1024",
+        "pending HTTP and gRPC calls of one VM",
+    ),
+    variable(
+        "WASM_MAX_METRICS",
+        "1000",
+        "metrics that one plugin may define",
+    ),
+    variable(
+        "WASM_CALLBACK_CPU_TIME",
+        "500ms",
+        "CPU time of one callback of a plugin; above it, the VM fails",
+    ),
+    variable(
+        "WASM_START_CPU_TIME",
+        "30s",
+        "CPU time of each step of a VM's start",
+    ),
+    variable(
         "MESH_CIPHER_SUITES",
         CipherSuites::DEFAULT,
         "cipher suites for tunnels and the control plane, the preferred one first; the client's order decides",

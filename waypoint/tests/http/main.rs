@@ -20,6 +20,7 @@ mod gateway;
 mod jwt;
 mod networks;
 mod origination;
+mod plugin_loading;
 mod policies;
 mod protocols;
 mod rejected;

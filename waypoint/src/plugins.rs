@@ -1,0 +1,342 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The life cycle of Wasm plugins: loads each version that xDS delivers, hands it to the request path, and reports its
+//! state.
+//!
+//! ```text
+//!  new version ─► loading ─► loaded      it replaces the previous version, which served until now
+//!                    └─────► failed      the previous version keeps running; a failed fetch is retried
+//! ```
+//!
+//! [`l7_proxy::plugin`] runs the VMs, and restarts one that has failed.
+
+mod config;
+#[cfg(feature = "wasm")]
+mod loader;
+mod outcome;
+#[cfg(not(feature = "wasm"))]
+mod unsupported;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use l7_proxy::plugin::PluginState;
+use l7_proxy::proxy::Proxy;
+use ops::metrics::Metrics;
+use ops::task;
+use parking_lot::Mutex;
+use proto::ads::ResourceState;
+use proto::ads::resource_state::State;
+use proto::waypoint as wire;
+use serde::Serialize;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tracing::{info, warn};
+
+pub use self::config::{HostVariables, PluginsConfig};
+#[cfg(feature = "wasm")]
+use self::loader::{Loader, Version};
+use self::outcome::{Failure, RunningDump};
+#[cfg(not(feature = "wasm"))]
+use self::unsupported::{Loader, Version};
+
+const PLUGINS: (&str, &str) = (
+    "culvert_wasm_plugins",
+    "Wasm plugins by the state of their latest version",
+);
+const LOADS: (&str, &str) = (
+    "culvert_wasm_plugin_loads_total",
+    "Attempts to load a version of a Wasm plugin",
+);
+
+/// The delay before a failed fetch is repeated. It doubles each time.
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
+
+/// The plugins of this proxy.
+pub struct Plugins {
+    proxy: Arc<Proxy>,
+    loader: Loader,
+    metrics: Metrics,
+    max_plugins: usize,
+    entries: Mutex<BTreeMap<Arc<str>, Entry>>,
+    states: watch::Sender<Vec<ResourceState>>,
+}
+
+/// A received version of a plugin.
+pub(crate) struct Update {
+    pub(crate) name: Arc<str>,
+    pub(crate) version: String,
+    /// The error says why the resource is unreadable.
+    pub(crate) plugin: Result<wire::Plugin, String>,
+}
+
+#[derive(Default)]
+struct Entry {
+    /// The latest version. Its address identifies the load that may still change this entry.
+    latest: Option<Arc<wire::Plugin>>,
+    xds_version: String,
+    state: State,
+    reason: String,
+    attempts: u64,
+    /// Whether it counts towards the limit. Other plugins wait for a removal.
+    is_admitted: bool,
+    load: Option<JoinHandle<()>>,
+    running: Option<Version>,
+}
+
+impl Entry {
+    fn cancel_load(&mut self) {
+        if let Some(load) = self.load.take() {
+            load.abort();
+        }
+    }
+}
+
+/// A plugin in the config dump. It has no configuration, variable or credential, as any of them may be a secret.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct PluginDump {
+    url: String,
+    generation: i64,
+    state: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    reason: String,
+    attempts: u64,
+    /// The version that serves traffic. Unless the state is `loaded`, it is an earlier one.
+    running: Option<RunningDump>,
+}
+
+impl Plugins {
+    /// Starts no thread and no engine before the first plugin arrives.
+    pub fn new(proxy: &Arc<Proxy>, config: &PluginsConfig, metrics: &Metrics) -> Arc<Self> {
+        metrics.describe(PLUGINS.0, PLUGINS.1);
+        metrics.describe(LOADS.0, LOADS.1);
+        Arc::new(Self {
+            proxy: Arc::clone(proxy),
+            loader: Loader::new(proxy, config, metrics),
+            metrics: metrics.clone(),
+            max_plugins: config.max_plugins,
+            entries: Mutex::default(),
+            states: watch::Sender::default(),
+        })
+    }
+
+    /// The state of the latest version of each plugin.
+    pub(crate) fn states(&self) -> watch::Receiver<Vec<ResourceState>> {
+        self.states.subscribe()
+    }
+
+    /// Waits until the first attempt to load each known plugin has ended.
+    pub async fn settled(&self) {
+        let is_loading = |plugin: &ResourceState| plugin.state() == State::Loading;
+        let mut states = self.states();
+        let _ = states.wait_for(|all| !all.iter().any(is_loading)).await;
+    }
+
+    /// Every plugin by its resource name.
+    pub fn dump(&self) -> BTreeMap<String, PluginDump> {
+        let dump = |entry: &Entry| {
+            let latest = entry.latest.as_deref();
+            PluginDump {
+                url: latest.map_or_else(String::new, |plugin| redact(&plugin.url)),
+                generation: latest.map_or(0, |plugin| plugin.generation),
+                state: label(entry.state),
+                reason: entry.reason.clone(),
+                attempts: entry.attempts,
+                running: entry.running.as_ref().map(Version::dump),
+            }
+        };
+        let entries = self.entries.lock();
+        let entries = entries.iter();
+        entries
+            .map(|(name, e)| (name.to_string(), dump(e)))
+            .collect()
+    }
+
+    /// Applies an xDS response. Requests in flight finish on the plugins that they started with.
+    pub(crate) fn apply(self: &Arc<Self>, updates: Vec<Update>, removed: &[String]) {
+        if updates.is_empty() && removed.is_empty() {
+            return;
+        }
+        let mut entries = self.entries.lock();
+        for update in updates {
+            let entry = entries.entry(Arc::clone(&update.name)).or_default();
+            entry.xds_version = update.version;
+            if update.plugin.is_ok() && entry.latest.as_deref() == update.plugin.as_ref().ok() {
+                continue;
+            }
+            entry.cancel_load();
+            (entry.state, entry.attempts) = (State::Loading, 0);
+            entry.latest = match update.plugin {
+                Ok(plugin) => Some(Arc::new(plugin)),
+                Err(reason) => {
+                    self.fail(&update.name, entry, Failure::new("invalid", reason));
+                    None
+                }
+            };
+        }
+        for name in removed {
+            if let Some(mut entry) = entries.remove(name.as_str()) {
+                entry.cancel_load();
+                self.proxy.plugins.remove(name);
+                info!(plugin = name, "plugin removed");
+            }
+        }
+        self.start_loads(&mut entries);
+        self.publish(&entries);
+    }
+
+    /// Starts loading each version that has not been tried, as far as the limit allows.
+    fn start_loads(self: &Arc<Self>, entries: &mut BTreeMap<Arc<str>, Entry>) {
+        let mut admitted = entries.values().filter(|entry| entry.is_admitted).count();
+        for (name, entry) in entries {
+            let Some(plugin) = entry.latest.clone().filter(|_| entry.load.is_none()) else {
+                continue;
+            };
+            if !entry.is_admitted && admitted == self.max_plugins {
+                if entry.state == State::Loading {
+                    let reason =
+                        format!("the proxy already has {admitted} plugins (WASM_MAX_PLUGINS)");
+                    self.fail(name, entry, Failure::new("limit", reason));
+                }
+                continue;
+            }
+            admitted += usize::from(!entry.is_admitted);
+            (entry.is_admitted, entry.state) = (true, State::Loading);
+            entry.reason.clear();
+            if entry.running.is_none() {
+                self.proxy.plugins.set(name, PluginState::Loading);
+            }
+            let load = Arc::clone(self).load(Arc::clone(name), plugin, entry.running.clone());
+            entry.load = Some(task::spawn("plugin load", load));
+        }
+    }
+
+    async fn load(
+        self: Arc<Self>,
+        name: Arc<str>,
+        plugin: Arc<wire::Plugin>,
+        running: Option<Version>,
+    ) {
+        let mut delay = FIRST_RETRY_DELAY;
+        loop {
+            let result = self.loader.load(&name, &plugin, running.as_ref()).await;
+            let is_retried = result.as_ref().is_err_and(|failure| failure.is_retried);
+            self.record(&name, &plugin, result);
+            if !is_retried {
+                return;
+            }
+            // The jitter keeps replicas from asking a registry all at once.
+            tokio::time::sleep(delay.mul_f64(rand::random_range(0.8..=1.0))).await;
+            delay = MAX_RETRY_DELAY.min(delay * 2);
+        }
+    }
+
+    /// Applies the result of an attempt, unless a later version has arrived.
+    fn record(&self, name: &str, plugin: &Arc<wire::Plugin>, result: Result<Version, Failure>) {
+        let mut entries = self.entries.lock();
+        let is_latest = |latest: &Arc<wire::Plugin>| Arc::ptr_eq(latest, plugin);
+        let entry = entries.get_mut(name);
+        let Some(entry) = entry.filter(|entry| entry.latest.as_ref().is_some_and(is_latest)) else {
+            return;
+        };
+        entry.attempts += 1;
+        match result {
+            Ok(version) => {
+                self.proxy.plugins.set(name, version.state());
+                info!(
+                    plugin = name,
+                    sha256 = version.dump().sha256,
+                    "plugin loaded"
+                );
+                self.count("loaded");
+                (entry.state, entry.running) = (State::Loaded, Some(version));
+                entry.reason.clear();
+            }
+            Err(failure) => self.fail(name, entry, failure),
+        }
+        self.publish(&entries);
+    }
+
+    fn fail(&self, name: &str, entry: &mut Entry, failure: Failure) {
+        let mut reason = failure.reason;
+        if entry.running.is_some() {
+            reason.push_str("; the previous version keeps running");
+        } else {
+            let state = PluginState::Unavailable(reason.as_str().into());
+            self.proxy.plugins.set(name, state);
+        }
+        warn!(plugin = name, reason, "plugin not loaded");
+        self.count(failure.result);
+        (entry.state, entry.reason) = (failure.state, reason);
+    }
+
+    fn count(&self, result: &str) {
+        let labels = [("result", result)];
+        self.metrics.counter(LOADS.0, &labels).increment(1);
+    }
+
+    fn publish(&self, entries: &BTreeMap<Arc<str>, Entry>) {
+        for state in [
+            State::Loading,
+            State::Loaded,
+            State::Failed,
+            State::Unsupported,
+        ] {
+            let count = entries.values().filter(|e| e.state == state).count();
+            let gauge = self.metrics.gauge(PLUGINS.0, &[("state", &label(state))]);
+            gauge.set(count as f64);
+        }
+        let states = entries.iter().map(|(name, entry)| ResourceState {
+            name: name.to_string(),
+            version: entry.xds_version.clone(),
+            state: entry.state.into(),
+            reason: entry.reason.clone(),
+        });
+        let states: Vec<_> = states.collect();
+        if *self.states.borrow() != states {
+            self.states.send_replace(states);
+        }
+    }
+}
+
+fn label(state: State) -> String {
+    state.as_str_name().to_ascii_lowercase()
+}
+
+/// The URL without user information and query, which may hold credentials.
+fn redact(url: &str) -> String {
+    let url = url.split(['?', '#']).next().unwrap_or_default();
+    let Some((scheme, rest)) = url.split_once("://") else {
+        return url.to_owned();
+    };
+    let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+    let host = match authority.rsplit_once('@') {
+        // In `oci://image@sha256:…`, it starts the digest.
+        Some((_, host)) if !host.starts_with("sha256:") => host,
+        _ => authority,
+    };
+    format!("{scheme}://{host}{path}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dumped_url_has_no_credentials() {
+        for (url, expected) in [
+            (
+                "https://u:pw@a.test/m.wasm?token=t",
+                "https://a.test/m.wasm",
+            ),
+            ("http://u:pw@a.test", "http://a.test"),
+            ("oci://a.test/m@sha256:00", "oci://a.test/m@sha256:00"),
+            ("oci://m@sha256:00", "oci://m@sha256:00"),
+            ("file:///a@b/m.wasm", "file:///a@b/m.wasm"),
+        ] {
+            assert_eq!(redact(url), expected);
+        }
+    }
+}

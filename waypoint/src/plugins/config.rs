@@ -1,0 +1,38 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The settings for fetching and running plugins. Every build reads them.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+/// The `WASM_*` variables.
+#[derive(Debug, Clone)]
+pub struct PluginsConfig {
+    pub max_plugins: usize,
+    pub host_variables: HostVariables,
+    pub insecure_registries: Vec<String>,
+    pub request_timeout: Duration,
+    pub request_attempts: u32,
+    pub fetch_timeout: Duration,
+    pub max_module_bytes: usize,
+    pub max_cache_bytes: usize,
+    pub module_expiry: Duration,
+    pub purge_interval: Duration,
+    pub max_memory_bytes: usize,
+    pub max_buffer_bytes: usize,
+    pub max_shared_bytes: usize,
+    pub max_callouts: usize,
+    pub max_metrics: usize,
+    pub callback_time: Duration,
+    pub start_time: Duration,
+}
+
+/// The variables of this process that a plugin may read, each with its value if it is set.
+#[derive(Clone)]
+pub struct HostVariables(pub BTreeMap<String, Option<String>>);
+
+impl fmt::Debug for HostVariables {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.0.keys()).finish()
+    }
+}

@@ -1,0 +1,270 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Loads one version of a plugin: resolves its variables, fetches and compiles its module, and starts a VM for each worker.
+//!
+//! Compiling and starting run on a thread of their own, one plugin at a time.
+
+use std::sync::{Arc, OnceLock};
+
+use l7_proxy::plugin::{PluginState, RunningPlugin};
+use l7_proxy::proxy::Proxy;
+use ops::metrics::Metrics;
+use ops::task;
+use proto::waypoint as wire;
+use tokio::sync::{Mutex, Semaphore, oneshot};
+use wasm_fetch::{ClientConfig, Credentials, FetchError, Fetcher, Module, PullPolicy, Source};
+
+use super::config::PluginsConfig;
+use super::outcome::{Failure, RunningDump};
+
+const CACHE_BYTES: (&str, &str) = (
+    "culvert_wasm_cache_bytes",
+    "Size of the downloaded Wasm modules in the cache",
+);
+
+/// Bounds the memory of modules that are being fetched, or wait for the compiler.
+const MAX_CONCURRENT_LOADS: usize = 4;
+
+/// For the compiler, and for a guest's start.
+const LOAD_THREAD_STACK_BYTES: usize = 8 << 20;
+
+pub(super) struct Loader {
+    proxy: Arc<Proxy>,
+    config: PluginsConfig,
+    metrics: Metrics,
+    permits: Semaphore,
+    fetcher: OnceLock<Arc<Fetcher>>,
+    /// The load thread holds the lock, even after its load is cancelled.
+    runtime: Arc<Mutex<Option<wasm::Runtime>>>,
+}
+
+/// A version that runs.
+#[derive(Clone)]
+pub(super) struct Version {
+    plugin: RunningPlugin,
+    generation: i64,
+    inputs: Arc<Inputs>,
+}
+
+/// All that determines how a plugin's VMs behave.
+#[derive(PartialEq, Eq)]
+struct Inputs {
+    sha256: String,
+    root_id: String,
+    configuration: String,
+    environment: Vec<(String, String)>,
+    plugin_type: wire::PluginType,
+}
+
+impl Version {
+    pub(super) fn state(&self) -> PluginState {
+        PluginState::Running(self.plugin.clone())
+    }
+
+    pub(super) fn dump(&self) -> RunningDump {
+        let status = self.plugin.status();
+        RunningDump {
+            generation: self.generation,
+            sha256: self.inputs.sha256.clone(),
+            failed_vms: status.failed_vms,
+            restarts: status.restarts,
+            last_failure: status.last_failure,
+        }
+    }
+}
+
+impl Loader {
+    pub(super) fn new(proxy: &Arc<Proxy>, config: &PluginsConfig, metrics: &Metrics) -> Self {
+        Self {
+            proxy: Arc::clone(proxy),
+            config: config.clone(),
+            metrics: metrics.clone(),
+            permits: Semaphore::new(MAX_CONCURRENT_LOADS),
+            fetcher: OnceLock::new(),
+            runtime: Arc::default(),
+        }
+    }
+
+    /// Keeps the VMs of `running` if they would start the same way. Cancel safe.
+    pub(super) async fn load(
+        &self,
+        name: &str,
+        plugin: &wire::Plugin,
+        running: Option<&Version>,
+    ) -> Result<Version, Failure> {
+        if !plugin.credentials_error.is_empty() {
+            return Err(Failure::new("invalid", plugin.credentials_error.clone()));
+        }
+        let environment = self.environment(&plugin.environment)?;
+        let _permit = self.permits.acquire().await;
+        let module = self.fetch(plugin).await?;
+        let inputs = Arc::new(Inputs {
+            sha256: module.sha256.clone(),
+            root_id: plugin.root_id.clone(),
+            configuration: plugin.configuration.clone(),
+            environment,
+            plugin_type: plugin.r#type(),
+        });
+        let vms = match running.filter(|running| running.inputs == inputs) {
+            Some(running) => running.plugin.clone(),
+            None => {
+                let config = wasm::PluginConfig {
+                    name: name.to_owned(),
+                    tenant: plugin.namespace.clone(),
+                    root_id: inputs.root_id.clone(),
+                    configuration: inputs.configuration.clone().into(),
+                    environment: inputs.environment.clone(),
+                };
+                self.start(module, config).await?
+            }
+        };
+        Ok(Version {
+            plugin: vms,
+            generation: plugin.generation,
+            inputs,
+        })
+    }
+
+    /// An allowed variable that the proxy lacks stays unset, as in Envoy.
+    fn environment(
+        &self,
+        variables: &[wire::PluginVariable],
+    ) -> Result<Vec<(String, String)>, Failure> {
+        let mut environment = Vec::new();
+        for variable in variables {
+            let name = &variable.name;
+            let value = if variable.from_host {
+                let allowed = self.config.host_variables.0.get(name).cloned();
+                allowed.ok_or_else(|| {
+                    let reason = format!(
+                        "vmConfig.env: the host variable {name:?} is not allowed by the proxy's WASM_ALLOWED_HOST_ENV"
+                    );
+                    Failure::new("invalid", reason)
+                })?
+            } else {
+                Some(variable.value.clone())
+            };
+            environment.extend(value.map(|value| (name.clone(), value)));
+        }
+        Ok(environment)
+    }
+
+    async fn fetch(&self, plugin: &wire::Plugin) -> Result<Module, Failure> {
+        let fetcher = self.fetcher.get_or_init(|| self.new_fetcher());
+        let module = fetcher.fetch(&source(plugin)).await;
+        module.map_err(|error| Failure {
+            is_retried: !matches!(error, FetchError::InvalidUrl(_)),
+            ..Failure::new("fetch_failed", format!("cannot fetch the module: {error}"))
+        })
+    }
+
+    fn new_fetcher(&self) -> Arc<Fetcher> {
+        let (proxy, config) = (Arc::clone(&self.proxy), &self.config);
+        let guard = move |ip| {
+            let state = proxy.state.read();
+            let verdict = proxy.dial_guard.check(ip, &proxy.local, &state.mesh);
+            verdict.map_err(|reason| reason.to_string())
+        };
+        let fetcher = Arc::new(Fetcher::new(wasm_fetch::Config {
+            client: ClientConfig {
+                guard: Box::new(guard),
+                roots: l7_proxy::system_roots(),
+                insecure_hosts: config.insecure_registries.clone(),
+                timeout: config.request_timeout,
+                attempts: config.request_attempts,
+            },
+            deadline: config.fetch_timeout,
+            max_module_bytes: config.max_module_bytes,
+            max_cache_bytes: config.max_cache_bytes,
+        }));
+        self.metrics.describe(CACHE_BYTES.0, CACHE_BYTES.1);
+        let gauge = self.metrics.gauge(CACHE_BYTES.0, &[]);
+        let (measured, purged) = (Arc::clone(&fetcher), Arc::clone(&fetcher));
+        self.metrics
+            .before_scrape(move || gauge.set(measured.cached_bytes() as f64));
+        let (interval, expiry) = (config.purge_interval, config.module_expiry);
+        task::spawn("module expiry", async move {
+            loop {
+                tokio::time::sleep(interval).await;
+                purged.purge(expiry);
+            }
+        });
+        fetcher
+    }
+
+    async fn start(
+        &self,
+        module: Module,
+        config: wasm::PluginConfig,
+    ) -> Result<RunningPlugin, Failure> {
+        let not_started = |reason| Failure::new("start_failed", reason);
+        let mut slot = Arc::clone(&self.runtime).lock_owned().await;
+        let runtime = match slot.clone() {
+            Some(runtime) => runtime,
+            None => wasm::Runtime::new(limits(&self.config), &self.metrics)
+                .map_err(|error| not_started(error.to_string()))?,
+        };
+        *slot = Some(runtime.clone());
+        let proxy = Arc::clone(&self.proxy);
+        let (result_tx, result_rx) = oneshot::channel();
+        let work = move || {
+            let compiled = runtime.compile(&module.bytes);
+            let compiled = compiled.map_err(|e| Failure::new("compile_failed", e.to_string()));
+            if !result_tx.is_closed() {
+                let _ = result_tx.send(compiled.and_then(|module| {
+                    let started = RunningPlugin::start(&proxy, runtime.plugin(module, config));
+                    started.map_err(|error| not_started(error.to_string()))
+                }));
+            }
+            drop(slot);
+        };
+        std::thread::Builder::new()
+            .name("wasm-load".into())
+            .stack_size(LOAD_THREAD_STACK_BYTES)
+            .spawn(work)
+            .map_err(|error| Failure {
+                is_retried: true,
+                ..not_started(format!("cannot start a thread: {error}"))
+            })?;
+        let panicked = |_| Err(not_started("the load thread panicked".into()));
+        result_rx.await.unwrap_or_else(panicked)
+    }
+}
+
+fn limits(config: &PluginsConfig) -> wasm::Limits {
+    wasm::Limits {
+        memory_bytes: config.max_memory_bytes,
+        buffer_bytes: config.max_buffer_bytes,
+        shared_data_bytes: config.max_shared_bytes,
+        queue_bytes: config.max_shared_bytes,
+        callouts: config.max_callouts,
+        metrics: config.max_metrics,
+        callback_time: config.callback_time,
+        start_time: config.start_time,
+        ..wasm::Limits::default()
+    }
+}
+
+fn source(plugin: &wire::Plugin) -> Source {
+    let credentials = plugin.credentials.clone().map(|credentials| {
+        let wire::RegistryCredentials {
+            username,
+            password,
+            token,
+        } = credentials;
+        if token.is_empty() {
+            Credentials::Password { username, password }
+        } else {
+            Credentials::Token(token)
+        }
+    });
+    Source {
+        url: plugin.url.clone(),
+        sha256: Some(plugin.sha256.clone()).filter(|digest| !digest.is_empty()),
+        pull_policy: match plugin.pull_policy() {
+            wire::plugin::PullPolicy::UnspecifiedPolicy => PullPolicy::Unspecified,
+            wire::plugin::PullPolicy::IfNotPresent => PullPolicy::IfNotPresent,
+            wire::plugin::PullPolicy::Always => PullPolicy::Always,
+        },
+        credentials,
+    }
+}

@@ -1,0 +1,219 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The life cycle of a plugin, from its xDS resource to the reported state.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use prost::Message as _;
+use proto::ads::ResourceState;
+use proto::ads::resource_state::State;
+use proto::waypoint as wire;
+use serde_json::Value;
+use tokio::net::TcpListener;
+use waypoint::config::{Config, Sources};
+use waypoint::plugins::Plugins;
+use waypoint::xds::PluginHandler;
+use xds::{Handler as _, Resource};
+
+use crate::harness::{TestEnv, with_timeout};
+
+/// Its start fails if the configuration has exactly one byte.
+const GUEST: &str = r#"(module
+    (memory (export "memory") 1)
+    (func (export "proxy_abi_version_0_2_1"))
+    (func (export "proxy_on_memory_allocate") (param i32) (result i32) (i32.const 8))
+    (func (export "proxy_on_configure") (param i32 i32) (result i32)
+        (i32.ne (local.get 1) (i32.const 1))))"#;
+
+struct Fixture {
+    env: TestEnv,
+    plugins: Arc<Plugins>,
+    dir: tempfile::TempDir,
+}
+
+impl Fixture {
+    async fn new(variables: &[(&str, &str)]) -> Self {
+        let required = [
+            ("GATEWAY_NAME", "wp"),
+            ("POD_NAME", "wp-1"),
+            ("POD_NAMESPACE", "shop"),
+            ("INSTANCE_IP", "10.0.0.7"),
+        ];
+        let variables = required.iter().chain(variables);
+        let variables = variables.map(|&(k, v)| (k.into(), v.into())).collect();
+        let config = Config::from_sources(&Sources { variables, cpus: 1 }).unwrap();
+        let env = TestEnv::new().await;
+        let fixture = Self {
+            plugins: Plugins::new(env.waypoint(), &config.plugins, &env.metrics),
+            env,
+            dir: tempfile::tempdir().unwrap(),
+        };
+        fixture.write("good", &wat::parse_str(GUEST).unwrap());
+        fixture
+    }
+
+    fn path(&self, file: &str) -> PathBuf {
+        self.dir.path().join(file)
+    }
+
+    fn write(&self, file: &str, content: &[u8]) {
+        std::fs::write(self.path("new"), content).unwrap();
+        std::fs::rename(self.path("new"), self.path(file)).unwrap();
+    }
+
+    fn plugin(&self, generation: i64, file: &str) -> wire::Plugin {
+        wire::Plugin {
+            generation,
+            url: format!("file://{}", self.path(file).display()),
+            ..wire::Plugin::default()
+        }
+    }
+
+    fn handler(&self) -> PluginHandler {
+        PluginHandler(Arc::clone(&self.plugins))
+    }
+
+    fn send(&self, name: &str, plugin: &wire::Plugin) {
+        let resource = Resource {
+            name: name.into(),
+            version: plugin.generation.to_string(),
+            body: plugin.encode_to_vec().into(),
+        };
+        assert_eq!(self.handler().apply(vec![resource], vec![]), []);
+    }
+
+    /// Sends a version, and returns the report after its first attempt.
+    async fn load(&self, name: &str, plugin: &wire::Plugin) -> ResourceState {
+        self.send(name, plugin);
+        with_timeout(self.plugins.settled()).await;
+        let states = self.handler().states().unwrap().borrow().clone();
+        let state = states.into_iter().find(|s| s.name == name).unwrap();
+        assert_eq!(state.version, plugin.generation.to_string());
+        state
+    }
+
+    async fn wait_until_loaded(&self, name: &str) {
+        let is_loaded = |s: &ResourceState| s.name == name && s.state() == State::Loaded;
+        let mut states = self.handler().states().unwrap();
+        let loaded = states.wait_for(|all| all.iter().any(is_loaded));
+        with_timeout(loaded).await.unwrap();
+    }
+
+    fn dump(&self) -> Value {
+        serde_json::to_value(self.plugins.dump()).unwrap()
+    }
+}
+
+fn assert_failed(state: &ResourceState, reason: &str) {
+    let is_expected = state.state() == State::Failed && state.reason.contains(reason);
+    assert!(is_expected, "{state:?}");
+}
+
+#[tokio::test]
+async fn a_version_that_fails_leaves_the_previous_one_running() {
+    let fixture = Fixture::new(&[]).await;
+    fixture.write("truncated", b"\0asm\x01\0\0\0\x01");
+    let first = fixture.load("p", &fixture.plugin(1, "good")).await;
+    assert_eq!(first.state(), State::Loaded, "{first:?}");
+    let refused = wire::Plugin {
+        configuration: "1".into(),
+        ..fixture.plugin(4, "good")
+    };
+    let without_secret = wire::Plugin {
+        credentials_error: "no such Secret".into(),
+        ..fixture.plugin(5, "good")
+    };
+    for (plugin, result) in [
+        (fixture.plugin(2, "missing"), "fetch_failed"),
+        (fixture.plugin(3, "truncated"), "compile_failed"),
+        (refused, "start_failed"),
+        (without_secret, "invalid"),
+    ] {
+        let state = fixture.load("p", &plugin).await;
+        assert_failed(&state, "the previous version keeps running");
+        assert_eq!(fixture.dump()["p"]["running"]["generation"], 1);
+        let counter = ["culvert_wasm_plugin_loads_total", result];
+        fixture.env.wait_for_metric(&counter).await;
+    }
+    let fixed = fixture.load("p", &fixture.plugin(6, "good")).await;
+    assert_eq!((fixed.state(), &*fixed.reason), (State::Loaded, ""));
+    assert_eq!(fixture.dump()["p"]["running"]["generation"], 6);
+}
+
+#[tokio::test]
+async fn a_failed_fetch_is_retried() {
+    let fixture = Fixture::new(&[]).await;
+    let state = fixture.load("p", &fixture.plugin(1, "late")).await;
+    assert_failed(&state, "cannot read the file");
+    fixture.write("late", &wat::parse_str(GUEST).unwrap());
+    fixture.wait_until_loaded("p").await;
+}
+
+#[tokio::test]
+async fn a_new_version_cancels_a_fetch_that_hangs() {
+    let long = [
+        ("WASM_HTTP_REQUEST_TIMEOUT", "1h"),
+        ("WASM_FETCH_TIMEOUT", "1h"),
+    ];
+    let fixture = Fixture::new(&long).await;
+    let silent = TcpListener::bind("127.0.0.2:0").await.unwrap();
+    let hanging = wire::Plugin {
+        url: format!("http://{}/m", silent.local_addr().unwrap()),
+        ..fixture.plugin(1, "")
+    };
+    fixture.send("p", &hanging);
+    let (mut socket, _) = with_timeout(silent.accept()).await.unwrap();
+    assert_eq!(fixture.dump()["p"]["state"], "loading");
+    let state = fixture.load("p", &fixture.plugin(2, "good")).await;
+    assert_eq!(state.state(), State::Loaded);
+    let _closed = with_timeout(tokio::io::copy(&mut socket, &mut tokio::io::sink())).await;
+}
+
+#[tokio::test]
+async fn a_module_url_passes_the_dial_guard() {
+    let fixture = Fixture::new(&[]).await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    for scheme in ["http", "oci"] {
+        let plugin = wire::Plugin {
+            url: format!("{scheme}://{}/m", listener.local_addr().unwrap()),
+            ..wire::Plugin::default()
+        };
+        assert_failed(&fixture.load("p", &plugin).await, "it is a loopback");
+    }
+}
+
+#[tokio::test]
+async fn a_plugin_above_the_limit_loads_after_a_removal() {
+    let fixture = Fixture::new(&[("WASM_MAX_PLUGINS", "1")]).await;
+    let plugin = fixture.plugin(1, "good");
+    assert_eq!(fixture.load("z", &plugin).await.state(), State::Loaded);
+    assert_failed(&fixture.load("a", &plugin).await, "WASM_MAX_PLUGINS");
+    assert_eq!(fixture.handler().apply(vec![], vec!["z".into()]), []);
+    fixture.wait_until_loaded("a").await;
+    assert_eq!(fixture.dump().get("z"), None);
+}
+
+#[tokio::test]
+async fn only_allowed_host_variables_load_and_no_value_is_dumped() {
+    let variables = [("WASM_ALLOWED_HOST_ENV", "KEY,UNSET"), ("KEY", "hush")];
+    let fixture = Fixture::new(&variables).await;
+    let with = |name: &str, from_host| wire::Plugin {
+        environment: vec![wire::PluginVariable {
+            name: name.into(),
+            value: "hush".into(),
+            from_host,
+        }],
+        configuration: "\"hush\"".into(),
+        ..fixture.plugin(1, "good")
+    };
+    for plugin in [
+        with("KEY", true),
+        with("UNSET", true),
+        with("POD_NAME", false),
+    ] {
+        assert_eq!(fixture.load("p", &plugin).await.state(), State::Loaded);
+        assert!(!fixture.dump().to_string().contains("hush"));
+    }
+    let state = fixture.load("other", &with("POD_NAME", true)).await;
+    assert_failed(&state, "\"POD_NAME\" is not allowed");
+}
