@@ -89,6 +89,7 @@ impl AggregatedDiscoveryService for ScriptedServer {
 struct Recorder {
     type_url: &'static str,
     demand: Option<OnDemandKeys>,
+    states: Option<watch::Receiver<Vec<ads::ResourceState>>>,
     log: Log,
 }
 
@@ -101,6 +102,10 @@ impl Handler for Recorder {
 
     fn demand(&self) -> Option<OnDemandKeys> {
         self.demand.clone()
+    }
+
+    fn states(&self) -> Option<watch::Receiver<Vec<ads::ResourceState>>> {
+        self.states.clone()
     }
 
     fn accepts_chunks(&self) -> bool {
@@ -153,6 +158,8 @@ struct Harness {
     streams: mpsc::Receiver<ServerStream>,
     log: Log,
     counts: Counts,
+    /// The states of the rules.
+    states: watch::Sender<Vec<ads::ResourceState>>,
     synced: watch::Receiver<bool>,
     client: tokio::task::JoinHandle<()>,
 }
@@ -186,10 +193,12 @@ impl Harness {
         );
         let log = Log::default();
         let counts = Counts::default();
+        let states = watch::Sender::new(Vec::new());
         let recorder = |type_url| -> Box<dyn Handler> {
             Box::new(Recorder {
                 type_url,
                 demand: demand.clone().filter(|_| type_url == PODS),
+                states: (type_url == RULES).then(|| states.subscribe()),
                 log: Arc::clone(&log),
             })
         };
@@ -212,6 +221,7 @@ impl Harness {
             streams,
             log,
             counts,
+            states,
             synced,
             client: tokio::spawn(client.run()),
         }
@@ -556,4 +566,30 @@ async fn own_types_are_kept_and_not_requested_under_istiod_and_resume_under_culv
     assert_eq!(routes.type_url, ROUTES);
     assert_eq!(versions(&routes), [("route", "1")]);
     assert_eq!(harness.log(), ["+route@1"]);
+}
+
+#[tokio::test]
+async fn states_are_reported_when_they_change_and_on_a_new_stream() {
+    let mut harness = Harness::start().await;
+    let (mut stream, ..) = harness.accept().await;
+    let states = vec![ads::ResourceState {
+        name: "a".into(),
+        ..Default::default()
+    }];
+    harness.states.send_replace(states.clone());
+    let report = stream.request().await;
+    assert_eq!(
+        (
+            &*report.type_url,
+            &*report.response_nonce,
+            &report.resource_states
+        ),
+        (RULES, proto::RESOURCE_STATES_NONCE, &states)
+    );
+    stream.fail(Status::unavailable("restarting")).await;
+    let (_stream, pods, rules) = harness.accept().await;
+    assert_eq!(
+        (pods.resource_states, rules.resource_states),
+        (Vec::new(), states)
+    );
 }
