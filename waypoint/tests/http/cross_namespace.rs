@@ -27,7 +27,7 @@ use crate::policies::{condition, path_prefix, policy};
 use crate::rules::{backend_ref, destination, filter, rule};
 use crate::sanitizing::{header, send};
 
-const OTHER_NAMESPACE: &str = "tenant";
+pub(crate) const OTHER_NAMESPACE: &str = "tenant";
 
 fn deny(condition: wire::Condition) -> Vec<wire::Policy> {
     vec![policy("deny", PolicyAction::Deny, &[&[condition]])]
@@ -38,7 +38,7 @@ fn deny_client() -> Vec<wire::Policy> {
     deny(condition(Attribute::SourcePrincipal, client))
 }
 
-fn service(name: &str, policies: Vec<wire::Policy>) -> wire::Service {
+pub(crate) fn service(name: &str, policies: Vec<wire::Policy>) -> wire::Service {
     wire::Service {
         namespace: "shop".into(),
         hostname: host(name).to_string(),
@@ -53,7 +53,7 @@ fn service(name: &str, policies: Vec<wire::Policy>) -> wire::Service {
 }
 
 /// Service `app` with one rule of a route in `namespace`.
-fn routed(namespace: &str, backend: &str, filters: Vec<Kind>) -> wire::Service {
+pub(crate) fn routed(namespace: &str, backend: &str, filters: Vec<Kind>) -> wire::Service {
     let rule = wire::HttpRule {
         filters: filters.into_iter().map(filter).collect(),
         ..rule(vec![backend_ref(backend, 1)])
@@ -74,7 +74,7 @@ fn key(name: &str) -> NamespacedHostname {
     NamespacedHostname::new("shop", host(name))
 }
 
-fn serve(env: &TestEnv, service: &wire::Service) {
+pub(crate) fn serve(env: &TestEnv, service: &wire::Service) {
     let key = NamespacedHostname::new("shop", &*service.hostname);
     let compiled = route::Service::compile(service).unwrap();
     env.state.update_served(vec![(key, Ok(compiled))], &[]);
@@ -114,7 +114,7 @@ async fn setup() -> (TestEnv, SocketAddr) {
     (env, app)
 }
 
-fn rewrite(path: &str) -> Kind {
+pub(crate) fn rewrite(path: &str) -> Kind {
     Kind::Rewrite(wire::Rewrite {
         path: Some(wire::PathRewrite {
             kind: Some(wire::path_rewrite::Kind::Full(path.into())),

@@ -21,6 +21,7 @@ mod jwt;
 mod networks;
 mod origination;
 mod plugin_loading;
+mod plugins;
 mod policies;
 mod protocols;
 mod rejected;

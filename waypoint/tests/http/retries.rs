@@ -36,7 +36,7 @@ async fn routed(app: SocketAddr, mut rule: HttpRule) -> (TestEnv, SocketAddr) {
 }
 
 /// A body that ends when the function is dropped.
-fn open_body() -> (impl Fn(&'static str), AnyBody) {
+pub(crate) fn open_body() -> (impl Fn(&'static str), AnyBody) {
     let (sender, frames) = mpsc::unbounded_channel::<Result<_, Infallible>>();
     let send = move |text| sender.send(Ok(Frame::data(Bytes::from(text)))).unwrap();
     (

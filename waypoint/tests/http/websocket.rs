@@ -18,14 +18,14 @@ use tokio::net::TcpListener;
 use crate::harness::{TestEnv, with_timeout};
 
 /// An HTTP/1.1 WebSocket handshake request.
-const UPGRADE_REQUEST: &str = "GET /chat HTTP/1.1\r\nhost: app.shop\r\nconnection: Upgrade\r\nupgrade: websocket\r\n\
+pub(crate) const UPGRADE_REQUEST: &str = "GET /chat HTTP/1.1\r\nhost: app.shop\r\nconnection: Upgrade\r\nupgrade: websocket\r\n\
                     sec-websocket-version: 13\r\nsec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
 /// The response that accepts it, followed by the first data.
-const UPGRADE_RESPONSE: &str = "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: websocket\r\n\
+pub(crate) const UPGRADE_RESPONSE: &str = "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: websocket\r\n\
                          sec-websocket-accept: x\r\nsec-websocket-protocol: chat\r\n\r\nhello";
 
 /// Starts an HTTP/1.1 application that sends this response and then echoes.
-async fn application(response: &'static str) -> SocketAddr {
+pub(crate) async fn application(response: &'static str) -> SocketAddr {
     let listener = TcpListener::bind(("127.0.0.2", 0)).await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
