@@ -96,9 +96,12 @@ impl Queue {
         }
     }
 
-    fn forget(&mut self, consumer: &Arc<Consumer>) {
+    /// Returns whether the VM had registered the queue.
+    fn forget(&mut self, consumer: &Arc<Consumer>) -> bool {
+        let count = self.consumers.len();
         self.consumers
             .retain(|other| other.as_ptr() != Arc::as_ptr(consumer));
+        self.consumers.len() < count
     }
 }
 
@@ -134,8 +137,9 @@ impl SharedQueues {
     /// Passes a stopped VM's queues to the VMs that registered them before it.
     pub(crate) fn unregister(&mut self, consumer: &Arc<Consumer>) {
         for queue in &mut self.queues {
-            queue.forget(consumer);
-            queue.wake_consumer();
+            if queue.forget(consumer) {
+                queue.wake_consumer();
+            }
         }
     }
 
