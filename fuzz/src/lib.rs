@@ -54,6 +54,7 @@ targets![
     translate,
     tunnel_client,
     tunnel_server,
+    wasm_host,
     waypoint_authorizer,
     waypoint_policy,
     waypoint_route,
