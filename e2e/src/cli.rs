@@ -243,10 +243,12 @@ fn start(environment: &Environment, name: &str, up: &UpArgs) -> Result<ExitCode>
         Some(dir) => dir
             .canonicalize()
             .with_context(|| format!("--bin-dir {}", dir.display()))?,
-        None if up.once => binaries::build(environment, &executable)?,
         None => {
-            let with_dashboard = [&binaries::BINARIES[..], &["ambient"]].concat();
-            binaries::build_only(&with_dashboard, environment, &executable)?
+            let mut programs = binaries::BINARIES.to_vec();
+            // For the dashboard.
+            programs.extend((!up.once).then_some("ambient"));
+            let features = up.wasm.then_some(binaries::WASM);
+            binaries::build_with_features(&programs, features.as_slice(), environment, &executable)?
         }
     };
     let manifests = up

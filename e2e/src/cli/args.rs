@@ -200,6 +200,9 @@ pub(super) struct UpArgs {
     /// Use the binaries in this directory and build nothing [default: E2E_BIN_DIR, else the directory of this binary]
     #[arg(long, value_name = "DIR")]
     pub(super) bin_dir: Option<PathBuf>,
+    /// Build the waypoint with the Wasm engine, which takes some minutes; prebuilt binaries are used as they are
+    #[arg(long)]
+    pub(super) wasm: bool,
     /// Cluster layout; two-networks runs no checks here (see `cargo test -p e2e --test networks`)
     #[arg(
         long,

@@ -21,6 +21,9 @@ pub const BINARIES: [&str; 5] = [
     "redirect-cni",
 ];
 
+/// The Cargo feature that lets the waypoint run Wasm plugins. Tests always enable it.
+pub const WASM: &str = "wasm";
+
 /// The workspace root at build time.
 const WORKSPACE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
@@ -33,6 +36,16 @@ pub fn build(environment: &Environment, executable: &Path) -> Result<PathBuf> {
 /// Like [`build`], for the given binaries only.
 pub fn build_only(
     binaries: &[&str],
+    environment: &Environment,
+    executable: &Path,
+) -> Result<PathBuf> {
+    build_with_features(binaries, &[], environment, executable)
+}
+
+/// Like [`build_only`], with Cargo features such as [`WASM`].
+pub fn build_with_features(
+    binaries: &[&str],
+    features: &[&str],
     environment: &Environment,
     executable: &Path,
 ) -> Result<PathBuf> {
@@ -63,7 +76,10 @@ pub fn build_only(
     // Likewise, a lab run by a test reuses the binaries of the test build. They differ only in a clock that tests can
     // pause and in code that the binaries never call.
     if identity::FOR_TESTS {
-        command.args(["--features", "e2e/as-tested"]);
+        command.args(["--features", "e2e/as-tested", "--features", WASM]);
+    }
+    for feature in features {
+        command.args(["--features", feature]);
     }
     let profile = dir
         .file_name()

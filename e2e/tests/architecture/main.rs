@@ -20,7 +20,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ),
     (
         "waypoint",
-        "l7-proxy l7-rules proxy-core capture hbone mesh xds identity ops spiffe proto",
+        "l7-proxy l7-rules wasm wasm-fetch proxy-core capture hbone mesh xds identity ops spiffe proto",
     ),
     (
         "istiod-lite",
@@ -30,7 +30,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("ambient", "model cluster kinds ops"),
     (
         "l7-proxy",
-        "l7-rules proxy-core hbone mesh xds identity ops spiffe proto",
+        "l7-rules wasm proxy-core hbone mesh xds identity ops spiffe proto",
     ),
     ("l7-rules", "mesh identity spiffe proto"),
     ("proxy-core", "hbone mesh xds identity ops spiffe proto"),
@@ -41,6 +41,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("mesh", "spiffe proto"),
     ("xds", "proto"),
     ("identity", "spiffe proto"),
+    ("wasm", "ops"),
+    ("wasm-fetch", ""),
     ("kinds", ""),
     ("capture", ""),
     ("ops", ""),
@@ -63,7 +65,10 @@ const BUILD_SUPPORT: &[&str] = &["build-info", "workspace-hack"];
 const TEST_CRATES: &[&str] = &["e2e", "fuzz"];
 
 /// Libraries, each with the only crates that may depend on it directly.
-const RESTRICTED_LIBRARIES: &[(&str, &[&str])] = &[("kube", &["cluster", "workspace-hack"])];
+const RESTRICTED_LIBRARIES: &[(&str, &[&str])] = &[
+    ("kube", &["cluster", "workspace-hack"]),
+    ("wasmtime", &["wasm", "workspace-hack"]),
+];
 
 struct Package {
     name: String,
@@ -291,6 +296,23 @@ fn test_features_stay_out_of_shipped_binaries() {
             !features.contains(&"test-util") && !features.contains(&"testing"),
             "{line}"
         );
+    }
+}
+
+/// The README's first command builds programs with the features of the whole workspace.
+#[test]
+fn only_the_wasm_feature_compiles_the_engine_and_the_fetcher() {
+    let programs = "ambient e2e istiod-lite redirect waypoint ztunnel";
+    for library in ["wasmtime", "wasm-fetch"] {
+        let dependents = |features: &[&str]| {
+            let selection = [&["--workspace", "--invert", library], features].concat();
+            let lines = resolved_features(&selection, "normal,build");
+            let names: Vec<_> = lines.iter().map(|l| name_and_features(l).0).collect();
+            let dependents = programs.split(' ').filter(|name| names.contains(name));
+            dependents.collect::<Vec<_>>()
+        };
+        assert_eq!(dependents(&[]), [""; 0], "{library}");
+        assert_eq!(dependents(&["--features=wasm"]), ["waypoint"]);
     }
 }
 
