@@ -1026,6 +1026,12 @@ spec:
       message: "spec.targetRefs[]: namespace must not be set"
     - expression: "(has(variables.spec.url) && dyn(variables.spec.url) != '')"
       message: "spec: url is required"
+    - expression: "!has(variables.spec.url) || (!variables.spec.url.contains('://') || variables.spec.url.matches('^(file|https?|oci)://'))"
+      message: "spec.url: the scheme must be file, http, https or oci"
+    - expression: "!has(variables.spec.sha256) || (variables.spec.sha256.matches('^([a-f0-9]{64})?$'))"
+      message: "spec.sha256: must be 64 lower case hexadecimal digits"
+    - expression: "!has(variables.spec.pluginName) || (variables.spec.pluginName.size() <= 256)"
+      message: "spec.pluginName: is longer than 256"
   variables:
     - expression: "has(object.spec) ? dyn(object.spec) : dyn({})"
       name: spec
@@ -1038,5 +1044,85 @@ metadata:
   name: culvert-validate-wasmplugins
 spec:
   policyName: culvert-validate-wasmplugins
+  validationActions:
+    - Deny
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  labels:
+    app: istiod
+  name: culvert-validate-trafficextensions
+spec:
+  failurePolicy: Fail
+  matchConditions:
+    - expression: "oldObject == null || has(oldObject.spec) != has(object.spec) || dyn(object).exists(k, !(k in ['apiVersion', 'kind', 'metadata', 'status']) && !(k in dyn(oldObject) && dyn(oldObject)[k] == dyn(object)[k]))"
+      name: changes-content
+  matchConstraints:
+    resourceRules:
+      - apiGroups:
+          - extensions.istio.io
+        apiVersions:
+          - "*"
+        operations:
+          - CREATE
+          - UPDATE
+        resources:
+          - trafficextensions
+  validations:
+    - expression: "dyn(object).filter(k, k != 'spec' && !(k in ['apiVersion', 'kind', 'metadata', 'status'])).size() == 0"
+      messageExpression: "'unknown top-level field: ' + dyn(object).filter(k, k != 'spec' && !(k in ['apiVersion', 'kind', 'metadata', 'status'])).join(' ')"
+    - expression: "(variables.spec.all(k, k in ['lua', 'match', 'phase', 'priority', 'selector', 'targetRefs', 'wasm']))"
+      messageExpression: "'spec: unknown field:' + (variables.spec.filter(k, !(k in ['lua', 'match', 'phase', 'priority', 'selector', 'targetRefs', 'wasm'])).map(k, ' ' + k).join())"
+    - expression: "!has(variables.spec.lua) || (variables.spec.lua.all(k, k in ['inlineCode']))"
+      messageExpression: "'spec.lua: unknown field:' + (has(variables.spec.lua) ? (variables.spec.lua.filter(k, !(k in ['inlineCode'])).map(k, ' ' + k).join()) : '')"
+    - expression: "!has(variables.spec.match) || variables.spec.match == null || variables.spec.match.all(x0, (x0.all(k, k in ['mode', 'ports'])))"
+      messageExpression: "'spec.match[]: unknown field:' + (has(variables.spec.match) ? variables.spec.match.map(x0, (x0.filter(k, !(k in ['mode', 'ports'])).map(k, ' ' + k).join())).join() : '')"
+    - expression: "!has(variables.spec.match) || variables.spec.match == null || variables.spec.match.all(x1, !has(x1.ports) || x1.ports == null || x1.ports.all(x0, (x0.all(k, k in ['number']))))"
+      messageExpression: "'spec.match[].ports[]: unknown field:' + (has(variables.spec.match) ? variables.spec.match.map(x1, (has(x1.ports) ? x1.ports.map(x0, (x0.filter(k, !(k in ['number'])).map(k, ' ' + k).join())).join() : '')).join() : '')"
+    - expression: "!has(variables.spec.selector) || (variables.spec.selector.all(k, k in ['matchLabels']))"
+      messageExpression: "'spec.selector: unknown field:' + (has(variables.spec.selector) ? (variables.spec.selector.filter(k, !(k in ['matchLabels'])).map(k, ' ' + k).join()) : '')"
+    - expression: "!has(variables.spec.targetRefs) || variables.spec.targetRefs == null || variables.spec.targetRefs.all(x0, (x0.all(k, k in ['group', 'kind', 'name', 'namespace'])))"
+      messageExpression: "'spec.targetRefs[]: unknown field:' + (has(variables.spec.targetRefs) ? variables.spec.targetRefs.map(x0, (x0.filter(k, !(k in ['group', 'kind', 'name', 'namespace'])).map(k, ' ' + k).join())).join() : '')"
+    - expression: "!has(variables.spec.wasm) || (variables.spec.wasm.all(k, k in ['failStrategy', 'imagePullPolicy', 'imagePullSecret', 'pluginConfig', 'pluginName', 'sha256', 'type', 'url', 'verificationKey', 'vmConfig']))"
+      messageExpression: "'spec.wasm: unknown field:' + (has(variables.spec.wasm) ? (variables.spec.wasm.filter(k, !(k in ['failStrategy', 'imagePullPolicy', 'imagePullSecret', 'pluginConfig', 'pluginName', 'sha256', 'type', 'url', 'verificationKey', 'vmConfig'])).map(k, ' ' + k).join()) : '')"
+    - expression: "(['selector', 'targetRefs'].filter(k, k in variables.spec).size() <= 1)"
+      message: "spec: only one of selector, targetRefs may be set"
+    - expression: "!has(variables.spec.selector) || !has(variables.spec.selector.matchLabels) || (variables.spec.selector.matchLabels.all(k, k != '' && !k.contains('*') && !variables.spec.selector.matchLabels[k].contains('*')))"
+      message: "spec.selector.matchLabels: a label must not be empty or hold a wildcard"
+    - expression: "!has(variables.spec.selector) || !has(variables.spec.selector.matchLabels) || variables.spec.selector.matchLabels == null || variables.spec.selector.matchLabels.all(x0, (variables.spec.selector.matchLabels[x0].size() <= 63))"
+      message: "spec.selector.matchLabels{}: is longer than 63"
+    - expression: "!has(variables.spec.targetRefs) || (variables.spec.targetRefs.size() <= 16)"
+      message: "spec.targetRefs: is longer than 16"
+    - expression: "!has(variables.spec.targetRefs) || variables.spec.targetRefs == null || variables.spec.targetRefs.all(x0, (has(x0.name) && dyn(x0.name) != ''))"
+      message: "spec.targetRefs[]: name is required"
+    - expression: "!has(variables.spec.targetRefs) || variables.spec.targetRefs == null || variables.spec.targetRefs.all(x0, (x0.?group.orValue('') + '/' + x0.?kind.orValue('') in ['/Service', 'core/Service', 'networking.istio.io/ServiceEntry', 'gateway.networking.k8s.io/Gateway', 'gateway.networking.k8s.io/GatewayClass']))"
+      message: "spec.targetRefs[]: group and kind must name a Service, ServiceEntry, Gateway or GatewayClass"
+    - expression: "!has(variables.spec.targetRefs) || variables.spec.targetRefs == null || variables.spec.targetRefs.all(x0, (x0[?'namespace'].orValue('') == ''))"
+      message: "spec.targetRefs[]: namespace must not be set"
+    - expression: "(has(variables.spec.wasm) != has(variables.spec.lua))"
+      message: "spec: exactly one of wasm and lua must be set"
+    - expression: "!has(variables.spec.lua) || (has(variables.spec.lua.inlineCode) && dyn(variables.spec.lua.inlineCode) != '')"
+      message: "spec.lua: inlineCode is required"
+    - expression: "!has(variables.spec.wasm) || (has(variables.spec.wasm.url) && dyn(variables.spec.wasm.url) != '')"
+      message: "spec.wasm: url is required"
+    - expression: "!has(variables.spec.wasm) || !has(variables.spec.wasm.url) || (!variables.spec.wasm.url.contains('://') || variables.spec.wasm.url.matches('^(file|https?|oci)://'))"
+      message: "spec.wasm.url: the scheme must be file, http, https or oci"
+    - expression: "!has(variables.spec.wasm) || !has(variables.spec.wasm.sha256) || (variables.spec.wasm.sha256.matches('^([a-f0-9]{64})?$'))"
+      message: "spec.wasm.sha256: must be 64 lower case hexadecimal digits"
+    - expression: "!has(variables.spec.wasm) || !has(variables.spec.wasm.pluginName) || (variables.spec.wasm.pluginName.size() <= 256)"
+      message: "spec.wasm.pluginName: is longer than 256"
+  variables:
+    - expression: "has(object.spec) ? dyn(object.spec) : dyn({})"
+      name: spec
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  labels:
+    app: istiod
+  name: culvert-validate-trafficextensions
+spec:
+  policyName: culvert-validate-trafficextensions
   validationActions:
     - Deny

@@ -2256,3 +2256,164 @@ spec:
       storage: true
       subresources:
         status: {}
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  labels:
+    app: istiod
+  name: trafficextensions.extensions.istio.io
+spec:
+  group: extensions.istio.io
+  names:
+    categories:
+      - istio-io
+      - extensions-istio-io
+    kind: TrafficExtension
+    listKind: TrafficExtensionList
+    plural: trafficextensions
+    shortNames:
+      - trafficextension
+    singular: trafficextension
+  scope: Namespaced
+  versions:
+    - additionalPrinterColumns: &additionalPrinterColumns
+        - jsonPath: .metadata.creationTimestamp
+          name: Age
+          type: date
+      name: v1alpha1
+      schema: &schema
+        openAPIV3Schema:
+          description: A WebAssembly or Lua filter that processes traffic
+          properties:
+            spec:
+              properties:
+                lua:
+                  properties:
+                    inlineCode:
+                      type: string
+                  type: object
+                  x-kubernetes-preserve-unknown-fields: true
+                match:
+                  items:
+                    properties:
+                      mode:
+                        enum:
+                          - UNDEFINED
+                          - CLIENT
+                          - SERVER
+                          - CLIENT_AND_SERVER
+                        type: string
+                      ports:
+                        items:
+                          properties:
+                            number:
+                              type: integer
+                          type: object
+                          x-kubernetes-preserve-unknown-fields: true
+                        type: array
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                  type: array
+                phase:
+                  enum:
+                    - UNSPECIFIED
+                    - AUTHN
+                    - AUTHZ
+                    - STATS
+                  type: string
+                priority:
+                  type: integer
+                selector:
+                  properties:
+                    matchLabels:
+                      additionalProperties:
+                        type: string
+                      type: object
+                  type: object
+                  x-kubernetes-preserve-unknown-fields: true
+                targetRefs:
+                  items:
+                    properties:
+                      group:
+                        type: string
+                      kind:
+                        type: string
+                      name:
+                        type: string
+                      namespace:
+                        type: string
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                  type: array
+                wasm:
+                  properties:
+                    failStrategy:
+                      enum:
+                        - FAIL_CLOSE
+                        - FAIL_OPEN
+                        - FAIL_RELOAD
+                      type: string
+                    imagePullPolicy:
+                      enum:
+                        - UNSPECIFIED_POLICY
+                        - IfNotPresent
+                        - Always
+                      type: string
+                    imagePullSecret:
+                      type: string
+                    pluginConfig:
+                      x-kubernetes-preserve-unknown-fields: true
+                    pluginName:
+                      type: string
+                    sha256:
+                      type: string
+                    type:
+                      enum:
+                        - UNSPECIFIED_PLUGIN_TYPE
+                        - HTTP
+                        - NETWORK
+                      type: string
+                    url:
+                      type: string
+                    verificationKey:
+                      type: string
+                    vmConfig:
+                      x-kubernetes-preserve-unknown-fields: true
+                  type: object
+                  x-kubernetes-preserve-unknown-fields: true
+              type: object
+              x-kubernetes-preserve-unknown-fields: true
+            status:
+              properties:
+                conditions:
+                  items:
+                    properties:
+                      lastTransitionTime:
+                        type: string
+                      message:
+                        type: string
+                      observedGeneration:
+                        x-kubernetes-int-or-string: true
+                      reason:
+                        type: string
+                      status:
+                        type: string
+                      type:
+                        type: string
+                    required:
+                      - type
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                  type: array
+                  x-kubernetes-list-map-keys:
+                    - type
+                  x-kubernetes-list-type: map
+              type: object
+              x-kubernetes-preserve-unknown-fields: true
+          type: object
+          x-kubernetes-preserve-unknown-fields: true
+      served: true
+      storage: true
+      subresources:
+        status: {}

@@ -29,7 +29,7 @@ rules:
   resources: [destinationrules, gateways, serviceentries, virtualservices, workloadentries]
   verbs: [list, watch]
 - apiGroups: [extensions.istio.io]
-  resources: [wasmplugins]
+  resources: [trafficextensions, wasmplugins]
   verbs: [list, watch]
 - apiGroups: [telemetry.istio.io]
   resources: [telemetries]
@@ -43,9 +43,6 @@ rules:
   verbs: [list, watch]
 - apiGroups: [networking.istio.io]
   resources: [envoyfilters, proxyconfigs, sidecars, workloadgroups]
-  verbs: [list, watch]
-- apiGroups: [extensions.istio.io]
-  resources: [trafficextensions]
   verbs: [list, watch]
 # To check which CRDs are installed. The Gateway API's standard channel lacks TCPRoute and TLSRoute, and the control plane
 # does not wait for missing kinds.
@@ -68,7 +65,7 @@ rules:
   resources: [destinationrules/status, gateways/status, serviceentries/status, virtualservices/status, workloadentries/status]
   verbs: [patch]
 - apiGroups: [extensions.istio.io]
-  resources: [wasmplugins/status]
+  resources: [trafficextensions/status, wasmplugins/status]
   verbs: [patch]
 - apiGroups: [telemetry.istio.io]
   resources: [telemetries/status]
@@ -113,7 +110,7 @@ rules:
   resources: [configmaps]
   resourceNames: [istio-ca-root-cert]
   verbs: [create, patch]
-# Ingress gateways. Secrets that listeners reference are read by name, and never listed.
+# Ingress gateways. Secrets that listeners or plugins reference are read by name, and never listed.
 - apiGroups: [""]
   resources: [secrets]
   verbs: [get]
@@ -157,10 +154,10 @@ rules:
 - apiGroups: [""]
   resources: [secrets]
   verbs: [create]
-# Replicas share records of the certificates that each has signed.
+# Replicas share records of the certificates that each has signed, and of the plugins that their proxies have loaded.
 - apiGroups: [""]
   resources: [configmaps]
-  resourceNames: [istiod-lite-authority]
+  resourceNames: [istiod-lite-authority, istiod-lite-plugins]
   verbs: [get, create, patch]
 # Defaults for all Gateways of a class (label gateway.istio.io/defaults-for-class).
 - apiGroups: [""]

@@ -19,7 +19,8 @@ image:
 # Whether the chart installs the CRDs of Istio's kinds. Set to false to keep Istio's own CRDs.
 crds: true
 
-# Whether the control plane deploys and configures ingress gateways. With false, it cannot read Secrets other than its CA's.
+# Whether the control plane deploys and configures ingress gateways. With false, it cannot read Secrets other than its CA's,
+# so a Wasm plugin cannot use imagePullSecret.
 ingress: true
 
 # Revisions (istio.io/rev) by which Gateways and Istio resources select this control plane. Default: `default`.

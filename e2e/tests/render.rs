@@ -120,7 +120,7 @@ fn kustomize_and_helm_render_the_same_objects() -> Result<()> {
             crds += 1;
         }
     }
-    assert_eq!(crds, 10, "each CRD occurs once");
+    assert_eq!(crds, 11, "each CRD occurs once");
     let rendered = helm(&[])?;
     assert_eq!(changes(&expected, &rendered), BTreeMap::new());
     assert_eq!(rendered.len(), expected.len());
@@ -555,7 +555,7 @@ fn crds_can_be_omitted_and_mesh_config_can_be_set() -> Result<()> {
     let is_crd = |name: &&String| name.starts_with("CustomResourceDefinition ");
     let expected: Vec<&String> = all.keys().filter(|name| !is_crd(name)).collect();
     assert_eq!(without.keys().collect::<Vec<_>>(), expected);
-    assert_eq!(all.len() - without.len(), 10);
+    assert_eq!(all.len() - without.len(), 11);
 
     let with = helm(&[
         "meshConfig.trustDomainAliases[0]=old.example",
@@ -663,7 +663,7 @@ fn the_installation_guides_overlay_works_as_documented() -> Result<()> {
             ensure!(to.starts_with("REGISTRY/culvert/"), "{at}: {to}");
         }
     }
-    assert_eq!(crds, 10);
-    assert_eq!(changed.len(), 10 + 4, "{changed:?}");
+    assert_eq!(crds, 11);
+    assert_eq!(changed.len(), 11 + 4, "{changed:?}");
     Ok(())
 }

@@ -78,11 +78,9 @@ impl XdsClient {
         number: usize,
         versions: &ResourceVersions,
     ) -> Result<Self> {
-        let channel = factory.plane.channel().await?;
-        let (requests, queue) = mpsc::channel(16);
-        for type_url in [ADDRESS_TYPE_URL, AUTHORIZATION_TYPE_URL] {
+        let subscribe = |type_url: &str| {
             let initial = (type_url == ADDRESS_TYPE_URL).then(|| versions.clone());
-            let request = DeltaDiscoveryRequest {
+            DeltaDiscoveryRequest {
                 node: Some(Node {
                     id: format!(
                         "ztunnel~127.0.0.1~ztunnel-{number}.istio-system~istio-system.svc.cluster.local"
@@ -92,7 +90,20 @@ impl XdsClient {
                 type_url: type_url.to_owned(),
                 initial_resource_versions: initial.unwrap_or_default(),
                 ..DeltaDiscoveryRequest::default()
-            };
+            }
+        };
+        let first = [ADDRESS_TYPE_URL, AUTHORIZATION_TYPE_URL].map(subscribe);
+        Self::open_with(factory, first.into()).await
+    }
+
+    /// Opens a stream that starts with these requests, of which there may be 16.
+    pub async fn open_with(
+        factory: &ClientFactory,
+        first: Vec<DeltaDiscoveryRequest>,
+    ) -> Result<Self> {
+        let channel = factory.plane.channel().await?;
+        let (requests, queue) = mpsc::channel(16);
+        for request in first {
             requests.send(request).await?;
         }
         let mut client = AggregatedDiscoveryServiceClient::new(channel)

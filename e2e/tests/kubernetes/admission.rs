@@ -52,6 +52,11 @@ DestinationRule | unknown field: mdoe | spec: {host: a, trafficPolicy: {tls: {md
 VirtualService | host is required | spec: {http: [{route: [{destination: {}}]}]}
 Telemetry | unknown field: provider | spec: {accessLogging: [{provider: a}]}
 WasmPlugin | url is required | spec: {}
+WasmPlugin | the scheme must be | spec: {url: "ftp://a/b"}
+TrafficExtension | exactly one of wasm and lua | spec: {}
+TrafficExtension | url is required | spec: {wasm: {}}
+TrafficExtension | hexadecimal digits | spec: {wasm: {url: a/b, sha256: short}}
+TrafficExtension | unknown field: sha | spec: {wasm: {url: a/b, sha: a}}
 "#;
 
 const VALID: &str = r#"
@@ -60,6 +65,7 @@ AuthorizationPolicy | | spec: {rules: [{from: [{source: {ipBlocks: ["::1", "fd00
 AuthorizationPolicy | | spec: {rules: [{when: [{key: "request.auth.claims[a][b]", notValues: [a]}]}]}
 RequestAuthentication | | spec: {jwtRules: [{jwks_uri: "https://a"}]}
 VirtualService | | spec: {http: [{mirrorPercent: 1}]}
+TrafficExtension | | spec: {wasm: {url: "localhost:5000/a:1", sha256: ""}}
 "#;
 
 const SAMPLES: [&str; 2] = [

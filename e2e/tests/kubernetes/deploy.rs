@@ -147,6 +147,11 @@ async fn crds_accept_istio_samples_and_reject_invalid_fields() -> Result<()> {
             json!("BOTH"),
         ),
         ("WasmPlugin", "/spec/failStrategy", json!("FAIL_LATER")),
+        (
+            "TrafficExtension",
+            "/spec/wasm/failStrategy",
+            json!("FAIL_LATER"),
+        ),
     ] {
         let mut object = sample(kind)?;
         *object.pointer_mut(field).context("no such field")? = invalid;
@@ -162,13 +167,18 @@ async fn crds_accept_istio_samples_and_reject_invalid_fields() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_report_only_kind_needs_neither_its_crd_nor_list_permission() -> Result<()> {
+async fn report_only_kinds_and_traffic_extension_need_no_list_permission() -> Result<()> {
     let mut objects = deploy::objects()?;
     for rules in objects
         .iter_mut()
         .filter_map(|object| object.get_mut("rules")?.as_array_mut())
     {
         rules.retain(|rule| rule["resources"] != json!(["networkpolicies"]));
+        for rule in rules {
+            if let Some(resources) = rule["resources"].as_array_mut() {
+                resources.retain(|resource| resource != "trafficextensions");
+            }
+        }
     }
     let cluster = prepared_cluster(&objects).await?;
     for object in &objects {
@@ -203,10 +213,15 @@ async fn a_report_only_kind_needs_neither_its_crd_nor_list_permission() -> Resul
         .wait_served("Kubernetes//Pod/istio-system/istiod-0", true)
         .await?;
     let is_reported = |page: &Value| {
-        let is_unchecked = |text: &str| text.starts_with("NetworkPolicy: can't be watched");
         let source = page["source"].as_array().map_or(&[][..], Vec::as_slice);
+        let is_unwatched = |kind: &str| {
+            let mut texts = source.iter().filter_map(Value::as_str);
+            texts.any(|text| text.starts_with(&format!("{kind}: can't be watched")))
+        };
         page["objects"]["Sidecar istio-system/all"].is_array()
-            && matches!(source, [problem] if problem.as_str().is_some_and(is_unchecked))
+            && source.len() == 2
+            && is_unwatched("NetworkPolicy")
+            && is_unwatched("TrafficExtension")
     };
     fixture
         .wait_for_page("/debug/problems", is_reported)
@@ -257,6 +272,7 @@ async fn the_control_plane_works_with_only_its_rbac_permissions() -> Result<()> 
                 "VirtualService",
                 "DestinationRule",
                 "WasmPlugin",
+                "TrafficExtension",
                 "Telemetry",
                 "RequestAuthentication",
             ];

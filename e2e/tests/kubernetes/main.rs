@@ -23,5 +23,6 @@ mod migration_report;
 mod node_agent;
 mod objects;
 mod outages;
+mod plugins;
 mod secrets;
 mod waypoints;

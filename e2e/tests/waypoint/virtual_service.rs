@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Istio's traffic APIs: a VirtualService with DestinationRule subsets, and a WasmPlugin, which is not supported.
+//! Istio's traffic APIs: a VirtualService with DestinationRule subsets, and an invalid WasmPlugin.
 
 use std::sync::OnceLock;
 
@@ -78,6 +78,7 @@ metadata: {name: closed, namespace: guarded}
 spec:
   targetRefs: [{group: "", kind: Service, name: plugged}]
   url: oci://registry.example/auth
+  sha256: short
   match: [{ports: [{number: 80}]}]
 "#;
 
@@ -141,7 +142,7 @@ fn a_virtual_service_supports_direct_response_fault_rewrite_and_delegate() {
 }
 
 #[test]
-fn requests_that_match_a_wasm_plugin_fail_with_that_reason() {
+fn requests_that_match_an_invalid_wasm_plugin_fail_with_that_reason() {
     setup_rules();
     for report in every_attempt(|| http_get(WITH_PLUGIN, "/plugged", None)).unwrap() {
         assert!(is_status_500(&report), "{report:?}");

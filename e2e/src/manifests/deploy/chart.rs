@@ -67,7 +67,7 @@ const ISTIOD: Template = Template {
     file: "istiod-lite.yaml",
     lines: &[
         (
-            "# Ingress gateways. Secrets that listeners reference are read by name, and never listed.",
+            "# Ingress gateways. Secrets that listeners or plugins reference are read by name, and never listed.",
             "{{- if $ingress }}\nLINE",
         ),
         (
