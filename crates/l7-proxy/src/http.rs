@@ -36,7 +36,8 @@ use tracing::debug;
 
 use self::limits::{StreamCounts, expiry, head_expiry};
 use self::rarely_ready::rarely_ready;
-use self::stream::{Http1Inspector, Http1State, ReturnSlot, RewindStream, TrackedBody, linger};
+pub(crate) use self::stream::linger;
+use self::stream::{Http1Inspector, Http1State, ReturnSlot, RewindStream, TrackedBody};
 use crate::downstream::DownstreamConnection;
 use crate::failure::Failure;
 use crate::local::HttpLimits;

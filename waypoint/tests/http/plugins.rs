@@ -69,7 +69,7 @@ fn start(env: &TestEnv, (runtime, module): (&Runtime, &Module), key: &str, confi
 }
 
 /// Starts the Go module, which adds `name` to the header `x-plugins`.
-fn load(env: &TestEnv, name: &str) -> PluginReference {
+pub(crate) fn load(env: &TestEnv, name: &str) -> PluginReference {
     let configuration = format!(r#"{{"name":"{name}"}}"#);
     start(env, (&RUNTIME, &GO), &key(name), configuration);
     reference(name)

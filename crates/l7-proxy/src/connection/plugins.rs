@@ -19,6 +19,7 @@ use tokio::time::timeout;
 
 use crate::downstream::{DownstreamConnection, Transport};
 use crate::failure::{Failure, PluginFault};
+use crate::http::linger;
 use crate::plugin::runtime::{Chain, Direction};
 use crate::policy::EffectivePolicies;
 use crate::tcp::accepted::Accepted;
@@ -95,25 +96,25 @@ async fn close<T: Transport>(
     mut client: T::Stream,
     result: Result<(), Failure>,
 ) {
-    let fault = match &result {
-        Err(failure @ Failure::Plugin { fault, .. }) => {
-            downstream.record_rejection(failure);
-            Some(*fault)
-        }
-        // The HTTP server or the TCP relay records all other failures.
-        _ => None,
-    };
-    let is_orderly = result.is_ok() || fault == Some(PluginFault::Closed);
-    let flushing = async {
-        if fault == Some(PluginFault::Closed) {
+    // The HTTP server or the TCP relay records all other failures.
+    if let Err(failure @ Failure::Plugin { .. }) = &result {
+        downstream.record_rejection(failure);
+    }
+    match result {
+        Ok(())
+        | Err(Failure::Plugin {
+            fault: PluginFault::Closed,
+            ..
+        }) => {
             // An error means that the client is already gone.
-            let _ = client.shutdown().await;
+            let _ = timeout(RESET_GRACE, client.shutdown()).await;
+            // Dropping the stream with unread input would reset it.
+            linger(client).await;
         }
-        T::flushed(&mut client).await;
-    };
-    let _discarded = timeout(RESET_GRACE, flushing).await;
-    if !is_orderly {
-        T::reset(&mut client);
+        Err(_) => {
+            let _discarded = timeout(RESET_GRACE, T::flushed(&mut client)).await;
+            T::reset(&mut client);
+        }
     }
 }
 

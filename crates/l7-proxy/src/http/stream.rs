@@ -253,7 +253,7 @@ impl<S: AsyncRead + Unpin + Send + 'static> Drop for RewindStream<S> {
 }
 
 /// Discards input until EOF, for at most [`LINGER_TIMEOUT`] and [`LINGER_BYTES`].
-pub(super) async fn linger(client: impl AsyncRead + Unpin) {
+pub(crate) async fn linger(client: impl AsyncRead + Unpin) {
     let (mut rest, mut sink) = (client.take(LINGER_BYTES), tokio::io::sink());
     let reading = tokio::io::copy(&mut rest, &mut sink);
     // The stream is dropped next, so the result does not matter.

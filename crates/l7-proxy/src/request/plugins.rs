@@ -12,6 +12,7 @@ use http::header::{self, HeaderMap, HeaderValue};
 use http::uri::PathAndQuery;
 use http::{Method, Response, StatusCode};
 use hyper::body::{Body, Incoming};
+use l7_rules::gateway::headers::FORWARDED_PROTO;
 use l7_rules::plugin::PluginRef;
 use l7_rules::validate;
 use tokio::io::{AsyncRead, AsyncWrite, split};
@@ -36,6 +37,12 @@ impl RequestContext<'_> {
         request: &mut FilterRequest<'_>,
     ) -> Result<(), LocalReply> {
         self.ensure_request_id(&mut request.head.headers);
+        let scheme = HeaderValue::from_static(self.downstream.scheme());
+        request
+            .head
+            .headers
+            .entry(FORWARDED_PROTO)
+            .or_insert(scheme);
         let (downstream, record) = (self.downstream, &self.record);
         let chain = self.filters.plugins.get_or_insert_with(|| {
             let facts = RequestFacts {

@@ -97,6 +97,23 @@ async fn policies_and_jwt_rules_apply_to_outside_clients() {
     assert_eq!(client.ask("x").await, "503");
 }
 
+#[tokio::test]
+async fn plugins_apply_by_the_listeners_port() {
+    let (mut gw, mut client) = setup().await;
+    let on_port = |port: u16, name| wire::PluginReference {
+        ports: vec![port.into()],
+        ..crate::plugins::load(&gw.env, name)
+    };
+    let settings = wire::Waypoint {
+        plugins: vec![on_port(PORT, "here"), on_port(80, "backend-port")],
+        ..wire::Waypoint::default()
+    };
+    gw.push(WAYPOINT_TYPE_URL, "shop/wp", &settings);
+    let response = client.send(request("x", "/", &[])).await.unwrap();
+    assert_eq!(response.echoed()["headers"]["x-plugins"], "here");
+    assert_eq!(response.header("x-plugins"), "here");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn route_changes_under_load_fail_no_request() {
     let (mut gw, mut probe) = setup().await;

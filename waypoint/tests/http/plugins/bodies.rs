@@ -115,6 +115,31 @@ async fn a_pause_buffers_the_body_up_to_the_limit() {
 }
 
 #[tokio::test]
+async fn a_plugin_still_guards_a_body_that_outlasts_the_response() {
+    let (seen, mut bodies) = mpsc::unbounded_channel();
+    let app = http2_server(move |request| {
+        let seen = seen.clone();
+        tokio::spawn(async move { seen.send(request.collect().await.is_ok()) });
+        async { Response::new(body::empty()) }
+    });
+    let (env, vip) = setup_with(app.await, Protocol::Http2).await;
+    // This one reads no body, so its context ends with the response.
+    let headers_only = failures::load_wat(&env, "(i32.const 0)", Limits::default());
+    let mut service = with_plugins("app", vec![headers_only, reference("a")]);
+    service.ports[0].set_protocol(Protocol::Http2);
+    serve(&env, &service);
+    let (send, body) = open_body();
+    send("forbidden");
+    let mut client = http2_client(&env, vip).await;
+    let sending = client.send_request(with_action(request("/", body), "reply-to-body"));
+    let response = with_timeout(sending).await.unwrap();
+    assert_eq!(response.status(), 200);
+    drop(send);
+    assert_eq!(with_timeout(bodies.recv()).await, Some(false));
+    assert!(last_failure(&env).1.ends_with("responded: 418"));
+}
+
+#[tokio::test]
 async fn a_response_over_the_limit_is_reset() {
     let large = |_| async { Response::new(body::text(vec![b'x'; 2 * BUFFER_BYTES])) };
     let (env, vip) = setup_with(http2_server(large).await, Protocol::Http2).await;

@@ -8,7 +8,7 @@ use crate::harness::with_timeout;
 
 /// Starts a guest whose request callback has this body. Its counter `events` grows by 1000 for that callback, by 100 for
 /// `proxy_on_log`, by 10 for `proxy_on_done` and by 1 for `proxy_on_delete`, also in the root context.
-fn load_wat(env: &TestEnv, on_request_headers: &str, limits: Limits) -> PluginReference {
+pub(super) fn load_wat(env: &TestEnv, on_request_headers: &str, limits: Limits) -> PluginReference {
     let text = format!(
         r#"(module
         (import "env" "proxy_define_metric" (func $define (param i32 i32 i32 i32) (result i32)))

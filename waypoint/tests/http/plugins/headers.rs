@@ -167,6 +167,7 @@ async fn properties_describe_the_request_its_peers_and_the_proxy() {
         ("request.host", "app.shop"),
         ("request.protocol", "HTTP/1.1"),
         ("request.headers.x-plugins", "a"),
+        ("request.headers.x-forwarded-proto", "http"),
         ("response.code", r"\xc8\x00\x00\x00\x00\x00\x00\x00"),
         ("response.headers.x-app", "app"),
         ("destination.address", &vip.to_string()),

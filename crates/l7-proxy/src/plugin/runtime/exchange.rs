@@ -101,8 +101,6 @@ pub(super) struct Exchange {
     interrupt: Option<Interrupt>,
     /// Set by the first interrupt: no more of the request's body passes.
     request_failure: Option<Failure>,
-    /// Set once the stream has ended, so that it can no longer fail.
-    pub(super) is_finished: bool,
     /// The task that waits for headers to be released, or for an interrupt.
     waker: Option<Waker>,
 }
@@ -111,7 +109,7 @@ pub(super) struct Exchange {
 pub(super) struct Slot {
     pub(super) plugin: Arc<str>,
     on_failure: OnFailure,
-    /// Set after the plugin has failed. It is not called again.
+    /// Set after the plugin has failed, or its context has ended. It no longer affects the stream.
     pub(super) is_bypassed: bool,
     /// Set while a network plugin delays the upstream connection.
     pub(super) is_opening: bool,
@@ -187,7 +185,6 @@ impl Exchange {
             properties: Vec::new(),
             interrupt: None,
             request_failure: None,
-            is_finished: false,
             waker: None,
         }
     }
@@ -244,7 +241,7 @@ impl Exchange {
 
     /// Stops the stream, unless an earlier interrupt is about to.
     pub(super) fn interrupt(&mut self, interrupt: Interrupt) {
-        if self.is_finished || self.interrupt.is_some() {
+        if self.interrupt.is_some() {
             return;
         }
         let (facts, failure) = (self.connection.facts(), interrupt.failure());
@@ -271,7 +268,7 @@ impl Exchange {
     /// Stops the stream, whatever the plugin's fail strategy is. Returns the failure.
     pub(super) fn abort(&mut self, slot: usize, fault: PluginFault, reason: Arc<str>) -> Failure {
         let name = Arc::clone(&self.slots[slot].plugin);
-        if !self.is_finished && self.interrupt.is_none() {
+        if self.interrupt.is_none() {
             let recorder = self.connection.facts().recorder;
             recorder.count_plugin_failure(&name, fault, OnFailure::Reject);
         }
@@ -286,7 +283,7 @@ impl Exchange {
 
     /// Applies the fail strategy of a plugin that cannot go on with this stream.
     pub(super) fn fail(&mut self, slot: usize, fault: PluginFault, reason: Arc<str>) {
-        if std::mem::replace(&mut self.slots[slot].is_bypassed, true) || self.is_finished {
+        if std::mem::replace(&mut self.slots[slot].is_bypassed, true) {
             return;
         }
         match self.slots[slot].on_failure {

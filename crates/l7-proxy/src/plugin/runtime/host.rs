@@ -110,7 +110,7 @@ impl ProxyHost {
         read: impl FnOnce(&Head) -> Result<T, Status>,
     ) -> Result<T, Status> {
         let (mut exchange, slot) = self.stream(context).ok_or(Status::BadArgument)?;
-        let is_finished = exchange.is_finished;
+        let is_finished = exchange.slots[slot].is_bypassed;
         match head(&mut exchange, slot, map) {
             Some(head) => read(head),
             // `proxy_on_log` may ask for maps that the stream never had.

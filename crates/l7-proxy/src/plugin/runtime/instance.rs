@@ -155,7 +155,7 @@ impl Drop for Context {
     fn drop(&mut self) {
         let closed_by = {
             let mut exchange = self.exchange.lock();
-            exchange.is_finished = true;
+            exchange.slots[self.slot].is_bypassed = true;
             match exchange.is_interrupted() {
                 true => Peer::Local,
                 false => Peer::Remote,

@@ -66,7 +66,7 @@ impl RequestContext<'_> {
     async fn run_plugins(
         &self,
         plugins: &[&l7_rules::plugin::PluginRef],
-        _request: &FilterRequest<'_>,
+        _request: &mut FilterRequest<'_>,
     ) -> Result<(), LocalReply> {
         let recorder = &self.downstream.proxy.recorder;
         let skipped = crate::plugin::skip_unsupported(recorder, plugins.iter().copied());
