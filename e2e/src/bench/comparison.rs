@@ -40,15 +40,24 @@ pub(super) struct ComparisonArgs {
 }
 
 impl ComparisonArgs {
-    /// Checks the arguments. Returns the directory of Culvert's binaries, which are built if needed, and Envoy.
-    pub(super) fn binaries(&self, environment: &Environment) -> Result<(PathBuf, Option<PathBuf>)> {
+    /// Checks the arguments. Returns the directory of Culvert's binaries, which are built with `features` if needed, and Envoy.
+    pub(super) fn binaries(
+        &self,
+        features: &[&str],
+        environment: &Environment,
+    ) -> Result<(PathBuf, Option<PathBuf>)> {
         ensure!(
             self.rounds > 0 && self.seconds > 0.0,
             "--rounds and --seconds must be greater than 0"
         );
         let bin_dir = match &self.bin_dir {
             Some(dir) => dir.canonicalize()?,
-            None => binaries::build(environment, &std::env::current_exe()?)?,
+            None => binaries::build_with_features(
+                &binaries::BINARIES,
+                features,
+                environment,
+                &std::env::current_exe()?,
+            )?,
         };
         let envoy = self
             .envoy

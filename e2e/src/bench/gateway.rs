@@ -56,7 +56,7 @@ pub(super) fn run(args: &GatewayArgs, environment: &Environment) -> Result<bool>
         !cases.is_empty(),
         "--cases: no case's name contains {filter:?}"
     );
-    let (bin_dir, envoy) = args.comparison.binaries(environment)?;
+    let (bin_dir, envoy) = args.comparison.binaries(&[], environment)?;
     let mut results = Results {
         machine: data_path::machine(&bin_dir)?,
         rounds: args.comparison.rounds,

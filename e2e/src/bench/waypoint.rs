@@ -11,16 +11,18 @@ mod envoy;
 mod fixture;
 mod results;
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 
-use self::fixture::{Fixture, MANY_ROUTES_CONNECTIONS};
+use self::fixture::{Fixture, MANY_ROUTES_CONNECTIONS, Variants};
 use self::results::{Memory, Results, Sample};
 use super::comparison::ComparisonArgs;
 use super::data_path::load::IDLE_SETTLE_DELAY;
 use super::data_path::{self};
+use crate::host::binaries;
 use crate::host::environment::Environment;
 
 /// Arguments of `e2e bench waypoint`.
@@ -37,6 +39,12 @@ pub struct WaypointArgs {
     /// Routes in the many-routes case; 0 or 1 skips it
     #[arg(long, default_value_t = 1000)]
     routes: usize,
+    /// Run this Wasm module in every proxy; it must add the response header `x-plugins`, as those of `e2e/wasm/build` do
+    #[arg(long, value_name = "FILE")]
+    plugin: Option<PathBuf>,
+    /// Also measure this other build of the waypoint
+    #[arg(long, value_name = "PROGRAM")]
+    baseline: Option<PathBuf>,
 }
 
 /// Runs the benchmark and prints the results. Returns whether there were no errors and, in a release build, all goals
@@ -46,8 +54,13 @@ pub(super) fn run(args: &WaypointArgs, environment: &Environment) -> Result<bool
         !args.connections.is_empty(),
         "--connections must not be empty"
     );
-    let (bin_dir, envoy) = args.comparison.binaries(environment)?;
-    let contestants = 1 + usize::from(envoy.is_some());
+    let features = args.plugin.as_ref().map(|_| binaries::WASM);
+    let (bin_dir, envoy) = args.comparison.binaries(features.as_slice(), environment)?;
+    let variants = Variants {
+        plugin: args.plugin.as_ref().map(absolute).transpose()?,
+        baseline: args.baseline.as_ref().map(absolute).transpose()?,
+    };
+    let contestants = 1 + usize::from(envoy.is_some()) + usize::from(args.baseline.is_some());
     let minutes = (args.estimate(contestants).as_secs_f64() / 60.0).ceil();
     eprintln!(
         "measuring {contestants} contestant(s), {} rounds: this takes about {minutes} min",
@@ -59,10 +72,11 @@ pub(super) fn run(args: &WaypointArgs, environment: &Environment) -> Result<bool
         seconds: args.comparison.seconds,
         peak_connections: args.crowd,
         routes: args.routes,
+        plugin: variants.plugin.clone(),
         samples: Vec::new(),
         memory: Vec::new(),
     };
-    let mut fixture = Fixture::start(environment, &bin_dir, envoy)?;
+    let mut fixture = Fixture::start(environment, &bin_dir, envoy, variants)?;
     // Print partial results even after a failure: they took minutes to collect.
     let outcome = measure_all(args, &mut fixture, &mut results);
     match args.comparison.json {
@@ -71,6 +85,15 @@ pub(super) fn run(args: &WaypointArgs, environment: &Environment) -> Result<bool
     }
     outcome?;
     Ok(results.passed())
+}
+
+fn absolute(path: impl AsRef<Path>) -> Result<String> {
+    let path = path.as_ref();
+    let found = path.canonicalize();
+    Ok(found
+        .with_context(|| path.display().to_string())?
+        .display()
+        .to_string())
 }
 
 fn measure_all(args: &WaypointArgs, fixture: &mut Fixture, results: &mut Results) -> Result<()> {

@@ -208,6 +208,7 @@ impl LabStatus {
             | Kind::DestinationRule
             | Kind::BackendTLSPolicy
             | Kind::Telemetry
+            | Kind::TrafficExtension
             | Kind::WasmPlugin => Some(&mut self.policies),
             _ => None,
         }

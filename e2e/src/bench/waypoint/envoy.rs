@@ -12,8 +12,23 @@ use std::net::SocketAddr;
 use crate::bench::envoy::config::{self, TYPE_PREFIX};
 use crate::bench::envoy::tls_context;
 
+/// The `pluginConfig` with which the Go module of `e2e/wasm` only edits headers.
+pub(super) const PLUGIN_CONFIG: &str = r#"{"name": "bench", "mode": "headers"}"#;
+
+fn wasm_filter(module: &str) -> String {
+    format!(
+        r#"          - name: envoy.filters.http.wasm
+            typed_config:
+              "@type": {TYPE_PREFIX}.extensions.filters.http.wasm.v3.Wasm
+              config:
+                vm_config: {{runtime: envoy.wasm.runtime.v8, code: {{local: {{filename: {module:?}}}}}}}
+                configuration: {{"@type": type.googleapis.com/google.protobuf.StringValue, value: '{PLUGIN_CONFIG}'}}
+"#
+    )
+}
+
 /// Returns the configuration. Requests with `x-version: v0` match the last of `routes` routes.
-pub(super) fn config(dir: &str, server: SocketAddr, routes: usize) -> String {
+pub(super) fn config(dir: &str, server: SocketAddr, routes: usize, plugin: Option<&str>) -> String {
     let mut table = String::new();
     for value in (1..routes).chain([0]) {
         let _ = writeln!(
@@ -21,6 +36,7 @@ pub(super) fn config(dir: &str, server: SocketAddr, routes: usize) -> String {
             "              - {{match: {{prefix: /, headers: [{{name: x-version, string_match: {{exact: v{value}}}}}]}}, route: {{cluster: server, timeout: 0s}}}}"
         );
     }
+    let plugin = plugin.map(wasm_filter).unwrap_or_default();
     let inbound = tls_context(dir, 12);
     let access_log = config::access_log(dir);
     let listeners = format!(
@@ -78,7 +94,7 @@ pub(super) fn config(dir: &str, server: SocketAddr, routes: usize) -> String {
                   front:
                     permissions: [{{and_rules: {{rules: [{{header: {{name: ":method", string_match: {{exact: GET}}}}}}, {{url_path: {{path: {{exact: /sixty-four}}}}}}]}}}}]
                     principals: [{{any: true}}]
-          - name: envoy.filters.http.router
+{plugin}          - name: envoy.filters.http.router
             typed_config: {{"@type": {TYPE_PREFIX}.extensions.filters.http.router.v3.Router}}
 "#
     );

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Fixture of the waypoint benchmark: a lab with a client, a server and two waypoints, each for its own service.
+//! Fixture of the waypoint benchmark: a lab with a client, a server and the waypoints, each for its own service.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -20,6 +20,9 @@ use crate::topology::{Layout, Node};
 /// Connections used to compare many routes with one.
 pub(super) const MANY_ROUTES_CONNECTIONS: usize = 64;
 
+/// The contestant that runs another build of the waypoint.
+pub(super) const BASELINE: &str = "baseline";
+
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum number of rules in one HTTPRoute.
 const MAX_RULES: usize = 16;
@@ -37,9 +40,36 @@ const ENVOY_GATEWAY: Waypoint = Waypoint {
     vip_suffix: 51,
     ..WAYPOINT
 };
+const BASELINE_WAYPOINT: Waypoint = Waypoint {
+    name: BASELINE,
+    vip_suffix: 55,
+    ..WAYPOINT
+};
+
+/// The absolute paths of a Wasm module for all contestants, and of the program for [`BASELINE`].
+pub(super) struct Variants {
+    pub(super) plugin: Option<String>,
+    pub(super) baseline: Option<String>,
+}
+
+impl Variants {
+    /// Returns the contestants that the control plane configures.
+    fn waypoints(&self) -> Vec<&'static str> {
+        let baseline = self.baseline.iter().map(|_| BASELINE);
+        [CULVERT].into_iter().chain(baseline).collect()
+    }
+
+    /// Returns references to their services, for routes and policies.
+    fn references(&self) -> String {
+        let reference = |name| format!("{{group: '', kind: Service, name: {name}-front}}");
+        let references: Vec<_> = self.waypoints().into_iter().map(reference).collect();
+        format!("[{}]", references.join(", "))
+    }
+}
 
 pub(super) struct Fixture {
     lab: Lab,
+    variants: Variants,
     envoy: Option<(Envoy, PathBuf)>,
     _server: ToolProcess,
 }
@@ -49,10 +79,11 @@ impl Fixture {
         environment: &Environment,
         bin_dir: &Path,
         envoy: Option<PathBuf>,
+        variants: Variants,
     ) -> Result<Self> {
         let manifests = tempfile::tempdir().context("cannot create a directory for manifests")?;
         std::fs::write(manifests.path().join("mesh.yaml"), mesh_manifests()?)?;
-        std::fs::write(manifests.path().join("bench.yaml"), objects())?;
+        std::fs::write(manifests.path().join("bench.yaml"), objects(&variants))?;
         let start = StartOptions {
             name: format!("bench-waypoint-{}", std::process::id()),
             executable: std::env::current_exe().context("cannot find the current executable")?,
@@ -64,17 +95,25 @@ impl Fixture {
             api_server: false,
         };
         let lab = Lab::start(environment, &start, |line| eprintln!("  {line}"))?;
-        for pod in ["client", "server", CULVERT, ENVOY] {
+        for pod in ["client", "server", ENVOY]
+            .into_iter()
+            .chain(variants.waypoints())
+        {
             lab.wait_ready(&format!("bench/{pod}"))?;
         }
         let (server, line) =
             ToolProcess::start(lab.exec_command("bench/server", &["bench-serve"]))?;
         ensure!(line.trim() == "ready", "the server printed {line:?}");
-        for daemon in ["ztunnel-a", "ztunnel-b", WAYPOINT.pod().as_str()] {
-            lab.process(daemon)?.set_fd_limit(None)?;
+        let waypoints = variants
+            .waypoints()
+            .into_iter()
+            .map(|name| format!("bench/{name}"));
+        for daemon in waypoints.chain(["ztunnel-a".into(), "ztunnel-b".into()]) {
+            lab.process(&daemon)?.set_fd_limit(None)?;
         }
         let mut fixture = Self {
             lab,
+            variants,
             envoy: None,
             _server: server,
         };
@@ -89,7 +128,8 @@ impl Fixture {
         // Stop the old Envoy first, to free its port and base ID.
         self.envoy = None;
         let server = self.lab.v4("bench/server", REQUESTS_PORT)?;
-        let make_config = |dir: &str| envoy::config(dir, server, routes);
+        let make_config =
+            |dir: &str| envoy::config(dir, server, routes, self.variants.plugin.as_deref());
         let pod = ENVOY_GATEWAY.pod();
         let running = Envoy::start(&self.lab, &pod, (&binary, 30), HBONE_PORT, make_config)?;
         self.envoy = Some((running, binary));
@@ -109,6 +149,14 @@ impl Fixture {
                 };
                 let report = get(&matching)?;
                 ensure!(report.is_done(), "{report:?}");
+                let is_edited = report
+                    .headers
+                    .iter()
+                    .any(|line| line.starts_with("x-plugins:"));
+                ensure!(
+                    is_edited == self.variants.plugin.is_some(),
+                    "x-plugins: {report:?}"
+                );
                 let report = get(&format!("x-version: {unknown}"))?;
                 ensure!(!report.is_done(), "an unknown header value is routed too");
                 Ok(())
@@ -120,13 +168,13 @@ impl Fixture {
     /// Returns the names of the proxies under test.
     pub(super) fn contestants(&self) -> Vec<&'static str> {
         let envoy = self.envoy.iter().map(|_| ENVOY);
-        [CULVERT].into_iter().chain(envoy).collect()
+        self.variants.waypoints().into_iter().chain(envoy).collect()
     }
 
     fn pid(&self, contestant: &str) -> Result<u32> {
         match (&self.envoy, contestant) {
             (Some((envoy, _)), ENVOY) => envoy.pid(),
-            _ => Ok(self.lab.process(&WAYPOINT.pod())?.pid),
+            _ => Ok(self.lab.process(&format!("bench/{contestant}"))?.pid),
         }
     }
 
@@ -205,7 +253,7 @@ impl Fixture {
         routes: usize,
         action: impl FnOnce(&Self) -> Result<T>,
     ) -> Result<T> {
-        let (added, names) = extra_routes(routes);
+        let (added, names) = extra_routes(&self.variants.references(), routes);
         let last_added = format!("v{}", routes - 1);
         self.lab.apply(&added)?;
         self.restart_envoy(routes)?;
@@ -239,30 +287,34 @@ impl Fixture {
 
 /// Returns the VIP and port of a contestant's service.
 fn service_address(contestant: &str) -> String {
-    let number = if contestant == ENVOY { 53 } else { 52 };
+    let number = match contestant {
+        ENVOY => 53,
+        BASELINE => 56,
+        _ => 52,
+    };
     format!("10.96.0.{number}:80")
 }
 
 /// Returns HTTPRoutes for the header values from v1 on, and their names. The route for v0 already exists and sorts
 /// last.
-fn extra_routes(routes: usize) -> (String, Vec<String>) {
+fn extra_routes(parents: &str, routes: usize) -> (String, Vec<String>) {
     let values: Vec<usize> = (1..routes).collect();
     let (mut text, mut names) = (String::new(), Vec::new());
     for (number, chunk) in values.chunks(MAX_RULES).enumerate() {
         names.push(format!("a{number:04}"));
-        write_route(&mut text, &names[number], chunk);
+        write_route(&mut text, &names[number], parents, chunk);
     }
     (text, names)
 }
 
-fn write_route(text: &mut String, name: &str, values: &[usize]) {
+fn write_route(text: &mut String, name: &str, parents: &str, values: &[usize]) {
     let _ = write!(
         text,
         "apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
 metadata: {{name: {name}, namespace: bench}}
 spec:
-  parentRefs: [{{group: '', kind: Service, name: {CULVERT}-front, port: 80}}]
+  parentRefs: {parents}
   rules:
 "
     );
@@ -275,7 +327,7 @@ spec:
     text.push_str("---\n");
 }
 
-fn objects() -> String {
+fn objects(variants: &Variants) -> String {
     let mut text = String::from(
         "apiVersion: v1
 kind: Namespace
@@ -284,9 +336,15 @@ metadata: {name: bench, labels: {istio.io/dataplane-mode: ambient}}
 ",
     );
     let limit = "    - {name: MAX_REQUESTS_PER_ENDPOINT, value: \"100000\"}\n";
-    let manifest = WAYPOINT.manifest();
+    let mut manifest = WAYPOINT.manifest();
+    if let Some(program) = &variants.baseline {
+        let command = format!("    command: [{program:?}]\n    args:");
+        manifest += &BASELINE_WAYPOINT
+            .manifest()
+            .replacen("    args:", &command, 1);
+    }
     // Raise the limit like Envoy's circuit breakers, because all connections go to a single endpoint.
-    text.push_str(&manifest.replacen("    env:\n", &format!("    env:\n{limit}"), 1));
+    text.push_str(&manifest.replace("    env:\n", &format!("    env:\n{limit}")));
     // Includes the service account of Envoy's pod.
     text.push_str(&ENVOY_GATEWAY.manifest_without_pod());
     for account in ["client", "server"] {
@@ -318,11 +376,16 @@ spec:
 "
         );
     }
-    for (service, number, waypoint) in [
+    let baseline = ("baseline-front", 56, "istio.io/use-waypoint: baseline");
+    let services = [
         ("culvert-front", 52, "istio.io/use-waypoint: culvert"),
         ("envoy-front", 53, "istio.io/use-waypoint: envoy"),
         ("server", 54, ""),
-    ] {
+    ];
+    for (service, number, waypoint) in services
+        .into_iter()
+        .chain(variants.baseline.as_ref().map(|_| baseline))
+    {
         let _ = write!(
             text,
             "apiVersion: v1
@@ -337,18 +400,37 @@ spec:
 "
         );
     }
-    write_route(&mut text, "z-last", &[0]);
-    text.push_str(
+    text + &rules(variants)
+}
+
+/// Returns the route, the policy and the plugin of the waypoints' services.
+fn rules(variants: &Variants) -> String {
+    let (mut text, services) = (String::new(), variants.references());
+    write_route(&mut text, "z-last", &services, &[0]);
+    if let Some(module) = &variants.plugin {
+        let (url, config) = (format!("file://{module}"), envoy::PLUGIN_CONFIG);
+        let _ = write!(
+            text,
+            "apiVersion: extensions.istio.io/v1alpha1
+kind: WasmPlugin
+metadata: {{name: front, namespace: bench}}
+spec: {{targetRefs: {services}, url: {url:?}, pluginConfig: {config}}}
+---
+"
+        );
+    }
+    let _ = write!(
+        text,
         "apiVersion: security.istio.io/v1
 kind: AuthorizationPolicy
-metadata: {name: front, namespace: bench}
+metadata: {{name: front, namespace: bench}}
 spec:
-  targetRefs: [{group: '', kind: Service, name: culvert-front}]
+  targetRefs: {services}
   action: ALLOW
   rules:
-  - from: [{source: {principals: [cluster.local/ns/bench/sa/client]}}]
-    to: [{operation: {methods: [GET], paths: [/sixty-four]}}]
-",
+  - from: [{{source: {{principals: [cluster.local/ns/bench/sa/client]}}}}]
+    to: [{{operation: {{methods: [GET], paths: [/sixty-four]}}}}]
+"
     );
     text
 }

@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 
 use serde::Serialize;
 
+use super::fixture::BASELINE;
 use crate::bench::comparison::{CULVERT, ENVOY, Goal, heading};
 use crate::bench::data_path::results::{Machine, median};
 
@@ -22,6 +23,9 @@ pub(super) struct Results {
     #[serde(rename = "crowd")]
     pub(super) peak_connections: usize,
     pub(super) routes: usize,
+    /// The Wasm module that every proxy ran.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) plugin: Option<String>,
     pub(super) samples: Vec<Sample>,
     pub(super) memory: Vec<Memory>,
 }
@@ -107,7 +111,9 @@ impl Results {
             let title = format!("{connections} connections, {routes} routes");
             let (culvert, envoy) = ((CULVERT, case), (ENVOY, case));
             let (factor, met): (u8, fn(f64) -> bool) = match case {
-                (..=MAX_BASELINE_CONNECTIONS, 1) => (5, |value| value >= 5.0),
+                (..=MAX_BASELINE_CONNECTIONS, 1) if self.plugin.is_none() => {
+                    (5, |value| value >= 5.0)
+                }
                 _ => (2, |value| value >= 2.0),
             };
             add(
@@ -119,6 +125,13 @@ impl Results {
                 format!("p99 relative to Envoy, below 1 ({title})"),
                 self.ratio(culvert, envoy, |sample| sample.p99_us),
                 |value| value < 1.0,
+            );
+            add(
+                format!(
+                    "requests per CPU second relative to the baseline, at least 0.95 ({title})"
+                ),
+                self.ratio((BASELINE, case), culvert, |sample| sample.cpu_per_10k),
+                |value| value >= 0.95,
             );
         }
         let mut labels: Vec<&str> = Vec::new();
@@ -168,7 +181,7 @@ impl Results {
         let mut text = heading(&self.machine, self.rounds, self.seconds);
         text.push_str("| connections | routes | | requests/s | CPU per 10,000 | p50 | p99 | errors |\n|---|---|---|---|---|---|---|---|\n");
         for case in self.cases() {
-            for contestant in [CULVERT, ENVOY] {
+            for contestant in [CULVERT, BASELINE, ENVOY] {
                 let median_of = |value: fn(&Sample) -> f64| {
                     median(self.samples_of(contestant, case).map(value))
                 };
@@ -242,6 +255,7 @@ mod tests {
             seconds: 1.0,
             peak_connections: 15_000,
             routes: 1000,
+            plugin: None,
             samples: vec![
                 sample(CULVERT, (256, 1), 2000.0),
                 sample(CULVERT, (2000, 1), 1900.0),
@@ -269,6 +283,21 @@ mod tests {
         let mut failed = results("debug", 1700.0);
         failed.samples[0].errors = 1;
         assert!(!failed.passed());
+    }
+
+    #[test]
+    fn a_plugin_and_a_baseline_have_their_own_goals() {
+        let mut results = results("release", 0.0);
+        results.plugin = Some("plugin.wasm".into());
+        let rates = [(CULVERT, 900.0), (BASELINE, 1000.0), (ENVOY, 300.0)];
+        results.samples = rates.map(|(name, rate)| sample(name, (16, 1), rate)).into();
+        let report = results.markdown();
+        for goal in [
+            "Envoy, at least 2 (16 connections, 1 routes): 3.00, met",
+            "baseline, at least 0.95 (16 connections, 1 routes): 0.90, missed",
+        ] {
+            assert!(report.contains(goal), "{report}");
+        }
     }
 
     #[test]
