@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use bytes::Bytes;
 
 use crate::host::{Headers, HttpCallResponse};
+use crate::limits::Limits;
 
 /// What a pending callout is.
 #[derive(Debug)]
@@ -55,18 +56,40 @@ impl Delivery {
 
 #[derive(Debug, Default)]
 pub(crate) struct Callouts {
-    pub(crate) pending: HashMap<u32, Callout>,
     pub(crate) delivery: Delivery,
+    /// Each callout with the size of its request.
+    pending: HashMap<u32, (Callout, usize)>,
+    pending_bytes: usize,
     last_id: u32,
 }
 
 impl Callouts {
-    pub(crate) fn next_id(&mut self) -> u32 {
+    /// The ID for another callout, if the limits allow one with a request of this size.
+    pub(crate) fn next_id(&mut self, bytes: usize, limits: &Limits) -> Option<u32> {
+        if self.pending.len() >= limits.callouts || self.pending_bytes + bytes > limits.memory_bytes
+        {
+            return None;
+        }
         loop {
             self.last_id = self.last_id.checked_add(1).unwrap_or(1);
             if !self.pending.contains_key(&self.last_id) {
-                return self.last_id;
+                return Some(self.last_id);
             }
         }
+    }
+
+    pub(crate) fn insert(&mut self, id: u32, callout: Callout, bytes: usize) {
+        self.pending.insert(id, (callout, bytes));
+        self.pending_bytes += bytes;
+    }
+
+    pub(crate) fn get_mut(&mut self, id: u32) -> Option<&mut Callout> {
+        self.pending.get_mut(&id).map(|(callout, _)| callout)
+    }
+
+    pub(crate) fn remove(&mut self, id: u32) -> Option<Callout> {
+        let (callout, bytes) = self.pending.remove(&id)?;
+        self.pending_bytes -= bytes;
+        Some(callout)
     }
 }

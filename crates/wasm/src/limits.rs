@@ -16,13 +16,14 @@ pub struct Limits {
     pub callback_time: Duration,
     /// The CPU time of each step of a VM's start.
     pub start_time: Duration,
-    /// A buffered body, a local response's body, or a callout's message.
+    /// What the proxy buffers of a body or a callout's response. A guest may write twice as much, so that no client can
+    /// make it fail by sending a body just within the limit.
     pub buffer_bytes: usize,
     /// The names and values of one header map.
     pub header_bytes: usize,
     /// The entries of one header map.
     pub header_count: usize,
-    /// The pending callouts of one VM.
+    /// The pending callouts of one VM. Their requests may total [`Self::memory_bytes`].
     pub callouts: usize,
     /// The longest timeout of an HTTP or unary gRPC callout. It also applies if the guest gives none.
     pub callout_timeout: Duration,

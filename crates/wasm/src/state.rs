@@ -115,7 +115,7 @@ impl State {
         size: usize,
         call: &'static str,
     ) -> Result<(), Status> {
-        if size > self.plugin.limits.buffer_bytes {
+        if size > self.plugin.limits.buffer_bytes.saturating_mul(2) {
             self.log.refusal("buffer_limit", call);
             return Err(Status::BadArgument);
         }

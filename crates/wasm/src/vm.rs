@@ -199,14 +199,7 @@ impl<H: Host> Vm<H> {
         id: u32,
         response: Option<HttpCallResponse>,
     ) -> Result<(), Trap> {
-        if self
-            .guest
-            .state_mut()
-            .callouts
-            .pending
-            .remove(&id)
-            .is_none()
-        {
+        if self.guest.state_mut().callouts.remove(id).is_none() {
             return self.status();
         }
         let sizes = response.as_ref().map_or([0; 3], |response| {
@@ -227,9 +220,9 @@ impl<H: Host> Vm<H> {
 
     /// Delivers an event of a gRPC callout. A unary call gives the guest either its response or its failure.
     pub fn on_grpc_event(&mut self, id: u32, event: GrpcEvent) -> Result<(), Trap> {
-        let pending = &mut self.guest.state_mut().callouts.pending;
-        let event = match (pending.get_mut(&id), event) {
-            (Some(_), GrpcEvent::Close { status, message }) => match pending.remove(&id) {
+        let pending = &mut self.guest.state_mut().callouts;
+        let event = match (pending.get_mut(id), event) {
+            (Some(_), GrpcEvent::Close { status, message }) => match pending.remove(id) {
                 Some(Callout::GrpcUnary(Some(response))) if status == 0 => {
                     GrpcEvent::Message(response)
                 }

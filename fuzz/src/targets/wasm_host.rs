@@ -95,7 +95,7 @@ static GUEST: LazyLock<(Runtime, Module)> = LazyLock::new(|| {
     let limits = Limits {
         header_count: HEADER_COUNT,
         header_bytes: HEADER_BYTES,
-        buffer_bytes: BUFFER_BYTES,
+        buffer_bytes: BUFFER_BYTES / 2,
         callouts: 2,
         shared_data_bytes: 512,
         queues: 2,

@@ -61,7 +61,8 @@ pub(super) fn define(linker: &mut Linker<State>) -> wasmtime::Result<()> {
                 state.log.refusal("missing_pseudo_header", CALL);
                 return Err(Status::BadArgument);
             }
-            let id = start(state, Callout::Http, CALL, |host, id| {
+            let bytes = call.body.len() + headers_length as usize + trailers_length as usize;
+            let id = start(state, Callout::Http, bytes, CALL, |host, id| {
                 host.http_call(id, call)
             })?;
             memory.set_u32(id_out, id)
@@ -95,7 +96,8 @@ pub(super) fn define(linker: &mut Linker<State>) -> wasmtime::Result<()> {
                 metadata: &state.decode_headers(memory.get(metadata, metadata_length)?, CALL)?,
                 unary: Some((message, timeout(state, milliseconds))),
             };
-            let id = start(state, Callout::GrpcUnary(None), CALL, |host, id| {
+            let bytes = message.len() + metadata_length as usize;
+            let id = start(state, Callout::GrpcUnary(None), bytes, CALL, |host, id| {
                 host.grpc_call(id, call)
             })?;
             memory.set_u32(id_out, id)
@@ -124,9 +126,13 @@ pub(super) fn define(linker: &mut Linker<State>) -> wasmtime::Result<()> {
                 metadata: &state.decode_headers(memory.get(metadata, metadata_length)?, CALL)?,
                 unary: None,
             };
-            let id = start(state, Callout::GrpcStream, CALL, |host, id| {
-                host.grpc_call(id, call)
-            })?;
+            let id = start(
+                state,
+                Callout::GrpcStream,
+                metadata_length as usize,
+                CALL,
+                |host, id| host.grpc_call(id, call),
+            )?;
             memory.set_u32(id_out, id)
         }
     );
@@ -180,21 +186,21 @@ fn timeout(state: &State, milliseconds: u32) -> Duration {
 fn start(
     state: &mut State,
     callout: Callout,
+    bytes: usize,
     call: &'static str,
     begin: impl FnOnce(&mut dyn Host, u32) -> Result<(), Status>,
 ) -> Result<u32, Status> {
-    if state.callouts.pending.len() >= state.plugin.limits.callouts {
+    let Some(id) = state.callouts.next_id(bytes, &state.plugin.limits) else {
         state.log.refusal("callout_limit", call);
         return Err(Status::InternalFailure);
-    }
-    let id = state.callouts.next_id();
+    };
     begin(&mut *state.host, id)?;
-    state.callouts.pending.insert(id, callout);
+    state.callouts.insert(id, callout, bytes);
     Ok(id)
 }
 
 fn pending(state: &mut State, id: u32) -> Result<&mut Callout, Status> {
-    state.callouts.pending.get_mut(&id).ok_or(Status::NotFound)
+    state.callouts.get_mut(id).ok_or(Status::NotFound)
 }
 
 fn send(state: &mut State, id: u32, message: &[u8], end: u32) -> Result<(), Status> {
@@ -222,7 +228,7 @@ fn cancel(state: &mut State, id: u32) -> Result<(), Status> {
     if matches!(pending(state, id)?, Callout::Http) {
         return Err(Status::BadArgument);
     }
-    state.callouts.pending.remove(&id);
+    state.callouts.remove(id);
     state.host.grpc_cancel(id);
     Ok(())
 }

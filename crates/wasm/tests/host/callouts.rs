@@ -170,3 +170,16 @@ fn pending_callouts_are_limited() {
     ]);
     assert_eq!(fixture.refusals("callout_limit"), 1);
 }
+
+#[test]
+fn the_requests_of_pending_callouts_are_limited_in_total() {
+    let fixture = Fixture::with_limits(|limits| limits.memory_bytes = 1 << 16);
+    fixture.run(&[
+        "grpc_call 'c' 'p.S' 'M' {} 0 40000 1 number => 0 #1",
+        "http_call 'known' {:method=GET,:path=/,:authority=a} 0 40000 {} 1 number => 10",
+        "grpc_cancel 1 => 0",
+        "http_call 'known' {:method=GET,:path=/,:authority=a} 0 40000 {} 1 number => 0 #2",
+        "grpc_call 'c' 'p.S' 'M' {} 0 40000 1 number => 10",
+    ]);
+    assert_eq!(fixture.refusals("callout_limit"), 2);
+}

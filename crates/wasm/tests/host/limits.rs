@@ -162,7 +162,7 @@ fn header_maps_and_buffers_are_limited() {
             limits.header_count,
             limits.header_bytes,
             limits.buffer_bytes,
-        ) = (2, 8, 12);
+        ) = (2, 8, 6);
     });
     let mut vm = fixture.run(&[
         "set_header_map_pairs 0 {a=1,b=2,c=3} => 2",
