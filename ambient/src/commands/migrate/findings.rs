@@ -61,7 +61,11 @@ pub(super) fn collect(documents: &Documents, system_namespace: &str) -> Vec<Find
         )
     };
     let explained: BTreeSet<_> = findings.iter().map(location).collect();
-    let unsupported = analysis.problems().into_iter();
+    // The inventory has no Secrets, so it cannot tell whether a plugin's pull Secret exists.
+    let unsupported = analysis.problems().into_iter().filter(|problem| {
+        let field = problem.field.as_deref().unwrap_or_default();
+        !(field.ends_with(".imagePullSecret") && problem.reason.starts_with("there is no Secret"))
+    });
     let unsupported =
         unsupported.map(|problem| Finding::from_problem(Effect::Unsupported, &problem));
     findings.extend(unsupported.filter(|finding| !explained.contains(&location(finding))));

@@ -147,6 +147,13 @@ fn compatible_objects_have_no_finding() {
         gateway("nginx"),
         gateway("istio").replace("port: 15008, protocol: HBONE", "port: 80, protocol: HTTP"),
         pod("router").replace("args:", "env: [{name: PROXY_MODE, value: gateway}], args:"),
+        pod("router").replace("args:", "env: [{name: PROXY_MODE, value: gateway}], args:")
+            + &object(
+                "extensions.istio.io/v1alpha1",
+                "WasmPlugin",
+                "",
+                "spec: {url: a.example/b, imagePullSecret: pull}",
+            ),
         pod("waypoint"),
         pod("ztunnel"),
         policy("rules: [{to: [{operation: {paths: [/a]}}]}]"),
