@@ -43,9 +43,7 @@ use l7_rules::authz::jwt::VerifiedJwt;
 use l7_rules::gateway::MatchedRoute;
 use l7_rules::gateway::headers::remove_untrusted;
 use l7_rules::route::session::UnixTime;
-use l7_rules::route::{
-    DownstreamInfo, ForwardAction, LocalAction, Port, RouteAction, RouteRequest, Table,
-};
+use l7_rules::route::{DownstreamInfo, ForwardAction, Port, RouteAction, RouteRequest, Table};
 use l7_rules::traffic::retry::RetryPolicy;
 use l7_rules::traffic::timeouts::Timeouts;
 use l7_rules::validate;
@@ -211,7 +209,9 @@ impl<'c> RequestContext<'c> {
         let action = self.match_route(port, matched.as_ref(), &request)?;
         let start = self.inject_delay(action.as_ref()).await;
         let forward = match action {
-            Some(RouteAction::Local(action)) => return Err(self.local_reply(action)),
+            Some(RouteAction::Local(action)) => {
+                return Err(LocalReply::for_route(action, &mut self.record));
+            }
             Some(RouteAction::Forward(ref forward)) => Some(forward),
             None => None,
         };
@@ -240,15 +240,11 @@ impl<'c> RequestContext<'c> {
         };
         let mut request = forwarder.prepare(*{ request });
         let record = &mut self.record;
-        #[cfg_attr(not(feature = "wasm"), expect(unused_labels))]
-        let response = 'forwarded: {
-            #[cfg(feature = "wasm")]
-            if let Some(chain) = &self.filters.plugins {
-                let forwarding = plugins::forward(chain, &mut forwarder, &mut request, record);
-                break 'forwarded Box::pin(forwarding).await?;
-            }
-            forwarder.run(&mut request, record).await?
-        };
+        #[cfg(not(feature = "wasm"))]
+        let forwarding = forwarder.run(&mut request, record);
+        #[cfg(feature = "wasm")]
+        let forwarding = plugins::forward(&self.filters, &mut forwarder, &mut request, record);
+        let response = forwarding.await?;
         self.client_response(response, forward, cookie, (upgrade, client_upgrade))
     }
 
@@ -484,46 +480,6 @@ impl<'c> RequestContext<'c> {
                 upstream,
             )),
         }
-    }
-
-    /// Builds the local reply for a route action that needs no endpoint.
-    fn local_reply(&mut self, action: LocalAction<'_>) -> LocalReply {
-        let (rule, reply) = match action {
-            LocalAction::Redirect {
-                rule,
-                status,
-                location,
-                edits,
-            } => {
-                let mut headers = HeaderMap::new();
-                headers.insert(header::LOCATION, location);
-                edits.apply(&mut headers);
-                let reply = LocalReply::success(status, headers, "redirected");
-                (Some(rule), reply)
-            }
-            LocalAction::Preflight {
-                status,
-                rule,
-                headers,
-            } => (
-                Some(rule),
-                LocalReply::success(status, headers, "preflight"),
-            ),
-            LocalAction::Direct {
-                rule,
-                response,
-                edits,
-            } => {
-                let mut headers = HeaderMap::new();
-                edits.apply(&mut headers);
-                (Some(rule), LocalReply::direct(response, headers))
-            }
-            LocalAction::Reject { rule, reason } => (rule, LocalReply::route_error(reason)),
-        };
-        if let Some(rule) = rule {
-            self.record.set_route(Arc::clone(&rule.text));
-        }
-        reply
     }
 }
 

@@ -7,7 +7,7 @@
 use std::pin::pin;
 use std::sync::Arc;
 
-use futures_util::future::try_join;
+use futures_util::future::{Either, try_join};
 use http::header::{self, HeaderMap, HeaderValue};
 use http::uri::PathAndQuery;
 use http::{Method, Response, StatusCode};
@@ -18,7 +18,7 @@ use l7_rules::validate;
 use tokio::io::{AsyncRead, AsyncWrite, split};
 
 use super::attempt::{Forwarder, PreparedRequest, UpstreamState};
-use super::filter::FilterRequest;
+use super::filter::{FilterRequest, FilterState};
 use super::reply::LocalReply;
 use super::response_body::ResponseBody;
 use super::uri::normalize_uri;
@@ -133,8 +133,23 @@ impl RequestContext<'_> {
     }
 }
 
-/// Like [`Forwarder::run`], but a plugin can end the request meanwhile.
-pub(super) async fn forward(
+/// Like [`Forwarder::run`], but a plugin can end the request meanwhile. One future for both cases, because a second
+/// await would enlarge the future of every request.
+pub(super) fn forward(
+    filters: &FilterState,
+    forwarder: &mut Forwarder<'_>,
+    request: &mut PreparedRequest,
+    record: &mut RequestRecord,
+) -> impl Future<Output = Result<(Response<Incoming>, UpstreamState), LocalReply>> {
+    match &filters.plugins {
+        None => Either::Left(forwarder.run(request, record)),
+        Some(chain) => Either::Right(Box::pin(forward_interruptibly(
+            chain, forwarder, request, record,
+        ))),
+    }
+}
+
+async fn forward_interruptibly(
     chain: &Chain,
     forwarder: &mut Forwarder<'_>,
     request: &mut PreparedRequest,

@@ -1,13 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Local replies: responses that the waypoint generates itself, with a status, a response flag and a short body.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderValue};
 use http::{HeaderName, Response, StatusCode};
 use l7_rules::authz::ext_authz::DeniedResponse;
 use l7_rules::authz::jwt::JwtError;
 use l7_rules::rate_limit::RateLimitStatus;
-use l7_rules::route::{DirectResponse, RouteError};
+use l7_rules::route::{DirectResponse, LocalAction, RouteError};
 use l7_rules::validate::InvalidRequest;
 use l7_rules::validate::path::PathError;
 
@@ -65,8 +67,45 @@ impl LocalReply {
         }
     }
 
+    /// The reply for a route action that needs no endpoint. Records its rule.
+    pub(crate) fn for_route(action: LocalAction<'_>, record: &mut RequestRecord) -> Self {
+        let (rule, reply) = match action {
+            LocalAction::Redirect {
+                rule,
+                status,
+                location,
+                edits,
+            } => {
+                let mut headers = HeaderMap::new();
+                headers.insert(header::LOCATION, location);
+                edits.apply(&mut headers);
+                let reply = Self::success(status, headers, "redirected");
+                (Some(rule), reply)
+            }
+            LocalAction::Preflight {
+                status,
+                rule,
+                headers,
+            } => (Some(rule), Self::success(status, headers, "preflight")),
+            LocalAction::Direct {
+                rule,
+                response,
+                edits,
+            } => {
+                let mut headers = HeaderMap::new();
+                edits.apply(&mut headers);
+                (Some(rule), Self::direct(response, headers))
+            }
+            LocalAction::Reject { rule, reason } => (rule, Self::route_error(reason)),
+        };
+        if let Some(rule) = rule {
+            record.set_route(Arc::clone(&rule.text));
+        }
+        reply
+    }
+
     /// A route's direct response.
-    pub(crate) fn direct(response: &DirectResponse, headers: HeaderMap) -> Self {
+    fn direct(response: &DirectResponse, headers: HeaderMap) -> Self {
         Self {
             headers: Box::new(headers),
             body: Some(response.body.clone()),

@@ -97,7 +97,7 @@ async fn a_pause_buffers_the_body_up_to_the_limit() {
     assert_eq!((response.status, seen_by(&response)), (418, vec!["b", "a"]));
 
     let mut client = http2_client(&env, vip).await;
-    let large = body::text(vec![b'x'; 2 * BUFFER_BYTES]);
+    let large = body::text(vec![b'x'; BUFFER_BYTES + 1]);
     let sending = client.send_request(with_action(request("/", large), "body"));
     let response = read_response(with_timeout(sending).await.unwrap()).await;
     assert_eq!(response.status, 413);

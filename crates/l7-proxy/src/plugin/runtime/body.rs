@@ -108,7 +108,12 @@ impl BodyFilter {
         let size = {
             let mut exchange = context.exchange.lock();
             let flow = exchange.flow(context.slot, direction);
+            let is_buffering = flow.is_held && !flow.buffer.is_empty();
             flow.append(data);
+            if is_buffering && flow.buffer.len() > context.instance.buffer_limit {
+                // As in Envoy, even the last data must fit. The next step fails the stream.
+                return;
+            }
             flow.buffer.len()
         };
         let stream = direction.stream_type(context.kind);
