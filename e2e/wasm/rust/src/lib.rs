@@ -13,6 +13,14 @@ proxy_wasm::main! {{
     proxy_wasm::set_http_context(|_, _| Box::new(Request::default()));
 }}
 
+/// Envoy's `GrpcService` message. It has an authority because the default, the name of an Istio cluster, is not a valid one.
+fn grpc_service(cluster: &str) -> String {
+    let field = |number: u8, value: &str| {
+        String::from_iter([number << 3 | 2, value.len() as u8].map(char::from)) + value
+    };
+    field(1, &(field(1, cluster) + &field(2, "callout")))
+}
+
 #[derive(Default)]
 struct Request {
     received: String,
@@ -42,10 +50,17 @@ impl HttpContext for Request {
         let started = match command.split_once(' ') {
             Some(("grpc-call", cluster)) => {
                 let (message, timeout) = (Some(&b"question"[..]), Duration::from_secs(60));
-                self.dispatch_grpc_call(cluster, service, method, metadata, message, timeout)
+                self.dispatch_grpc_call(
+                    &grpc_service(cluster),
+                    service,
+                    method,
+                    metadata,
+                    message,
+                    timeout,
+                )
             }
             Some(("grpc-stream", cluster)) => self
-                .open_grpc_stream(cluster, service, method, metadata)
+                .open_grpc_stream(&grpc_service(cluster), service, method, metadata)
                 .inspect(|stream| {
                     self.send_grpc_stream_message(*stream, Some(b"first"), false);
                     self.send_grpc_stream_message(*stream, Some(b"second"), true);

@@ -1,0 +1,152 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Envoy with one plugin, configured like the waypoint. It runs in the server's pod, and listens on loopback there.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::process::{Child, Command};
+use std::sync::atomic::{AtomicU16, Ordering};
+
+use anyhow::{Context as _, Result, ensure};
+use e2e::handle::{HANG_TIMEOUT, eventually};
+use e2e::host::environment::Environment;
+use serde_json::{Value, json};
+
+use crate::client::Message;
+use crate::fixture::{HTTP1, HTTP2, TCP, fixture, port_for};
+use crate::server::{HTTP1_PORT, HTTP2_PORT};
+
+/// The same as the waypoint's `WASM_MAX_BUFFER_BYTES`.
+const BUFFER_LIMIT: u32 = 1 << 20;
+
+pub(crate) struct Envoy {
+    process: Child,
+    /// Added to a Service's port to get Envoy's.
+    port_offset: u16,
+}
+
+impl Envoy {
+    /// Starts Envoy with the module at `path` and the rest of a WasmPlugin's `spec`.
+    pub(crate) fn start(path: &str, spec: &Value) -> Result<Self> {
+        static NEXT_OFFSET: AtomicU16 = AtomicU16::new(20_000);
+        let port_offset = NEXT_OFFSET.fetch_add(2, Ordering::Relaxed);
+        let binary = Environment::from_process().envoy();
+        let mut command = Command::new(binary.context("ENVOY must name Envoy's binary")?);
+        command.args([
+            "--disable-hot-restart",
+            "--concurrency",
+            "1",
+            "-l",
+            "critical",
+        ]);
+        command.args([
+            "--config-yaml",
+            &config(path, spec, port_offset).to_string(),
+        ]);
+        let process = fixture().server.run(async move { command.spawn() })?;
+        let mut envoy = Self {
+            process,
+            port_offset,
+        };
+        let address = envoy.address(if spec["type"] == "NETWORK" {
+            TCP
+        } else {
+            HTTP2
+        });
+        eventually("Envoy listens", HANG_TIMEOUT, || {
+            if envoy.process.try_wait()?.is_none() {
+                fixture()
+                    .server
+                    .run(tokio::net::TcpStream::connect(address))?;
+            }
+            Ok(())
+        })?;
+        ensure!(envoy.process.try_wait()?.is_none(), "Envoy has exited");
+        Ok(envoy)
+    }
+
+    fn address(&self, port: u16) -> SocketAddr {
+        (Ipv4Addr::LOCALHOST, self.port_offset + port).into()
+    }
+
+    pub(crate) fn send(&self, message: &Message) -> Result<String> {
+        message.send(&fixture().server, self.address(port_for(message)))
+    }
+}
+
+impl Drop for Envoy {
+    fn drop(&mut self) {
+        let _already_gone = self.process.kill();
+        let _reaped = self.process.wait();
+    }
+}
+
+/// An extension with its configuration. `kind` is the message's name after `envoy.extensions.`.
+fn extension(kind: &str, mut config: Value) -> Value {
+    config["@type"] = format!("type.googleapis.com/envoy.extensions.{kind}").into();
+    json!({"name": kind, "typed_config": config})
+}
+
+fn loopback(port: u16) -> Value {
+    json!({"socket_address": {"address": "127.0.0.1", "port_value": port}})
+}
+
+fn cluster_name(port: u16) -> String {
+    format!("outbound|{port}||direct.plugins.svc.cluster.local")
+}
+
+fn cluster(port: u16, target_port: u16) -> Value {
+    let name = cluster_name(port);
+    let endpoints = json!([{"lb_endpoints": [{"endpoint": {"address": loopback(target_port)}}]}]);
+    let mut cluster = json!({
+        "name": name, "connect_timeout": "60s", "load_assignment": {"cluster_name": name, "endpoints": endpoints},
+    });
+    if port == HTTP2 {
+        cluster["http2_protocol_options"] = json!({});
+    }
+    cluster
+}
+
+fn config(path: &str, spec: &Value, port_offset: u16) -> Value {
+    let plugin = json!({"config": {
+        "vm_config": {"runtime": "envoy.wasm.runtime.v8", "code": {"local": {"filename": path}}},
+        "configuration": {
+            "@type": "type.googleapis.com/google.protobuf.StringValue",
+            "value": spec["pluginConfig"].to_string(),
+        },
+    }});
+    let listener = |port: u16, filters: Value| {
+        json!({
+            "address": loopback(port_offset + port),
+            "per_connection_buffer_limit_bytes": BUFFER_LIMIT,
+            "filter_chains": [{"filters": filters}],
+        })
+    };
+    let http = |port| {
+        let route = json!({"match": {"prefix": "/"}, "route": {"cluster": cluster_name(port), "timeout": "0s"}});
+        let manager = json!({
+            "stat_prefix": "test",
+            "route_config": {"virtual_hosts": [{"name": "all", "domains": ["*"], "routes": [route]}]},
+            "http_filters": [
+                extension("filters.http.wasm.v3.Wasm", plugin.clone()),
+                extension("filters.http.router.v3.Router", json!({})),
+            ],
+        });
+        let kind = "filters.network.http_connection_manager.v3.HttpConnectionManager";
+        listener(port, json!([extension(kind, manager)]))
+    };
+    let listeners = if spec["type"] == "NETWORK" {
+        let proxy = json!({"stat_prefix": "test", "cluster": cluster_name(TCP)});
+        let filters = json!([
+            extension("filters.network.wasm.v3.Wasm", plugin),
+            extension("filters.network.tcp_proxy.v3.TcpProxy", proxy),
+        ]);
+        vec![listener(TCP, filters)]
+    } else {
+        vec![http(HTTP1), http(HTTP2)]
+    };
+    let clusters = [
+        cluster(HTTP1, HTTP1_PORT),
+        cluster(HTTP2, HTTP2_PORT),
+        cluster(TCP, TCP),
+    ];
+    json!({"static_resources": {"listeners": listeners, "clusters": clusters}})
+}
