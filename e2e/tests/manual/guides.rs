@@ -21,7 +21,7 @@ use crate::page::{self, Block};
 use crate::{E2E, REPOSITORY, metrics, program};
 
 /// These share a lab, in this order. Each cleans up in its last block, except that the last page leaves its CA.
-const ONE_CLUSTER: [&str; 12] = [
+const ONE_CLUSTER: [&str; 13] = [
     "troubleshooting.md",
     "quickstart.md",
     "guides/authorization.md",
@@ -33,6 +33,7 @@ const ONE_CLUSTER: [&str; 12] = [
     "guides/resilience.md",
     "guides/routing.md",
     "guides/telemetry.md",
+    "guides/wasm-plugins.md",
     "guides/certificates.md",
 ];
 const TWO_NETWORKS: &str = "guides/multi-network.md";
@@ -84,7 +85,7 @@ fn the_commands_for_two_networks_work() -> Result<()> {
 fn run_page(lab: &Lab, page: &str, inspect: fn(&Lab) -> Result<()>) -> Result<()> {
     let empty = tempfile::tempdir()?;
     let directory = match page {
-        "quickstart.md" => Path::new(REPOSITORY),
+        "quickstart.md" | "guides/wasm-plugins.md" => Path::new(REPOSITORY),
         _ => empty.path(),
     };
     let blocks = page::blocks(page)?;
