@@ -7,12 +7,14 @@ use super::*;
 
 fn service(ports: Vec<(u32, Vec<RouteTable>)>) -> Service {
     let port = |(number, tables)| WirePort {
+        with_plugins: None,
         number,
         protocol: proto::waypoint::Protocol::Http1.into(),
         tables,
         traffic_policy: None,
     };
     let wire = WireService {
+        plugins: Vec::new(),
         namespace: "mesh".into(),
         hostname: "echo-v1.mesh.svc.cluster.local".into(),
         ports: ports.into_iter().map(port).collect(),
@@ -78,6 +80,7 @@ fn malformed_or_ambiguous_resources_are_rejected() {
             ..WirePort::default()
         };
         let mut wire = WireService {
+            plugins: Vec::new(),
             namespace: "n".into(),
             hostname: "h".into(),
             ports: vec![port],
@@ -114,4 +117,27 @@ fn malformed_or_ambiguous_resources_are_rejected() {
     );
     let mixed = error(|wire| wire.ports[0].tables[0].tcp.push(Default::default()));
     assert_eq!(mixed, "port 80: a table mixes route kinds");
+}
+
+#[test]
+fn a_block_for_proxies_without_plugins_is_replaced_by_the_real_tables() {
+    let blocked = WirePort {
+        number: 80,
+        tables: vec![RouteTable::default()],
+        ..WirePort::default()
+    };
+    for with_plugins in [None, Some(proto::waypoint::RouteTables::default())] {
+        let is_blocked = with_plugins.is_none();
+        let service = Service::compile(&WireService {
+            namespace: "shop".into(),
+            hostname: "app".into(),
+            ports: vec![WirePort {
+                with_plugins,
+                ..blocked.clone()
+            }],
+            ..WireService::default()
+        });
+        let service = service.unwrap();
+        assert_eq!(service.port(80).unwrap().table("").is_some(), is_blocked);
+    }
 }
