@@ -45,10 +45,17 @@ pub(crate) fn require_module(bytes: Bytes) -> Result<Bytes, FetchError> {
 
 /// Reads a module from a regular file. Of any other file, it reads four bytes and reveals neither size nor digest.
 pub(crate) fn read_file(path: &Path, limit: usize) -> Result<Bytes, FetchError> {
-    let failed = |error: io::Error| FetchError::File(error.kind().to_string());
+    let unreadable = |reason: &str| FetchError::File {
+        path: path.display().to_string(),
+        reason: reason.to_owned(),
+    };
+    let failed = |error: io::Error| match error.kind() {
+        io::ErrorKind::NotFound => unreadable("no such file"),
+        kind => unreadable(&kind.to_string()),
+    };
     // Opening a device or a FIFO can block or have effects.
     if !path.metadata().map_err(failed)?.is_file() {
-        return Err(FetchError::File("not a regular file".into()));
+        return Err(unreadable("not a regular file"));
     }
     let mut options = OpenOptions::new();
     options.read(true).custom_flags(libc::O_NONBLOCK);

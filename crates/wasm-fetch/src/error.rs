@@ -13,8 +13,8 @@ use http::StatusCode;
 pub enum FetchError {
     #[error("invalid URL: {0}")]
     InvalidUrl(&'static str),
-    #[error("cannot read the file: {0}")]
-    File(String),
+    #[error("cannot read the file {path}: {reason}")]
+    File { path: String, reason: String },
     #[error("not connecting to {host}: {reason}")]
     Forbidden { host: String, reason: String },
     #[error("cannot connect to {host}: {reason}")]

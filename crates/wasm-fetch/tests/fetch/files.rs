@@ -29,16 +29,24 @@ async fn nothing_is_revealed_about_a_file_that_is_no_module() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("small"), "hush").unwrap();
     std::fs::write(dir.path().join("large"), "hush".repeat(LIMIT)).unwrap();
+    std::fs::create_dir(dir.path().join("directory")).unwrap();
     let _socket = UnixListener::bind(dir.path().join("socket")).unwrap();
     for (name, expected) in [
         ("small", "the content is not a Wasm module"),
         ("large", "the content is not a Wasm module"),
-        ("socket", "cannot read the file: not a regular file"),
-        (".", "cannot read the file: not a regular file"),
-        ("missing", "cannot read the file: entity not found"),
+        (
+            "socket",
+            "cannot read the file DIR/socket: not a regular file",
+        ),
+        (
+            "directory",
+            "cannot read the file DIR/directory: not a regular file",
+        ),
+        ("missing", "cannot read the file DIR/missing: no such file"),
     ] {
         let url = format!("file://{}/{name}", dir.path().display());
         let result = bytes(&Fetcher::new(config()), &pinned(&url, &sha256(b""))).await;
+        let expected = expected.replace("DIR", dir.path().to_str().unwrap());
         assert_eq!(result.unwrap_err().to_string(), expected);
     }
 }
