@@ -7,7 +7,8 @@
 //!                    └─────► failed      the previous version keeps running; a failed fetch is retried
 //! ```
 //!
-//! [`l7_proxy::plugin`] runs the VMs, and restarts one that has failed.
+//! [`l7_proxy::plugin`] runs the VMs, and restarts one that has failed. While a restart is delayed, the plugin is
+//! reported as failed.
 
 mod config;
 #[cfg(feature = "wasm")]
@@ -52,6 +53,9 @@ const LOADS: (&str, &str) = (
 /// The delay before a failed fetch is repeated. It doubles each time.
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
+
+/// The shortest time between two reports on a running plugin's VMs.
+const BACKOFF_REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The plugins of this proxy.
 pub struct Plugins {
@@ -103,7 +107,7 @@ pub struct PluginDump {
     #[serde(skip_serializing_if = "String::is_empty")]
     reason: String,
     attempts: u64,
-    /// The version that serves traffic. Unless the state is `loaded`, it is an earlier one.
+    /// The version that serves traffic. It is an earlier one if the latest has not loaded.
     running: Option<RunningDump>,
 }
 
@@ -223,7 +227,11 @@ impl Plugins {
         loop {
             let result = self.loader.load(&name, &plugin, running.as_ref()).await;
             let is_retried = result.as_ref().is_err_and(|failure| failure.is_retried);
-            self.record(&name, &plugin, result);
+            let loaded = result.as_ref().ok().cloned();
+            self.update(&name, &plugin, |entry| self.record(&name, entry, result));
+            if let Some(version) = loaded {
+                return self.report_backoffs(&name, &plugin, version).await;
+            }
             if !is_retried {
                 return;
             }
@@ -233,14 +241,35 @@ impl Plugins {
         }
     }
 
-    /// Applies the result of an attempt, unless a later version has arrived.
-    fn record(&self, name: &str, plugin: &Arc<wire::Plugin>, result: Result<Version, Failure>) {
+    /// Reports a loaded version as failed while the restart of one of its VMs is delayed. Runs until it is cancelled.
+    async fn report_backoffs(&self, name: &str, plugin: &Arc<wire::Plugin>, version: Version) {
+        let mut backoff: Option<Arc<str>> = None;
+        loop {
+            backoff = version.next_backoff(backoff.as_deref()).await;
+            self.update(name, plugin, |entry| {
+                (entry.state, entry.reason) = match &backoff {
+                    Some(reason) => (State::Failed, reason.to_string()),
+                    None => (State::Loaded, String::new()),
+                };
+            });
+            tokio::time::sleep(BACKOFF_REPORT_INTERVAL).await;
+        }
+    }
+
+    /// Changes the entry of a version and publishes it, unless a later version has arrived.
+    fn update(&self, name: &str, plugin: &Arc<wire::Plugin>, change: impl FnOnce(&mut Entry)) {
         let mut entries = self.entries.lock();
         let is_latest = |latest: &Arc<wire::Plugin>| Arc::ptr_eq(latest, plugin);
         let entry = entries.get_mut(name);
         let Some(entry) = entry.filter(|entry| entry.latest.as_ref().is_some_and(is_latest)) else {
             return;
         };
+        change(entry);
+        self.publish(&entries);
+    }
+
+    /// Applies the result of an attempt.
+    fn record(&self, name: &str, entry: &mut Entry, result: Result<Version, Failure>) {
         entry.attempts += 1;
         match result {
             Ok(version) => {
@@ -256,7 +285,6 @@ impl Plugins {
             }
             Err(failure) => self.fail(name, entry, failure),
         }
-        self.publish(&entries);
     }
 
     fn fail(&self, name: &str, entry: &mut Entry, failure: Failure) {

@@ -60,6 +60,10 @@ impl Version {
         PluginState::Running(self.plugin.clone())
     }
 
+    pub(super) async fn next_backoff(&self, known: Option<&str>) -> Option<Arc<str>> {
+        self.plugin.next_backoff(known).await
+    }
+
     pub(super) fn dump(&self) -> RunningDump {
         let status = self.plugin.status();
         RunningDump {

@@ -43,6 +43,10 @@ impl Version {
         match *self {}
     }
 
+    pub(super) async fn next_backoff(&self, _: Option<&str>) -> Option<Arc<str>> {
+        match *self {}
+    }
+
     pub(super) fn dump(&self) -> RunningDump {
         match *self {}
     }

@@ -15,13 +15,15 @@ use waypoint::plugins::Plugins;
 use waypoint::xds::PluginHandler;
 use xds::{Handler as _, Resource};
 
-use crate::harness::{TestEnv, with_timeout};
+use crate::cross_namespace::{serve, service};
+use crate::harness::{TestEnv, application, with_timeout};
 
-/// Its start fails if the configuration has exactly one byte.
+/// Its start fails if the configuration has exactly one byte. It traps on every request.
 const GUEST: &str = r#"(module
     (memory (export "memory") 1)
     (func (export "proxy_abi_version_0_2_1"))
     (func (export "proxy_on_memory_allocate") (param i32) (result i32) (i32.const 8))
+    (func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32) (unreachable))
     (func (export "proxy_on_configure") (param i32 i32) (result i32)
         (i32.ne (local.get 1) (i32.const 1))))"#;
 
@@ -141,10 +143,48 @@ async fn a_version_that_fails_leaves_the_previous_one_running() {
 }
 
 #[tokio::test]
+async fn a_plugin_is_reported_as_failed_while_its_restart_is_delayed() {
+    let mut fixture = Fixture::new(&[]).await;
+    let vip = fixture.env.add_service("app", &[application("app").await]);
+    fixture.load("p", &fixture.plugin(1, "good")).await;
+    let mut app = service("app", vec![]);
+    app.plugins.push(wire::PluginReference {
+        name: "p".into(),
+        ..wire::PluginReference::default()
+    });
+    serve(&fixture.env, &app);
+    let mut states = fixture.handler().states().unwrap();
+
+    // The first restart is immediate.
+    assert_eq!(fixture.env.get(vip, "/").await.status, 503);
+    with_timeout(async {
+        while fixture.dump()["p"]["running"]["restarts"] != 1 {
+            tokio::task::yield_now().await;
+        }
+    })
+    .await;
+    assert!(!states.has_changed().unwrap());
+
+    let trapping = async {
+        loop {
+            assert_eq!(fixture.env.get(vip, "/").await.status, 503);
+        }
+    };
+    let failed = states.wait_for(|all| all[0].state() == State::Failed);
+    let state = tokio::select! {
+        all = with_timeout(failed) => all.unwrap()[0].clone(),
+        () = trapping => unreachable!(),
+    };
+    assert_failed(&state, "waiting to restart (backoff ");
+    assert_failed(&state, "unreachable");
+    fixture.wait_until_loaded("p").await;
+}
+
+#[tokio::test]
 async fn a_failed_fetch_is_retried() {
     let fixture = Fixture::new(&[]).await;
     let state = fixture.load("p", &fixture.plugin(1, "late")).await;
-    assert_failed(&state, "cannot read the file");
+    assert_failed(&state, "/late: no such file");
     fixture.write("late", &wat::parse_str(GUEST).unwrap());
     fixture.wait_until_loaded("p").await;
 }

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! One version of a plugin: a VM on each worker, each with a task that delivers its events and restarts it after a trap.
 
+use std::collections::BTreeMap;
 use std::future::pending;
 use std::pin::pin;
 use std::sync::{Arc, Weak};
@@ -12,7 +13,7 @@ use tokio::sync::watch;
 use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{info, warn};
-use wasm::{LoadError, Trap, Vm};
+use wasm::{LoadError, Trap, TrapCause, Vm};
 
 use super::Environment;
 use super::callout::Event;
@@ -32,6 +33,10 @@ const RESTART_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 const MIN_BACKOFF: Duration = Duration::from_millis(250);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
+/// The delay saves CPU time, so it is at most this multiple of what the failure and a start cost, or [`CHEAP_BACKOFF`].
+const BACKOFF_PER_COST: u32 = 20;
+const CHEAP_BACKOFF: Duration = Duration::from_secs(1);
+
 /// A VM that has run for this long is restarted without a delay.
 const STABLE_AFTER: Duration = Duration::from_secs(30);
 
@@ -42,7 +47,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub struct RunningPlugin {
     per_worker: Arc<[VmHandle]>,
-    status: Arc<Mutex<PluginStatus>>,
+    status: watch::Sender<PluginStatus>,
 }
 
 /// The health of a plugin's VMs.
@@ -52,6 +57,8 @@ pub struct PluginStatus {
     pub failed_vms: usize,
     pub restarts: u64,
     pub last_failure: Option<String>,
+    /// The delay and its cause, for each worker whose restart is delayed.
+    backoffs: BTreeMap<usize, Arc<str>>,
 }
 
 impl RunningPlugin {
@@ -60,7 +67,7 @@ impl RunningPlugin {
     /// # Errors
     /// If the guest traps or rejects its configuration.
     pub fn start(proxy: &Arc<impl Environment>, plugin: wasm::Plugin) -> Result<Self, LoadError> {
-        let status = Arc::<Mutex<PluginStatus>>::default();
+        let status = watch::Sender::<PluginStatus>::default();
         let environment = Arc::downgrade(proxy) as Weak<dyn Environment>;
         let mut per_worker = Vec::new();
         for worker in proxy.workers().all() {
@@ -69,7 +76,8 @@ impl RunningPlugin {
                 environment: environment.clone(),
                 recorder: Arc::clone(proxy.recorder()),
                 worker,
-                status: Arc::clone(&status),
+                status: status.clone(),
+                start_time: Arc::default(),
             };
             let (instance, events) = supervisor.start_vm()?;
             let (state, handle) = watch::channel(VmState::Ready(Arc::clone(&instance)));
@@ -84,7 +92,16 @@ impl RunningPlugin {
     }
 
     pub fn status(&self) -> PluginStatus {
-        self.status.lock().clone()
+        self.status.borrow().clone()
+    }
+
+    /// Why a worker's restart is delayed, or `None` if none is. Waits until that differs from `known`.
+    pub async fn next_backoff(&self, known: Option<&str>) -> Option<Arc<str>> {
+        let first = |status: &PluginStatus| status.backoffs.values().next().cloned();
+        let mut status = self.status.subscribe();
+        let changed = status.wait_for(|status| first(status).as_deref() != known);
+        // Cannot fail: `self` has a sender.
+        first(&*changed.await.ok()?)
     }
 }
 
@@ -159,13 +176,18 @@ struct Supervisor {
     environment: Weak<dyn Environment>,
     recorder: Arc<Recorder>,
     worker: WorkerId,
-    status: Arc<Mutex<PluginStatus>>,
+    status: watch::Sender<PluginStatus>,
+    /// How long the latest attempt to start a VM took.
+    start_time: Arc<Mutex<Duration>>,
 }
 
 impl Supervisor {
     fn start_vm(&self) -> Result<(Arc<Instance>, HostEvents), LoadError> {
         let (host, events) = ProxyHost::new(&self.plugin, self.environment.clone(), self.worker);
-        let vm = Vm::start(&self.plugin, host)?;
+        let started_at = Instant::now();
+        let vm = Vm::start(&self.plugin, host);
+        *self.start_time.lock() = started_at.elapsed();
+        let vm = vm?;
         Ok((Instance::new(vm, self.plugin.limits()), events))
     }
 
@@ -187,13 +209,15 @@ impl Supervisor {
             if started_at.elapsed() >= STABLE_AFTER {
                 backoff = Duration::ZERO;
             }
-            self.status.lock().failed_vms += 1;
+            self.status.send_modify(|status| status.failed_vms += 1);
             (instance, events) = tokio::select! {
                 started = self.restart(&state, &trap, &mut backoff) => started,
                 () = state.closed() => return,
             };
-            let mut status = self.status.lock();
-            (status.failed_vms, status.restarts) = (status.failed_vms - 1, status.restarts + 1);
+            self.status.send_modify(|status| {
+                (status.failed_vms, status.restarts) = (status.failed_vms - 1, status.restarts + 1);
+                status.backoffs.remove(&self.worker.index());
+            });
             state.send_replace(VmState::Ready(Arc::clone(&instance)));
         }
         instance.call(Vm::shut_down);
@@ -210,16 +234,26 @@ impl Supervisor {
     ) -> (Arc<Instance>, HostEvents) {
         let (plugin, worker) = (self.plugin.name(), self.worker.index());
         let (mut reason, mut error) = (trap.reason(), trap.to_string());
+        let trap_time = match trap.cause {
+            TrapCause::CpuLimit(time) => time,
+            _ => Duration::ZERO,
+        };
         loop {
+            *backoff = max_backoff(trap_time + *self.start_time.lock()).min(*backoff);
             warn!(plugin, worker, error, ?backoff, "plugin VM failed");
             self.recorder.count_plugin_vm_failure(plugin, reason);
-            self.status.lock().last_failure = Some(error.clone());
+            self.status
+                .send_modify(|status| status.last_failure = Some(error.clone()));
             if !backoff.is_zero() {
-                let reason = format!("its VM is waiting to restart after: {error}");
-                state.send_replace(VmState::BackingOff(reason.into()));
+                let reason =
+                    format!("its VM is waiting to restart (backoff {backoff:.1?}) after: {error}");
+                let reason = Arc::<str>::from(reason);
+                state.send_replace(VmState::BackingOff(Arc::clone(&reason)));
+                self.status
+                    .send_modify(|status| drop(status.backoffs.insert(worker, reason)));
                 sleep(*backoff).await;
             }
-            *backoff = (*backoff * 2).clamp(MIN_BACKOFF, MAX_BACKOFF);
+            *backoff = MIN_BACKOFF.max(*backoff * 2);
             state.send_replace(VmState::Starting);
             let this = self.clone();
             error = match spawn_blocking(move || this.start_vm()).await {
@@ -233,6 +267,10 @@ impl Supervisor {
             reason = "start";
         }
     }
+}
+
+fn max_backoff(cost: Duration) -> Duration {
+    (cost * BACKOFF_PER_COST).clamp(CHEAP_BACKOFF, MAX_BACKOFF)
 }
 
 /// Delivers ticks, queue notifications and the results of callouts, until `is_done` holds or the VM has failed.
@@ -277,5 +315,18 @@ async fn deliver_events(
         }
         // A guest that always has an event must not keep the worker from its connections.
         yield_now().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_longest_backoff_follows_the_cost_of_a_failure() {
+        for (millis, seconds) in [(0, 1), (6, 1), (100, 2), (1000, 20), (60_000, 30)] {
+            let backoff = max_backoff(Duration::from_millis(millis));
+            assert_eq!(backoff, Duration::from_secs(seconds));
+        }
     }
 }
