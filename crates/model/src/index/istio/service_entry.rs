@@ -117,13 +117,14 @@ impl Index {
         let ns = self.store.objects_in(&name.namespace)?;
         let entry = ns.entries.get(&name.name)?;
         let visibility = self.visibility(&name.namespace);
+        let mut derived = Derived::default();
+        // Even without resources, the entry tracks its Gateways: the status of other objects depends on its binding.
+        let binding = self.bind_service(&entry.waypoint, name, visibility, &mut derived.gateways);
         if visibility == Visibility::None
             || entry.export_to.as_ref().is_some_and(BTreeSet::is_empty)
         {
-            return None;
+            return Some(derived);
         }
-        let mut derived = Derived::default();
-        let binding = self.bind_service(&entry.waypoint, name, visibility, &mut derived.gateways);
         let input = service::ServiceInput {
             name,
             namespace: &ns.namespace,
