@@ -88,7 +88,8 @@ fn config_dump(state: &SharedState, request: &AdminRequest) -> AdminResponse {
     for (kind, name, entry) in resources {
         let resource = describe::resource(kind, &entry.body)
             .unwrap_or_else(|error| object!({ "undecodable": error.to_string() }));
-        let value = object!({ "version": entry.version.to_string(), "resource": resource });
+        let value =
+            object!({ "version": entry.version.public(kind, &entry.body), "resource": resource });
         dump.entry(kind.label()).or_default().insert(name, value);
     }
     json(&dump)

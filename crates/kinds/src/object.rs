@@ -358,6 +358,11 @@ impl Kind {
         self.group() == SECURITY_GROUP
     }
 
+    /// Whether the kind runs a plugin, which may restrict access.
+    pub(crate) fn is_plugin(self) -> bool {
+        matches!(self, Self::WasmPlugin | Self::TrafficExtension)
+    }
+
     /// The status list that holds one entry per controller and parent, for kinds that have one. The list is atomic:
     /// each controller writes all of it.
     pub fn controller_status_list(self) -> Option<&'static str> {

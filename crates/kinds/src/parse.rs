@@ -9,6 +9,7 @@ mod encoding;
 pub(crate) mod known;
 mod names;
 mod normalize;
+mod readable;
 mod repair;
 
 use std::path::Path;
@@ -99,7 +100,8 @@ impl From<DecodeError> for Finding {
 pub enum SecurityImpact {
     /// No security resource is lost.
     None,
-    /// A security resource is lost. This placeholder has its metadata and status, and [`Loss::Spec`].
+    /// A security resource is lost. This placeholder has its metadata and status, and [`Loss::Spec`]. A plugin counts as
+    /// one, and also keeps the readable fields of its spec.
     Policy(PackedObject),
     /// The text may contain any security resource, in any namespace.
     Unknown,
@@ -107,20 +109,35 @@ pub enum SecurityImpact {
 
 impl SecurityImpact {
     fn assess(node: &Node<'_>, kind: Kind, failure: &DecodeError) -> Self {
-        if !kind.is_security() {
+        if !kind.is_security() && !kind.is_plugin() {
             return Self::None;
         }
-        let rest = select_keys(node, &repair::SECTIONS);
-        let read = key_of(node, kind).ok().map(|key| read(&rest, &key));
-        let Some(Ok((mut placeholder, _))) = read else {
+        let Ok(key) = key_of(node, kind) else {
+            return Self::Unknown;
+        };
+        let (mut rest, mut dropped) = (select_keys(node, &repair::SECTIONS), Vec::new());
+        if kind.is_plugin() {
+            rest = select_keys(node, &["metadata", "spec", "status"]);
+            let decodes = |part: Node<'_>| read(&part, &key).is_ok();
+            readable::drop_unreadable(&mut rest, "", &decodes, &mut dropped);
+        }
+        let Ok((mut placeholder, _)) = read(&rest, &key) else {
             return Self::Unknown;
         };
         if let Some(defects) = placeholder.defects_mut() {
-            defects.push(Defect {
-                field: failure.field().unwrap_or_else(|| "spec".to_owned()),
-                reason: failure.reason.clone(),
+            let lost = |field, reason: &str| Defect {
+                field,
+                reason: reason.to_owned(),
                 loss: Loss::Spec,
-            });
+            };
+            let failed = failure.field().unwrap_or_else(|| "spec".to_owned());
+            dropped.retain(|field| *field != failed);
+            defects.push(lost(failed, &failure.reason));
+            defects.extend(
+                dropped
+                    .into_iter()
+                    .map(|field| lost(field, "cannot be read")),
+            );
         }
         Self::Policy(PackedObject::new(&placeholder))
     }

@@ -143,7 +143,7 @@ pub(crate) fn unknown_fields(object: &kinds::Object) -> Option<Condition> {
     let dropped = object
         .defects()
         .iter()
-        .filter(|defect| defect.loss != kinds::Loss::Nothing);
+        .filter(|defect| matches!(defect.loss, kinds::Loss::Field { .. }));
     let fields: Vec<_> = dropped
         .map(|defect| format!("{}: {}", defect.field, defect.reason))
         .collect();

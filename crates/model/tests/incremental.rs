@@ -6,6 +6,8 @@
 mod ingress;
 #[path = "incremental/istio_gateway.rs"]
 mod istio_gateway;
+#[path = "incremental/unreadable_plugin.rs"]
+mod unreadable_plugin;
 
 use std::collections::BTreeMap;
 
@@ -379,6 +381,10 @@ fn plugin() -> impl Strategy<Value = Object> {
                 1 => object::<kinds::TrafficExtension>(json!({
                     "metadata": metadata, "spec": {"targetRefs": targets, "priority": 1, "wasm": wasm},
                 })),
+                2 if url.is_empty() => {
+                    wasm["targetRefs"] = 3.into();
+                    unreadable_plugin::placeholder(Kind::WasmPlugin, &metadata, &wasm)
+                }
                 _ => {
                     wasm["targetRefs"] = targets;
                     object::<kinds::WasmPlugin>(json!({"metadata": metadata, "spec": wasm}))
@@ -690,6 +696,31 @@ proptest! {
     ) {
         check_against_rebuild(batches)?;
     }
+}
+
+#[test]
+fn the_status_of_a_host_follows_the_waypoint_of_an_entry_that_is_not_exported() {
+    let metadata = json!({"name": "a", "namespace": "x", "labels": {"istio.io/use-waypoint": "a"}});
+    let with_spec = |spec: Value| json!({"metadata": metadata, "spec": spec});
+    let mut gateway =
+        with_spec(json!({"listeners": [{"name": "m", "port": 15008, "protocol": "HBONE"}]}));
+    gateway["status"] = json!({"addresses": [{"type": "IPAddress", "value": "10.9.9.9"}]});
+    let gateway = object::<kinds::Gateway>(gateway);
+    let objects = [
+        object::<kinds::ServiceEntry>(with_spec(json!({
+            "hosts": ["a.com"], "exportTo": ["~"], "ports": [{"number": 80, "protocol": "HTTP", "name": "web"}],
+        }))),
+        object::<kinds::VirtualService>(with_spec(json!({
+            "hosts": ["a.com"], "http": [{"directResponse": {"status": 200}}],
+        }))),
+        object::<kinds::DestinationRule>(with_spec(json!({"host": "a.com"}))),
+    ];
+    check_against_rebuild(vec![
+        objects.map(Event::Applied).into(),
+        vec![Event::Applied(gateway.clone())],
+        vec![Event::Deleted(gateway.key())],
+    ])
+    .unwrap();
 }
 
 /// Applies the objects and returns the keys of the changed resources.

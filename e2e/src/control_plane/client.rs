@@ -135,6 +135,11 @@ impl XdsClient {
 
     /// Waits for the next Address response. Every response is ACKed.
     pub async fn next_addresses(&mut self) -> Result<DeltaDiscoveryResponse> {
+        self.next_of(ADDRESS_TYPE_URL).await
+    }
+
+    /// Waits for the next response of a type. Every response is ACKed.
+    pub async fn next_of(&mut self, type_url: &str) -> Result<DeltaDiscoveryResponse> {
         loop {
             let message = tokio::time::timeout(RESPONSE_TIMEOUT, self.responses.message()).await;
             let Some(response) = message.context("timed out waiting for an xDS response")?? else {
@@ -146,7 +151,7 @@ impl XdsClient {
                 ..DeltaDiscoveryRequest::default()
             };
             self.requests.send(ack).await?;
-            if response.type_url == ADDRESS_TYPE_URL {
+            if response.type_url == type_url {
                 return Ok(response);
             }
         }

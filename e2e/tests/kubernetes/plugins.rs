@@ -48,29 +48,41 @@ async fn the_leader_reports_a_missing_pull_secret_and_a_failure_at_a_followers_p
         dump.to_string().contains("redacted")
     })
     .await?;
-    let dump = follower.admin_page(&page).await?;
-    let version = &dump["plugin"][format!("{NAME} for shop/workload:edge")]["version"];
-    let request = DeltaDiscoveryRequest {
+    let mut request = DeltaDiscoveryRequest {
         node: Some(Node {
             id: "router~10.1.0.1~edge.shop~shop.svc.cluster.local".to_owned(),
             ..Node::default()
         }),
         type_url: proto::PLUGIN_TYPE_URL.to_owned(),
-        resource_states: vec![ResourceState {
-            name: NAME.to_owned(),
-            version: version.as_str().unwrap_or_default().to_owned(),
-            state: State::Failed.into(),
-            reason: "no such image".to_owned(),
-        }],
         ..DeltaDiscoveryRequest::default()
     };
     let clients = ClientFactory::with_token(&follower, &cluster.token(&gateway, AUDIENCE).await?)?;
+    let mut first = XdsClient::open_with(&clients, vec![request.clone()]).await?;
+    let sent = first.next_of(proto::PLUGIN_TYPE_URL).await?;
+    let version = &sent.resources[0].version;
+    request.resource_states = vec![ResourceState {
+        name: NAME.to_owned(),
+        version: version.clone(),
+        state: State::Failed.into(),
+        reason: "no such image".to_owned(),
+    }];
     let stream = XdsClient::open_with(&clients, vec![request]).await?;
     status_with("pod shop/edge: no such image").await?;
     let is_listed =
         |page: &serde_json::Value| page["objects"].to_string().contains("no such image");
     wait_for_page(&leader, "/debug/problems", is_listed).await?;
 
-    drop(stream);
+    // A password could be guessed from the xDS version, so replicas must not share it.
+    let shared = json!({
+        "apiVersion": "v1", "kind": "ConfigMap",
+        "metadata": {"namespace": "istio-system", "name": "istiod-lite-plugins"},
+    });
+    wait_for(&cluster, &shared, |object| {
+        let data = object["data"].to_string();
+        data.contains("no such image") && !data.contains(version)
+    })
+    .await?;
+
+    drop((first, stream));
     status_with("NoProxies").await
 }

@@ -73,7 +73,8 @@ impl ClientStates {
                 LoadState::Loaded | LoadState::Loading => String::new(),
                 _ => format!("pod {}/{}: {reason}", caller.namespace, caller.pod.name),
             };
-            reports.add(name, &version, LoadReport { state, detail });
+            let public = plugin.version.public(ResourceType::Plugin, &plugin.body);
+            reports.add(name, &public, LoadReport { state, detail });
         }
         Some(reports)
     }

@@ -126,7 +126,7 @@ async fn status_with(server: &TestServer, plugin: &str, reason: &str) -> String 
 async fn pull_credentials_reach_only_the_plugins_proxies_and_no_debug_page() {
     let server = start().await;
     let mut stream = subscribe(&server, "gate-1", ACCOUNT, proto::PLUGIN_TYPE_URL).await;
-    let (_, sent) = accept_plugin(&mut stream).await;
+    let (version, sent) = accept_plugin(&mut stream).await;
     assert!(!String::from_utf8_lossy(&sent.encode_to_vec()).contains("unrelated"));
     assert_eq!(sent.credentials.expect("credentials").password, "hush-1");
     let dump = server.page("/debug/config_dump").await;
@@ -134,6 +134,9 @@ async fn pull_credentials_reach_only_the_plugins_proxies_and_no_debug_page() {
         dump.contains(NAME) && dump.contains("TOKEN") && !dump.contains("hush"),
         "{dump}"
     );
+
+    // A password could be guessed from the version, which is a hash of the whole resource.
+    assert!(!dump.contains(&version), "{dump}");
 
     server.put("secret.json", &secret("hush-2"));
     let (_, sent) = accept_plugin(&mut stream).await;

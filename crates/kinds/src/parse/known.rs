@@ -88,7 +88,9 @@ pub(crate) fn classify(api_version: &str, name: &str) -> KindSupport {
         }
         // A security resource under a mistyped group must not pass for another product's kind.
         None if group.is_empty() || group.contains("istio") || group.starts_with("security.") => {
-            let mut security = Kind::ALL.iter().filter(|kind| kind.is_security());
+            let mut security = Kind::ALL
+                .iter()
+                .filter(|kind| kind.is_security() || kind.is_plugin());
             match security.find(|kind| kind.as_str() == name) {
                 Some(kind) => KindSupport::UnknownVersion(*kind),
                 None if group == SECURITY_GROUP => KindSupport::UnknownSecurityKind,

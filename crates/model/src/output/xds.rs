@@ -13,6 +13,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use prost::Message as _;
 use proto::{
     ADDRESS_TYPE_URL, AUTHORIZATION_TYPE_URL, CONNECTION_LOGS_TYPE_URL, GATEWAY_ROUTE_TYPE_URL,
     GATEWAY_SECRET_TYPE_URL, GATEWAY_TYPE_URL, PLUGIN_TYPE_URL, WAYPOINT_SERVICE_TYPE_URL,
@@ -110,6 +111,16 @@ impl ResourceVersion {
     /// The version of these bytes.
     pub fn from_body(body: &[u8]) -> Self {
         Self(xxh64(body, 0))
+    }
+
+    /// The version to show or store. For a plugin it is the generation, because a weak password could be guessed from
+    /// the hash of its bytes.
+    pub fn public(self, kind: ResourceType, body: &[u8]) -> String {
+        if kind != ResourceType::Plugin {
+            return self.to_string();
+        }
+        let plugin = proto::waypoint::Plugin::decode(body).unwrap_or_default();
+        plugin.generation.to_string()
     }
 }
 

@@ -24,7 +24,7 @@ use crate::input::istio::target_refs::{Target, TargetKey, valid_keys};
 use crate::input::istio::wasm_plugin::{Plugin, PluginId, invalid_reason, pull_secret};
 use crate::input::route::ParentKey;
 use crate::object::{NamespacedName, Problem};
-use crate::output::xds::{ResourceType, ResourceVersion};
+use crate::output::xds::ResourceType;
 use crate::status::{self, Condition, Verdict, summarize};
 
 /// How many plugins of one namespace are run. The oldest are.
@@ -174,13 +174,19 @@ impl Index {
             .filter_map(|(_, plugin)| Some(&plugin.module.as_ref().ok()?.pull_secret.as_ref()?.0))
     }
 
-    /// The existing Gateways that a reference to a Gateway or a GatewayClass names.
+    /// The existing Gateways that a reference to a Gateway, a GatewayClass or a namespace names.
     fn gateways_named_by(&self, key: &TargetKey) -> Vec<NamespacedName> {
         match key {
             TargetKey::Gateway(name) if self.store.gateway(name).is_some() => vec![name.clone()],
             TargetKey::GatewayClass(class) => {
                 let gateways = self.store.gateways_by_class.get(class);
                 gateways.into_iter().flatten().cloned().collect()
+            }
+            TargetKey::Namespace(namespace) => {
+                let is_root = *namespace == self.mesh.root_namespace;
+                let all = self.store.gateways_by_class.values().flatten();
+                let covered = all.filter(|name| is_root || *name.namespace == **namespace);
+                covered.cloned().collect()
             }
             _ => Vec::new(),
         }
@@ -253,11 +259,7 @@ impl Index {
                 }
             }
             let body = Bytes::from(message.encode_to_vec());
-            conditions.push(self.loaded_condition(
-                id,
-                ResourceVersion::from_body(&body),
-                secret_error,
-            ));
+            conditions.push(self.loaded_condition(id, message.generation, secret_error));
             let resource = |proxy| (ResourceType::Plugin, proxy, id.to_string(), body.clone());
             derived.waypoint_resources = proxies.into_keys().map(resource).collect();
         }

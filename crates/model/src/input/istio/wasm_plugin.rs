@@ -160,7 +160,20 @@ impl Source<'_> {
         let references = (self.target_ref, &spec.target_refs[..]);
         let mut warnings = target_warnings(references, namespace);
         let mut problems = Vec::new();
-        let targets = parse_targets(references, namespace, root_namespace, &mut problems);
+        let mut targets = parse_targets(references, namespace, root_namespace, &mut problems);
+        let mut scope = gateway_scope(spec.selector.as_ref(), references);
+        let is_placeholder = self.defects.iter().any(|defect| defect.loss == Loss::Spec);
+        let may_be_misspelt =
+            targets.is_empty() && spec.selector.is_none() && !self.unknown_fields().is_empty();
+        let has_invalid_target = targets.iter().any(|target| target.key.is_err());
+        if self.is_lost("spec.targetRef")
+            || (is_placeholder && (may_be_misspelt || has_invalid_target))
+        {
+            targets.push(Target::namespace(namespace));
+        }
+        if self.is_lost("spec.selector") {
+            scope = Some(WorkloadScope::All);
+        }
         let mut errors = self.unknown_fields();
         let (layer, fail_strategy) = self.layer_and_strategy(&mut errors);
         let (phase, priority) = self.position(&mut errors);
@@ -181,6 +194,10 @@ impl Source<'_> {
             message.set_fail_strategy(fail_strategy);
             module
         });
+        if is_placeholder {
+            // A field that seems to be missing may be unreadable.
+            errors.clear();
+        }
         // The index reports defects as problems for all kinds.
         let own_errors = errors.len();
         let lost = self
@@ -190,7 +207,7 @@ impl Source<'_> {
         errors.extend(lost.map(Problem::from));
         let value = Plugin {
             targets,
-            scope: gateway_scope(spec.selector.as_ref(), references),
+            scope,
             ports: ports_except(&spec.r#match, &WorkloadMode::Client),
             gateway_ports: ports_except(&spec.r#match, &WorkloadMode::Server),
             phase,
@@ -209,6 +226,15 @@ impl Source<'_> {
         }));
         problems.extend(warnings);
         Parsed { value, problems }
+    }
+
+    /// Whether a field whose path starts with `prefix`, or a parent of it, could not be read.
+    fn is_lost(&self, prefix: &str) -> bool {
+        let mut lost = self
+            .defects
+            .iter()
+            .filter(|defect| defect.loss == Loss::Spec);
+        lost.any(|defect| defect.field.starts_with(prefix) || prefix.starts_with(&defect.field))
     }
 
     fn unknown_fields(&self) -> Vec<Problem> {
@@ -238,8 +264,10 @@ impl Source<'_> {
         let field = |name: &str| format!("{}.{name}", self.wasm_path);
         let layer = match wasm.and_then(|wasm| wasm.r#type.as_ref()) {
             Some(PluginType::Http | PluginType::Unspecified) => wire::PluginType::Http,
-            // The type may be among the unknown fields.
-            None if self.unknown_fields().is_empty() => wire::PluginType::Http,
+            // The type may be among the unknown or unreadable fields.
+            None if self.unknown_fields().is_empty() && !self.is_lost(&field("type")) => {
+                wire::PluginType::Http
+            }
             None | Some(PluginType::Network) => wire::PluginType::Network,
             Some(PluginType::Unknown(text)) => {
                 errors.push(not_one_of(field("type"), text, "HTTP or NETWORK"));

@@ -54,16 +54,28 @@ impl Index {
         self.chain(plugins, gateway, |plugin| plugin.gateway_ports.as_ref())
     }
 
-    /// The plugins whose `targetRefs` name the service, the Gateway or its class.
+    /// The plugins whose `targetRefs` name the service, the Gateway or its class, or may have but cannot be read.
     fn targeting(&self, service: Option<&TargetKey>, gateway: &NamespacedName) -> Plugins<'_> {
         let store = &self.store.plugins;
         let of_gateway = self.store.gateway(gateway).map(|(found, _)| {
             [
                 TargetKey::Gateway(gateway.clone()),
                 TargetKey::GatewayClass(found.class.clone()),
+                TargetKey::Namespace(gateway.namespace.to_string()),
+                TargetKey::Namespace(self.mesh.root_namespace.clone()),
             ]
         });
-        let keys = of_gateway.iter().flatten().chain(service);
+        let of_service = match service {
+            Some(TargetKey::Service(name) | TargetKey::ServiceEntry(name)) => {
+                Some(TargetKey::Namespace(name.namespace.to_string()))
+            }
+            _ => None,
+        };
+        let keys = of_gateway
+            .iter()
+            .flatten()
+            .chain(service)
+            .chain(&of_service);
         let ids = keys.filter_map(|key| store.by_target.get(key)).flatten();
         ids.filter_map(|id| store.objects.get_key_value(id))
             .collect()

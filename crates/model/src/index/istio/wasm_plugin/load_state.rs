@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 use crate::index::{Changes, DirtyKey, Index};
 use crate::input::istio::wasm_plugin::PluginId;
 use crate::object::Problem;
-use crate::output::xds::ResourceVersion;
 use crate::status::{Condition, LOADED, Verdict, condition};
 
 /// The state of a plugin at a proxy, from best to worst.
@@ -31,7 +30,7 @@ pub struct LoadReport {
     pub detail: String,
 }
 
-/// The worst report of any number of proxies, by resource name and version.
+/// The worst report of any number of proxies, by resource name and [public version](crate::output::xds::ResourceVersion::public).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoadReports(BTreeMap<String, BTreeMap<String, LoadReport>>);
 
@@ -78,14 +77,14 @@ impl Index {
         self.derive_all(Changes::default())
     }
 
-    /// A proxy that reports another version has yet to receive this one.
+    /// A proxy that reports another generation has yet to receive this one.
     pub(super) fn loaded_condition(
         &self,
         id: &PluginId,
-        version: ResourceVersion,
+        generation: i64,
         secret_error: Option<Problem>,
     ) -> Condition {
-        let version = version.to_string();
+        let version = generation.to_string();
         let reports = self.store.plugins.reports.0.get(&id.to_string());
         let states =
             reports
