@@ -117,11 +117,15 @@ impl Index {
                 });
             }
             if plugin.fail_strategy != wire::FailStrategy::FailOpen {
+                let cause = match is_run {
+                    true => "",
+                    false => " because it is invalid",
+                };
                 chain.blocks.push(TrafficBlock {
                     kind: id.kind.as_str(),
                     name: id.name.clone(),
                     reason: format!(
-                        "{} {} is not run, and its failStrategy blocks all traffic without it",
+                        "{} {} is not run{cause}, and its failStrategy blocks all traffic without it",
                         id.kind, id.name
                     ),
                     ports: ports.clone(),
