@@ -85,7 +85,7 @@ impl Form {
     }
 }
 
-/// Tells a mistake in the form from a failure of the mesh.
+/// Distinguishes invalid input in the form from a failure of the mesh.
 fn classify(error: Error) -> ApiError {
     match error.cause.split_once(" 400 Bad Request: ") {
         Some((_, message)) => ApiError::bad_request(message),

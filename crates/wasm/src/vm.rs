@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A running plugin on one worker, with a method for each event that the guest can be told of.
+//! A running plugin on one worker, with a method for each of the guest's callbacks.
 
 use std::any::Any;
 use std::marker::PhantomData;
@@ -174,7 +174,7 @@ impl<H: Host> Vm<H> {
         })
     }
 
-    /// Tells the guest of one item in a queue that it registered. Returns `false` if there is none.
+    /// Notifies the guest of one item in a queue that it registered. Returns `false` if there is none.
     pub fn on_queue_ready(&mut self) -> Result<bool, Trap> {
         let state = self.guest.state();
         let ready = state

@@ -13,7 +13,7 @@ use crate::host::{Body, Host, body};
 pub(crate) const HTTP1_PORT: u16 = 7000;
 pub(crate) const HTTP2_PORT: u16 = 7001;
 
-/// A request for `/hold` waits here twice: to tell the test that it has arrived, and until the test releases it.
+/// A request for `/hold` waits here twice: to signal to the test that it has arrived, and until the test releases it.
 pub(crate) static HOLD: LazyLock<Barrier> = LazyLock::new(|| Barrier::new(2));
 
 pub(crate) fn start(host: &Host) {

@@ -247,7 +247,7 @@ fn a_workloads_page_has_its_pods_policies_routes_and_certificate() -> Result<()>
             &[("/kind", "HTTPRoute"), ("/name", "viewed"), backend],
         )?;
     }
-    dashboard().get("workload?namespace=guarded&name=nobody", 404)?;
+    dashboard().get("workload?namespace=guarded&name=missing", 404)?;
     Ok(())
 }
 

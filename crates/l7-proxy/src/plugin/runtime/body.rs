@@ -23,7 +23,7 @@ pub(super) struct FilteredBody<B> {
     source: B,
     /// In the order in which they see the data.
     filters: Vec<BodyFilter>,
-    /// What is left of the `Content-Length` that the receiver was told.
+    /// What is left of the `Content-Length` that was sent to the receiver.
     remaining: Option<u64>,
     /// The data that completes that length. It is held until the body is known to end there, because the receiver
     /// would take it for the end.

@@ -131,7 +131,7 @@ impl Chain {
         self.wait_while(context, is_held).await
     }
 
-    /// Appends a network plugin, and tells it of the connection.
+    /// Appends a network plugin, and notifies it of the connection.
     ///
     /// # Errors
     /// If it cannot run and fails closed.

@@ -80,7 +80,7 @@ impl Instance {
     }
 }
 
-/// A stream's context in a VM. Dropping it tells the guest that the stream has ended.
+/// A stream's context in a VM. Dropping it notifies the guest that the stream has ended.
 pub(super) struct Context {
     pub(super) instance: Arc<Instance>,
     pub(super) exchange: SharedExchange,
