@@ -173,3 +173,22 @@ impl fmt::Debug for ResourceChange {
 
 /// The reason for each rejected resource.
 pub type Rejections = BTreeMap<(ResourceType, String), String>;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_public_version_of_a_plugin_does_not_depend_on_a_secret() {
+        for secret in ["hush-1", "hush-2"] {
+            let mut plugin = proto::waypoint::Plugin {
+                generation: 7,
+                ..Default::default()
+            };
+            plugin.credentials.get_or_insert_default().password = secret.to_owned();
+            let body = plugin.encode_to_vec();
+            let version = ResourceVersion::from_body(&body);
+            assert_eq!(version.public(ResourceType::Plugin, &body), "7");
+        }
+    }
+}

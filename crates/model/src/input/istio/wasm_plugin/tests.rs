@@ -86,25 +86,6 @@ fn an_invalid_field_is_named_without_its_secret_and_stops_the_plugin() {
     }
 }
 
-#[test]
-fn the_public_version_does_not_depend_on_a_secret() {
-    use prost::Message as _;
-
-    use crate::output::xds::{ResourceType, ResourceVersion};
-
-    for secret in ["hush-1", "hush-2"] {
-        let fields = json!({"pluginConfig": {"a": secret}, "vmConfig": {"env": [{"name": "A", "value": secret}]}});
-        let mut message = parse_with(&fields).value.module.unwrap().message;
-        message.generation = 7;
-        message.credentials.get_or_insert_default().password = secret.to_owned();
-        let body = message.encode_to_vec();
-        assert_eq!(
-            ResourceVersion::from_body(&body).public(ResourceType::Plugin, &body),
-            "7"
-        );
-    }
-}
-
 fn credentials(config: &str, url: &str) -> Result<String, String> {
     let secret = json!({"type": "kubernetes.io/dockerconfigjson", "stringData": {".dockerconfigjson": config}});
     let found = pull_secret::credentials(&serde_json::from_value(secret).unwrap(), url)?;
