@@ -49,7 +49,7 @@ pub enum Bench {
     Store(store::StoreArgs),
     /// Compare the waypoint with Envoy: requests through a header route and an authorization policy, and memory
     #[command(
-        after_help = "Examples:\n  e2e bench waypoint --envoy /path/to/envoy --json\n  e2e bench waypoint --rounds 1 --seconds 1 --connections 16 --crowd 500"
+        after_help = "Examples:\n  e2e bench waypoint --envoy /path/to/envoy --json\n  e2e bench waypoint --rounds 1 --seconds 1 --connections 16 --high-concurrency 500"
     )]
     Waypoint(waypoint::WaypointArgs),
 }

@@ -34,7 +34,7 @@ pub struct WaypointArgs {
     #[arg(long, value_delimiter = ',', default_value = "16,64,256,2000")]
     connections: Vec<usize>,
     /// Connections in the high-concurrency case, also used to measure memory; 0 skips it
-    #[arg(long, default_value_t = 15_000)]
+    #[arg(long, visible_alias = "high-concurrency", default_value_t = 15_000)]
     crowd: usize,
     /// Routes in the many-routes case; 0 or 1 skips it
     #[arg(long, default_value_t = 1000)]
