@@ -136,6 +136,7 @@ fn workload_workload() {
             }],
             capacity: Some(5),
             pod_uid: text("i"),
+            east_west_gateway: true,
         },
         "0a 01 6e | 12 01 73 | 1a 04 0a 00 00 01 | 22 01 77 | 28 01 | 32 01 74 | 3a 01 61 |
          42 0e 12 09 0a 01 77 12 04 0a 00 00 02 18 a0 75 | 4a 01 64 | 52 01 63 | 5a 01 72 |
@@ -144,7 +145,7 @@ fn workload_workload() {
          b2 01 10 0a 03 73 2f 68 12 09 0a 07 08 50 10 90 3f 18 02 | ba 01 04 08 01 10 51 |
          c2 01 09 0a 01 72 12 01 7a 1a 01 73 | c8 01 01 |
          d2 01 0b 0a 01 65 12 06 0a 01 74 12 01 01 | da 01 02 08 05 |
-         ca 3e 01 69",
+         ca 3e 01 69 | d0 3e 01",
     );
 }
 
@@ -154,6 +155,7 @@ fn workload_service() {
     check(
         workload::Service {
             service_entry: None,
+            exposed: true,
             name: text("n"),
             namespace: text("s"),
             hostname: text("h"),
@@ -188,7 +190,7 @@ fn workload_service() {
         "0a 01 6e | 12 01 73 | 1a 01 68 | 22 0b 0a 01 77 12 04 0a 00 00 00 18 08 |
          2a 07 08 50 10 90 3f 18 05 | 32 01 69 | 3a 0b 0a 06 0a 01 67 12 01 68 18 a0 75 |
          42 08 0a 02 06 01 10 02 18 01 | 48 03 | 52 03 0a 01 65 | 58 01 | 60 01 |
-         6a 0f 0a 0b 0a 06 0a 01 67 12 01 68 18 a0 75 10 07 | 70 01",
+         6a 0f 0a 0b 0a 06 0a 01 67 12 01 68 18 a0 75 10 07 | 70 01 | d0 3e 01",
     );
 }
 

@@ -125,6 +125,7 @@ impl Serialize for Workload {
         map.put_str("hostname", &self.hostname)?;
         map.put_str("node", &self.node)?;
         map.put_if(self.native_tunnel, "nativeTunnel", true)?;
+        map.put_if(self.east_west_gateway, "eastWestGateway", true)?;
         map.put_some("applicationTunnel", self.application_tunnel.as_ref())?;
         map.put_list("authorizationPolicies", &self.authorization_policies)?;
         map.put("status", &self.status)?;
@@ -155,6 +156,7 @@ impl Serialize for Service {
         let families = &self.ip_families;
         map.put_if(*families != IpFamilies::Automatic, "ipFamilies", families)?;
         map.put_if(self.canonical, "canonical", true)?;
+        map.put_if(self.exposed, "exposed", true)?;
         map.put("visibility", &self.visibility)?;
         map.end()
     }

@@ -88,6 +88,7 @@ impl Interner {
             services,
             authorization_policies,
             cluster_id,
+            east_west_gateway: _,
         } = template;
         for text in [
             namespace,

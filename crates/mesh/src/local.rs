@@ -193,6 +193,7 @@ fn workload(entry: WorkloadEntry, location: &EntryLocation) -> Result<Workload, 
     })?;
     let template = WorkloadTemplate {
         cluster_id: cluster_id.into(),
+        east_west_gateway: false,
         identity,
         namespace: entry.namespace.into(),
         hostname: entry.hostname.into(),
@@ -266,6 +267,7 @@ fn service(entry: ServiceEntry, location: &EntryLocation) -> Result<Service, Loc
         waypoint: entry.waypoint,
         weighted_waypoints: entry.weighted_waypoints,
         ingress_use_waypoint: false,
+        exposed: false,
         load_balancer: entry.load_balancer,
         ip_families: entry.ip_families,
         canonical: entry.canonical,

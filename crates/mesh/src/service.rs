@@ -35,6 +35,8 @@ pub struct Service {
     pub weighted_waypoints: Vec<WeightedWaypoint>,
     /// Whether ingress gateways send its traffic through its waypoint.
     pub ingress_use_waypoint: bool,
+    /// Whether clients on other networks may reach it through an east-west gateway.
+    pub exposed: bool,
     /// How an endpoint is chosen.
     pub load_balancer: LoadBalancer,
     /// The IP families that its endpoints may use.
@@ -70,6 +72,7 @@ impl Service {
             waypoint: None,
             weighted_waypoints: Vec::new(),
             ingress_use_waypoint: false,
+            exposed: false,
             load_balancer: LoadBalancer::default(),
             ip_families: IpFamilies::Automatic,
             canonical: false,

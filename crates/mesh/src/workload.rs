@@ -81,6 +81,8 @@ pub struct WorkloadTemplate {
     /// Keys of the policies that select it by labels.
     pub authorization_policies: Vec<Arc<str>>,
     pub cluster_id: Arc<str>,
+    /// Whether it is an east-west gateway. The tunnels from its address start on other networks.
+    pub east_west_gateway: bool,
 }
 
 impl Deref for Workload {
@@ -120,6 +122,7 @@ impl Workload {
             services: Arc::default(),
             authorization_policies: Vec::new(),
             cluster_id: DEFAULT_CLUSTER.into(),
+            east_west_gateway: false,
         };
         Self {
             uid: uid.into(),

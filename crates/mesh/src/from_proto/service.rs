@@ -38,6 +38,7 @@ fn convert(wire: wire::Service) -> Result<Service, FieldError> {
             .transpose()?
             .map(Into::into),
         ingress_use_waypoint: wire.ingress_use_waypoint,
+        exposed: wire.exposed,
         weighted_waypoints: wire
             .weighted_waypoints
             .into_iter()

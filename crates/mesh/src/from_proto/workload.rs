@@ -68,6 +68,7 @@ fn convert(wire: wire::Workload, uid: &Arc<str>) -> Result<Workload, FieldError>
             workload_name: wire.workload_name.into(),
             authorization_policies: distinct(wire.authorization_policies),
             cluster_id: or_default(&wire.cluster_id, DEFAULT_CLUSTER).into(),
+            east_west_gateway: wire.east_west_gateway,
         }),
         status: match parse_enum("status", wire.status)? {
             wire::WorkloadStatus::Healthy => HealthStatus::Healthy,
