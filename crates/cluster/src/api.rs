@@ -12,6 +12,7 @@
 mod cache;
 mod spec;
 mod stream;
+mod watch;
 mod watcher;
 
 use std::time::Duration;
@@ -21,7 +22,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+pub use cache::WatchUpdate;
 pub use spec::WatchSpec;
+pub use watch::Watch;
 
 use crate::client::{Client, Connection};
 use crate::source::{OpenError, Origin, Source};

@@ -27,6 +27,19 @@ const MAX_ERROR_BYTES: usize = 256 << 10;
 #[derive(Clone)]
 pub struct Connection(Box<kube::Config>);
 
+/// What a connection trusts and presents. It has no `Debug`, to keep it out of logs.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Credentials {
+    /// The roots of the server's certificate, in DER. Without any, the system's are used.
+    pub roots: Vec<Vec<u8>>,
+    /// The name in the server's certificate, if it is not the host of the URL.
+    pub server_name: Option<String>,
+    /// A bearer token.
+    pub token: Option<String>,
+    /// A client certificate and its key, both PEM in base64.
+    pub client_certificate: Option<(String, String)>,
+}
+
 /// Failure to load the API server's connection settings.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectionError {
@@ -63,6 +76,19 @@ impl Connection {
         let options = KubeConfigOptions::default();
         let config = kube::Config::from_custom_kubeconfig(file, &options).await;
         config.map(Self::new).map_err(with_path)
+    }
+
+    /// Uses only what it is given: no kubeconfig file, plugin or proxy.
+    pub fn with_credentials(server: http::Uri, credentials: Credentials) -> Self {
+        let mut config = kube::Config::new(server);
+        config.root_cert = Some(credentials.roots).filter(|roots| !roots.is_empty());
+        config.tls_server_name = credentials.server_name;
+        config.auth_info.token = credentials.token.map(Into::into);
+        if let Some((certificate, key)) = credentials.client_certificate {
+            config.auth_info.client_certificate_data = Some(certificate);
+            config.auth_info.client_key_data = Some(key.into());
+        }
+        Self::new(config)
     }
 
     fn new(mut config: kube::Config) -> Self {

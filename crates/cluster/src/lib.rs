@@ -6,7 +6,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `api` | the API server source: a watcher per kind, and a cache that turns their updates into batches |
+//! | `api` | the API server source: a watcher per kind, and a cache that turns their updates into batches; a [`Watch`] has no cache |
 //! | `directory` | the directory source: inotify, and the state of the manifest files |
 //! | `client` | connection settings and requests to the API server |
 //! | [`status`] | writes status to the API server or to status files |
@@ -25,8 +25,8 @@ mod overlay;
 mod source;
 pub mod status;
 
-pub use api::{Api, WatchSpec};
-pub use client::{Client, Connection, ConnectionError, RequestError};
+pub use api::{Api, Watch, WatchSpec, WatchUpdate};
+pub use client::{Client, Connection, ConnectionError, Credentials, RequestError};
 pub use directory::Directory;
 pub use kinds::{
     self, Batch, Document, Documents, Event, Events, Kind, Object, ObjectKey, Problem, Severity,

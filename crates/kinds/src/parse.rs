@@ -20,7 +20,7 @@ use crate::defect::{Defect, Loss};
 use crate::object::{Kind, Object, ObjectKey, with_type};
 use crate::packed::PackedObject;
 use crate::problem::{Problem, Severity};
-use crate::secret::USED_KEYS;
+use crate::secret::{Secret, USED_KEYS};
 use crate::tree::{self, DecodeError, Documents, Node, Step, SyntaxError, Value, decode};
 
 pub use crate::tree::MAX_COPIED_BYTES;
@@ -480,8 +480,14 @@ impl DocumentReader<'_> {
     }
 }
 
-/// Whether a Secret holds a value that a gateway or a plugin could use.
+/// Whether a Secret holds a value that a gateway or a plugin could use, or names remote clusters.
 fn has_used_key(secret: &Node<'_>) -> bool {
+    let labels = secret
+        .field("metadata")
+        .and_then(|node| node.field("labels"));
+    if labels.is_some_and(|labels| labels.field(Secret::REMOTE_LABEL).is_some()) {
+        return true;
+    }
     let sections = ["data", "stringData"].into_iter();
     let mut sections = sections.filter_map(|name| secret.field(name));
     sections.any(|values| USED_KEYS.iter().any(|key| values.field(key).is_some()))

@@ -13,7 +13,7 @@ use kinds::{Batch, Events, Fingerprint, Kind, ObjectKey, PackedObject};
 
 /// An update from the watcher of one kind.
 #[derive(Debug)]
-pub(crate) enum WatchUpdate {
+pub enum WatchUpdate {
     /// A full list begins: the objects up to `ListComplete` are all that exist.
     ListStarted,
     ListComplete,

@@ -40,6 +40,11 @@ impl WatchSpec {
         }
     }
 
+    /// The watched kind.
+    pub fn kind(&self) -> Kind {
+        self.kind
+    }
+
     /// Restricts the watch to one namespace, which needs no cluster-wide permission.
     pub fn in_namespace(self, namespace: impl Into<String>) -> Self {
         Self {
