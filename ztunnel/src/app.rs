@@ -9,6 +9,7 @@
 //!  node agent    ─► pods ─► listeners ───────────────────────► proxy ─► telemetry
 //! ```
 
+mod dedicated;
 mod lifecycle;
 mod memory_trim;
 mod node;
@@ -18,7 +19,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use identity::{Certificates, IstioCa};
+use futures_util::future::OptionFuture;
+use identity::{Certificates, ControlPlane, IstioCa};
 use mesh::{LocalConfig, Store};
 use ops::admin::Routes;
 use ops::health::Readiness;
@@ -31,6 +33,7 @@ use proxy_core::xds_handlers::{AddressHandler, AuthorizationHandler};
 use tracing::{info, warn};
 use xds::{Handler, OnDemandKeys};
 
+use self::dedicated::Dedicated;
 use self::lifecycle::{DrainState, HotRestart};
 use self::node::node;
 use crate::admin::servers::AdminRoutes;
@@ -59,7 +62,11 @@ const METRIC_EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     config.warnings.log();
     identity::tls::install_provider(&config.cipher_suites, config.key_exchange)?;
-    let own_netns = capture::Netns::current().context("cannot open ztunnel's network namespace")?;
+    let own_netns = match config.dedicated {
+        Some(_) => capture::Netns::resident(),
+        None => capture::Netns::current(),
+    };
+    let own_netns = own_netns.context("cannot open ztunnel's network namespace")?;
     check_kernel(&own_netns, &config)?;
     let metrics = bootstrap::install_metrics("ztunnel", &config.node.istio_version)?;
     describe_metrics(&metrics);
@@ -71,8 +78,18 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     // The admin servers keep running until the drain is over.
     let (admin_shutdown, admin_drain) = ops::shutdown::channel();
 
+    let upstreams = Upstreams::read(config.resolv_conf.clone());
+    let ipv6 = config.inpod.ipv6;
+    let dedicated = config.dedicated.clone().map(|workload| {
+        let hosts = HostResolver::new(Arc::clone(&upstreams), ipv6, metrics.clone());
+        Dedicated::new(workload, own_netns.clone(), config.inpod.mark, hosts)
+    });
+    let ca_client = |plane| match &dedicated {
+        Some(dedicated) => dedicated.ca_client(plane),
+        None => IstioCa::new(plane),
+    };
     let certificates =
-        bootstrap::start_certificates(&config.certificates, IstioCa::new, &metrics, &readiness)?;
+        bootstrap::start_certificates(&config.certificates, ca_client, &metrics, &readiness)?;
     let mesh = Arc::new(MeshState::new(Store::new(config.node.name.as_deref())));
     if let Some(local) = &config.local {
         let loaded = load_local(local)?;
@@ -83,8 +100,6 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     let workers = Workers::start(config.workers).context("cannot start the proxy workers")?;
     let recorder = Recorder::new(metrics.clone(), workers.count());
     let endpoints = EndpointTracker::new(&metrics);
-    let upstreams = Upstreams::read(config.resolv_conf.clone());
-    let ipv6 = config.inpod.ipv6;
     let resolver = config.dns.as_ref().map(|dns| {
         let network = Arc::clone(&config.node.network);
         Resolver::new(dns, Arc::clone(&upstreams), network, ipv6)
@@ -155,34 +170,58 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     let hot_restart = HotRestart::start(&config, routes, predecessors, &admin_drain).await?;
 
     let handlers = xds_handlers(&mesh, &certificates, &recorder, demand);
-    let start_xds = |server| bootstrap::start_xds_client(server, node(&config.node), handlers);
-    let synced = config.xds.as_ref().map(start_xds).transpose()?;
+    let plane = config.xds.clone().map(ControlPlane::new).transpose();
+    let synced = plane.context("XDS_ADDRESS")?.map(|plane| {
+        let plane = match &dedicated {
+            Some(dedicated) => dedicated.control_plane(plane),
+            None => plane,
+        };
+        bootstrap::spawn_xds_client(plane, node(&config.node), handlers)
+    });
     if let Some(dispatcher) = recorder.exporter.take_dispatcher() {
         let node = config.node.clone();
         task::spawn("OTLP export", async move {
             otlp::run(dispatcher, collectors, &node).await
         });
     }
-    let zds = ZdsClient::new(
-        config.inpod.socket.clone(),
-        own_netns,
-        Arc::clone(&proxies),
-        hot_restart.predecessor(),
-        pods_ready,
-        StopSignals {
-            drain: draining.clone(),
-            replaced: hot_restart.replaced(),
-        },
-        &metrics,
-    );
-    task::spawn("ZDS client", async move {
+    let initial_sync = async move {
         if let Some(mut synced) = synced {
-            // Accept pods only after the initial xDS sync, so that policies are known.
+            // Serve workloads only after the initial xDS sync, so that policies are known.
             let _ = synced.wait_for(|synced| *synced).await;
         }
         state_ready.ready();
-        zds.run().await;
-    });
+    };
+    let dedicated_proxy = match dedicated {
+        Some(dedicated) => {
+            let (proxies, mesh) = (Arc::clone(&proxies), Arc::clone(&mesh));
+            let certificates = certificates.clone();
+            Some(Box::pin(async move {
+                initial_sync.await;
+                dedicated
+                    .serve(&proxies, &mesh, &certificates, pods_ready)
+                    .await
+            }))
+        }
+        None => {
+            let zds = ZdsClient::new(
+                config.inpod.socket.clone(),
+                own_netns,
+                Arc::clone(&proxies),
+                hot_restart.predecessor(),
+                pods_ready,
+                StopSignals {
+                    drain: draining.clone(),
+                    replaced: hot_restart.replaced(),
+                },
+                &metrics,
+            );
+            task::spawn("ZDS client", async move {
+                initial_sync.await;
+                zds.run().await;
+            });
+            None
+        }
+    };
     task::spawn("policy enforcement", {
         let proxies = Arc::clone(&proxies);
         async move { proxies.watch_policies().await }
@@ -205,6 +244,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
             shutdown.start();
         }
         () = draining.requested() => info!("shutdown requested through the admin port"),
+        Some(Err(error)) = OptionFuture::from(dedicated_proxy) => return Err(error),
         outcome = &mut handover => {
             outcome?;
             info!("the last connection has ended, exiting after handover");

@@ -4,6 +4,7 @@
 //! The result is one struct per component, or all configuration errors at once, each naming its variable. No other code
 //! reads the environment, and components see only their own settings.
 
+mod dedicated;
 mod dns;
 mod proxy_config;
 mod read;
@@ -24,6 +25,7 @@ use ops::logging::{LogConfig, TargetAliases};
 use ops::program;
 use proxy_core::config::{AdminPorts, CertificateConfig, Credentials, drain_deadline};
 
+pub use self::dedicated::DedicatedConfig;
 pub use self::dns::{DnsConfig, DnsListen};
 use self::proxy_config::ProxyConfig;
 pub use self::variables::{RESTRICTED_VARIABLES, VARIABLES};
@@ -41,6 +43,8 @@ pub struct ConfigSources {
 #[derive(Debug)]
 pub struct Config {
     pub node: NodeConfig,
+    /// `None`: shared mode, which serves the pods of a node.
+    pub dedicated: Option<DedicatedConfig>,
     /// `None`: no control plane; the local config is the whole mesh.
     pub xds: Option<ControlPlaneConfig>,
     pub xds_mode: XdsMode,
@@ -237,19 +241,39 @@ impl Config {
         read::reject_unsupported(&mut reader);
         let proxy_config = ProxyConfig::read(&mut reader, sources.mesh_config.as_deref());
         let local = read::local(&mut reader);
-        let node = read::node(&mut reader, &proxy_config);
+        let dedicated = dedicated::dedicated(&mut reader);
+        let mut node = read::node(&mut reader, &proxy_config);
+        if let Some(workload) = &dedicated {
+            // A WorkloadEntry has no node.
+            node.name = None;
+            node.pod_name.clone_from(&workload.name);
+            node.pod_namespace.clone_from(&workload.namespace);
+        }
         let credentials = Credentials {
             token: read::token(&mut reader),
             cluster_id: &node.cluster_id,
         };
-        let xds = read::xds(&mut reader, &proxy_config, &credentials);
-        let ca = read::ca(&mut reader, &credentials);
+        let mut xds = read::xds(&mut reader, &proxy_config, &credentials);
+        let mut ca = read::ca(&mut reader, &credentials);
         let inpod = read::inpod(&mut reader);
+        let mut handover = read::handover(&mut reader, &inpod);
+        if let Some(workload) = &dedicated {
+            handover.socket = None;
+            for server in xds.iter_mut().chain([&mut ca]) {
+                let header = identity::WORKLOAD_ENTRY_HEADER.to_owned();
+                server.headers.push((header, workload.name.clone()));
+            }
+        }
+        let resolv_conf = match dedicated {
+            Some(_) => dedicated::resolv_conf(&mut reader),
+            None => reader.text_with_default("RESOLV_CONF").into(),
+        };
         let dns = dns::dns(&mut reader, &node.metadata);
         let xds_mode = read::xds_mode(&mut reader, xds.as_ref(), dns.as_ref());
         let mut warnings = ConfigWarnings::default();
         let config = Self {
             node,
+            dedicated,
             xds,
             xds_mode,
             config_wait: ConfigWait {
@@ -260,12 +284,12 @@ impl Config {
             },
             certificates: CertificateConfig::read(&mut reader, ca),
             local,
-            handover: read::handover(&mut reader, &inpod),
+            handover,
             inpod,
             socks5: reader.select_by_bool("UNSTABLE_ENABLE_SOCKS5", Socks5::On, Socks5::Off),
             socks5_handshake_timeout: reader.duration("SOCKS5_HANDSHAKE_TIMEOUT"),
             dns,
-            resolv_conf: reader.text_with_default("RESOLV_CONF").into(),
+            resolv_conf,
             same_node: read::same_node(&mut reader),
             tcp: read::tcp(&mut reader, &mut warnings),
             hbone: read::hbone(&mut reader, &mut warnings),

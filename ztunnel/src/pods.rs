@@ -15,3 +15,4 @@ mod state;
 pub(crate) mod zds;
 
 pub(crate) use self::proxies::{PodView, Proxies};
+pub(crate) use self::state::Pod;

@@ -26,6 +26,8 @@ const THREAD_NETNS_PATH: &str = "/proc/thread-self/ns/net";
 pub struct Netns {
     fd: Arc<OwnedFd>,
     id: NetnsId,
+    /// Every thread of the process is always in this namespace.
+    is_resident: bool,
 }
 
 /// Identifies a network namespace while it exists. The kernel may reuse the ID afterwards, so keep the [`Netns`] open
@@ -40,6 +42,14 @@ impl Netns {
     /// The namespace of the calling thread.
     pub fn current() -> io::Result<Self> {
         Self::open(THREAD_NETNS_PATH)
+    }
+
+    /// The namespace of a process that never enters another one. [`Self::enter`] then needs no `CAP_SYS_ADMIN`.
+    pub fn resident() -> io::Result<Self> {
+        Ok(Self {
+            is_resident: true,
+            ..Self::current()?
+        })
     }
 
     /// Opens the namespace at a path: `/proc/<pid>/ns/net` or a bind mount such as `/var/run/netns/<name>`.
@@ -58,6 +68,7 @@ impl Netns {
                 ino: metadata.ino(),
             },
             fd: Arc::new(file.into()),
+            is_resident: false,
         })
     }
 
@@ -84,6 +95,9 @@ impl Netns {
     /// traffic in the wrong namespace. The thread's original namespace is cached on the first call and must not be
     /// changed by other means.
     pub fn enter<T>(&self, work: impl FnOnce() -> T) -> io::Result<T> {
+        if self.is_resident {
+            return Ok(work());
+        }
         let previous = restore_target()?;
         setns(self.fd.as_fd(), CloneFlags::CLONE_NEWNET)?;
         DEPTH.set(DEPTH.get() + 1);

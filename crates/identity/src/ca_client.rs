@@ -13,7 +13,10 @@ use proto::ca::istio_certificate_service_client::IstioCertificateServiceClient;
 use spiffe::SpiffeId;
 use tokio::sync::Mutex;
 
-use crate::{AuthenticatedChannel, BoxFuture, CertificateError, ControlPlane, error_chain};
+use crate::{
+    AuthenticatedChannel, BoxFuture, CertificateDirectory, CertificateError, ControlPlane,
+    error_chain,
+};
 
 /// The metadata key with which a node proxy names the workload that it impersonates.
 pub const IMPERSONATED_IDENTITY: &str = "ImpersonatedIdentity";
@@ -33,12 +36,18 @@ pub struct CsrRequest {
 pub trait CaClient: Send + Sync {
     /// Returns the chain as PEM elements: leaf first, root bundle last.
     fn sign(&self, request: CsrRequest) -> BoxFuture<'_, Result<Vec<String>, CertificateError>>;
+
+    /// Where each new certificate and its key are stored, if anywhere.
+    fn output(&self) -> Option<&CertificateDirectory> {
+        None
+    }
 }
 
 /// Client for Istio's certificate service.
 pub struct IstioCa {
     control_plane: ControlPlane,
     mode: RequestMode,
+    output: Option<CertificateDirectory>,
     /// Reused across requests; replaced after an `Unavailable` status or a change of roots.
     cached: Mutex<Option<CachedChannel>>,
 }
@@ -64,6 +73,7 @@ impl IstioCa {
         Self {
             control_plane,
             mode: RequestMode::Impersonate,
+            output: None,
             cached: Mutex::new(None),
         }
     }
@@ -76,7 +86,19 @@ impl IstioCa {
         }
     }
 
+    /// Stores each new certificate and its key in `directory`.
+    #[must_use]
+    pub fn with_output(mut self, directory: Option<CertificateDirectory>) -> Self {
+        self.output = directory;
+        self
+    }
+
     async fn channel(&self) -> Result<AuthenticatedChannel, String> {
+        // An open connection would keep authenticating with the certificate of its handshake, which expires.
+        if self.control_plane.has_client_certificate() {
+            let channel = self.control_plane.channel().await;
+            return channel.map_err(|error| error_chain(&error));
+        }
         let mut cached = self.cached.lock().await;
         let roots = self.control_plane.root_file();
         if let Some(cached) = &*cached
@@ -129,6 +151,10 @@ impl CaClient for IstioCa {
                 .await
                 .map_err(|reason| CertificateError::Ca { identity, reason })
         })
+    }
+
+    fn output(&self) -> Option<&CertificateDirectory> {
+        self.output.as_ref()
     }
 }
 

@@ -19,6 +19,7 @@ use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls::client::Resumption;
 use rustls::pki_types::ServerName;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -27,6 +28,16 @@ use tonic::transport::{Channel, Endpoint};
 
 use self::roots::HostVerifier;
 use crate::tls::{self, ALPN_H2};
+use crate::{BoxFuture, CertificateDirectory};
+
+/// The request header in which a machine outside the cluster names its WorkloadEntry.
+pub const WORKLOAD_ENTRY_HEADER: &str = "culvert-workload-entry";
+
+/// Opens a TCP connection to a host and port.
+pub trait TcpConnector: Send + Sync {
+    fn connect<'a>(&'a self, host: &'a str, port: u16)
+    -> BoxFuture<'a, std::io::Result<TcpStream>>;
+}
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const PING_INTERVAL: Duration = Duration::from_secs(30);
@@ -109,6 +120,25 @@ impl ControlPlane {
         })
     }
 
+    /// Opens connections with `connector` instead of the system's resolver and a plain socket.
+    #[must_use]
+    pub fn with_connector(mut self, connector: Arc<dyn TcpConnector>) -> Self {
+        Arc::make_mut(&mut self.dialer).connector = Some(connector);
+        self
+    }
+
+    /// Presents the certificate in `directory`, if it has one, on each new connection. The token file becomes optional.
+    #[must_use]
+    pub fn with_client_certificate(mut self, directory: CertificateDirectory) -> Self {
+        Arc::make_mut(&mut self.dialer).client_certificate = Some(directory);
+        self.authentication.make_token_optional();
+        self
+    }
+
+    pub(crate) fn has_client_certificate(&self) -> bool {
+        self.dialer.client_certificate.is_some()
+    }
+
     /// The current contents of the root file, if one is configured and readable.
     pub(crate) fn root_file(&self) -> Option<Vec<u8>> {
         match &self.dialer.root {
@@ -144,6 +174,7 @@ impl fmt::Debug for ControlPlane {
 }
 
 /// Opens TLS connections to one server.
+#[derive(Clone)]
 struct Dialer {
     address: String,
     authority: String,
@@ -152,6 +183,8 @@ struct Dialer {
     server_name: ServerName<'static>,
     alt_name: Option<ServerName<'static>>,
     root: RootSource,
+    connector: Option<Arc<dyn TcpConnector>>,
+    client_certificate: Option<CertificateDirectory>,
 }
 
 impl Dialer {
@@ -187,6 +220,8 @@ impl Dialer {
             authority: authority.to_string(),
             host,
             root: config.root,
+            connector: None,
+            client_certificate: None,
             address: address.clone(),
         })
     }
@@ -222,9 +257,11 @@ impl Dialer {
         let failed = |step: &str, error: std::io::Error| {
             self.connect_error(format!("{step}: {}", crate::error_chain(&error)))
         };
-        let tcp = TcpStream::connect((self.host.as_str(), self.port))
-            .await
-            .map_err(|error| failed("TCP", error))?;
+        let tcp = match &self.connector {
+            Some(connector) => connector.connect(&self.host, self.port).await,
+            None => TcpStream::connect((self.host.as_str(), self.port)).await,
+        };
+        let tcp = tcp.map_err(|error| failed("TCP", error))?;
         set_socket_options(&tcp).map_err(|error| failed("socket options", error))?;
         let stream = TlsConnector::from(config)
             .connect(self.server_name.clone(), tcp)
@@ -244,9 +281,24 @@ impl Dialer {
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))
             .with_no_client_auth();
+        if let Some(key) = self.client_certificate() {
+            config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(key));
+        }
         config.alpn_protocols = vec![ALPN_H2.to_vec()];
         config.resumption = Resumption::disabled();
         Ok(Arc::new(config))
+    }
+
+    /// An unusable certificate is not fatal: a token can still get a new one.
+    fn client_certificate(&self) -> Option<CertifiedKey> {
+        let loaded = self.client_certificate.as_ref()?.load();
+        loaded.unwrap_or_else(|error| {
+            tracing::warn!(
+                error,
+                "the stored certificate is unusable, authenticating by token only"
+            );
+            None
+        })
     }
 
     fn connect_error(&self, reason: String) -> ControlPlaneError {

@@ -9,7 +9,8 @@
 //! ```
 //!
 //! Given SPIFFE IDs and a control plane address, the crate produces rustls configurations that authenticate peers by
-//! SPIFFE ID only. It does not depend on pods, policies or tunnels, and no private key leaves it.
+//! SPIFFE ID only. It does not depend on pods, policies or tunnels, and a private key leaves it only for
+//! a [`CertificateDirectory`].
 //!
 //! [`jwks`] holds the keys that verify the other kind of credential, JWTs.
 
@@ -27,6 +28,8 @@ pub use rotation::{
 
 mod cert_path;
 mod crypto;
+mod directory;
+pub use directory::CertificateDirectory;
 mod path_validation;
 pub mod tls;
 
@@ -41,7 +44,7 @@ pub use revocation::{
 mod istiod;
 pub use istiod::{
     AuthenticatedChannel, Authentication, ControlPlane, ControlPlaneConfig, ControlPlaneError,
-    RootSource, Secret, TokenSource,
+    RootSource, Secret, TcpConnector, TokenSource, WORKLOAD_ENTRY_HEADER,
 };
 
 /// Whether this build includes the `testing` feature.

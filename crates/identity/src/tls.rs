@@ -6,6 +6,7 @@
 
 #[doc(hidden)]
 pub mod fuzzing;
+mod optional_client;
 mod reason;
 
 use std::sync::Arc;
@@ -24,6 +25,7 @@ use rustls::{
 };
 use spiffe::SpiffeId;
 
+pub use self::optional_client::{optional_client_auth, verify_client};
 pub use self::reason::handshake_reason;
 use crate::certificate::{parse, sole_spiffe_id, uri_sans, validity};
 pub use crate::crypto::{

@@ -32,7 +32,7 @@ pub fn install_metrics(component: &str, version: &str) -> anyhow::Result<Metrics
 /// certificates the proxy requests.
 pub fn start_certificates(
     config: &CertificateConfig,
-    ca_client: fn(ControlPlane) -> IstioCa,
+    ca_client: impl FnOnce(ControlPlane) -> IstioCa,
     metrics: &Metrics,
     readiness: &Readiness,
 ) -> anyhow::Result<Certificates> {
@@ -63,6 +63,15 @@ pub fn start_xds_client(
     handlers: Vec<Box<dyn xds::Handler>>,
 ) -> anyhow::Result<watch::Receiver<bool>> {
     let plane = ControlPlane::new(config.clone()).context("XDS_ADDRESS")?;
+    Ok(spawn_xds_client(plane, node, handlers))
+}
+
+/// Like [`start_xds_client`], for a control plane that the caller has set up.
+pub fn spawn_xds_client(
+    plane: ControlPlane,
+    node: ads::Node,
+    handlers: Vec<Box<dyn xds::Handler>>,
+) -> watch::Receiver<bool> {
     let connect = move || -> xds::BoxFuture<'static, _> {
         let plane = plane.clone();
         Box::pin(async move { plane.channel().await })
@@ -70,5 +79,5 @@ pub fn start_xds_client(
     let client = xds::Client::new(connect, node, handlers, xds::ClientMetrics::new());
     let synced = client.synced();
     task::spawn("xDS client", client.run());
-    Ok(synced)
+    synced
 }

@@ -29,12 +29,6 @@ pub(super) fn reject_unsupported(reader: &mut Reader<'_>) {
         "false",
         "a process without proxies would do nothing; leave it unset",
     );
-    reader.reject_value(
-        "PROXY_MODE",
-        "dedicated",
-        "only `shared` is supported; leave it unset",
-    );
-    reader.one_of("PROXY_MODE", &["shared", "dedicated"]);
     reader.one_of("FAKE_CA", &["true", "false"]);
     reader.one_of("ENABLE_PROXY", &["true", "false"]);
 }

@@ -152,7 +152,6 @@ fn unsupported_settings_are_rejected_by_name() {
     let cases = [
         ("FAKE_CA", "true"),
         ("ENABLE_PROXY", "false"),
-        ("PROXY_MODE", "dedicated"),
         ("PROXY_MODE", "both"),
         ("COMPLIANCE_POLICY", "fips-140-2"),
         ("MESH_CIPHER_SUITES", "TLS_CHACHA20_POLY1305_SHA256"),
@@ -424,4 +423,23 @@ fn settings_that_istio_accepts_are_applied_or_warned_about() {
     }
     let large = config(&[("HTTP2_STREAM_WINDOW_SIZE", "33554432")]).hbone;
     assert_eq!(large.stream_window, large.connection_window);
+}
+
+#[test]
+fn dedicated_mode_needs_its_workload_and_has_no_node() {
+    let dedicated = |workload| {
+        let mode = ("PROXY_MODE", "dedicated");
+        Config::from_sources(&sources(&[
+            mode,
+            ("NODE_NAME", "a"),
+            ("PROXY_WORKLOAD_INFO", workload),
+        ]))
+    };
+    for workload in ["", "shop/db", "shop//db", "shop/db/db/x", "shop/d b/db"] {
+        let error = dedicated(workload).unwrap_err().to_string();
+        assert!(error.contains("PROXY_WORKLOAD_INFO"), "{error}");
+    }
+    let config = dedicated("shop/db-1/db").unwrap();
+    assert_eq!(config.dedicated.unwrap().service_account, "db");
+    assert_eq!((config.node.name, config.handover.socket), (None, None));
 }

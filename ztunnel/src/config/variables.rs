@@ -11,6 +11,26 @@ pub const VARIABLES: &[Variable] = &[
         "",
         "name of this node; workloads of other nodes get no proxy here",
     ),
+    variable(
+        "PROXY_MODE",
+        "shared",
+        "shared: the pods of a node; dedicated: one workload in ztunnel's own network namespace",
+    ),
+    variable(
+        "PROXY_WORKLOAD_INFO",
+        "",
+        "dedicated mode: NAMESPACE/NAME/SERVICE_ACCOUNT of the workload",
+    ),
+    variable(
+        "OUTPUT_CERTS",
+        "",
+        "dedicated mode: directory that stores each new key, certificate and roots",
+    ),
+    variable(
+        "PROV_CERT",
+        "",
+        "dedicated mode: directory of the certificate that authenticates to the control plane",
+    ),
     variable("NETWORK", "", "network of this node"),
     variable(
         "CLUSTER_ID",
@@ -338,7 +358,6 @@ pub const VARIABLES: &[Variable] = &[
 
 /// Istio's variables that are rejected if set to a value that this build does not support.
 pub const RESTRICTED_VARIABLES: &[Variable] = &[
-    variable("PROXY_MODE", "shared", "only shared"),
     variable("ENABLE_PROXY", "true", "only true"),
     variable("FAKE_CA", "false", "only false"),
 ];

@@ -73,6 +73,18 @@ impl HostResolver {
         address.ok_or(HostError::NoAddress)
     }
 
+    /// Resolves `host` for a connection of ztunnel itself. Prefers IPv4.
+    pub(crate) async fn resolve_own(
+        &self,
+        sockets: SocketContext<'_>,
+        host: &str,
+    ) -> Result<IpAddr, HostError> {
+        let lookup = || self.query_upstream(sockets, host);
+        let family = std::net::Ipv4Addr::UNSPECIFIED.into();
+        let address = self.hosts.resolve(&host.into(), family, lookup).await?;
+        address.ok_or(HostError::NoAddress)
+    }
+
     /// Queries both families concurrently.
     async fn query_upstream(&self, sockets: SocketContext<'_>, host: &str) -> Answer<HostError> {
         let v4 = self.query_family(sockets, host, Family::V4);

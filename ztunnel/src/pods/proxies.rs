@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use capture::{Netns, NetnsId};
 use futures_util::future::OptionFuture;
-use mesh::PodUid;
+use mesh::{PodUid, Workload};
 use ops::metrics::Metrics;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -17,7 +17,7 @@ use tracing::{info, warn};
 
 use super::pod_proxy::PodProxy;
 use super::state::Pod;
-use crate::binding::PodInfo;
+use crate::binding::{BindingError, PodInfo};
 use crate::hot_restart::NamedSockets;
 use crate::limits::PodLimitersView;
 use crate::proxy::connections::ConnectionsView;
@@ -156,6 +156,12 @@ impl Proxies {
             proxy.export_listeners(&mut sockets)?;
         }
         Ok(sockets)
+    }
+
+    /// The workload that a pod is bound to. `None` if the pod is not served here.
+    pub(crate) fn workload(&self, uid: &PodUid) -> Option<Result<Arc<Workload>, BindingError>> {
+        let proxy = self.running.lock().get(uid).cloned()?;
+        Some(proxy.context.workload())
     }
 
     /// Pauses or resumes accepting. Listeners stay open, and new connections wait in the backlog.

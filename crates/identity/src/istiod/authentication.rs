@@ -46,6 +46,8 @@ pub enum TokenSource {
 #[derive(Clone)]
 pub struct Authentication {
     token: TokenSource,
+    /// Whether a request is sent without a token if the token's file does not exist.
+    is_token_optional: bool,
     headers: Arc<[(MetadataKey<Ascii>, MetadataValue<Ascii>)]>,
 }
 
@@ -60,8 +62,13 @@ impl Authentication {
         }
         Ok(Self {
             token: config.token.clone(),
+            is_token_optional: false,
             headers: headers.into(),
         })
+    }
+
+    pub(super) fn make_token_optional(&mut self) {
+        self.is_token_optional = true;
     }
 
     /// The current token; `None` for anonymous requests.
@@ -69,6 +76,7 @@ impl Authentication {
         let text = match &self.token {
             TokenSource::None => return Ok(None),
             TokenSource::Literal(Secret(token)) => token.clone(),
+            TokenSource::File(path) if self.is_token_optional && !path.exists() => return Ok(None),
             TokenSource::File(path) => std::fs::read_to_string(path)
                 .map(Zeroizing::new)
                 .map_err(|error| format!("token file {}: {error}", path.display()))?,

@@ -15,6 +15,7 @@ use spiffe::SpiffeId;
 use time::OffsetDateTime;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
+use zeroize::Zeroizing;
 
 use super::{CertificateState, Clock, Config};
 use crate::certificate::{csr, generate_key};
@@ -153,6 +154,14 @@ impl Renewer {
             })??;
         let certificate =
             WorkloadCertificate::from_parts(Some(&self.identity), &chain, key.serialized_der())?;
+        // An invalid certificate must not replace one that can still authenticate the next request.
+        if let Some(directory) = self.context.ca.output()
+            && certificate.is_valid()
+            && let Err(error) = directory.store(&certificate, &Zeroizing::new(key.serialize_pem()))
+        {
+            let path = directory.0.display();
+            tracing::error!(%path, %error, "failed to store the certificate; renewal stops when the stored one expires");
+        }
         Ok(Arc::new(match &self.context.config.revocation {
             Some(revocation) => certificate.with_revocation(revocation.clone()),
             None => certificate,

@@ -1,0 +1,93 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Optional client certificates, for a server whose clients may also authenticate by token.
+//!
+//! The handshake only proves that the client has the key of the certificate that it sent. The server calls
+//! [`verify_client`] for each request that relies on it, so an expired certificate does not stop a client with a token.
+
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use rustls::client::danger::HandshakeSignatureValid;
+use rustls::crypto::{self, WebPkiSupportedAlgorithms};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::{DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
+use spiffe::SpiffeId;
+
+use super::{peer_identity, provider};
+use crate::PeerRole;
+use crate::path_validation::{self, PeerChain, VerifyOptions};
+
+/// Requests a client certificate, and accepts any or none.
+pub fn optional_client_auth() -> Arc<dyn ClientCertVerifier> {
+    Arc::new(KeyPossession(provider().signature_verification_algorithms))
+}
+
+/// The identity of a client's chain, leaf first, if it is valid at `now` under one of the roots.
+///
+/// # Errors
+/// The chain is invalid, or the leaf does not have exactly one SPIFFE ID.
+pub fn verify_client(
+    chain: &[CertificateDer<'_>],
+    roots_pem: &str,
+    now: SystemTime,
+) -> Result<SpiffeId, Error> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(CertificateDer::pem_slice_iter(roots_pem.as_bytes()).flatten());
+    let options = VerifyOptions {
+        roots: &roots,
+        role: PeerRole::Client,
+        algorithms: provider().signature_verification_algorithms.all,
+        crls: None,
+    };
+    let now = UnixTime::since_unix_epoch(now.duration_since(UNIX_EPOCH).unwrap_or_default());
+    let presented = PeerChain::new(chain).ok_or(Error::NoCertificatesPresented)?;
+    path_validation::verify(presented, &options, now)?;
+    peer_identity(chain)
+        .ok_or_else(|| Error::General("the certificate does not have exactly one SPIFFE ID".into()))
+}
+
+#[derive(Debug)]
+struct KeyPossession(WebPkiSupportedAlgorithms);
+
+impl ClientCertVerifier for KeyPossession {
+    fn client_auth_mandatory(&self) -> bool {
+        false
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        Ok(ClientCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        crypto::verify_tls12_signature(message, certificate, signature, &self.0)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        crypto::verify_tls13_signature(message, certificate, signature, &self.0)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_schemes()
+    }
+}

@@ -1,0 +1,131 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Dedicated mode: serves one workload in ztunnel's own network namespace, without a node agent.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use capture::Netns;
+use identity::{BoxFuture, Certificates, ControlPlane, IstioCa, TcpConnector};
+use ops::health::ReadyHandle;
+use socket2::Domain;
+use tokio::net::{TcpSocket, TcpStream};
+use tracing::warn;
+
+use crate::binding::PodInfo;
+use crate::config::DedicatedConfig;
+use crate::dns::hostnames::HostResolver;
+use crate::dns::upstreams::SocketContext;
+use crate::hot_restart::NamedSockets;
+use crate::mesh_state::MeshState;
+use crate::pods::{Pod, Proxies};
+
+/// How often readiness is updated.
+const READINESS_INTERVAL: std::time::Duration = std::time::Duration::from_millis(250);
+
+pub(super) struct Dedicated {
+    config: DedicatedConfig,
+    connector: Arc<MarkedConnector>,
+}
+
+impl Dedicated {
+    pub(super) fn new(
+        config: DedicatedConfig,
+        netns: Netns,
+        mark: u32,
+        hosts: HostResolver,
+    ) -> Self {
+        let connector = Arc::new(MarkedConnector { netns, mark, hosts });
+        Self { config, connector }
+    }
+
+    /// Exempts the connections from capture, and authenticates them with the stored certificate.
+    pub(super) fn control_plane(&self, plane: ControlPlane) -> ControlPlane {
+        let plane = plane.with_connector(Arc::clone(&self.connector) as _);
+        match self.config.credentials.clone() {
+            Some(directory) => plane.with_client_certificate(directory),
+            None => plane,
+        }
+    }
+
+    pub(super) fn ca_client(&self, plane: ControlPlane) -> IstioCa {
+        IstioCa::for_own_identity(self.control_plane(plane)).with_output(self.config.output.clone())
+    }
+
+    /// Starts the workload's proxy, and keeps its certificate current even while no connection needs it: it is the only
+    /// credential once the token has expired. Returns only if the proxy cannot start.
+    pub(super) async fn serve(
+        &self,
+        proxies: &Proxies,
+        mesh: &MeshState,
+        certificates: &Certificates,
+        ready: ReadyHandle,
+    ) -> anyhow::Result<std::convert::Infallible> {
+        let info = PodInfo {
+            name: self.config.name.as_str().into(),
+            namespace: self.config.namespace.as_str().into(),
+            service_account: self.config.service_account.as_str().into(),
+        };
+        let pod = Pod {
+            uid: info.to_string().as_str().into(),
+            info,
+            netns: self.connector.netns.clone(),
+        };
+        proxies
+            .start(&pod, NamedSockets::default())
+            .with_context(|| format!("cannot serve {}", pod.info))?;
+        let mut changes = mesh.authorization_changes();
+        let mut reported = None;
+        loop {
+            let workload = proxies
+                .workload(&pod.uid)
+                .context("the proxy has stopped")?;
+            let identity = workload.as_ref().ok().map(|workload| &workload.identity);
+            identity.inspect(|identity| certificates.prefetch((*identity).clone()));
+            match identity.and_then(|identity| certificates.cached(identity)) {
+                Some(_) => ready.ready(),
+                None => ready.not_ready(),
+            }
+            let error = workload.err();
+            if let Some(error) = error.as_ref().filter(|_| error != reported) {
+                warn!(%error, "connections are rejected until a WorkloadEntry matches this machine");
+            }
+            reported = error;
+            // Neither the interface addresses nor the certificate have a change notification.
+            let _ = tokio::time::timeout(READINESS_INTERVAL, changes.changed()).await;
+        }
+    }
+}
+
+/// Connects, and resolves names, with the packet mark that the capture rules exempt. The system's resolver would be
+/// redirected to the DNS proxy, which needs the control plane first.
+struct MarkedConnector {
+    netns: Netns,
+    mark: u32,
+    hosts: HostResolver,
+}
+
+impl TcpConnector for MarkedConnector {
+    fn connect<'a>(&'a self, host: &'a str, port: u16) -> BoxFuture<'a, io::Result<TcpStream>> {
+        Box::pin(async move {
+            let (netns, mark) = (&self.netns, Some(self.mark));
+            let ip = match host.parse::<IpAddr>() {
+                Ok(ip) => ip,
+                Err(_) => {
+                    let resolved = self
+                        .hosts
+                        .resolve_own(SocketContext { netns, mark }, host)
+                        .await;
+                    resolved.map_err(|error| io::Error::other(format!("{host}: {error}")))?
+                }
+            };
+            let address = SocketAddr::new(ip, port);
+            let socket =
+                capture::socket::tcp_socket(netns, Domain::for_address(address), mark, None)?;
+            TcpSocket::from_std_stream(socket.into())
+                .connect(address)
+                .await
+        })
+    }
+}

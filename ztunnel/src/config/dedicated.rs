@@ -1,0 +1,71 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The settings of dedicated mode, in which ztunnel serves one workload in its own network namespace.
+
+use std::path::{Path, PathBuf};
+
+use identity::CertificateDirectory;
+use ops::env_vars::Reader;
+use proxy_core::config::non_empty;
+
+const WORKLOAD: &str = "PROXY_WORKLOAD_INFO";
+/// Lists the servers that systemd-resolved forwards to.
+const RESOLVED_UPSTREAMS: &str = "/run/systemd/resolve/resolv.conf";
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DedicatedConfig {
+    pub namespace: String,
+    /// The name of the WorkloadEntry or pod.
+    pub name: String,
+    pub service_account: String,
+    /// Where each new certificate is stored.
+    pub output: Option<CertificateDirectory>,
+    /// The certificate that authenticates to the control plane.
+    pub credentials: Option<CertificateDirectory>,
+}
+
+/// Returns `None` in shared mode.
+pub(super) fn dedicated(reader: &mut Reader<'_>) -> Option<DedicatedConfig> {
+    reader.one_of("PROXY_MODE", &["shared", "dedicated"]);
+    if reader.text("PROXY_MODE").as_deref() != Some("dedicated") {
+        return None;
+    }
+    reader.reject_value("XDS_ON_DEMAND", "true", "needs PROXY_MODE=shared");
+    if reader
+        .text("HANDOVER_UDS")
+        .is_some_and(|path| path != "none")
+    {
+        reader.add_error("HANDOVER_UDS", "hot restart needs PROXY_MODE=shared");
+    }
+    let workload = reader.text(WORKLOAD).unwrap_or_default();
+    let parts: Vec<_> = workload.split('/').collect();
+    let is_name =
+        |part: &&str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_graphic());
+    let (&[namespace, name, service_account], true) = (&parts[..], parts.iter().all(is_name))
+    else {
+        let reason = format!(
+            "{workload:?} is not NAMESPACE/NAME/SERVICE_ACCOUNT, which PROXY_MODE=dedicated needs"
+        );
+        reader.add_error(WORKLOAD, &reason);
+        return None;
+    };
+    let mut directory =
+        |name| non_empty(reader, name).map(|path| CertificateDirectory(path.into()));
+    Some(DedicatedConfig {
+        namespace: namespace.to_owned(),
+        name: name.to_owned(),
+        service_account: service_account.to_owned(),
+        output: directory("OUTPUT_CERTS"),
+        credentials: directory("PROV_CERT"),
+    })
+}
+
+/// The file of upstream DNS servers. systemd-resolved's own queries are captured, so forwarding to it would loop.
+pub(super) fn resolv_conf(reader: &mut Reader<'_>) -> PathBuf {
+    let default = reader.default_of("RESOLV_CONF");
+    let target = Path::new(default).read_link();
+    let default = match target.is_ok_and(|target| target.ends_with("stub-resolv.conf")) {
+        true => RESOLVED_UPSTREAMS,
+        false => default,
+    };
+    reader.text_or("RESOLV_CONF", default).into()
+}
