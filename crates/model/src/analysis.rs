@@ -113,7 +113,8 @@ fn empty_index(manifests: &[Document], installation: Installation) -> Index {
         auto_allocate: Some(VipRanges::default()),
         dry_run_at_ztunnels: false,
     });
-    index.with_startup(Startup {
+    // Manifests do not say whether multi-cluster support is on, so its objects are checked as if it were.
+    index.with_multi_cluster(true).with_startup(Startup {
         installation,
         config,
         multi_root: false,

@@ -28,6 +28,7 @@ mod label_index;
 mod links;
 mod networks;
 mod rejections;
+pub mod remote;
 mod route;
 pub mod status;
 mod store;
@@ -47,6 +48,7 @@ use self::intern::Interner;
 use self::istio::service_entry::allocate::Allocator;
 pub use self::istio::wasm_plugin::load_state::{LoadReport, LoadReports, LoadState};
 use self::links::{link, unlink};
+use self::remote::{MultiCluster, RemoteObject};
 use self::route::siblings::SiblingCache;
 pub use self::store::StatusTarget;
 use self::store::Store;
@@ -70,6 +72,8 @@ enum DirtyKey {
     /// A ServiceEntry's hosts and inline endpoints.
     Entry(NamespacedName),
     WorkloadEntry(NamespacedName),
+    /// The endpoints that an object of a remote cluster defines, or the addresses of its Service.
+    Remote(Arc<RemoteObject>),
     /// The network gateways of a network.
     Network(Arc<str>),
     Policy(NamespacedName),
@@ -168,6 +172,7 @@ pub struct Index {
     /// The revisions that this control plane handles. Empty means all.
     revisions: Vec<String>,
     store: Store,
+    multi: MultiCluster,
     interner: Interner,
     dirty: BTreeSet<DirtyKey>,
     /// Services whose routes, and hosts whose entries, are all dirty. They are expanded once for each batch of events.
@@ -217,6 +222,7 @@ impl Index {
             mesh,
             revisions: Vec::new(),
             store: Store::default(),
+            multi: MultiCluster::default(),
             interner: Interner::default(),
             dirty: BTreeSet::new(),
             dirty_parents: BTreeSet::new(),
@@ -330,12 +336,15 @@ impl Index {
 
     fn derive_all(&mut self, mut changes: Changes) -> Changes {
         changes.conditions.extend(self.allocate());
+        self.merge_services();
         self.dirty.extend(self.store.addresses.take_affected());
+        self.mark_published();
         self.resolve_dirty_gateways();
         self.mark_host_conditions();
         self.expand_dirty_hosts();
         self.expand_dirty_parents();
         self.mark_cross_namespace_parents();
+        self.mark_published();
         let mut collector = ChangeCollector::default();
         let mut siblings = SiblingCache::default();
         while let Some(key) = self.dirty.pop_first() {
@@ -540,6 +549,7 @@ impl DirtyKey {
             Self::Authentication(name) => (Kind::RequestAuthentication, name),
             Self::Pod(_)
             | Self::Slice(_)
+            | Self::Remote(_)
             | Self::Network(_)
             | Self::Waypoint(_)
             | Self::Ingress(_)

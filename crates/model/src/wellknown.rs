@@ -10,6 +10,8 @@ pub(crate) const REDIRECTION: &str = "ambient.istio.io/redirection";
 pub(crate) const DATAPLANE_MODE: &str = "istio.io/dataplane-mode";
 /// The GatewayClass of waypoints.
 pub(crate) const WAYPOINT_CLASS: &str = "istio-waypoint";
+/// The GatewayClass of east-west gateways.
+pub const EAST_WEST_CLASS: &str = "istio-east-west";
 /// The default GatewayClass of ingress gateways.
 pub const GATEWAY_CLASS: &str = "istio";
 /// The controller name of ingress GatewayClasses, and of the status entries for their Gateways.
@@ -54,11 +56,18 @@ pub(crate) const GATEWAY_MANAGED: &str = "gateway.istio.io/managed";
 /// The controller that writes the status of routes for services.
 pub(crate) const MESH_CONTROLLER: &str = "istio.io/mesh-controller";
 /// Values of [`GATEWAY_MANAGED`] whose services never have a waypoint, to avoid loops.
-pub(crate) const MESH_CONTROLLERS: [&str; 2] =
-    ["istio.io-mesh-controller", "istio.io-eastwest-controller"];
+pub(crate) const MESH_CONTROLLERS: [&str; 2] = ["istio.io-mesh-controller", EAST_WEST_MANAGED];
 /// Label of the root namespace: the network of this cluster's pods. Label of a Gateway: the network that it gives
 /// access to.
 pub(crate) const NETWORK: &str = "topology.istio.io/network";
+/// Label of a Service: `true` merges its endpoints across clusters, unless `serviceScopeConfigs` has other rules.
+pub(crate) const GLOBAL: &str = "istio.io/global";
+/// Linkerd's label of a Service: other clusters see it as `<service>-<cluster>`.
+pub(crate) const EXPORTED: &str = "mirror.linkerd.io/exported";
+/// Linkerd's label of a Service: `member` adds its endpoints to `<service>-federated`.
+pub(crate) const FEDERATED: &str = "mirror.linkerd.io/federated";
+/// The value of [`GATEWAY_MANAGED`] for the objects of an east-west gateway.
+pub(crate) const EAST_WEST_MANAGED: &str = "istio.io-eastwest-controller";
 /// Label of a node.
 pub(crate) const REGION: &str = "topology.kubernetes.io/region";
 /// Label of a node.

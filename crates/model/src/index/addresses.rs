@@ -23,6 +23,8 @@ pub(super) enum Rank {
     Assigned,
     /// Declared by an object with this creation time.
     Declared(Option<i64>),
+    /// Assigned in another cluster on this network.
+    Remote,
 }
 
 /// One address or range that an object claims.
@@ -92,6 +94,15 @@ impl AddressClaims {
         }
     }
 
+    /// The claimants of an address, the strongest first.
+    pub(super) fn claimants(&self, ip: IpAddr) -> impl Iterator<Item = &DirtyKey> {
+        self.single
+            .get(&ip)
+            .into_iter()
+            .flatten()
+            .map(|(_, key)| key)
+    }
+
     fn assigned_in(&self, range: IpNet) -> impl Iterator<Item = &DirtyKey> {
         let within = self.single.range(range.network()..=range.broadcast());
         let claims = within.flat_map(|(_, claims)| claims);
@@ -137,6 +148,13 @@ impl Index {
         let (rank, owner) =
             earlier.find(|(_, other)| self.applies_to_all_clients(other) == Some(true))?;
         Some((*rank, owner))
+    }
+
+    /// The kind and name of a local claimant, if its claim applies to all clients.
+    pub(super) fn local_owner(&self, key: &DirtyKey) -> Option<String> {
+        let (kind, name) = claimant(key)?;
+        self.applies_to_all_clients(key)?
+            .then(|| format!("{kind} {name}"))
     }
 
     fn applies_to_all_clients(&self, key: &DirtyKey) -> Option<bool> {

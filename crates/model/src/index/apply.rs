@@ -70,6 +70,7 @@ impl Index {
             Object::Service(o) => {
                 let value = service::parse(o).map(|parsed| take_value(parsed, &mut problems));
                 self.set_service(&name, value);
+                self.set_service_labels(&name, Some(object.labels()));
                 let spec = o.spec.as_ref();
                 let alias = spec.filter(|spec| spec.type_.as_deref() == Some("ExternalName"));
                 self.set_alias(&name, alias.and_then(|spec| spec.external_name.as_deref()));
@@ -211,6 +212,7 @@ impl Index {
             Kind::Pod => self.set_pod(&name, None),
             Kind::Service => {
                 self.set_service(&name, None);
+                self.set_service_labels(&name, None);
                 self.set_alias(&name, None);
             }
             Kind::EndpointSlice => self.set_slice(&name, None),

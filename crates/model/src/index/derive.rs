@@ -18,6 +18,7 @@ impl Index {
             DirtyKey::Service(name) => self.derive_service(dirty_key, name),
             DirtyKey::Entry(name) => self.derive_entry(name),
             DirtyKey::WorkloadEntry(name) => self.derive_workload_entry(name),
+            DirtyKey::Remote(object) => self.derive_remote(object),
             DirtyKey::Network(name) => self.derive_network(name),
             DirtyKey::Policy(name) => self.derive_policy(name),
             DirtyKey::Waypoint(name) => self.derive_waypoint(name),

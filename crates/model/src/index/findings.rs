@@ -68,7 +68,7 @@ impl Index {
         for (namespace, ns) in &self.store.namespaces {
             self.check_waypoint_labels(namespace, ns, &mut findings);
             self.check_selectors(namespace, ns, &mut findings);
-            references::check_target_ports(namespace, ns, &mut findings);
+            references::check_target_ports(self, namespace, ns, &mut findings);
             for (name, gateway) in &ns.gateways {
                 if let Some(reason) = self.unsupported_class(gateway) {
                     let name = NamespacedName::new(namespace.clone(), name.clone());
@@ -84,6 +84,7 @@ impl Index {
         self.check_certificate_names(&mut findings);
         self.check_gateway_workloads(&mut findings);
         self.check_network_policies(&mut findings);
+        self.check_shared_services(&mut findings);
         findings
     }
 
@@ -124,9 +125,9 @@ impl Index {
             .iter()
             .any(|listener| listener.protocol == "HBONE");
         let is_unknown = !self.store.classes.contains_key(class);
-        if class == "istio-east-west" {
-            Some(format!(
-                "class {class:?} is not served: this Gateway needs istiod"
+        if class == wellknown::EAST_WEST_CLASS {
+            (!self.is_multi_cluster()).then(|| format!(
+                "class {class:?} is not served: set AMBIENT_ENABLE_MULTI_NETWORK=true (chart: multiCluster.enabled)"
             ))
         } else {
             (is_unknown && (is_hbone || class.starts_with("istio"))).then(|| {

@@ -4,4 +4,4 @@
 pub(crate) mod namespace;
 mod network_policy;
 pub(crate) mod pod;
-mod service;
+pub(super) mod service;

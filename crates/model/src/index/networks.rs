@@ -10,6 +10,7 @@ use spiffe::SpiffeId;
 use super::derive::workload_resource;
 use super::kubernetes::namespace::mark_namespace;
 use super::links::{link, unlink};
+use super::remote::Topology;
 use super::store::NamespaceObjects;
 use super::{Derived, DirtyKey, Index};
 use crate::input::gateway_api::network_gateway::{GatewayRole, NetworkGateway};
@@ -61,17 +62,30 @@ impl Index {
         network_gateway::reference(&name.namespace, gateway)
     }
 
-    /// The gateways of a network, sorted by name.
-    fn network_gateways(
+    /// This cluster's network, and its east-west gateways.
+    pub(super) fn topology(&self) -> Topology {
+        let gateways = self.network_gateways(self.network());
+        let own = gateways.filter(|(_, gateway)| gateway.role == GatewayRole::EastWest);
+        Topology {
+            network: self.network().to_owned(),
+            gateways: own
+                .map(|(name, gateway)| (name.clone(), gateway.clone()))
+                .collect(),
+        }
+    }
+
+    /// The gateways of a network: those of this cluster, sorted by name, then those of remote clusters.
+    pub(super) fn network_gateways(
         &self,
         network: &str,
     ) -> impl Iterator<Item = (&NamespacedName, &NetworkGateway)> {
         let names = self.store.gateways_by_network.get(network);
-        names.into_iter().flatten().filter_map(|name| {
+        let local = names.into_iter().flatten().filter_map(|name| {
             let ns = self.store.objects_in(&name.namespace)?;
             let gateway = ns.gateways.get(&name.name)?;
             Some((name, gateway.network_gateway.as_ref()?))
-        })
+        });
+        local.chain(self.remote_gateways(network))
     }
 
     /// The problem for an endpoint on a network that has no gateway.
@@ -163,6 +177,7 @@ impl Index {
         let new = addresses(self);
         for ((network, old), new) in networks.iter().zip(old).zip(new) {
             self.dirty.insert(DirtyKey::Network(network.clone()));
+            self.mark_shared_services();
             if old != new {
                 self.mark_network(network);
             }
@@ -170,7 +185,7 @@ impl Index {
     }
 
     /// Marks all workloads of a network.
-    fn mark_network(&mut self, network: &str) {
+    pub(super) fn mark_network(&mut self, network: &str) {
         let mut dirty = BTreeSet::new();
         let local = network == self.network();
         for (namespace, ns) in &self.store.namespaces {

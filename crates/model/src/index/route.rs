@@ -214,15 +214,27 @@ impl Index {
         }
         let namespace = &parent.name().namespace;
         let target = parent.target();
+        let mut routes = self.routes_for(parent);
+        let mut virtual_services = self.virtual_services_for(hostname, namespace, binding);
+        // A mirror without routes of its own has those of the Service that it mirrors.
+        if let ParentKey::Service(name) = parent
+            && let Some(original) = self.mirrored(name)
+            && routes.is_empty()
+            && virtual_services.is_empty()
+        {
+            let host = self.mesh.hostname(namespace, &original.name);
+            routes = self.routes_for(&ParentKey::Service(original.clone()));
+            virtual_services = self.virtual_services_for(&host, namespace, binding);
+        }
         let input = ServedService {
             namespace,
             waypoint: waypoints[0],
             hostname,
             ports,
-            routes: &self.routes_for(parent),
+            routes: &routes,
             policies: self.policies_for(&target),
             token_rules: self.jwt_rules_for(&target),
-            virtual_services: &self.virtual_services_for(hostname, namespace, binding),
+            virtual_services: &virtual_services,
         };
         let backends = self.cross_namespace_backends(&input);
         let mut message = tables::service_config(input, self);

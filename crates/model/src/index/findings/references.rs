@@ -17,6 +17,7 @@ use crate::wellknown;
 /// A pod need not declare the ports that it listens on, so a number is reported only if the pods declare some and the
 /// Service targets none of them.
 pub(super) fn check_target_ports(
+    index: &Index,
     namespace: &Arc<str>,
     ns: &NamespaceObjects,
     findings: &mut Findings,
@@ -29,6 +30,9 @@ pub(super) fn check_target_ports(
         .services
         .iter()
         .filter(|(_, service)| !service.selector.is_empty())
+        .filter(|(name, _)| {
+            !index.is_generated(&NamespacedName::new(namespace.clone(), Arc::clone(name)))
+        })
     {
         let pods = || {
             ns.selected_pods(&service.selector)

@@ -52,6 +52,8 @@ impl Index {
             for (name, service) in &ns.services {
                 if !service.selector.contains_key(wellknown::GATEWAY_NAME)
                     && matches_nothing(&service.selector)
+                    && !self.is_generated(&qualify(name))
+                    && !self.has_remote_members(&qualify(name))
                 {
                     report(Kind::Service, name, "spec.selector", &service.selector);
                 }

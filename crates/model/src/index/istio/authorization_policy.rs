@@ -190,7 +190,8 @@ impl Index {
             TargetKey::GatewayClass(_) => self.mesh.root_namespace.clone(),
             TargetKey::Namespace(namespace) => namespace.clone(),
         });
-        let (store, keys) = (&self.store, [target, &namespace]);
+        let (store, member) = (&self.store, self.member_target(target));
+        let keys: Vec<_> = member.iter().chain([target, &namespace]).collect();
         let names = keys
             .iter()
             .filter_map(|key| store.policies_by_target.get(key));

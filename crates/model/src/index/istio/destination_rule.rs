@@ -112,7 +112,7 @@ impl Index {
         }
     }
 
-    fn has_subsets(&self, host: &str) -> bool {
+    pub(in crate::index) fn has_subsets(&self, host: &str) -> bool {
         matching_names(host).any(|name| {
             let rules = self.store.rules_by_host.get(&*name).into_iter().flatten();
             let mut rules = rules.filter_map(|name| self.destination_rule(name));
@@ -296,8 +296,11 @@ impl Index {
         };
         let service = self.parse_service_host(host);
         let service = service.filter(|service| service.namespace == *namespace);
+        let remote = service
+            .iter()
+            .flat_map(|name| self.remote_subset(name, labels));
+        let mut uids: Vec<_> = remote.collect();
         let service = service.and_then(|service| ns.services.get(&service.name));
-        let mut uids = Vec::new();
         let selector = match service {
             Some(service) => Some(&service.selector),
             None => {

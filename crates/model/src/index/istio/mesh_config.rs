@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use kinds::{Kind, ObjectKey};
 
+use crate::index::remote::ServiceScope;
 use crate::index::store::replace;
 use crate::index::{DirtyKey, Index};
 use crate::input::istio::mesh_config::defaults::MeshDefaults;
@@ -83,6 +84,12 @@ impl Index {
                 "was not set at start: all namespaces are read until the next restart",
             );
         }
+        if !self.is_multi_cluster() && config.service_scope != ServiceScope::default() {
+            report(
+                "serviceScopeConfigs",
+                "has no effect unless AMBIENT_ENABLE_MULTI_NETWORK is true, as in Istio",
+            );
+        }
         if !self.startup.multi_root && !current.extra_roots.is_empty() {
             report(
                 "caCertificates",
@@ -96,6 +103,7 @@ impl Index {
         if self.store.mesh_config == config {
             return;
         }
+        self.mark_shared_services();
         let providers_changed = self.store.mesh_config.providers != config.providers;
         if providers_changed
             || self.store.mesh_config.settings.source_behind_waypoint

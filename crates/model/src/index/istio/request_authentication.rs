@@ -82,8 +82,10 @@ impl Index {
 
     /// The JWT rules that apply to a target, with their fetched JWKS.
     pub(in crate::index) fn jwt_rules_for(&self, target: &TargetKey) -> Vec<wire::TokenRule> {
-        let names = self.store.authentications_by_target.get(target);
-        let rules = names.into_iter().flatten().filter_map(|name| {
+        let member = self.member_target(target);
+        let keys = member.iter().chain([target]);
+        let names = keys.filter_map(|key| self.store.authentications_by_target.get(key));
+        let rules = names.flatten().filter_map(|name| {
             let ns = self.store.objects_in(&name.namespace)?;
             Some(&ns.authentications.get(&name.name)?.rules)
         });

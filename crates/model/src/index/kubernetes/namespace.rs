@@ -13,6 +13,9 @@ use crate::object::NamespacedName;
 impl Index {
     pub(in crate::index) fn set_namespace(&mut self, name: &Arc<str>, after: namespace::Namespace) {
         let visibility = self.visibility(name);
+        if self.discovery.is_some() {
+            self.mark_shared_services();
+        }
         let ns = self.store.namespaces.entry(name.clone()).or_default();
         let before = std::mem::replace(&mut ns.namespace, after);
         let affects_all = (**name == *self.startup.installation.namespace

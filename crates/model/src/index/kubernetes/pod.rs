@@ -135,7 +135,16 @@ impl Index {
                 application_tunnel: own_gateway.and_then(|gateway| gateway.application_tunnel()),
             },
         );
-        let message = self.with_network_gateway(message);
+        let mut message = self.with_network_gateway(message);
+        if self.is_multi_cluster() {
+            let managed = pod.labels.get(wellknown::GATEWAY_MANAGED);
+            message.east_west_gateway =
+                managed.is_some_and(|by| by == wellknown::EAST_WEST_MANAGED);
+            for slice in ns.slices_referencing(&name.name, pod) {
+                let service = NamespacedName::new(name.namespace.clone(), slice.service.as_str());
+                self.add_shared_names(&service, &mut message);
+            }
+        }
         Some(Derived {
             resources: vec![workload_resource(message)],
             gateways,

@@ -20,6 +20,13 @@ use crate::object::NamespacedName;
 use crate::output::xds::{service, workload};
 
 impl Index {
+    pub(in crate::index) fn service(&self, name: &NamespacedName) -> Option<&Service> {
+        self.store
+            .objects_in(&name.namespace)?
+            .services
+            .get(&name.name)
+    }
+
     pub(in crate::index) fn set_service(&mut self, name: &NamespacedName, after: Option<Service>) {
         let ns = self
             .store
@@ -107,8 +114,11 @@ impl Index {
         let mut message = service::kubernetes(&self.mesh, model, input);
         let remote_identities = self.remote_identities(&name.namespace, ns, &model.selector);
         networks::add_sans(&mut message, remote_identities);
+        let split_horizon = self.add_remote_members(name, model, &mut message);
         let ingress = model.ingress.or(ns.namespace.ingress);
         let bound = waypoint_bound(&binding, ingress, DestinationKind::Service);
+        // A generated Service has no status.
+        let bound = bound.filter(|_| !self.is_generated(name));
         let key = workload::service_key(&self.mesh, name);
         let parent = ParentKey::Service(name.clone());
         Some(Derived {
@@ -118,7 +128,9 @@ impl Index {
                 &model.ports,
                 &binding,
             ),
-            resources: vec![service_resource(key, message)],
+            resources: std::iter::once(service_resource(key, message))
+                .chain(split_horizon.into_iter().map(workload_resource))
+                .collect(),
             conditions: bound.into_iter().collect(),
             problems: self.shared_cluster_ips(dirty_key, &model.vips),
             gateways,
@@ -130,6 +142,7 @@ impl Index {
         let ns = self.store.objects_in(&name.namespace)?;
         let slice = ns.slices.get(&name.name)?;
         let service = ns.services.get(slice.service.as_str())?;
+        let service_name = NamespacedName::new(name.namespace.clone(), slice.service.as_str());
         let messages = slice.endpoints.iter().map(|endpoint| {
             let input = workload::SliceInput {
                 slice_name: name,
@@ -138,7 +151,9 @@ impl Index {
                 service,
                 network: self.network(),
             };
-            workload_resource(workload::slice_endpoint(&self.mesh, input))
+            let mut message = workload::slice_endpoint(&self.mesh, input);
+            self.add_shared_names(&service_name, &mut message);
+            workload_resource(message)
         });
         Some(Derived {
             resources: messages.collect(),
@@ -148,7 +163,11 @@ impl Index {
 }
 
 /// Marks a service's slices and the pods that they reference.
-fn mark_slices(service: &NamespacedName, ns: &NamespaceObjects, dirty: &mut BTreeSet<DirtyKey>) {
+pub(in crate::index) fn mark_slices(
+    service: &NamespacedName,
+    ns: &NamespaceObjects,
+    dirty: &mut BTreeSet<DirtyKey>,
+) {
     let slices = ns.slices_by_service.get(&*service.name);
     for name in slices.into_iter().flatten() {
         let slice = NamespacedName::new(service.namespace.clone(), name.clone());

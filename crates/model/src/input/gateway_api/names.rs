@@ -16,7 +16,7 @@ pub(crate) fn common_name(gateway: &kinds::Gateway) -> String {
     annotated(gateway, wellknown::GATEWAY_NAME_OVERRIDE).unwrap_or_else(|| {
         let full = format!("{name}-{class}");
         let starts_with_letter = full.starts_with(|c: char| c.is_ascii_lowercase());
-        if class == wellknown::WAYPOINT_CLASS {
+        if class == wellknown::WAYPOINT_CLASS || class == wellknown::EAST_WEST_CLASS {
             name.to_owned()
         } else if !starts_with_letter {
             shorten(&format!("gateway-{full}"))

@@ -85,7 +85,9 @@ pub(super) fn parse(
         .listeners
         .iter()
         .filter(|listener| terminates(listener))
-        .find_map(|listener| u16::try_from(listener.port).ok())
+        .filter_map(|listener| u16::try_from(listener.port).ok())
+        // Culvert's east-west gateway serves only the standard port.
+        .min_by_key(|port| role == GatewayRole::EastWest && *port != 15008)
         .filter(|port| *port != 0);
     let Some(port) = port else {
         problems.push(Problem::new(

@@ -3,6 +3,7 @@
 
 pub(crate) mod defaults;
 mod providers;
+pub(crate) mod service_scope;
 mod settings;
 
 use k8s_openapi::api::core::v1 as core;
@@ -11,6 +12,7 @@ use proto::waypoint::PathNormalization;
 use serde::Deserialize;
 
 pub(crate) use self::providers::{Provider, ProviderKind};
+use self::service_scope::ServiceScope;
 use self::settings::Keys;
 pub use self::settings::Settings;
 pub(crate) use self::settings::{Encoding, SourceBehindWaypoint, field};
@@ -35,6 +37,8 @@ pub struct MeshConfig {
     pub(crate) providers: Vec<Provider>,
     /// Only namespaces that match one of these are indexed. Empty means all.
     pub(crate) discovery_selectors: Vec<kinds::LabelSelector>,
+    /// Which Services are global.
+    pub(crate) service_scope: ServiceScope,
     /// The other keys.
     pub settings: Settings,
 }
@@ -144,6 +148,12 @@ pub(crate) fn parse(config: &core::ConfigMap) -> Result<MeshConfig, Problem> {
     if let Some(reason) = discovery_selectors.iter().find_map(selector_error) {
         return Err(problem(".discoverySelectors", reason));
     }
+    let service_scope = raw
+        .service_scope_configs
+        .map(ServiceScope::parse)
+        .transpose();
+    let service_scope = service_scope
+        .map_err(|(field, reason)| problem(&format!(".serviceScopeConfigs{field}"), reason))?;
     let mut proxy = raw.default_config.unwrap_or_default();
     let mut topology = proxy.gateway_topology;
     let others = topology
@@ -162,6 +172,7 @@ pub(crate) fn parse(config: &core::ConfigMap) -> Result<MeshConfig, Problem> {
         trusted_hops: topology.map_or(0, |topology| topology.num_trusted_proxies),
         providers: providers::parse(raw.extension_providers),
         discovery_selectors,
+        service_scope: service_scope.unwrap_or_default(),
         settings: settings::parse(raw.other, proxy.other),
     })
 }
@@ -216,6 +227,7 @@ struct RawMeshConfig {
     default_config: Option<RawProxyConfig>,
     extension_providers: Vec<serde_json::Value>,
     discovery_selectors: Option<Vec<kinds::LabelSelector>>,
+    service_scope_configs: Option<Vec<serde_json::Value>>,
     #[serde(flatten)]
     other: Keys,
 }

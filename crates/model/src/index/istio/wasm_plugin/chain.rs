@@ -71,10 +71,12 @@ impl Index {
             }
             _ => None,
         };
+        let member = service.and_then(|service| self.member_target(service));
         let keys = of_gateway
             .iter()
             .flatten()
             .chain(service)
+            .chain(&member)
             .chain(&of_service);
         let ids = keys.filter_map(|key| store.by_target.get(key)).flatten();
         ids.filter_map(|id| store.objects.get_key_value(id))

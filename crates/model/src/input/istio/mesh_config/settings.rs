@@ -201,11 +201,6 @@ fn is_builtin_behaviour(key: &str, value: &Value) -> bool {
         "defaultServiceExportTo"
         | "defaultVirtualServiceExportTo"
         | "defaultDestinationRuleExportTo" => json!(["*"]),
-        "serviceScopeConfigs" => {
-            json!([{"scope": "GLOBAL", "servicesSelector": {"matchExpressions": [
-                {"key": "istio.io/global", "operator": "In", "values": ["true"]},
-            ]}}])
-        }
         "defaultConfig.proxyMetadata" => json!({"ISTIO_META_ENABLE_HBONE": "true"}),
         "defaultConfig.image" => json!({"imageType": "distroless"}),
         "defaultConfig.discoveryAddress" => {

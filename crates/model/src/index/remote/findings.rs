@@ -1,0 +1,306 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The findings of shared services, and the summary of each cluster.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use kinds::Kind;
+
+use super::derive::Member;
+use super::exports::Endpoint;
+use super::merge::{Form, is_dns_label, shared_names};
+use super::{Cluster, RemoteObject};
+use crate::index::{Findings, Index};
+use crate::input::gateway_api::network_gateway::NetworkGateway;
+use crate::input::istio::mesh_config::Visibility;
+use crate::input::kubernetes::service::Service;
+use crate::object::{NamespacedName, Problem};
+use crate::wellknown;
+
+/// How many address collisions a summary lists.
+const MAX_COLLISIONS: usize = 10;
+
+/// What a cluster shares.
+#[derive(Debug, Clone, PartialEq, Eq, Default, serde::Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Summary {
+    pub network: String,
+    /// The addresses of the east-west gateways that lead to it.
+    pub gateways: Vec<GatewaySummary>,
+    /// The number of its shared Services.
+    pub services: usize,
+    /// The number of their endpoints.
+    pub endpoints: usize,
+    /// Why its endpoints, or some of them, cannot be reached.
+    pub problems: Vec<String>,
+}
+
+/// One address of an east-west gateway.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
+pub struct GatewaySummary {
+    pub network: String,
+    /// An IP address or a host name.
+    pub address: String,
+    pub port: u16,
+}
+
+fn summarize<'a>(gateways: impl Iterator<Item = &'a NetworkGateway>) -> Vec<GatewaySummary> {
+    let addresses = gateways.flat_map(|gateway| {
+        gateway.addresses.iter().map(|address| GatewaySummary {
+            network: gateway.network.clone(),
+            address: address.to_string(),
+            port: gateway.port,
+        })
+    });
+    addresses.collect()
+}
+
+fn label_field(key: &str) -> String {
+    format!("metadata.labels[{key}]")
+}
+
+impl Index {
+    /// What this cluster shares.
+    pub fn local_summary(&self) -> Summary {
+        let is_shared = |name: &&NamespacedName| self.local_sharing(name).is_shared();
+        let shared: Vec<_> = self.multi.labels.keys().filter(is_shared).collect();
+        let mut endpoints = BTreeSet::new();
+        let mut addresses = 0;
+        for name in &shared {
+            let ns = self.store.objects_in(&name.namespace);
+            let Some((ns, service)) = ns.zip(self.service(name)) else {
+                continue;
+            };
+            let pods = ns.selected_pods(&service.selector);
+            endpoints.extend(pods.map(|pod| (Kind::Pod, &name.namespace, &**pod)));
+            let entries = ns.selected_workload_entries(&service.selector);
+            endpoints.extend(entries.map(|entry| (Kind::WorkloadEntry, &name.namespace, &**entry)));
+            let slices = ns.slices_by_service.get(&*name.name).into_iter().flatten();
+            for slice in slices.filter_map(|slice| ns.slices.get(slice)) {
+                let pods = slice.pods.iter();
+                endpoints.extend(pods.map(|pod| (Kind::Pod, &name.namespace, pod.name.as_str())));
+                addresses += slice.endpoints.len();
+            }
+        }
+        let topology = self.topology();
+        Summary {
+            gateways: summarize(topology.gateways.values()),
+            network: topology.network,
+            services: shared.len(),
+            endpoints: endpoints.len() + addresses,
+            problems: Vec::new(),
+        }
+    }
+
+    /// What a remote cluster shares. `None` before its first update.
+    pub fn remote_summary(&self, id: &str) -> Option<Summary> {
+        let cluster = self.multi.clusters.get(id)?;
+        let mut problems = Vec::from_iter(self.missing_cluster_gateway(id, cluster));
+        let objects = cluster.endpoints.iter().filter(|_| cluster.is_flat);
+        let mut collisions = objects.flat_map(|(object, endpoints)| {
+            let endpoints = endpoints.iter();
+            endpoints.filter_map(move |endpoint| self.collision_message(object, endpoint))
+        });
+        problems.extend(collisions.by_ref().take(MAX_COLLISIONS));
+        if let more @ 1.. = collisions.count() {
+            problems.push(format!(
+                "{more} more endpoints are left out for this reason"
+            ));
+        }
+        let gateways = self.gateways_to(cluster).into_iter();
+        Some(Summary {
+            network: cluster.topology.network.clone(),
+            gateways: summarize(gateways.map(|(_, gateway)| gateway)),
+            services: cluster.services.len(),
+            endpoints: cluster.endpoints.values().map(Vec::len).sum(),
+            problems,
+        })
+    }
+
+    fn missing_cluster_gateway(&self, id: &str, cluster: &Cluster) -> Option<String> {
+        (!cluster.is_flat && self.gateways_to(cluster).is_empty()).then(|| {
+            format!(
+                "cluster {id} is on network {:?}, not {:?}, and has no Gateway of class {} with an address and that network's label: its endpoints cannot be reached",
+                cluster.topology.network,
+                self.network(),
+                wellknown::EAST_WEST_CLASS,
+            )
+        })
+    }
+
+    /// Adds the findings of shared services, on the name that clients use.
+    pub(in crate::index) fn check_shared_services(&self, findings: &mut Findings) {
+        let mut report = |name: &NamespacedName, problem| {
+            let problems = findings.entry(name.key(Kind::Service)).or_default();
+            if !problems.contains(&problem) {
+                problems.push(problem);
+            }
+        };
+        for name in self.multi.labels.keys() {
+            self.check_local(name, &mut |problem| report(name, problem));
+        }
+        let clusters = self.multi.clusters.values();
+        let remote = clusters.flat_map(|cluster| cluster.services.keys());
+        let members: BTreeSet<_> = remote.chain(self.multi.labels.keys()).collect();
+        for member in members {
+            for (cluster, sharing) in self.sharings(member) {
+                for (form, name) in shared_names(member, cluster, sharing) {
+                    if let Some(problem) = self.unpublished(&name, form, (cluster, member)) {
+                        report(&name, problem);
+                    }
+                }
+            }
+        }
+        for name in self.multi.merged.keys() {
+            for member in self.remote_members(name) {
+                self.check_member(name, member, &mut |problem| report(name, problem));
+            }
+        }
+    }
+
+    fn check_local(&self, name: &NamespacedName, report: &mut impl FnMut(Problem)) {
+        let Some((labels, service)) = self.multi.labels.get(name).zip(self.service(name)) else {
+            return;
+        };
+        let sharing = self.local_sharing(name);
+        for (key, is_effective, reason) in [
+            (
+                wellknown::EXPORTED,
+                sharing.exported,
+                "is not true or remote-discovery",
+            ),
+            (wellknown::FEDERATED, sharing.federated, "is not member"),
+            (
+                wellknown::GLOBAL,
+                sharing.global,
+                "matches no GLOBAL entry of serviceScopeConfigs",
+            ),
+        ] {
+            if let Some(value) = labels.get(key).filter(|v| !is_effective && *v != "false") {
+                let reason = format!("{value:?} {reason}: the label has no effect");
+                report(Problem::new(label_field(key), reason));
+            }
+        }
+        if let Some(waypoint) = self
+            .shared_waypoint(name, service)
+            .filter(|_| !sharing.global)
+        {
+            report(Problem::new(
+                label_field(wellknown::USE_WAYPOINT),
+                format!(
+                    "the Service of waypoint {waypoint} is global, but this one is not: connections that go to another cluster's waypoint fail"
+                ),
+            ));
+        }
+    }
+
+    /// A service's waypoint, if clients may pick an instance of it in another cluster.
+    fn shared_waypoint(&self, name: &NamespacedName, service: &Service) -> Option<NamespacedName> {
+        let binding =
+            self.bind_service(&service.waypoint, name, Visibility::Public, &mut Vec::new());
+        let mut gateways = binding.gateways();
+        gateways
+            .find(|gateway| self.has_remote_members(gateway))
+            .cloned()
+    }
+
+    /// Why a cluster's Service is not a member of the service `name`.
+    fn unpublished(
+        &self,
+        name: &NamespacedName,
+        form: Form,
+        (cluster, member): (&str, &NamespacedName),
+    ) -> Option<Problem> {
+        let merged = self.multi.merged.get(name);
+        if merged.is_some_and(|merged| merged.form == form && merged.member == *member)
+            || !self.discovers(&name.namespace)
+        {
+            return None;
+        }
+        let cause = match (self.owner_of(name), merged) {
+            (Some((Kind::Service, _)), _) if form == Form::Global => {
+                let reason = format!(
+                    "the Service is global in cluster {cluster}, but not here: it gets no endpoints from there"
+                );
+                return Some(Problem::new(label_field(wellknown::GLOBAL), reason));
+            }
+            (Some((kind, owner)), _) => format!("{kind} {owner} has this name"),
+            (None, Some(merged)) => format!("the shared Service {} has this name", merged.member),
+            (None, None) if is_dns_label(&name.name) => return None,
+            (None, None) => "it is not a DNS label of at most 63 characters".to_owned(),
+        };
+        let reason = format!(
+            "Service {member} of cluster {cluster} is not available as {}: {cause}",
+            name.name
+        );
+        Some(Problem::new("metadata.name", reason))
+    }
+
+    fn check_member(
+        &self,
+        name: &NamespacedName,
+        member: Member<'_>,
+        report: &mut impl FnMut(Problem),
+    ) {
+        let Some(service) = self.service(name) else {
+            return;
+        };
+        let (id, remote) = (member.id, &member.service.model);
+        for port in &service.ports {
+            if !remote.ports.iter().any(|other| other.port == port.port) {
+                let reason = format!(
+                    "cluster {id} has no port {}: its endpoints do not serve it",
+                    port.port
+                );
+                report(Problem::new("spec.ports", reason));
+            }
+        }
+        if !member.cluster.is_flat {
+            if let Some(reason) = self.missing_cluster_gateway(id, member.cluster) {
+                report(Problem::new("endpoints", reason));
+            }
+            if let outside @ 1.. = member.endpoints().count() - member.behind_gateway().count() {
+                let reason = format!(
+                    "{outside} in cluster {id} are outside the mesh: its east-west gateway does not forward to them"
+                );
+                report(Problem::new("endpoints", reason));
+            }
+            return;
+        }
+        let endpoints = member.cluster.endpoints_of(member.name);
+        let collisions =
+            endpoints.filter_map(|(object, endpoint)| self.collision_message(object, endpoint));
+        for reason in collisions.take(MAX_COLLISIONS) {
+            report(Problem::new("endpoints", reason));
+        }
+        let binding =
+            self.bind_service(&service.waypoint, name, Visibility::Public, &mut Vec::new());
+        if !member.service.waypoints.is_empty() && binding.address().is_none() {
+            report(Problem::new(
+                label_field(wellknown::USE_WAYPOINT),
+                format!(
+                    "it has a waypoint in cluster {id}, but none here: on one network, clients connect to the endpoints there without a waypoint"
+                ),
+            ));
+        }
+        if self.shared_waypoint(name, service).is_some() {
+            for vip in remote
+                .vips
+                .iter()
+                .filter(|vip| self.is_vip_taken(member.name, **vip))
+            {
+                let reason = format!(
+                    "{vip}, its address in cluster {id}, has another owner on this network: a global waypoint needs distinct Service ranges"
+                );
+                report(Problem::new("spec.clusterIPs", reason));
+            }
+        }
+    }
+
+    fn collision_message(&self, object: &Arc<RemoteObject>, endpoint: &Endpoint) -> Option<String> {
+        let (ip, owner) = self.collision(object, endpoint)?;
+        Some(format!(
+            "{object} is left out: its address {ip} belongs to {owner}, and clusters on one network need distinct ranges"
+        ))
+    }
+}
