@@ -10,6 +10,7 @@
 //! | [`zds`] | the ZDS server, which hands pods to ztunnel |
 //! | [`preflight`] | `redirect preflight` and the capture self-test |
 //! | [`cleanup`] | `redirect cleanup` |
+//! | [`machine`] | `redirect machine`: capture on a machine outside the cluster |
 //!
 //! `rules`, `cni` and `zds` import no other module; `agent` connects them.
 
@@ -18,6 +19,7 @@ pub mod app;
 pub mod cleanup;
 pub mod cni;
 pub mod config;
+pub mod machine;
 pub mod preflight;
 pub mod rules;
 pub mod zds;

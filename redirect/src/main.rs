@@ -5,16 +5,17 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
-use clap::Parser as _;
+use clap::Parser;
 use redirect::config::{COMMAND_LINE, Config};
-use redirect::{app, cleanup, preflight};
+use redirect::{app, cleanup, machine, preflight};
 use tracing::error;
 
 fn main() -> ExitCode {
     let mut args = std::env::args();
     match args.nth(1).as_deref() {
         Some("preflight") => return preflight(),
-        Some("cleanup") => return cleanup(),
+        Some("cleanup") => return report(cleanup::run(&subcommand_arguments())),
+        Some("machine") => return report(machine::run(&subcommand_arguments())),
         _ => {}
     }
     let config = match Config::read(&COMMAND_LINE.variables()) {
@@ -50,8 +51,7 @@ fn main() -> ExitCode {
 
 /// `redirect preflight …`
 fn preflight() -> ExitCode {
-    let args = std::env::args().skip(1);
-    let (text, passed) = preflight::run(&preflight::Arguments::parse_from(args));
+    let (text, passed) = preflight::run(&subcommand_arguments());
     print!("{text}");
     if passed {
         ExitCode::SUCCESS
@@ -60,9 +60,13 @@ fn preflight() -> ExitCode {
     }
 }
 
-/// `redirect cleanup …`
-fn cleanup() -> ExitCode {
-    match cleanup::run(&cleanup::Arguments::parse_from(std::env::args().skip(1))) {
+fn subcommand_arguments<T: Parser>() -> T {
+    T::parse_from(std::env::args().skip(1))
+}
+
+/// Prints a subcommand's result.
+fn report(result: anyhow::Result<String>) -> ExitCode {
+    match result {
         Ok(summary) => {
             println!("{summary}");
             ExitCode::SUCCESS

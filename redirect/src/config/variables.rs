@@ -10,7 +10,8 @@ pub const COMMAND_LINE: CommandLine = CommandLine {
     usage: "Redirects the traffic of this node's pods to ztunnel\n\n\
             Usage: redirect [OPTIONS] --node-name <VALUE>\n\n\
             `redirect preflight` checks whether this node supports that, and reports what to change if not.\n\
-            `redirect cleanup` removes this agent's rules from a node that Istio's agent now serves.",
+            `redirect cleanup` removes this agent's rules from a node that Istio's agent now serves.\n\
+            `redirect machine` captures the traffic of a machine outside the cluster.",
     table: VARIABLES,
 };
 

@@ -5,6 +5,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use capture::contract::Mark;
+use ipnet::IpNet;
 
 /// A table of family `inet`: both IPv4 and IPv6 pass through it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -105,6 +106,8 @@ pub enum Match {
     Transport(Transport),
     Source(CmpOp, IpAddr),
     Destination(CmpOp, IpAddr),
+    SourceRange(IpNet),
+    DestinationRange(IpNet),
     DestinationIn(Set),
     SourcePort(Transport, CmpOp, u16),
     DestinationPort(Transport, CmpOp, u16),
@@ -248,6 +251,10 @@ impl fmt::Display for Match {
             }
             Self::Destination(op, address) => {
                 write!(f, "{} daddr {op}{address}", ip(Family::of(*address)))
+            }
+            Self::SourceRange(range) => write!(f, "{} saddr {range}", ip(Family::of(range.addr()))),
+            Self::DestinationRange(range) => {
+                write!(f, "{} daddr {range}", ip(Family::of(range.addr())))
             }
             Self::DestinationIn(set) => write!(f, "{} daddr @{}", ip(set.family), set.name),
             Self::SourcePort(transport, op, port) => write!(f, "{transport} sport {op}{port}"),

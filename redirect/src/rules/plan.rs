@@ -14,6 +14,7 @@
 //! client's own.
 
 mod host;
+mod machine;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,6 +28,7 @@ use capture::contract::{
 
 pub(crate) use self::host::tag_plan;
 pub use self::host::{HostOptions, TAG_TABLE, host_plan, probe_set};
+pub use self::machine::{Exclusions, MachineOptions, machine_plan};
 use crate::rules::model::{
     Action, BaseChain, Chain, ChainKind, CmpOp, Family, Hook, Match, Rule, Table, Transport,
 };

@@ -169,6 +169,8 @@ fn lower_match(condition: &Match, exprs: &mut Vec<Expression>) {
         Match::Destination(op, address) => {
             exprs.extend(match_address(*address, Side::Destination, *op))
         }
+        Match::SourceRange(range) => exprs.extend(match_range(*range, Side::Source)),
+        Match::DestinationRange(range) => exprs.extend(match_range(*range, Side::Destination)),
         Match::DestinationIn(set) => {
             exprs.extend(match_family(set.family));
             exprs.push(load_address(set.family, Side::Destination));
@@ -295,6 +297,17 @@ fn match_address(address: IpAddr, side: Side, op: CmpOp) -> impl Iterator<Item =
     match_family(family)
         .into_iter()
         .chain([load_address(family, side), compare(op, octets(address))])
+}
+
+fn match_range(range: ipnet::IpNet, side: Side) -> impl Iterator<Item = Expression> {
+    let family = Family::of(range.addr());
+    let mask = match range.netmask() {
+        IpAddr::V4(mask) => bitwise_bytes(mask.octets(), [0; 4]),
+        IpAddr::V6(mask) => bitwise_bytes(mask.octets(), [0; 16]),
+    };
+    let network = compare(CmpOp::Eq, octets(range.network()));
+    let matching = [load_address(family, side), mask, network];
+    match_family(family).into_iter().chain(matching)
 }
 
 fn load_address(family: Family, side: Side) -> Expression {

@@ -1,0 +1,163 @@
+// SPDX-License-Identifier: Apache-2.0
+//! `redirect machine`: installs or removes the capture rules of a machine outside the cluster.
+//!
+//! The rules outlive the command and ztunnel, so connections are refused while ztunnel is down.
+
+use std::fmt::Display;
+use std::net::IpAddr;
+use std::num::NonZeroU16;
+use std::str::FromStr;
+
+use anyhow::Context as _;
+use capture::Netns;
+use clap::{ArgAction, Args, Parser};
+use ipnet::IpNet;
+use ops::env_vars::split_list;
+
+use crate::rules::plan::{Dns, Exclusions, Families, MachineOptions, machine_plan};
+use crate::rules::program;
+
+#[derive(Debug, Parser)]
+#[command(
+    name = "redirect machine",
+    about = "Captures the traffic of a machine outside the cluster for ztunnel in dedicated mode. Do not run it on a Kubernetes node",
+    after_help = "The exit status is 0 on success, 1 if the rules cannot be changed, 2 for a usage error."
+)]
+pub enum Arguments {
+    /// Installs or updates the rules in this network namespace; open connections are not affected
+    Apply(Options),
+    /// Prints the rules that `apply` would install
+    Print(Options),
+    /// Removes the rules
+    Remove,
+}
+
+#[derive(Debug, Args)]
+pub struct Options {
+    /// Local TCP ports that are not captured, separated by commas
+    #[arg(long, env = "EXCLUDE_INBOUND_PORTS", default_value = "22", value_parser = list::<NonZeroU16>)]
+    exclude_inbound_ports: List<NonZeroU16>,
+    /// Client addresses and CIDR ranges that are not captured
+    #[arg(long, env = "EXCLUDE_INBOUND_IP_RANGES", default_value = "", value_parser = list::<Range>)]
+    exclude_inbound_ip_ranges: List<Range>,
+    /// Remote TCP ports that are not captured
+    #[arg(long, env = "EXCLUDE_OUTBOUND_PORTS", default_value = "", value_parser = list::<NonZeroU16>)]
+    exclude_outbound_ports: List<NonZeroU16>,
+    /// Remote addresses and CIDR ranges that are not captured
+    #[arg(long, env = "EXCLUDE_OUTBOUND_IP_RANGES", default_value = "", value_parser = list::<Range>)]
+    exclude_outbound_ip_ranges: List<Range>,
+    /// Whether DNS queries are captured
+    #[arg(long, env = "ISTIO_META_DNS_CAPTURE", default_value_t = true, action = ArgAction::Set)]
+    dns_capture: bool,
+    /// Whether IPv6 is captured; if not, IPv6 connections bypass all policies
+    #[arg(long, env = "IPV6_ENABLED", default_value_t = true, action = ArgAction::Set)]
+    ipv6: bool,
+}
+
+/// Values separated by commas. It may be empty.
+#[derive(Debug, Clone)]
+struct List<T>(Vec<T>);
+
+fn list<T: FromStr<Err: Display>>(text: &str) -> Result<List<T>, String> {
+    let parse = |item: &str| item.parse().map_err(|error| format!("{item:?}: {error}"));
+    split_list(text)
+        .map(parse)
+        .collect::<Result<_, _>>()
+        .map(List)
+}
+
+/// A CIDR range or one address.
+#[derive(Debug, Clone)]
+struct Range(IpNet);
+
+impl FromStr for Range {
+    type Err = ipnet::AddrParseError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text.parse::<IpAddr>() {
+            Ok(address) => Ok(Self(address.into())),
+            Err(_) => Ok(Self(text.parse::<IpNet>()?.trunc())),
+        }
+    }
+}
+
+impl From<&Options> for MachineOptions {
+    fn from(options: &Options) -> Self {
+        let exclusions = |ports: &List<NonZeroU16>, ranges: &List<Range>| Exclusions {
+            ports: ports.0.iter().map(|port| port.get()).collect(),
+            ranges: ranges.0.iter().map(|range| range.0).collect(),
+        };
+        Self {
+            families: match options.ipv6 {
+                true => Families::Dual,
+                false => Families::V4,
+            },
+            dns: match options.dns_capture {
+                true => Dns::Captured,
+                false => Dns::Untouched,
+            },
+            inbound: exclusions(
+                &options.exclude_inbound_ports,
+                &options.exclude_inbound_ip_ranges,
+            ),
+            outbound: exclusions(
+                &options.exclude_outbound_ports,
+                &options.exclude_outbound_ip_ranges,
+            ),
+        }
+    }
+}
+
+/// Returns the text to print.
+///
+/// # Errors
+/// The rules cannot be changed, typically for a missing capability.
+pub fn run(arguments: &Arguments) -> anyhow::Result<String> {
+    let netns = || Netns::current().context("own network namespace");
+    Ok(match arguments {
+        Arguments::Print(options) => machine_plan(&options.into()).to_string(),
+        Arguments::Apply(options) => {
+            program::apply(&netns()?, &machine_plan(&options.into()))
+                .context("installing the capture rules")?;
+            "the capture rules are installed".to_owned()
+        }
+        Arguments::Remove => {
+            program::remove(&netns()?).context("removing the capture rules")?;
+            "the capture rules are removed".to_owned()
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn options(flags: &[&str]) -> Result<MachineOptions, String> {
+        match Arguments::try_parse_from([&["machine", "print"], flags].concat()) {
+            Ok(Arguments::Print(options)) => Ok((&options).into()),
+            other => Err(other.unwrap_err().to_string()),
+        }
+    }
+
+    #[test]
+    fn ssh_is_excluded_unless_the_list_is_replaced() {
+        let ports = |flags| options(flags).unwrap().inbound.ports;
+        assert_eq!(ports(&[]), [22]);
+        assert!(ports(&["--exclude-inbound-ports="]).is_empty());
+        assert_eq!(ports(&["--exclude-inbound-ports=2222, 9100"]), [2222, 9100]);
+    }
+
+    #[test]
+    fn an_invalid_item_is_named() {
+        for (flag, item) in [
+            ("--exclude-inbound-ports=22,0", "\"0\""),
+            (
+                "--exclude-outbound-ip-ranges=192.0.2.1,192.0.2.0/33",
+                "\"192.0.2.0/33\"",
+            ),
+        ] {
+            let error = options(&[flag]).unwrap_err();
+            assert!(error.contains(item), "{error}");
+        }
+    }
+}
