@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use spiffe::SpiffeId;
+use tokio_rustls::rustls::{self, AlertDescription, CertificateError};
 
 /// Why [`Pool::open`](crate::Pool::open) failed.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -37,7 +38,7 @@ pub enum OpenError {
         after: Duration,
     },
     /// TLS or HTTP/2 could not be set up.
-    #[error("handshake with {address}: {source}")]
+    #[error("handshake with {address}: {source}{}", root_hint(source))]
     Handshake {
         address: SocketAddr,
         source: Arc<io::Error>,
@@ -98,7 +99,7 @@ pub enum OpenError {
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum InnerTunnelError {
     /// TLS or HTTP/2 could not be set up. Also occurs when the gateway cannot reach the destination.
-    #[error("handshake with the destination: {0}")]
+    #[error("handshake with the destination: {0}{hint}", hint = root_hint(.0))]
     Handshake(Arc<io::Error>),
     /// The handshake timed out.
     #[error("handshake with the destination: timed out after {0:?}")]
@@ -131,7 +132,7 @@ pub enum ServeError {
     #[error("own certificate: {0}")]
     Certificate(Arc<str>),
     /// The client failed the TLS or HTTP/2 handshake.
-    #[error("handshake: {0}")]
+    #[error("handshake: {0}{hint}", hint = root_hint(.0))]
     Handshake(io::Error),
     /// The client did not finish the handshake in time.
     #[error("handshake: timed out after {0:?}")]
@@ -145,6 +146,41 @@ pub enum ServeError {
     /// The client's certificate is no longer trusted. Its streams were closed with this reason.
     #[error("{0}")]
     Revoked(Arc<str>),
+}
+
+impl OpenError {
+    /// Whether a handshake failed because the two ends share no root certificate.
+    pub fn is_untrusted_root(&self) -> bool {
+        match self {
+            Self::Handshake { source, .. }
+            | Self::InnerTunnel {
+                source: InnerTunnelError::Handshake(source),
+                ..
+            } => !root_hint(source).is_empty(),
+            _ => false,
+        }
+    }
+}
+
+impl ServeError {
+    /// Whether the handshake failed because the two ends share no root certificate.
+    pub fn is_untrusted_root(&self) -> bool {
+        matches!(self, Self::Handshake(error) if !root_hint(error).is_empty())
+    }
+}
+
+/// The explanation of a handshake error that an untrusted root causes; otherwise empty. Roots that were generated
+/// separately often have the same subject, so that the issuer is found and only the signature is wrong.
+fn root_hint(error: &io::Error) -> &'static str {
+    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(rustls::Error::InvalidCertificate(
+            CertificateError::UnknownIssuer | CertificateError::BadSignature,
+        )) => " (untrusted root: the peer's certificate does not chain to a root of this mesh)",
+        Some(rustls::Error::AlertReceived(
+            AlertDescription::UnknownCA | AlertDescription::DecryptError,
+        )) => " (untrusted root: the peer does not trust the root of this mesh)",
+        _ => "",
+    }
 }
 
 impl From<TunnelError> for ServeError {

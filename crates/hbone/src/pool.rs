@@ -186,6 +186,18 @@ impl Pool {
         }
     }
 
+    /// Checks that the peer is reachable and trusted, with a new tunnel that is closed at once.
+    ///
+    /// # Errors
+    /// As [`Self::open`], up to the handshake.
+    pub async fn probe(&self, key: &PoolKey, dial: &dyn Dial) -> Result<(), OpenError> {
+        let dialing = dial.dial(key.address);
+        let opened = connect::connect(key, dialing, self.certificates(), self.config()).await?;
+        opened.tunnel.retire();
+        self.spawn_driver(key.clone(), opened);
+        Ok(())
+    }
+
     /// Stops opening streams. Idle tunnels close now, and the others when their last stream ends.
     pub fn close(&self) {
         for tunnel in self.0.entries.lock().close() {

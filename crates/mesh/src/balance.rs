@@ -12,7 +12,7 @@
 //! are used.
 //!
 //! If no endpoint remains, the error identifies the step that removed the last one. Callers with another load metric
-//! can run the steps separately: [`eligible_endpoints`], [`without_ejected`], [`preferred`], [`pick_p2c`].
+//! can run the steps separately: [`eligible_endpoints`], [`fail_over`], [`without_ejected`], [`preferred`], [`pick_p2c`].
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -22,6 +22,7 @@ use spiffe::SpiffeId;
 
 use crate::address::GatewayAddress;
 use crate::endpoint_health::{Endpoint, PickContext};
+use crate::failover::FailureDomain;
 use crate::hash::{self, Key};
 use crate::service::{HealthPolicy, Mode, Scope, Service};
 use crate::store::{AddressOwner, Store};
@@ -82,6 +83,7 @@ pub fn pick(
     rng: &mut impl Rng,
 ) -> Result<Upstream, NoEndpoint> {
     let eligible = eligible_endpoints(store, service, source, port, rule, ctx.tried)?;
+    let eligible = fail_over(store, eligible, source, ctx);
     let preferred = preferred(eligible, service, source, ctx);
     let weight = |candidate: &Candidate<'_>| u64::from(candidate.0.capacity);
     let load = |candidate: &Candidate<'_>| u64::from(ctx.health.load(&endpoint(candidate)));
@@ -129,6 +131,49 @@ pub fn eligible_endpoints<'s>(
         }
     }
     Ok(candidates)
+}
+
+/// Narrows candidates from several clusters to those most likely to connect.
+///
+/// Ejected clusters and gateways come last. A retry goes to a cluster that this connection has not tried, and to the
+/// local one before another remote one, because all remote clusters may be cut off at once. The local cluster gets a
+/// second attempt before it counts as tried.
+pub fn fail_over<'s>(
+    store: &Store,
+    mut candidates: Vec<Candidate<'s>>,
+    source: &Workload,
+    ctx: PickContext<'_>,
+) -> Vec<Candidate<'s>> {
+    let domains = &ctx.health.domains;
+    let domain_of = |workload: &Arc<Workload>| FailureDomain::of(workload, source);
+    let is_local = |(workload, _): &Candidate<'_>| domain_of(workload).is_none();
+    if (domains.is_empty() && ctx.tried.is_empty()) || candidates.iter().all(is_local) {
+        return candidates;
+    }
+    let tried = ctx.tried.iter();
+    let tried = tried.filter_map(|endpoint| store.workload(&endpoint.workload));
+    // A gateway that was tried is on another network, but in no domain itself.
+    let is_endpoint = |workload: &&Arc<Workload>| {
+        workload.network == source.network || workload.network_gateway.is_some()
+    };
+    let tried: Vec<_> = tried.filter(is_endpoint).map(domain_of).collect();
+    let has_tried_remote = tried.iter().any(Option::is_some);
+    let penalty = |candidate: &Candidate<'_>| {
+        let domain = domain_of(candidate.0);
+        let is_avoided = domains.is_avoided(domain.as_ref(), ctx.now);
+        let is_ejected = is_avoided || ctx.health.is_ejected(&endpoint(candidate), ctx.now);
+        let attempts = tried.iter().filter(|tried| **tried == domain).count();
+        [
+            candidate.0.capacity == 0,
+            is_ejected,
+            attempts > usize::from(domain.is_none()),
+            is_avoided,
+            has_tried_remote && domain.is_some(),
+        ]
+    };
+    let lowest = candidates.iter().map(penalty).min();
+    candidates.retain(|candidate| Some(penalty(candidate)) == lowest);
+    candidates
 }
 
 /// Narrows the candidates to the best locality that has endpoints which are not ejected.
@@ -312,7 +357,8 @@ fn same_scope(scope: Scope, source: &Workload, endpoint: &Workload) -> bool {
         Scope::Region => source.locality.region == endpoint.locality.region,
         Scope::Zone => source.locality.zone == endpoint.locality.zone,
         Scope::Subzone => source.locality.subzone == endpoint.locality.subzone,
-        Scope::Node => source.node == endpoint.node,
+        // Node names are unique only within a cluster.
+        Scope::Node => source.node == endpoint.node && source.cluster_id == endpoint.cluster_id,
         Scope::Cluster => source.cluster_id == endpoint.cluster_id,
         Scope::Network => source.network == endpoint.network,
     }

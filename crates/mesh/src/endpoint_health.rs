@@ -17,6 +17,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::failover::DomainHealth;
+
 /// A workload and port: the unit for which health and load are tracked.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Endpoint {
@@ -69,9 +71,19 @@ pub struct EndpointHealth {
     /// Open connections per endpoint. Entries are removed at zero, which bounds the map.
     open: HashMap<Endpoint, u32>,
     failing: HashMap<Endpoint, Ejection>,
+    /// Remote clusters and network gateways.
+    pub domains: DomainHealth,
 }
 
 impl EndpointHealth {
+    /// A view in which a pick finds an endpoint to probe: see [`DomainHealth::probe_view`].
+    pub fn probe_view(&self, now: Instant) -> Option<Self> {
+        self.domains.probe_view(now).map(|domains| Self {
+            domains,
+            ..Self::default()
+        })
+    }
+
     /// Whether the endpoint is currently ejected.
     pub fn is_ejected(&self, endpoint: &Endpoint, now: Instant) -> bool {
         let failing = self.failing.get(endpoint);
@@ -153,6 +165,7 @@ impl EndpointHealth {
     pub fn expire(&mut self, now: Instant) {
         let ttl = self.config.failure_ttl;
         self.failing.retain(|_, failing| now < failing.until + ttl);
+        self.domains.expire(now);
     }
 
     /// The endpoints that are currently ejected.

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //!  wire bytes ──► batch ──► from_proto ─┐
-//!                                       ├─► workload, service, policy ──► store ──► balance    (uses endpoint_health)
+//!                                       ├─► workload, service, policy ──► store ──► balance    (uses endpoint_health, failover)
 //!  local file ──► local ────────────────┘                                   ├─────► authorize  (dry runs use access_history)
 //!                                                                           └─────► dump       (config dump)
 //! ```
@@ -22,6 +22,7 @@ mod batch;
 mod collector;
 pub mod dump;
 mod endpoint_health;
+pub mod failover;
 mod from_proto;
 pub mod hash;
 mod intern;

@@ -10,6 +10,7 @@
 //! | [`xds_handlers`] | decode addresses and L4 policies, and report rejections |
 //! | [`admin`] | the index, log level and shutdown routes |
 //! | [`dry_run`] | the clock, ranking and admin page of policy dry runs |
+//! | [`failover`] | which failures eject a remote cluster or gateway; their log lines, metrics and admin view |
 //! | [`host_cache`] | DNS cache for endpoints that have only a host name |
 //! | [`log_throttle`] | limits the log lines that clients can cause |
 //! | [`proxy_protocol`] | reads and writes PROXY protocol headers |
@@ -22,6 +23,7 @@ mod certificate_metrics;
 pub mod config;
 mod crl;
 pub mod dry_run;
+pub mod failover;
 pub mod host_cache;
 pub mod log_throttle;
 pub mod proxy_protocol;

@@ -5,10 +5,12 @@
 mod address;
 mod labels;
 pub mod otlp;
+mod peer;
 mod recent_failures;
 mod tcp;
 
 pub use self::address::DisplayAddr;
 pub use self::labels::{ServiceName, WorkloadLabels, or_unknown, standard_labels};
+pub use self::peer::{baggage, source_workload};
 pub use self::recent_failures::RecentFailures;
 pub use self::tcp::{NearSide, TcpCounters};

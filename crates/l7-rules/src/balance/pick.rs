@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
 
 use mesh::balance::{self, Candidate, PortRule, Upstream};
+use mesh::failover::FailureDomain;
 use mesh::hash::{self, Key};
 use mesh::{Endpoint, EndpointHealth, NoEndpoint, PickContext, Service, Store, Workload};
 use rand::{Rng, RngExt as _};
@@ -99,13 +100,17 @@ pub fn pick(
     if let Some(pin) = request.pin {
         let is_pinned = |candidate: &&Candidate<'_>| {
             let endpoint = balance::endpoint(candidate);
-            pin.matches_endpoint(&endpoint) && !is_ejected(&endpoint)
+            let domain = || FailureDomain::of(candidate.0, source);
+            pin.matches_endpoint(&endpoint)
+                && !is_ejected(&endpoint)
+                && !(context.health.domains).is_avoided(domain().as_ref(), context.now)
         };
         if let Some(pinned) = eligible.iter().find(is_pinned) {
             return Ok(balance::upstream(*pinned, service));
         }
     }
     let (usable, context) = filter_ejected(eligible, view);
+    let usable = balance::fail_over(store, usable, source, context);
     let preferred = match view.locality {
         None => balance::preferred(usable, service, source, context),
         Some(locality) => {

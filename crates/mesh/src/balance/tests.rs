@@ -583,3 +583,5 @@ fn client_ip_affinity_keeps_each_client_with_one_endpoint_and_spreads_clients() 
     }
     assert_eq!(used.len(), 3);
 }
+
+mod failover;

@@ -75,6 +75,16 @@ impl WorkloadLabels {
         }
     }
 
+    /// The labels of an authenticated peer that xDS does not describe. The namespace is the certificate's if the
+    /// baggage has none.
+    pub fn from_peer(baggage: Option<&Baggage>, identity: &SpiffeId) -> Self {
+        let mut labels = baggage.map(Self::from_baggage).unwrap_or_default();
+        if labels.namespace.is_empty() {
+            labels.namespace = identity.namespace().into();
+        }
+        labels.with_principal(identity.clone())
+    }
+
     pub fn with_principal(self, principal: SpiffeId) -> Self {
         let principal = Some(principal);
         Self { principal, ..self }
