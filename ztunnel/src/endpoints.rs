@@ -8,9 +8,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
+use mesh::failover::FailureDomain;
 use mesh::{Endpoint, EndpointHealth, Workload};
 use ops::metrics::Metrics;
 use parking_lot::{RwLock, RwLockReadGuard};
+use proxy_core::failover::{self, ConnectError};
 use serde::Serialize;
 use tracing::{info, warn};
 
@@ -58,6 +60,7 @@ impl EndpointTracker {
         ] {
             metrics.describe(name, help);
         }
+        failover::describe(metrics);
         let endpoints = Arc::new(Self {
             health: RwLock::default(),
             metrics: metrics.clone(),
@@ -93,6 +96,48 @@ impl EndpointTracker {
         self.metrics
             .counter("culvert_connect_retries_total", &labels)
             .increment(1);
+    }
+
+    /// Counts a handshake that failed for lack of a shared root.
+    pub(crate) fn count_untrusted_root(&self, direction: &str) {
+        failover::count_untrusted_root(&self.metrics, direction);
+    }
+
+    /// Records a connect that reached a remote cluster or gateway.
+    pub(crate) fn record_reachable(&self, domain: &FailureDomain) {
+        let now = Instant::now();
+        let is_ejected = self.health().domains.ejection(domain, now).is_some();
+        if is_ejected {
+            failover::record_reachable(&mut self.health.write().domains, domain);
+        }
+    }
+
+    /// Ejects a remote cluster or gateway, if the failure concerns it as a whole.
+    pub(crate) fn record_remote_failure(&self, domain: &FailureDomain, failure: &Failure) {
+        let error = match failure {
+            Failure::ConnectTimeout { .. } => ConnectError::Timeout,
+            Failure::Connect { error, .. } => ConnectError::Io(error),
+            Failure::Tunnel(error) => ConnectError::Tunnel(error),
+            _ => return,
+        };
+        if let Some(reason) = error.outage_reason(domain) {
+            let domains = &mut self.health.write().domains;
+            failover::record_outage(domains, &self.metrics, domain, reason, failure);
+        }
+    }
+
+    /// Whether the caller must probe the domain now, and then call [`Self::record_probe`].
+    pub(crate) fn start_probe(&self, domain: &FailureDomain) -> bool {
+        let domains = &mut self.health.write().domains;
+        domains.start_probe(domain, Instant::now())
+    }
+
+    pub(crate) fn record_probe(&self, domain: &FailureDomain, result: Result<(), Failure>) {
+        let Err(failure) = result else {
+            return self.record_reachable(domain);
+        };
+        (self.health.write().domains).record_probe_failure(domain, Instant::now());
+        self.record_remote_failure(domain, &failure);
     }
 
     /// The ejected endpoints, shortest remaining ejection time first.
@@ -148,6 +193,20 @@ impl EndpointGuard {
 impl Drop for EndpointGuard {
     fn drop(&mut self) {
         self.endpoints.health.write().end_attempt(&self.endpoint);
+    }
+}
+
+/// The remote cluster or network gateway that a route leads through.
+pub(crate) fn domain_of(route: &Route, source: &Workload) -> Option<FailureDomain> {
+    match route {
+        Route::Passthrough { .. } | Route::Rejected { .. } => None,
+        Route::Unresolved(unresolved) => domain_of(unresolved.route(), source),
+        Route::Direct { workload, .. }
+        | Route::Hbone { workload, .. }
+        | Route::Gateway { workload, .. }
+        | Route::Waypoint {
+            waypoint: workload, ..
+        } => FailureDomain::of(workload, source),
     }
 }
 

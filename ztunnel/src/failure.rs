@@ -192,7 +192,9 @@ impl Failure {
             Self::Loop(_)
             | Self::NoRoute(_)
             | Self::OnDemand(_)
-            | Self::InboundRejected(InboundRouteError::Loop(_)) => ResponseFlag::NoRoute,
+            | Self::InboundRejected(
+                InboundRouteError::Loop(_) | InboundRouteError::NotExposed(_),
+            ) => ResponseFlag::NoRoute,
             Self::PodBinding(BindingError::UnknownWorkload(_)) => ResponseFlag::UnknownSource,
             Self::PodBinding(BindingError::UidMismatch { .. }) => ResponseFlag::OtherPod,
             Self::PodBinding(_) => ResponseFlag::WrongPod,

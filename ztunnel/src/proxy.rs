@@ -9,7 +9,6 @@
 //! | [`passthrough`] | 15006 | plaintext to the pod |
 //! | [`dns`] | 15053 | the pod's DNS queries |
 
-mod baggage;
 pub(crate) mod connections;
 pub(crate) mod context;
 pub(crate) mod dns;

@@ -34,7 +34,7 @@ use gateway::through_gateway;
 use hbone::wire::Authority;
 pub use inbound::{
     InboundRouteError, NextHop, ProxyHeaderInfo, candidate_services, check_destination,
-    destination_service, is_trusted_waypoint, next_hop,
+    check_exposed, destination_service, is_trusted_waypoint, next_hop,
 };
 use mesh::balance::{self, NoNextHop, PortRule, Upstream, server_identities};
 use mesh::service::Mode;

@@ -48,6 +48,9 @@ struct ConfigDump<'a> {
     /// Old processes that are still draining after a hot restart.
     predecessors: Vec<DrainReport>,
     ejected_endpoints: Vec<EjectedView>,
+    /// Remote clusters and network gateways.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    ejected_clusters: Vec<proxy_core::failover::EjectedCluster>,
     /// By pod.
     limits: BTreeMap<String, PodLimitersView>,
 }
@@ -154,6 +157,7 @@ pub(super) fn config_dump(admin: &AdminState) -> AdminResponse {
         recent_failures: admin.recorder.recent_failures.latest(),
         predecessors: admin.predecessors.view(),
         ejected_endpoints: admin.endpoints.ejected(),
+        ejected_clusters: proxy_core::failover::ejected(&admin.endpoints.health().domains),
         limits: admin.proxies.limits(),
     })
 }

@@ -19,13 +19,13 @@ use hbone::{
 use identity::tls;
 use ops::workers::WorkerId;
 use parking_lot::Mutex;
+use proxy_core::telemetry::baggage;
 use spiffe::SpiffeId;
 use tokio::net::TcpStream;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tracing::{Instrument as _, debug, debug_span, info};
 
 use self::connection::{AppConnection, InboundContext};
-use super::baggage::baggage;
 use super::context::PodContext;
 use super::relay::until_stopped;
 use crate::config::Baggage;
@@ -172,6 +172,9 @@ impl PodContext {
     fn handshake_failure(&self, error: &ServeError) -> Failure {
         metrics::counter!("culvert_handshakes_refused_total", "reason" => reason_label(error))
             .increment(1);
+        if error.is_untrusted_root() {
+            self.shared.endpoints.count_untrusted_root("inbound");
+        }
         Failure::ClientHandshake {
             reason: error_message(error),
             throttle: self.limiters.handshake_failure_log.check(Instant::now()),

@@ -9,6 +9,7 @@ mod attempts;
 mod client;
 mod gateway;
 mod hop;
+mod probe;
 mod retry;
 mod same_node;
 
@@ -35,7 +36,7 @@ use super::connections::TrackedConnection;
 use super::context::{PodContext, reset};
 use super::relay::{Ending, relay_sockets, until_stopped};
 use crate::dns::hostnames::HostError;
-use crate::endpoints::{EndpointGuard, endpoint_of};
+use crate::endpoints::{EndpointGuard, domain_of, endpoint_of};
 use crate::failure::Failure;
 use crate::route::{self, Route, UnresolvedRoute};
 use crate::telemetry::{ConnectionLabels, ConnectionRecord, PeerLabels, Reporter, Security};
@@ -210,7 +211,9 @@ impl OutboundContext<'_> {
         let route = self.route(tried).await;
         let route = self.reroute_declared(route, tried).await?;
         let shortcut = same_node::shortcut(self, &route);
-        let hop = Hop::from_route(route)?;
+        let domain = domain_of(&route, self.source);
+        let mut hop = Hop::from_route(route)?;
+        hop.domain = domain;
         Ok(match shortcut {
             Some(shortcut) => hop.with_shortcut(shortcut),
             None => hop,
@@ -287,7 +290,13 @@ impl OutboundContext<'_> {
         let store = shared.mesh.read();
         let health = shared.endpoints.health();
         let input = self.route_input(&health, tried);
-        route::route(&store, input, &mut rand::rng())
+        let route = route::route(&store, input, &mut rand::rng());
+        let may_probe = !health.domains.is_empty();
+        drop((store, health));
+        if may_probe {
+            probe::start_if_due(self);
+        }
+        route
     }
 
     fn route_input<'s>(

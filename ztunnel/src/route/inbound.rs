@@ -34,6 +34,9 @@ pub enum InboundRouteError {
     /// The application tunnel needs a destination address, and the service has no VIP.
     #[error("service {0:?} has no address, which the workload's application tunnel needs")]
     NoVip(String),
+    /// The tunnel came through an east-west gateway, and asks for something else than the gateway relays to this pod.
+    #[error("{0} is not exposed to other networks through this workload")]
+    NotExposed(String),
 }
 
 impl InboundRouteError {
@@ -41,6 +44,7 @@ impl InboundRouteError {
     pub fn status(&self) -> StatusCode {
         match self {
             Self::WrongDestination { .. } => StatusCode::BAD_REQUEST,
+            Self::NotExposed(_) => StatusCode::NOT_FOUND,
             Self::UnknownHost(_) | Self::NoPort { .. } | Self::Loop(_) | Self::NoVip(_) => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
@@ -82,6 +86,39 @@ pub fn check_destination(
         authority: *requested,
         local_ip,
     })
+}
+
+/// Checks a tunnel that an east-west gateway relays, because the gateway cannot read its authority. It must name an exposed
+/// service whose connections enter at this pod: at the service's waypoint if it has one, and otherwise at an endpoint.
+///
+/// # Errors
+/// `from` is a gateway's address, and the authority is anything else.
+pub fn check_exposed(
+    store: &Store,
+    local: &Workload,
+    network: &str,
+    (from, local_ip): (IpAddr, IpAddr),
+    authority: &Authority,
+) -> Result<(), InboundRouteError> {
+    let sender = store.workload_by_ip(network, from.to_canonical());
+    if !sender.is_some_and(|sender| sender.east_west_gateway) {
+        return Ok(());
+    }
+    let service = match authority {
+        Authority::Host(host, _) => store.service_by_host(host, Some(&local.namespace)),
+        Authority::Addr(_) => None,
+    };
+    let is_local = |waypoint: &GatewayAddress| {
+        is_local_waypoint(store, waypoint, local, local_ip.to_canonical())
+    };
+    let enters_here = |service: &Service| match service.waypoints().next() {
+        Some(_) => service.waypoints().any(is_local),
+        None => is_endpoint_of(local, service),
+    };
+    match service {
+        Some(service) if service.exposed && enters_here(service) => Ok(()),
+        _ => Err(InboundRouteError::NotExposed(authority.to_string())),
+    }
 }
 
 /// Whether the peer is a waypoint of the workload, and so is trusted to name the original client. Both its identity and

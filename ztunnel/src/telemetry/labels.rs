@@ -95,15 +95,14 @@ impl PeerLabels {
         }
     }
 
-    /// The labels from a peer's baggage. They are unverified, so use them only for telemetry.
-    pub(crate) fn from_baggage(baggage: &Baggage) -> Self {
-        let text =
-            |value: &Option<String>| -> Arc<str> { value.as_deref().unwrap_or_default().into() };
+    /// The labels from a peer's identity and baggage. The baggage is unverified, so use them only for telemetry.
+    pub(crate) fn from_peer(baggage: Option<&Baggage>, identity: &SpiffeId) -> Self {
+        let text = |value: Option<&String>| Arc::from(value.map_or("", String::as_str));
         Self {
             pod: WorkloadName::default(),
-            standard: WorkloadLabels::from_baggage(baggage),
-            region: text(&baggage.region),
-            zone: text(&baggage.zone),
+            standard: WorkloadLabels::from_peer(baggage, identity),
+            region: text(baggage.and_then(|baggage| baggage.region.as_ref())),
+            zone: text(baggage.and_then(|baggage| baggage.zone.as_ref())),
         }
     }
 

@@ -17,6 +17,7 @@ mod two_nodes;
 
 mod admin;
 mod dns;
+mod failover;
 mod handover;
 mod limits;
 mod logs;

@@ -18,6 +18,7 @@ use http::StatusCode;
 use mesh::{Service, Workload};
 use ops::workers::WorkerId;
 use proxy_core::proxy_protocol::ProxyHeader;
+use proxy_core::telemetry::source_workload;
 use spiffe::SpiffeId;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -201,6 +202,8 @@ impl InboundContext {
         let (local_ip, authority) = (self.local_addr.ip(), &request.authority);
         route::check_destination(&store, &workload, local_ip, network, authority)
             .map_err(reject)?;
+        let addresses = (self.peer.ip(), local_ip);
+        route::check_exposed(&store, &workload, network, addresses, authority).map_err(reject)?;
         let proxy_ports = pod.proxy_ports();
         let hop = route::next_hop(&store, &workload, local_ip, network, proxy_ports, authority)
             .map_err(reject)?;
@@ -208,9 +211,7 @@ impl InboundContext {
         let service =
             route::destination_service(&hop.services, &workload, hop.destination.port(), host);
         Ok(RoutedConnection {
-            source: self
-                .source(&store, request)
-                .with_principal(Some(peer.clone())),
+            source: self.source(&store, request, peer),
             workload,
             destination: hop.destination,
             proxy_info: hop.proxy_info,
@@ -218,22 +219,16 @@ impl InboundContext {
         })
     }
 
-    /// Prefers the workload found by source address over the peer's baggage. An address from another network is not
-    /// looked up.
-    fn source(&self, store: &mesh::Store, request: &ConnectRequest) -> PeerLabels {
+    /// Prefers the client's workload, if it is known, over its baggage.
+    fn source(&self, store: &mesh::Store, request: &ConnectRequest, peer: &SpiffeId) -> PeerLabels {
         let settings = &self.pod.shared.settings;
-        let other_network = request
-            .network
-            .as_ref()
-            .is_some_and(|network| !network.eq_ignore_ascii_case(&settings.network));
-        if !other_network
-            && let Some(workload) = store.workload_by_ip(&settings.network, self.peer.ip())
-        {
-            return PeerLabels::from_workload(workload);
-        }
-        match (&request.baggage, settings.baggage) {
-            (Some(baggage), Baggage::Exchanged) => PeerLabels::from_baggage(baggage),
-            _ => PeerLabels::default(),
+        match source_workload(store, &settings.network, (self.peer.ip(), peer), request) {
+            Some(workload) => PeerLabels::with_identity_of(workload),
+            None => {
+                let baggage = request.baggage.as_ref();
+                let baggage = baggage.filter(|_| settings.baggage == Baggage::Exchanged);
+                PeerLabels::from_peer(baggage, peer)
+            }
         }
     }
 }

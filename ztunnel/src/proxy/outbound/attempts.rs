@@ -10,12 +10,14 @@
 //! ```
 //!
 //! Each retry is routed again from the current mesh state, excluding the endpoints already tried. The record is opened
-//! as soon as the destination is known and is updated on each retry.
+//! as soon as the destination is known and is updated on each retry. An attempt on a remote cluster or gateway is given
+//! up sooner, and a cluster that was not tried yet is tried beyond the attempt limit.
 
 use std::pin::pin;
 use std::time::Duration;
 
 use mesh::Endpoint;
+use mesh::failover::{self, FailureDomain, REMOTE_TIMEOUT};
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::debug;
 
@@ -47,6 +49,8 @@ pub(super) struct ConnectAttempts<'a> {
     count: u32,
     /// Excluded from further attempts.
     tried: Vec<Endpoint>,
+    /// The clusters and gateways of the failed attempts; `None` is the local cluster.
+    tried_domains: Vec<Option<FailureDomain>>,
     record: Option<ConnectionRecord>,
     /// The flag of the latest failed attempt.
     last_flag: ResponseFlag,
@@ -60,6 +64,7 @@ impl<'a> ConnectAttempts<'a> {
             deadline: Instant::now() + CONNECT_TIMEOUT,
             count: 0,
             tried: Vec::new(),
+            tried_domains: Vec::new(),
             record: None,
             last_flag: ResponseFlag::None,
         }
@@ -130,19 +135,18 @@ impl<'a> ConnectAttempts<'a> {
         self.count += 1;
         let first = self.count == 1;
         let endpoints = &self.ctx.pod.shared.endpoints;
-        let guard = hop
-            .endpoint
-            .clone()
-            .map(|endpoint| endpoints.begin(endpoint));
+        let begin = |endpoint: &Endpoint| endpoints.begin(endpoint.clone());
+        let guard = hop.endpoint.as_ref().map(begin);
+        let inner_guard = hop.inner_endpoint.as_ref().map(begin);
         let mut next = None;
         let outcome = {
             let mut connecting = pin!(hop.connect(self.ctx));
             let remaining = self.deadline.saturating_duration_since(Instant::now());
-            let try_timeout = if first {
-                PER_TRY_TIMEOUT
-            } else {
-                PER_TRY_TIMEOUT.min(remaining)
+            let limit = match hop.domain {
+                Some(_) => REMOTE_TIMEOUT,
+                None => PER_TRY_TIMEOUT,
             };
+            let try_timeout = if first { limit } else { limit.min(remaining) };
             match timeout(try_timeout, connecting.as_mut()).await {
                 Ok(outcome) => outcome,
                 Err(_) => {
@@ -162,11 +166,19 @@ impl<'a> ConnectAttempts<'a> {
         };
         let failure = match outcome {
             Ok(established) => {
-                guard.iter().for_each(EndpointGuard::record_success);
-                return Ok((established, guard));
+                let guards = guard.iter().chain(&inner_guard);
+                guards.for_each(EndpointGuard::record_success);
+                if let Some(domain) = &hop.domain {
+                    endpoints.record_reachable(domain);
+                }
+                // The load counts for the endpoint that was picked, so that its capacity applies.
+                return Ok((established, inner_guard.or(guard)));
             }
             Err(failure) => failure,
         };
+        if matches!(&failure, Failure::Tunnel(error) if error.is_untrusted_root()) {
+            endpoints.count_untrusted_root("outbound");
+        }
         let RetryDecision::Retry { cause, scope } = classify(&failure, hop.role) else {
             return Err((failure, None));
         };
@@ -175,13 +187,20 @@ impl<'a> ConnectAttempts<'a> {
         {
             guard.record_failure(hop.to, &failure);
         }
+        if let Some(inner) = inner_guard.filter(|_| scope != FailureScope::ThisConnection) {
+            inner.record_failure(hop.to, &failure);
+        }
+        if let Some(domain) = hop.domain.as_ref().filter(|_| hop.is_load_balanced()) {
+            endpoints.record_remote_failure(domain, &failure);
+        }
+        self.tried_domains.push(hop.domain.clone());
         if scope != FailureScope::BehindGateway {
             self.tried.extend(hop.endpoint.clone());
         }
         self.tried.extend(hop.inner_endpoint.clone());
         let next = match next {
             Some(next) => Some(next),
-            None => self.next_hop().await,
+            None => self.next_hop(hop).await,
         };
         Err((failure, next.map(|next| (next, cause))))
     }
@@ -195,7 +214,7 @@ impl<'a> ConnectAttempts<'a> {
         let before = self.tried.len();
         self.tried
             .extend(hop.endpoint.iter().chain(&hop.inner_endpoint).cloned());
-        let next = self.next_hop().await;
+        let next = self.next_hop(hop).await;
         self.tried.truncate(before);
         next
     }
@@ -207,12 +226,17 @@ impl<'a> ConnectAttempts<'a> {
     }
 
     /// The hop for a retry. Only an untried endpoint qualifies, within the attempt limit and the deadline.
-    async fn next_hop(&self) -> Option<Hop> {
-        if self.count >= MAX_ATTEMPTS || Instant::now() >= self.deadline || self.tried.is_empty() {
+    async fn next_hop(&self, failed: &Hop) -> Option<Hop> {
+        let is_exhausted = self.count as usize >= failover::MAX_ATTEMPTS;
+        if is_exhausted || Instant::now() >= self.deadline || self.tried.is_empty() {
             return None;
         }
         let hop = self.ctx.next_hop(&self.tried).await.ok()?;
-        let usable = hop.is_untried(&self.tried) && !hop.is_loop(self.client);
+        let is_new_domain =
+            hop.domain != failed.domain && !self.tried_domains.contains(&hop.domain);
+        let usable = (self.count < MAX_ATTEMPTS || is_new_domain)
+            && hop.is_untried(&self.tried)
+            && !hop.is_loop(self.client);
         usable.then_some(hop)
     }
 }

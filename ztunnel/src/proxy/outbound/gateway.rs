@@ -39,11 +39,10 @@ pub(super) async fn open(
 
 /// The destination's labels, from its verified identity and its baggage.
 fn destination(info: TunnelInfo) -> PeerLabels {
-    let from_baggage = info.baggage.as_ref().map(PeerLabels::from_baggage);
-    let labels = from_baggage.unwrap_or_default();
+    let labels = PeerLabels::from_peer(info.baggage.as_ref(), &info.peer);
     PeerLabels {
         pod: Arc::clone(&labels.standard.workload).into(),
-        ..labels.with_principal(Some(info.peer))
+        ..labels
     }
 }
 
@@ -91,7 +90,8 @@ mod tests {
     #[test]
     fn destination_without_baggage_has_only_its_identity() {
         let labels = destination(info(None));
-        let expected = PeerLabels::default().with_principal(Some(info(None).peer));
+        let mut expected = PeerLabels::default().with_principal(Some(info(None).peer));
+        expected.standard.namespace = "shop".into();
         assert_eq!(labels, expected);
     }
 }

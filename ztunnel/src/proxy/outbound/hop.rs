@@ -8,8 +8,10 @@ use std::sync::Arc;
 
 use hbone::wire::{Authority, ConnectRequest, Forwarded, TraceParent};
 use hbone::{BoxFuture, Dial, PoolKey, Stream};
+use mesh::failover::FailureDomain;
 use mesh::{Endpoint, Service};
 use ops::workers::WorkerId;
+use proxy_core::telemetry::baggage;
 use spiffe::SpiffeId;
 use tokio::net::TcpStream;
 
@@ -19,7 +21,6 @@ use super::{ClientSocket, OutboundContext, gateway, labels};
 use crate::dns::hostnames::HostError;
 use crate::endpoints::endpoint_of;
 use crate::failure::Failure;
-use crate::proxy::baggage::baggage;
 use crate::proxy::connections::{
     ConnectionView, DOUBLE_HBONE, HBONE, RequestedDestination, SAME_NODE, TCP,
 };
@@ -35,6 +36,8 @@ pub(super) struct Hop {
     pub(super) endpoint: Option<Endpoint>,
     /// The final endpoint behind a network gateway.
     pub(super) inner_endpoint: Option<Endpoint>,
+    /// The remote cluster or network gateway that the hop leads through.
+    pub(super) domain: Option<FailureDomain>,
     pub(super) service: Option<Arc<Service>>,
     peer: PeerLabels,
     transport: Transport,
@@ -91,6 +94,7 @@ impl Hop {
                 role: HopRole::Destination,
                 endpoint,
                 inner_endpoint: None,
+                domain: None,
                 service: None,
                 peer: PeerLabels::default(),
                 transport: Transport::Plain,
@@ -104,6 +108,7 @@ impl Hop {
                 role: HopRole::Destination,
                 endpoint,
                 inner_endpoint: None,
+                domain: None,
                 service,
                 peer: PeerLabels::with_identity_of(&workload),
                 transport: Transport::Plain,
@@ -119,6 +124,7 @@ impl Hop {
                 role: HopRole::Destination,
                 endpoint,
                 inner_endpoint: None,
+                domain: None,
                 service,
                 peer: PeerLabels::with_identity_of(&workload),
                 transport: Transport::Tunnel {
@@ -137,6 +143,7 @@ impl Hop {
                 role: HopRole::Intermediary,
                 endpoint,
                 inner_endpoint: None,
+                domain: None,
                 service,
                 peer: PeerLabels::with_identity_of(&waypoint),
                 transport: Transport::Tunnel {
@@ -155,12 +162,13 @@ impl Hop {
                 service,
             } => Self {
                 to: tunnel,
-                role: HopRole::Intermediary,
+                role: HopRole::Gateway,
                 endpoint,
                 inner_endpoint: Some(Endpoint {
                     workload: workload.uid.clone(),
                     port,
                 }),
+                domain: None,
                 service: Some(service),
                 peer: PeerLabels::with_identity_of(&gateway),
                 transport: Transport::Gateway {
@@ -203,7 +211,7 @@ impl Hop {
 
     /// Whether the endpoint was presumably picked by load balancing.
     pub(super) fn is_load_balanced(&self) -> bool {
-        self.service.is_some() || self.role == HopRole::Intermediary
+        self.service.is_some() || self.role != HopRole::Destination
     }
 
     /// Whether the hop leads to an endpoint that has not been tried.
@@ -279,14 +287,7 @@ impl Hop {
                 expected_inner,
             } => (authority, expected, Some(expected_inner)),
         };
-        let key = PoolKey {
-            source: ctx.source.identity.clone(),
-            destination: Arc::clone(expected),
-            address: self.to,
-            source_ip: ctx
-                .reported_source()
-                .map_or(std::net::Ipv4Addr::UNSPECIFIED.into(), |source| source.ip()),
-        };
+        let key = self.pool_key(ctx, expected);
         let request = self.request(authority, ctx);
         let opened = match expected_inner {
             None => {
@@ -305,6 +306,39 @@ impl Hop {
             }
         };
         opened.map_err(Failure::Tunnel)
+    }
+
+    /// Checks that the hop is reachable, with a new TCP connection and, for a tunnel, a handshake.
+    pub(super) fn probe(
+        &self,
+        ctx: &OutboundContext<'_>,
+    ) -> impl Future<Output = Result<(), Failure>> + use<> {
+        let key = match &self.transport {
+            Transport::Plain | Transport::SameNode(_) => None,
+            Transport::Tunnel { expected, .. } | Transport::Gateway { expected, .. } => {
+                Some(self.pool_key(ctx, expected))
+            }
+        };
+        let (pod, worker, to) = (Arc::clone(ctx.pod), ctx.worker, self.to);
+        async move {
+            let Some(key) = key else {
+                let connected = pod.connect_with_timeout(to, ConnectTarget::Other).await;
+                return connected.map(drop);
+            };
+            let probed = pod.pool(worker).probe(&key, &PodDialer(&pod, worker)).await;
+            probed.map_err(Failure::Tunnel)
+        }
+    }
+
+    fn pool_key(&self, ctx: &OutboundContext<'_>, expected: &Arc<[SpiffeId]>) -> PoolKey {
+        PoolKey {
+            source: ctx.source.identity.clone(),
+            destination: Arc::clone(expected),
+            address: self.to,
+            source_ip: ctx
+                .reported_source()
+                .map_or(std::net::Ipv4Addr::UNSPECIFIED.into(), |source| source.ip()),
+        }
     }
 
     /// Builds the CONNECT request for this hop.

@@ -15,8 +15,10 @@ use crate::failure::Failure;
 pub(super) enum HopRole {
     /// The destination itself.
     Destination,
-    /// A waypoint or gateway, which connects on to the destination.
+    /// A waypoint, which connects on to the destination.
     Intermediary,
+    /// The gateway of another network.
+    Gateway,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,7 +37,7 @@ pub(super) enum FailureScope {
     Endpoint,
     /// Only this connection skips the endpoint.
     ThisConnection,
-    /// Skip the endpoint behind the gateway, not the gateway.
+    /// Skip and eject the endpoint behind the gateway, not the gateway.
     BehindGateway,
 }
 
@@ -118,14 +120,20 @@ fn classify_tunnel(error: &OpenError, role: HopRole) -> RetryDecision {
             RetryDecision::Final
         }
         OpenError::Tunnel { .. } => retry(RetryReason::TunnelError),
-        OpenError::Rejected { status, .. } if is_unavailable(*status) => RetryDecision::Retry {
-            cause: RetryReason::Status,
-            scope: match role {
-                HopRole::Destination => FailureScope::Endpoint,
-                // The status may concern one backend, and the intermediary serves other services too.
-                HopRole::Intermediary => FailureScope::ThisConnection,
-            },
-        },
+        // A gateway answers 404 for a service that its cluster no longer exposes.
+        OpenError::Rejected { status, .. }
+            if is_unavailable(*status) || (role == HopRole::Gateway && *status == 404) =>
+        {
+            RetryDecision::Retry {
+                cause: RetryReason::Status,
+                scope: match role {
+                    HopRole::Destination => FailureScope::Endpoint,
+                    // The status may concern one backend, and the intermediary serves other services too.
+                    HopRole::Intermediary => FailureScope::ThisConnection,
+                    HopRole::Gateway => FailureScope::BehindGateway,
+                },
+            }
+        }
         OpenError::InnerTunnel { source, .. } => classify_inner(source),
         OpenError::Rejected { .. }
         | OpenError::Certificate { .. }
@@ -238,6 +246,19 @@ mod tests {
             let intermediary = classify(&rejected(status), HopRole::Intermediary);
             let (cause, scope) = (RetryReason::Status, FailureScope::ThisConnection);
             assert_eq!(intermediary, RetryDecision::Retry { cause, scope });
+        }
+    }
+
+    #[test]
+    fn a_gateways_status_concerns_only_the_service() {
+        let (cause, scope) = (RetryReason::Status, FailureScope::BehindGateway);
+        let elsewhere = RetryDecision::Retry { cause, scope };
+        for (status, expected) in [
+            (503, elsewhere),
+            (404, elsewhere),
+            (403, RetryDecision::Final),
+        ] {
+            assert_eq!(classify(&rejected(status), HopRole::Gateway), expected);
         }
     }
 

@@ -37,6 +37,40 @@ fn hostname_authority_is_validated_later_by_next_hop() {
 }
 
 #[test]
+fn tunnel_through_an_east_west_gateway_reaches_only_an_exposed_service() {
+    const HOST: &str = "cart.shop.svc.cluster.local:80";
+    let gateway = || pod("gateway", &["10.0.0.9"]).with_template(|t| t.east_west_gateway = true);
+    let allows = |service: &Service, local: &Workload, from: &str, requested: &str| {
+        let pods = [server(), client(), gateway()];
+        let mesh = Mesh::new(pods).with(service.clone()).with_waypoint();
+        let addresses = (ip(from), local.addresses[0]);
+        let checked = check_exposed(&mesh.0, local, "", addresses, &authority(requested));
+        checked
+            .map_err(|error| assert_eq!(error.status(), 404))
+            .is_ok()
+    };
+    let exposed = Service {
+        exposed: true,
+        ..cart()
+    };
+    assert!(allows(&exposed, &server(), "10.0.0.9", HOST));
+    assert!(!allows(&cart(), &server(), "10.0.0.9", HOST));
+    assert!(!allows(&exposed, &server(), "10.0.0.9", "10.0.0.2:9090"));
+    assert!(
+        !allows(&exposed, &client(), "10.0.0.9", HOST),
+        "no endpoint"
+    );
+    let with_waypoint = Service {
+        waypoint: at_host(WAYPOINT),
+        ..exposed
+    };
+    assert!(!allows(&with_waypoint, &server(), "10.0.0.9", HOST));
+    assert!(allows(&with_waypoint, &waypoint(), "10.0.0.9", HOST));
+    // Other senders are not restricted.
+    assert!(allows(&cart(), &server(), "10.0.0.1", "10.0.0.2:9090"));
+}
+
+#[test]
 fn waypoint_accepts_its_attached_pods_and_services() {
     for reference in [
         at_host(WAYPOINT),
