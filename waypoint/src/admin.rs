@@ -21,6 +21,7 @@ use proxy_core::admin::OpenConnections;
 use serde::Serialize;
 
 use crate::config::Config;
+use crate::east_west::{EastWestDump, EastWestGateway};
 use crate::gateway::Gateway;
 use crate::gateway::dump::GatewayDump;
 use crate::plugins::{PluginDump, Plugins};
@@ -39,7 +40,7 @@ POST evaluates a submitted policy\
 
 pub(crate) fn routes(
     proxy: &Arc<Proxy>,
-    gateway: Option<Arc<Gateway>>,
+    (gateway, east_west): (Option<Arc<Gateway>>, Option<Arc<EastWestGateway>>),
     plugins: &Arc<Plugins>,
     config: &Config,
     logs: Logs,
@@ -61,7 +62,13 @@ pub(crate) fn routes(
     let effective_config = config.effective.clone();
     proxy_core::admin::routes(INDEX, logs, shutdown, config.drain_deadline, open)
         .any("/config_dump", move |_| {
-            config_dump(&for_dump, gateway.as_deref(), &plugins, &effective_config)
+            config_dump(
+                &for_dump,
+                gateway.as_deref(),
+                east_west.as_deref(),
+                &plugins,
+                &effective_config,
+            )
         })
         .get("/debug/rules", move |_| {
             let telemetry = &for_rules.recorder;
@@ -85,6 +92,8 @@ struct ConfigDump<'a> {
     mesh: mesh::dump::Dump,
     #[serde(skip_serializing_if = "Option::is_none")]
     gateway: Option<GatewayDump>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    east_west: Option<EastWestDump>,
     /// The protocol of each service port that this waypoint serves.
     #[serde(rename = "served")]
     port_protocols: BTreeMap<String, BTreeMap<u16, String>>,
@@ -100,6 +109,9 @@ struct ConfigDump<'a> {
     connections: ConnectionStats,
     /// Currently ejected endpoints, with the reasons.
     ejected_endpoints: Vec<EjectedEndpoint>,
+    /// Remote clusters and network gateways.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    ejected_clusters: Vec<proxy_core::failover::EjectedCluster>,
     /// The latest failures, oldest first. The JSON key is released and must not change.
     #[serde(rename = "refusals")]
     recent_failures: Vec<FailureEntry>,
@@ -143,6 +155,7 @@ struct ConnectionStats {
 fn config_dump(
     proxy: &Proxy,
     gateway: Option<&Gateway>,
+    east_west: Option<&EastWestGateway>,
     plugins: &Plugins,
     config: &BTreeMap<String, String>,
 ) -> AdminResponse {
@@ -202,6 +215,7 @@ fn config_dump(
     json(&ConfigDump {
         mesh,
         gateway,
+        east_west: east_west.map(EastWestGateway::dump),
         port_protocols: protocols,
         plugins: plugins.dump(),
         problems,
@@ -215,6 +229,7 @@ fn config_dump(
             upstream_streams,
         },
         ejected_endpoints: proxy.endpoints.ejected(),
+        ejected_clusters: proxy.endpoints.ejected_clusters(),
         recent_failures: proxy.recorder.recent_failures().latest(),
     })
 }

@@ -35,11 +35,12 @@ use tracing::{info, warn};
 
 use crate::admin;
 use crate::config::{Config, Mode};
+use crate::east_west::EastWestGateway;
 use crate::gateway::{self, Gateway};
 use crate::listener::hbone;
 use crate::plugins::Plugins;
 use crate::xds::node::node;
-use crate::xds::{PluginHandler, handlers};
+use crate::xds::{PluginHandler, handlers, mesh_handlers};
 
 /// How often unused metric series and idle connections are expired.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(30);
@@ -68,6 +69,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     let recorder = match config.mode {
         Mode::Waypoint => Recorder::new(metrics.clone(), workers.count()),
         Mode::Gateway(_) => Recorder::for_gateway(metrics.clone(), workers.count()),
+        Mode::EastWest => Recorder::for_east_west(metrics.clone(), workers.count()),
     };
     let proxy = Arc::new(Proxy::new(ProxyParts {
         local: config.local.clone(),
@@ -84,21 +86,24 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     }));
 
     let gateway = match config.mode {
-        Mode::Waypoint => None,
+        Mode::Waypoint | Mode::EastWest => None,
         Mode::Gateway(settings) => {
             Some(Gateway::new(Arc::clone(&proxy), settings, metrics.clone()))
         }
     };
-    let listeners = match gateway.clone() {
-        Some(gateway) => Listeners::Gateway(gateway, readiness.register("listeners")),
-        None => Listeners::Hbone,
+    let east_west = matches!(config.mode, Mode::EastWest)
+        .then(|| EastWestGateway::new(Arc::clone(&proxy), ::hbone::wire::PORT));
+    let listeners = match (gateway.clone(), east_west.clone()) {
+        (Some(gateway), _) => Listeners::Gateway(gateway, readiness.register("listeners")),
+        (None, Some(gateway)) => Listeners::EastWest(gateway),
+        (None, None) => Listeners::Hbone,
     };
 
     let plugins = Plugins::new(&proxy, &config.plugins, &metrics);
 
     let debug = admin::routes(
         &proxy,
-        gateway.clone(),
+        (gateway.clone(), east_west.clone()),
         &plugins,
         &config,
         logs,
@@ -116,9 +121,14 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     spawn_server(ready, listen(ports.readiness)?, "readiness", admin_drain);
 
     let node = node(&config.local, &config.mode);
-    let mut handlers = handlers(&state, gateway.as_ref());
-    // Subscribed to first, so that the plugins are known when the initial sync ends.
-    handlers.insert(0, Box::new(PluginHandler(Arc::clone(&plugins))));
+    let handlers = if east_west.is_some() {
+        mesh_handlers(&state)
+    } else {
+        let mut handlers = handlers(&state, gateway.as_ref());
+        // Subscribed to first, so that the plugins are known when the initial sync ends.
+        handlers.insert(0, Box::new(PluginHandler(Arc::clone(&plugins))));
+        handlers
+    };
     let synced = bootstrap::start_xds_client(&config.xds, node, handlers)?;
     let worker = proxy.workers.assign_home();
     let exporter = otlp::run(&proxy, worker);
@@ -133,7 +143,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     task::spawn("metric expiry", run_expiry(Arc::clone(&proxy), metrics));
     task::spawn(
         "policy enforcement",
-        enforce_policy_changes(Arc::clone(&proxy)),
+        enforce_policy_changes(Arc::clone(&proxy), east_west),
     );
     let mut serving = tokio::spawn(serve(
         Arc::clone(&proxy),
@@ -172,6 +182,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
 /// Where the process accepts connections.
 enum Listeners {
     Hbone,
+    EastWest(Arc<EastWestGateway>),
     Gateway(Arc<Gateway>, ReadyHandle),
 }
 
@@ -213,21 +224,28 @@ async fn serve(
     let listener = listen(port)?;
     cert_ready.ready();
     info!(port, %identity, "serving");
-    let serve = |socket, peer| hbone::serve(Arc::clone(&proxy), socket, peer);
     let limit = proxy.limits.tunnels;
-    ops::serve::serve(listener, "hbone", limit, draining, serve)
-        .await
-        .context("HBONE listener failed")
+    let served = if let Listeners::EastWest(gateway) = listeners {
+        let serve = |socket, peer| Arc::clone(&gateway).serve(socket, peer);
+        ops::serve::serve(listener, "hbone", limit, draining, serve).await
+    } else {
+        let serve = |socket, peer| hbone::serve(Arc::clone(&proxy), socket, peer);
+        ops::serve::serve(listener, "hbone", limit, draining, serve).await
+    };
+    served.context("HBONE listener failed")
 }
 
 /// After every configuration change, closes the open connections that are no longer allowed.
-async fn enforce_policy_changes(proxy: Arc<Proxy>) {
+async fn enforce_policy_changes(proxy: Arc<Proxy>, east_west: Option<Arc<EastWestGateway>>) {
     let mut changes = proxy.state.subscribe();
     while changes.changed().await.is_ok() {
         if proxy.connections.count() == 0 {
             continue;
         }
-        let closed = proxy.reauthorize_connections();
+        let closed = match &east_west {
+            Some(gateway) => gateway.reauthorize_connections(),
+            None => proxy.reauthorize_connections(),
+        };
         if closed > 0 {
             info!(closed, "closed connections after a policy change");
         }

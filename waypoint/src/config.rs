@@ -41,6 +41,7 @@ pub struct Sources {
 pub enum Mode {
     Waypoint,
     Gateway(GatewayConfig),
+    EastWest,
 }
 
 #[derive(Debug)]
@@ -138,9 +139,11 @@ impl Config {
 }
 
 fn mode(reader: &mut Reader<'_>, drain_deadline: Duration) -> Mode {
-    reader.one_of("PROXY_MODE", &["waypoint", "gateway"]);
-    if reader.text_with_default("PROXY_MODE") != "gateway" {
-        return Mode::Waypoint;
+    reader.one_of("PROXY_MODE", &["waypoint", "gateway", "east-west"]);
+    match &*reader.text_with_default("PROXY_MODE") {
+        "gateway" => {}
+        "east-west" => return Mode::EastWest,
+        _ => return Mode::Waypoint,
     }
     Mode::Gateway(GatewayConfig {
         address: Ipv6Addr::UNSPECIFIED.into(),
@@ -194,7 +197,7 @@ fn local_info(reader: &mut Reader<'_>, mode: &Mode) -> Option<LocalInfo> {
     let gateway = match mode {
         Mode::Waypoint => reader.required("GATEWAY_NAME"),
         // An Istio Gateway selects its pods by their labels.
-        Mode::Gateway(_) => reader.text("GATEWAY_NAME").unwrap_or_default(),
+        Mode::Gateway(_) | Mode::EastWest => reader.text("GATEWAY_NAME").unwrap_or_default(),
     };
     let pod = reader.required("POD_NAME");
     let namespace = reader.required("POD_NAMESPACE");

@@ -27,8 +27,19 @@ use crate::gateway::Gateway;
 
 /// The handlers of the resource types that a waypoint subscribes to, or a gateway if there is one.
 pub fn handlers(state: &Arc<SharedState>, gateway: Option<&Arc<Gateway>>) -> Vec<Box<dyn Handler>> {
+    let mut handlers = mesh_handlers(state);
+    handlers.push(Box::new(SettingsHandler(Arc::clone(state))));
+    match gateway {
+        Some(gateway) => handlers.extend(gateway::handlers(gateway)),
+        None => handlers.push(Box::new(ServiceHandler::new(Arc::clone(state)))),
+    }
+    handlers
+}
+
+/// The handlers of addresses and L4 policies. An east-west gateway subscribes to nothing else.
+pub(crate) fn mesh_handlers(state: &Arc<SharedState>) -> Vec<Box<dyn Handler>> {
     let (addresses, policies) = (Arc::clone(state), Arc::clone(state));
-    let mut handlers: Vec<Box<dyn Handler>> = vec![
+    vec![
         Box::new(AddressHandler {
             apply: move |batch| addresses.update_mesh(|mesh| mesh.apply_addresses(batch)),
             demand: None,
@@ -36,13 +47,7 @@ pub fn handlers(state: &Arc<SharedState>, gateway: Option<&Arc<Gateway>>) -> Vec
         Box::new(AuthorizationHandler(move |batch| {
             policies.update_mesh(|mesh| mesh.apply_policies(batch));
         })),
-        Box::new(SettingsHandler(Arc::clone(state))),
-    ];
-    match gateway {
-        Some(gateway) => handlers.extend(gateway::handlers(gateway)),
-        None => handlers.push(Box::new(ServiceHandler::new(Arc::clone(state)))),
-    }
-    handlers
+    ]
 }
 
 /// Handles the configuration of the services that this waypoint serves.

@@ -1,13 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Connects to endpoints: HBONE to mesh endpoints and plain TCP to others, with TLS origination if configured.
 
-use std::io;
 use std::net::SocketAddr;
+use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
 use hbone::wire::{Authority, ConnectRequest, Forwarded, PORT};
-use hbone::{BoxFuture, Dial, GatewayTarget, PoolKey};
+use hbone::{GatewayTarget, OpenError};
 use http::HeaderMap;
 use l7_rules::detect::HttpVersion;
 use l7_rules::traffic::affinity::HashInput;
@@ -15,32 +15,35 @@ use l7_rules::traffic::circuit_breaker::BreakerResource;
 use l7_rules::traffic::tls::TlsSettings;
 use l7_rules::traffic::{ConnectionSettings, LbPolicy};
 use mesh::{Endpoint, Service};
-use spiffe::SpiffeId;
-use tokio::net::TcpStream;
+use proxy_core::telemetry::{WorkloadLabels, baggage};
 use tokio::time::timeout;
 
 use crate::destination::Destination;
+use crate::dialer::{DirectDialer, dial, tunnel_key};
 use crate::downstream::DownstreamPeer;
 use crate::endpoints::{
     BreakerPermit, ClientTarget, EndpointGuard, EndpointLocation, PickInput, PickedEndpoint,
     ResolvedEndpoint, UpstreamTransport, client_target, declared,
 };
+use crate::failover;
 use crate::failure::Failure;
 use crate::proxy::Proxy;
 use crate::state::own_workload;
-use crate::upstream::UpstreamStream;
 use crate::upstream::tls::TlsClient;
+use crate::upstream::{Connected, UpstreamStream};
 
 /// Timeout for a TCP connect or a TLS handshake. HBONE tunnels have their own timeouts.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum number of endpoints tried for one connection.
+/// Maximum number of endpoints tried for one connection. A cluster that was not tried yet is tried beyond it.
 const MAX_ATTEMPTS: usize = 3;
 
 /// A connection to an endpoint.
 pub(crate) struct UpstreamConnection {
     pub stream: UpstreamStream,
     pub endpoint: ResolvedEndpoint,
+    /// The peer that answered behind a network gateway.
+    pub behind_gateway: Option<Arc<WorkloadLabels>>,
     /// The service that the endpoint was picked for.
     pub service: Option<Arc<Service>>,
     pub guard: EndpointGuard,
@@ -69,58 +72,70 @@ pub(crate) async fn connect(
         _ => None,
     };
     let mut tried: Vec<Endpoint> = Vec::new();
-    let mut last_failure = None;
-    loop {
-        let picked = {
-            let state = proxy.state.read();
-            let input = PickInput {
-                destination,
-                policy,
-                dest_state: &dest_state,
-                key,
-                pin: None,
-                tried: &tried,
-                caller: downstream.identity.as_ref(),
-                client: Some(downstream.addr.ip()),
-                requested: target,
-            };
-            let endpoints = &proxy.endpoints;
-            endpoints.pick(&state, &proxy.local, input, &mut rand::rng())
+    let pick = |tried: &[Endpoint]| {
+        let input = PickInput {
+            destination,
+            policy,
+            dest_state: &dest_state,
+            key,
+            pin: None,
+            tried,
+            caller: downstream.identity.as_ref(),
+            client: Some(downstream.addr.ip()),
+            requested: target,
+            reach: downstream.reach,
         };
-        // The last connect failure is more informative than "no endpoint left".
-        let picked = picked.map_err(|error| last_failure.take().unwrap_or(error))?;
-        let endpoint = picked.endpoint();
-        let guard = proxy.endpoints.start_attempt(&dest_state, endpoint.clone());
+        failover::pick(proxy, downstream.worker, &proxy.state.read(), input)
+    };
+    let mut picked = pick(&tried)?;
+    let mut tried_domains = Vec::new();
+    loop {
+        let guard = proxy.endpoints.start_attempt(&dest_state, &picked);
+        let (endpoint, domain) = (picked.endpoint(), picked.domain.clone());
         let attempt = async {
             let resolved = resolve(proxy, destination, picked).await?;
-            let settings = &policy.connections;
-            let options = (settings, None);
-            let stream =
-                connect_endpoint(proxy, downstream, destination, options, &resolved).await?;
-            Ok::<_, Failure>((stream, resolved))
+            let options = (&policy.connections, None);
+            let connecting = connect_endpoint(proxy, downstream, destination, options, &resolved);
+            let connected = match domain {
+                None => connecting.await,
+                Some(_) => {
+                    let has_alternative =
+                        || pick(&[&tried, slice::from_ref(&endpoint)].concat()).is_ok();
+                    let connecting = Box::pin(connecting);
+                    failover::connect_or_give_up(resolved.address, connecting, has_alternative)
+                        .await
+                }
+            };
+            Ok::<_, Failure>((connected?, resolved))
         };
-        match attempt.await {
-            Ok((stream, resolved)) => {
+        let failure = match attempt.await {
+            Ok((connected, resolved)) => {
                 guard.record_success();
+                if let Some(domain) = &domain {
+                    proxy.endpoints.record_reachable(domain);
+                }
                 return Ok(UpstreamConnection {
-                    stream,
+                    stream: connected.stream,
                     endpoint: resolved,
+                    behind_gateway: connected.behind_gateway,
                     service: destination.service().cloned(),
                     guard,
                     permit,
                 });
             }
             Err(failure) if !failure.is_connect_failure() => return Err(failure),
-            Err(failure) => {
-                guard.record_failure(&failure);
-                tried.push(endpoint);
-                if tried.len() >= MAX_ATTEMPTS {
-                    return Err(failure);
-                }
-                last_failure = Some(failure);
-                proxy.recorder.count_connect_retry();
-            }
-        }
+            Err(failure) => failure,
+        };
+        failover::record_failure(proxy, &guard, domain.as_ref(), &failure);
+        tried.push(endpoint);
+        tried_domains.push(domain);
+        // The connect failure is more informative than "no endpoint left".
+        picked = match pick(&tried) {
+            Ok(next) if tried.len() < MAX_ATTEMPTS => next,
+            Ok(next) if failover::is_untried_domain(&next, &tried_domains) => next,
+            _ => return Err(failure),
+        };
+        proxy.recorder.count_connect_retry();
     }
 }
 
@@ -171,14 +186,21 @@ pub(crate) async fn connect_endpoint(
     destination: &Destination,
     (settings, version): (&ConnectionSettings, Option<HttpVersion>),
     resolved: &ResolvedEndpoint,
-) -> Result<UpstreamStream, Failure> {
+) -> Result<Connected, Failure> {
     let connecting = async {
-        let stream = open_transport(proxy, downstream, destination, resolved).await?;
-        match &resolved.tls {
-            None => Ok(stream),
+        let mut connected = open_transport(proxy, downstream, destination, resolved).await?;
+        if let Some(tls) = &resolved.tls {
             // Boxed because the future is large and rarely needed.
-            Some(tls) => Box::pin(originate_tls(proxy, tls, version, stream, resolved)).await,
+            let handshake = Box::pin(originate_tls(
+                proxy,
+                tls,
+                version,
+                connected.stream,
+                resolved,
+            ));
+            connected.stream = handshake.await?;
         }
+        Ok(connected)
     };
     match settings.connect_timeout {
         // Each step has its own timeout.
@@ -231,16 +253,34 @@ async fn open_transport(
     downstream: &DownstreamPeer,
     destination: &Destination,
     resolved: &ResolvedEndpoint,
-) -> Result<UpstreamStream, Failure> {
+) -> Result<Connected, Failure> {
     let to = resolved.address;
     let checked = proxy
         .dial_guard
         .check(to.ip(), &proxy.local, &proxy.state.read().mesh);
     checked.map_err(|reason| Failure::ForbiddenAddress { to, reason })?;
     let pool = &proxy.worker(downstream.worker).tunnels;
+    let request_for = |authority| {
+        let mut request = connect_request(downstream, destination, authority);
+        // Another cluster does not know this proxy's pod, so it needs baggage even if the client sent none.
+        let (endpoint, local) = (&resolved.workload, &proxy.local);
+        if request.baggage.is_none()
+            && (endpoint.cluster_id != local.cluster_id || endpoint.network != local.network)
+        {
+            let mesh = &proxy.state.read().mesh;
+            request.baggage = own_workload(mesh, local).ok().map(|pod| baggage(pod));
+        }
+        request
+    };
+    let tunnel_failure = |error: OpenError| {
+        if error.is_untrusted_root() {
+            proxy.recorder.count_untrusted_root("outbound");
+        }
+        Failure::Tunnel(error)
+    };
     match &resolved.transport {
         UpstreamTransport::Plain => match within(CONNECT_TIMEOUT, to, dial(to)).await? {
-            Ok(socket) => Ok(UpstreamStream::Plain(socket)),
+            Ok(socket) => Ok(UpstreamStream::Plain(socket).into()),
             Err(error) => Err(Failure::Connect {
                 to,
                 error: Arc::new(error),
@@ -248,26 +288,26 @@ async fn open_transport(
         },
         UpstreamTransport::Tunnel { expected, caller } => {
             let address = SocketAddr::new(to.ip(), PORT);
-            let key = tunnel_key(proxy, expected, address);
+            let key = tunnel_key(&proxy.local, expected, address);
             let request = ConnectRequest {
                 caller: caller.clone(),
-                ..connect_request(downstream, destination, Authority::from(to))
+                ..request_for(Authority::from(to))
             };
             let opened = pool.open(&key, &DirectDialer, request).await;
-            let (stream, _peer) = opened.map_err(Failure::Tunnel)?;
-            Ok(UpstreamStream::Tunnel(stream))
+            let (stream, _peer) = opened.map_err(tunnel_failure)?;
+            Ok(UpstreamStream::Tunnel(stream).into())
         }
         UpstreamTransport::Waypoint(waypoint) => {
-            let key = tunnel_key(proxy, &waypoint.expected, to);
-            let request = connect_request(downstream, destination, waypoint.authority());
+            let key = tunnel_key(&proxy.local, &waypoint.expected, to);
+            let request = request_for(waypoint.authority());
             let opened = pool.open(&key, &DirectDialer, request).await;
-            let (stream, _peer) = opened.map_err(Failure::Tunnel)?;
-            Ok(UpstreamStream::Tunnel(stream))
+            let (stream, _peer) = opened.map_err(tunnel_failure)?;
+            Ok(UpstreamStream::Tunnel(stream).into())
         }
         UpstreamTransport::Gateway(gateway) => {
-            let key = tunnel_key(proxy, &gateway.expected, to);
+            let key = tunnel_key(&proxy.local, &gateway.expected, to);
             let authority = Authority::Host(gateway.host.to_ascii_lowercase(), gateway.port);
-            let to_gateway = connect_request(downstream, destination, authority);
+            let to_gateway = request_for(authority);
             let target = GatewayTarget {
                 expected: Arc::clone(&gateway.inner_expected),
                 inner_request: ConnectRequest {
@@ -277,18 +317,16 @@ async fn open_transport(
                 outer_request: to_gateway,
             };
             let opened = Box::pin(pool.open_via_gateway(&key, &DirectDialer, target)).await;
-            let (stream, _peer) = opened.map_err(Failure::Tunnel)?;
-            Ok(UpstreamStream::Tunnel(stream))
+            let (stream, peer) = opened.map_err(tunnel_failure)?;
+            let mut labels = WorkloadLabels::from_peer(peer.baggage.as_ref(), &peer.peer);
+            if labels.cluster.is_empty() {
+                labels.cluster = Arc::clone(&resolved.workload.cluster_id);
+            }
+            Ok(Connected {
+                stream: UpstreamStream::Tunnel(stream),
+                behind_gateway: Some(Arc::new(labels)),
+            })
         }
-    }
-}
-
-fn tunnel_key(proxy: &Proxy, expected: &Arc<[SpiffeId]>, address: SocketAddr) -> PoolKey {
-    PoolKey {
-        source: proxy.local.identity.clone(),
-        destination: Arc::clone(expected),
-        address,
-        source_ip: proxy.local.address,
     }
 }
 
@@ -307,18 +345,4 @@ fn connect_request(
         traceparent: propagated.traceparent,
         ..ConnectRequest::new(authority)
     }
-}
-
-struct DirectDialer;
-
-impl Dial for DirectDialer {
-    fn dial(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<TcpStream>> {
-        Box::pin(dial(to))
-    }
-}
-
-async fn dial(to: SocketAddr) -> io::Result<TcpStream> {
-    let socket = TcpStream::connect(to).await?;
-    socket.set_nodelay(true)?;
-    Ok(socket)
 }

@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 
 pub use self::transport::Transport;
 use crate::destination::{Destination, ListenerClient};
-use crate::endpoints::ClientTarget;
+use crate::endpoints::{ClientTarget, Reach};
 use crate::failure::Failure;
 use crate::policy::ConnectionAttrs;
 use crate::policy::tracker::TrackedConnection;
@@ -48,6 +48,7 @@ pub struct DownstreamPeer {
     /// The client's telemetry labels.
     pub source: WorkloadLabels,
     pub propagated: PropagatedMetadata,
+    pub reach: Reach,
 }
 
 /// Unverified metadata from the previous hop, which upstream tunnels pass on.

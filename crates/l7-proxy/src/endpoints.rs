@@ -23,8 +23,11 @@ use foldhash::HashMap;
 use l7_rules::route::RouteError;
 use l7_rules::route::session::SessionPin;
 use l7_rules::traffic::TrafficPolicy;
+use mesh::failover::FailureDomain;
 use mesh::hash::Key;
 use mesh::{Endpoint, EndpointHealth, PickContext, Service};
+use ops::metrics::Metrics;
+use proxy_core::failover::{self, EjectedCluster};
 use rand::Rng;
 use spiffe::SpiffeId;
 use tracing::warn;
@@ -64,6 +67,14 @@ struct DestinationKey {
     subset: Arc<str>,
 }
 
+/// The networks whose endpoints may serve a client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reach {
+    AnyNetwork,
+    /// The client has already crossed an east-west gateway. Another crossing could loop.
+    OwnNetwork,
+}
+
 /// Input for picking the endpoint of one attempt.
 #[derive(Clone, Copy)]
 pub struct PickInput<'a> {
@@ -83,6 +94,7 @@ pub struct PickInput<'a> {
     pub client: Option<std::net::IpAddr>,
     /// For services whose endpoint the client chooses.
     pub requested: ClientTarget<'a>,
+    pub reach: Reach,
 }
 
 /// A currently ejected endpoint, as shown in the config dump.
@@ -128,7 +140,12 @@ impl Endpoints {
             }
             Destination::Service { service, port, .. }
             | Destination::Routed { service, port, .. } => {
-                self.pick_for_service(state, local, (service, *port), input, rng)?
+                let health = self.health.read();
+                let pick = match input.reach {
+                    Reach::AnyNetwork => Self::pick_for_service,
+                    Reach::OwnNetwork => Self::pick_on_network,
+                };
+                pick((state, &health), local, (service, *port), input, rng)?
             }
             Destination::Listener(_) => return Err(Failure::no_route(RouteError::NoRoute)),
         };
@@ -138,9 +155,70 @@ impl Endpoints {
         })
     }
 
-    fn pick_for_service(
+    /// Picks an endpoint in an ejected cluster or behind an ejected gateway whose probe is due.
+    pub(crate) fn pick_to_probe(
         &self,
         state: &XdsState,
+        local: &LocalInfo,
+        input: PickInput<'_>,
+        rng: &mut impl Rng,
+    ) -> Option<PickedEndpoint> {
+        let health = self.health.read();
+        if health.domains.is_empty() {
+            return None;
+        }
+        let now = Instant::now();
+        let view = health.probe_view(now)?;
+        let service = (
+            input.destination.service()?,
+            input.destination.port_number(),
+        );
+        // Without affinity, so that one failed endpoint does not receive every probe.
+        let input = PickInput {
+            key: None,
+            pin: None,
+            tried: &[],
+            ..input
+        };
+        let picked = Self::pick_for_service((state, &view), local, service, input, rng).ok()?;
+        (!view.domains.is_avoided(picked.domain.as_ref(), now)).then_some(picked)
+    }
+
+    /// Picks among the endpoints on this proxy's network, by treating the others as tried.
+    fn pick_on_network(
+        (state, health): (&XdsState, &EndpointHealth),
+        local: &LocalInfo,
+        (service, port): (&Arc<Service>, u16),
+        input: PickInput<'_>,
+        rng: &mut impl Rng,
+    ) -> Result<PickedEndpoint, Failure> {
+        let latest = state.mesh.service(&service.namespace, &service.hostname);
+        let service = latest.unwrap_or(service);
+        let endpoints = state.mesh.endpoints(service).iter();
+        let remote = endpoints.filter(|workload| workload.network != local.network);
+        let remote = remote.filter_map(|workload| {
+            let rule = mesh::PortRule::Defined;
+            let port = mesh::balance::target_port(service, workload, port, rule)?;
+            Some(mesh::balance::endpoint(&(workload, port)))
+        });
+        let excluded: Vec<_> = remote.chain(input.tried.iter().cloned()).collect();
+        let on_network = PickInput {
+            tried: &excluded,
+            ..input
+        };
+        match Self::pick_for_service((state, health), local, (service, port), on_network, rng) {
+            Err(Failure::NoEndpoint {
+                reason: mesh::NoEndpoint::AllTried,
+                ..
+            }) if input.tried.is_empty() => {
+                Err(Failure::no_endpoint(service, mesh::NoEndpoint::Locality))
+            }
+            picked => picked,
+        }
+    }
+
+    fn pick_for_service(
+        (state, health): (&XdsState, &EndpointHealth),
         local: &LocalInfo,
         (service, port): (&Arc<Service>, u16),
         input: PickInput<'_>,
@@ -150,9 +228,8 @@ impl Endpoints {
         let latest = state.mesh.service(&service.namespace, &service.hostname);
         let service = latest.unwrap_or(service);
         let pod = own_workload(&state.mesh, local)?;
-        let health = self.health.read();
         let context = PickContext {
-            health: &health,
+            health,
             tried: input.tried,
             now: Instant::now(),
         };
@@ -200,8 +277,9 @@ impl Endpoints {
     pub(crate) fn start_attempt(
         self: &Arc<Self>,
         dest_state: &DestinationState,
-        endpoint: Endpoint,
+        picked: &PickedEndpoint,
     ) -> EndpointGuard {
+        let endpoint = picked.endpoint();
         let active = dest_state.counter(&endpoint);
         active.fetch_add(1, Ordering::Relaxed);
         if self.health.read().is_failing(&endpoint) {
@@ -244,10 +322,78 @@ impl Endpoints {
                 exists && keep || Arc::strong_count(dest_state) > 2
             });
         });
-        if !self.health.read().all_healthy() {
+        let health = self.health.read();
+        if !health.all_healthy() || !health.domains.is_empty() {
             self.health.update(|health| health.expire(now));
         }
         self.active.expire();
+    }
+
+    /// Records a new connection that reached a remote cluster or gateway.
+    pub(crate) fn record_reachable(&self, domain: &FailureDomain) {
+        if self
+            .health
+            .read()
+            .domains
+            .is_avoided(Some(domain), Instant::now())
+        {
+            self.health
+                .update(|health| failover::record_reachable(&mut health.domains, domain));
+        }
+    }
+
+    /// Ejects a remote cluster or gateway if the failure concerns it as a whole. Returns whether this failure did.
+    pub(crate) fn record_remote_failure(
+        &self,
+        metrics: &Metrics,
+        domain: &FailureDomain,
+        failure: &Failure,
+    ) -> bool {
+        failure.outage_reason(domain).is_some_and(|reason| {
+            self.health.update(|health| {
+                failover::record_outage(&mut health.domains, metrics, domain, reason, failure)
+            })
+        })
+    }
+
+    /// Whether the caller must probe the domain now, and then call [`Self::record_probe`].
+    pub(crate) fn start_probe(&self, domain: &FailureDomain, now: Instant) -> bool {
+        self.health.read().domains.is_probe_due(domain, now)
+            && self
+                .health
+                .update(|health| health.domains.start_probe(domain, now))
+    }
+
+    pub(crate) fn record_probe(
+        &self,
+        metrics: &Metrics,
+        domain: &FailureDomain,
+        endpoint: &Endpoint,
+        result: Result<(), Failure>,
+    ) {
+        let (health, now) = (&self.health, Instant::now());
+        let Err(failure) = result else {
+            return health.update(|health| failover::record_reachable(&mut health.domains, domain));
+        };
+        health.update(|health| health.domains.record_probe_failure(domain, now));
+        // Only the first failure counts for the endpoint: a long backoff would delay its use after the recovery.
+        if self.record_remote_failure(metrics, domain, &failure) {
+            health.update(|health| health.record_failure(endpoint, now));
+        }
+    }
+
+    /// Whether the endpoint's domain is ejected, and not just because another of its endpoints failed once.
+    pub(crate) fn is_cut_off(&self, picked: &PickedEndpoint) -> bool {
+        let health = self.health.read();
+        let domain = picked.domain.as_ref();
+        let ejection = domain.and_then(|domain| health.domains.ejection(domain, Instant::now()));
+        ejection
+            .is_some_and(|ejection| ejection.is_confirmed || health.is_failing(&picked.endpoint()))
+    }
+
+    /// Lists the currently ejected clusters and gateways.
+    pub fn ejected_clusters(&self) -> Vec<EjectedCluster> {
+        failover::ejected(&self.health.read().domains)
     }
 
     /// Lists the currently ejected endpoints.

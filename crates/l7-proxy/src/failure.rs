@@ -10,11 +10,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hbone::wire::MalformedRequest;
-use hbone::{OpenError, TunnelError};
+use hbone::{InnerTunnelError, OpenError, TunnelError};
 use http::StatusCode;
 use l7_rules::authz::jwt::JwtError;
 use l7_rules::traffic::circuit_breaker::Overflow;
+use mesh::failover::FailureDomain;
 use mesh::{NoEndpoint, Service};
+use proxy_core::failover::ConnectError;
 
 use crate::dial_guard::ForbiddenAddress;
 use crate::state::UnservedError;
@@ -398,6 +400,17 @@ impl Failure {
         matches!(self, Self::Denied(_) | Self::ForbiddenAddress { .. })
     }
 
+    /// The `reason` label, if the failure ejects a whole remote cluster or gateway.
+    pub(crate) fn outage_reason(&self, domain: &FailureDomain) -> Option<&'static str> {
+        let error = match self {
+            Self::ConnectTimeout { .. } => ConnectError::Timeout,
+            Self::Connect { error, .. } => ConnectError::Io(error),
+            Self::Tunnel(error) => ConnectError::Tunnel(error),
+            _ => return None,
+        };
+        error.outage_reason(domain)
+    }
+
     /// Whether connecting to this particular endpoint failed. Nothing was sent, so another endpoint may be tried.
     pub(crate) fn is_connect_failure(&self) -> bool {
         match self {
@@ -414,6 +427,10 @@ impl Failure {
                     | OpenError::PoolClosed
                     // A denial by the endpoint's ztunnel is final.
                     | OpenError::Rejected { status: 401 | 403, .. }
+                    | OpenError::InnerTunnel {
+                        source: InnerTunnelError::Rejected { status: 401 | 403, .. },
+                        ..
+                    }
             ),
             _ => false,
         }

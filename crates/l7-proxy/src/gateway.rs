@@ -19,6 +19,7 @@ pub use self::certificate::ClientCertificate;
 use crate::connection;
 use crate::destination::{Destination, ListenerClient};
 use crate::downstream::{Downstream, DownstreamPeer, PropagatedMetadata, Transport};
+use crate::endpoints::Reach;
 use crate::failure::Failure;
 pub use crate::local::HttpLimits;
 use crate::proxy::Proxy;
@@ -79,6 +80,7 @@ impl Client {
         let canonical = |addr: SocketAddr| SocketAddr::new(addr.ip().to_canonical(), addr.port());
         Downstream {
             peer: DownstreamPeer {
+                reach: Reach::AnyNetwork,
                 scheme: self.listener.scheme(),
                 worker: self.worker,
                 addr: canonical(self.addr),

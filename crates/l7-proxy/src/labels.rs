@@ -16,6 +16,8 @@ pub(crate) enum Reporter {
     Waypoint,
     /// It is the source of the traffic that it reports.
     Gateway,
+    /// The proxies at both ends report the same connection, so it has a `reporter` value of its own.
+    EastWest,
 }
 
 impl Reporter {
@@ -24,6 +26,7 @@ impl Reporter {
         match self {
             Self::Waypoint => "waypoint",
             Self::Gateway => "gateway",
+            Self::EastWest => "east-west",
         }
     }
 }
@@ -43,6 +46,13 @@ impl MetricLabels {
         self.service.as_ref().map(|service| &*service.hostname)
     }
 
+    /// The source and destination cluster for the access log, if they differ.
+    pub(crate) fn clusters(&self) -> Option<(&str, &str)> {
+        let (source, destination) = (&*self.source.cluster, &*self.destination.cluster);
+        let are_known = !source.is_empty() && !destination.is_empty();
+        (are_known && source != destination).then_some((source, destination))
+    }
+
     /// Calls `f` with the labels under Istio's names, in a fixed order, followed by the metric-specific `extra` ones.
     pub(crate) fn with_pairs<T>(
         &self,
@@ -55,6 +65,7 @@ impl MetricLabels {
             (Reporter::Waypoint, ConnectionSecurity::None) => ("waypoint", "none"),
             // As in Istio, a source does not report the security policy.
             (Reporter::Gateway, _) => ("source", "unknown"),
+            (Reporter::EastWest, _) => ("east-west", "mutual_tls"),
         };
         let service = self.service.as_ref();
         let standard = standard_labels(reporter, &self.source, service, &self.destination);

@@ -16,7 +16,8 @@
 //! | [`plugin`] | Wasm plugins: their state, their VMs and their fail strategies |
 //! | [`policy`] | selects and evaluates authorization policies; closes connections after a change |
 //! | [`destination`], [`endpoints`] | what the client addressed, and the endpoint that serves it |
-//! | `connect`, [`dial_guard`] | connects to an endpoint, unless its address is forbidden |
+//! | `connect`, `dialer`, [`dial_guard`] | connects to an endpoint, unless its address is forbidden |
+//! | `failover` | avoids and probes a remote cluster or gateway that is cut off |
 //! | `upstream`, `client_key` | upstream streams, TLS origination and its client certificate, the HTTP connection pool |
 //! | [`body`] | streamed bodies, their replay and their timers |
 //! | [`telemetry`], [`labels`], [`otlp`] | access logs, metrics, traces and their export |
@@ -30,8 +31,10 @@ mod connect;
 pub mod connection;
 pub mod destination;
 pub mod dial_guard;
+mod dialer;
 pub mod downstream;
 pub mod endpoints;
+mod failover;
 pub mod failure;
 pub mod gateway;
 mod http;
@@ -48,4 +51,5 @@ mod tcp;
 pub mod telemetry;
 mod upstream;
 
+pub use self::tcp::relay_result;
 pub use self::upstream::tls::system_roots;

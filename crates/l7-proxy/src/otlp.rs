@@ -21,7 +21,7 @@ use crate::connect;
 use crate::connect::UpstreamConnection;
 use crate::destination::Destination;
 use crate::downstream::{DownstreamPeer, PropagatedMetadata};
-use crate::endpoints::ClientTarget;
+use crate::endpoints::{ClientTarget, Reach};
 use crate::failure::Failure;
 use crate::local::LocalInfo;
 use crate::proxy::Proxy;
@@ -81,6 +81,7 @@ async fn connect(
     };
     let local = &proxy.local;
     let downstream = DownstreamPeer {
+        reach: Reach::AnyNetwork,
         scheme: "http",
         worker,
         addr: (local.address, 0).into(),

@@ -7,7 +7,7 @@
 //! are enforced by their ztunnels.
 
 pub(crate) mod cross_namespace;
-pub(crate) mod tracker;
+pub mod tracker;
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};

@@ -314,12 +314,14 @@ pub(crate) async fn relay<T: Transport>(
     let UpstreamConnection {
         stream,
         endpoint,
+        behind_gateway,
         service,
         guard: _guard,
         permit: _permit,
     } = upstream;
     let open = move |near| -> TcpRecord {
         let (peer_labels, security) = endpoint.peer_labels();
+        let peer_labels = behind_gateway.map_or(peer_labels, Arc::unwrap_or_clone);
         let labels = MetricLabels {
             source: peer.source.clone(),
             destination: peer_labels,
@@ -346,14 +348,14 @@ pub(crate) async fn relay<T: Transport>(
             let record = open(NearSide::Client);
             let relay = T::relay_to_tunnel(client, stream, peeked, record.meter(), tracked.stop());
             let outcome = relay.await;
-            record.close(result_of(outcome.end, NearSide::Client));
+            record.close(relay_result(outcome.end, NearSide::Client));
         }
         UpstreamStream::Plain(socket) => {
             let record = open(NearSide::Endpoint);
             let relay = relay_plain::<T>(client, socket, peeked, &record, tracked.stop());
             // Boxed, so that it does not enlarge the future of the other relays.
             let result = match Box::pin(relay).await {
-                Ok(outcome) => result_of(outcome.end, NearSide::Endpoint),
+                Ok(outcome) => relay_result(outcome.end, NearSide::Endpoint),
                 Err(failure) => Err(failure),
             };
             record.close(result);
@@ -390,7 +392,7 @@ async fn relay_plain<T: Transport>(
 }
 
 /// Attributes the end of a relay to the client or the endpoint.
-fn result_of(end: RelayEnd, near: NearSide) -> Result<(), Failure> {
+pub fn relay_result(end: RelayEnd, near: NearSide) -> Result<(), Failure> {
     let is_client = |side| (side == Side::Near) == (near == NearSide::Client);
     match end {
         RelayEnd::Finished => Ok(()),

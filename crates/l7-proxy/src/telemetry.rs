@@ -41,10 +41,14 @@ use crate::telemetry::request_record::RequestMetrics;
 /// Label sets whose counter handles are cached per worker.
 const CACHED_LABEL_SETS: usize = 4096;
 
-/// Rejected connections that an ingress gateway logs per second.
+/// Rejected connections that a gateway logs per second.
 const MAX_REJECTIONS_LOGGED: u32 = 100;
 
-const FAMILIES: [(&str, &str); 3] = [
+const FAMILIES: [(&str, &str); 4] = [
+    (
+        "culvert_handshakes_refused_total",
+        "Failed TLS handshakes of inbound tunnels, by reason",
+    ),
     (
         "culvert_connections_refused_total",
         "Rejected connections and tunnels, by response flag",
@@ -210,8 +214,14 @@ impl Recorder {
         Self::with_reporter(Reporter::Gateway, metrics, workers)
     }
 
+    /// The recorder of an east-west gateway.
+    pub fn for_east_west(metrics: Metrics, workers: usize) -> Arc<Self> {
+        Self::with_reporter(Reporter::EastWest, metrics, workers)
+    }
+
     fn with_reporter(reporter: Reporter, metrics: Metrics, workers: usize) -> Arc<Self> {
         TcpCounters::describe(&metrics);
+        proxy_core::failover::describe(&metrics);
         for (name, help) in FAMILIES
             .into_iter()
             .chain([EXT_AUTHZ_CHECKS, JWT_REJECTIONS, RATE_LIMITED])
@@ -230,6 +240,15 @@ impl Recorder {
             taps: Arc::default(),
             rejection_log: LogThrottle::default(),
         })
+    }
+
+    pub(crate) fn metrics(&self) -> &Metrics {
+        &self.metrics
+    }
+
+    /// Counts a handshake that failed for lack of a shared root.
+    pub fn count_untrusted_root(&self, direction: &str) {
+        proxy_core::failover::count_untrusted_root(&self.metrics, direction);
     }
 
     pub fn taps(&self) -> &Arc<RequestTaps> {
@@ -347,12 +366,8 @@ impl Recorder {
     pub fn record_rejection(&self, conn: &ConnectionInfo, failure: &Failure) {
         let (identity, authority) = (conn.principal(), &*conn.authority);
         self.count_rejection(conn.source, identity, Some(authority), failure);
-        let suppressed = match self.reporter {
-            Reporter::Waypoint => 0,
-            Reporter::Gateway => match self.rejection_log.check(Instant::now()) {
-                ThrottleDecision::Log { suppressed } => suppressed,
-                ThrottleDecision::Suppress => return,
-            },
+        let Some(suppressed) = self.throttle_rejection_log() else {
+            return;
         };
         tracing::event!(
             target: "access",
@@ -374,6 +389,9 @@ impl Recorder {
     /// Records a tunnel that failed as a whole, for example in the handshake.
     pub fn record_tunnel_failure(&self, source: SocketAddr, failure: &Failure) {
         self.count_rejection(source, None, None, failure);
+        let Some(suppressed) = self.throttle_rejection_log() else {
+            return;
+        };
         tracing::event!(
             target: "access",
             parent: None,
@@ -383,12 +401,30 @@ impl Recorder {
                 direction = self.reporter.direction(),
                 response_flags = failure.flag().as_str(),
                 error = %failure,
+                suppressed = (suppressed > 0).then_some(suppressed),
             },
             "tunnel failed"
         );
     }
 
-    pub(crate) fn count_connect_retry(&self) {
+    /// The number of lines that were suppressed before this one, or `None` if it is suppressed too.
+    fn throttle_rejection_log(&self) -> Option<u64> {
+        if self.reporter == Reporter::Waypoint {
+            return Some(0);
+        }
+        match self.rejection_log.check(Instant::now()) {
+            ThrottleDecision::Log { suppressed } => Some(suppressed),
+            ThrottleDecision::Suppress => None,
+        }
+    }
+
+    pub fn count_handshake_failure(&self, reason: &'static str) {
+        self.metrics
+            .counter("culvert_handshakes_refused_total", &[("reason", reason)])
+            .increment(1);
+    }
+
+    pub fn count_connect_retry(&self) {
         self.metrics
             .counter("culvert_connect_retries_total", &[])
             .increment(1);

@@ -6,9 +6,11 @@ pub(crate) mod tls;
 
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use hbone::Stream;
+use proxy_core::telemetry::WorkloadLabels;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
@@ -19,6 +21,22 @@ pub(crate) enum UpstreamStream {
     Plain(TcpStream),
     /// TLS that the waypoint originated.
     Tls(Box<TlsStream<Self>>),
+}
+
+/// A new connection to an endpoint.
+pub(crate) struct Connected {
+    pub stream: UpstreamStream,
+    /// The peer that answered behind a network gateway.
+    pub behind_gateway: Option<Arc<WorkloadLabels>>,
+}
+
+impl From<UpstreamStream> for Connected {
+    fn from(stream: UpstreamStream) -> Self {
+        Self {
+            stream,
+            behind_gateway: None,
+        }
+    }
 }
 
 impl AsyncRead for UpstreamStream {

@@ -8,7 +8,7 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "PROXY_MODE",
         "waypoint",
-        "waypoint, or gateway for an ingress gateway",
+        "waypoint, gateway for an ingress gateway, or east-west for an east-west gateway",
     ),
     variable(
         "GATEWAY_NAME",

@@ -5,12 +5,14 @@
 //! The peer's identity comes from the tunnel's mTLS handshake; nothing inside the tunnel can change it. Only
 //! destinations bound to this waypoint are served. Others get an error status, with the reason in the log, metrics and
 //! config dump.
+//!
+//! An east-west gateway uses the same listener with another [`StreamService`].
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hbone::wire::MalformedRequest;
+use hbone::wire::{Authority, Baggage, MalformedRequest};
 use hbone::{
     Handler, Incoming, Meter, PeekedBytes, RelayOutcome, ServeError, Server, StopToken, Stream,
     TunnelFault, relay_streams,
@@ -19,14 +21,15 @@ use http::StatusCode;
 use identity::tls;
 use l7_proxy::destination::Destination;
 use l7_proxy::downstream::{Downstream, DownstreamPeer, PropagatedMetadata, Transport};
-use l7_proxy::failure::Failure;
+use l7_proxy::endpoints::Reach;
+use l7_proxy::failure::{Failure, Flag};
 use l7_proxy::policy::ConnectionVerdict;
 use l7_proxy::proxy::Proxy;
 use l7_proxy::state::{XdsState, own_workload};
 use l7_proxy::telemetry::ConnectionInfo;
 use l7_proxy::{connection, policy};
 use ops::workers::WorkerId;
-use proxy_core::telemetry::WorkloadLabels;
+use proxy_core::telemetry::{WorkloadLabels, baggage};
 use spiffe::SpiffeId;
 use tokio::net::TcpStream;
 use tracing::{Instrument as _, debug, debug_span, info};
@@ -36,15 +39,50 @@ use crate::worker;
 /// How long a connection waits for missing xDS configuration before it is rejected.
 const CONFIG_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Hands an accepted socket to a worker, and waits until its tunnel closes.
+/// Serves the streams of a listener's tunnels.
+pub(crate) trait StreamService: Send + Sync + 'static {
+    const CLIENTS: Clients;
+
+    fn serve_stream(
+        &self,
+        proxy: &Arc<Proxy>,
+        peer: DownstreamPeer,
+        incoming: Box<Incoming>,
+    ) -> impl Future<Output = ()> + Send;
+}
+
+/// Where the clients of a listener are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Clients {
+    AnyNetwork,
+    OtherNetworks,
+}
+
+/// Serves an accepted socket as a waypoint, until its tunnel closes.
 pub async fn serve(proxy: Arc<Proxy>, socket: TcpStream, peer: SocketAddr) {
+    serve_with(proxy, Waypoint, socket, peer).await;
+}
+
+/// Hands an accepted socket to a worker, and waits until its tunnel closes.
+pub(crate) async fn serve_with(
+    proxy: Arc<Proxy>,
+    service: impl StreamService,
+    socket: TcpStream,
+    peer: SocketAddr,
+) {
     let shared = Arc::clone(&proxy);
-    let serve = move |worker, socket, peer| serve_tunnel(shared, worker, socket, peer);
+    let serve = move |worker, socket, peer| serve_tunnel(shared, service, worker, socket, peer);
     worker::serve(&proxy.workers, socket, peer, serve).await;
 }
 
 /// Runs the mTLS handshake and serves the tunnel until it closes.
-async fn serve_tunnel(proxy: Arc<Proxy>, worker: WorkerId, socket: TcpStream, peer: SocketAddr) {
+async fn serve_tunnel(
+    proxy: Arc<Proxy>,
+    service: impl StreamService,
+    worker: WorkerId,
+    socket: TcpStream,
+    peer: SocketAddr,
+) {
     let identity = &proxy.local.identity;
     let certificate = match proxy.certificates.certificate(identity).await {
         Ok(certificate) => certificate,
@@ -59,8 +97,14 @@ async fn serve_tunnel(proxy: Arc<Proxy>, worker: WorkerId, socket: TcpStream, pe
         proxy: Arc::clone(&proxy),
         worker,
         peer_addr: peer,
+        service,
     });
-    let failure = match server.serve(socket, certificate, handler, drain).await {
+    let result = server.serve(socket, certificate, handler, drain).await;
+    let handshake_failure = result.as_ref().err().and_then(handshake_reason);
+    if result.as_ref().is_err_and(ServeError::is_untrusted_root) {
+        proxy.recorder.count_untrusted_root("inbound");
+    }
+    let failure = match result {
         Ok(()) => return,
         Err(ServeError::Certificate(reason)) => Failure::Certificate(reason),
         Err(ServeError::Handshake(error)) if tls::is_revoked(&error) => {
@@ -79,16 +123,30 @@ async fn serve_tunnel(proxy: Arc<Proxy>, worker: WorkerId, socket: TcpStream, pe
         ) => Failure::ClientHandshake(error.to_string().into()),
     };
     proxy.recorder.record_tunnel_failure(peer, &failure);
+    if let Some(reason) = handshake_failure {
+        proxy.recorder.count_handshake_failure(reason);
+    }
+}
+
+/// The metric label of an error, if the handshake failed.
+fn handshake_reason(error: &ServeError) -> Option<&'static str> {
+    match error {
+        ServeError::Handshake(error) => Some(tls::handshake_reason(error)),
+        ServeError::HandshakeTimeout(_) => Some("timeout"),
+        ServeError::PeerIdentity => Some("no_identity"),
+        ServeError::Certificate(_) | ServeError::Tunnel(_) | ServeError::Revoked(_) => None,
+    }
 }
 
 /// Handles the streams of one tunnel.
-struct StreamHandler {
+struct StreamHandler<S> {
+    service: S,
     proxy: Arc<Proxy>,
     worker: WorkerId,
     peer_addr: SocketAddr,
 }
 
-impl Handler for StreamHandler {
+impl<S: StreamService> Handler for StreamHandler<S> {
     // Not an async function, and the request is boxed: otherwise the future would hold three copies of it for its
     // lifetime.
     fn connect(self: Arc<Self>, incoming: Incoming) -> impl Future<Output = ()> + Send + 'static {
@@ -112,47 +170,78 @@ impl Handler for StreamHandler {
     }
 }
 
-impl StreamHandler {
-    async fn serve_stream(self: Arc<Self>, mut incoming: Box<Incoming>) {
+/// Serves the streams of a waypoint.
+struct Waypoint;
+
+impl StreamService for Waypoint {
+    const CLIENTS: Clients = Clients::AnyNetwork;
+
+    #[expect(
+        clippy::manual_async_fn,
+        reason = "an async function's future would hold its arguments twice"
+    )]
+    fn serve_stream(
+        &self,
+        proxy: &Arc<Proxy>,
+        peer: DownstreamPeer,
+        mut incoming: Box<Incoming>,
+    ) -> impl Future<Output = ()> + Send {
+        async move {
+            // Boxed: this future is large and short-lived, while the connection may last for days.
+            let admitted = Box::pin(async {
+                tokio::select! {
+                    admitted = admit(proxy, &peer) => admitted,
+                    error = incoming.cancelled() => Err(Failure::client_gone(error)),
+                }
+            });
+            let destination = match admitted.await {
+                Ok(destination) => destination,
+                Err(failure) => return reject(proxy, &peer, *incoming, &failure),
+            };
+            // A client on another network learns only from the baggage which workload and cluster it has reached.
+            let own_baggage = (peer.reach == Reach::OwnNetwork).then(|| {
+                let xds = proxy.state.read();
+                let pod = own_workload(&xds.mesh, &proxy.local).ok()?;
+                Some(Box::new(baggage(pod)))
+            });
+            let stream = ConnectStream(incoming, own_baggage.flatten());
+            let downstream = Downstream {
+                peer,
+                server_name: None,
+                destination,
+            };
+            connection::serve(Arc::clone(proxy), downstream, stream).await;
+        }
+    }
+}
+
+impl<S: StreamService> StreamHandler<S> {
+    async fn serve_stream(self: Arc<Self>, incoming: Box<Incoming>) {
         let proxy = &self.proxy;
-        let peer = self.identify_peer(&incoming);
         let Ok(_permit) = proxy.connection_permits.try_acquire() else {
             let failure = Failure::ConnectionLimit(proxy.limits.connections);
-            return reject(proxy, &peer, *incoming, &failure);
+            return reject(proxy, &self.identify_peer(&incoming), *incoming, &failure);
         };
-        // Boxed: this future is large and short-lived, while the connection may last for days.
-        let admitted = Box::pin(async {
-            tokio::select! {
-                admitted = admit(proxy, &peer) => admitted,
-                error = incoming.cancelled() => Err(Failure::client_gone(error)),
-            }
-        });
-        let destination = match admitted.await {
-            Ok(destination) => destination,
-            Err(failure) => return reject(proxy, &peer, *incoming, &failure),
-        };
-        let downstream = Downstream {
-            peer,
-            server_name: None,
-            destination,
-        };
-        connection::serve(Arc::clone(proxy), downstream, ConnectStream(incoming)).await;
+        let service = &self.service;
+        service
+            .serve_stream(proxy, self.identify_peer(&incoming), incoming)
+            .await;
     }
 
     fn identify_peer(&self, incoming: &Incoming) -> DownstreamPeer {
         let xds = self.proxy.state.read();
         let network = &self.proxy.local.network;
-        // Prefer the workload found by source IP to the client's unverified baggage.
-        let source = match xds.mesh.workload_by_ip(network, self.peer_addr.ip()) {
-            Some(workload) if workload.identity == incoming.peer => {
+        let sender = xds.mesh.workload_by_ip(network, self.peer_addr.ip());
+        let claimed = incoming.request.network.as_ref();
+        let is_remote = S::CLIENTS == Clients::OtherNetworks
+            || sender.is_some_and(|sender| sender.east_west_gateway)
+            || claimed.is_some_and(|claimed| !claimed.eq_ignore_ascii_case(network));
+        // Prefer the workload found by source IP to the client's unverified baggage. Networks may share addresses.
+        let source = match sender {
+            Some(workload) if !is_remote && workload.identity == incoming.peer => {
                 WorkloadLabels::from_workload(workload)
             }
-            _ => {
-                let baggage = incoming.request.baggage.as_ref();
-                baggage
-                    .map(WorkloadLabels::from_baggage)
-                    .unwrap_or_default()
-            }
+            _ => WorkloadLabels::from_peer(incoming.request.baggage.as_ref(), &incoming.peer),
         };
         let request = &incoming.request;
         let forwarded = request.forwarded.as_ref();
@@ -168,6 +257,10 @@ impl StreamHandler {
                 forwarded_for: forwarded.and_then(|forwarded| forwarded.source),
                 traceparent: request.traceparent,
             },
+            reach: match is_remote {
+                true => Reach::OwnNetwork,
+                false => Reach::AnyNetwork,
+            },
         }
     }
 }
@@ -180,6 +273,9 @@ async fn admit(proxy: &Proxy, peer: &DownstreamPeer) -> Result<Destination, Fail
     let try_admit = |xds: &XdsState| {
         let (authority, client) = (&peer.authority, peer.namespace());
         let destination = Destination::resolve(xds, local, authority, client)?;
+        if let Err(failure) = check_exposed(xds, &local.network, peer, &destination) {
+            return Ok(Err(failure));
+        }
         let pod = own_workload(&xds.mesh, local)?;
         let policies = xds.mesh.policies_referenced_by(pod);
         match policy::decide(&policies, &attrs) {
@@ -191,21 +287,45 @@ async fn admit(proxy: &Proxy, peer: &DownstreamPeer) -> Result<Destination, Fail
     proxy.state.wait_for(CONFIG_WAIT_TIMEOUT, try_admit).await?
 }
 
-fn reject(proxy: &Proxy, peer: &DownstreamPeer, incoming: Incoming, failure: &Failure) {
+/// An east-west gateway cannot read the tunnel that it relays, so the waypoint checks that it names an exposed service.
+fn check_exposed(
+    xds: &XdsState,
+    network: &str,
+    peer: &DownstreamPeer,
+    destination: &Destination,
+) -> Result<(), Failure> {
+    let is_exposed = matches!(peer.authority, Authority::Host(..))
+        && destination.service().is_some_and(|service| service.exposed);
+    if is_exposed || peer.reach == Reach::AnyNetwork {
+        return Ok(());
+    }
+    let sender = xds.mesh.workload_by_ip(network, peer.addr.ip());
+    match sender.is_some_and(|sender| sender.east_west_gateway) {
+        true => Err(Failure::Routing {
+            flag: Flag::NoRoute,
+            reason: format!("{} is not exposed to other networks", peer.authority).into(),
+        }),
+        false => Ok(()),
+    }
+}
+
+pub(crate) fn reject(proxy: &Proxy, peer: &DownstreamPeer, incoming: Incoming, failure: &Failure) {
     proxy
         .recorder
         .record_rejection(&peer.connection_info(), failure);
     incoming.reject(failure.status());
 }
 
-/// A CONNECT request that waits for its response.
-struct ConnectStream(Box<Incoming>);
+/// A CONNECT request that waits for its response, and the baggage of that response.
+struct ConnectStream(Box<Incoming>, Option<Box<Baggage>>);
 
 impl Transport for ConnectStream {
     type Stream = Stream;
 
     fn accept(self) -> Result<Stream, Failure> {
-        self.0.accept(None).map_err(Failure::client_gone)
+        self.0
+            .accept(self.1.as_deref())
+            .map_err(Failure::client_gone)
     }
 
     fn reject(self, status: StatusCode) {

@@ -14,11 +14,12 @@ const GATEWAY_NAME: &str = "gateway.networking.k8s.io/gateway-name";
 pub(crate) fn node(local: &LocalInfo, mode: &Mode) -> ads::Node {
     let node_type = match mode {
         Mode::Waypoint => "waypoint",
-        Mode::Gateway(_) => "router",
+        Mode::Gateway(_) | Mode::EastWest => "router",
     };
-    let labels = match local.gateway.as_str() {
-        "" => json!({}),
-        name => json!({ GATEWAY_NAME: name }),
+    // An east-west gateway claims no Gateway, so the control plane sends it no routes, keys or plugins.
+    let labels = match (mode, local.gateway.as_str()) {
+        (Mode::EastWest, _) | (_, "") => json!({}),
+        (_, name) => json!({ GATEWAY_NAME: name }),
     };
     let address = local.address.to_string();
     let fixed = [

@@ -55,7 +55,7 @@ pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(crate) const MAX_CONNECTIONS: usize = 1000;
 
-fn tunnel_config() -> hbone::Config {
+pub(crate) fn tunnel_config() -> hbone::Config {
     hbone::Config {
         certificate_timeout: LONG_TIMEOUT,
         connect_timeout: LONG_TIMEOUT,
@@ -111,6 +111,11 @@ impl TestEnv {
             Recorder::for_gateway,
         )
         .await
+    }
+
+    pub(crate) async fn for_east_west() -> Self {
+        let (headers, recorder) = (HeaderLimits::default(), Recorder::for_east_west);
+        Self::start(LONG_TIMEOUT, headers, MAX_CONNECTIONS, recorder).await
     }
 
     async fn start(
@@ -563,7 +568,7 @@ pub(crate) async fn serve_http1<F, Fut>(
     let _ = served;
 }
 
-struct LoopbackDialer;
+pub(crate) struct LoopbackDialer;
 
 impl Dial for LoopbackDialer {
     fn dial(&self, to: SocketAddr) -> BoxFuture<'static, std::io::Result<TcpStream>> {

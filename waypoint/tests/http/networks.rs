@@ -41,7 +41,16 @@ pub(crate) async fn start_proxy(
     identity: &str,
     to: SocketAddr,
 ) -> (SocketAddr, Arc<RelayHandler>) {
-    let listener = TcpListener::bind((ip, 0)).await.unwrap();
+    start_proxy_on(env, (ip, 0).into(), identity, to).await
+}
+
+pub(crate) async fn start_proxy_on(
+    env: &TestEnv,
+    address: SocketAddr,
+    identity: &str,
+    to: SocketAddr,
+) -> (SocketAddr, Arc<RelayHandler>) {
+    let listener = TcpListener::bind(address).await.unwrap();
     let address = listener.local_addr().unwrap();
     let relay = Arc::new(RelayHandler {
         to,

@@ -67,6 +67,7 @@ impl ClientTarget<'_> {
         workload.workload_name = service.name.clone();
         workload.network = local.network.clone();
         Ok(PickedEndpoint {
+            domain: None,
             workload: Arc::new(workload),
             port,
             location: EndpointLocation::OriginalDst(SocketAddr::new(ip, port)),

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use hbone::wire::Authority;
 use l7_rules::traffic::tls::TlsSettings;
 use mesh::balance::{self, EndpointAddress, NoNextHop, PortRule, Upstream};
+use mesh::failover::FailureDomain;
 use mesh::workload::TunnelProtocol;
 use mesh::{Endpoint, GatewayAddress, GatewayDestination, PickContext, Service, Workload};
 use proxy_core::telemetry::WorkloadLabels;
@@ -29,6 +30,8 @@ pub struct PickedEndpoint {
     pub port: u16,
     pub location: EndpointLocation,
     pub transport: UpstreamTransport,
+    /// The remote cluster or network gateway that it was picked from.
+    pub domain: Option<FailureDomain>,
     /// TLS origination settings, if any.
     pub tls: Option<Arc<TlsSettings>>,
 }
@@ -195,6 +198,7 @@ pub(super) fn workload_endpoint(
         port: address.port(),
         location: EndpointLocation::Address(address),
         transport: direct_transport(workload, None),
+        domain: None,
         tls: None,
     })
 }
@@ -216,6 +220,7 @@ impl TransportResolver<'_> {
             port: *port,
             location: self.location(workload, Some(service), *port)?,
             transport: direct_transport(workload, Some(service)),
+            domain: FailureDomain::of(workload, self.pod),
             tls: None,
         })
     }
@@ -237,10 +242,7 @@ impl TransportResolver<'_> {
             },
         })?;
         if hop.workload.network != self.local.network {
-            return Err(unreachable(
-                &hop.workload,
-                "it is a waypoint on another network",
-            ));
+            return self.via_gateway(&hop, (service, port), rng);
         }
         let mut vips = service.vips.iter();
         let vip = vips.find(|vip| vip.network == self.local.network);
@@ -253,6 +255,7 @@ impl TransportResolver<'_> {
         let hbone_port = reference.hbone_mtls_port;
         Ok(PickedEndpoint {
             location: self.location(&hop.workload, hop.service.as_deref(), hbone_port)?,
+            domain: FailureDomain::of(&hop.workload, self.pod),
             workload: hop.workload,
             port: hop.port,
             transport: UpstreamTransport::Waypoint(Arc::new(waypoint)),
@@ -273,7 +276,9 @@ impl TransportResolver<'_> {
                 "it is on another network and names no gateway to it",
             ));
         };
-        if service.subject_alt_names.is_empty() {
+        // The waypoint's service, if the endpoint is a waypoint.
+        let serving = picked.service.as_ref().unwrap_or(service);
+        if serving.subject_alt_names.is_empty() {
             return Err(unreachable(
                 workload,
                 "it is on another network, and its service has no subject alt names to verify the peer against",
@@ -300,7 +305,7 @@ impl TransportResolver<'_> {
         };
         let gateway = NetworkGateway {
             expected: balance::server_identities(&hop.workload, gateway_service),
-            inner_expected: service.subject_alt_names.iter().cloned().collect(),
+            inner_expected: serving.subject_alt_names.iter().cloned().collect(),
             host: service.hostname.clone(),
             port: service_port,
         };
@@ -309,6 +314,7 @@ impl TransportResolver<'_> {
             port: picked.port,
             location,
             transport: UpstreamTransport::Gateway(Arc::new(gateway)),
+            domain: FailureDomain::of(workload, pod),
             tls: None,
         })
     }

@@ -26,14 +26,14 @@ struct TrackedState {
 }
 
 /// Keeps a connection in the tracker until it is dropped.
-pub(crate) struct TrackedConnection {
+pub struct TrackedConnection {
     tracker: Arc<ConnectionTracker>,
     id: u64,
     state: Arc<TrackedState>,
 }
 
 impl ConnectionTracker {
-    pub(crate) fn track(self: &Arc<Self>, attrs: ConnectionAttrs) -> TrackedConnection {
+    pub fn track(self: &Arc<Self>, attrs: ConnectionAttrs) -> TrackedConnection {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let state = Arc::new(TrackedState {
             attrs,
@@ -79,7 +79,7 @@ impl TrackedConnection {
         self.id
     }
 
-    pub(crate) fn stop(&self) -> &StopToken {
+    pub fn stop(&self) -> &StopToken {
         &self.state.stop
     }
 

@@ -2,10 +2,12 @@
 //! The retry loop. Each attempt picks an endpoint, sends the request and waits for the response headers; the retry
 //! policy then decides whether to try again.
 
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
+use futures_util::future::{Either, select};
 use http::{Request, Response};
 use hyper::body::{Body as _, Incoming};
 use l7_rules::detect::HttpVersion;
@@ -16,6 +18,7 @@ use l7_rules::traffic::retry::{
 };
 use l7_rules::traffic::timeouts::{Deadlines, TimeoutKind};
 use mesh::Endpoint;
+use mesh::failover::FailureDomain;
 use mesh::hash::Key;
 
 use super::checkout::checkout;
@@ -29,6 +32,7 @@ use crate::body::timer::{AttemptTimer, UploadProgress};
 use crate::connect;
 use crate::downstream::DownstreamPeer;
 use crate::endpoints::{ClientTarget, EndpointGuard, PickInput, PickedEndpoint, ResolvedEndpoint};
+use crate::failover;
 use crate::failure::{Failure, Flag};
 use crate::proxy::Proxy;
 use crate::telemetry::request_record::RequestRecord;
@@ -84,6 +88,26 @@ struct AttemptError {
     failure: Failure,
     /// `None` if a retry cannot help.
     outcome: Option<AttemptOutcome>,
+}
+
+/// What an attempt knows about its endpoint.
+struct AttemptTarget<'a> {
+    /// The endpoint, if it is in another cluster or on another network.
+    remote: Option<&'a PickedEndpoint>,
+    guard: &'a EndpointGuard,
+    /// Includes this endpoint.
+    tried: &'a [Endpoint],
+}
+
+impl AttemptError {
+    /// A safe request was abandoned because its endpoint is cut off.
+    fn cut_off(to: SocketAddr) -> Self {
+        let error = "no response, and its cluster or gateway is ejected".into();
+        Self {
+            failure: Failure::Http { to, error },
+            outcome: Some(AttemptOutcome::ClosedIdempotent),
+        }
+    }
 }
 
 impl From<Failure> for AttemptError {
@@ -272,30 +296,122 @@ impl Forwarder<'_> {
         tried: &mut Vec<Endpoint>,
         record: &mut RequestRecord,
     ) -> Result<(Response<Incoming>, Lease), AttemptError> {
-        let (choice, endpoint_guard) = self.pick(tried)?;
-        tried.push(choice.endpoint());
-        let connect_failed = |failure: &Failure| {
-            if failure.is_connect_failure() {
-                endpoint_guard.record_failure(failure);
-            }
+        let (mut choice, mut endpoint_guard) = self.pick(tried)?;
+        // Connect failures move on to another cluster without the retry policy: when one is cut off, all of its
+        // requests fail at once, which would exhaust the retry budget.
+        let mut tried_domains = Vec::new();
+        loop {
+            tried.push(choice.endpoint());
+            let remote = choice.domain.is_some().then(|| Box::new(choice.clone()));
+            let target = AttemptTarget {
+                remote: remote.as_deref(),
+                guard: &endpoint_guard,
+                tried,
+            };
+            let error = match self
+                .send_to(choice, target, (request, version), payload, record)
+                .await
+            {
+                Ok(sent) => {
+                    record.endpoint_guard = Some(endpoint_guard);
+                    return Ok(sent);
+                }
+                Err(error) if error.outcome == Some(AttemptOutcome::NotConnected) => error,
+                Err(error) => return Err(error),
+            };
+            let domain = remote.and_then(|remote| remote.domain);
+            failover::record_failure(self.proxy, &endpoint_guard, domain.as_ref(), &error.failure);
+            tried_domains.push(domain);
+            choice = match self.pick_untried(tried) {
+                Ok(next) if failover::is_untried_domain(&next, &tried_domains) => next,
+                _ => return Err(error),
+            };
+            endpoint_guard = (self.proxy.endpoints).start_attempt(&self.target.dest_state, &choice);
+            self.proxy.recorder.count_connect_retry();
+        }
+    }
+
+    /// Gets a connection to an endpoint. A remote one is given up early if another endpoint exists.
+    pub(super) async fn checkout(
+        &self,
+        chosen: &ResolvedEndpoint,
+        version: HttpVersion,
+        domain: Option<&FailureDomain>,
+        tried: &[Endpoint],
+    ) -> Result<Lease, Failure> {
+        let Some(domain) = domain else {
+            return checkout(self.proxy, self.peer, &self.target, chosen, version, None).await;
         };
-        let chosen = self.resolve(choice).await.inspect_err(connect_failed)?;
+        let has_alternative = || self.pick_untried(tried).is_ok();
+        let (proxy, target) = (self.proxy, &self.target);
+        let lease = Box::pin(checkout(
+            proxy,
+            self.peer,
+            target,
+            chosen,
+            version,
+            Some(&has_alternative),
+        ))
+        .await?;
+        if !lease.reused {
+            proxy.endpoints.record_reachable(domain);
+        }
+        Ok(lease)
+    }
+
+    /// Sends the request to one endpoint.
+    async fn send_to(
+        &self,
+        choice: PickedEndpoint,
+        AttemptTarget {
+            remote,
+            guard,
+            tried,
+        }: AttemptTarget<'_>,
+        (request, version): (&Request<()>, HttpVersion),
+        payload: &mut RetryBody,
+        record: &mut RequestRecord,
+    ) -> Result<(Response<Incoming>, Lease), AttemptError> {
+        let chosen = self.resolve(choice).await?;
         let service = self.target.destination.service();
         record.record_attempt(&chosen, service.map(|service| service.as_ref().into()));
+        let domain = remote.and_then(|remote| remote.domain.as_ref());
         // If a pooled connection closes before the request is sent, take another one. That does not count as an
         // attempt.
         loop {
-            let lease = checkout(self.proxy, self.peer, &self.target, &chosen, version).await;
-            let mut lease = lease.inspect_err(connect_failed)?;
-            endpoint_guard.record_success();
+            let mut lease = self.checkout(&chosen, version, domain, tried).await?;
+            // A pooled connection does not show that a remote endpoint is still reachable.
+            if remote.is_none() || !lease.reused {
+                guard.record_success();
+            }
+            if let Some(peer) = lease.behind_gateway() {
+                record.record_peer(peer);
+            }
             let reused = lease.reused;
             let method = request.method();
             let is_safe_to_repeat = method.is_safe() || reused && method.is_idempotent();
-            match lease.send(request.clone().map(|()| payload.take())).await {
-                Ok(response) => {
-                    record.endpoint_guard = Some(endpoint_guard);
-                    return Ok((response, lease));
+            let sending = lease.send(request.clone().map(|()| payload.take()));
+            let sent = match remote {
+                None => sending.await,
+                Some(remote) => {
+                    let is_repeatable =
+                        method.is_safe() && self.retry.attempts > 0 && payload.can_be_sent();
+                    let may_abandon = || {
+                        is_repeatable
+                            && self
+                                .pick_untried(tried)
+                                .is_ok_and(|next| next.domain != remote.domain)
+                    };
+                    let cut_off =
+                        failover::watch(self.proxy, self.peer.worker, remote, may_abandon);
+                    match select(Box::pin(sending), Box::pin(cut_off)).await {
+                        Either::Left((sent, _)) => sent,
+                        Either::Right(_) => return Err(AttemptError::cut_off(chosen.address)),
+                    }
                 }
+            };
+            match sent {
+                Ok(response) => return Ok((response, lease)),
                 Err(send_error) => {
                     if let Some(failure) = record.received().failure() {
                         return Err(AttemptError {
@@ -336,36 +452,35 @@ impl Forwarder<'_> {
         &self,
         tried: &[Endpoint],
     ) -> Result<(PickedEndpoint, EndpointGuard), Failure> {
+        // If every endpoint has been tried, pick among all of them again.
+        let chosen = self.pick_untried(tried).or_else(|failure| match tried {
+            [] => Err(failure),
+            _ => self.pick_untried(&[]),
+        })?;
+        let endpoints = &self.proxy.endpoints;
+        let endpoint_guard = endpoints.start_attempt(&self.target.dest_state, &chosen);
+        Ok((chosen, endpoint_guard))
+    }
+
+    fn pick_untried(&self, tried: &[Endpoint]) -> Result<PickedEndpoint, Failure> {
         let proxy = self.proxy;
         let client = (self.origin == Origin::Client).then_some(self.peer);
-        let xds = proxy.state.read();
-        let pick = |tried: &[Endpoint]| {
-            let input = PickInput {
-                destination: &self.target.destination,
-                policy: &self.target.policy,
-                dest_state: &self.target.dest_state,
-                key: self.hash_key,
-                pin: self.pin,
-                tried,
-                caller: client.and_then(|peer| peer.identity.as_ref()),
-                client: client.map(|peer| peer.addr.ip()),
-                // A client must not influence where the waypoint's own requests go.
-                requested: client.map_or_else(ClientTarget::default, |peer| {
-                    peer.requested(self.target.host.as_deref())
-                }),
-            };
-            let endpoints = &proxy.endpoints;
-            endpoints.pick(&xds, &proxy.local, input, &mut rand::rng())
+        let input = PickInput {
+            destination: &self.target.destination,
+            policy: &self.target.policy,
+            dest_state: &self.target.dest_state,
+            key: self.hash_key,
+            pin: self.pin,
+            tried,
+            reach: self.peer.reach,
+            caller: client.and_then(|peer| peer.identity.as_ref()),
+            client: client.map(|peer| peer.addr.ip()),
+            // A client must not influence where the waypoint's own requests go.
+            requested: client.map_or_else(ClientTarget::default, |peer| {
+                peer.requested(self.target.host.as_deref())
+            }),
         };
-        // If every endpoint has been tried, pick among all of them again.
-        let chosen = pick(tried).or_else(|failure| match tried {
-            [] => Err(failure),
-            _ => pick(&[]),
-        })?;
-        let endpoint_guard = proxy
-            .endpoints
-            .start_attempt(&self.target.dest_state, chosen.endpoint());
-        Ok((chosen, endpoint_guard))
+        failover::pick(proxy, self.peer.worker, &proxy.state.read(), input)
     }
 }
 

@@ -29,6 +29,7 @@ use super::target::UpstreamTarget;
 use crate::body::{AnyBody, Error, PollFrame};
 use crate::destination::Destination;
 use crate::downstream::{DownstreamPeer, PropagatedMetadata};
+use crate::endpoints::Reach;
 use crate::failure::Failure;
 use crate::local::LocalInfo;
 use crate::plugin::{Cluster, Environment};
@@ -122,6 +123,7 @@ async fn send(
 ) -> Result<Response<AnyBody>, Failure> {
     let own_address = SocketAddr::new(proxy.local.address, 0);
     let peer = DownstreamPeer {
+        reach: Reach::AnyNetwork,
         worker,
         addr: own_address,
         identity: None,

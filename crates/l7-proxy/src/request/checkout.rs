@@ -11,9 +11,13 @@ use super::target::UpstreamTarget;
 use crate::connect;
 use crate::downstream::DownstreamPeer;
 use crate::endpoints::ResolvedEndpoint;
+use crate::failover;
 use crate::failure::Failure;
 use crate::proxy::Proxy;
 use crate::upstream::pool::{Checkout, Grant, Lease};
+
+/// Whether another endpoint could take the request. Only a remote endpoint is given up for one.
+type HasAlternative<'a> = Option<&'a (dyn Fn() -> bool + Sync)>;
 
 /// Returns a pooled or new connection to the endpoint. At the connection limit, waits for one to become free.
 pub(super) async fn checkout(
@@ -22,6 +26,7 @@ pub(super) async fn checkout(
     target: &UpstreamTarget,
     chosen: &ResolvedEndpoint,
     version: HttpVersion,
+    has_alternative: HasAlternative<'_>,
 ) -> Result<Lease, Failure> {
     let pool = &proxy.worker(peer.worker).http;
     let timeout = connect::connect_timeout(&target.policy.connections);
@@ -37,6 +42,7 @@ pub(super) async fn checkout(
             (chosen, version),
             result,
             try_pool,
+            has_alternative,
         )),
     };
     waiting.await
@@ -49,6 +55,7 @@ async fn wait_or_connect(
     (chosen, version): (&ResolvedEndpoint, HttpVersion),
     result: Checkout,
     try_pool: impl Fn() -> Result<Checkout, Failure>,
+    has_alternative: HasAlternative<'_>,
 ) -> Result<Lease, Failure> {
     let (policy, dest_state) = (&target.policy, &target.dest_state);
     let _pending_permit = dest_state.acquire(BreakerResource::Pending, &policy.limits)?;
@@ -86,7 +93,20 @@ async fn wait_or_connect(
         drop(queued);
         let to = &target.destination;
         let settings = (&policy.connections, Some(version));
-        let connecting = connect::connect_endpoint(proxy, peer, to, settings, chosen);
+        let connecting = async move {
+            let connect = || connect::connect_endpoint(proxy, peer, to, settings, chosen);
+            match has_alternative {
+                None => connect().await,
+                Some(has_alternative) => {
+                    failover::connect_or_give_up(
+                        chosen.address,
+                        Box::pin(connect()),
+                        has_alternative,
+                    )
+                    .await
+                }
+            }
+        };
         let accounting = (
             Arc::clone(dest_state),
             policy.connections,

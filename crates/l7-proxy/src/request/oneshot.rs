@@ -7,9 +7,9 @@ use l7_rules::detect::HttpVersion;
 use l7_rules::traffic::circuit_breaker::BreakerResource;
 
 use super::attempt::Forwarder;
-use super::checkout::checkout;
 use crate::body::AnyBody;
 use crate::endpoints::{BreakerPermit, EndpointGuard};
+use crate::failover;
 use crate::failure::Failure;
 use crate::upstream::pool::Lease;
 
@@ -36,16 +36,22 @@ impl Forwarder<'_> {
         loop {
             let (choice, endpoint_guard) = self.pick(&tried)?;
             tried.push(choice.endpoint());
+            let domain = choice.domain.clone();
             let connected = async {
                 let chosen = self.resolve(choice).await?;
-                let lease = checkout(self.proxy, self.peer, &self.target, &chosen, version);
+                let lease = self.checkout(&chosen, version, domain.as_ref(), &tried);
                 Ok::<_, Failure>((lease.await?, chosen.address))
             };
             let (mut lease, to) = match connected.await {
                 Ok(connected) => connected,
                 Err(failure) if !failure.is_connect_failure() => return Err(failure),
                 Err(failure) => {
-                    endpoint_guard.record_failure(&failure);
+                    failover::record_failure(
+                        self.proxy,
+                        &endpoint_guard,
+                        domain.as_ref(),
+                        &failure,
+                    );
                     match tried.len() < MAX_CONNECT_ATTEMPTS {
                         true => continue,
                         false => return Err(failure),

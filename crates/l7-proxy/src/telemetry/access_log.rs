@@ -126,6 +126,7 @@ impl TcpRecord {
         let labels = &self.key.labels;
         let destination = &labels.destination;
         let service = labels.service_host();
+        let (source_cluster, destination_cluster) = labels.clusters().unzip();
         tracing::event!(
             target: "access",
             parent: None,
@@ -134,11 +135,13 @@ impl TcpRecord {
                 src.addr = %self.conn.source,
                 src.identity = self.conn.principal(),
                 src.workload = &*labels.source.workload,
+                src.cluster = source_cluster,
                 dst.addr = %self.upstream,
                 dst.hbone_addr = &*self.conn.authority,
                 dst.service = service,
                 dst.workload = &*destination.workload,
                 dst.identity = destination.principal.as_ref().map(SpiffeId::as_str),
+                dst.cluster = destination_cluster,
                 direction = self.recorder.reporter.direction(),
                 bytes_recv = received,
                 bytes_sent = sent,

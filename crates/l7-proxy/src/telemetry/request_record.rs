@@ -418,6 +418,11 @@ impl RequestRecord {
         }
     }
 
+    /// Replaces the endpoint's labels with those of the peer that answered behind a network gateway.
+    pub(crate) fn record_peer(&mut self, peer: &WorkloadLabels) {
+        self.key.labels.destination.clone_from(peer);
+    }
+
     /// Adds the bytes relayed after a protocol upgrade.
     pub(crate) fn add_upgraded_bytes(&mut self, received: u64, sent: u64) {
         self.received.add(received);
@@ -498,6 +503,7 @@ impl RequestRecord {
     fn log(&self, flag: Flag, error: Option<&str>, duration: Duration) {
         let service = self.key.labels.service_host();
         let destination = &self.key.labels.destination;
+        let (source_cluster, destination_cluster) = self.key.labels.clusters().unzip();
         tracing::event!(
             target: "access",
             parent: None,
@@ -506,11 +512,13 @@ impl RequestRecord {
                 src.addr = %DisplayAddr(self.conn.source),
                 src.identity = self.conn.principal(),
                 src.workload = &*self.key.labels.source.workload,
+                src.cluster = source_cluster,
                 dst.hbone_addr = &*self.conn.authority,
                 dst.service = service,
                 dst.addr = self.upstream.map(DisplayAddr).map(tracing::field::display),
                 dst.workload = Some(&*destination.workload).filter(|name| !name.is_empty()),
                 dst.identity = destination.principal.as_ref().map(spiffe::SpiffeId::as_str),
+                dst.cluster = destination_cluster,
                 direction = self.recorder.reporter.direction(),
                 method = %self.method,
                 path = &*self.path,

@@ -44,6 +44,7 @@ fn a_host_must_lie_under_the_wildcard_and_belong_to_no_other_waypoint() {
         (None, None),
     ] {
         let mut picked = PickedEndpoint {
+            domain: None,
             workload: Arc::new(workload("wildcard")),
             port: 80,
             location: EndpointLocation::Hostname("*.lab.example".into(), 80),

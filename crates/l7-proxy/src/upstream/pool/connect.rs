@@ -15,7 +15,7 @@ use super::lease::Lease;
 use super::{ConnectionKey, HttpPool};
 use crate::endpoints::{BreakerPermit, DestinationState};
 use crate::failure::Failure;
-use crate::upstream::UpstreamStream;
+use crate::upstream::Connected;
 
 const STREAM_WINDOW: u32 = 1 << 20;
 
@@ -45,7 +45,7 @@ impl ConnectPermit {
     /// The connect or the handshake failed. If the endpoint has no other connection, all waiters get the same error.
     pub(crate) async fn connect(
         mut self,
-        connecting: impl Future<Output = Result<UpstreamStream, Failure>>,
+        connecting: impl Future<Output = Result<Connected, Failure>>,
         accounting: (Arc<DestinationState>, ConnectionSettings, BreakerPermit),
     ) -> Result<Lease, Failure> {
         let result = match connecting.await {
@@ -69,7 +69,10 @@ impl ConnectPermit {
 
     async fn handshake(
         &self,
-        stream: UpstreamStream,
+        Connected {
+            stream,
+            behind_gateway,
+        }: Connected,
         (dest_state, settings, permit): (Arc<DestinationState>, ConnectionSettings, BreakerPermit),
     ) -> Result<PooledConnection, Failure> {
         let meta = ConnectionMeta {
@@ -77,6 +80,7 @@ impl ConnectPermit {
             settings,
             // The request that the connection is opened for.
             requests: 1,
+            behind_gateway,
         };
         let address = self.key.address;
         let to_failure = |error: hyper::Error| Failure::Http {

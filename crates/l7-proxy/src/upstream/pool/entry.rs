@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use hyper::client::conn::{http1, http2};
 use l7_rules::detect::HttpVersion;
 use l7_rules::traffic::ConnectionSettings;
+use proxy_core::telemetry::WorkloadLabels;
 use tokio::sync::oneshot;
 
 use super::growth::GrowthController;
@@ -71,6 +72,8 @@ pub(super) struct ConnectionMeta {
     pub(super) settings: ConnectionSettings,
     /// Requests served, including the current one or, while idle, the next.
     pub(super) requests: u32,
+    /// The peer that answered behind a network gateway.
+    pub(super) behind_gateway: Option<Arc<WorkloadLabels>>,
 }
 
 impl ConnectionMeta {

@@ -8,6 +8,7 @@ use futures_util::future::Either;
 use http::header::{CONTENT_LENGTH, HeaderValue, TRANSFER_ENCODING};
 use http::{Request, Response};
 use hyper::body::{Body as _, Incoming};
+use proxy_core::telemetry::WorkloadLabels;
 
 use super::entry::{PoolEntry, PooledConnection, Sender, Usage};
 use super::{ConnectionKey, HttpPool};
@@ -48,6 +49,11 @@ impl Lease {
             usage: Usage::Unused,
             upgraded: false,
         }
+    }
+
+    /// The peer that answered behind a network gateway.
+    pub(crate) fn behind_gateway(&self) -> Option<&WorkloadLabels> {
+        self.connection.meta.behind_gateway.as_deref()
     }
 
     /// Sends a request and waits for the response headers.

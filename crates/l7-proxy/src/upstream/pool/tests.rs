@@ -86,7 +86,7 @@ impl Fixture {
 
     async fn connect(&self, permit: ConnectPermit) -> Lease {
         let stream = TcpStream::connect(self.endpoint.address).await.unwrap();
-        let connecting = ready(Ok(UpstreamStream::Plain(stream)));
+        let connecting = ready(Ok(UpstreamStream::Plain(stream).into()));
         let result = permit.connect(connecting, self.accounting()).await;
         // Let the connection's task become ready for a request.
         tokio::task::yield_now().await;

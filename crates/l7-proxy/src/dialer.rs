@@ -1,0 +1,39 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Opens TCP connections from the proxy's own address, and names the tunnels that run over them.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use hbone::{BoxFuture, Dial, PoolKey};
+use spiffe::SpiffeId;
+use tokio::net::TcpStream;
+
+use crate::local::LocalInfo;
+
+pub(crate) fn tunnel_key(
+    local: &LocalInfo,
+    expected: &Arc<[SpiffeId]>,
+    address: SocketAddr,
+) -> PoolKey {
+    PoolKey {
+        source: local.identity.clone(),
+        destination: Arc::clone(expected),
+        address,
+        source_ip: local.address,
+    }
+}
+
+pub(crate) struct DirectDialer;
+
+impl Dial for DirectDialer {
+    fn dial(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<TcpStream>> {
+        Box::pin(dial(to))
+    }
+}
+
+pub(crate) async fn dial(to: SocketAddr) -> io::Result<TcpStream> {
+    let socket = TcpStream::connect(to).await?;
+    socket.set_nodelay(true)?;
+    Ok(socket)
+}

@@ -1,0 +1,137 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Failover from a remote cluster or network gateway that is cut off. The ejection rules are in [`mesh::failover`].
+//!
+//! ```text
+//!  connect ── 2 s pass and another endpoint exists ──► eject, connect elsewhere
+//!  request on a pooled connection ── no response for 1 s ──► probe ── fails ──► eject
+//!  pick that avoids an ejected domain ──► probe, once a second ── succeeds ──► used again
+//! ```
+//!
+//! A pooled connection does not show that its path is cut until the tunnel's keepalive times out, hence the second
+//! line. A probe is a new TCP connection and, in the mesh, a TLS handshake.
+
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Instant;
+
+use hbone::wire::PORT;
+use mesh::failover::{FailureDomain, MAX_ATTEMPTS, PROBE_INTERVAL, REMOTE_TIMEOUT};
+use ops::workers::WorkerId;
+use tokio::time::{sleep, timeout};
+
+use crate::dialer::{DirectDialer, dial, tunnel_key};
+use crate::endpoints::{
+    EndpointGuard, EndpointLocation, PickInput, PickedEndpoint, UpstreamTransport,
+};
+use crate::failure::Failure;
+use crate::proxy::Proxy;
+use crate::state::XdsState;
+
+/// Picks an endpoint, and probes an ejected domain of the destination if that is due.
+pub(crate) fn pick(
+    proxy: &Proxy,
+    worker: WorkerId,
+    state: &XdsState,
+    input: PickInput<'_>,
+) -> Result<PickedEndpoint, Failure> {
+    let (endpoints, rng) = (&proxy.endpoints, &mut rand::rng());
+    if let Some(target) = endpoints.pick_to_probe(state, &proxy.local, input, rng) {
+        start_probe(proxy, worker, state, &target);
+    }
+    endpoints.pick(state, &proxy.local, input, rng)
+}
+
+/// Records a connect failure for the endpoint, and for its domain if it is remote.
+pub(crate) fn record_failure(
+    proxy: &Proxy,
+    guard: &EndpointGuard,
+    domain: Option<&FailureDomain>,
+    failure: &Failure,
+) {
+    guard.record_failure(failure);
+    if let Some(domain) = domain {
+        let metrics = proxy.recorder.metrics();
+        (proxy.endpoints).record_remote_failure(metrics, domain, failure);
+    }
+}
+
+/// Whether `next` is in a cluster that the failed attempts have not tried, and so is tried beyond the usual limits.
+pub(crate) fn is_untried_domain(next: &PickedEndpoint, tried: &[Option<FailureDomain>]) -> bool {
+    tried.len() < MAX_ATTEMPTS && !tried.contains(&next.domain)
+}
+
+/// Awaits a connect to a remote endpoint. Gives up early if it is slow and there is an alternative.
+pub(crate) async fn connect_or_give_up<T>(
+    to: SocketAddr,
+    connecting: impl Future<Output = Result<T, Failure>>,
+    has_alternative: impl FnOnce() -> bool,
+) -> Result<T, Failure> {
+    let (mut connecting, limit) = (pin!(connecting), REMOTE_TIMEOUT);
+    match timeout(limit, connecting.as_mut()).await {
+        Ok(result) => result,
+        Err(_) if has_alternative() => Err(Failure::ConnectTimeout { to, limit }),
+        Err(_) => connecting.await,
+    }
+}
+
+/// Probes a remote endpoint while a response is overdue. Completes when the endpoint is known to be cut off and
+/// `may_abandon` agrees.
+pub(crate) async fn watch(
+    proxy: &Proxy,
+    worker: WorkerId,
+    target: &PickedEndpoint,
+    may_abandon: impl Fn() -> bool,
+) {
+    sleep(PROBE_INTERVAL).await;
+    loop {
+        if proxy.endpoints.is_cut_off(target) && may_abandon() {
+            return;
+        }
+        start_probe(proxy, worker, &proxy.state.read(), target);
+        sleep(PROBE_INTERVAL / 4).await;
+    }
+}
+
+/// Probes the endpoint's domain in the background, unless that was done recently.
+fn start_probe(proxy: &Proxy, worker: WorkerId, state: &XdsState, target: &PickedEndpoint) {
+    let (Some(domain), EndpointLocation::Address(mut to)) =
+        (target.domain.clone(), target.location.clone())
+    else {
+        return;
+    };
+    let is_forbidden = (proxy.dial_guard)
+        .check(to.ip(), &proxy.local, &state.mesh)
+        .is_err();
+    if is_forbidden || !proxy.endpoints.start_probe(&domain, Instant::now()) {
+        return;
+    }
+    let expected = match &target.transport {
+        UpstreamTransport::Plain => None,
+        UpstreamTransport::Tunnel { expected, .. } => {
+            to.set_port(PORT);
+            Some(expected)
+        }
+        UpstreamTransport::Waypoint(waypoint) => Some(&waypoint.expected),
+        UpstreamTransport::Gateway(gateway) => Some(&gateway.expected),
+    };
+    let key = expected.map(|expected| tunnel_key(&proxy.local, expected, to));
+    let pool = proxy.worker(worker).tunnels.clone();
+    let probe = async move {
+        match key {
+            Some(key) => (pool.probe(&key, &DirectDialer).await).map_err(Failure::Tunnel),
+            None => dial(to).await.map(drop).map_err(|error| Failure::Connect {
+                to,
+                error: Arc::new(error),
+            }),
+        }
+    };
+    let (endpoints, recorder) = (Arc::clone(&proxy.endpoints), Arc::clone(&proxy.recorder));
+    let endpoint = target.endpoint();
+    tokio::spawn(async move {
+        let limit = REMOTE_TIMEOUT;
+        let result = timeout(limit, probe).await;
+        let result = result.unwrap_or(Err(Failure::ConnectTimeout { to, limit }));
+        endpoints.record_probe(recorder.metrics(), &domain, &endpoint, result);
+    });
+}
