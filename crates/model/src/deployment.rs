@@ -1,12 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Plans the Kubernetes objects and the status of each waypoint and ingress Gateway.
+//! Plans the Kubernetes objects and the status of each waypoint, ingress and east-west Gateway.
 //!
 //! ```text
-//!  Gateways, GatewayClasses, managed objects, ─► state ─┬─► mode, plan, overlay, objects ──► objects to apply
-//!  the index's reports on listeners                     └─► class, status, ingress_status ─► statuses to apply
+//!  Gateways, GatewayClasses, managed objects, ─► state ─┬─► mode, east_west, plan, overlay, objects ──► objects to apply
+//!  the index's reports on listeners                     └─► class, status, ingress_status ────────────► statuses to apply
 //! ```
 
 mod class;
+mod east_west;
 mod ingress_status;
 mod mode;
 mod objects;

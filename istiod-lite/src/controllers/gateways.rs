@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Deployment controller. For each waypoint or ingress Gateway it maintains, by server-side apply, a Deployment, a
+//! Deployment controller. For each waypoint, ingress or east-west Gateway it maintains, by server-side apply, a Deployment, a
 //! Service, a ServiceAccount, an optional HorizontalPodAutoscaler and PodDisruptionBudget, and the status of the
 //! Gateway and its ListenerSets. It creates the GatewayClasses that are missing. Modified or deleted objects are
 //! restored; the Gateway owns them, so they are garbage-collected with it. Only the leader writes. While an istiod is

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The two roles that a Gateway can have, and the GatewayClasses that select them. No I/O.
+//! The roles that a Gateway can have, and the GatewayClasses that select them. No I/O.
 
 use k8s_openapi::jiff::Timestamp;
 use kinds::ObjectKey;
@@ -88,16 +88,18 @@ const INGRESS_FEATURES: &[&str] = &[
 pub(super) enum Role {
     Waypoint,
     Ingress,
+    EastWest,
 }
 
 impl Role {
-    pub(super) const ALL: [Self; 2] = [Self::Waypoint, Self::Ingress];
+    pub(super) const ALL: [Self; 3] = [Self::Waypoint, Self::Ingress, Self::EastWest];
 
     /// The name of the built-in GatewayClass.
     pub(super) fn class(self) -> &'static str {
         match self {
             Self::Waypoint => wellknown::WAYPOINT_CLASS,
             Self::Ingress => wellknown::GATEWAY_CLASS,
+            Self::EastWest => wellknown::EAST_WEST_CLASS,
         }
     }
 
@@ -105,6 +107,7 @@ impl Role {
         match self {
             Self::Waypoint => wellknown::MESH_CONTROLLER,
             Self::Ingress => wellknown::GATEWAY_CONTROLLER,
+            Self::EastWest => "istio.io/eastwest-controller",
         }
     }
 
@@ -113,6 +116,7 @@ impl Role {
         match self {
             Self::Waypoint => wellknown::MESH_CONTROLLERS[0],
             Self::Ingress => "istio.io-gateway-controller",
+            Self::EastWest => wellknown::EAST_WEST_MANAGED,
         }
     }
 
@@ -121,6 +125,7 @@ impl Role {
         let description = match self {
             Self::Waypoint => "Proxies for the services and workloads that ask for a waypoint",
             Self::Ingress => "Ingress gateways of the mesh",
+            Self::EastWest => "Gateways through which other networks reach global services",
         };
         let body = json!({
             "apiVersion": "gateway.networking.k8s.io/v1", "kind": "GatewayClass",
@@ -140,6 +145,7 @@ impl Role {
         let (proxies, features) = match self {
             Self::Waypoint => ("waypoints", WAYPOINT_FEATURES),
             Self::Ingress => ("ingress gateways", INGRESS_FEATURES),
+            Self::EastWest => ("east-west gateways", &[][..]),
         };
         let accepted = if class.spec.parameters_ref.is_some() {
             let message = format!(

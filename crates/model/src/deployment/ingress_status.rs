@@ -2,24 +2,19 @@
 //! Computes the status of an ingress Gateway and its ListenerSets, from the index's report and the deployed objects.
 //! No I/O.
 
-use std::net::IpAddr;
-
 use k8s_openapi::jiff::Timestamp;
 use kinds::ObjectKey;
 use serde_json::{Value, json};
 
-use super::mode::requested_ips;
 use super::state::WriteTask;
 use super::status::{
-    ACCEPTED, GatewayResources, GatewayState, PROGRAMMED, contains_all, satisfied, to_api,
+    ACCEPTED, GatewayState, assigned, contains_all, programmed, to_api, unprogrammed,
 };
 use crate::input::gateway_api::report::GatewayReport;
-use crate::status::{Condition, Verdict, condition};
+use crate::status::{Verdict, condition};
 
 /// The condition that a report has only while it is true.
 const INSECURE_VALIDATION: &str = "InsecureFrontendValidationMode";
-/// The Gateway API's limit on `status.addresses`.
-const MAX_ADDRESSES: usize = 16;
 
 /// The writes that bring the statuses up to date. Conditions of other types are left to their field managers.
 pub(super) fn tasks(
@@ -96,70 +91,4 @@ pub(super) fn tasks(
     let sets = report.listener_set_statuses(is_programmed, now).into_iter();
     let sets = sets.map(|(object, body)| WriteTask::ApplyStatus { object, body });
     own.into_iter().chain(sets).collect()
-}
-
-fn unprogrammed(reason: &'static str, message: impl Into<String>) -> Condition {
-    condition(PROGRAMMED, Verdict::False, reason, message)
-}
-
-/// The addresses of the Service's load balancer or, for another type of Service, those within the cluster.
-fn assigned(resources: &GatewayResources<'_>, domain: &str) -> Vec<Value> {
-    let Some(service) = resources
-        .service
-        .filter(|service| is_load_balancer(service))
-    else {
-        return resources.addresses(domain);
-    };
-    let entries = service["status"]["loadBalancer"]["ingress"].as_array();
-    let address = |entry: &Value| {
-        let of = |key, kind| Some(json!({"type": kind, "value": entry.get(key)?.as_str()?}));
-        of("ip", "IPAddress").or_else(|| of("hostname", "Hostname"))
-    };
-    let addresses = entries.into_iter().flatten().filter_map(address);
-    addresses.take(MAX_ADDRESSES).collect()
-}
-
-fn is_load_balancer(service: &Value) -> bool {
-    service["spec"]["type"] == "LoadBalancer"
-}
-
-/// The `Programmed` condition of an accepted Gateway.
-fn programmed(
-    gateway: &kinds::Gateway,
-    resources: &GatewayResources<'_>,
-    assigned: &[Value],
-) -> Condition {
-    let name = format!("Service {}/{}", resources.namespace, resources.name);
-    let Some(service) = resources.service else {
-        let reason = match resources.deployment {
-            None => "AddressNotUsable",
-            Some(_) => "AddressNotAssigned",
-        };
-        return unprogrammed(reason, format!("{name} not found"));
-    };
-    let is_assigned = |ip: &IpAddr| {
-        let mut values = assigned
-            .iter()
-            .filter_map(|address| address["value"].as_str());
-        values.any(|value| value.parse() == Ok(*ip))
-    };
-    let requested = requested_ips(gateway);
-    let is_pending = assigned.is_empty() && is_load_balancer(service) && requested.len() <= 1;
-    match requested.iter().find(|ip| !is_assigned(ip)) {
-        Some(ip) if !is_pending => unprogrammed(
-            "AddressNotUsable",
-            format!(
-                "{name} does not have the address {ip}; only a LoadBalancer can request one, and only one"
-            ),
-        ),
-        _ if assigned.is_empty() => unprogrammed(
-            "AddressNotAssigned",
-            format!(
-                "{name} has no address yet; without a load balancer, set the annotation {} to ClusterIP or NodePort",
-                crate::wellknown::SERVICE_TYPE
-            ),
-        ),
-        _ if !resources.is_ready() => unprogrammed("Pending", "no gateway replica is ready"),
-        _ => satisfied(PROGRAMMED),
-    }
 }

@@ -43,7 +43,7 @@ pub(super) fn deploy_mode(gateway: &kinds::Gateway, role: Role, domain: &str) ->
             }
             DeployMode::Manual(ObjectKey::namespaced(Kind::Service, namespace, name))
         }
-        [_, _, ..] if role == Role::Waypoint => {
+        [_, _, ..] if role != Role::Ingress => {
             DeployMode::Unsupported("only one address is supported")
         }
         _ if addresses.iter().all(is_ip) => DeployMode::Managed,

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Renders the Kubernetes objects of a waypoint or ingress gateway from its Gateway and the controller's settings. No I/O.
+//! Renders the Kubernetes objects of a waypoint or a gateway from its Gateway and the controller's settings. No I/O.
 
 use std::collections::BTreeMap;
 
@@ -116,26 +116,32 @@ impl ObjectNames {
 /// A message, if the Gateway or its overlay is invalid.
 pub(super) fn objects(
     gateway: &kinds::Gateway,
-    report: Option<&GatewayReport>,
+    (role, report): (Role, Option<&GatewayReport>),
     settings: &WaypointSettings,
     network: &str,
     overlay: &Overlay,
 ) -> Result<Vec<(ObjectKey, Value)>, String> {
     let names = ObjectNames::new(gateway);
-    let role = report.map_or(Role::Waypoint, |_| Role::Ingress);
     let common = CommonMetadata::new(gateway, role, network);
     let mut workload = deployment(&common, settings, &names);
     settings
         .pods
         .apply(&mut workload["spec"]["template"]["spec"]);
-    if role == Role::Ingress {
-        make_ingress(&mut workload["spec"]["template"]["spec"]);
+    let pod = &mut workload["spec"]["template"]["spec"];
+    match role {
+        Role::Waypoint => {}
+        Role::Ingress => make_ingress(pod),
+        Role::EastWest => make_east_west(pod),
     }
     let account = json!({ "metadata": common.metadata() });
     let mut objects = vec![
         (Kind::ServiceAccount, "v1", account),
         (Kind::Deployment, "apps/v1", workload),
-        (Kind::Service, "v1", service(gateway, report, &common)?),
+        (
+            Kind::Service,
+            "v1",
+            service(gateway, (role, report), &common)?,
+        ),
     ];
     for kind in optional_kinds(overlay) {
         objects.push(match kind {
@@ -178,6 +184,14 @@ fn make_ingress(pod: &mut Value) {
         }],
     });
     merge(pod, &patch);
+}
+
+fn make_east_west(pod: &mut Value) {
+    let env = json!([{"name": "PROXY_MODE", "value": "east-west"}]);
+    merge(
+        pod,
+        &json!({"containers": [{"name": "istio-proxy", "env": env}]}),
+    );
 }
 
 /// The kinds that are created only if the overlay has a patch for them.
@@ -267,11 +281,15 @@ fn disruption_budget(common: &CommonMetadata) -> Value {
 
 fn service(
     gateway: &kinds::Gateway,
-    report: Option<&GatewayReport>,
+    (role, report): (Role, Option<&GatewayReport>),
     common: &CommonMetadata,
 ) -> Result<Value, String> {
     let requested = annotation(&gateway.metadata, wellknown::SERVICE_TYPE);
-    let kind = match requested.unwrap_or(report.map_or("ClusterIP", |_| "LoadBalancer")) {
+    let default = match role {
+        Role::Waypoint => "ClusterIP",
+        Role::Ingress | Role::EastWest => "LoadBalancer",
+    };
+    let kind = match requested.unwrap_or(default) {
         kind @ ("ClusterIP" | "NodePort" | "LoadBalancer") => kind,
         other => {
             return Err(format!(

@@ -15,7 +15,9 @@ pub fn tasks(settings: &WaypointSettings, objects: &[Object], now: Timestamp) ->
     let watched = objects
         .iter()
         .filter(|object| is_watched(object, &settings.root_namespace));
-    let mut state = Reconciler::new(settings.clone()).with_ingress();
+    let mut state = Reconciler::new(settings.clone())
+        .with_ingress()
+        .with_east_west();
     state.apply_batch(Batch {
         events: watched.cloned().collect(),
         ..Batch::default()

@@ -14,7 +14,7 @@ use super::objects::{belongs_to_another, is_owned, is_subset, may_apply};
 use super::overlay::Overlay;
 use super::plan::{ObjectNames, WaypointSettings};
 use super::status::{GatewayResources, GatewayState};
-use super::{ingress_status, plan, status};
+use super::{east_west, ingress_status, plan, status};
 use crate::index::Index;
 use crate::input::gateway_api::report::GatewayReport;
 use crate::installation::DEFAULT_REVISION;
@@ -49,7 +49,7 @@ impl WriteTask {
 pub struct Reconciler {
     settings: WaypointSettings,
     /// The roles that are deployed.
-    roles: &'static [Role],
+    roles: Vec<Role>,
     /// The index's report on each ingress Gateway.
     reports: BTreeMap<ObjectKey, Arc<GatewayReport>>,
     istiod: IstiodPresence,
@@ -74,7 +74,7 @@ impl Reconciler {
     pub fn new(settings: WaypointSettings) -> Self {
         Self {
             settings,
-            roles: &[Role::Waypoint],
+            roles: vec![Role::Waypoint],
             reports: BTreeMap::new(),
             istiod: IstiodPresence::Absent,
             undiscovered: BTreeSet::new(),
@@ -91,11 +91,16 @@ impl Reconciler {
 
     /// Also deploys ingress gateways.
     #[must_use]
-    pub fn with_ingress(self) -> Self {
-        Self {
-            roles: &Role::ALL,
-            ..self
-        }
+    pub fn with_ingress(mut self) -> Self {
+        self.roles.push(Role::Ingress);
+        self
+    }
+
+    /// Also deploys east-west gateways.
+    #[must_use]
+    pub fn with_east_west(mut self) -> Self {
+        self.roles.push(Role::EastWest);
+        self
     }
 
     /// Returns whether the value changed.
@@ -123,10 +128,9 @@ impl Reconciler {
     /// The Gateways that have one of our classes, with their roles.
     fn own_gateways(&self) -> impl Iterator<Item = (&ObjectKey, &kinds::Gateway, Role)> {
         self.gateways.iter().filter_map(|(key, gateway)| {
-            let role = match gateway.spec.gateway_class_name == Role::Waypoint.class() {
-                true => Role::Waypoint,
-                false => self.reports.get(key).map(|_| Role::Ingress)?,
-            };
+            let has_class = |role: &Role| gateway.spec.gateway_class_name == role.class();
+            let role = [Role::Waypoint, Role::EastWest].into_iter().find(has_class);
+            let role = role.or_else(|| self.reports.get(key).map(|_| Role::Ingress))?;
             let is_discovered = !self.undiscovered.contains(namespace_of(&gateway.metadata));
             (is_discovered && self.roles.contains(&role)).then_some((key, &**gateway, role))
         })
@@ -308,6 +312,19 @@ impl Reconciler {
             }) {
                 continue;
             }
+            if role == Role::EastWest
+                && let Some((reason, message)) = east_west::rejection(gateway, &self.network)
+            {
+                let state = GatewayState::Invalid { reason, message };
+                tasks.extend(status::gateway_status(
+                    (key, gateway),
+                    role,
+                    &state,
+                    domain,
+                    now,
+                ));
+                continue;
+            }
             let state = match deploy_mode(gateway, role, domain) {
                 DeployMode::Unsupported(why) => Some(GatewayState::Invalid {
                     reason: "UnsupportedAddress",
@@ -322,7 +339,7 @@ impl Reconciler {
                     })
                 }),
                 DeployMode::Managed => {
-                    let state = self.deploy(gateway, report.map(Arc::as_ref), &mut tasks);
+                    let state = self.deploy(gateway, (role, report.map(Arc::as_ref)), &mut tasks);
                     tasks.extend(self.prune(gateway));
                     state
                 }
@@ -330,7 +347,13 @@ impl Reconciler {
             match (state, report) {
                 (None, _) => {}
                 (Some(state), None) => {
-                    tasks.extend(status::gateway_status(key, gateway, &state, domain, now));
+                    tasks.extend(status::gateway_status(
+                        (key, gateway),
+                        role,
+                        &state,
+                        domain,
+                        now,
+                    ));
                 }
                 (Some(state), Some(report)) => {
                     tasks.extend(ingress_status::tasks(
@@ -350,12 +373,17 @@ impl Reconciler {
     fn deploy<'a>(
         &'a self,
         gateway: &kinds::Gateway,
-        report: Option<&GatewayReport>,
+        (role, report): (Role, Option<&GatewayReport>),
         tasks: &mut Vec<WriteTask>,
     ) -> Option<GatewayState<'a>> {
-        let role = report.map_or(Role::Waypoint, |_| Role::Ingress);
         let objects = self.overlay(gateway)?.and_then(|overlay| {
-            plan::objects(gateway, report, &self.settings, &self.network, &overlay)
+            plan::objects(
+                gateway,
+                (role, report),
+                &self.settings,
+                &self.network,
+                &overlay,
+            )
         });
         let objects = match objects {
             Ok(objects) => objects,

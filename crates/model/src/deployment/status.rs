@@ -1,11 +1,16 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Computes the status of waypoint Gateways. An unchanged status is not written again. No I/O.
+//! Computes the status of waypoint and east-west Gateways. An unchanged status is not written again. No I/O.
+
+use std::net::IpAddr;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kinds::ObjectKey;
 use serde_json::{Value, json};
 
+use super::class::Role;
+use super::east_west;
+use super::mode::requested_ips;
 use super::plan::is_hbone;
 use super::state::WriteTask;
 use crate::status::{Condition, Verdict, condition};
@@ -15,6 +20,8 @@ pub(super) const PROGRAMMED: &str = "Programmed";
 const RESOLVED_REFS: &str = "ResolvedRefs";
 const CONFLICTED: &str = "Conflicted";
 const INVALID_LISTENER: &str = "a waypoint has a single listener: port 15008, protocol HBONE";
+/// The Gateway API's limit on `status.addresses`.
+const MAX_ADDRESSES: usize = 16;
 
 /// The result of reconciling a Gateway.
 #[derive(Debug)]
@@ -81,8 +88,8 @@ pub(super) fn satisfied(kind: &'static str) -> Condition {
 }
 
 pub(super) fn gateway_status(
-    key: &ObjectKey,
-    gateway: &kinds::Gateway,
+    (key, gateway): (&ObjectKey, &kinds::Gateway),
+    role: Role,
     state: &GatewayState<'_>,
     domain: &str,
     now: Timestamp,
@@ -114,6 +121,18 @@ pub(super) fn gateway_status(
                 assigned,
             )
         }
+        GatewayState::Valid(resources) if role == Role::EastWest => {
+            let mut addresses = self::assigned(resources, domain);
+            // In another cluster, the Service's own name would be that cluster's gateway.
+            let own_host = format!("{}.{}.svc.{domain}", resources.name, resources.namespace);
+            addresses.retain(|address| address["value"] != own_host);
+            let programmed = programmed(gateway, resources, &addresses);
+            // Other clusters use an address as soon as it is published.
+            if !resources.is_ready() && assigned.is_empty() {
+                addresses.clear();
+            }
+            (satisfied(ACCEPTED), programmed, addresses)
+        }
         GatewayState::Valid(resources) => {
             let addresses = if resources.is_ready() || !assigned.is_empty() {
                 resources.addresses(domain)
@@ -142,13 +161,17 @@ pub(super) fn gateway_status(
             (satisfied(ACCEPTED), programmed, addresses)
         }
     };
-    let valid_listeners = matches!(&gateway.spec.listeners[..], [only] if is_hbone(only));
+    let (is_supported, invalid_listener): (fn(&kinds::Listener) -> bool, _) = match role {
+        Role::EastWest => (east_west::is_supported, east_west::INVALID_LISTENER),
+        Role::Waypoint | Role::Ingress => (is_hbone, INVALID_LISTENER),
+    };
+    let valid_listeners = matches!(&gateway.spec.listeners[..], [only] if is_supported(only));
     let accepted = if accepted.verdict == Verdict::True && !valid_listeners {
         condition(
             ACCEPTED,
             Verdict::True,
             "ListenersNotValid",
-            INVALID_LISTENER,
+            invalid_listener,
         )
     } else {
         accepted
@@ -156,7 +179,10 @@ pub(super) fn gateway_status(
     let is_programmed = programmed.verdict == Verdict::True;
     let generation = gateway.metadata.generation;
     let listeners = gateway.spec.listeners.iter().map(|spec| {
-        let desired = listener(is_hbone(spec), is_programmed);
+        let desired = listener(
+            (!is_supported(spec)).then_some(invalid_listener),
+            is_programmed,
+        );
         let before = current
             .listeners
             .iter()
@@ -186,10 +212,10 @@ pub(super) fn gateway_status(
 }
 
 /// The conditions of a listener.
-fn listener(is_hbone: bool, is_programmed: bool) -> [Condition; 4] {
-    let (accepted, programmed) = match (is_hbone, is_programmed) {
-        (true, true) => (satisfied(ACCEPTED), satisfied(PROGRAMMED)),
-        (true, false) => (
+fn listener(unsupported: Option<&str>, is_programmed: bool) -> [Condition; 4] {
+    let (accepted, programmed) = match (unsupported, is_programmed) {
+        (None, true) => (satisfied(ACCEPTED), satisfied(PROGRAMMED)),
+        (None, false) => (
             satisfied(ACCEPTED),
             condition(
                 PROGRAMMED,
@@ -198,13 +224,8 @@ fn listener(is_hbone: bool, is_programmed: bool) -> [Condition; 4] {
                 "the Gateway is not programmed",
             ),
         ),
-        (false, _) => (
-            condition(
-                ACCEPTED,
-                Verdict::False,
-                "UnsupportedProtocol",
-                INVALID_LISTENER,
-            ),
+        (Some(message), _) => (
+            condition(ACCEPTED, Verdict::False, "UnsupportedProtocol", message),
             condition(
                 PROGRAMMED,
                 Verdict::False,
@@ -240,4 +261,70 @@ pub(super) fn to_api(
 /// Whether `current` contains all the desired conditions. Other conditions are ignored.
 pub(super) fn contains_all(current: &[kinds::Condition], desired: &[kinds::Condition]) -> bool {
     desired.iter().all(|condition| current.contains(condition))
+}
+
+pub(super) fn unprogrammed(reason: &'static str, message: impl Into<String>) -> Condition {
+    condition(PROGRAMMED, Verdict::False, reason, message)
+}
+
+/// The addresses of the Service's load balancer or, for another type of Service, those within the cluster.
+pub(super) fn assigned(resources: &GatewayResources<'_>, domain: &str) -> Vec<Value> {
+    let Some(service) = resources
+        .service
+        .filter(|service| is_load_balancer(service))
+    else {
+        return resources.addresses(domain);
+    };
+    let entries = service["status"]["loadBalancer"]["ingress"].as_array();
+    let address = |entry: &Value| {
+        let of = |key, kind| Some(json!({"type": kind, "value": entry.get(key)?.as_str()?}));
+        of("ip", "IPAddress").or_else(|| of("hostname", "Hostname"))
+    };
+    let addresses = entries.into_iter().flatten().filter_map(address);
+    addresses.take(MAX_ADDRESSES).collect()
+}
+
+fn is_load_balancer(service: &Value) -> bool {
+    service["spec"]["type"] == "LoadBalancer"
+}
+
+/// The `Programmed` condition of an accepted ingress or east-west Gateway.
+pub(super) fn programmed(
+    gateway: &kinds::Gateway,
+    resources: &GatewayResources<'_>,
+    assigned: &[Value],
+) -> Condition {
+    let name = format!("Service {}/{}", resources.namespace, resources.name);
+    let Some(service) = resources.service else {
+        let reason = match resources.deployment {
+            None => "AddressNotUsable",
+            Some(_) => "AddressNotAssigned",
+        };
+        return unprogrammed(reason, format!("{name} not found"));
+    };
+    let is_assigned = |ip: &IpAddr| {
+        let mut values = assigned
+            .iter()
+            .filter_map(|address| address["value"].as_str());
+        values.any(|value| value.parse() == Ok(*ip))
+    };
+    let requested = requested_ips(gateway);
+    let is_pending = assigned.is_empty() && is_load_balancer(service) && requested.len() <= 1;
+    match requested.iter().find(|ip| !is_assigned(ip)) {
+        Some(ip) if !is_pending => unprogrammed(
+            "AddressNotUsable",
+            format!(
+                "{name} does not have the address {ip}; only a LoadBalancer can request one, and only one"
+            ),
+        ),
+        _ if assigned.is_empty() => unprogrammed(
+            "AddressNotAssigned",
+            format!(
+                "{name} has no address yet; without a load balancer, set the annotation {} to ClusterIP or NodePort",
+                crate::wellknown::SERVICE_TYPE
+            ),
+        ),
+        _ if !resources.is_ready() => unprogrammed("Pending", "no gateway replica is ready"),
+        _ => satisfied(PROGRAMMED),
+    }
 }

@@ -7,7 +7,7 @@ use super::*;
 
 /// A cluster that stores what is applied, as an API server with one field manager would.
 #[derive(Default)]
-struct Cluster(BTreeMap<ObjectKey, Value>);
+pub(super) struct Cluster(pub(super) BTreeMap<ObjectKey, Value>);
 
 impl Cluster {
     /// Adds or changes a Gateway of class `istio` that listens on port 80, and settles.
@@ -23,7 +23,7 @@ impl Cluster {
         self.settle();
     }
 
-    fn settle(&mut self) {
+    pub(super) fn settle(&mut self) {
         for _ in 0..5 {
             let read = |(key, object): (&ObjectKey, &Value)| {
                 kinds::read_object(key.kind, &object.to_string()).expect("an object")
@@ -53,7 +53,7 @@ impl Cluster {
         panic!("the controller keeps writing");
     }
 
-    fn get(&self, kind: Kind, name: &str) -> &Value {
+    pub(super) fn get(&self, kind: Kind, name: &str) -> &Value {
         let object = self.0.get(&ObjectKey::namespaced(kind, "shop", name));
         object.unwrap_or(&Value::Null)
     }
@@ -66,7 +66,7 @@ impl Cluster {
         self.settle();
     }
 
-    fn reason(&self, gateway: &str, kind: &str) -> &str {
+    pub(super) fn reason(&self, gateway: &str, kind: &str) -> &str {
         let conditions = self.get(Kind::Gateway, gateway)["status"]["conditions"].as_array();
         let found = conditions
             .into_iter()

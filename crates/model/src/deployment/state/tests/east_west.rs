@@ -1,0 +1,139 @@
+// SPDX-License-Identifier: Apache-2.0
+//! East-west gateways, through whole passes over a cluster.
+
+use super::super::super::overlay::merge;
+use super::ingress::Cluster;
+use super::*;
+
+const NAME: &str = "istio-eastwestgateway";
+
+/// A cluster on this network with Istio's documented Gateway for `network-1`, after a change.
+fn cluster(network: &str, change: &Value) -> Cluster {
+    let mut cluster = Cluster::default();
+    let root =
+        json!({"metadata": {"name": "istio-system", "labels": {wellknown::NETWORK: network}}});
+    let key = ObjectKey::cluster_scoped(Kind::Namespace, "istio-system");
+    cluster.0.insert(key, root);
+    let mut gateway = json!({
+        "metadata": {"name": NAME, "namespace": "shop", "uid": "u", "labels": {wellknown::NETWORK: "network-1"}},
+        "spec": {"gatewayClassName": "istio-east-west", "listeners": [{
+            "name": "mesh", "port": 15008, "protocol": "HBONE",
+            "tls": {"mode": "Terminate", "options": {"gateway.istio.io/tls-terminate-mode": "ISTIO_MUTUAL"}},
+        }]},
+    });
+    merge(&mut gateway, change);
+    cluster.0.insert(key_of(Kind::Gateway), gateway);
+    cluster.settle();
+    cluster
+}
+
+fn key_of(kind: Kind) -> ObjectKey {
+    ObjectKey::namespaced(kind, "shop", NAME)
+}
+
+fn change(cluster: &mut Cluster, kind: Kind, change: &Value) {
+    merge(cluster.0.get_mut(&key_of(kind)).expect("an object"), change);
+    cluster.settle();
+}
+
+fn addresses(cluster: &Cluster) -> &Value {
+    &cluster.get(Kind::Gateway, NAME)["status"]["addresses"]
+}
+
+#[test]
+fn istios_manifest_is_deployed_and_published_once_it_serves() {
+    let mut cluster = cluster("network-1", &json!({}));
+    let class = &cluster.0[&ObjectKey::cluster_scoped(Kind::GatewayClass, "istio-east-west")];
+    assert_eq!(
+        class["spec"]["controllerName"],
+        "istio.io/eastwest-controller"
+    );
+    let pod = &cluster.get(Kind::Deployment, NAME)["spec"]["template"];
+    let labels = &pod["metadata"]["labels"];
+    assert_eq!(labels["istio.io/dataplane-mode"], "none");
+    assert_eq!(
+        labels[wellknown::GATEWAY_MANAGED],
+        "istio.io-eastwest-controller"
+    );
+    assert_eq!(pod["spec"]["serviceAccountName"], NAME);
+    assert!(cluster.get(Kind::ServiceAccount, NAME).is_object());
+    let env = pod["spec"]["containers"][0]["env"]
+        .as_array()
+        .expect("variables");
+    for (name, value) in [("PROXY_MODE", "east-west"), ("NETWORK", "network-1")] {
+        assert!(
+            env.contains(&json!({"name": name, "value": value})),
+            "{name}"
+        );
+    }
+    let service = &cluster.get(Kind::Service, NAME)["spec"];
+    assert_eq!(service["type"], "LoadBalancer");
+    assert_eq!(service["ports"][1]["port"], 15008);
+    assert_eq!(cluster.reason(NAME, "Accepted"), "Accepted");
+    assert_eq!(cluster.reason(NAME, "Programmed"), "AddressNotAssigned");
+
+    let assigned = json!({"status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.7"}]}}});
+    change(&mut cluster, Kind::Service, &assigned);
+    assert_eq!(*addresses(&cluster), json!([]));
+    for (ready, reason) in [(1, "Programmed"), (0, "Pending")] {
+        let status = json!({"status": {"readyReplicas": ready}});
+        change(&mut cluster, Kind::Deployment, &status);
+        assert_eq!(cluster.reason(NAME, "Programmed"), reason);
+        let expected = json!([{"type": "IPAddress", "value": "192.0.2.7"}]);
+        assert_eq!(*addresses(&cluster), expected);
+    }
+}
+
+#[test]
+fn cluster_local_hostname_is_not_published() {
+    let annotations = json!({"metadata": {"annotations": {wellknown::SERVICE_TYPE: "ClusterIP"}}});
+    let mut cluster = cluster("network-1", &annotations);
+    let assigned = json!({"spec": {"clusterIP": "10.96.0.7"}});
+    change(&mut cluster, Kind::Service, &assigned);
+    let ready = json!({"status": {"readyReplicas": 1}});
+    change(&mut cluster, Kind::Deployment, &ready);
+    let expected = json!([{"type": "IPAddress", "value": "10.96.0.7"}]);
+    assert_eq!(*addresses(&cluster), expected);
+}
+
+#[test]
+fn gateway_that_cannot_serve_is_reported_and_not_deployed() {
+    let tls = |tls: Value| json!({"spec": {"listeners": [{"name": "mesh", "tls": tls}]}});
+    let simple = json!({"options": {"gateway.istio.io/tls-terminate-mode": "SIMPLE"}});
+    for (network, change, reason) in [
+        ("", json!({}), "Invalid"),
+        ("network-2", json!({}), "Invalid"),
+        (
+            "network-1",
+            tls(json!({"mode": "Passthrough"})),
+            "ListenersNotValid",
+        ),
+        ("network-1", tls(simple), "ListenersNotValid"),
+    ] {
+        let cluster = cluster(network, &change);
+        assert_eq!(cluster.reason(NAME, "Accepted"), reason, "{change}");
+        assert_eq!(cluster.reason(NAME, "Programmed"), "Invalid");
+        assert!(cluster.get(Kind::Service, NAME).is_null());
+    }
+}
+
+#[test]
+fn other_listeners_are_reported_and_get_no_port() {
+    let listener =
+        json!({"name": "api", "port": 6443, "protocol": "TLS", "tls": {"mode": "Passthrough"}});
+    let cluster = cluster("network-1", &json!({"spec": {"listeners": [listener]}}));
+    assert_eq!(cluster.reason(NAME, "Accepted"), "ListenersNotValid");
+    let listeners = &cluster.get(Kind::Gateway, NAME)["status"]["listeners"];
+    let reasons = [0, 1].map(|index| &listeners[index]["conditions"][0]["reason"]);
+    assert_eq!(reasons, ["Accepted", "UnsupportedProtocol"]);
+    let ports = cluster.get(Kind::Service, NAME)["spec"]["ports"].as_array();
+    assert_eq!(ports.map(Vec::len), Some(2));
+}
+
+#[test]
+fn nothing_is_written_unless_the_role_is_enabled() {
+    let mut fixture = Fixture::new(json!({"spec": {"gatewayClassName": "istio-east-west"}}));
+    let tasks = fixture.state.reconcile(now(), true);
+    let written: Vec<_> = tasks.iter().map(|task| &task.object().name).collect();
+    assert_eq!(written, ["istio-waypoint"]);
+}
