@@ -15,7 +15,7 @@ use ops::metrics::Metrics;
 use serde_json::{Value, json as object};
 
 use crate::certificates::reconciler::CaContext;
-use crate::clusters::SharedState;
+use crate::clusters::{SharedState, remote};
 use crate::xds::connections::Connections;
 use crate::xds::{istioctl, pilot_metrics};
 
@@ -48,7 +48,11 @@ pub(crate) fn debug(
     connections: Arc<Connections>,
 ) -> Routes {
     let (dump_state, policy_state) = (state.clone(), state.clone());
+    let cluster_state = state.clone();
     monitoring
+        .get("/debug/clusterz", move |_| {
+            json(&remote::statuses(&cluster_state))
+        })
         .get("/debug/config_dump", move |request| {
             config_dump(&dump_state, &request)
         })
@@ -95,9 +99,10 @@ fn config_dump(state: &SharedState, request: &AdminRequest) -> AdminResponse {
     json(&dump)
 }
 
-/// The problems found in manifest files and in objects, and the xDS clients that are not served.
+/// The problems found in manifest files, objects and remote clusters, and the xDS clients that are not served.
 fn problems(state: &SharedState) -> Value {
-    let source_problems = state.source_problems.read().clone();
+    let mut source_problems = state.source_problems.read().clone();
+    source_problems.extend(remote::problems(state));
     // A kind that the cluster lacks is a note, not an error. Other `Info` problems name a file.
     let is_note = |problem: &&Problem| {
         problem.severity == Severity::Info && problem.file.as_os_str().is_empty()

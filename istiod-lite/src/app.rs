@@ -13,6 +13,7 @@ use ca::signing::CaMaterial;
 use ca::{CaSource, ReloadableCa, SecretPoller, signing};
 use model::deployment::{Reconciler, WaypointSettings};
 use model::index::{Index, Startup};
+use multicluster::RemoteClusters;
 use ops::health::Readiness;
 use ops::metrics::Metrics;
 use ops::shutdown::DrainSignal;
@@ -23,9 +24,11 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tonic::transport::Server;
 
+use crate::certificates::authenticator::Authenticator;
 use crate::certificates::reconciler::{CaContext, CaReconciler};
 use crate::certificates::replica_sync;
 use crate::certificates::service::CaService;
+use crate::clusters::remote::OwnCluster;
 use crate::clusters::source::ClusterBackend;
 use crate::clusters::{Controller, SharedState, StatusSink};
 use crate::config::{CaConfig, Config, TokenConfig, TokenVerifier};
@@ -82,19 +85,22 @@ pub async fn start(
     let settle_time = config.ca.root_settle_time;
     let ca = ReloadableCa::open(&material, lifetimes, settle_time, SystemTime::now())?;
     let ca = Arc::new(ca);
-    let tokens = Arc::new(open_tokens(&config.tokens, &cluster)?);
+    let tokens = open_tokens(&config.tokens, &cluster)?;
     let listener = bind(config.listen)?;
     let admin_listener = bind(config.admin)?;
     let monitoring_listener = bind(config.monitoring)?;
     let (address, admin_address) = (listener.local_addr()?, admin_listener.local_addr()?);
     let monitoring_address = monitoring_listener.local_addr()?;
 
+    let remotes = cluster.remotes(&config, &metrics)?;
     let state = SharedState {
         index: Arc::new(RwLock::new(index)),
         xds_cache: Arc::new(XdsCache::default()),
         source_problems: Arc::default(),
         connections: Arc::default(),
         gateways_changed: Arc::default(),
+        own_cluster: Arc::new(OwnCluster::new(&config)),
+        remotes: remotes.as_ref().map(RemoteClusters::clusters),
         status_queue: Arc::default(),
     };
     let source = cluster.source(&config)?;
@@ -116,7 +122,7 @@ pub async fn start(
     };
     let fetcher = JwksFetcher::new(&config.jwks_roots)?;
     Controller::start(
-        source,
+        (source, remotes),
         state.clone(),
         (status_sink, fetcher),
         cluster.client(),
@@ -125,16 +131,6 @@ pub async fn start(
         drain.clone(),
     );
 
-    let discovery = XdsService::new(
-        Arc::clone(&state.xds_cache),
-        Arc::clone(&state.index),
-        Arc::clone(&tokens),
-        Arc::clone(&state.connections),
-        &config.replica,
-        &config.tokens.node_accounts,
-        drain.clone(),
-    );
-    let connections = Arc::clone(&state.connections);
     let ca_context = CaContext {
         ca,
         authorizer: Arc::new(NodeAuthorizer::new(
@@ -143,9 +139,20 @@ pub async fn start(
         )),
         index: Arc::clone(&state.index),
     };
+    let callers = Authenticator::new(tokens, ca_context.clone());
+    let discovery = XdsService::new(
+        Arc::clone(&state.xds_cache),
+        Arc::clone(&state.index),
+        Arc::clone(&callers),
+        Arc::clone(&state.connections),
+        &config.replica,
+        &config.tokens.node_accounts,
+        drain.clone(),
+    );
+    let connections = Arc::clone(&state.connections);
     let certificates = CaService {
         context: ca_context.clone(),
-        tokens,
+        callers,
         cluster_id: config.mesh.cluster_id.as_str().into(),
     };
     let serving_cert = ServingCertResolver::empty();
@@ -213,6 +220,10 @@ pub async fn start(
             true => Reconciler::new(settings).with_ingress(),
             false => Reconciler::new(settings),
         };
+        let reconciler = match config.multi_cluster {
+            true => reconciler.with_east_west(),
+            false => reconciler,
+        };
         let index = (
             Arc::clone(&state.index),
             Arc::clone(&state.gateways_changed),
@@ -241,7 +252,13 @@ pub async fn start(
         .serve_with_incoming_shutdown(incoming, async move { draining.requested().await });
     spawn_expiry(metrics.clone());
     let monitoring = admin::monitoring(&state, readiness, metrics);
-    let routes = admin::debug(monitoring.clone(), state, ca_context, connections);
+    let routes = admin::debug(
+        monitoring.clone(),
+        state.clone(),
+        ca_context.clone(),
+        connections,
+    );
+    let routes = crate::cluster_probe::route(routes, state, ca_context, cluster.client());
     let admin_server = routes.serve(admin_listener, "admin", drain.clone());
     let monitoring_server = monitoring.serve(monitoring_listener, "monitoring", drain);
     let servers = tokio::spawn(Box::pin(async move {
@@ -294,6 +311,7 @@ async fn new_index(config: &mut Config, cluster: &ClusterBackend) -> anyhow::Res
         config.mesh.trust_domain = domain.clone();
     }
     let index = Index::new(config.mesh.clone()).with_revisions(config.revisions.clone());
+    let index = index.with_multi_cluster(config.multi_cluster);
     let index = match config.ingress {
         true => index,
         false => index.without_ingress(),

@@ -5,6 +5,7 @@
 //! Events are debounced into batches. Resources are published before status is written, and status writes never delay a
 //! push.
 
+pub mod remote;
 pub mod source;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,12 +13,13 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::{Batch, Client, Event, Kind, ObjectKey, Source, StatusWriter};
+use cluster::{Batch, Client, Event, Events, Kind, ObjectKey, Source, StatusWriter};
 use futures_util::{StreamExt as _, stream};
 use model::index::status::compute_updates;
 use model::index::{Changes, Index};
 use model::input::istio::request_authentication::JwksSource;
 use model::output::xds::ResourceType;
+use multicluster::{Clusters, RemoteClusters};
 use ops::health::ReadyHandle;
 use ops::shutdown::DrainSignal;
 use ops::task;
@@ -77,6 +79,10 @@ pub struct SharedState {
     pub connections: Arc<Connections>,
     /// Signals that the index has a new report on an ingress Gateway.
     pub gateways_changed: Arc<Notify>,
+    /// The settings of this cluster.
+    pub own_cluster: Arc<remote::OwnCluster>,
+    /// The state of the remote clusters. None while multi-cluster support is off.
+    pub remotes: Option<Clusters>,
     pub(crate) status_queue: Arc<StatusQueue>,
 }
 
@@ -84,6 +90,9 @@ pub struct SharedState {
 #[derive(Debug)]
 pub struct Controller {
     source: Source,
+    remotes: Option<RemoteClusters>,
+    /// How long startup waits for the remote clusters.
+    remote_timeout: Duration,
     state: SharedState,
     reported: BTreeSet<String>,
     jwks_sources: watch::Sender<BTreeSet<JwksSource>>,
@@ -105,7 +114,7 @@ pub struct StatusSink {
 impl Controller {
     /// Spawns the controller loop, the fetchers of JWKS and referenced objects, and the status writer.
     pub fn start(
-        source: Source,
+        (source, remotes): (Source, Option<RemoteClusters>),
         state: SharedState,
         (sink, fetcher): (StatusSink, JwksFetcher),
         client: Option<Client>,
@@ -129,6 +138,8 @@ impl Controller {
         }
         let controller = Self {
             source,
+            remotes,
+            remote_timeout: config.remote_cluster_timeout,
             state: state.clone(),
             reported: BTreeSet::new(),
             jwks_sources,
@@ -148,11 +159,14 @@ impl Controller {
         let Some(batch) = self.initial_batch(&drain).await else {
             return;
         };
-        let changes = self.state.index.write().apply(batch.events);
+        let (changes, mut problems) = (self.apply(batch.events), batch.problems);
+        let Some(changes) = self.with_remotes(changes, &mut problems, &drain).await else {
+            return;
+        };
         let jwks_changes = self.initial_jwks().await;
         let changes = changes.merge(jwks_changes);
         let changes = self.with_references(changes, INITIAL_FETCH_TIMEOUT).await;
-        self.publish(changes, batch.problems);
+        self.publish(changes, problems);
         let counts = {
             let tables = self.state.xds_cache.read();
             let served = tables
@@ -180,6 +194,12 @@ impl Controller {
         loop {
             let batch = tokio::select! {
                 batch = self.source.next() => batch,
+                remote_changes = remote::next(&mut self.remotes) => {
+                    let changes = remote::apply(&self.state, remote_changes);
+                    let problems = self.state.source_problems.read().clone();
+                    self.publish(changes, problems);
+                    continue;
+                }
                 Some((source, keys)) = self.jwks_rx.recv() => {
                     let changes = self.state.index.write().set_jwks(source, keys);
                     let problems = self.state.source_problems.read().clone();
@@ -217,12 +237,50 @@ impl Controller {
                 true => batch,
                 false => self.debounce(batch).await,
             };
-            let changes = self.state.index.write().apply(batch.events);
+            let changes = self.apply(batch.events);
             self.request_jwks();
             let changes = self.with_references(changes, REFERENCE_TIMEOUT).await;
             self.publish(changes, batch.problems);
             published = Instant::now();
         }
+    }
+
+    /// Applies local events, which may change which services are global.
+    fn apply(&self, events: Events) -> Changes {
+        let mut index = self.state.index.write();
+        let changes = index.apply(events);
+        if let Some(remotes) = &self.remotes {
+            remotes.set_scope(index.service_scope());
+        }
+        changes
+    }
+
+    /// Waits for the remote clusters for a bounded time, so that a restart does not take their endpoints from the
+    /// proxies. Adds what they and the own cluster change meanwhile. Returns None on shutdown.
+    async fn with_remotes(
+        &mut self,
+        mut changes: Changes,
+        problems: &mut Vec<cluster::Problem>,
+        drain: &DrainSignal,
+    ) -> Option<Changes> {
+        let Some(mut clusters) = self.state.remotes.clone() else {
+            return Some(changes);
+        };
+        let deadline = Instant::now() + self.remote_timeout;
+        loop {
+            let more = tokio::select! {
+                _ = tokio::time::timeout_at(deadline, clusters.settled()) => break,
+                remote_changes = remote::next(&mut self.remotes) => remote::apply(&self.state, remote_changes),
+                batch = self.source.next() => {
+                    *problems = batch.problems;
+                    self.apply(batch.events)
+                }
+                () = drain.requested() => return None,
+            };
+            changes = changes.merge(more);
+        }
+        let queued = self.remotes.as_mut().map(RemoteClusters::queued);
+        Some(changes.merge(remote::apply(&self.state, queued.unwrap_or_default())))
     }
 
     /// Collects batches until no security resource of unknown scope can be missing. Until then nothing is published, so

@@ -51,6 +51,12 @@ pub struct Config {
     pub trust_domain_is_set: bool,
     /// Whether the mesh configuration's `caCertificates` are trusted.
     pub multi_root: bool,
+    /// Whether remote clusters are read and east-west gateways deployed.
+    pub multi_cluster: bool,
+    /// How long startup waits for the remote clusters.
+    pub remote_cluster_timeout: Duration,
+    /// The network that ztunnels are installed with, if known.
+    pub network: Option<String>,
     /// The certificate authority.
     pub ca: CaConfig,
     /// Client authentication.
@@ -136,6 +142,9 @@ impl Config {
             poll_interval: poll_interval(&mut reader),
             trust_domain_is_set: reader.optional::<String>("TRUST_DOMAIN").is_some(),
             multi_root: reader.parse("ISTIO_MULTIROOT_MESH"),
+            multi_cluster: reader.parse("AMBIENT_ENABLE_MULTI_NETWORK"),
+            remote_cluster_timeout: duration(&mut reader, "PILOT_REMOTE_CLUSTER_TIMEOUT"),
+            network: reader.optional("NETWORK"),
             ca: CaConfig {
                 state_dir: reader.required("STATE_DIR").into(),
                 cacerts: reader.optional("CACERTS_DIR"),

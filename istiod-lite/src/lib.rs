@@ -14,7 +14,7 @@
 //! | [`xds`] | The resource cache, the ADS server and its sessions. |
 //! | `certificates` | The certificate signing service, and the loops that keep the CA current. |
 //! | `controllers` | Leader election, and the loops that write to the API server or poll other objects. |
-//! | `admin` | Monitoring and debug endpoints. |
+//! | `admin`, `cluster_probe` | Monitoring and debug endpoints; probes of the remote clusters. |
 //! | `serving`, `bearer`, `api_reads`, `clock` | The TLS listener, bearer tokens, single API reads and timestamps. |
 
 mod admin;
@@ -23,6 +23,7 @@ pub mod app;
 mod bearer;
 mod certificates;
 mod clock;
+mod cluster_probe;
 pub mod clusters;
 pub mod config;
 mod controllers;

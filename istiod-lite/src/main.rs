@@ -11,8 +11,10 @@ use ops::metrics::{Exposition, Limits, Metrics};
 use ops::{logging, shutdown};
 
 /// A log directive for the first crate also selects the others.
-const LOG_ALIASES: logging::TargetAliases =
-    &[("istiod_lite", &["model", "ca"]), ("cluster", &["kinds"])];
+const LOG_ALIASES: logging::TargetAliases = &[
+    ("istiod_lite", &["model", "ca", "multicluster"]),
+    ("cluster", &["kinds"]),
+];
 
 fn main() -> ExitCode {
     let config = match Config::read(&COMMAND_LINE.variables()) {

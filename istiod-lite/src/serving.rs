@@ -14,6 +14,7 @@ use arc_swap::ArcSwapOption;
 use ops::handshake_limiter::{HandshakeLimiter, HandshakePermit};
 use ops::shutdown::DrainSignal;
 use rustls::ServerConfig;
+use rustls::pki_types::CertificateDer;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -66,7 +67,7 @@ impl ResolvesServerCert for ServingCertResolver {
     }
 }
 
-/// TLS 1.2 and 1.3, HTTP/2 only. Clients authenticate by token.
+/// TLS 1.2 and 1.3, HTTP/2 only. Clients authenticate each request, by token or by their optional certificate.
 ///
 /// # Errors
 /// The crypto provider does not support these versions.
@@ -76,7 +77,7 @@ pub(crate) fn tls_config(
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?
-        .with_no_client_auth()
+        .with_client_cert_verifier(ca::authenticate::optional_client_auth())
         .with_cert_resolver(resolver);
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(Arc::new(config))
@@ -182,6 +183,14 @@ async fn handshake(
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerAddr(pub SocketAddr);
 
+/// The client of a connection.
+#[derive(Debug, Clone)]
+pub(crate) struct TlsPeer {
+    pub address: PeerAddr,
+    /// The chain that it presented, which is not verified yet. Empty if it has none.
+    pub certificates: Arc<[CertificateDer<'static>]>,
+}
+
 /// An established TLS connection. Reads fail once the connection limiter evicts it.
 pub(crate) struct TlsConnection {
     stream: Box<TlsStream<TcpStream>>,
@@ -206,10 +215,14 @@ impl TlsConnection {
 }
 
 impl Connected for TlsConnection {
-    type ConnectInfo = PeerAddr;
+    type ConnectInfo = TlsPeer;
 
-    fn connect_info(&self) -> PeerAddr {
-        self.peer
+    fn connect_info(&self) -> TlsPeer {
+        let certificates = self.stream.get_ref().1.peer_certificates();
+        TlsPeer {
+            address: self.peer,
+            certificates: certificates.unwrap_or_default().into(),
+        }
     }
 }
 

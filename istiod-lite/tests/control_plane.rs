@@ -7,6 +7,11 @@ mod support;
 
 #[path = "control_plane/plugins.rs"]
 mod plugins;
+#[allow(unreachable_pub, reason = "shared with the benchmarks")]
+#[path = "support/remote_cluster.rs"]
+mod remote_cluster;
+#[path = "control_plane/remote_clusters.rs"]
+mod remote_clusters;
 
 use std::fs;
 use std::time::{Duration, Instant};

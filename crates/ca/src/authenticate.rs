@@ -7,6 +7,8 @@
 //!  Caller + requested identity + pods ─► node: authorization ─► allowed, or an IdentityDenial
 //! ```
 //!
+//! A machine has no pod. It proves its service account with a token or a certificate, and names its WorkloadEntry.
+//!
 //! A denied caller gets a generic error; only the log has the reason.
 
 pub mod claims;
@@ -18,6 +20,9 @@ pub mod review;
 
 use std::path::Path;
 use std::time::SystemTime;
+
+pub use identity::WORKLOAD_ENTRY_HEADER;
+pub use identity::tls::{optional_client_auth, verify_client};
 
 use self::claims::{ClaimsError, ExpectedClaims};
 use self::keys::{JwksError, JwksFile};
@@ -31,14 +36,42 @@ pub const AUTH_FAILURE_MESSAGE: &str = "authentication failure";
 /// The error for clients while the TokenReview API is unavailable.
 pub const REVIEW_OUTAGE_MESSAGE: &str = "tokens can't be reviewed now";
 
-/// A pod authenticated by its service account token.
+/// An authenticated pod or machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caller {
     pub namespace: String,
     pub service_account: String,
-    pub pod: BoundPod,
+    pub workload: CallerWorkload,
     /// The node named in the token. Tokens of older clusters have none.
     pub node: Option<String>,
+}
+
+/// What runs as a caller's service account.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CallerWorkload {
+    Pod(BoundPod),
+    /// A machine outside the cluster. Its credentials prove only the service account, so the name is its own claim.
+    Machine {
+        entry: String,
+    },
+}
+
+impl Caller {
+    /// The caller's pod; `None` for a machine.
+    pub fn pod(&self) -> Option<&BoundPod> {
+        match &self.workload {
+            CallerWorkload::Pod(pod) => Some(pod),
+            CallerWorkload::Machine { .. } => None,
+        }
+    }
+
+    /// Distinguishes the caller from all other pods and machines.
+    pub fn key(&self) -> String {
+        match &self.workload {
+            CallerWorkload::Pod(pod) => pod.uid.clone(),
+            CallerWorkload::Machine { entry } => format!("machine/{}/{entry}", self.namespace),
+        }
+    }
 }
 
 /// The pod that a token was issued for.
@@ -51,10 +84,14 @@ pub struct BoundPod {
 /// Prints `namespace/service-account (pod web)`.
 impl std::fmt::Display for Caller {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (kind, name) = match &self.workload {
+            CallerWorkload::Pod(pod) => ("pod", &pod.name),
+            CallerWorkload::Machine { entry } => ("WorkloadEntry", entry),
+        };
         write!(
             f,
-            "{}/{} (pod {})",
-            self.namespace, self.service_account, self.pod.name
+            "{}/{} ({kind} {name})",
+            self.namespace, self.service_account
         )
     }
 }
@@ -74,6 +111,22 @@ impl AuthenticationError {
     /// Whether the API server is at fault rather than the token, so that a retry may succeed.
     pub fn is_outage(&self) -> bool {
         matches!(self, Self::Review(ReviewError::Request(_)))
+    }
+
+    /// The namespace and service account of a token that is valid except that it names no pod. The binding is checked
+    /// last.
+    pub fn unbound_account(&self) -> Option<(&str, &str)> {
+        match self {
+            Self::Claims(ClaimsError::NotBound {
+                namespace,
+                service_account,
+            })
+            | Self::Review(ReviewError::NotBound {
+                namespace,
+                service_account,
+            }) => Some((namespace, service_account)),
+            _ => None,
+        }
     }
 }
 
@@ -105,14 +158,12 @@ impl TokenSource {
         token: &str,
         now: SystemTime,
     ) -> Result<String, AuthenticationError> {
-        // The binding is checked last, so these errors mean that all else is valid.
         match self.authenticate(token, now).await {
-            Ok(Caller { namespace, .. })
-            | Err(
-                AuthenticationError::Claims(ClaimsError::NotBound { namespace, .. })
-                | AuthenticationError::Review(ReviewError::NotBound { namespace, .. }),
-            ) => Ok(namespace),
-            Err(error) => Err(error),
+            Ok(caller) => Ok(caller.namespace),
+            Err(error) => match error.unbound_account() {
+                Some((namespace, _)) => Ok(namespace.to_owned()),
+                None => Err(error),
+            },
         }
     }
 }

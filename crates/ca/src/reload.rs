@@ -287,7 +287,7 @@ impl Ca {
     }
 
     /// The root of the bundle that the signer chains to.
-    fn signing_root(&self) -> Option<&rotation::RootCert> {
+    pub(crate) fn signing_root(&self) -> Option<&rotation::RootCert> {
         let mut roots = self.bundle.roots.iter();
         roots.find(|root| root.anchor == self.signing.chain.root)
     }

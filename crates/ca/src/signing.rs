@@ -312,6 +312,11 @@ impl Ca {
         &self.bundle.pem
     }
 
+    /// The root that this CA signs under, as PEM.
+    pub fn signing_root_pem(&self) -> &str {
+        self.signing_root().map_or("", |root| &root.pem)
+    }
+
     /// The earliest expiry in the CA's chain.
     pub fn not_after(&self) -> SystemTime {
         self.signing.chain.not_after().into()

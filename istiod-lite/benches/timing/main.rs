@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Latency bounds of the control plane. Run them on an idle machine.
+//! Latency and memory bounds of the control plane. Run them on an idle machine.
 
 #[allow(
     dead_code,
@@ -9,6 +9,15 @@
 #[path = "../../tests/support/mod.rs"]
 mod support;
 
+#[allow(
+    dead_code,
+    unreachable_pub,
+    reason = "shared with the tests, which use all of it"
+)]
+#[path = "../../tests/support/remote_cluster.rs"]
+mod remote_cluster;
+
+mod remote_clusters;
 mod scaling;
 
 use std::time::{Duration, Instant};

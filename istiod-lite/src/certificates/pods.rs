@@ -21,6 +21,10 @@ impl PodLookup for IndexedPods<'_> {
         })
     }
 
+    fn machine_service_account(&self, namespace: &str, entry: &str) -> Option<&str> {
+        self.0.machine_service_account(namespace, entry)
+    }
+
     fn has_live_pod(&self, node: &str, namespace: &str, service_account: &str) -> bool {
         self.0.has_live_pod(node, namespace, service_account)
     }

@@ -1,16 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Istio's certificate signing service (gRPC).
 //!
-//! A caller authenticates with its token. It gets a certificate for its own identity or, as a node proxy, for a pod on
+//! An authenticated caller gets a certificate for its own identity or, as a node proxy, for a pod on
 //! its node. The reason for a denial goes to the log and a counter, not to the caller.
 
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use ca::authenticate::{
-    AUTH_FAILURE_MESSAGE, AuthenticationError, Caller, IdentityDenial, REVIEW_OUTAGE_MESSAGE,
-    TokenSource,
-};
+use ca::authenticate::{AUTH_FAILURE_MESSAGE, Caller, IdentityDenial, REVIEW_OUTAGE_MESSAGE};
 use ca::signing::SignError;
 use proto::ca::istio_certificate_service_server::IstioCertificateService;
 use proto::ca::{IstioCertificateRequest, IstioCertificateResponse};
@@ -18,9 +15,10 @@ use spiffe::{SpiffeError, SpiffeId};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
+use super::authenticator::{Authenticator, CallerError};
 use super::pods::IndexedPods;
 use super::reconciler::CaContext;
-use crate::bearer;
+use crate::serving::TlsPeer;
 
 /// The key in a request's metadata that names the identity to impersonate.
 const IMPERSONATED_IDENTITY: &str = "ImpersonatedIdentity";
@@ -33,7 +31,7 @@ pub(crate) struct CaService {
     /// The CA and its authorizer.
     pub context: CaContext,
     /// Authenticates callers.
-    pub tokens: Arc<TokenSource>,
+    pub callers: Arc<Authenticator>,
     /// The id of this cluster.
     pub cluster_id: Arc<str>,
 }
@@ -41,10 +39,8 @@ pub(crate) struct CaService {
 /// Why a certificate request failed.
 #[derive(Debug, thiserror::Error)]
 enum CsrError {
-    #[error("missing bearer token")]
-    NoToken,
     #[error(transparent)]
-    Token(#[from] AuthenticationError),
+    Caller(#[from] CallerError),
     #[error("the request names cluster {0:?}")]
     Cluster(String),
     #[error("an impersonation request must name its cluster")]
@@ -81,9 +77,8 @@ impl CsrError {
             Self::Sign { error, .. } => {
                 Status::new(error.code(), "the certificate can't be signed")
             }
-            Self::Token(error) if error.is_outage() => Status::unavailable(REVIEW_OUTAGE_MESSAGE),
-            Self::NoToken
-            | Self::Token(_)
+            Self::Caller(error) if error.is_outage() => Status::unavailable(REVIEW_OUTAGE_MESSAGE),
+            Self::Caller(_)
             | Self::Cluster(_)
             | Self::NoCluster
             | Self::Identity { .. }
@@ -94,13 +89,12 @@ impl CsrError {
     /// The `reason` label of the counter.
     fn label(&self) -> &'static str {
         match self {
-            Self::NoToken => "no_token",
-            Self::Token(error) if error.is_outage() => "token_review",
-            Self::Token(_) => "token",
+            Self::Caller(error) => error.label(),
             Self::Cluster(_) | Self::NoCluster => "cluster",
             Self::Identity { .. } => "identity",
             Self::Denied { denial, .. } => match &**denial {
-                IdentityDenial::NotTrusted { .. } => "not_trusted",
+                IdentityDenial::NotTrusted { .. } | IdentityDenial::Machine => "not_trusted",
+                IdentityDenial::NoEntry { .. } => "no_entry",
                 IdentityDenial::NoPod { .. } => "no_pod",
                 IdentityDenial::UidMismatch { .. } => "other_uid",
                 IdentityDenial::ServiceAccountMismatch { .. } => "other_service_account",
@@ -130,8 +124,8 @@ impl IstioCertificateService for CaService {
     ) -> Result<Response<IstioCertificateResponse>, Status> {
         metrics::counter!("citadel_server_csr_count_total").increment(1);
         metrics::counter!("citadel_server_csr_count").increment(1);
-        let (metadata, _, request) = request.into_parts();
-        match self.issue(&metadata, &request).await {
+        let (metadata, extensions, request) = request.into_parts();
+        match self.issue(&metadata, extensions.get(), &request).await {
             Ok(cert_chain) => {
                 metrics::counter!("citadel_server_success_cert_issuance_count_total").increment(1);
                 metrics::counter!("citadel_server_success_cert_issuance_count").increment(1);
@@ -151,11 +145,11 @@ impl CaService {
     async fn issue(
         &self,
         metadata: &MetadataMap,
+        peer: Option<&TlsPeer>,
         request: &IstioCertificateRequest,
     ) -> Result<Vec<String>, CsrError> {
         let now = SystemTime::now();
-        let token = bearer::token(metadata).ok_or(CsrError::NoToken)?;
-        let caller = self.tokens.authenticate(token, now).await?;
+        let caller = self.callers.authenticate(metadata, peer).await?;
         let cluster = self.check_cluster(metadata)?;
         let identity = match impersonated(request) {
             Some(text) => {

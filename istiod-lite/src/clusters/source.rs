@@ -13,6 +13,8 @@ use model::input::istio::mesh_config;
 use model::input::istio::mesh_config::MeshConfig;
 use model::installation::Installation;
 use model::wellknown;
+use multicluster::{Directories, RemoteClusters};
+use ops::metrics::Metrics;
 use ops::shutdown::DrainSignal;
 use tokio::task::JoinHandle;
 
@@ -65,6 +67,40 @@ impl ClusterBackend {
             Self::Directory(path) => Directory::open_persistent(path, state.join(SAVED_MANIFESTS))?,
             Self::ApiServer { connection, .. } => Api::open(connection, watch_specs(config))?,
         })
+    }
+
+    /// Starts watching the remote Secrets, if multi-cluster support is on. They have a source of their own, so that a
+    /// missing right does not stop the own cluster's sync.
+    ///
+    /// # Errors
+    /// If the directory cannot be read, or a thread cannot be spawned.
+    pub fn remotes(
+        &self,
+        config: &Config,
+        metrics: &Metrics,
+    ) -> anyhow::Result<Option<RemoteClusters>> {
+        if !config.multi_cluster {
+            return Ok(None);
+        }
+        let namespace = &config.installation.namespace;
+        let (secrets, directories) = match self {
+            Self::Directory(path) => (Directory::open(path)?, Directories::Allowed),
+            Self::ApiServer { connection, .. } => {
+                let spec = WatchSpec::all(Kind::Secret).in_namespace(namespace);
+                let spec = spec.with_labels(format!("{}=true", multicluster::SECRET_LABEL));
+                (Api::open(connection, [spec])?, Directories::Refused)
+            }
+        };
+        let settings = multicluster::Settings {
+            mesh: config.mesh.clone(),
+            namespace: namespace.clone(),
+            directories,
+            sync_timeout: config.remote_cluster_timeout,
+        };
+        let remotes = RemoteClusters::start(secrets, settings, metrics);
+        Ok(Some(remotes.context(
+            "failed to start the thread of the remote clusters",
+        )?))
     }
 
     /// Reads the mesh configuration once, for the keys that take effect at startup. Waits for the API server. Invalid

@@ -42,6 +42,15 @@ const VARIABLES: &[Variable] = &[
         .flag("multi-root").syntax(Syntax::BOOLEAN),
     variable("CLUSTER_DOMAIN", "cluster.local", "DNS domain of the cluster").flag("domain"),
     variable("CLUSTER_ID", "Kubernetes", "Cluster ID").flag("cluster-id"),
+    variable("AMBIENT_ENABLE_MULTI_NETWORK", "false",
+        "Whether to read the clusters that remote Secrets name, and to deploy east-west gateways")
+        .flag("multi-network").syntax(Syntax::BOOLEAN),
+    variable("PILOT_REMOTE_CLUSTER_TIMEOUT", "30s",
+        "How long startup waits for remote clusters; one that is slower is added once it has synced")
+        .flag("remote-cluster-timeout"),
+    variable("NETWORK", "",
+        "The network that ztunnels are installed with. The cluster's network is the root namespace's label \
+         topology.istio.io/network; a difference is reported").flag("network"),
     variable("POD_NAME", "istiod-lite", "Name of this replica, unique among the replicas").flag("pod-name"),
     variable("ROOT_NAMESPACE", "istio-system",
         "Namespace of the control plane, its CA and the mesh configuration. Its policies apply mesh-wide, unless \

@@ -88,10 +88,14 @@ impl NodeMetadata {
         caller: &Caller,
         pods: &impl GatewayLookup,
     ) -> Result<Option<NamespacedName>, GatewayClaimError> {
-        let (namespace, pod) = (&caller.namespace, &caller.pod);
         if !self.claims_gateway() {
             return Ok(None);
         }
+        let namespace = &caller.namespace;
+        // A machine is never a gateway, so it gets no keys and no pull secrets.
+        let pod = caller.pod().ok_or_else(|| GatewayClaimError::Mismatch {
+            claimed: self.gateway.clone().unwrap_or_default(),
+        })?;
         let label = pods.gateway_of(namespace, &pod.name, &pod.uid);
         let label = label.ok_or(GatewayClaimError::UnknownPod)?;
         let Some(claimed) = &self.gateway else {
@@ -178,17 +182,17 @@ fn label(node: &ads::Node, key: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ca::authenticate::BoundPod;
+    use ca::authenticate::{BoundPod, CallerWorkload};
 
     #[test]
     fn node_metadata_must_match_the_token() {
         let caller = Caller {
             namespace: "istio-system".into(),
             service_account: "ztunnel".into(),
-            pod: BoundPod {
+            workload: CallerWorkload::Pod(BoundPod {
                 name: "z".into(),
                 uid: "u".into(),
-            },
+            }),
             node: None,
         };
         let node = |namespace: Option<&str>, account: Option<&str>| NodeMetadata {
@@ -227,6 +231,28 @@ mod tests {
     }
 
     #[test]
+    fn a_machine_is_never_a_gateway() {
+        let machine = Caller {
+            namespace: "shop".into(),
+            service_account: "gate".into(),
+            workload: CallerWorkload::Machine { entry: "w".into() },
+            node: None,
+        };
+        for (id, gateway) in [("waypoint~", Some("gate")), ("router~", None)] {
+            let node = NodeMetadata {
+                id: id.into(),
+                gateway: gateway.map(Into::into),
+                ..NodeMetadata::default()
+            };
+            let claim = node.waypoint(&machine, &OnePod);
+            assert!(
+                matches!(claim, Err(GatewayClaimError::Mismatch { .. })),
+                "{claim:?}"
+            );
+        }
+    }
+
+    #[test]
     fn a_waypoint_is_the_one_that_its_pod_is_an_instance_of() {
         let resolve = |gateway: Option<&str>, namespace: &str, uid: &str| {
             let node = NodeMetadata {
@@ -237,10 +263,10 @@ mod tests {
             let caller = Caller {
                 namespace: namespace.into(),
                 service_account: "gate".into(),
-                pod: BoundPod {
+                workload: CallerWorkload::Pod(BoundPod {
                     name: "w".into(),
                     uid: uid.into(),
-                },
+                }),
                 node: None,
             };
             node.waypoint(&caller, &OnePod)

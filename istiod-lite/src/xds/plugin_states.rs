@@ -71,7 +71,11 @@ impl ClientStates {
             };
             let detail = match state {
                 LoadState::Loaded | LoadState::Loading => String::new(),
-                _ => format!("pod {}/{}: {reason}", caller.namespace, caller.pod.name),
+                _ => format!(
+                    "pod {}/{}: {reason}",
+                    caller.namespace,
+                    caller.pod().map_or("", |pod| &pod.name)
+                ),
             };
             let public = plugin.version.public(ResourceType::Plugin, &plugin.body);
             reports.add(name, &public, LoadReport { state, detail });

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The xDS server (ADS): authenticates each call by its service account token, and starts its task.
+//! The xDS server (ADS): authenticates each call and starts its task.
 //!
 //! A delta stream gets the resources that it subscribes to, and their changes. A state-of-the-world stream gets one
 //! debug response.
@@ -10,9 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
-use ca::authenticate::{
-    AUTH_FAILURE_MESSAGE, AuthenticationError, NodeAccount, REVIEW_OUTAGE_MESSAGE, TokenSource,
-};
+use ca::authenticate::{AUTH_FAILURE_MESSAGE, NodeAccount, REVIEW_OUTAGE_MESSAGE};
 use http::{HeaderMap, Request, Response};
 use model::index::Index;
 use ops::shutdown::DrainSignal;
@@ -35,6 +33,8 @@ use super::node::NodeMetadata;
 use super::refusal::Refusal;
 use super::stream::{ClientStream, StreamContext};
 use crate::bearer;
+use crate::certificates::authenticator::{Authenticator, CallerError};
+use crate::serving::TlsPeer;
 
 /// How many responses may be queued for a slow client.
 const RESPONSE_QUEUE_SIZE: usize = 4;
@@ -45,7 +45,6 @@ const DEBUG_STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone)]
 pub(crate) struct XdsService {
     context: StreamContext,
-    tokens: Arc<TokenSource>,
     replica: Arc<str>,
 }
 
@@ -54,7 +53,7 @@ impl XdsService {
     pub(crate) fn new(
         cache: Arc<XdsCache>,
         index: Arc<RwLock<Index>>,
-        tokens: Arc<TokenSource>,
+        callers: Arc<Authenticator>,
         connections: Arc<Connections>,
         replica: &str,
         node_accounts: &[NodeAccount],
@@ -66,21 +65,22 @@ impl XdsService {
                 index,
                 connections,
                 node_accounts: node_accounts.into(),
+                callers,
                 drain,
             },
-            tokens,
             replica: replica.into(),
         }
     }
 
     async fn delta_stream(self, request: Request<Body>) -> Result<Response<Body>, Status> {
         let (head, body) = request.into_parts();
-        let token = token(head.headers)?;
-        let caller = self.tokens.authenticate(&token, SystemTime::now()).await;
+        let metadata = MetadataMap::from_headers(head.headers);
+        let peer = head.extensions.get::<TlsPeer>();
+        let caller = self.context.callers.authenticate(&metadata, peer).await;
         let caller = caller.map_err(|error| unauthenticated(&error))?;
-        let slot = self.reserve(&caller.pod.uid, &caller)?;
+        let slot = self.reserve(&caller.key(), &caller)?;
         let (responses, response) = streaming_response(RESPONSE_QUEUE_SIZE, slot);
-        let peer = head.extensions.get().copied();
+        let peer = peer.map(|peer| peer.address);
         let stream = ClientStream::new(self.context, caller, peer, responses);
         tokio::spawn(Box::pin(stream.run(body)));
         Ok(response)
@@ -90,8 +90,9 @@ impl XdsService {
     async fn debug_stream(self, request: Request<Body>) -> Result<Response<Body>, Status> {
         let (head, body) = request.into_parts();
         let token = token(head.headers)?;
-        let namespace = self.tokens.namespace(&token, SystemTime::now()).await;
-        let namespace = namespace.map_err(|error| unauthenticated(&error))?;
+        let tokens = &self.context.callers.tokens;
+        let namespace = tokens.namespace(&token, SystemTime::now()).await;
+        let namespace = namespace.map_err(|error| unauthenticated(&error.into()))?;
         let slot = self.reserve(&format!("namespace/{namespace}"), &namespace)?;
         let (responses, response) = streaming_response(1, slot);
         let decoder = ProstDecoder::<DiscoveryRequest>::new(BufferSettings::default());
@@ -186,24 +187,17 @@ impl Service<Request<Body>> for XdsService {
 
 fn token(headers: HeaderMap) -> Result<String, Status> {
     let metadata = MetadataMap::from_headers(headers);
-    bearer::token(&metadata).map(str::to_owned).ok_or_else(|| {
-        Refusal::NoToken.count();
-        Status::unauthenticated(AUTH_FAILURE_MESSAGE)
-    })
+    let token = bearer::token(&metadata).map(str::to_owned);
+    token.ok_or_else(|| unauthenticated(&CallerError::NoToken))
 }
 
-fn unauthenticated(error: &AuthenticationError) -> Status {
-    tracing::warn!(%error, "discovery client refused");
-    let (reason, status) = match error.is_outage() {
-        true => (
-            Refusal::TokenReview,
-            Status::unavailable(REVIEW_OUTAGE_MESSAGE),
-        ),
-        false => (
-            Refusal::Token,
-            Status::unauthenticated(AUTH_FAILURE_MESSAGE),
-        ),
-    };
-    reason.count();
-    status
+fn unauthenticated(error: &CallerError) -> Status {
+    if !matches!(error, CallerError::NoToken) {
+        tracing::warn!(%error, "discovery client refused");
+    }
+    Refusal::Caller(error.label()).count();
+    match error.is_outage() {
+        true => Status::unavailable(REVIEW_OUTAGE_MESSAGE),
+        false => Status::unauthenticated(AUTH_FAILURE_MESSAGE),
+    }
 }

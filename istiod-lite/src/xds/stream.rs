@@ -29,12 +29,15 @@ use super::refusal::Refusal;
 use super::request::{DeltaRequest, RequestDecoder, RequestError};
 use super::session::{KeyAccess, RequestOutcome, Session};
 use super::{pilot_metrics, rejections};
+use crate::certificates::authenticator::Authenticator;
 use crate::serving::PeerAddr;
 
 /// How long the first workload response waits for the client's policy subscription.
 const POLICY_WAIT_TIMEOUT: Duration = Duration::from_millis(100);
 /// Streams are closed after about this long, so that clients rebalance across replicas.
 const MAX_STREAM_AGE: Duration = Duration::from_secs(30 * 60);
+/// How long the stream of a removed machine stays open, so that it receives the removal of its workload.
+const REMOVAL_GRACE: Duration = Duration::from_secs(5);
 
 /// What all streams share.
 #[derive(Debug, Clone)]
@@ -43,6 +46,7 @@ pub(super) struct StreamContext {
     pub(super) index: Arc<RwLock<Index>>,
     pub(super) connections: Arc<Connections>,
     pub(super) node_accounts: Arc<[NodeAccount]>,
+    pub(super) callers: Arc<Authenticator>,
     pub(super) drain: DrainSignal,
 }
 
@@ -124,7 +128,7 @@ impl ClientStream {
             account.namespace == self.caller.namespace
                 && account.service_account == self.caller.service_account
         };
-        match self.context.node_accounts.iter().any(is_caller) {
+        match self.caller.pod().is_some() && self.context.node_accounts.iter().any(is_caller) {
             true => ClientRole::NodeProxy,
             false => ClientRole::Other,
         }
@@ -192,10 +196,13 @@ impl ClientStream {
         let mut updates = self.context.cache.watch();
         let drain = self.context.drain.clone();
         let policy_deadline = Instant::now() + POLICY_WAIT_TIMEOUT;
-        let age_deadline =
+        let mut age_deadline =
             Instant::now() + MAX_STREAM_AGE.mul_f64(rand::rng().random_range(0.9..1.1));
         self.handle_request(first, connection).await?;
         loop {
+            if self.context.callers.is_removed_machine(&self.caller) {
+                age_deadline = age_deadline.min(Instant::now() + REMOVAL_GRACE);
+            }
             self.push().await?;
             connection.update(&self.session);
             connection.set_rejections(&self.rejections);
@@ -271,7 +278,8 @@ impl ClientStream {
     /// Any pod may open a stream, so only two kinds of client can mark an object as rejected: a waypoint, for the resources
     /// that are its own, and a proxy in the root namespace.
     fn record_rejection(&mut self, kind: ResourceType, message: &str) {
-        let is_system = self.context.index.read().root_namespace() == self.caller.namespace;
+        let is_system = self.caller.pod().is_some()
+            && self.context.index.read().root_namespace() == self.caller.namespace;
         let tables = self.context.cache.read();
         let table = match (kind, self.session.waypoint()) {
             (_, Some(waypoint)) if kind.is_per_gateway() => {
@@ -384,7 +392,7 @@ impl ClientStream {
         };
         if let Some(reports) = reports {
             let all = &self.context.connections.plugins;
-            all.set(connection.id(), &self.caller.pod.uid, reports);
+            all.set(connection.id(), &self.caller.key(), reports);
         }
     }
 

@@ -32,6 +32,7 @@ const QUIET_PERIOD: Duration = Duration::from_millis(300);
 pub struct TestServer {
     directory: TempDir,
     key: KeyPair,
+    arguments: Vec<String>,
     pub running: ServerHandle,
     pub shutdown: Shutdown,
 }
@@ -66,6 +67,12 @@ pub fn pod(namespace: &str, name: &str, account: &str, node: &str, uid: &str, ip
 impl TestServer {
     /// Starts a control plane with these manifest files.
     pub async fn start(files: &[(&str, Value)]) -> Self {
+        Self::start_with(files, &[]).await
+    }
+
+    /// The same, with further flags.
+    pub async fn start_with(files: &[(&str, Value)], arguments: &[&str]) -> Self {
+        let arguments: Vec<String> = arguments.iter().map(ToString::to_string).collect();
         let directory = tempfile::tempdir().expect("a directory");
         let key = KeyPair::generate().expect("a key");
         fs::write(directory.path().join("jwks.json"), jwks(&key)).expect("written");
@@ -73,10 +80,11 @@ impl TestServer {
         for (name, object) in files {
             write(&directory.path().join("manifests").join(name), object);
         }
-        let (running, shutdown) = run(directory.path()).await;
+        let (running, shutdown) = run(directory.path(), &arguments).await;
         Self {
             directory,
             key,
+            arguments,
             running,
             shutdown,
         }
@@ -86,7 +94,7 @@ impl TestServer {
     pub async fn restart(&mut self) {
         self.shutdown.start();
         self.running.finished().await.expect("a clean shutdown");
-        (self.running, self.shutdown) = run(self.directory.path()).await;
+        (self.running, self.shutdown) = run(self.directory.path(), &self.arguments).await;
     }
 
     pub fn put(&self, name: &str, object: &Value) {
@@ -174,7 +182,7 @@ impl TestServer {
     }
 }
 
-async fn page(address: std::net::SocketAddr, path: &str) -> String {
+pub async fn page(address: std::net::SocketAddr, path: &str) -> String {
     let mut socket = tokio::net::TcpStream::connect(address)
         .await
         .expect("connected");
@@ -185,7 +193,7 @@ async fn page(address: std::net::SocketAddr, path: &str) -> String {
     response
 }
 
-async fn run(directory: &Path) -> (ServerHandle, Shutdown) {
+async fn run(directory: &Path, further: &[String]) -> (ServerHandle, Shutdown) {
     let path = |name: &str| directory.join(name).to_string_lossy().into_owned();
     let arguments = [
         format!("--source=dir:{}", path("manifests")),
@@ -197,7 +205,7 @@ async fn run(directory: &Path) -> (ServerHandle, Shutdown) {
         "--monitoring=127.0.0.1:0".to_owned(),
         "--name=127.0.0.1".to_owned(),
     ];
-    let variables = COMMAND_LINE.apply(arguments, Default::default());
+    let variables = COMMAND_LINE.apply(arguments.iter().chain(further), Default::default());
     let config = Config::read(&variables.expect("flags")).expect("valid");
     let (shutdown, drain) = shutdown::channel();
     let metrics = Metrics::new(Limits::default());
@@ -213,7 +221,7 @@ fn write(path: &Path, object: &Value) {
 }
 
 /// The JWKS of an EC P-256 key. The point is the last 64 bytes of the public key's DER.
-fn jwks(key: &KeyPair) -> String {
+pub fn jwks(key: &KeyPair) -> String {
     let der = key.subject_public_key_info();
     let (x, y) = der[der.len() - 64..].split_at(32);
     json!({"keys": [{

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::Deserialize;
 
-use super::{BoundPod, Caller};
+use super::{BoundPod, Caller, CallerWorkload};
 
 /// The claims that a token must have.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -159,7 +159,7 @@ pub(super) fn validate(
         Some(ObjectRef { name, uid }) if !name.is_empty() && !uid.is_empty() => Ok(Caller {
             namespace,
             service_account,
-            pod: BoundPod { name, uid },
+            workload: CallerWorkload::Pod(BoundPod { name, uid }),
             node: kubernetes
                 .node
                 .map(|node| node.name)

@@ -18,7 +18,11 @@ pub fn claims(json: &[u8], expected: &ExpectedClaims, now: SystemTime) {
     };
     if let Ok(caller) = claims::validate(claims, expected, now) {
         assert!(!caller.namespace.is_empty() && !caller.service_account.is_empty());
-        assert!(!caller.pod.name.is_empty() && !caller.pod.uid.is_empty());
+        assert!(
+            caller
+                .pod()
+                .is_some_and(|pod| !pod.name.is_empty() && !pod.uid.is_empty())
+        );
         assert_ne!(caller.node.as_deref(), Some(""));
     }
 }

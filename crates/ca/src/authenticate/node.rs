@@ -10,7 +10,7 @@ use std::str::FromStr;
 
 use spiffe::{SpiffeError, SpiffeId, TrustDomain};
 
-use super::Caller;
+use super::{BoundPod, Caller, CallerWorkload};
 
 /// A service account whose pods may impersonate the pods on their node (`CA_TRUSTED_NODE_ACCOUNTS`).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,13 +41,16 @@ impl FromStr for NodeAccount {
     }
 }
 
-/// Read access to the cluster's pods.
+/// Read access to the cluster's pods and WorkloadEntries.
 pub trait PodLookup {
     /// The pod of this name, in any phase.
     fn pod(&self, namespace: &str, name: &str) -> Option<PodInfo>;
 
     /// Whether the node has a pod with this service account that has not terminated.
     fn has_live_pod(&self, node: &str, namespace: &str, service_account: &str) -> bool;
+
+    /// The service account of a WorkloadEntry, if ztunnel captures its traffic.
+    fn machine_service_account(&self, namespace: &str, entry: &str) -> Option<&str>;
 }
 
 /// The fields of a pod that authorization uses.
@@ -106,6 +109,12 @@ pub enum IdentityDenial {
         found: String,
         expected: String,
     },
+    #[error(
+        "no WorkloadEntry {namespace}/{entry:?} has this service account and the annotation ambient.istio.io/redirection=enabled"
+    )]
+    NoEntry { namespace: String, entry: String },
+    #[error("a machine may not impersonate")]
+    Machine,
     #[error("identity {requested} is not in trust domain {expected}")]
     ForeignTrustDomain {
         requested: SpiffeId,
@@ -132,13 +141,22 @@ impl NodeAuthorizer {
         }
     }
 
-    /// The caller's own identity, if its pod matches its token.
+    /// The caller's own identity, if its pod or WorkloadEntry matches its credentials.
     pub fn own_identity(
         &self,
         caller: &Caller,
         pods: &impl PodLookup,
     ) -> Result<SpiffeId, IdentityDenial> {
-        verified_pod(caller, pods)?;
+        match &caller.workload {
+            CallerWorkload::Pod(bound) => drop(verified_pod(caller, bound, pods)?),
+            CallerWorkload::Machine { entry } => {
+                let account = pods.machine_service_account(&caller.namespace, entry);
+                if account != Some(&caller.service_account) {
+                    let (namespace, entry) = (caller.namespace.clone(), entry.clone());
+                    return Err(IdentityDenial::NoEntry { namespace, entry });
+                }
+            }
+        }
         SpiffeId::new(
             &self.trust_domain,
             &caller.namespace,
@@ -154,12 +172,13 @@ impl NodeAuthorizer {
         requested: &SpiffeId,
         pods: &impl PodLookup,
     ) -> Result<(), IdentityDenial> {
+        let bound = caller.pod().ok_or(IdentityDenial::Machine)?;
         self.check_trusted(caller)?;
-        let pod = verified_pod(caller, pods)?;
+        let pod = verified_pod(caller, bound, pods)?;
         let Some(node) = pod.node else {
             return Err(IdentityDenial::NoNode {
                 namespace: caller.namespace.clone(),
-                name: caller.pod.name.clone(),
+                name: bound.name.clone(),
             });
         };
         if requested.trust_domain() != self.trust_domain.as_str() {
@@ -193,17 +212,21 @@ impl NodeAuthorizer {
 }
 
 /// The caller's pod, if it exists and is the one that the token was issued for.
-fn verified_pod(caller: &Caller, pods: &impl PodLookup) -> Result<PodInfo, IdentityDenial> {
-    let (namespace, name) = (caller.namespace.clone(), caller.pod.name.clone());
+fn verified_pod(
+    caller: &Caller,
+    bound: &BoundPod,
+    pods: &impl PodLookup,
+) -> Result<PodInfo, IdentityDenial> {
+    let (namespace, name) = (caller.namespace.clone(), bound.name.clone());
     let Some(pod) = pods.pod(&namespace, &name) else {
         return Err(IdentityDenial::NoPod { namespace, name });
     };
-    if pod.uid != caller.pod.uid {
+    if pod.uid != bound.uid {
         return Err(IdentityDenial::UidMismatch {
             namespace,
             name,
             found: pod.uid,
-            expected: caller.pod.uid.clone(),
+            expected: bound.uid.clone(),
         });
     }
     if pod.service_account != caller.service_account {

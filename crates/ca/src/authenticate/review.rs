@@ -10,7 +10,7 @@ use http::{Request, header};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{BoundPod, Caller};
+use super::{BoundPod, Caller, CallerWorkload};
 
 const TOKEN_REVIEW_PATH: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
 /// The group that contains all service accounts.
@@ -32,8 +32,13 @@ pub enum ReviewError {
     },
     #[error("user {0:?} is not a service account")]
     NoServiceAccount(String),
-    #[error("for {username} is not bound to a pod by name and uid")]
-    NotBound { namespace: String, username: String },
+    #[error(
+        "for system:serviceaccount:{namespace}:{service_account} is not bound to a pod by name and uid"
+    )]
+    NotBound {
+        namespace: String,
+        service_account: String,
+    },
 }
 
 /// A TokenReview client.
@@ -129,13 +134,13 @@ fn parse_status(status: ReviewStatus, expected: &[String]) -> Result<Caller, Rev
     let (Some(name), Some(uid)) = (extra_value("pod-name"), extra_value("pod-uid")) else {
         return Err(ReviewError::NotBound {
             namespace: namespace.to_owned(),
-            username,
+            service_account: account.to_owned(),
         });
     };
     Ok(Caller {
         namespace: namespace.to_owned(),
         service_account: account.to_owned(),
-        pod: BoundPod { name, uid },
+        workload: CallerWorkload::Pod(BoundPod { name, uid }),
         node: extra_value("node-name"),
     })
 }
@@ -169,7 +174,7 @@ mod tests {
         let caller = parse(valid_status()).expect("accepted");
         assert_eq!(caller.to_string(), "istio-system/ztunnel (pod ztunnel-a)");
         assert_eq!(
-            (caller.pod.uid.as_str(), caller.node.as_deref()),
+            (caller.key().as_str(), caller.node.as_deref()),
             ("u", Some("node-a"))
         );
     }

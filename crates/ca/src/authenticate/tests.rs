@@ -73,10 +73,10 @@ fn caller() -> Caller {
     Caller {
         namespace: "istio-system".to_owned(),
         service_account: "ztunnel".to_owned(),
-        pod: BoundPod {
+        workload: CallerWorkload::Pod(BoundPod {
             name: "ztunnel-a".to_owned(),
             uid: "u1".to_owned(),
-        },
+        }),
         node: Some("a".to_owned()),
     }
 }
@@ -361,6 +361,10 @@ fn the_jwks_is_reloaded_on_change_and_kept_on_error() {
 struct Pods(BTreeMap<(&'static str, &'static str), PodInfo>);
 
 impl PodLookup for Pods {
+    fn machine_service_account(&self, namespace: &str, entry: &str) -> Option<&str> {
+        ((namespace, entry) == ("istio-system", "vm")).then_some("ztunnel")
+    }
+
     fn pod(&self, namespace: &str, name: &str) -> Option<PodInfo> {
         self.0.get(&(namespace, name)).cloned()
     }
@@ -538,19 +542,19 @@ fn any_live_pod_may_request_its_own_identity() {
     let web = Caller {
         namespace: "default".to_owned(),
         service_account: "web".to_owned(),
-        pod: BoundPod {
+        workload: CallerWorkload::Pod(BoundPod {
             name: "web".to_owned(),
             uid: "u3".to_owned(),
-        },
+        }),
         node: None,
     };
     let actual = authorizer().own_identity(&web, &pods()).unwrap();
     assert_eq!(actual.as_str(), "spiffe://cluster.local/ns/default/sa/web");
     let stale = Caller {
-        pod: BoundPod {
+        workload: CallerWorkload::Pod(BoundPod {
             uid: "u0".to_owned(),
-            ..web.pod.clone()
-        },
+            ..web.pod().unwrap().clone()
+        }),
         ..web
     };
     assert!(matches!(
@@ -569,4 +573,35 @@ fn node_accounts_are_written_as_namespace_and_name() {
     for text in ["", "ztunnel", "/ztunnel", "istio-system/", "a/b/c"] {
         assert!(text.parse::<NodeAccount>().is_err(), "{text}");
     }
+}
+
+#[test]
+fn a_machine_gets_only_the_identity_of_its_entry_even_as_a_trusted_node_account() {
+    let trusted = ["istio-system/ztunnel".parse().unwrap()];
+    let authorizer = NodeAuthorizer::new("cluster.local".parse().unwrap(), trusted);
+    let machine = |account: &str, entry: &str| Caller {
+        service_account: account.to_owned(),
+        workload: CallerWorkload::Machine {
+            entry: entry.to_owned(),
+        },
+        ..caller()
+    };
+    let own = |account, entry| authorizer.own_identity(&machine(account, entry), &pods());
+    let identity = own("ztunnel", "vm").unwrap();
+    assert_eq!(
+        identity.as_str(),
+        "spiffe://cluster.local/ns/istio-system/sa/ztunnel"
+    );
+    for (account, entry) in [("web", "vm"), ("ztunnel", "deleted")] {
+        assert!(matches!(
+            own(account, entry),
+            Err(IdentityDenial::NoEntry { .. })
+        ));
+    }
+    assert_eq!(
+        authorizer.may_impersonate(&caller(), &identity, &pods()),
+        Ok(())
+    );
+    let impersonating = authorizer.may_impersonate(&machine("ztunnel", "vm"), &identity, &pods());
+    assert_eq!(impersonating, Err(IdentityDenial::Machine));
 }

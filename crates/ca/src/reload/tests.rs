@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::*;
-use crate::authenticate::BoundPod;
+use crate::authenticate::{BoundPod, CallerWorkload};
 use crate::signing::DAY;
 use crate::signing::material::CaLocation;
 
@@ -78,10 +78,10 @@ fn proxy(node: &str) -> Caller {
     Caller {
         namespace: "istio-system".into(),
         service_account: "ztunnel".into(),
-        pod: BoundPod {
+        workload: CallerWorkload::Pod(BoundPod {
             name: format!("ztunnel-{node}"),
             uid: node.into(),
-        },
+        }),
         node: None,
     }
 }
@@ -205,7 +205,7 @@ fn each_root_rotation_step_waits_for_all_clients() {
             .starts_with("dropping \"CN=old\"")
     );
     // The pod that proxy b held the certificate for is gone.
-    let changes = reloadable.advance(now(), |caller, _| caller.pod.uid == "a");
+    let changes = reloadable.advance(now(), |caller, _| caller.key() == "a");
     assert_eq!((changes.roots, changes.signer), (true, false));
     assert_eq!(roots(&reloadable), [("CN=new".into(), 1, 1)]);
 }

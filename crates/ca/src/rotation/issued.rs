@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Tracks the certificates that this process has issued and that may still be in use.
 //!
-//! Keeps the latest certificate per calling pod and identity. The size is bounded by the cluster's pods: an entry is
+//! Keeps the latest certificate per caller and identity. The size is bounded by the pods and WorkloadEntries: an entry is
 //! dropped once its caller is no longer authorized for the identity, for example because the pod is gone.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,7 +51,7 @@ impl IssuedCertificates {
         now: Instant,
     ) {
         let mut entries = self.entries.lock();
-        let key = (caller.pod.uid.clone(), identity.clone());
+        let key = (caller.key(), identity.clone());
         // A client without a previous certificate trusts no root until this one arrives, so it needs no settle time.
         let settles_at =
             entries

@@ -7,6 +7,7 @@ use crate::index::addresses::Rank;
 use crate::index::derive::workload_resource;
 use crate::index::{Derived, DirtyKey, Index};
 use crate::input::istio::workload_entry::WorkloadEntry;
+use crate::input::kubernetes::pod::Tunnel;
 use crate::input::waypoint::WaypointChoice;
 use crate::input::waypoint::binding::{Binding, DestinationKind};
 use crate::input::waypoint::status::waypoint_bound;
@@ -16,6 +17,20 @@ use crate::output::xds::{ports, workload};
 use crate::status;
 
 impl Index {
+    /// The service account of a WorkloadEntry whose traffic ztunnel captures. `None` for any other entry.
+    pub fn machine_service_account(&self, namespace: &str, name: &str) -> Option<&str> {
+        let entry = self
+            .store
+            .objects_in(namespace)?
+            .workload_entries
+            .get(name)?;
+        let account = match entry.endpoint.service_account.as_str() {
+            "" => "default",
+            account => account,
+        };
+        (entry.tunnel == Tunnel::Captured).then_some(account)
+    }
+
     pub(in crate::index) fn set_workload_entry(
         &mut self,
         name: &NamespacedName,

@@ -1,0 +1,153 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Authenticates the callers of the CA and of the xDS server.
+//!
+//! A pod sends a token that is bound to it. A machine names its WorkloadEntry in a header, and proves that entry's
+//! identity with its client certificate or, if it has no valid one, with a token that is bound to no pod.
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use ca::authenticate::{
+    AuthenticationError, Caller, CallerWorkload, IdentityDenial, TokenSource,
+    WORKLOAD_ENTRY_HEADER, verify_client,
+};
+use spiffe::SpiffeId;
+use tonic::metadata::MetadataMap;
+
+use super::pods::IndexedPods;
+use super::reconciler::CaContext;
+use crate::bearer;
+use crate::serving::TlsPeer;
+
+/// Why a caller is not authenticated.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CallerError {
+    #[error("missing bearer token")]
+    NoToken,
+    #[error(transparent)]
+    Token(#[from] AuthenticationError),
+    #[error("client certificate: {0}")]
+    Certificate(String),
+    #[error("{caller}: {denial}")]
+    Entry {
+        caller: Box<Caller>,
+        denial: Box<IdentityDenial>,
+    },
+}
+
+impl CallerError {
+    /// Whether the API server is at fault, so that a retry may succeed.
+    pub(crate) fn is_outage(&self) -> bool {
+        matches!(self, Self::Token(error) if error.is_outage())
+    }
+
+    /// The `reason` label of the counters of refusals.
+    pub(crate) fn label(&self) -> &'static str {
+        match self {
+            Self::NoToken => "no_token",
+            Self::Token(_) if self.is_outage() => "token_review",
+            Self::Token(_) => "token",
+            Self::Certificate(_) => "certificate",
+            Self::Entry { .. } => "no_entry",
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Authenticator {
+    pub tokens: TokenSource,
+    context: CaContext,
+}
+
+impl Authenticator {
+    pub(crate) fn new(tokens: TokenSource, context: CaContext) -> Arc<Self> {
+        Arc::new(Self { tokens, context })
+    }
+
+    pub(crate) async fn authenticate(
+        &self,
+        metadata: &MetadataMap,
+        peer: Option<&TlsPeer>,
+    ) -> Result<Caller, CallerError> {
+        let entry = metadata.get(WORKLOAD_ENTRY_HEADER);
+        let entry = entry.and_then(|name| name.to_str().ok());
+        let peer = peer.filter(|peer| !peer.certificates.is_empty());
+        let Some((entry, peer)) = entry.zip(peer) else {
+            return self.by_token(metadata, entry).await;
+        };
+        let refusal = match self.by_certificate(peer, entry) {
+            Ok(caller) => return Ok(caller),
+            Err(refusal) => refusal,
+        };
+        // The token has usually expired long ago, so the certificate's error is the useful one.
+        let by_token = self.by_token(metadata, Some(entry)).await;
+        by_token.map_err(|error| if error.is_outage() { error } else { refusal })
+    }
+
+    /// Whether a machine's WorkloadEntry was deleted, or has changed its identity, since it was authenticated.
+    pub(crate) fn is_removed_machine(&self, caller: &Caller) -> bool {
+        caller.pod().is_none() && self.identity(caller).is_err()
+    }
+
+    async fn by_token(
+        &self,
+        metadata: &MetadataMap,
+        entry: Option<&str>,
+    ) -> Result<Caller, CallerError> {
+        let token = bearer::token(metadata).ok_or(CallerError::NoToken)?;
+        let error = match self.tokens.authenticate(token, SystemTime::now()).await {
+            Ok(pod) => return Ok(pod),
+            Err(error) => error,
+        };
+        match error.unbound_account().zip(entry) {
+            Some((account, entry)) => Ok(self.machine(account, entry)?.0),
+            None => Err(error.into()),
+        }
+    }
+
+    fn by_certificate(&self, peer: &TlsPeer, entry: &str) -> Result<Caller, CallerError> {
+        let ca = self.context.ca.active();
+        let presented = verify_client(&peer.certificates, ca.root_bundle_pem(), SystemTime::now())
+            .map_err(|error| {
+                CallerError::Certificate(format!("WorkloadEntry {entry:?}: {error}"))
+            })?;
+        let account = (presented.namespace(), presented.service_account());
+        let (caller, identity) = self.machine(account, entry)?;
+        // They differ if the certificate is of another trust domain under the same root.
+        match identity == presented {
+            true => Ok(caller),
+            false => Err(CallerError::Certificate(format!(
+                "is for {presented}, not for {identity}"
+            ))),
+        }
+    }
+
+    fn machine(
+        &self,
+        (namespace, service_account): (&str, &str),
+        entry: &str,
+    ) -> Result<(Caller, SpiffeId), CallerError> {
+        let caller = Caller {
+            namespace: namespace.to_owned(),
+            service_account: service_account.to_owned(),
+            workload: CallerWorkload::Machine {
+                entry: entry.to_owned(),
+            },
+            node: None,
+        };
+        match self.identity(&caller) {
+            Ok(identity) => Ok((caller, identity)),
+            Err(denial) => Err(CallerError::Entry {
+                caller: Box::new(caller),
+                denial: Box::new(denial),
+            }),
+        }
+    }
+
+    fn identity(&self, caller: &Caller) -> Result<SpiffeId, IdentityDenial> {
+        let index = self.context.index.read();
+        self.context
+            .authorizer
+            .own_identity(caller, &IndexedPods(&index))
+    }
+}

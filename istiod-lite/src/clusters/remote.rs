@@ -1,0 +1,111 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Remote clusters in the control plane: applies their changes to the index, and reports their state.
+
+use cluster::{Problem, Severity};
+use model::index::remote::Summary;
+use model::index::{Changes, Index};
+use multicluster::{ClusterStatus, GatewayStatus, RemoteChange, RemoteClusters, SyncStatus};
+
+use super::SharedState;
+use crate::config::Config;
+
+/// What the settings say about the control plane's own cluster.
+#[derive(Debug)]
+pub struct OwnCluster {
+    id: String,
+    trust_domain: String,
+    namespace: String,
+    network: Option<String>,
+}
+
+impl OwnCluster {
+    pub(crate) fn new(config: &Config) -> Self {
+        Self {
+            id: config.mesh.cluster_id.clone(),
+            trust_domain: config.mesh.trust_domain.to_string(),
+            namespace: config.installation.namespace.clone(),
+            network: config.network.clone(),
+        }
+    }
+
+    /// ztunnels take their network from a setting, and control planes from a label. If the two differ, ztunnels know
+    /// none of their cluster's pods.
+    fn check_network(&self, index: &Index) -> Option<String> {
+        let (expected, labelled) = (self.network.as_ref()?, index.local_summary().network);
+        let (namespace, label) = (&self.namespace, "topology.istio.io/network");
+        (*expected != labelled).then(|| {
+            format!("Namespace {namespace}: label {label}: is {labelled:?}, but the mesh is installed with NETWORK={expected}")
+        })
+    }
+}
+
+/// Waits for a change, and returns it with the queued ones. Never completes without remote clusters. Cancel safe.
+pub(super) async fn next(remotes: &mut Option<RemoteClusters>) -> Vec<RemoteChange> {
+    if let Some(remotes) = remotes
+        && let Some(first) = remotes.next().await
+    {
+        return [first].into_iter().chain(remotes.queued()).collect();
+    }
+    std::future::pending().await
+}
+
+pub(super) fn apply(state: &SharedState, remote_changes: Vec<RemoteChange>) -> Changes {
+    let apply = |change| match change {
+        RemoteChange::Updated(cluster, update) => {
+            state.index.write().apply_remote(&cluster, *update)
+        }
+        RemoteChange::Removed(cluster) => state.index.write().remove_remote(&cluster),
+    };
+    remote_changes
+        .into_iter()
+        .map(apply)
+        .fold(Changes::default(), Changes::merge)
+}
+
+/// The entries of `/debug/clusterz`: the own cluster, then the remote ones by name.
+pub(crate) fn statuses(state: &SharedState) -> Vec<ClusterStatus> {
+    let (own, remotes) = (&state.own_cluster, state.remotes.as_ref());
+    let mut others = remotes
+        .map(|remotes| remotes.statuses())
+        .unwrap_or_default();
+    let mut first = ClusterStatus {
+        id: own.id.clone(),
+        sync_status: SyncStatus::Synced,
+        last_error: remotes.and_then(|remotes| remotes.secrets_error()),
+        multi_cluster: Some(remotes.is_some()),
+        trust_domain: Some(own.trust_domain.clone()),
+        ..ClusterStatus::default()
+    };
+    let index = state.index.read();
+    first.problems.extend(own.check_network(&index));
+    add_summary(&mut first, index.local_summary());
+    for status in others
+        .iter_mut()
+        .filter(|status| status.sync_status != SyncStatus::Refused)
+    {
+        if let Some(summary) = index.remote_summary(&status.id) {
+            add_summary(status, summary);
+        }
+    }
+    [first].into_iter().chain(others).collect()
+}
+
+fn add_summary(status: &mut ClusterStatus, summary: Summary) {
+    let gateways = summary.gateways.into_iter().map(|gateway| GatewayStatus {
+        network: gateway.network,
+        address: gateway.address,
+        port: gateway.port,
+    });
+    status.gateways = gateways.collect();
+    status.network = summary.network;
+    (status.services, status.endpoints) = (summary.services, summary.endpoints);
+    status.problems.extend(summary.problems);
+}
+
+/// Refused Secrets, clusters that cannot be read, and a network label that contradicts the settings.
+pub(crate) fn problems(state: &SharedState) -> Vec<Problem> {
+    let network = state.own_cluster.check_network(&state.index.read());
+    let network = network.map(|reason| Problem::new(Severity::Error, "", reason));
+    let remotes = state.remotes.iter().flat_map(|remotes| remotes.problems());
+    network.into_iter().chain(remotes).collect()
+}
