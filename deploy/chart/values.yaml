@@ -37,6 +37,12 @@ clusterDomain: ""
 trustDomain: ""
 # This cluster's name in a multicluster mesh. Default: `Kubernetes`.
 clusterId: ""
+# The network of this cluster's pods. The label topology.istio.io/network of the namespace istio-system must be the same.
+network: ""
+multiCluster:
+  # Whether the control plane reads the clusters that remote Secrets name, and deploys east-west gateways. It may then list
+  # the Secrets of istio-system. Also creates the account with which other clusters read this one.
+  enabled: false
 # Mesh-wide settings, written to the key `mesh` of the ConfigMap `istio`: extensionProviders, trustDomainAliases, …
 # If empty, the chart creates no such ConfigMap and leaves an existing one unchanged.
 meshConfig: {}

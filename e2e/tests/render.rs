@@ -639,19 +639,85 @@ fn block(first: &str) -> Result<String> {
     Ok(rest.split("```").next().unwrap_or_default().to_owned())
 }
 
-#[test]
-fn the_installation_guides_overlay_works_as_documented() -> Result<()> {
+/// Renders the installation guide's overlay that starts with the line `first`.
+fn documented_overlay(first: &str) -> Result<Objects> {
     let dir = tempfile::tempdir()?;
     // Kustomize accepts only relative paths.
     let deploy = std::fs::canonicalize(DEPLOY)?;
     let overlay_dir = std::fs::canonicalize(dir.path())?;
     let mut relative: PathBuf = overlay_dir.components().skip(1).map(|_| "..").collect();
     relative.extend(deploy.components().skip(1));
-    let overlay = block("# mesh/kustomization.yaml")?;
+    let overlay = block(first)?;
     ensure!(overlay.contains("../culvert/deploy"), "{overlay}");
     let overlay = overlay.replace("../culvert/deploy", &relative.display().to_string());
     std::fs::write(dir.path().join("kustomization.yaml"), &overlay)?;
-    let after = kustomized(dir.path())?;
+    kustomized(dir.path())
+}
+
+#[test]
+fn multi_cluster_support_adds_the_same_rights_and_settings_with_helm_and_kustomize() -> Result<()> {
+    let chart = helm(&[
+        "multiCluster.enabled=true,global.multiCluster.clusterName=east,global.network=network-1",
+    ])?;
+    let with_helm = changes(&helm(&[])?, &chart);
+    let overlay = documented_overlay("# east/kustomization.yaml")?;
+    let with_kustomize = changes(&kustomized(Path::new(DEPLOY))?, &overlay);
+    let is_access = |at: &&String| {
+        ["Role", "ClusterRole", "ServiceAccount"]
+            .iter()
+            .any(|kind| at.starts_with(kind))
+    };
+    let added: Vec<_> = with_helm.keys().filter(is_access).collect();
+    assert_eq!(added.len(), 7, "{added:?}");
+    assert_eq!(
+        with_kustomize.keys().filter(is_access).collect::<Vec<_>>(),
+        added
+    );
+    for at in added {
+        assert_eq!(with_helm[at], with_kustomize[at], "{at}");
+    }
+    let variable = |objects: &Objects, workload: &str, name: &str| {
+        let variables =
+            objects[workload]["spec"]["template"]["spec"]["containers"][0]["env"].as_array()?;
+        let variable = variables.iter().find(|variable| variable["name"] == name)?;
+        let reference = &variable["valueFrom"]["configMapKeyRef"];
+        let Some(config_map) = reference["name"].as_str() else {
+            return Some(variable["value"].clone());
+        };
+        assert_eq!(variable["value"], Value::Null, "{name} has two values");
+        let data = &objects.get(&format!("ConfigMap istio-system/{config_map}"))?["data"];
+        Some(data[reference["key"].as_str()?].clone())
+    };
+    let (istiod, ztunnel) = (
+        "Deployment istio-system/istiod",
+        "DaemonSet istio-system/ztunnel",
+    );
+    for (workload, name, value) in [
+        (istiod, "AMBIENT_ENABLE_MULTI_NETWORK", "true"),
+        (istiod, "NETWORK", "network-1"),
+        (ztunnel, "NETWORK", "network-1"),
+        (ztunnel, "ISTIO_META_CLUSTER_ID", "east"),
+    ] {
+        for objects in [&chart, &overlay] {
+            assert_eq!(
+                variable(objects, workload, name),
+                Some(json!(value)),
+                "{workload} {name}"
+            );
+        }
+    }
+    assert_eq!(
+        variable(&overlay, istiod, "CLUSTER_ID"),
+        Some(json!("east"))
+    );
+    ensure!(chart[istiod].to_string().contains("--cluster-id=east"));
+    // Without the label on the namespace, this would cut off an existing install's ztunnels.
+    check(&["global.network=network-1"], &[])
+}
+
+#[test]
+fn the_installation_guides_overlay_works_as_documented() -> Result<()> {
+    let after = documented_overlay("# mesh/kustomization.yaml")?;
     let changed = changes(&kustomized(Path::new(DEPLOY))?, &after);
     let mut crds = 0;
     for (at, to) in &changed {

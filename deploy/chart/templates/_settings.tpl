@@ -45,6 +45,8 @@
 {{- $pullSecrets = append $pullSecrets (kindIs "map" . | ternary . (dict "name" .)).name }}
 {{- end }}
 
+{{- $multiCluster := (.Values.multiCluster).enabled | default false }}
+
 {{- dict
   "suffix" ($sideBySide | ternary "-culvert" "")
   "labelledNodes" (and $sideBySide (not .Values.allNodes))
@@ -59,6 +61,8 @@
   "pullPolicy" (.Values.image.pullPolicy | default $global.imagePullPolicy)
   "clusterDomain" (.Values.clusterDomain | default ($global.proxy).clusterDomain)
   "clusterId" (.Values.clusterId | default ($global.multiCluster).clusterName)
+  "multiCluster" $multiCluster
+  "network" (.Values.network | default (ternary $global.network "" $multiCluster))
   "istiodNodeSelector" (.Values.istiod.nodeSelector | default $global.defaultNodeSelector)
   "istiodTolerations" (.Values.istiod.tolerations | default $global.defaultTolerations)
   | toJson }}
@@ -67,8 +71,9 @@
 {{- /* One line for each `global.*` value that is set and has no effect. */ -}}
 {{- define "culvert.warnings" -}}
 {{- $supported := list "imagePullSecrets" "imagePullPolicy" "defaultNodeSelector" "defaultTolerations" "proxy.clusterDomain" "multiCluster.clusterName" }}
+{{- if (.Values.multiCluster).enabled }}{{ $supported = append $supported "network" }}{{ end }}
 {{- $platforms := list "eks" "gke" "aks" "k3s" "k3d" "microk8s" "minikube" "openshift" }}
-{{- $instead := dict "platform" (print "one of " (join ", " $platforms)) "hub" "image.registry" "tag" "image.tag" "trustDomain" "trustDomain" "logging" "logLevel" "defaultResources" "requests and limits of istiod, cni and ztunnel" }}
+{{- $instead := dict "platform" (print "one of " (join ", " $platforms)) "hub" "image.registry" "tag" "image.tag" "trustDomain" "trustDomain" "network" "network, or set multiCluster.enabled" "multiCluster.enabled" "multiCluster.enabled" "logging" "logLevel" "defaultResources" "requests and limits of istiod, cni and ztunnel" }}
 {{- $given := dict }}
 {{- range $key, $value := .Values.global }}
 {{- if and (has $key (list "proxy" "multiCluster")) (kindIs "map" $value) }}

@@ -332,6 +332,12 @@ spec:
         {{- if $settings.openshift }}
         - {name: PLATFORM, value: openshift}
         {{- end }}
+        {{- if $settings.multiCluster }}
+        - {name: AMBIENT_ENABLE_MULTI_NETWORK, value: "true"}
+        {{- end }}
+        {{- with $settings.network }}
+        - {name: NETWORK, value: {{ quote . }}}
+        {{- end }}
         - {name: RUST_LOG, value: {{ .Values.logLevel | quote }}}
         {{- range $name, $value := .Values.istiod.env }}
         - {name: {{ quote $name }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | toJson }}}

@@ -81,6 +81,9 @@ spec:
         - {name: AUTH_TOKEN, value: /var/run/secrets/tokens/istio-token}
         - {name: INPOD_UDS, value: /var/run/ztunnel/ztunnel.sock}
         - {name: ISTIO_META_CLUSTER_ID, value: {{ $settings.clusterId | default "Kubernetes" | quote }}}
+        {{- with $settings.network }}
+        - {name: NETWORK, value: {{ quote . }}}
+        {{- end }}
         - {name: ISTIO_META_ENABLE_HBONE, value: "true"}
         # Must match terminationGracePeriodSeconds.
         - {name: TERMINATION_GRACE_PERIOD_SECONDS, value: {{ .Values.ztunnel.gracePeriodSeconds | quote }}}

@@ -33,7 +33,7 @@ struct Template {
 
 const NO_WRAPPER: (&str, &str) = ("", "");
 
-const TEMPLATED: [Template; 7] = [
+const TEMPLATED: [Template; 8] = [
     Template {
         file: "admission.yaml",
         lines: &[],
@@ -61,7 +61,21 @@ const TEMPLATED: [Template; 7] = [
     ISTIOD,
     AGENT,
     ZTUNNEL,
+    MULTI_CLUSTER,
 ];
+
+/// Generated from the kustomize component.
+const MULTI_CLUSTER: Template = Template {
+    file: "multi-cluster.yaml",
+    lines: &[],
+    everywhere: &[
+        ("-istio-system", "-istio-system{{ $suffix }}"),
+        ("-service-account", "-service-account{{ $suffix }}"),
+        ("-remote-secrets", "-remote-secrets{{ $suffix }}"),
+        ("name: istiod,", "name: istiod{{ $suffix }},"),
+    ],
+    wrapper: ("{{- if $settings.multiCluster }}\n", "{{- end }}\n"),
+};
 
 const ISTIOD: Template = Template {
     file: "istiod-lite.yaml",
@@ -131,6 +145,12 @@ const ISTIOD: Template = Template {
         {{- end }}
         {{- if $settings.openshift }}
         - {name: PLATFORM, value: openshift}
+        {{- end }}
+        {{- if $settings.multiCluster }}
+        - {name: AMBIENT_ENABLE_MULTI_NETWORK, value: "true"}
+        {{- end }}
+        {{- with $settings.network }}
+        - {name: NETWORK, value: {{ quote . }}}
         {{- end }}"#,
         ),
         CLUSTER_DOMAIN,
@@ -322,7 +342,10 @@ const ZTUNNEL: Template = Template {
         ),
         (
             "        - {name: ISTIO_META_CLUSTER_ID, value: Kubernetes}",
-            r#"        - {name: ISTIO_META_CLUSTER_ID, value: {{ $settings.clusterId | default "Kubernetes" | quote }}}"#,
+            r#"        - {name: ISTIO_META_CLUSTER_ID, value: {{ $settings.clusterId | default "Kubernetes" | quote }}}
+        {{- with $settings.network }}
+        - {name: NETWORK, value: {{ quote . }}}
+        {{- end }}"#,
         ),
         SELINUX,
     ],
@@ -396,7 +419,7 @@ fn templates() -> Result<Vec<(PathBuf, String)>> {
     TEMPLATED
         .iter()
         .map(|template| {
-            let base = PathBuf::from(BASE).join(template.file);
+            let base = PathBuf::from(BASE).with_file_name(template.source());
             let text =
                 std::fs::read_to_string(&base).with_context(|| base.display().to_string())?;
             let generated = template
@@ -408,6 +431,14 @@ fn templates() -> Result<Vec<(PathBuf, String)>> {
 }
 
 impl Template {
+    /// The file's path in `deploy`.
+    fn source(&self) -> String {
+        match self.file == MULTI_CLUSTER.file {
+            true => "multi-cluster/rbac.yaml".to_owned(),
+            false => format!("base/{}", self.file),
+        }
+    }
+
     fn render(&self, base: &str) -> Result<String> {
         ensure!(
             !base.contains("{{"),
@@ -441,8 +472,8 @@ impl Template {
         let uses_settings = [before, &text].iter().any(|text| text.contains("$suffix"));
         let settings = if uses_settings { SETTINGS } else { "" };
         Ok(format!(
-            "{settings}{before}# Generated from deploy/base/{}: `{BLESS_COMMAND}` writes this file.\n{text}{after}",
-            self.file
+            "{settings}{before}# Generated from deploy/{}: `{BLESS_COMMAND}` writes this file.\n{text}{after}",
+            self.source()
         ))
     }
 }
