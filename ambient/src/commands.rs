@@ -3,6 +3,7 @@
 
 pub(crate) mod analyze;
 pub(crate) mod check;
+pub(crate) mod cluster;
 pub(crate) mod dry_run;
 pub(crate) mod edges;
 pub(crate) mod explain;
@@ -13,6 +14,7 @@ pub(crate) mod stat;
 pub(crate) mod tap;
 pub(crate) mod top;
 pub(crate) mod waypoint;
+pub(crate) mod workload;
 
 use clap::Args;
 

@@ -21,6 +21,7 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 
 use self::commands::{
     QueryArgs, analyze, check, dry_run, edges, explain, migrate, ps, stat, tap, top, waypoint,
+    workload,
 };
 use self::output::report_error;
 
@@ -112,6 +113,15 @@ enum Command {
         after_help = "Examples:\n  ambient waypoint apply --namespace shop --enroll-namespace --wait\n  ambient waypoint status --all-namespaces\n  ambient waypoint delete waypoint --namespace shop"
     )]
     Waypoint(waypoint::Action),
+    /// Adds machines outside Kubernetes to the mesh
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  ambient workload bootstrap workloadentry/db-1 --namespace shop --control-plane 192.0.2.10 --output-dir db-1\n  ambient workload bootstrap --file group.yaml --name db-2 --address 192.0.2.22 --control-plane 192.0.2.10 --output-dir db-2"
+    )]
+    Workload(workload::Action),
+    /// Links the clusters of a mesh, and checks the links
+    #[command(subcommand)]
+    Cluster(commands::cluster::Action),
     /// Reports what a migration from another mesh would change
     #[command(subcommand)]
     Migrate(migrate::Source),
@@ -152,6 +162,8 @@ fn main() -> ExitCode {
         Command::Check { args } => Ok(check::run(&args)),
         Command::Analyze(arguments) => analyze::run(&arguments),
         Command::Waypoint(action) => waypoint::run(action),
+        Command::Cluster(action) => commands::cluster::run(&action),
+        Command::Workload(action) => workload::run(&action),
         Command::Migrate(source) => migrate::run(&source),
         Command::Completion { shell } => {
             let mut script = Vec::new();

@@ -5,7 +5,7 @@
 use std::ffi::OsStr;
 use std::io::{BufRead as _, BufReader, Read, Write as _};
 use std::os::unix::process::CommandExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{OnceLock, mpsc};
 use std::thread::JoinHandle;
@@ -53,9 +53,39 @@ pub(crate) fn name(text: &str) -> Result<String, String> {
 }
 
 impl Cluster {
+    /// Another cluster, reached with the same kubectl: a context of another kubeconfig, or of this one.
+    pub(crate) fn other(&self, kubeconfig: Option<&Path>, context: Option<&str>) -> Self {
+        Self {
+            kubeconfig: (kubeconfig.or(self.kubeconfig.as_deref())).map(Path::to_owned),
+            context: context.map(str::to_owned),
+            kubectl: self.kubectl.clone(),
+            lab: self.lab.clone().filter(|_| kubeconfig.is_none()),
+        }
+    }
+
     /// GETs a path of the API server.
     pub(crate) fn get(&self, path: &str) -> Result<Value, Error> {
         self.json(&["get", "--raw", path, REQUEST_TIMEOUT], None)
+    }
+
+    /// GETs the object `name` in the collection at `path`, if it exists.
+    pub(crate) fn find(&self, path: &str, name: &str) -> Result<Option<Value>, Error> {
+        match self.get(&format!("{path}/{name}")) {
+            Err(error) if error.is_not_found(name) => Ok(None),
+            result => result.map(Some),
+        }
+    }
+
+    /// DELETEs a path of the API server.
+    pub(crate) fn delete(&self, path: &str) -> Result<(), Error> {
+        self.run(&["delete", "--raw", path, REQUEST_TIMEOUT], None)
+            .map(drop)
+    }
+
+    /// The `cluster` section of the context's kubeconfig, which has no credentials.
+    pub(crate) fn endpoint(&self) -> Result<Value, Error> {
+        let template = "--output=jsonpath={.clusters[0].cluster}";
+        self.json(&["config", "view", "--minify", template], None)
     }
 
     /// Runs `kubectl get` with these arguments. Returns no objects if the cluster does not have the kind.
@@ -95,15 +125,29 @@ impl Cluster {
     /// Applies an object with server-side apply and returns the result. A field that another manager has set to a
     /// different value is a conflict.
     pub(crate) fn apply(&self, object: &Value) -> Result<Value, Error> {
-        let apply = [
-            "apply",
-            "--server-side",
-            "--field-manager=ambient",
-            "--filename=-",
-            "--output=json",
-            REQUEST_TIMEOUT,
+        self.json(&APPLY, Some(object))
+    }
+
+    /// Like [`Self::apply`], but takes over the fields of other managers.
+    pub(crate) fn apply_forced(&self, object: &Value) -> Result<Value, Error> {
+        self.json(&[&APPLY[..], &["--force-conflicts"]].concat(), Some(object))
+    }
+
+    /// Requests a token of a service account that is bound to no pod.
+    pub(crate) fn create_token(
+        &self,
+        (namespace, account): (&str, &str),
+        audience: &str,
+        duration: Duration,
+    ) -> Result<String, Error> {
+        let flags = [
+            format!("--namespace={namespace}"),
+            format!("--audience={audience}"),
+            format!("--duration={}s", duration.as_secs()),
         ];
-        self.json(&apply, Some(object))
+        let mut arguments = vec!["create", "token", REQUEST_TIMEOUT];
+        arguments.extend(flags.iter().map(String::as_str).chain(["--", account]));
+        Ok(String::from_utf8_lossy(&self.run(&arguments, None)?).into_owned())
     }
 
     pub(crate) fn label_namespace(
@@ -324,6 +368,14 @@ fn lab_kubectl(lab: &str) -> Command {
 
 /// Per API request; `kubectl wait` has its own timeout.
 const REQUEST_TIMEOUT: &str = "--request-timeout=10s";
+const APPLY: [&str; 6] = [
+    "apply",
+    "--server-side",
+    "--field-manager=ambient",
+    "--filename=-",
+    "--output=json",
+    REQUEST_TIMEOUT,
+];
 
 fn read_limited(pipe: Option<impl Read>, limit: u64) -> Vec<u8> {
     let mut bytes = Vec::new();

@@ -46,6 +46,22 @@ pub(crate) struct QueryResult {
 }
 
 impl Ztunnels {
+    /// The mesh components of a cluster, on all nodes.
+    pub(crate) fn of_cluster(
+        cluster: Cluster,
+        system_namespace: String,
+        revision: Option<String>,
+    ) -> Self {
+        Self {
+            ztunnel: Vec::new(),
+            node: None,
+            system_namespace,
+            revision,
+            is_side_by_side: OnceLock::new(),
+            cluster,
+        }
+    }
+
     /// Whether the ztunnels are discovered in a cluster, rather than given by address.
     pub(crate) fn uses_cluster(&self) -> bool {
         self.ztunnel.is_empty()

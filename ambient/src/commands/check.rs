@@ -12,7 +12,7 @@ use std::fmt::Write as _;
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 
-pub(crate) use self::command::{findings, run};
+pub(crate) use self::command::{findings, render, run};
 use crate::client::admin;
 use crate::commands::ps::rfc3339;
 use crate::json::{items, text};

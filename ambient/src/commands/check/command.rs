@@ -8,16 +8,20 @@ use time::OffsetDateTime;
 use super::{Finding, Level, control_plane, install, nodes};
 use crate::client::admin::AdminRequest;
 use crate::client::ztunnels::{CONFIG_DUMP, ISTIOD_ADMIN_PORT, QueryResult, Ztunnels};
-use crate::commands::QueryArgs;
+use crate::commands::{QueryArgs, cluster};
 use crate::output::{Output, pretty_json};
 
 pub(crate) fn run(args: &QueryArgs) -> (String, ExitCode) {
-    let findings = findings(&args.ztunnels);
-    let text = match args.output {
-        Output::Table => super::table(&findings),
-        Output::Json => pretty_json(&super::json(&findings)),
+    render(&findings(&args.ztunnels), args.output)
+}
+
+/// The report of these findings, and the exit status.
+pub(crate) fn render(findings: &[Finding], output: Output) -> (String, ExitCode) {
+    let text = match output {
+        Output::Table => super::table(findings),
+        Output::Json => pretty_json(&super::json(findings)),
     };
-    match super::is_healthy(&findings) {
+    match super::is_healthy(findings) {
         true => (text, ExitCode::SUCCESS),
         false => (text, ExitCode::FAILURE),
     }
@@ -39,6 +43,7 @@ pub(crate) fn findings(ztunnels: &Ztunnels) -> Vec<Finding> {
             }
         }
         findings.extend(check_mesh_pods(ztunnels));
+        findings.extend(cluster::summary(ztunnels));
     }
     let now = OffsetDateTime::now_utc();
     match ztunnels.query(CONFIG_DUMP) {

@@ -1,0 +1,196 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The objects of a link: in the remote cluster a reader's account, rights and token, and in the local one Istio's
+//! remote Secret. Pure.
+//!
+//! The names differ from those of Istio and the chart, whose reader may have more rights and belongs to Helm. Each local
+//! cluster has its own token, so that a rotation or an unlink affects no other link.
+
+use std::net::IpAddr;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use multicluster::{
+    CLUSTER_ANNOTATION, Directories, Kubeconfig, SECRET_LABEL, SECRET_PREFIX, reader_rules,
+};
+use serde_json::{Value, json};
+
+use crate::json::text;
+
+/// The name of the reader's ClusterRole, and the default for its ServiceAccount.
+pub(super) const READER: &str = "culvert-reader";
+/// On a token's Secret: the UID of the cluster that it was created for.
+pub(super) const TOKEN_OWNER_LABEL: &str = "culvert.io/linked-from";
+/// On a remote Secret: the UID of the cluster that it gives access to.
+pub(super) const REMOTE_UID_ANNOTATION: &str = "culvert.io/cluster-uid";
+/// On a token's Secret: `--server` and `--tls-server-name`, so that a later run keeps them.
+const SERVER_ANNOTATION: &str = "culvert.io/server";
+const TLS_NAME_ANNOTATION: &str = "culvert.io/tls-server-name";
+const ACCOUNT_ANNOTATION: &str = "kubernetes.io/service-account.name";
+
+/// Where the control plane reaches the remote API server.
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
+pub(super) struct Endpoint {
+    pub(super) server: Option<String>,
+    pub(super) tls_server_name: Option<String>,
+}
+
+impl Endpoint {
+    /// The flags that a token was created with.
+    pub(super) fn of_token(token: &Value) -> Self {
+        let annotations = &token["metadata"]["annotations"];
+        Self::from_fields(annotations, SERVER_ANNOTATION, TLS_NAME_ANNOTATION)
+    }
+
+    /// From the `cluster` section of a kubeconfig.
+    pub(super) fn of_kubeconfig(cluster: &Value) -> Self {
+        Self::from_fields(cluster, "server", "tls-server-name")
+    }
+
+    fn from_fields(object: &Value, server: &str, tls_server_name: &str) -> Self {
+        Self {
+            server: object[server].as_str().map(str::to_owned),
+            tls_server_name: object[tls_server_name].as_str().map(str::to_owned),
+        }
+    }
+
+    /// Falls back to `other` if there is no server. A TLS name is inherited only with its server.
+    pub(super) fn or(self, other: Self) -> Self {
+        match self.server {
+            Some(_) => self,
+            None => Self {
+                server: other.server,
+                tls_server_name: self.tls_server_name.or(other.tls_server_name),
+            },
+        }
+    }
+
+    /// The server's host. An error does not quote the URL, which may contain a password.
+    pub(super) fn host(&self) -> Result<String, &'static str> {
+        let server = self.server.as_deref().unwrap_or_default();
+        let uri = server.parse::<http::Uri>().ok();
+        let uri = uri.filter(|uri| uri.scheme_str() == Some("https"));
+        match uri.as_ref().and_then(http::Uri::authority) {
+            None => Err("it is not an https:// URL"),
+            Some(authority) if authority.as_str().contains('@') => Err("it contains a user name"),
+            Some(authority) => Ok(authority.host().to_owned()),
+        }
+    }
+}
+
+/// Whether a host names the machine that connects to it.
+pub(super) fn is_loopback(host: &str) -> bool {
+    match host.trim_matches(['[', ']']).parse::<IpAddr>() {
+        Ok(address) => address.is_loopback() || address.is_unspecified(),
+        Err(_) => host.eq_ignore_ascii_case("localhost"),
+    }
+}
+
+/// The reader's ServiceAccount, ClusterRole and ClusterRoleBinding, as one list.
+pub(super) fn reader(namespace: &str, account: &str) -> Value {
+    let rbac = "rbac.authorization.k8s.io";
+    json!({"apiVersion": "v1", "kind": "List", "items": [
+        {
+            "apiVersion": "v1", "kind": "ServiceAccount",
+            "metadata": {"namespace": namespace, "name": account},
+        },
+        {
+            "apiVersion": format!("{rbac}/v1"), "kind": "ClusterRole",
+            "metadata": {"name": READER}, "rules": reader_rules(),
+        },
+        {
+            "apiVersion": format!("{rbac}/v1"), "kind": "ClusterRoleBinding",
+            "metadata": {"name": format!("{READER}:{namespace}:{account}")},
+            "roleRef": {"apiGroup": rbac, "kind": "ClusterRole", "name": READER},
+            "subjects": [{"kind": "ServiceAccount", "namespace": namespace, "name": account}],
+        },
+    ]})
+}
+
+/// A Secret that the token controller fills. `number` counts the rotations.
+pub(super) fn token(
+    (namespace, account): (&str, &str),
+    owner: &str,
+    number: u32,
+    flags: &Endpoint,
+) -> Value {
+    let mut annotations = json!({ACCOUNT_ANNOTATION: account});
+    set(&mut annotations, SERVER_ANNOTATION, flags.server.as_deref());
+    set(
+        &mut annotations,
+        TLS_NAME_ANNOTATION,
+        flags.tls_server_name.as_deref(),
+    );
+    json!({
+        "apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/service-account-token",
+        "metadata": {
+            "namespace": namespace, "name": format!("{READER}-{owner}-{number}"),
+            "labels": {TOKEN_OWNER_LABEL: owner}, "annotations": annotations,
+        },
+    })
+}
+
+pub(super) fn token_number(token: &Value) -> u32 {
+    let name = name(token);
+    let number = name.rsplit('-').next().and_then(|last| last.parse().ok());
+    number.unwrap_or_default()
+}
+
+pub(super) fn token_account(token: &Value) -> Option<&str> {
+    token["metadata"]["annotations"][ACCOUNT_ANNOTATION].as_str()
+}
+
+pub(super) fn name(object: &Value) -> String {
+    text(&object["metadata"]["name"])
+}
+
+pub(super) fn secret_name(cluster: &str) -> String {
+    format!("{SECRET_PREFIX}{}", cluster.to_ascii_lowercase())
+}
+
+/// Istio's remote Secret for a cluster, with the token and CA of a filled token Secret.
+///
+/// # Errors
+/// The token's Secret is incomplete, or the control plane would refuse the result.
+pub(super) fn remote_secret(
+    namespace: &str,
+    (cluster, uid): (&str, &str),
+    endpoint: &Endpoint,
+    token: &Value,
+) -> Result<Value, String> {
+    let data = |key: &str| {
+        let value = token["data"][key].as_str();
+        value.ok_or_else(|| format!("Secret {} has no {key}", name(token)))
+    };
+    let bearer = BASE64.decode(data("token")?);
+    let bearer = bearer.map_err(|_| format!("Secret {} has an invalid token", name(token)))?;
+    let mut server =
+        json!({"server": endpoint.server, "certificate-authority-data": data("ca.crt")?});
+    set(
+        &mut server,
+        "tls-server-name",
+        endpoint.tls_server_name.as_deref(),
+    );
+    let kubeconfig = json!({
+        "apiVersion": "v1", "kind": "Config", "current-context": cluster,
+        "clusters": [{"name": cluster, "cluster": server}],
+        "users": [{"name": cluster, "user": {"token": String::from_utf8_lossy(&bearer)}}],
+        "contexts": [{"name": cluster, "context": {"cluster": cluster, "user": cluster}}],
+    })
+    .to_string();
+    Kubeconfig::parse(&kubeconfig, Directories::Refused).map_err(|error| error.to_string())?;
+    Ok(json!({
+        "apiVersion": "v1", "kind": "Secret",
+        "metadata": {
+            "namespace": namespace, "name": secret_name(cluster),
+            "labels": {SECRET_LABEL: "true"},
+            "annotations": {CLUSTER_ANNOTATION: cluster, REMOTE_UID_ANNOTATION: uid},
+        },
+        "data": {cluster: BASE64.encode(kubeconfig)},
+    }))
+}
+
+fn set(object: &mut Value, key: &str, value: Option<&str>) {
+    if let Some(value) = value {
+        object[key] = value.into();
+    }
+}

@@ -1,0 +1,435 @@
+// SPDX-License-Identifier: Apache-2.0
+//! `ambient workload bootstrap`: writes the files with which a machine outside the cluster joins the mesh.
+//!
+//! [`entry`] derives the machine's WorkloadEntry, and [`files`] formats and writes the directory.
+
+mod entry;
+mod files;
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::net::IpAddr;
+use std::num::NonZeroU16;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use cluster::Documents;
+use http::uri::Authority;
+use ops::env_vars::{parse_duration, split_list};
+use serde_json::Value;
+
+use self::entry::{Entry, Member};
+use crate::client::admin::Error;
+use crate::client::kubectl::{self, Cluster};
+use crate::json::items;
+use crate::output::{CommandResult, note, pretty_json};
+
+const CLUSTER_ID: &str = "ISTIO_META_CLUSTER_ID";
+const CONTROL_PLANE_NAME: &str = "ALT_XDS_HOSTNAME";
+/// The settings of the cluster's ztunnels that a machine must share.
+const INHERITED: [&str; 6] = [
+    CLUSTER_ID,
+    "CLUSTER_ID",
+    "CLUSTER_DOMAIN",
+    "COMPLIANCE_POLICY",
+    "MESH_CIPHER_SUITES",
+    "SECRET_TTL",
+];
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Action {
+    /// Writes the environment, credentials and systemd units of one machine, and applies its WorkloadEntry
+    Bootstrap(Box<BootstrapArgs>),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct BootstrapArgs {
+    /// workloadentry/NAME or workloadgroup/NAME in the cluster
+    #[arg(value_parser = object_path, required_unless_present = "file", conflicts_with = "file")]
+    object: Option<String>,
+    /// A manifest with one WorkloadEntry or WorkloadGroup
+    #[arg(short, long)]
+    file: Option<PathBuf>,
+    /// Defaults to the manifest's namespace, then to that of the kubectl context
+    #[arg(short, long, value_parser = kubectl::name)]
+    namespace: Option<String>,
+    /// For a WorkloadGroup: the name of the new WorkloadEntry
+    #[arg(long, value_parser = kubectl::name)]
+    name: Option<String>,
+    /// For a WorkloadGroup: the address of one of the machine's interfaces, which pods can reach
+    #[arg(long, value_name = "IP")]
+    address: Option<IpAddr>,
+    /// The control plane, as the machine reaches it; the port defaults to 15012
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = control_plane_url)]
+    control_plane: String,
+    /// The directory to create; it must not have files
+    #[arg(short = 'd', long, value_name = "DIR")]
+    output_dir: PathBuf,
+    /// How long the token is valid; the machine must start within this time
+    #[arg(long, default_value = "1h", value_name = "DURATION", value_parser = parse_duration, conflicts_with = "token_file")]
+    token_duration: Duration,
+    /// Use this token of the service account instead of requesting one
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+    /// Use these root certificates instead of the ConfigMap istio-ca-root-cert
+    #[arg(long, value_name = "FILE")]
+    root_cert: Option<PathBuf>,
+    /// Do not contact the cluster; print the WorkloadEntry instead of applying it
+    #[arg(long, requires_all = ["file", "token_file", "root_cert"], conflicts_with = "object")]
+    offline: bool,
+    #[command(flatten)]
+    machine: MachineArgs,
+    #[command(flatten)]
+    mesh: MeshArgs,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Machine options")]
+struct MachineArgs {
+    /// Local TCP ports that are not captured, separated by commas
+    #[arg(long, default_value = "22", value_name = "PORTS", value_parser = ports)]
+    exclude_inbound_ports: String,
+    /// Client addresses and CIDR ranges that are not captured
+    #[arg(long, value_name = "RANGES", value_parser = ranges)]
+    exclude_inbound_ip_ranges: Option<String>,
+    /// Remote TCP ports that are not captured
+    #[arg(long, value_name = "PORTS", value_parser = ports)]
+    exclude_outbound_ports: Option<String>,
+    /// Remote addresses and CIDR ranges that are not captured
+    #[arg(long, value_name = "RANGES", value_parser = ranges)]
+    exclude_outbound_ip_ranges: Option<String>,
+    /// Where the directory will be on the machine
+    #[arg(long, default_value = "/etc/culvert", value_name = "DIR", value_parser = files::unit_path)]
+    install_dir: String,
+    /// Where ztunnel and redirect are on the machine
+    #[arg(long, default_value = "/usr/local/bin", value_name = "DIR", value_parser = files::unit_path)]
+    bin_dir: String,
+}
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Mesh options")]
+struct MeshArgs {
+    /// The namespace of the control plane
+    #[arg(long, default_value = "istio-system", value_name = "NAMESPACE", value_parser = kubectl::name)]
+    system_namespace: String,
+    /// The name in the control plane's certificate; defaults to the one that the cluster's ztunnels use
+    #[arg(long, value_name = "NAME", value_parser = kubectl::name)]
+    control_plane_name: Option<String>,
+    /// Defaults to that of the cluster's ztunnels
+    #[arg(long, value_name = "ID")]
+    cluster_id: Option<String>,
+    /// The network of an entry that names none; defaults to the label of the control plane's namespace
+    #[arg(long)]
+    network: Option<String>,
+}
+
+/// The last two segments of an object's API path.
+fn object_path(text: &str) -> Result<String, String> {
+    let (kind, name) = text.split_once('/').unwrap_or_default();
+    let plural = match kind.to_ascii_lowercase().as_str() {
+        "workloadentry" | "workloadentries" | "we" => "workloadentries",
+        "workloadgroup" | "workloadgroups" | "wg" => "workloadgroups",
+        _ => return Err("expected workloadentry/NAME or workloadgroup/NAME".to_owned()),
+    };
+    Ok(format!("{plural}/{}", kubectl::name(name)?))
+}
+
+fn control_plane_url(text: &str) -> Result<String, String> {
+    let invalid = || "expected HOST or HOST:PORT, with an IPv6 address in brackets".to_owned();
+    let authority: Authority = text.parse().map_err(|_| invalid())?;
+    match (text.strip_prefix(authority.host()), authority.port_u16()) {
+        (Some(""), _) => Ok(format!("https://{text}:15012")),
+        (Some(_), Some(1..)) if !text.contains('@') => Ok(format!("https://{text}")),
+        _ => Err(invalid()),
+    }
+}
+
+fn list(text: &str, what: &str, is_valid: fn(&str) -> bool) -> Result<String, String> {
+    match split_list(text).find(|item| !is_valid(item)) {
+        Some(item) => Err(format!("{item:?} is not {what}")),
+        None => Ok(text.to_owned()),
+    }
+}
+
+fn ports(text: &str) -> Result<String, String> {
+    list(text, "a port", |item| item.parse::<NonZeroU16>().is_ok())
+}
+
+fn ranges(text: &str) -> Result<String, String> {
+    list(text, "an address or a CIDR range", |item| {
+        let (address, prefix) = item.split_once('/').unwrap_or((item, "0"));
+        matches!(
+            (address.parse(), prefix.parse::<u8>()),
+            (Ok(IpAddr::V4(_)), Ok(0..=32)) | (Ok(IpAddr::V6(_)), Ok(0..=128))
+        )
+    })
+}
+
+fn failure(target: impl Display, cause: impl Display) -> Error {
+    Error {
+        target: target.to_string(),
+        cause: cause.to_string(),
+    }
+}
+
+pub(crate) fn run(Action::Bootstrap(args): &Action) -> CommandResult {
+    let directory = &args.output_dir;
+    let io_failure = |error| failure(directory.display(), error);
+    files::check_unused(directory).map_err(io_failure)?;
+    let (source, namespace) = args.source()?;
+    let target = format!(
+        "{} {namespace}/{}",
+        crate::json::text(&source["kind"]),
+        crate::json::text(&source["metadata"]["name"])
+    );
+    let member = Member {
+        name: args.name.as_deref(),
+        address: args.address,
+    };
+    let entry = Entry::new(&source, &namespace, member).map_err(|cause| failure(&target, cause))?;
+    for warning in &entry.warnings {
+        note(format!("{target}: {warning}"));
+    }
+    let environment = files::environment(&args.variables(&entry)?);
+    let mut contents = vec![
+        (
+            files::ENVIRONMENT,
+            environment.map_err(|cause| failure(files::ENVIRONMENT, cause))?,
+        ),
+        (files::ROOTS, args.roots()?),
+        (files::TOKEN, args.token(&entry)?),
+        (files::ENTRY, pretty_json(&entry.manifest)),
+    ];
+    contents.extend(files::units(
+        &args.machine.install_dir,
+        &args.machine.bin_dir,
+    ));
+    let is_current = args.object.is_some() && entry::is_marked(&source);
+    if !args.offline && !is_current {
+        args.cluster.apply(&entry.manifest)?;
+    }
+    files::write(directory, &contents).map_err(io_failure)?;
+    let text = match args.offline {
+        true => pretty_json(&entry.manifest),
+        false => format!(
+            "wrote {} for WorkloadEntry {namespace}/{}; copy it to {} on {}\n",
+            directory.display(),
+            entry.name,
+            args.machine.install_dir,
+            entry.address
+        ),
+    };
+    Ok((text, ExitCode::SUCCESS))
+}
+
+impl BootstrapArgs {
+    /// The WorkloadEntry or WorkloadGroup, and its namespace.
+    fn source(&self) -> Result<(Value, String), Error> {
+        let default_namespace = || match &self.namespace {
+            Some(namespace) => Ok(namespace.clone()),
+            None if self.offline => Ok("default".to_owned()),
+            None => self.cluster.namespace(),
+        };
+        let Some(file) = &self.file else {
+            let (namespace, object) = (
+                default_namespace()?,
+                self.object.as_deref().unwrap_or_default(),
+            );
+            let path = format!("/apis/networking.istio.io/v1/namespaces/{namespace}/{object}");
+            return Ok((self.cluster.get(&path)?, namespace));
+        };
+        let failed = |cause: String| failure(file.display(), cause);
+        let documents = Documents::parse(file, read(file)?.as_bytes());
+        if let Some(problem) = documents.problems.first() {
+            return Err(failed(problem.to_string()));
+        }
+        let objects = documents.objects.into_iter();
+        let found: Vec<_> = objects
+            .filter(|object| ["WorkloadEntry", "WorkloadGroup"].contains(&object.kind()))
+            .collect();
+        let [document] = &found[..] else {
+            return Err(failed(format!(
+                "has {} WorkloadEntries and WorkloadGroups, expected one",
+                found.len()
+            )));
+        };
+        let namespace = match (
+            document.value["metadata"]["namespace"].as_str(),
+            &self.namespace,
+        ) {
+            (Some(own), Some(flag)) if own != flag => {
+                return Err(failed(format!(
+                    "metadata.namespace is {own:?}, but --namespace is {flag}"
+                )));
+            }
+            (Some(own), _) => own.to_owned(),
+            (None, _) => default_namespace()?,
+        };
+        Ok((document.value.clone(), namespace))
+    }
+
+    fn roots(&self) -> Result<String, Error> {
+        let (from, pem) = match &self.root_cert {
+            Some(file) => (file.display().to_string(), read(file)?),
+            None => {
+                let namespace = &self.mesh.system_namespace;
+                let path = format!("/api/v1/namespaces/{namespace}/configmaps/istio-ca-root-cert");
+                let config_map = self.cluster.get(&path)?;
+                let pem = config_map["data"]["root-cert.pem"]
+                    .as_str()
+                    .unwrap_or_default();
+                (
+                    format!("ConfigMap {namespace}/istio-ca-root-cert"),
+                    pem.to_owned(),
+                )
+            }
+        };
+        match pem.contains("-----BEGIN CERTIFICATE-----") && !pem.contains("PRIVATE KEY") {
+            true => Ok(pem),
+            false => Err(failure(from, "must have certificates in PEM, and no key")),
+        }
+    }
+
+    fn token(&self, entry: &Entry) -> Result<String, Error> {
+        let Some(file) = &self.token_file else {
+            let account = (entry.namespace.as_str(), entry.service_account.as_str());
+            return self
+                .cluster
+                .create_token(account, "istio-ca", self.token_duration);
+        };
+        let token = read(file)?;
+        match token.trim().is_empty() {
+            true => Err(failure(file.display(), "is empty")),
+            false => Ok(token),
+        }
+    }
+
+    /// The environment of ztunnel and of `redirect machine`.
+    fn variables(&self, entry: &Entry) -> Result<BTreeMap<&'static str, String>, Error> {
+        let (mesh, machine) = (&self.mesh, &self.machine);
+        let mut variables = BTreeMap::from([(
+            CONTROL_PLANE_NAME,
+            format!("istiod.{}.svc", mesh.system_namespace),
+        )]);
+        if !self.offline {
+            variables.extend(self.cluster_settings()?);
+        }
+        let own_network = Some(entry.network.clone()).filter(|network| !network.is_empty());
+        let optional = [
+            (CONTROL_PLANE_NAME, mesh.control_plane_name.clone()),
+            (CLUSTER_ID, mesh.cluster_id.clone()),
+            ("NETWORK", own_network.or(mesh.network.clone())),
+            (
+                "EXCLUDE_INBOUND_IP_RANGES",
+                machine.exclude_inbound_ip_ranges.clone(),
+            ),
+            (
+                "EXCLUDE_OUTBOUND_PORTS",
+                machine.exclude_outbound_ports.clone(),
+            ),
+            (
+                "EXCLUDE_OUTBOUND_IP_RANGES",
+                machine.exclude_outbound_ip_ranges.clone(),
+            ),
+        ];
+        variables.extend(
+            optional
+                .into_iter()
+                .filter_map(|(name, value)| Some((name, value?))),
+        );
+        let Entry {
+            namespace,
+            name,
+            service_account,
+            ..
+        } = entry;
+        let relative = |path: &str| format!("./{path}");
+        variables.extend([
+            ("PROXY_MODE", "dedicated".to_owned()),
+            (
+                "PROXY_WORKLOAD_INFO",
+                format!("{namespace}/{name}/{service_account}"),
+            ),
+            ("INSTANCE_IP", entry.address.to_string()),
+            ("XDS_ADDRESS", self.control_plane.clone()),
+            ("CA_ADDRESS", self.control_plane.clone()),
+            ("ALT_CA_HOSTNAME", variables[CONTROL_PLANE_NAME].clone()),
+            ("XDS_ROOT_CA", relative(files::ROOTS)),
+            ("CA_ROOT_CA", relative(files::ROOTS)),
+            ("AUTH_TOKEN", relative(files::TOKEN)),
+            ("OUTPUT_CERTS", relative(files::CERTIFICATES)),
+            ("PROV_CERT", relative(files::CERTIFICATES)),
+            (
+                "EXCLUDE_INBOUND_PORTS",
+                machine.exclude_inbound_ports.clone(),
+            ),
+        ]);
+        Ok(variables)
+    }
+
+    /// The cluster's network, and the settings of one of its ztunnels.
+    fn cluster_settings(&self) -> Result<Vec<(&'static str, String)>, Error> {
+        let path = format!("/api/v1/namespaces/{}", self.mesh.system_namespace);
+        let namespace = self.cluster.get(&path)?;
+        let pods = self
+            .cluster
+            .get(&format!("{path}/pods?labelSelector=app%3Dztunnel&limit=1"))?;
+        let container = &pods["items"][0]["spec"]["containers"][0];
+        if container.is_null() && self.mesh.cluster_id.is_none() {
+            let cause = "has no ztunnel pod to read the mesh's settings from; set --cluster-id";
+            return Err(failure(
+                format!("namespace {}", self.mesh.system_namespace),
+                cause,
+            ));
+        }
+        let variables = items(container, "env");
+        let value = |name: &str| {
+            let found = variables.iter().find(|variable| variable["name"] == name);
+            found?["value"].as_str()
+        };
+        let server = value("XDS_ADDRESS").map(|address| address.trim_start_matches("https://"));
+        let server = server.and_then(|address| address.split(':').next());
+        let network = namespace["metadata"]["labels"]["topology.istio.io/network"].as_str();
+        let settings = INHERITED.map(|name| (name, value(name))).into_iter();
+        let settings = settings.chain([
+            (CONTROL_PLANE_NAME, value(CONTROL_PLANE_NAME).or(server)),
+            ("NETWORK", network),
+        ]);
+        Ok(settings
+            .filter_map(|(name, value)| Some((name, value?.to_owned())))
+            .collect())
+    }
+}
+
+fn read(file: &Path) -> Result<String, Error> {
+    std::fs::read_to_string(file).map_err(|error| failure(file.display(), error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_control_plane_is_a_host_with_an_optional_port() {
+        for (text, url) in [
+            ("192.0.2.1", Some("https://192.0.2.1:15012")),
+            ("[2001:db8::1]:443", Some("https://[2001:db8::1]:443")),
+            ("mesh.example.com:", None),
+            ("https://mesh.example.com", None),
+            ("user@mesh.example.com:443", None),
+            ("2001:db8::1", None),
+        ] {
+            assert_eq!(control_plane_url(text).ok().as_deref(), url, "{text}");
+        }
+    }
+
+    #[test]
+    fn exclusions_are_checked_before_they_reach_the_machine() {
+        assert!(ports("22, 9100").is_ok() && ports("").is_ok() && ports("22,ssh").is_err());
+        assert!(ranges("192.0.2.1,2001:db8::/64").is_ok() && ranges("192.0.2.0/33").is_err());
+    }
+}
