@@ -29,13 +29,13 @@ use crate::host::environment::Environment;
 use crate::isolation::namespaces;
 use crate::isolation::namespaces::JoinScope;
 use crate::lab::LabOptions;
-use crate::network::link;
+use crate::network::{link, routes};
 use crate::output::{OutputFormat, printable};
 use crate::state::{DiskMode, StateDir, process_start_time};
-use crate::topology::Layout;
+use crate::topology::{Layout, Location, Node};
 use crate::workloads::traffic::client::run_client;
 use crate::workloads::traffic::server::serve;
-use crate::workloads::{cert_probe, gateway, hostile, native};
+use crate::workloads::{cert_probe, hostile, native};
 use crate::{lab, tour};
 
 /// Parses the command line and runs the command.
@@ -117,6 +117,23 @@ fn run(cli: Cli) -> Result<ExitCode> {
         CliCommand::RunLink { state, settings } => {
             link::run(&StateDir::at(state)?, &settings).map(|()| ExitCode::SUCCESS)
         }
+        CliCommand::Partition { heal } => {
+            let state = StateDir::for_lab(&environment.state_root()?, &name)?;
+            let layout = namespaces::join_lab(&state, JoinScope::Mounts)?.layout;
+            ensure!(
+                layout != Layout::OneCluster,
+                "this lab has one cluster; use `e2e link loss=100%`"
+            );
+            let path = match heal {
+                true => routes::Path::Open,
+                false => routes::Path::BlackHole,
+            };
+            for node in Node::ALL {
+                namespaces::join_network(&state.netns(&Location::Node(node)))?;
+                runtime()?.block_on(routes::replace(node, layout, path))?;
+            }
+            Ok(ExitCode::SUCCESS)
+        }
         CliCommand::Reboot { node } => {
             LabHandle::attach(&environment, &name)?.reboot(node)?;
             Ok(ExitCode::SUCCESS)
@@ -183,12 +200,6 @@ fn run(cli: Cli) -> Result<ExitCode> {
         }
         CliCommand::EnterLab(options) => enter_lab(&options),
         CliCommand::RunLab(options) => lab::run(&options).map(|()| ExitCode::SUCCESS),
-        CliCommand::Gateway(gateway) => {
-            raise_file_limit();
-            runtime()?
-                .block_on(local(gateway::serve(gateway)))
-                .map(|()| ExitCode::SUCCESS)
-        }
         CliCommand::Native(native) => {
             raise_file_limit();
             runtime()?
@@ -232,10 +243,6 @@ async fn local<T>(future: impl Future<Output = T>) -> T {
 }
 
 fn start(environment: &Environment, name: &str, up: &UpArgs) -> Result<ExitCode> {
-    ensure!(
-        !up.api_server || up.layout == Layout::OneCluster,
-        "--api-server requires the one-cluster layout"
-    );
     // Fail before building anything if the lab is already running.
     drop(StateDir::for_lab(&environment.state_root()?, name)?.lock()?);
     let executable = std::env::current_exe().context("cannot find the current executable")?;
@@ -245,7 +252,7 @@ fn start(environment: &Environment, name: &str, up: &UpArgs) -> Result<ExitCode>
             .with_context(|| format!("--bin-dir {}", dir.display()))?,
         None => {
             let mut programs = binaries::BINARIES.to_vec();
-            // For the dashboard.
+            // For the dashboard, and to link clusters.
             programs.extend((!up.once).then_some("ambient"));
             let features = up.wasm.then_some(binaries::WASM);
             binaries::build_with_features(&programs, features.as_slice(), environment, &executable)?

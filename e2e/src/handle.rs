@@ -307,9 +307,14 @@ impl SharedLab {
 
     /// Like [`Self::new`], with a real API server.
     pub const fn with_api_server(file: &'static str, executable: &'static str) -> Self {
-        let mut shared = Self::new(file, executable);
-        shared.api_server = true;
-        shared
+        Self::new(file, executable).on_api_servers()
+    }
+
+    /// Gives each cluster a real API server.
+    #[must_use]
+    pub const fn on_api_servers(mut self) -> Self {
+        self.api_server = true;
+        self
     }
 
     /// Like [`Self::new`], with small disks that a test can fill.
@@ -366,10 +371,14 @@ impl SharedLab {
             }
             None => None,
         };
+        let mut programs = crate::host::binaries::BINARIES.to_vec();
+        // It links the clusters.
+        programs
+            .extend((self.api_server && self.layout != Layout::OneCluster).then_some("ambient"));
         let options = StartOptions {
             // Test runs may overlap, so each gets its own labs.
             name: format!("{}-{}", self.file, std::process::id()),
-            bin_dir: crate::host::binaries::build(&environment, &executable)?,
+            bin_dir: crate::host::binaries::build_only(&programs, &environment, &executable)?,
             executable,
             manifests,
             layout: self.layout,

@@ -7,9 +7,10 @@
 //! - [`ingress`]: an ingress gateway and its certificate
 //! - [`clients`]: `helm` and `kubectl`
 
-pub mod ca;
 pub mod clients;
 pub mod fault_run;
 pub mod ingress;
 pub mod load;
 pub mod rollout;
+
+pub use crate::lab::ca;

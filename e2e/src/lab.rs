@@ -6,6 +6,7 @@
 //! reports progress on standard output, one [`LabEvent`] per line.
 
 mod api_server;
+pub mod ca;
 pub mod cgroups;
 pub(crate) mod container;
 pub(crate) mod control_plane;
@@ -13,6 +14,7 @@ mod controllers;
 mod kubelet;
 pub(crate) mod kubelet_server;
 pub(crate) mod last_good;
+pub mod links;
 pub(crate) mod mirror;
 mod objects;
 mod probe;
@@ -28,6 +30,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -155,8 +158,13 @@ fn set_up_and_run(options: &LabOptions) -> Result<()> {
     // The node agent recognises health checks by the process that makes them.
     launch::set_process_name("kubelet")?;
     network::build(&state, options.layout)?;
-    if options.api_server {
-        network::join_link(crate::topology::api_server())?;
+    for cluster in options
+        .layout
+        .clusters()
+        .iter()
+        .filter(|_| options.api_server)
+    {
+        network::join_link(cluster.api_server())?;
     }
     progress("two nodes and the link between them are up");
 
@@ -204,27 +212,30 @@ async fn run_cluster(options: &LabOptions, state: &StateDir, record: &LabRecord)
         Some(_) => MeshSource::InstalledLater,
         None => MeshSource::BuiltIn,
     };
-    let server = match options.api_server {
-        true => Some(ApiServer::start(state, mesh).await?),
-        false => None,
-    };
+    let states = layout
+        .clusters()
+        .iter()
+        .map(|cluster| state.for_cluster(*cluster));
+    let states: Vec<StateDir> = states.collect();
+    let servers = states.iter().filter(|_| options.api_server);
+    let servers = try_join_all(servers.map(|state| ApiServer::start(state, layout, mesh))).await?;
     let mut clusters = Vec::new();
-    for cluster in layout.clusters() {
-        let state = state.for_cluster(*cluster);
-        let objects = match &server {
+    for (index, state) in states.into_iter().enumerate() {
+        let objects = match servers.get(index) {
             Some(server) => server.objects().await?,
             None => ObjectStore::from_directory(&state, issuer.clone())?,
         };
         write_json(&state.jwks(), &issuer.jwks()?)?;
-        apply_built_in(&objects, *cluster, layout, mesh).await?;
+        issuer.save(state.root())?;
+        apply_built_in(&objects, state.cluster(), layout, mesh).await?;
         if let Some(dir) = &options.manifests {
             apply_dir(&objects, dir).await?;
         }
         clusters.push((state, Rc::new(objects)));
     }
-    if let Some(server) = &server {
+    for server in &servers {
         if mesh == MeshSource::BuiltIn {
-            server.serve_kubelets().await?;
+            server.serve_kubelets(layout).await?;
         }
         progress("the API server is ready, built-in manifests applied");
     }
@@ -236,16 +247,20 @@ async fn run_cluster(options: &LabOptions, state: &StateDir, record: &LabRecord)
     });
     let resolver = Resolver::start(state, binaries.clone());
     let mut control_planes = Vec::new();
-    for (state, _) in clusters.iter().filter(|_| mesh == MeshSource::BuiltIn) {
+    if layout != Layout::OneCluster {
+        links::write_cas(state)?;
+    }
+    for (index, (state, _)) in clusters
+        .iter()
+        .enumerate()
+        .filter(|_| mesh == MeshSource::BuiltIn)
+    {
         let cluster = state.cluster();
-        if cluster != Cluster::First {
-            share_root(state)?;
-        }
-        let source = match &server {
+        let source = match servers.get(index) {
             Some(server) => server.control_plane_arguments()?,
             None => control_plane::directory_source(state),
         };
-        let mut control_plane = ControlPlane::start(state, binaries.clone(), source)?;
+        let mut control_plane = ControlPlane::start(state, layout, binaries.clone(), source)?;
         // The node daemons mount the root certificates that the control plane publishes, so they cannot start earlier.
         tokio::select! {
             outcome = control_plane.ready() => outcome?,
@@ -254,16 +269,21 @@ async fn run_cluster(options: &LabOptions, state: &StateDir, record: &LabRecord)
         progress(format!("{} is ready", cluster.daemon()));
         control_planes.push(control_plane);
     }
+    if layout != Layout::OneCluster {
+        for (state, objects) in &clusters {
+            links::link(state, objects, &binaries).await?;
+        }
+        progress("the clusters are linked");
+    }
     let cgroups = Rc::new(Cgroups::create());
     let mut kubelets = Vec::new();
     let mut tasks = Vec::new();
     for (state, objects) in clusters {
-        if server.is_none() {
+        if servers.is_empty() {
             tasks.push(controllers::start(state.clone()).await?);
         }
         if mesh == MeshSource::BuiltIn {
-            let nodes = layout.nodes(state.cluster());
-            tasks.push(services::start(state.clone(), nodes, objects.clone())?);
+            tasks.push(services::start(state.clone(), layout, objects.clone())?);
         }
         kubelets.push(Kubelet::start(
             state,
@@ -294,7 +314,7 @@ async fn run_cluster(options: &LabOptions, state: &StateDir, record: &LabRecord)
     for control_plane in control_planes {
         control_plane.stop().await;
     }
-    if let Some(server) = server {
+    for server in servers {
         server.stop().await;
     }
     resolver.stop().await;
@@ -319,29 +339,11 @@ async fn apply_built_in(
             .await
             .with_context(|| format!("built-in {name}"))?;
     }
-    if layout == Layout::TwoNetworks {
-        let (name, text) = manifests::network_manifest(cluster);
+    for (name, text) in manifests::multi_cluster(layout, cluster) {
         objects
-            .apply(name, text)
+            .apply(name, &text)
             .await
             .with_context(|| format!("built-in {name}"))?;
-    }
-    Ok(())
-}
-
-/// Copies the first cluster's CA to another cluster. Their workloads trust each other only with a common root.
-fn share_root(state: &StateDir) -> Result<()> {
-    let (from, to) = (
-        state.for_cluster(Cluster::First).istiod().join("ca"),
-        state.istiod().join("ca"),
-    );
-    crate::host::environment::private_directory(&to)?;
-    for entry in std::fs::read_dir(&from).with_context(|| format!("{}", from.display()))? {
-        let path = entry?.path();
-        if let Some(name) = path.file_name().filter(|_| path.is_file()) {
-            std::fs::copy(&path, to.join(name))
-                .with_context(|| format!("cannot copy {}", path.display()))?;
-        }
     }
     Ok(())
 }

@@ -24,7 +24,7 @@ pub use self::input::{Input, keys};
 pub use self::key::{Key, StoredKind};
 pub use self::labels::Labels;
 use crate::kubernetes::random_uid;
-use crate::topology::{Cluster, Node};
+use crate::topology::{Cluster, Layout, Node};
 
 /// The manifests that every lab starts with, in apply order.
 pub const BUILT_IN: [(&str, &str); 4] = [
@@ -34,18 +34,28 @@ pub const BUILT_IN: [(&str, &str); 4] = [
     ("policies.yaml", include_str!("../manifests/policies.yaml")),
 ];
 
-/// A cluster's additional manifest in a multi-network lab.
-pub(crate) fn network_manifest(cluster: Cluster) -> (&'static str, &'static str) {
-    match cluster {
-        Cluster::First => (
-            "network-1.yaml",
-            include_str!("../manifests/network-1.yaml"),
-        ),
-        Cluster::Second => (
-            "network-2.yaml",
-            include_str!("../manifests/network-2.yaml"),
-        ),
-    }
+/// A cluster's additional manifests in a lab with two clusters.
+pub(crate) fn multi_cluster(layout: Layout, cluster: Cluster) -> Vec<(&'static str, String)> {
+    let services = (
+        "multi-cluster.yaml",
+        include_str!("../manifests/multi-cluster.yaml"),
+    );
+    let gateway = (
+        "east-west-gateway.yaml",
+        include_str!("../manifests/east-west-gateway.yaml"),
+    );
+    let files = match layout {
+        Layout::OneCluster => vec![],
+        Layout::FlatNetwork => vec![services],
+        Layout::TwoNetworks => vec![services, gateway],
+    };
+    let fill = |(name, text): (_, &str)| {
+        (
+            name,
+            text.replace("$(LAB_NETWORK)", layout.network(cluster)),
+        )
+    };
+    files.into_iter().map(fill).collect()
 }
 
 /// Filters a manifest: drops the Nodes that are not in `nodes`, and the pods on them.
@@ -452,7 +462,8 @@ mod tests {
 
     #[test]
     fn every_built_in_manifest_is_valid() {
-        let networks = [Cluster::First, Cluster::Second].map(network_manifest);
+        let networks = multi_cluster(Layout::TwoNetworks, Cluster::First);
+        let networks = networks.iter().map(|(name, text)| (*name, text.as_str()));
         for (name, text) in BUILT_IN.into_iter().chain(networks) {
             let dir = tempfile::tempdir().unwrap();
             let applied =

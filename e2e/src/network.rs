@@ -7,6 +7,7 @@
 //! [`link`] impairs the link between the nodes. [`sniff`] captures packets, and `wire` parses them.
 
 pub mod link;
+pub(crate) mod routes;
 pub mod sniff;
 mod wire;
 
@@ -18,7 +19,6 @@ use std::path::Path;
 use anyhow::{Context as _, Result, anyhow};
 use capture::Netns;
 use futures_util::TryStreamExt as _;
-use netlink_packet_route::rule::RuleAction;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use rtnetlink::{
     Handle, LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVeth,
@@ -26,9 +26,7 @@ use rtnetlink::{
 };
 
 use crate::state::StateDir;
-use crate::topology::{
-    Cluster, IpPair, Layout, Location, Node, POD_PREFIX, external, load_balancer, resolver,
-};
+use crate::topology::{Cluster, IpPair, Layout, Location, Node, POD_PREFIX, external, resolver};
 
 /// The bridge of a node's pods, and the bridge between the nodes.
 pub(crate) const POD_BRIDGE: &str = "cni0";
@@ -38,9 +36,6 @@ pub(crate) const UPLINK: &str = "eth0";
 /// Without a fixed MAC address, a bridge uses the lowest one of its ports. Each new pod could change it, and frames to
 /// the old address would be lost.
 const GATEWAY_MAC: [u8; 6] = [0x02, 0x4c, 0x41, 0x42, 0, 1];
-/// The kernel's main routing table, and the lab's table for replies to the other network.
-const MAIN_TABLE: u32 = 254;
-const REPLY_TABLE: u32 = 77;
 /// Enough ephemeral ports for thousands of concurrent connections from one pod.
 const PORT_RANGE: &str = "20000 60999";
 
@@ -62,35 +57,38 @@ pub fn build(state: &StateDir, layout: Layout) -> Result<()> {
         attach_to_link(&lab_netns, &netns, &format!("to-{node}"), node.uplink())?;
         configure_node(&netns, node, layout)?;
     }
+    let pods_of = |cluster| -> Vec<(IpPair, Node)> {
+        let nodes = layout.nodes(cluster).iter();
+        nodes
+            .map(|node| (layout.pod_range(*node).pod_network(), *node))
+            .collect()
+    };
     for cluster in layout.clusters().iter().copied() {
         let location = Location::ControlPlane(cluster);
         let (device, addresses) = (cluster.file("to-istiod"), cluster.control_plane());
-        attach_host(
-            state,
-            &lab_netns,
-            &location,
-            &device,
-            addresses,
-            layout.nodes(cluster),
-        )?;
+        let pools = layout
+            .clusters()
+            .iter()
+            .map(|cluster| (cluster.load_balancer(0), cluster.node()));
+        let routes = pods_of(cluster).into_iter().chain(pools).collect();
+        attach_host(state, &lab_netns, &location, &device, addresses, routes)?;
     }
-    let (device, addresses) = ("to-resolver", resolver());
+    let routes = Node::ALL.map(|node| (node.pod_network(), node)).to_vec();
     attach_host(
         state,
         &lab_netns,
         &Location::Resolver,
-        device,
-        addresses,
-        &Node::ALL,
+        "to-resolver",
+        resolver(),
+        routes,
     )?;
-    let (host, nodes) = (Location::External, layout.nodes(Cluster::First));
-    attach_host(state, &lab_netns, &host, "to-external", external(), nodes)?;
-    // `connect` needs a route to the pool. The load balancer's rules then replace the destination.
+    let (host, routes) = (Location::External, pods_of(Cluster::First));
+    attach_host(state, &lab_netns, &host, "to-external", external(), routes)?;
+    // `connect` needs a route to a load balancer or a Service. Their rules, or a ztunnel's, then replace the destination.
     let netns = Netns::open(state.netns(&host)).context("the external host's namespace")?;
     with_netlink(&netns, async |netlink| {
         let uplink = link_index(&netlink, UPLINK).await?;
-        let pool = Some(load_balancer(0));
-        route_via(&netlink, pool, Node::A.uplink(), uplink, MAIN_TABLE).await
+        route_via(&netlink, None, Node::A.uplink(), uplink).await
     })
 }
 
@@ -107,28 +105,21 @@ pub(crate) fn join_link(addresses: IpPair) -> Result<()> {
     })
 }
 
-/// Creates a namespace on the bridge between the nodes, with routes to the pods of `nodes`.
+/// Creates a namespace on the bridge between the nodes, with a route to each network through its node.
 fn attach_host(
     state: &StateDir,
     lab_netns: &Netns,
     location: &Location,
     device: &str,
     addresses: IpPair,
-    nodes: &'static [Node],
+    routes: Vec<(IpPair, Node)>,
 ) -> Result<()> {
     let netns = create(&state.netns(location))?;
     attach_to_link(lab_netns, &netns, device, addresses)?;
     with_netlink(&netns, async move |netlink| {
         let uplink = link_index(&netlink, UPLINK).await?;
-        for node in nodes {
-            route_via(
-                &netlink,
-                Some(node.pod_network()),
-                node.uplink(),
-                uplink,
-                MAIN_TABLE,
-            )
-            .await?;
+        for (network, node) in routes {
+            route_via(&netlink, Some(network), node.uplink(), uplink).await?;
         }
         Ok(())
     })
@@ -214,7 +205,7 @@ pub(crate) fn attach_pod(
         let device = link_index(&netlink, UPLINK).await?;
         set_link(&netlink, LinkUnspec::new_with_index(device).up()).await?;
         add_addresses(&netlink, device, addresses).await?;
-        route_via(&netlink, None, gateway, device, MAIN_TABLE).await?;
+        route_via(&netlink, None, gateway, device).await?;
         mac_address(&netlink, UPLINK).await
     })
 }
@@ -287,31 +278,9 @@ fn configure_node(netns: &Netns, node: Node, layout: Layout) -> Result<()> {
             .await
             .context("the pods' bridge")?;
         let bridge = link_index(&netlink, POD_BRIDGE).await?;
-        add_addresses(&netlink, bridge, node.gateway()).await?;
-        let uplink = link_index(&netlink, UPLINK).await?;
-        let other = node.other();
-        let table = match layout {
-            Layout::OneCluster => MAIN_TABLE,
-            // Only packets from this node's own address are routed to the other network's pods. So the gateway that
-            // listens there can reply to them, but local pods cannot reach them.
-            Layout::TwoNetworks => {
-                add_reply_rules(&netlink, node.uplink()).await?;
-                REPLY_TABLE
-            }
-        };
-        let pods = Some(other.pod_network());
-        route_via(&netlink, pods, other.uplink(), uplink, table).await
+        add_addresses(&netlink, bridge, layout.pod_range(node).gateway()).await?;
+        routes::replace(node, layout, routes::Path::Open).await
     })
-}
-
-/// Routes packets from these source addresses by [`REPLY_TABLE`] first.
-async fn add_reply_rules(netlink: &Handle, addresses: IpPair) -> Result<()> {
-    let v4 = netlink.rule().add().v4().source_prefix(addresses.v4, 32);
-    let v6 = netlink.rule().add().v6().source_prefix(addresses.v6, 128);
-    let v4 = v4.table_id(REPLY_TABLE).action(RuleAction::ToTable);
-    let v6 = v6.table_id(REPLY_TABLE).action(RuleAction::ToTable);
-    v4.execute().await.context("cannot add a routing rule")?;
-    v6.execute().await.context("cannot add a routing rule")
 }
 
 /// Applies the sysctls that every lab namespace needs before it has devices.
@@ -449,16 +418,13 @@ async fn route_via(
     network: Option<IpPair>,
     gateway: IpPair,
     device: u32,
-    table: u32,
 ) -> Result<()> {
     let mut v4 = RouteMessageBuilder::<Ipv4Addr>::new()
         .gateway(gateway.v4)
-        .output_interface(device)
-        .table_id(table);
+        .output_interface(device);
     let mut v6 = RouteMessageBuilder::<Ipv6Addr>::new()
         .gateway(gateway.v6)
-        .output_interface(device)
-        .table_id(table);
+        .output_interface(device);
     if let Some(network) = network {
         v4 = v4.destination_prefix(network.v4, POD_PREFIX.v4);
         v6 = v6.destination_prefix(network.v6, POD_PREFIX.v6);

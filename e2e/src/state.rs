@@ -14,7 +14,7 @@
 //!      /kubernetes/           with an API server: its files, and the admin kubeconfig (admin.json)
 //!      /in-force/             the last good objects while a manifest is invalid; with an API server, the last seen
 //!      /istiod/               state of the control plane: its CA, root certificates and the JWKS for tokens
-//!      /manifests-2/ /istiod-2/  the same for the second cluster, if there is one
+//!      /manifests-2/ /istiod-2/ /kubernetes-2/  the same for the second cluster, if there is one
 //! ```
 
 use std::fs::File;
@@ -91,7 +91,7 @@ impl StateDir {
 
     /// The API server's files, if there is one.
     pub fn kubernetes(&self) -> PathBuf {
-        self.root.join("kubernetes")
+        self.root.join(self.cluster.file("kubernetes"))
     }
 
     /// The admin kubeconfig, usable from anywhere in the lab.
@@ -101,7 +101,7 @@ impl StateDir {
 
     /// The file with the API server's pid in the lab's pid namespace.
     pub(crate) fn api_server_pid(&self) -> PathBuf {
-        self.root.join("kube-apiserver.pid")
+        self.root.join(self.cluster.file("kube-apiserver.pid"))
     }
 
     /// The directories that get their own tmpfs with [`DiskMode::Small`].
@@ -167,6 +167,11 @@ impl StateDir {
     /// The file with the control plane's pid in the lab's pid namespace.
     pub(crate) fn control_plane_pid(&self) -> PathBuf {
         self.root.join(self.cluster.file("istiod.pid"))
+    }
+
+    /// The four files of the control plane's CA, unless that is in a Secret.
+    pub fn ca(&self) -> PathBuf {
+        self.istiod().join("ca")
     }
 
     pub fn jwks(&self) -> PathBuf {

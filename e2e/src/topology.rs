@@ -171,14 +171,9 @@ pub fn external() -> IpPair {
     IpPair::new(0, 100)
 }
 
-/// The address with this host number in the load balancer's pool.
+/// The address with this host number in the first cluster's load balancer pool.
 pub fn load_balancer(host: u8) -> IpPair {
-    IpPair::new(3, host)
-}
-
-/// The address of the lab's API server, if it has one: on the link between the nodes.
-pub fn api_server() -> IpPair {
-    IpPair::new(0, 20)
+    Cluster::First.load_balancer(host)
 }
 
 /// The port of the API server.

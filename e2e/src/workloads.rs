@@ -4,14 +4,12 @@
 //! - [`traffic`]: test servers and clients
 //! - [`dns`]: the cluster's DNS server, and a client
 //! - [`cert_probe`]: requests a certificate, or inspects the one that a pod presents
-//! - `gateway`: an east-west gateway
 //! - `native`: a pod that terminates HBONE itself
 //! - [`hostile`]: misbehaving peers
 //! - `member`: the certificate and HBONE endpoint of a workload without a ztunnel
 
 pub mod cert_probe;
 pub mod dns;
-pub(crate) mod gateway;
 pub mod hostile;
 pub(crate) mod member;
 pub(crate) mod native;

@@ -7,6 +7,8 @@ mod fixture;
 
 use std::time::Duration;
 
+const API_SERVERS: bool = false;
+
 #[test]
 fn gateway_restart() {
     let timings = fixture::gateway_restart();

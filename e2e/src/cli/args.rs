@@ -18,7 +18,7 @@ use crate::topology::{Layout, Node};
 use crate::workloads::dns::client::Resolve;
 use crate::workloads::traffic::client::ClientCommand;
 use crate::workloads::traffic::server::Service;
-use crate::workloads::{cert_probe, gateway, hostile, native};
+use crate::workloads::{cert_probe, hostile, native};
 
 /// A real two-node ambient mesh on this machine. Nodes and pods are network namespaces, and the binaries are those that
 /// a cluster runs.
@@ -110,11 +110,17 @@ pub(super) enum CliCommand {
         after_help = "Settings: delay=20ms,jitter=5ms,loss=1%,reorder=2%,rate=50mbit,mtu=1400,seed=7 (any of them)\nExample:\n  e2e link delay=20ms,loss=1%     (Ctrl-D restores the normal link)"
     )]
     Link { settings: LinkConfig },
+    /// Cut two clusters off from each other: packets to the other's pods and load balancers are dropped silently
+    Partition {
+        /// Restore the routes
+        #[arg(long)]
+        heal: bool,
+    },
     /// Simulate a power cycle of a node: all its pods and daemons restart
     Reboot { node: Node },
     /// Run kubectl against the lab; without an API server, only port-forward
     #[command(
-        after_help = "Examples:\n  e2e kubectl port-forward -n shop web-a 8080\n  e2e kubectl get pods -A\n  e2e kubectl exec -it -n shop client -- sh"
+        after_help = "Examples:\n  e2e kubectl port-forward -n shop web-a 8080\n  e2e kubectl get pods -A\n  e2e kubectl --context cluster-2 get gateways -A\n  e2e kubectl exec -it -n shop client -- sh"
     )]
     Kubectl {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, required = true)]
@@ -172,9 +178,6 @@ pub(super) enum CliCommand {
     /// Run one benchmark workload and report the result as JSON; run it in a pod
     #[command(hide = true)]
     BenchLoad(LoadArgs),
-    /// Act as an east-west gateway for traffic from other networks; run it in a pod
-    #[command(hide = true)]
-    Gateway(gateway::Gateway),
     /// Terminate and originate HBONE tunnels without ztunnel; run it in a pod
     #[command(hide = true, subcommand)]
     Native(native::Native),
@@ -203,7 +206,7 @@ pub(super) struct UpArgs {
     /// Build the waypoint with the Wasm engine, which takes some minutes; prebuilt binaries are used as they are
     #[arg(long)]
     pub(super) wasm: bool,
-    /// Cluster layout; two-networks runs no checks here (see `cargo test -p e2e --test networks`)
+    /// Cluster layout; with two clusters, no checks run here (see `cargo test -p e2e --test networks`)
     #[arg(
         long,
         value_enum,

@@ -20,7 +20,7 @@ use crate::isolation::namespaces;
 use crate::isolation::namespaces::JoinScope;
 use crate::lab::mirror;
 use crate::state::StateDir;
-use crate::topology::{Location, PodName};
+use crate::topology::{Cluster, Location, PodName};
 
 /// Forwards a port of this machine's loopback to a pod
 #[derive(Debug, Parser)]
@@ -37,7 +37,14 @@ struct PortForward {
 }
 
 pub(super) fn run(environment: &Environment, lab: &str, arguments: &[String]) -> Result<ExitCode> {
-    let state = StateDir::for_lab(&environment.state_root()?, lab)?;
+    let (cluster, arguments) = &take_context(arguments)?;
+    let state = StateDir::for_lab(&environment.state_root()?, lab)?.for_cluster(*cluster);
+    let clusters = state.read_record()?.layout.clusters();
+    anyhow::ensure!(
+        clusters.contains(cluster),
+        "this lab has no cluster {}",
+        cluster.number()
+    );
     // A namespace flag may precede the verb.
     let verb_index = match arguments.first().map(String::as_str) {
         Some("-n" | "--namespace") => 2,
@@ -53,7 +60,11 @@ pub(super) fn run(environment: &Environment, lab: &str, arguments: &[String]) ->
         return forward(&state, &PortForward::parse_from(arguments));
     }
     if !state.read_record()?.api_server {
-        return emulated::run(&LabHandle::attach(environment, lab)?, &state, arguments);
+        return emulated::run(
+            &LabHandle::attach(environment, lab)?.in_cluster(*cluster),
+            &state,
+            arguments,
+        );
     }
     namespaces::join_lab(&state, JoinScope::MountsAndPids)?;
     namespaces::join_network(&state.netns(&Location::ControlPlane(state.cluster())))?;
@@ -66,6 +77,37 @@ pub(super) fn run(environment: &Environment, lab: &str, arguments: &[String]) ->
         // The user's HTTP proxy is unreachable from the lab.
         .env("NO_PROXY", "*");
     namespaces::run_to_exit(kubectl)
+}
+
+/// The cluster that `--context` selects, and the other arguments.
+fn take_context(arguments: &[String]) -> Result<(Cluster, Vec<String>)> {
+    let (mut cluster, mut rest) = (Cluster::First, Vec::new());
+    let mut arguments = arguments.iter();
+    while let Some(argument) = arguments.next() {
+        let name = match argument.strip_prefix("--context=") {
+            Some(name) => name,
+            None if argument == "--context" => {
+                arguments.next().context("--context needs a value")?
+            }
+            None => {
+                rest.push(argument.clone());
+                if argument == "--" {
+                    break;
+                }
+                continue;
+            }
+        };
+        match Cluster::ALL
+            .into_iter()
+            .find(|cluster| cluster.context() == name)
+        {
+            Some(found) => cluster = found,
+            // kubectl resolves any other name.
+            None => rest.push(format!("--context={name}")),
+        }
+    }
+    rest.extend(arguments.cloned());
+    Ok((cluster, rest))
 }
 
 fn forward(state: &StateDir, args: &PortForward) -> Result<ExitCode> {

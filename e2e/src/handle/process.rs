@@ -194,8 +194,8 @@ fn lab_pid(state: &StateDir, name: &str) -> Result<u32> {
             .parse()
             .context("the control plane's process id");
     }
-    if name == API_SERVER {
-        let path = state.api_server_pid();
+    if let Some(cluster) = api_server(name) {
+        let path = state.for_cluster(cluster).api_server_pid();
         let text = std::fs::read_to_string(&path)
             .with_context(|| format!("cannot read {}", path.display()))?;
         return text.trim().parse().context("the API server's process id");
@@ -218,7 +218,7 @@ fn pod_name(name: &str) -> Result<PodName> {
 fn log_name(name: &str) -> Result<String> {
     match control_plane(name) {
         Some(cluster) => Ok(cluster.daemon().to_owned()),
-        None if name == API_SERVER => Ok(name.to_owned()),
+        None if api_server(name).is_some() => Ok(name.to_owned()),
         None => Ok(pod_name(name)?.slug()),
     }
 }
@@ -228,6 +228,13 @@ fn control_plane(name: &str) -> Option<Cluster> {
     [Cluster::First, Cluster::Second]
         .into_iter()
         .find(|cluster| cluster.daemon() == name)
+}
+
+/// The cluster whose API server has this name.
+fn api_server(name: &str) -> Option<Cluster> {
+    Cluster::ALL
+        .into_iter()
+        .find(|cluster| cluster.file(API_SERVER) == name)
 }
 
 fn host_pid(lab: &LabRecord, inner_pid: u32) -> Result<u32> {

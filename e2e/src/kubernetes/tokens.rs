@@ -3,6 +3,10 @@
 //!
 //! Each lab has its own signing key. The control plane verifies tokens with the public key, from a JWKS file.
 
+use std::fs::File;
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result};
@@ -18,10 +22,12 @@ pub const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 /// The audience of the mesh CA.
 pub const AUDIENCE: &str = "istio-ca";
 const KEY_ID: &str = "lab";
+const KEY_FILE: &str = "token-key.pem";
 
 /// The lab's signing key.
 pub struct TokenIssuer {
     key: EncodingKey,
+    pem: String,
 }
 
 /// The service account, pod and node that a token is bound to.
@@ -59,7 +65,24 @@ impl TokenIssuer {
     fn from_pem(pem: &str) -> Result<Self> {
         Ok(Self {
             key: EncodingKey::from_ec_pem(pem.as_bytes()).context("cannot use the signing key")?,
+            pem: pem.to_owned(),
         })
+    }
+
+    /// Stores the key in a lab's state directory, for [`Self::load`].
+    pub(crate) fn save(&self, directory: &Path) -> Result<()> {
+        let mut options = File::options();
+        let options = options.write(true).create(true).truncate(true).mode(0o600);
+        let written = options
+            .open(directory.join(KEY_FILE))
+            .and_then(|mut file| file.write_all(self.pem.as_bytes()));
+        written.context("cannot store the signing key")
+    }
+
+    /// The issuer of the lab with this state directory.
+    pub fn load(directory: &Path) -> Result<Self> {
+        let pem = std::fs::read_to_string(directory.join(KEY_FILE));
+        Self::from_pem(&pem.context("cannot read the signing key")?)
     }
 
     /// The public key, as the JWKS that an API server publishes.
@@ -72,14 +95,38 @@ impl TokenIssuer {
 
     /// Signs a token for a subject.
     pub(crate) fn issue(&self, subject: &TokenSubject, options: &TokenOptions) -> Result<String> {
+        self.sign(&claims(subject, options))
+    }
+
+    /// Signs a token that is bound to no pod, as `kubectl create token` does.
+    pub fn issue_unbound(
+        &self,
+        namespace: &str,
+        account: &str,
+        options: &TokenOptions,
+    ) -> Result<String> {
+        let account = ObjectRef {
+            name: account.to_owned(),
+            uid: random_uid(),
+        };
+        self.sign(&account_claims(namespace, &account, options))
+    }
+
+    fn sign(&self, claims: &Value) -> Result<String> {
         let mut header = Header::new(Algorithm::ES256);
         header.kid = Some(KEY_ID.into());
-        jsonwebtoken::encode(&header, &claims(subject, options), &self.key)
-            .context("cannot sign a token")
+        jsonwebtoken::encode(&header, claims, &self.key).context("cannot sign a token")
     }
 }
 
 fn claims(subject: &TokenSubject, options: &TokenOptions) -> Value {
+    let mut claims = account_claims(&subject.namespace, &subject.service_account, options);
+    claims["kubernetes.io"]["pod"] = json!(subject.pod);
+    claims["kubernetes.io"]["node"] = json!(subject.node);
+    claims
+}
+
+fn account_claims(namespace: &str, account: &ObjectRef, options: &TokenOptions) -> Value {
     let issued = options
         .issued_at
         .duration_since(UNIX_EPOCH)
@@ -87,17 +134,12 @@ fn claims(subject: &TokenSubject, options: &TokenOptions) -> Value {
     json!({
         "iss": ISSUER,
         "aud": [options.audience],
-        "sub": format!("system:serviceaccount:{}:{}", subject.namespace, subject.service_account.name),
+        "sub": format!("system:serviceaccount:{namespace}:{}", account.name),
         "iat": issued.as_secs(),
         "nbf": issued.as_secs(),
         "exp": (issued + options.lifetime).as_secs(),
         "jti": random_uid(),
-        "kubernetes.io": {
-            "namespace": subject.namespace,
-            "serviceaccount": subject.service_account,
-            "pod": subject.pod,
-            "node": subject.node,
-        },
+        "kubernetes.io": {"namespace": namespace, "serviceaccount": account},
     })
 }
 

@@ -23,7 +23,7 @@ use crate::lab::mirror::{self, Readiness};
 use crate::lab::objects::{self, ObjectStore};
 use crate::lab::{MeshSource, control_plane, kubelet_server, probe, progress};
 use crate::state::{StateDir, write_atomically, write_json};
-use crate::topology::{API_SERVER_PORT, Location, Node, SYSTEM_NAMESPACE, api_server};
+use crate::topology::{self, API_SERVER_PORT, Layout, Location, SYSTEM_NAMESPACE};
 
 /// Dual-stack, like the built-in Services.
 const SERVICE_CIDRS: &str = "10.96.0.0/16,fd96::/108";
@@ -46,13 +46,16 @@ pub(super) struct ApiServer {
 
 impl ApiServer {
     /// Starts the server. Returns when it is ready and has the CRDs and RBAC objects that the mesh needs.
-    pub(super) async fn start(state: &StateDir, mesh: MeshSource) -> Result<Self> {
+    pub(super) async fn start(state: &StateDir, layout: Layout, mesh: MeshSource) -> Result<Self> {
         let dir = state.kubernetes();
         private_directory(&dir)?;
         let settings = ServerOptions {
-            address: SocketAddr::new(api_server().v4.into(), API_SERVER_PORT),
+            address: SocketAddr::new(state.cluster().api_server().v4.into(), API_SERVER_PORT),
             service_cidrs: SERVICE_CIDRS.to_owned(),
-            log_dir: state.logs(),
+            log_dir: match state.cluster() {
+                topology::Cluster::First => state.logs(),
+                topology::Cluster::Second => dir.clone(),
+            },
         };
         let mut cluster = Cluster::start_at(&dir, settings).await?;
         write_pid(state, &cluster);
@@ -61,7 +64,7 @@ impl ApiServer {
         std::os::unix::fs::symlink(std::path::absolute(kubectl)?, dir.join("kubectl"))?;
         let admin = Admin::with_field_manager("e2e", &state.kubeconfig()).await?;
         if mesh == MeshSource::BuiltIn {
-            deploy(&admin).await?;
+            deploy(&admin, layout).await?;
             renew_token(&admin, state).await?;
         }
         // Start after the CRDs exist: the controllers would discover them much later otherwise.
@@ -79,9 +82,9 @@ impl ApiServer {
     }
 
     /// Starts the kubelet servers, publishes them in the Node status, and maintains the control plane's mirror pod.
-    pub(crate) async fn serve_kubelets(&self) -> Result<()> {
+    pub(crate) async fn serve_kubelets(&self, layout: Layout) -> Result<()> {
         let logs = kubelet_server::LogIndex::start(self.state.logs());
-        for node in Node::ALL {
+        for node in layout.nodes(self.state.cluster()).iter().copied() {
             kubelet_server::start(&self.state, node, logs.clone())
                 .with_context(|| format!("the kubelet of {node}"))?;
             let patch = json!({
@@ -145,9 +148,9 @@ async fn renew_token(admin: &Admin, state: &StateDir) -> Result<()> {
 }
 
 /// Applies `deploy/base`. The CRDs go first, concurrently, because each is slow to become established.
-async fn deploy(admin: &Admin) -> Result<()> {
+async fn deploy(admin: &Admin, layout: Layout) -> Result<()> {
     let (mut crds, others): (Vec<Value>, Vec<Value>) =
-        objects::base_objects()?.into_iter().partition(is_crd);
+        objects::base_objects(layout)?.into_iter().partition(is_crd);
     if let Some(dir) = Environment::from_process().gateway_api() {
         let real = read_crds(&dir).with_context(|| format!("{GATEWAY_API}={}", dir.display()))?;
         crds.retain(|crd| {
@@ -198,7 +201,12 @@ async fn sync_mirror_pod(state: StateDir, admin: Admin) {
             Ok(response) if response.status == 200 => Readiness::Ready,
             _ => Readiness::NotReady,
         };
-        if written != Some(readiness) && admin.put(&mirror::pod(readiness)).await.is_ok() {
+        if written != Some(readiness)
+            && admin
+                .put(&mirror::pod(state.cluster(), readiness))
+                .await
+                .is_ok()
+        {
             written = Some(readiness);
         }
         tokio::time::sleep(PROBE_INTERVAL).await;
@@ -212,7 +220,8 @@ async fn supervise(
     mesh: MeshSource,
     stop: CancellationToken,
 ) {
-    let stay_down = state.stay_down_file(API_SERVER);
+    let name = state.cluster().file(API_SERVER);
+    let stay_down = state.stay_down_file(&name);
     let mut renew_at = Instant::now() + TOKEN_LIFETIME / 2;
     loop {
         tokio::select! {
@@ -241,8 +250,8 @@ async fn supervise(
             Err(error) => Err(error),
         };
         match restarted {
-            Ok(()) => progress(format!("{API_SERVER} exited and was restarted")),
-            Err(error) => progress(format!("{API_SERVER}: {error:#}")),
+            Ok(()) => progress(format!("{name} exited and was restarted")),
+            Err(error) => progress(format!("{name}: {error:#}")),
         }
         write_pid(&state, &cluster);
     }

@@ -44,7 +44,6 @@ impl BinaryPaths {
             Some("load") => &["traffic", "load", "--forever"],
             Some("client") => &["traffic"],
             Some("native") => &["native", "serve"],
-            Some("gateway") => &["gateway"],
             Some(name @ ("ztunnel" | "waypoint" | "redirect")) => {
                 return Ok(Some((self.mesh_binary(name)?, &[])));
             }
@@ -159,7 +158,6 @@ mod tests {
     use super::*;
     use crate::manifests;
     use crate::manifests::deploy;
-    use crate::topology::Cluster;
 
     /// The capabilities of each container that runs `image`.
     fn grants(objects: &[Value], image: &str) -> Vec<CapabilityGrant> {
@@ -193,8 +191,7 @@ mod tests {
 
     #[test]
     fn daemons_have_the_capabilities_that_a_cluster_grants_them() {
-        let networks = [Cluster::First, Cluster::Second].map(manifests::network_manifest);
-        let lab = manifests::BUILT_IN.into_iter().chain(networks);
+        let lab = manifests::BUILT_IN.into_iter();
         let lab: Vec<Value> = lab
             .flat_map(|(_, text)| manifests::documents(text).unwrap())
             .collect();

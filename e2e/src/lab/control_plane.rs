@@ -14,7 +14,7 @@ use crate::kubernetes::tokens::{AUDIENCE, ISSUER};
 use crate::lab::container::{BinaryPaths, ProcessSpec};
 use crate::lab::probe;
 use crate::state::{StateDir, write_atomically};
-use crate::topology::{CONTROL_PLANE_PORT, Location, SYSTEM_NAMESPACE, TRUST_DOMAIN};
+use crate::topology::{CONTROL_PLANE_PORT, Layout, Location, SYSTEM_NAMESPACE, TRUST_DOMAIN};
 
 /// The address of the readiness, metrics and debug pages, in the control plane's namespace.
 pub(crate) const ADMIN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8080);
@@ -33,13 +33,26 @@ impl ControlPlane {
     /// `source` holds the flags that select the configuration source and how clients are authenticated.
     pub(crate) fn start(
         state: &StateDir,
+        layout: Layout,
         binaries: Rc<BinaryPaths>,
         source: Vec<String>,
     ) -> Result<Self> {
+        let mut environment = vec![
+            ("RUST_LOG", "info".to_owned()),
+            ("RUST_BACKTRACE", "1".to_owned()),
+        ];
+        if layout != Layout::OneCluster {
+            environment.push(("AMBIENT_ENABLE_MULTI_NETWORK", "true".to_owned()));
+            environment.push(("NETWORK", layout.network(state.cluster()).to_owned()));
+            environment.push(("CACERTS_DIR", state.ca().display().to_string()));
+        }
         let process = ProcessSpec {
             program: binaries.mesh_binary(BINARY)?,
             arguments: [source, arguments(state)].concat(),
-            environment: BTreeMap::new(),
+            environment: environment
+                .into_iter()
+                .map(|(name, value)| (name.to_owned(), value))
+                .collect(),
             grant: GRANT,
             resolv_conf: None,
             cgroup: None,
@@ -125,9 +138,7 @@ fn flags<const N: usize>(pairs: [(&str, String); N]) -> Vec<String> {
 }
 
 /// The default environment, overridden by the control plane's environment file.
-fn environment(state: &StateDir) -> BTreeMap<String, String> {
-    let defaults = [("RUST_LOG", "info"), ("RUST_BACKTRACE", "1")]
-        .map(|(name, value)| (name.to_owned(), value.to_owned()));
+fn environment(state: &StateDir, defaults: BTreeMap<String, String>) -> BTreeMap<String, String> {
     // The file is optional.
     let overrides = std::fs::read_to_string(state.control_plane_environment()).unwrap_or_default();
     let overrides = overrides.lines().filter_map(|line| {
@@ -145,12 +156,13 @@ async fn supervise(
 ) {
     let name = state.cluster().daemon();
     let netns = state.netns(&Location::ControlPlane(state.cluster()));
+    let defaults = process.environment.clone();
     while !stop.is_cancelled() {
         if state.stay_down_file(name).exists() {
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         }
-        process.environment = environment(&state);
+        process.environment = environment(&state, defaults.clone());
         match process.start(&binaries, &netns, &state.log(name)) {
             Ok(mut child) => {
                 write_pid(&state, child.id());

@@ -107,7 +107,7 @@ impl Kubelet {
         for node in layout.nodes(state.cluster()).iter().copied() {
             runtimes.insert(
                 node,
-                SandboxRuntime::new(state.clone(), node, binaries.clone())?,
+                SandboxRuntime::new(state.clone(), layout, node, binaries.clone())?,
             );
             namespaces.insert(
                 node,

@@ -8,7 +8,7 @@ use anyhow::Result;
 use serde_json::{Value, json};
 
 use crate::state::StateDir;
-use crate::topology::{Location, Node, PodName, SYSTEM_NAMESPACE};
+use crate::topology::{Cluster, Location, PodName, SYSTEM_NAMESPACE};
 
 pub(crate) fn name() -> PodName {
     PodName::new(SYSTEM_NAMESPACE, "istiod-lite")
@@ -22,13 +22,13 @@ pub(crate) enum Readiness {
 }
 
 /// The Pod object. It has no address, so it does not become a mesh workload.
-pub(crate) fn pod(readiness: Readiness) -> Value {
+pub(crate) fn pod(cluster: Cluster, readiness: Readiness) -> Value {
     let PodName { namespace, name } = name();
     let (image, ready) = ("culvert/istiod-lite", readiness == Readiness::Ready);
     json!({
         "apiVersion": "v1", "kind": "Pod",
         "metadata": {"namespace": namespace, "name": name, "labels": {"app": "istiod", "istio.io/dataplane-mode": "none"}},
-        "spec": {"nodeName": Node::A.name(), "hostNetwork": true, "containers": [{"name": "discovery", "image": image}]},
+        "spec": {"nodeName": cluster.node().name(), "hostNetwork": true, "containers": [{"name": "discovery", "image": image, "env": [{"name": "CLUSTER_ID", "value": cluster.id()}]}]},
         "status": {
             "phase": "Running",
             "conditions": [{"type": "Ready", "status": if ready { "True" } else { "False" }}],

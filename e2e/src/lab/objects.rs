@@ -28,7 +28,7 @@ use crate::kubernetes::tokens::{ObjectRef, TokenIssuer, TokenOptions, TokenSubje
 use crate::kubernetes::{self, Admin, DeleteMode, TokenRequest};
 use crate::manifests::{self, Applied, api_server};
 use crate::state::StateDir;
-use crate::topology::Node;
+use crate::topology::{Layout, Node};
 
 /// The field manager for pod status.
 const FIELD_MANAGER: &str = "kubelet";
@@ -296,7 +296,7 @@ impl ObjectStore {
 
 /// The objects of `deploy/base` and the third-party CRDs, without the workloads and related objects that the lab
 /// replaces.
-pub(super) fn base_objects() -> Result<Vec<Value>> {
+pub(super) fn base_objects(layout: Layout) -> Result<Vec<Value>> {
     const EXCLUDED_KINDS: [&str; 6] = [
         "DaemonSet",
         "Deployment",
@@ -306,6 +306,9 @@ pub(super) fn base_objects() -> Result<Vec<Value>> {
         "Service",
     ];
     let mut objects = manifests::deploy::objects()?;
+    if layout != Layout::OneCluster {
+        objects.extend(manifests::deploy::multi_cluster_rights()?);
+    }
     objects.retain(|object| !EXCLUDED_KINDS.iter().any(|kind| object["kind"] == *kind));
     let third_party = Kind::ALL
         .iter()

@@ -22,7 +22,7 @@ use crate::isolation::launch::{CapabilityGrant, Isolation, Launch};
 use crate::lab::container::BinaryPaths;
 use crate::network::{self, UPLINK};
 use crate::state::{StateDir, read_json, write_json};
-use crate::topology::{IpPair, Location, Node, POD_PREFIX, PodName};
+use crate::topology::{IpPair, Layout, Location, Node, POD_PREFIX, PodName};
 
 const PRIMARY_PLUGIN: &str = "lab-primary";
 const CHAINED_PLUGIN: &str = "istio-cni";
@@ -35,6 +35,8 @@ const HOSTS: std::ops::RangeInclusive<u8> = 10..=249;
 pub(super) struct SandboxRuntime {
     state: StateDir,
     node: Node,
+    /// See [`Layout::pod_range`].
+    pod_range: Node,
     binaries: Rc<BinaryPaths>,
     hosts: std::cell::RefCell<HostAllocator>,
 }
@@ -84,10 +86,16 @@ impl HostAllocator {
 
 impl SandboxRuntime {
     /// Creates the runtime and writes the node's CNI configuration.
-    pub(super) fn new(state: StateDir, node: Node, binaries: Rc<BinaryPaths>) -> Result<Self> {
+    pub(super) fn new(
+        state: StateDir,
+        layout: Layout,
+        node: Node,
+        binaries: Rc<BinaryPaths>,
+    ) -> Result<Self> {
         let runtime = Self {
             state,
             node,
+            pod_range: layout.pod_range(node),
             binaries,
             hosts: Default::default(),
         };
@@ -147,7 +155,7 @@ impl SandboxRuntime {
             uid: uid.to_owned(),
             container_id: format!("{:032x}", rand::random::<u128>()),
             netns: self.state.netns(&Location::Pod(pod.clone())),
-            addresses: self.node.pod(host),
+            addresses: self.pod_range.pod(host),
             host,
             result: Value::Null,
         };
@@ -247,7 +255,7 @@ impl SandboxRuntime {
             host_device(sandbox.host),
         );
         let (addresses, gateway, host_device) =
-            (sandbox.addresses, self.node.gateway(), device.clone());
+            (sandbox.addresses, self.pod_range.gateway(), device.clone());
         let mac = blocking(move || {
             let (node, pod) = (Netns::open(node_path)?, Netns::open(pod_path)?);
             network::attach_pod(&node, &pod, &host_device, addresses, gateway)

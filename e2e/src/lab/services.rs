@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Cluster DNS records, kube-proxy rules and a load balancer, which make Services work outside the mesh, with or without
-//! an API server. Only the first cluster has a load balancer.
+//! an API server. The external host reaches only the first cluster's load balancer.
 //!
 //! ```text
 //!  Services, Pods, EndpointSlices ─► endpoints (pure) ─┬─► records, in a file that the DNS server reads
@@ -28,22 +28,22 @@ use crate::lab::objects::ObjectStore;
 use crate::lab::progress;
 use crate::network::in_namespace;
 use crate::state::{StateDir, write_json};
-use crate::topology::{Cluster, Location, Node};
+use crate::topology::{Cluster, Layout, Location};
 use crate::workloads::dns::cluster::records_file;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Keeps the records and rules of these nodes up to date.
+/// Keeps the records and rules of a cluster's nodes up to date.
 pub(super) fn start(
     state: StateDir,
-    nodes: &'static [Node],
+    layout: Layout,
     store: Rc<ObjectStore>,
 ) -> Result<JoinHandle<()>> {
     let mut source = store.source()?;
     Ok(tokio::task::spawn_local(async move {
         let mut objects = BTreeMap::new();
         let mut installed = ServicePlan::default();
-        let mut allocator = Allocator::default();
+        let mut allocator = Allocator::new(state.cluster());
         let mut last_error = None;
         loop {
             match tokio::time::timeout(RETRY_INTERVAL, source.next()).await {
@@ -52,13 +52,8 @@ pub(super) fn start(
                 Err(_) => {}
             }
             let desired = ServicePlan::from_objects(objects.values());
-            let outcome = install(&state, nodes, &mut installed, desired).await;
-            let outcome = match state.cluster() {
-                Cluster::First => {
-                    outcome.and(assign_addresses(&store, &mut allocator, &objects).await)
-                }
-                Cluster::Second => outcome,
-            };
+            let outcome = install(&state, layout, &mut installed, desired).await;
+            let outcome = outcome.and(assign_addresses(&store, &mut allocator, &objects).await);
             let error = outcome.err().map(|error| format!("{error:#}"));
             if let Some(error) = error.as_ref().filter(|_| error != last_error) {
                 progress(format!(
@@ -106,10 +101,12 @@ fn observe(objects: &mut BTreeMap<ObjectKey, Object>, batch: Batch) {
 
 async fn install(
     state: &StateDir,
-    nodes: &[Node],
+    layout: Layout,
     installed: &mut ServicePlan,
     desired: ServicePlan,
 ) -> Result<()> {
+    let cluster = state.cluster();
+    let nodes = layout.nodes(cluster);
     if installed.records != desired.records {
         for node in nodes {
             write_json(&records_file(state.root(), *node), &desired.records)?;
@@ -121,7 +118,8 @@ async fn install(
             let netns =
                 Netns::open(state.netns(&Location::Node(node))).context("a node's namespace")?;
             let routes = desired.routes.clone();
-            let work = move || in_namespace(&netns, move || nat::install(node, &routes));
+            let work =
+                move || in_namespace(&netns, move || nat::install(layout, cluster, node, &routes));
             tokio::task::spawn_blocking(work)
                 .await?
                 .with_context(|| format!("the rules of {node}"))?;

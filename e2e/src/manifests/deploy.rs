@@ -59,6 +59,12 @@ pub fn objects() -> Result<Vec<Value>> {
         .collect())
 }
 
+/// The accounts and roles that `deploy/multi-cluster` adds.
+pub(crate) fn multi_cluster_rights() -> Result<Vec<Value>> {
+    documents(include_str!("../../../deploy/multi-cluster/rbac.yaml"))
+        .context("deploy/multi-cluster/rbac.yaml")
+}
+
 /// The pod template of a Deployment or DaemonSet, as a Pod without a name.
 pub fn template_pod(workload: &Value) -> Option<Value> {
     let mut pod = workload["spec"].get("template")?.clone();

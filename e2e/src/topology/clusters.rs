@@ -1,11 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Cluster layouts: both nodes in one cluster, or two clusters on separate networks. No I/O.
+//! Cluster layouts: both nodes in one cluster, or one cluster per node. No I/O.
 //!
 //! ```text
-//!   one-cluster                          two-networks
+//!   one-cluster, flat-network            two-networks
 //!   node-a ═══ node-b                    node-a ─── link ─── node-b
-//!    pods reach each other                network-1           network-2: pods cannot reach the other network's pods,
-//!                                                              only its node address, where its gateway listens
+//!    pods reach each other                network-1           network-2: both have the pod range 10.77.1.0/24, and pods
+//!                                                              reach only the other cluster's load balancers
 //! ```
 
 use serde::{Deserialize, Serialize};
@@ -19,8 +19,10 @@ pub enum Layout {
     /// Both nodes in one cluster, on one network.
     #[default]
     OneCluster,
-    /// One cluster per node, each with its own control plane and network. Both trust the same root.
+    /// Two linked clusters on separate networks, with the same pod range and an east-west gateway each.
     TwoNetworks,
+    /// Two linked clusters whose pods reach each other directly.
+    FlatNetwork,
 }
 
 /// A cluster of the lab.
@@ -35,7 +37,7 @@ impl Layout {
     pub fn clusters(self) -> &'static [Cluster] {
         match self {
             Self::OneCluster => &[Cluster::First],
-            Self::TwoNetworks => &[Cluster::First, Cluster::Second],
+            Self::TwoNetworks | Self::FlatNetwork => &[Cluster::First, Cluster::Second],
         }
     }
 
@@ -44,8 +46,16 @@ impl Layout {
         match (self, cluster) {
             (Self::OneCluster, Cluster::First) => &Node::ALL,
             (Self::OneCluster, Cluster::Second) => &[],
-            (Self::TwoNetworks, Cluster::First) => &[Node::A],
-            (Self::TwoNetworks, Cluster::Second) => &[Node::B],
+            (_, Cluster::First) => &[Node::A],
+            (_, Cluster::Second) => &[Node::B],
+        }
+    }
+
+    /// The node whose pod range and bridge address `node` uses. On separate networks the ranges overlap.
+    pub(crate) fn pod_range(self, node: Node) -> Node {
+        match self {
+            Self::TwoNetworks => Node::A,
+            Self::OneCluster | Self::FlatNetwork => node,
         }
     }
 
@@ -53,7 +63,7 @@ impl Layout {
     pub fn network(self, cluster: Cluster) -> &'static str {
         match (self, cluster) {
             (Self::OneCluster, _) => "",
-            (Self::TwoNetworks, Cluster::First) => "network-1",
+            (Self::TwoNetworks, Cluster::First) | (Self::FlatNetwork, _) => "network-1",
             (Self::TwoNetworks, Cluster::Second) => "network-2",
         }
     }
@@ -63,11 +73,44 @@ impl Layout {
         match self {
             Self::OneCluster => "one-cluster",
             Self::TwoNetworks => "two-networks",
+            Self::FlatNetwork => "flat-network",
         }
     }
 }
 
 impl Cluster {
+    pub const ALL: [Self; 2] = [Self::First, Self::Second];
+
+    pub fn other(self) -> Self {
+        match self {
+            Self::First => Self::Second,
+            Self::Second => Self::First,
+        }
+    }
+
+    /// Its first node.
+    pub fn node(self) -> Node {
+        match self {
+            Self::First => Node::A,
+            Self::Second => Node::B,
+        }
+    }
+
+    /// Its context for `e2e kubectl`.
+    pub fn context(self) -> String {
+        format!("cluster-{}", self.number())
+    }
+
+    /// The address of its API server, if it has one: on the link between the nodes.
+    pub fn api_server(self) -> IpPair {
+        IpPair::new(0, 19 + self.number())
+    }
+
+    /// The address with this host number in its load balancer's pool.
+    pub fn load_balancer(self, host: u8) -> IpPair {
+        IpPair::new(2 + self.number(), host)
+    }
+
     /// The value of `--cluster`.
     pub fn number(self) -> u8 {
         match self {
@@ -125,7 +168,7 @@ impl std::str::FromStr for Cluster {
             "1" => Ok(Self::First),
             "2" => Ok(Self::Second),
             other => Err(format!(
-                "there is no cluster `{other}`; a lab has 1 and, with two networks, 2"
+                "there is no cluster `{other}`; a lab has 1 and, with two clusters, 2"
             )),
         }
     }
@@ -137,7 +180,7 @@ mod tests {
 
     #[test]
     fn every_node_is_in_one_cluster() {
-        for layout in [Layout::OneCluster, Layout::TwoNetworks] {
+        for layout in [Layout::OneCluster, Layout::TwoNetworks, Layout::FlatNetwork] {
             let clusters = layout.clusters().iter();
             let mut nodes: Vec<Node> = clusters.flat_map(|c| layout.nodes(*c)).copied().collect();
             nodes.sort();

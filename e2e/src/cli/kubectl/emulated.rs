@@ -3,7 +3,7 @@
 
 use std::net::TcpStream;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::Parser;
@@ -14,6 +14,7 @@ use crate::cli::runtime;
 use crate::handle::LabHandle;
 use crate::isolation::namespaces;
 use crate::isolation::namespaces::JoinScope;
+use crate::kubernetes::tokens::{AUDIENCE, TokenIssuer, TokenOptions};
 use crate::lab::kubelet_server::Query;
 use crate::lab::mirror::{self, Readiness};
 use crate::lab::{control_plane, last_good};
@@ -38,6 +39,10 @@ struct Arguments {
     timeout: Option<String>,
     #[arg(long, value_parser = ["-"])]
     filename: Option<String>,
+    #[arg(long, default_value = AUDIENCE)]
+    audience: String,
+    #[arg(long, default_value = "1h", value_parser = ops::env_vars::parse_duration)]
+    duration: Duration,
     // Accepted and ignored.
     #[arg(long)]
     output: Option<String>,
@@ -68,6 +73,15 @@ pub(super) fn run(lab: &LabHandle, state: &StateDir, arguments: &[String]) -> Re
                 serde_json::from_reader(std::io::stdin()).context("standard input")?;
             lab.apply(&object.to_string())?;
             println!("{}", get(state, &crate::kubernetes::path(&object)?)?);
+        }
+        (["create", "token", account], _) => {
+            let options = TokenOptions {
+                audience: arguments.audience.clone(),
+                lifetime: arguments.duration,
+                issued_at: SystemTime::now(),
+            };
+            let issuer = TokenIssuer::load(state.root())?;
+            println!("{}", issuer.issue_unbound(namespace, account, &options)?);
         }
         (["label", "namespace", name, labels @ ..], _) => lab.label("namespace", name, labels)?,
         (["delete", kind, names @ ..], _) => {
@@ -122,7 +136,14 @@ fn get(state: &StateDir, path: &str) -> Result<Value> {
     let kind = parse_kind(resource)?;
     let mut items = Vec::new();
     if kind == Kind::Pod {
-        items.push(mirror::pod(control_plane_readiness(state)?));
+        items.push(mirror::pod(
+            state.cluster(),
+            control_plane_readiness(state)?,
+        ));
+    }
+    if let (Kind::ConfigMap, Some(name @ "istio-ca-root-cert")) = (kind, name) {
+        let roots = std::fs::read_to_string(state.root_certificates()).context(name.to_owned())?;
+        return Ok(json!({"metadata": {"name": name}, "data": {"root-cert.pem": roots}}));
     }
     let (objects, _problems) = runtime()?.block_on(manifests::read_all(&state.manifests()))?;
     items.extend(

@@ -11,7 +11,7 @@ use cluster::Object;
 use cluster::k8s_openapi::api::core::v1::ServiceSpec;
 use kinds::Service;
 
-use crate::topology::load_balancer;
+use crate::topology::Cluster;
 
 /// The first host number that is allocated without a request.
 const FIRST_DYNAMIC_HOST: u8 = 128;
@@ -25,20 +25,31 @@ pub(super) fn addresses(service: &Service) -> impl Iterator<Item = IpAddr> {
         .filter_map(|entry| entry.ip.as_ref()?.parse().ok())
 }
 
-fn pool(first_host: u8) -> impl Iterator<Item = IpAddr> {
-    (first_host..u8::MAX).flat_map(|host| load_balancer(host).both())
+fn pool(cluster: Cluster, first_host: u8) -> impl Iterator<Item = IpAddr> {
+    (first_host..u8::MAX).flat_map(move |host| cluster.load_balancer(host).both())
 }
 
-/// The allocated addresses, each with the uid of its Service. Statuses cannot tell that, because they arrive late.
-#[derive(Debug, Default)]
-pub(super) struct Allocator(BTreeMap<IpAddr, String>);
+#[derive(Debug)]
+pub(super) struct Allocator {
+    cluster: Cluster,
+    /// The allocated addresses, each with the uid of its Service. Statuses cannot tell that, because they arrive late.
+    allocated: BTreeMap<IpAddr, String>,
+}
 
 impl Allocator {
+    pub(super) fn new(cluster: Cluster) -> Self {
+        Self {
+            cluster,
+            allocated: BTreeMap::new(),
+        }
+    }
+
     /// The Services whose status must change, each with its address. An address from outside the pool is left alone.
     pub(super) fn allocate<'a>(
         &mut self,
         objects: impl Iterator<Item = &'a Object>,
     ) -> Vec<(&'a Object, Option<IpAddr>)> {
+        let cluster = self.cluster;
         let services: Vec<_> = objects
             .filter_map(|object| match object {
                 Object::Service(service) => {
@@ -46,22 +57,24 @@ impl Allocator {
                 }
                 _ => None,
             })
-            .filter(|(.., shown)| shown.is_none_or(|shown| pool(1).any(|address| address == shown)))
+            .filter(|(.., shown)| {
+                shown.is_none_or(|shown| pool(cluster, 1).any(|address| address == shown))
+            })
             .collect();
-        self.0.retain(|address, uid| {
+        self.allocated.retain(|address, uid| {
             let mut owner = services.iter().filter(|(object, ..)| object.uid() == uid);
-            owner.any(|(_, spec, _)| candidates(spec).contains(address))
+            owner.any(|(_, spec, _)| candidates(cluster, spec).contains(address))
         });
         let mut changes = Vec::new();
         for (object, spec, shown) in services {
-            let held = self.0.iter().find(|(_, uid)| *uid == object.uid());
+            let held = self.allocated.iter().find(|(_, uid)| *uid == object.uid());
             let free = || {
-                candidates(spec)
+                candidates(cluster, spec)
                     .into_iter()
-                    .find(|address| !self.0.contains_key(address))
+                    .find(|address| !self.allocated.contains_key(address))
             };
             let address = held.map(|(address, _)| *address).or_else(free);
-            self.0
+            self.allocated
                 .extend(address.map(|address| (address, object.uid().to_owned())));
             if address != shown {
                 changes.push((object, address));
@@ -72,16 +85,16 @@ impl Allocator {
 }
 
 /// The addresses that a Service may get.
-fn candidates(spec: &ServiceSpec) -> Vec<IpAddr> {
+fn candidates(cluster: Cluster, spec: &ServiceSpec) -> Vec<IpAddr> {
     if spec.type_.as_deref() != Some("LoadBalancer") || spec.load_balancer_class.is_some() {
         return Vec::new();
     }
     let is_v6 = spec.cluster_ip.as_ref().is_some_and(|ip| ip.contains(':'));
     match spec.load_balancer_ip.as_deref().unwrap_or_default() {
-        "" => pool(FIRST_DYNAMIC_HOST)
+        "" => pool(cluster, FIRST_DYNAMIC_HOST)
             .filter(|address| address.is_ipv6() == is_v6)
             .collect(),
-        requested => pool(1)
+        requested => pool(cluster, 1)
             .filter(|address| requested.parse() == Ok(*address))
             .collect(),
     }
@@ -116,7 +129,7 @@ mod tests {
             "type: LoadBalancer, loadBalancerIP: 10.77.3.7",
         );
         let unusable = "type: LoadBalancer, loadBalancerIP: 192.0.2.1";
-        let mut allocator = Allocator::default();
+        let mut allocator = Allocator::new(Cluster::First);
         let first = [
             ["b", any, ""],
             ["c", fixed, ""],

@@ -19,7 +19,7 @@ use nix::sys::socket::{
 };
 
 use super::endpoints::Routes;
-use crate::topology::{Node, POD_PREFIX, external, load_balancer};
+use crate::topology::{Cluster, IpPair, Layout, Node, POD_PREFIX, external, load_balancer};
 
 const TABLE: &str = "lab-services";
 const SERVICES: &str = "services";
@@ -48,33 +48,69 @@ const DNAT: u32 = 1;
 /// Registers.
 const REG_1: u32 = 1;
 const REG_2: u32 = 2;
-/// Nothing listens on this port of the external host.
+/// Nothing listens on this port of a node or the external host.
 const CLOSED_PORT: u16 = 1;
 
 /// Replaces a node's rules. The calling thread must be in its network namespace.
-pub(super) fn install(node: Node, routes: &Routes) -> Result<()> {
+pub(super) fn install(layout: Layout, cluster: Cluster, node: Node, routes: &Routes) -> Result<()> {
     let backends = routes.values().flatten().map(|backend| backend.ip());
     let backends: BTreeSet<IpAddr> = backends.collect();
     let hairpins = backends
         .into_iter()
-        .filter_map(|backend| hairpin(node, backend));
-    replace_table(PREROUTING, routes, hairpins)
+        .filter_map(|backend| hairpin(layout.pod_range(node), backend));
+    let mut rules: Vec<Vec<u8>> = hairpins.collect();
+    if layout != Layout::OneCluster {
+        rules.extend(refusals(cluster.load_balancer(0), node.uplink()));
+    }
+    if layout == Layout::TwoNetworks {
+        rules.extend(masquerade(
+            layout.pod_range(node).pod_network(),
+            node.uplink(),
+        ));
+    }
+    replace_table(PREROUTING, routes, rules.into_iter())
 }
 
 /// Replaces the load balancer's rules. The calling thread must be in the external host's network namespace.
 pub(super) fn install_load_balancer(routes: &Routes) -> Result<()> {
-    let pools = load_balancer(0).both().into_iter().zip(external().both());
-    // A connection to an address or port without backends is refused.
-    let refusals = pools.map(|(pool, host)| {
-        let prefix = if pool.is_ipv4() {
-            POD_PREFIX.v4
-        } else {
-            POD_PREFIX.v6
-        };
-        let refuse = translate(DNAT, host, Some(CLOSED_PORT));
-        rule(SERVICES, &[destination_in(pool, prefix), refuse])
-    });
-    replace_table(OUTPUT, routes, refusals)
+    replace_table(OUTPUT, routes, refusals(load_balancer(0), external()))
+}
+
+/// Makes `host` refuse connections to an address or port of the pool that has no backends.
+fn refusals(pool: IpPair, host: IpPair) -> impl Iterator<Item = Vec<u8>> {
+    pool.both()
+        .into_iter()
+        .zip(host.both())
+        .map(|(pool, host)| {
+            let prefix = if pool.is_ipv4() {
+                POD_PREFIX.v4
+            } else {
+                POD_PREFIX.v6
+            };
+            let refuse = translate(DNAT, host, Some(CLOSED_PORT));
+            rule(SERVICES, &[destination_in(pool, prefix), refuse])
+        })
+}
+
+/// SNAT to the node's address for connections that leave the pod range, which is not unique outside the cluster.
+fn masquerade(pods: IpPair, node: IpPair) -> impl Iterator<Item = Vec<u8>> {
+    pods.both()
+        .into_iter()
+        .zip(node.both())
+        .map(|(pods, node)| {
+            let (prefix, source, destination) = match pods {
+                IpAddr::V4(_) => (POD_PREFIX.v4, 12, 16),
+                IpAddr::V6(_) => (POD_PREFIX.v6, 8, 24),
+            };
+            let network = &octets(pods)[..usize::from(prefix / 8)];
+            let expressions = [
+                meta(META_FAMILY, EQUAL, &[family(pods)]),
+                payload(NETWORK_HEADER, source, EQUAL, network),
+                payload(NETWORK_HEADER, destination, NOT_EQUAL, network),
+                translate(SNAT, node, None),
+            ];
+            rule(HAIRPIN, &expressions)
+        })
 }
 
 /// Redirects the outbound IPv4 TCP connections of the calling thread's pod as the node agent's rules do, except those

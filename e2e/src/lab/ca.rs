@@ -20,7 +20,7 @@ pub struct Ca {
     key: String,
 }
 
-const DEFAULT_LIFETIME: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+pub(super) const DEFAULT_LIFETIME: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 fn params(name: &str, lifetime: Duration) -> CertificateParams {
     let now = SystemTime::now();

@@ -1,0 +1,168 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The link to a remote cluster is added, rotated, interrupted and removed while the control plane runs.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use anyhow::{Context as _, ensure};
+use e2e::handle::{HANG_TIMEOUT, eventually};
+use e2e::lab::links::directory_secret;
+use e2e::topology::Cluster;
+use serde_json::Value;
+
+use super::API_SERVERS;
+use super::fixture::{
+    ANY, OnDrop, VAULT, ambient_ok, assert_only, assert_vault_fails, lab, link, lock_exclusive,
+    unlink, wait_for_backend, wait_for_mesh,
+};
+
+/// Waits until the first control plane's status of the second cluster satisfies `predicate`.
+fn wait_for_status(description: &str, predicate: impl Fn(&Value) -> bool) {
+    let check = || {
+        let report = lab().traffic(
+            Cluster::First.daemon(),
+            &["get", "127.0.0.1:8080", "/debug/clusterz"],
+        )?;
+        let page: Value = serde_json::from_str(&report.response.unwrap_or_default())?;
+        let mut clusters = page.as_array().into_iter().flatten();
+        let status = clusters
+            .find(|cluster| cluster["id"] == Cluster::Second.id())
+            .with_context(|| page.to_string())?;
+        ensure!(predicate(status), "{status}");
+        Ok(())
+    };
+    eventually(description, HANG_TIMEOUT, check).unwrap();
+}
+
+/// Runs `change` while the client calls the vault, which has remote endpoints only. No request may fail.
+fn under_traffic(change: impl FnOnce()) {
+    let done = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !done.load(Ordering::Relaxed) {
+                assert_only(lab(), VAULT, "vault");
+            }
+        });
+        let _stop = OnDrop(|| done.store(true, Ordering::Relaxed));
+        change();
+    });
+    assert_only(lab(), VAULT, "vault");
+}
+
+/// A service that tells a copy of the second cluster's directory from the original.
+const MARKER: &str = "apiVersion: v1
+kind: Service
+metadata: {name: only-in-copy, namespace: shop, labels: {istio.io/global: 'true'}}
+spec: {selector: {app: web}, clusterIP: 10.96.0.60, ports: [{port: 8080}]}
+";
+
+/// Points the remote Secret to `directory`, and waits until it is in use.
+fn rotate_to(directory: &Path) {
+    lab()
+        .apply(&directory_secret(Cluster::Second, directory))
+        .unwrap();
+    let is_copy = directory != second_directory();
+    wait_for_mesh("the new directory is in use", |mesh| {
+        mesh.contains("only-in-copy") == is_copy
+    });
+}
+
+fn second_directory() -> PathBuf {
+    lab().in_cluster(Cluster::Second).state().manifests()
+}
+
+/// A copy of the second cluster's objects, which a test can take away without stopping that cluster.
+fn copy_second_directory(name: &str) -> PathBuf {
+    let copy = lab().state().root().join(name);
+    // It fails if a temporary file disappears meanwhile.
+    let copied = eventually("the directory is copied", HANG_TIMEOUT, || {
+        let status = Command::new("cp")
+            .arg("-aT")
+            .args([&second_directory(), &copy])
+            .status()?;
+        ensure!(status.success(), "{status}");
+        Ok(())
+    });
+    copied.unwrap();
+    std::fs::write(copy.join("marker.yaml"), MARKER).unwrap();
+    copy
+}
+
+/// Checks that a change in the second cluster still reaches the client.
+fn assert_changes_arrive() {
+    let second = lab().in_cluster(Cluster::Second);
+    let _restored = OnDrop(|| {
+        second
+            .label("service", "shop/vault", &["istio.io/global=true"])
+            .unwrap();
+        wait_for_backend(lab(), VAULT, "vault");
+    });
+    second
+        .label("service", "shop/vault", &["istio.io/global-"])
+        .unwrap();
+    wait_for_mesh("the vault has no remote endpoint", |mesh| {
+        !mesh.contains("15008/shop/vault.shop")
+    });
+    assert_vault_fails(&["no workload backs it"]);
+}
+
+#[test]
+fn a_link_is_removed_added_and_rotated() {
+    let _lock = lock_exclusive();
+    {
+        let _linked = OnDrop(link);
+        unlink();
+        assert_vault_fails(&["no workload backs it"]);
+        assert_only(lab(), ANY, "web-a");
+    }
+    under_traffic(|| {
+        if API_SERVERS {
+            ambient_ok(&[
+                "cluster",
+                "link",
+                "--remote-context",
+                "cluster-2",
+                "--rotate",
+            ]);
+        } else {
+            rotate_to(&copy_second_directory("rotated"));
+            rotate_to(&second_directory());
+        }
+    });
+    assert_changes_arrive();
+}
+
+#[test]
+fn a_remote_source_that_is_down_keeps_its_last_endpoints() {
+    let _lock = lock_exclusive();
+    let is_down =
+        |status: &Value| status["syncStatus"] == "disconnected" && status["lastError"].is_string();
+    let wait_for_sync = || {
+        wait_for_status("the cluster is synced", |status| {
+            status["syncStatus"] == "synced"
+        })
+    };
+    if API_SERVERS {
+        let _restarted = OnDrop(|| {
+            lab().allow_start("kube-apiserver-2").unwrap();
+            wait_for_sync();
+        });
+        under_traffic(|| {
+            lab().keep_down("kube-apiserver-2").unwrap();
+            wait_for_status("the cluster is down", is_down);
+        });
+    } else {
+        let _restored = OnDrop(|| rotate_to(&second_directory()));
+        let copy = copy_second_directory("interrupted");
+        rotate_to(&copy);
+        let moved = copy.with_extension("moved");
+        under_traffic(|| {
+            std::fs::rename(&copy, &moved).unwrap();
+            wait_for_status("the cluster is down", is_down);
+        });
+        std::fs::rename(&moved, &copy).unwrap();
+        wait_for_sync();
+    }
+    assert_changes_arrive();
+}
