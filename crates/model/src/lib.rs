@@ -9,7 +9,7 @@
 //! | module | content |
 //! |---|---|
 //! | [`input`] | One module per resource kind, under its API: parsing, translation and conditions. No lookups. |
-//! | [`index`] | The store of parsed objects. One module per kind, under its API: what a change marks dirty, and what is derived. |
+//! | [`index`] | The store of parsed objects. One module per kind, under its API: what a change marks dirty, and what is derived. [`index::remote`] merges other clusters. |
 //! | [`output`] | The xDS resources that combine several kinds. |
 //! | [`deployment`] | The Kubernetes objects and the status of each waypoint and ingress Gateway. |
 //! | [`analysis`] | Runs the index offline, over manifests. |

@@ -6,6 +6,8 @@
 mod ingress;
 #[path = "incremental/istio_gateway.rs"]
 mod istio_gateway;
+#[path = "incremental/remote.rs"]
+mod remote;
 #[path = "incremental/unreadable_plugin.rs"]
 mod unreadable_plugin;
 

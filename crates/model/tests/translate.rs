@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Golden tests: translates each cluster in `translate/*.yaml` and compares the result with the `*.golden` file beside
-//! it.
+//! it. A line `# cluster: NAME` starts the objects of a remote cluster.
 //!
 //! After an intended change, `BLESS=1 cargo test -p model --test translate` regenerates the golden files. Review
 //! the diff before you commit it.
@@ -12,6 +12,7 @@ use std::path::Path;
 
 use cluster::Directory;
 use model::index::Index;
+use model::index::remote::Reducer;
 use model::input::gateway_api::report::{GatewayReport, ListenerReport};
 use model::output::xds::describe;
 use model::{Condition, Mesh, NamespacedName, VipRanges};
@@ -77,17 +78,37 @@ fn print_report(text: &mut String, name: &NamespacedName, report: &GatewayReport
     }
 }
 
-async fn translated(manifest: &Path) -> String {
+async fn read(text: &str) -> kinds::Batch {
     let directory = tempfile::tempdir().expect("a directory");
-    let text = with_key_pair(&fs::read_to_string(manifest).expect("read"));
     fs::write(directory.path().join("cluster.yaml"), text).expect("written");
     let mut source = Directory::open(directory.path()).expect("opened");
-    let batch = source.next().await;
-    let mut index = Index::new(mesh());
-    let changes = index.apply(batch.events);
+    source.next().await
+}
+
+async fn translated(manifest: &Path) -> String {
+    let text = with_key_pair(&fs::read_to_string(manifest).expect("read"));
+    let mut clusters = text.split("\n# cluster: ");
+    let batch = read(clusters.next().unwrap_or_default()).await;
+    let remotes: Vec<_> = clusters.filter_map(|text| text.split_once('\n')).collect();
+    let mut index = Index::new(mesh()).with_multi_cluster(!remotes.is_empty());
+    let mut changes = index.apply(batch.events);
+    for (cluster, objects) in &remotes {
+        let remote = read(objects).await;
+        assert_eq!(remote.problems, []);
+        let scope = index.service_scope().clone();
+        let mut reducer = Reducer::new(cluster, &mesh(), "istio-system", scope);
+        reducer.apply(remote.events.iter());
+        while !reducer.take_relists().is_empty() {
+            reducer.apply(remote.events.iter());
+        }
+        changes = changes.merge(index.apply_remote(cluster, reducer.take_update()));
+    }
     let mut resources = BTreeMap::new();
     for change in changes.resources {
-        let body = change.body.expect("no removal from an empty index");
+        let Some(body) = change.body else {
+            assert!(!remotes.is_empty(), "a removal from an empty index");
+            continue;
+        };
         let key = change.key;
         let described = describe::resource(key.kind, &body).expect("decodes");
         let name = match key.waypoint {
@@ -137,6 +158,19 @@ async fn translated(manifest: &Path) -> String {
     }
     for (object, problem) in index.problems() {
         let _ = writeln!(text, "--- problem of {object}\n{problem}");
+    }
+    for (cluster, _) in &remotes {
+        let _ = writeln!(text, "--- summary of {cluster}");
+        print(&mut text, &json!(index.remote_summary(cluster)), 0);
+    }
+    if !remotes.is_empty() {
+        let _ = writeln!(text, "--- summary of this cluster");
+        print(&mut text, &json!(index.local_summary()), 0);
+        for (object, problems) in index.findings() {
+            for problem in problems {
+                let _ = writeln!(text, "--- finding of {object}\n{problem}");
+            }
+        }
     }
     for problem in batch.problems {
         let _ = writeln!(text, "--- problem of the source\n{problem}");

@@ -129,6 +129,10 @@ fn stops_working(document: &Document, system_namespace: &str) -> Option<Finding>
         }
         ("gateway.networking.k8s.io", "Gateway") => match document.text("/spec/gatewayClassName") {
             "istio" | "istio-waypoint" | "istio-remote" => None,
+            "istio-east-west" => finding(
+                "spec.gatewayClassName",
+                "Culvert serves this class only with the chart value multiCluster.enabled=true",
+            ),
             class if class.starts_with("istio") => finding(
                 "spec.gatewayClassName",
                 "Culvert does not serve this class; it needs istiod",

@@ -261,7 +261,7 @@ impl Index {
             }
             if let outside @ 1.. = member.endpoints().count() - member.behind_gateway().count() {
                 let reason = format!(
-                    "{outside} in cluster {id} are outside the mesh: its east-west gateway does not forward to them"
+                    "the east-west gateway of cluster {id} does not forward to endpoints outside the mesh, and this service has {outside} there"
                 );
                 report(Problem::new("endpoints", reason));
             }
