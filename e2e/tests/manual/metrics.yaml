@@ -97,6 +97,7 @@ sections:
     culvert_endpoint_ejections_total: [counter, "", ""]
     culvert_gateway_connections_refused_total: [counter, reason, "`reason` is `connection_limit`, `handshake_limit`, `handshake_timeout`, `inactivity_timeout`, `proxy_header`, `client_hello`, `no_listener`, `no_certificate`, `client_certificate`, `handshake` or `listener_removed`."]
     culvert_gateway_unbound_ports: [gauge, "", ""]
+    culvert_handshakes_refused_total: [counter, reason, "`reason` is as for ztunnel."]
     culvert_rate_limited_requests_total: [counter, route, ""]
     culvert_route_request_duration_milliseconds: [histogram, route response_code_class destination_service_namespace destination_service_name grpc_response_status response_flags, "Only gRPC requests have `grpc_response_status`, and only denied ones `response_flags`."]
     culvert_route_requests_total: [counter, route response_code_class, ""]
@@ -118,7 +119,7 @@ sections:
     istio_response_bytes: [histogram, SOURCE TRAFFIC REQUEST, ""]
     istio_response_messages_total: [counter, SOURCE TRAFFIC REQUEST, ""]
     istio_tcp_connections_closed_total: [counter, SOURCE TRAFFIC, ""]
-    istio_tcp_connections_opened_total: [counter, SOURCE TRAFFIC, ""]
+    istio_tcp_connections_opened_total: [counter, SOURCE TRAFFIC, "At an east-west gateway, `reporter` is `east-west`."]
     istio_tcp_received_bytes_total: [counter, SOURCE TRAFFIC, ""]
     istio_tcp_sent_bytes_total: [counter, SOURCE TRAFFIC, ""]
 
