@@ -14,7 +14,7 @@ use crate::support::{TestServer, page};
 
 const CLUSTERS: usize = 10;
 const PODS_PER_SERVICE: usize = 10;
-/// Ten times the other objects may add this much. Keeping only a key of each would add about 5 MiB.
+/// Ten times the other objects may add this much. That is about 60 bytes for each, less than its key needs.
 const MAX_GROWTH_MIB: f64 = 3.0;
 
 /// The services of a cluster with their pods. The first `global` are global.
