@@ -138,10 +138,15 @@ impl ControlPlane {
     /// The entries of `/debug/clusterz`. There is at least one, and the first is the control plane's own cluster.
     fn clusters(&self) -> Result<Vec<Value>, Error> {
         match self.page(CLUSTERZ)? {
-            Value::Array(clusters) if !clusters.is_empty() => Ok(clusters),
+            Value::Array(clusters)
+                if clusters.first().is_some_and(|own| own["secretName"] == "") =>
+            {
+                Ok(clusters)
+            }
             _ => Err(Error {
                 target: CLUSTERZ.to_owned(),
-                cause: "the response lists no cluster".to_owned(),
+                cause: "the response does not start with the control plane's own cluster"
+                    .to_owned(),
             }),
         }
     }

@@ -89,7 +89,10 @@ pub(super) fn check(reports: &[Report]) -> Vec<Finding> {
 
 /// The state of each link, from `/debug/clusterz` alone.
 pub(super) fn summary(clusters: &[Value]) -> Vec<Finding> {
-    let links = clusters.get(1..).unwrap_or_default();
+    let links = match clusters {
+        [own, links @ ..] if own["multiCluster"] == true => links,
+        _ => &[],
+    };
     let mut findings = Vec::new();
     let mut add = |level, message| findings.push(Finding::new("remote clusters", level, message));
     for link in links {
@@ -212,6 +215,8 @@ fn check_state(link: &Value) -> Vec<(Level, String)> {
     let (secret, server) = (text(&link["secretName"]), text(&link["server"]));
     let mut results = Vec::new();
     if let Some(reason) = link["refused"].as_str() {
+        let prefix = format!("Secret {secret}: ");
+        let reason = reason.strip_prefix(&prefix).unwrap_or(reason);
         let effect = match is_refused(link) {
             true => "",
             false => "; its last valid form is in use until the control plane restarts",

@@ -93,7 +93,7 @@ fn each_fault_is_named_once() {
             &["FAIL  Secret system/west is refused: exec: no: delete it"],
         ),
         (
-            json!({"/east/clusters/1/refused": "exec: no"}),
+            json!({"/east/clusters/1/refused": "Secret system/west: exec: no"}),
             &["FAIL  Secret system/west is refused: exec: no; its last valid form"],
         ),
         (
