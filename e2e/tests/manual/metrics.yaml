@@ -2,7 +2,7 @@
 # a metric that has none needs a note.
 
 # String literals that only look like metric names.
-not_metrics: [culvert_require_waypoint, istio_converted_static_strict, istio_version]
+not_metrics: [culvert_require_waypoint, istio_converted_static_strict, istio_version, istiod_lite]
 
 sections:
 - title: All programs
