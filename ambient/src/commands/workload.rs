@@ -29,9 +29,7 @@ use crate::output::{CommandResult, note, pretty_json};
 const CLUSTER_ID: &str = "ISTIO_META_CLUSTER_ID";
 const CONTROL_PLANE_NAME: &str = "ALT_XDS_HOSTNAME";
 /// The settings of the cluster's ztunnels that a machine must share.
-const INHERITED: [&str; 6] = [
-    CLUSTER_ID,
-    "CLUSTER_ID",
+const INHERITED: [&str; 4] = [
     "CLUSTER_DOMAIN",
     "COMPLIANCE_POLICY",
     "MESH_CIPHER_SUITES",
@@ -371,38 +369,50 @@ impl BootstrapArgs {
         Ok(variables)
     }
 
-    /// The cluster's network, and the settings of one of its ztunnels.
+    /// The cluster's ID and network, and the settings of one of its ztunnels.
     fn cluster_settings(&self) -> Result<Vec<(&'static str, String)>, Error> {
         let path = format!("/api/v1/namespaces/{}", self.mesh.system_namespace);
         let namespace = self.cluster.get(&path)?;
-        let pods = self
-            .cluster
-            .get(&format!("{path}/pods?labelSelector=app%3Dztunnel&limit=1"))?;
-        let container = &pods["items"][0]["spec"]["containers"][0];
-        if container.is_null() && self.mesh.cluster_id.is_none() {
-            let cause = "has no ztunnel pod to read the mesh's settings from; set --cluster-id";
-            return Err(failure(
-                format!("namespace {}", self.mesh.system_namespace),
-                cause,
-            ));
-        }
-        let variables = items(container, "env");
-        let value = |name: &str| {
-            let found = variables.iter().find(|variable| variable["name"] == name);
-            found?["value"].as_str()
+        let pods = |app| {
+            self.cluster
+                .get(&format!("{path}/pods?labelSelector=app%3D{app}&limit=1"))
         };
-        let server = value("XDS_ADDRESS").map(|address| address.trim_start_matches("https://"));
-        let server = server.and_then(|address| address.split(':').next());
-        let network = namespace["metadata"]["labels"]["topology.istio.io/network"].as_str();
-        let settings = INHERITED.map(|name| (name, value(name))).into_iter();
-        let settings = settings.chain([
-            (CONTROL_PLANE_NAME, value(CONTROL_PLANE_NAME).or(server)),
-            ("NETWORK", network),
-        ]);
+        let (ztunnel, istiod) = (pods("ztunnel")?, pods("istiod")?);
+        let server = literal(&ztunnel, "XDS_ADDRESS")
+            .and_then(|address| address.trim_start_matches("https://").split(':').next());
+        let others = [
+            (
+                CLUSTER_ID,
+                literal(&ztunnel, CLUSTER_ID).or(literal(&istiod, "CLUSTER_ID")),
+            ),
+            (
+                CONTROL_PLANE_NAME,
+                literal(&ztunnel, CONTROL_PLANE_NAME).or(server),
+            ),
+            (
+                "NETWORK",
+                namespace["metadata"]["labels"]["topology.istio.io/network"].as_str(),
+            ),
+        ];
+        let settings = INHERITED
+            .map(|name| (name, literal(&ztunnel, name)))
+            .into_iter()
+            .chain(others);
         Ok(settings
             .filter_map(|(name, value)| Some((name, value?.to_owned())))
             .collect())
     }
+}
+
+/// A variable of the first pod in a list, unless it refers to another one.
+fn literal<'a>(pods: &'a Value, name: &str) -> Option<&'a str> {
+    let variables = items(&pods["items"][0]["spec"]["containers"][0], "env");
+    let found = variables
+        .into_iter()
+        .find(|variable| variable["name"] == name)?;
+    found["value"]
+        .as_str()
+        .filter(|value| !value.contains("$("))
 }
 
 fn read(file: &Path) -> Result<String, Error> {

@@ -3,6 +3,8 @@
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
+mod machine;
+
 use std::path::PathBuf;
 
 use anyhow::ensure;
