@@ -22,7 +22,7 @@ impl LabHandle {
     pub fn link(&self, settings: &LinkConfig) -> Result<ImpairedLink> {
         ensure!(
             self.state().read_record()?.layout == Layout::OneCluster,
-            "link impairment requires the one-cluster layout: it would connect the pods of separate networks"
+            "link impairment requires the one-cluster layout; `e2e partition` cuts two clusters off from each other"
         );
         let mut process = self
             .command(&["link", &settings.to_string()])

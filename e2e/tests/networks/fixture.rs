@@ -342,8 +342,12 @@ pub(crate) fn partition(lab: &Lab, proxy: &str, window: Duration) -> Timings {
             .unwrap();
         dump.response.unwrap().contains("ejectedClusters")
     };
-    wait_for_backend(lab, ANY, "web-b");
-    assert!(!has_ejected());
+    let in_use = eventually("the second cluster is in use", HANG_TIMEOUT, || {
+        wait_for_backend(lab, ANY, "web-b");
+        ensure!(!has_ejected(), "it is ejected");
+        Ok(())
+    });
+    in_use.unwrap();
     let healed = OnDrop(|| drop(lab.run_ok(&["partition", "--heal"]).unwrap()));
     let cut = Instant::now();
     lab.run_ok(&["partition"]).unwrap();

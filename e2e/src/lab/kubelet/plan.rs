@@ -24,7 +24,7 @@ use crate::lab::probe::ReadinessProbe;
 use crate::lab::variables::{self, Variables, expand};
 use crate::lab::volumes::{is_projected, safe_join};
 use crate::state::write_json;
-use crate::topology::{Node, PodName, SYSTEM_NAMESPACE};
+use crate::topology::{CONTROL_PLANE_NAME, Node, PodName, SYSTEM_NAMESPACE};
 
 /// The kernel's limit, as Kubernetes applies it.
 const MAX_HOSTNAME: usize = 63;
@@ -126,7 +126,12 @@ impl PodPlan<'_> {
                 running
             }
             (None, Some((program, leading)), _) => {
-                let real = |text: String| real_path(&text, &view.mounts).unwrap_or(text);
+                // The clusters share one hosts file, in which each control plane has its own name.
+                let control_plane = state.cluster().control_plane_name();
+                let real = |text: String| {
+                    real_path(&text, &view.mounts)
+                        .unwrap_or_else(|| text.replace(CONTROL_PLANE_NAME, control_plane))
+                };
                 let mut environment =
                     Variables::from([("POD_NAME".into(), self.name.name.clone())]);
                 environment.retain(|_, _| leading == ["serve"]);
