@@ -8,12 +8,13 @@ use anyhow::{Result, ensure};
 use crate::{page, program};
 
 /// The commands whose help is included, with that of their subcommands.
-const COMMANDS: [&str; 5] = [
+const COMMANDS: [&str; 6] = [
     "ambient",
     "e2e",
     "redirect",
     "redirect preflight",
     "redirect cleanup",
+    "redirect machine",
 ];
 
 #[test]

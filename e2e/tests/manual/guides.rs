@@ -21,7 +21,7 @@ use crate::page::{self, Block};
 use crate::{E2E, REPOSITORY, metrics, program};
 
 /// These share a lab, in this order. Each cleans up in its last block, except that the last page leaves its CA.
-const ONE_CLUSTER: [&str; 13] = [
+const ONE_CLUSTER: [&str; 14] = [
     "troubleshooting.md",
     "quickstart.md",
     "guides/authorization.md",
@@ -33,6 +33,7 @@ const ONE_CLUSTER: [&str; 13] = [
     "guides/resilience.md",
     "guides/routing.md",
     "guides/telemetry.md",
+    "guides/virtual-machines.md",
     "guides/wasm-plugins.md",
     "guides/certificates.md",
 ];
@@ -44,6 +45,7 @@ const RUN_ELSEWHERE: [(&str, &str); 1] =
 /// Makes `e2e` and `ambient --lab` address the test's lab. With an alias, `$!` is the ID of the `e2e` process.
 const PRELUDE: &str = r#"shopt -s expand_aliases
 alias e2e='"$E2E" --lab "$LAB"'
+PATH=${AMBIENT%/*}:$PATH
 ambient() { "$AMBIENT" "${@/#--lab/--lab=$LAB}"; }
 "#;
 
