@@ -11,6 +11,10 @@ use crate::input::istio::target_refs::{Target, TargetKey};
 use crate::input::route::ParentKey;
 use crate::input::waypoint::binding::Binding;
 use crate::object::NamespacedName;
+use crate::wellknown;
+
+const EAST_WEST_TARGET: &str =
+    "is served by east-west gateways, which enforce only AuthorizationPolicies with a selector";
 
 impl Index {
     /// Marks the waypoint configuration of these targets.
@@ -102,7 +106,12 @@ impl Index {
     }
 
     fn resolve_target(&self, key: &TargetKey, gateways: &mut Vec<NamespacedName>) -> TargetState {
+        let is_east_west =
+            |class: &str| self.is_multi_cluster() && class == wellknown::EAST_WEST_CLASS;
         let parent = match key {
+            TargetKey::GatewayClass(name) if is_east_west(name) => {
+                return TargetState::Invalid(EAST_WEST_TARGET.to_owned());
+            }
             TargetKey::GatewayClass(name) if self.store.classes.contains_key(name) => {
                 return TargetState::Bound(name.clone());
             }
@@ -115,6 +124,9 @@ impl Index {
             TargetKey::Gateway(name) => {
                 gateways.push(name.clone());
                 return match self.store.gateway(name) {
+                    Some((gateway, _)) if is_east_west(&gateway.class) => {
+                        TargetState::Invalid(EAST_WEST_TARGET.to_owned())
+                    }
                     Some((gateway, _)) if gateway.readiness == Readiness::Ready => {
                         TargetState::Bound(name.to_string())
                     }

@@ -137,3 +137,32 @@ fn nothing_is_written_unless_the_role_is_enabled() {
     let written: Vec<_> = tasks.iter().map(|task| &task.object().name).collect();
     assert_eq!(written, ["istio-waypoint"]);
 }
+
+#[test]
+fn policy_that_targets_the_gateway_is_not_accepted() {
+    let cluster = cluster("network-1", &json!({}));
+    let target = json!({"group": "gateway.networking.k8s.io", "kind": "Gateway", "name": NAME});
+    let policy = json!({
+        "metadata": {"namespace": "shop", "name": NAME},
+        "spec": {"targetRefs": [target], "action": "DENY", "rules": [{}]},
+    });
+    let mesh = crate::Mesh {
+        cluster_id: "one".to_owned(),
+        cluster_domain: "cluster.local".to_owned(),
+        trust_domain: "cluster.local".parse().expect("a trust domain"),
+        root_namespace: "istio-system".to_owned(),
+        auto_allocate: None,
+        dry_run_at_ztunnels: true,
+    };
+    let mut index = Index::new(mesh).with_multi_cluster(true);
+    let objects = [
+        (Kind::Gateway, cluster.get(Kind::Gateway, NAME)),
+        (Kind::AuthorizationPolicy, &policy),
+    ];
+    index.apply(objects.map(|(kind, object)| {
+        Event::Applied(kinds::read_object(kind, &object.to_string()).expect("an object"))
+    }));
+    let conditions = format!("{:?}", index.conditions(&key_of(Kind::AuthorizationPolicy)));
+    let is_reported = conditions.contains("False") && conditions.contains("with a selector");
+    assert!(is_reported, "{conditions}");
+}
