@@ -300,7 +300,9 @@ fn check_network(report: &Report, link: &Value) -> Vec<(Level, String)> {
         match gateway["error"].as_str() {
             None => (
                 Level::Ok,
-                format!("gateway {address} accepts connections from the control plane"),
+                format!(
+                    "gateway {address} accepts connections from the control plane; the path from the nodes is not tested"
+                ),
             ),
             Some(error) => (
                 Level::Failure,

@@ -71,7 +71,7 @@ fn healthy_links_are_reported_in_both_directions() {
              ok    synced with https://{remote}: 2 services, 5 endpoints\n  \
              ok    both have the trust domain mesh\n  \
              ok    {own} trusts the root of {remote}: O=a (SHA-256 a-print)\n  \
-             ok    gateway {remote}.example:15008 accepts connections from the control plane\n"
+             ok    gateway {remote}.example:15008 accepts connections from the control plane; the path from the nodes is not tested\n"
         )
     };
     assert_eq!(
