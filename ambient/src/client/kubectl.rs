@@ -145,8 +145,8 @@ impl Cluster {
             format!("--audience={audience}"),
             format!("--duration={}s", duration.as_secs()),
         ];
-        let mut arguments = vec!["create", "token", REQUEST_TIMEOUT];
-        arguments.extend(flags.iter().map(String::as_str).chain(["--", account]));
+        let mut arguments = vec!["create", "token", account, REQUEST_TIMEOUT];
+        arguments.extend(flags.iter().map(String::as_str));
         Ok(String::from_utf8_lossy(&self.run(&arguments, None)?).into_owned())
     }
 

@@ -192,6 +192,12 @@ pub(crate) fn run(Action::Bootstrap(args): &Action) -> CommandResult {
     for warning in &entry.warnings {
         note(format!("{target}: {warning}"));
     }
+    if let Some(owner) = args.address_owner(&entry) {
+        return Err(failure(
+            &target,
+            format!("address {} belongs to {owner}", entry.address),
+        ));
+    }
     let environment = files::environment(&args.variables(&entry)?);
     let mut contents = vec![
         (
@@ -270,6 +276,19 @@ impl BootstrapArgs {
         Ok((document.value.clone(), namespace))
     }
 
+    /// Skips the kinds that the user may not list.
+    fn address_owner(&self, entry: &Entry) -> Option<String> {
+        let pods = format!(
+            "/api/v1/pods?fieldSelector=status.podIP%3D{}",
+            entry.address
+        );
+        let paths = [&pods, "/apis/networking.istio.io/v1/workloadentries"];
+        let lists = paths.into_iter().filter(|_| !self.offline);
+        lists
+            .filter_map(|path| self.cluster.get(path).ok())
+            .find_map(|list| entry::address_owner(entry, &items(&list, "items")))
+    }
+
     fn roots(&self) -> Result<String, Error> {
         let (from, pem) = match &self.root_cert {
             Some(file) => (file.display().to_string(), read(file)?),
@@ -300,9 +319,9 @@ impl BootstrapArgs {
                 .create_token(account, "istio-ca", self.token_duration);
         };
         let token = read(file)?;
-        match token.trim().is_empty() {
-            true => Err(failure(file.display(), "is empty")),
-            false => Ok(token),
+        match is_jwt(token.trim()) {
+            true => Ok(token),
+            false => Err(failure(file.display(), "is not a JWT")),
         }
     }
 
@@ -415,6 +434,11 @@ fn literal<'a>(pods: &'a Value, name: &str) -> Option<&'a str> {
         .filter(|value| !value.contains("$("))
 }
 
+fn is_jwt(text: &str) -> bool {
+    let is_valid = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    text.split('.').count() == 3 && text.chars().all(is_valid)
+}
+
 fn read(file: &Path) -> Result<String, Error> {
     std::fs::read_to_string(file).map_err(|error| failure(file.display(), error))
 }
@@ -435,6 +459,12 @@ mod tests {
         ] {
             assert_eq!(control_plane_url(text).ok().as_deref(), url, "{text}");
         }
+    }
+
+    #[test]
+    fn a_token_has_three_encoded_parts() {
+        assert!(is_jwt("e30.e30.a-_b"));
+        assert!(!is_jwt("") && !is_jwt("apiVersion: networking.istio.io/v1"));
     }
 
     #[test]

@@ -14,6 +14,15 @@ const REDIRECTION: &str = "ambient.istio.io/redirection";
 const TUNNEL: &str = "networking.istio.io/tunnel";
 const WORKLOAD_NAME: &str = "service.istio.io/workload-name";
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+const SPEC_FIELDS: [&str; 7] = [
+    "address",
+    "labels",
+    "locality",
+    "network",
+    "ports",
+    "serviceAccount",
+    "weight",
+];
 
 /// What distinguishes the machines of a group.
 #[derive(Debug, Clone, Copy, Default)]
@@ -91,6 +100,17 @@ impl Entry {
         let account = spec["serviceAccount"]
             .as_str()
             .filter(|name| !name.is_empty());
+        if account.is_some_and(|name| name.starts_with('-')) {
+            return Err("serviceAccount: must not start with '-'".to_owned());
+        }
+        if let Some(field) = object(spec)
+            .keys()
+            .find(|field| !SPEC_FIELDS.contains(&field.as_str()))
+        {
+            return Err(format!("{field}: is not a field of a WorkloadEntry"));
+        }
+        let is_reachable =
+            |ip: &IpAddr| !(ip.is_loopback() || ip.is_unspecified() || ip.is_multicast());
         let address = spec["address"].as_str().unwrap_or_default();
         if [metadata, spec]
             .iter()
@@ -104,8 +124,8 @@ impl Entry {
             namespace: name("metadata.namespace", metadata["namespace"].as_str())?,
             name: name("metadata.name", metadata["name"].as_str())?,
             service_account: name("serviceAccount", account.or(Some("default")))?,
-            address: address.parse().map_err(|_| {
-                format!("spec.address: {address:?} is not an IP address of the machine")
+            address: address.parse().ok().filter(is_reachable).ok_or_else(|| {
+                format!("spec.address: {address:?} is not an IP address that pods can reach")
             })?,
             network: spec["network"].as_str().unwrap_or_default().to_owned(),
             manifest,
@@ -121,6 +141,27 @@ impl Entry {
             None => Ok(entry),
         }
     }
+}
+
+/// The pod or other WorkloadEntry among `objects` that has the entry's address on its network.
+pub(super) fn address_owner(entry: &Entry, objects: &[&Value]) -> Option<String> {
+    let address = entry.address.to_string();
+    objects.iter().find_map(|object| {
+        let (metadata, spec) = (&object["metadata"], &object["spec"]);
+        let name = format!(
+            "{}/{}",
+            text(&metadata["namespace"]),
+            text(&metadata["name"])
+        );
+        let is_other = name != format!("{}/{}", entry.namespace, entry.name);
+        if text(&spec["network"]) != entry.network {
+            None
+        } else if object["status"]["podIP"] == address {
+            Some(format!("pod {name}"))
+        } else {
+            (is_other && spec["address"] == address).then(|| format!("WorkloadEntry {name}"))
+        }
+    })
 }
 
 /// Whether an existing WorkloadEntry is already marked as captured.
@@ -188,9 +229,35 @@ mod tests {
     }
 
     #[test]
+    fn only_another_object_on_the_same_network_owns_the_address() {
+        let group = json!({"kind": "WorkloadGroup", "metadata": {"name": "db"}});
+        let entry = Entry::new(&group, "shop", member()).unwrap();
+        let owner = |name: &str, spec: Value, status: Value| {
+            let metadata = json!({"namespace": "shop", "name": name});
+            address_owner(
+                &entry,
+                &[&json!({"metadata": metadata, "spec": spec, "status": status})],
+            )
+        };
+        let same = json!({"address": "192.0.2.7"});
+        let remote = json!({"address": "192.0.2.7", "network": "far"});
+        assert_eq!(owner("db-1", same.clone(), json!({})), None);
+        assert_eq!(owner("db-2", remote, json!({})), None);
+        assert_eq!(
+            owner("db-2", same, json!({})).unwrap(),
+            "WorkloadEntry shop/db-2"
+        );
+        assert_eq!(
+            owner("web", json!({}), json!({"podIP": "192.0.2.7"})).unwrap(),
+            "pod shop/web"
+        );
+    }
+
+    #[test]
     fn an_entry_that_a_machine_cannot_run_with_is_rejected_with_its_field() {
         for (spec, field) in [
             (json!({"address": "db.example.com"}), "spec.address"),
+            (json!({"address": "127.0.0.1"}), "spec.address"),
             (
                 json!({"address": "192.0.2.7", "serviceAccount": "a/b"}),
                 "serviceAccount",
