@@ -62,7 +62,7 @@ impl<'l> CliRunner<'l> {
     }
 
     /// Runs `ambient`, requires the exit code `status`, and returns its stdout.
-    fn stdout(&self, args: &str, status: i32) -> Result<String> {
+    pub(super) fn stdout(&self, args: &str, status: i32) -> Result<String> {
         let output = self.run_ambient(args)?;
         ensure!(output.code == Some(status), "ambient {args}: {output:?}");
         Ok(output.stdout)

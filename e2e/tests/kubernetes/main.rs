@@ -5,6 +5,7 @@
 mod admission;
 mod ambient_cli;
 mod beside_istiod;
+mod bootstrap;
 mod certificates;
 #[path = "../lifetimes/clock.rs"]
 mod clock;
