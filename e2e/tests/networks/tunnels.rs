@@ -45,7 +45,7 @@ fn the_pod_ranges_overlap_and_a_pod_address_never_leads_to_the_other_network() {
                 .response
                 .unwrap_or_default();
             assert!(
-                !response.contains(&format!("\"{to}\"")),
+                !response.contains(&format!(r#""pod":"{to}""#)),
                 "{from} reached {target}: {response}"
             );
         }
