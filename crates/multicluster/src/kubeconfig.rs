@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Parses the kubeconfig of a remote Secret.
 //!
-//! Whoever writes the Secret must not be able to run a program in the control plane, or make it send one of its own
+//! The author of the Secret must not be able to run a program in the control plane, or make it send one of its own
 //! files to a server. So only the listed fields are accepted. No error quotes a value.
 
 use std::fmt;
