@@ -50,7 +50,7 @@ fn under_traffic(change: impl FnOnce()) {
     assert_only(lab(), VAULT, "vault");
 }
 
-/// A service that tells a copy of the second cluster's directory from the original.
+/// A service that exists only in the copy of the second cluster's directory.
 const MARKER: &str = "apiVersion: v1
 kind: Service
 metadata: {name: only-in-copy, namespace: shop, labels: {istio.io/global: 'true'}}

@@ -23,8 +23,8 @@ pub(super) fn exposes(service: &Service, port: u16) -> bool {
 /// The exposed service that a client in `client_namespace` asks for.
 ///
 /// # Errors
-/// The authority is not a port of an exposed service. Every such error has the same status, so that a client cannot tell
-/// which other services exist.
+/// The authority is not a port of an exposed service. Every such error has the same status, which hides
+/// the other services from a client.
 pub(super) fn exposed_service<'s>(
     mesh: &'s Store,
     authority: &Authority,

@@ -32,7 +32,7 @@ fn pool(cluster: Cluster, first_host: u8) -> impl Iterator<Item = IpAddr> {
 #[derive(Debug)]
 pub(super) struct Allocator {
     cluster: Cluster,
-    /// The allocated addresses, each with the uid of its Service. Statuses cannot tell that, because they arrive late.
+    /// The allocated addresses, each with the uid of its Service. Service statuses arrive too late for this.
     allocated: BTreeMap<IpAddr, String>,
 }
 
