@@ -2,17 +2,21 @@
 //! SPIFFE IDs and trust domains.
 //!
 //! A workload's identity is the URI `spiffe://<trust domain>/ns/<namespace>/sa/<service account>`, which Istio puts
-//! into the single URI SAN of each workload certificate. This crate parses, formats and compares it; it does not depend
-//! on certificates or Kubernetes.
+//! into the single URI SAN of each workload certificate. This crate parses, formats and compares it, and maps it to
+//! Linkerd's DNS-form name; it does not depend on certificates or Kubernetes.
 //!
 //! Parsing is strict, since an identity that two components parse differently is a vulnerability: exactly these five
 //! parts, each non-empty, with only the characters that SPIFFE and Kubernetes permit, and 2,048 bytes at most.
+
+mod linkerd;
 
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+
+pub use crate::linkerd::LinkerdDomain;
 
 /// The longest id accepted, in bytes (SPIFFE-ID §2.3).
 pub const MAX_LEN: usize = 2048;
