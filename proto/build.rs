@@ -33,7 +33,8 @@ const SHARED_BYTES: [&str; 4] = [
 ];
 
 /// Rarely set fields, boxed to keep their messages small.
-const BOXED: [&str; 2] = [
+const BOXED: [&str; 3] = [
+    ".istio.workload.Workload.linkerd",
     ".culvert.waypoint.Port.traffic_policy",
     ".culvert.waypoint.Destination.traffic_policy",
 ];

@@ -137,6 +137,13 @@ fn workload_workload() {
             capacity: Some(5),
             pod_uid: text("i"),
             east_west_gateway: true,
+            linkerd: Some(Box::new(workload::Linkerd {
+                server_name: text("n"),
+                inbound_port: 1,
+                sidecar: true,
+                skipped_ports: vec![workload::linkerd::PortRange { first: 2, last: 3 }],
+                uri_identity: text("u"),
+            })),
         },
         "0a 01 6e | 12 01 73 | 1a 04 0a 00 00 01 | 22 01 77 | 28 01 | 32 01 74 | 3a 01 61 |
          42 0e 12 09 0a 01 77 12 04 0a 00 00 02 18 a0 75 | 4a 01 64 | 52 01 63 | 5a 01 72 |
@@ -145,7 +152,7 @@ fn workload_workload() {
          b2 01 10 0a 03 73 2f 68 12 09 0a 07 08 50 10 90 3f 18 02 | ba 01 04 08 01 10 51 |
          c2 01 09 0a 01 72 12 01 7a 1a 01 73 | c8 01 01 |
          d2 01 0b 0a 01 65 12 06 0a 01 74 12 01 01 | da 01 02 08 05 |
-         ca 3e 01 69 | d0 3e 01",
+         ca 3e 01 69 | d0 3e 01 | da 3e 10 0a 01 6e 10 01 18 01 22 04 08 02 10 03 2a 01 75",
     );
 }
 

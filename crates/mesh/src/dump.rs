@@ -126,6 +126,7 @@ impl Serialize for Workload {
         map.put_str("node", &self.node)?;
         map.put_if(self.native_tunnel, "nativeTunnel", true)?;
         map.put_if(self.east_west_gateway, "eastWestGateway", true)?;
+        map.put_some("linkerd", self.linkerd.as_ref())?;
         map.put_some("applicationTunnel", self.application_tunnel.as_ref())?;
         map.put_list("authorizationPolicies", &self.authorization_policies)?;
         map.put("status", &self.status)?;

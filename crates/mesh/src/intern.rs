@@ -89,6 +89,7 @@ impl Interner {
             authorization_policies,
             cluster_id,
             east_west_gateway: _,
+            linkerd: _,
         } = template;
         for text in [
             namespace,

@@ -194,6 +194,7 @@ fn workload(entry: WorkloadEntry, location: &EntryLocation) -> Result<Workload, 
     let template = WorkloadTemplate {
         cluster_id: cluster_id.into(),
         east_west_gateway: false,
+        linkerd: entry.linkerd,
         identity,
         namespace: entry.namespace.into(),
         hostname: entry.hostname.into(),

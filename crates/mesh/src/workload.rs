@@ -5,6 +5,7 @@
 //! others are in a shared [`WorkloadTemplate`].
 
 mod addresses;
+mod linkerd;
 mod name;
 
 use std::fmt;
@@ -17,6 +18,7 @@ use spiffe::SpiffeId;
 use crate::address::{GatewayAddress, NamespacedHostname, Ports};
 use crate::pod_uid::PodUid;
 pub use addresses::IpAddresses;
+pub use linkerd::Linkerd;
 pub use name::WorkloadName;
 
 /// The cluster ID used if none is set.
@@ -83,6 +85,8 @@ pub struct WorkloadTemplate {
     pub cluster_id: Arc<str>,
     /// Whether it is an east-west gateway. The tunnels from its address start on other networks.
     pub east_west_gateway: bool,
+    /// Set if it accepts Linkerd's mutual TLS.
+    pub linkerd: Option<Arc<Linkerd>>,
 }
 
 impl Deref for Workload {
@@ -123,6 +127,7 @@ impl Workload {
             authorization_policies: Vec::new(),
             cluster_id: DEFAULT_CLUSTER.into(),
             east_west_gateway: false,
+            linkerd: None,
         };
         Self {
             uid: uid.into(),
@@ -164,9 +169,21 @@ impl Workload {
         rest.starts_with(b"/networking.istio.io/") || rest.starts_with(b"/discovery.k8s.io/")
     }
 
-    /// Whether connections to its address go through a tunnel, to itself or to its waypoint.
+    /// Whether connections to its address use mutual TLS, to itself, its Linkerd sidecar or its waypoint.
     pub fn is_protected(&self) -> bool {
-        self.protocol == TunnelProtocol::Hbone || self.waypoint.is_some()
+        self.protocol == TunnelProtocol::Hbone || self.waypoint.is_some() || self.has_sidecar()
+    }
+
+    /// Whether Linkerd's proxy runs in it.
+    pub fn has_sidecar(&self) -> bool {
+        self.linkerd.as_ref().is_some_and(|linkerd| linkerd.sidecar)
+    }
+
+    /// Its Linkerd sidecar, if that intercepts connections to `port`.
+    pub fn sidecar_for(&self, port: u16) -> Option<&Arc<Linkerd>> {
+        self.linkerd
+            .as_ref()
+            .filter(|linkerd| linkerd.intercepts(port))
     }
 
     /// Whether connections from and to it need a certificate of its identity.

@@ -11,8 +11,8 @@ use crate::address::NamespacedHostname;
 use crate::pod_uid::PodUid;
 use crate::workload::{
     ApplicationProtocol, ApplicationTunnel, DEFAULT_CLUSTER, DEFAULT_SERVICE_ACCOUNT, HealthStatus,
-    Locality, Membership, NetworkMode, TunnelProtocol, Workload, WorkloadName, WorkloadTemplate,
-    WorkloadType,
+    Linkerd, Locality, Membership, NetworkMode, TunnelProtocol, Workload, WorkloadName,
+    WorkloadTemplate, WorkloadType,
 };
 
 /// The xDS client keeps the resource's name, which is normally the UID. If so, they share one allocation.
@@ -69,6 +69,11 @@ fn convert(wire: wire::Workload, uid: &Arc<str>) -> Result<Workload, FieldError>
             authorization_policies: distinct(wire.authorization_policies),
             cluster_id: or_default(&wire.cluster_id, DEFAULT_CLUSTER).into(),
             east_west_gateway: wire.east_west_gateway,
+            linkerd: wire
+                .linkerd
+                .map(|wire| linkerd(*wire).map(Arc::new))
+                .transpose()
+                .map_err(|error| error.within("linkerd"))?,
         }),
         status: match parse_enum("status", wire.status)? {
             wire::WorkloadStatus::Healthy => HealthStatus::Healthy,
@@ -140,6 +145,27 @@ fn application_tunnel(tunnel: wire::ApplicationTunnel) -> Result<ApplicationTunn
             Protocol::Proxy => ApplicationProtocol::Proxy,
         },
         port: (port != 0).then_some(port),
+    })
+}
+
+fn linkerd(wire: wire::Linkerd) -> Result<Linkerd, FieldError> {
+    required("server_name", &wire.server_name)?;
+    let range = |(i, range): (usize, &wire::linkerd::PortRange)| {
+        Ok((
+            port(format_args!("skipped_ports[{i}].first"), range.first)?,
+            port(format_args!("skipped_ports[{i}].last"), range.last)?,
+        ))
+    };
+    let skipped_ports = wire.skipped_ports.iter().enumerate().map(range);
+    Ok(Linkerd {
+        inbound_port: match port("inbound_port", wire.inbound_port)? {
+            0 => Linkerd::DEFAULT_INBOUND_PORT,
+            port => port,
+        },
+        skipped_ports: skipped_ports.collect::<Result<_, FieldError>>()?,
+        server_name: wire.server_name,
+        sidecar: wire.sidecar,
+        uri_identity: Some(wire.uri_identity).filter(|uri| !uri.is_empty()),
     })
 }
 

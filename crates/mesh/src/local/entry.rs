@@ -14,7 +14,7 @@ use crate::address::{GatewayAddress, NamespacedHostname, NetworkAddress, Network
 use crate::policy::{Action, PolicyScope, ServiceAccountMatch};
 use crate::service::{IpFamilies, LoadBalancer, Visibility, WeightedWaypoint};
 use crate::workload::{
-    ApplicationTunnel, HealthStatus, Locality, NetworkMode, TunnelProtocol, WorkloadType,
+    ApplicationTunnel, HealthStatus, Linkerd, Locality, NetworkMode, TunnelProtocol, WorkloadType,
 };
 
 #[derive(Debug, Default, Deserialize)]
@@ -66,6 +66,7 @@ pub(super) struct WorkloadEntry {
     #[serde(default)]
     pub(super) locality: Locality,
     pub(super) capacity: Option<u32>,
+    pub(super) linkerd: Option<Arc<Linkerd>>,
 }
 
 #[derive(Debug, Deserialize)]
