@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, UnixTime};
 use rustls::sign::CertifiedKey;
 use rustls::{RootCertStore, ServerConfig};
-use spiffe::SpiffeId;
+use spiffe::{LinkerdDomain, SpiffeId};
 use time::OffsetDateTime;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -104,9 +104,19 @@ pub struct CertificateInfo {
     pub not_after: SystemTime,
 }
 
+/// A workload's name in Linkerd's mutual TLS.
+#[derive(Debug, Clone)]
+pub struct LinkerdName {
+    /// The DNS-form name of its SPIFFE ID.
+    pub name: String,
+    /// The domain in which its peers' names are mapped.
+    pub domain: LinkerdDomain,
+}
+
 /// A certificate ready for use, with its key and the roots it trusts.
 pub struct WorkloadCertificate {
     identity: SpiffeId,
+    linkerd: Option<Box<LinkerdName>>,
     not_before: SystemTime,
     not_after: SystemTime,
     key: Arc<CertifiedKey>,
@@ -116,6 +126,7 @@ pub struct WorkloadCertificate {
     revocation: Option<RevocationChecker>,
     path: OnceLock<Option<CertPath>>,
     pub(crate) server_config: OnceLock<Arc<ServerConfig>>,
+    pub(crate) linkerd_server_config: OnceLock<Arc<ServerConfig>>,
 }
 
 impl WorkloadCertificate {
@@ -156,6 +167,11 @@ impl WorkloadCertificate {
             });
         }
         let (not_before, not_after) = validity(&leaf);
+        let linkerd = dns_sans(&leaf).next().and_then(|name| {
+            let domain = LinkerdDomain::from_pair(name, &identity)?;
+            let name = name.to_owned();
+            Some(Box::new(LinkerdName { name, domain }))
+        });
 
         // Borrowed, so that rustls makes no copy that would not be zeroized.
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key_pkcs8));
@@ -171,6 +187,7 @@ impl WorkloadCertificate {
 
         Ok(Self {
             identity,
+            linkerd,
             not_before,
             not_after,
             key: Arc::new(key),
@@ -179,6 +196,7 @@ impl WorkloadCertificate {
             revocation: None,
             path: OnceLock::new(),
             server_config: OnceLock::new(),
+            linkerd_server_config: OnceLock::new(),
         })
     }
 
@@ -186,6 +204,13 @@ impl WorkloadCertificate {
     #[must_use]
     pub(crate) fn with_revocation(mut self, revocation: RevocationChecker) -> Self {
         self.revocation = Some(revocation);
+        self
+    }
+
+    /// Presents another leaf for the same key.
+    #[cfg(feature = "testing")]
+    pub(crate) fn with_leaf(mut self, leaf: CertificateDer<'static>) -> Self {
+        Arc::make_mut(&mut self.key).cert[0] = leaf;
         self
     }
 
@@ -257,6 +282,11 @@ impl WorkloadCertificate {
     /// The SPIFFE ID in the leaf.
     pub fn identity(&self) -> &SpiffeId {
         &self.identity
+    }
+
+    /// The Linkerd name in the leaf. The CA adds it while Linkerd support is on.
+    pub fn linkerd(&self) -> Option<&LinkerdName> {
+        self.linkerd.as_deref()
     }
 
     /// Start of validity.
@@ -363,12 +393,38 @@ pub(crate) fn sole_spiffe_id(certificate: &X509Certificate<'_>) -> Option<Spiffe
     }
 }
 
-/// The certificate's URI SANs; none if the extension is malformed.
-pub(crate) fn uri_sans<'a>(certificate: &'a X509Certificate<'_>) -> impl Iterator<Item = &'a str> {
+/// The identity in Linkerd's mutual TLS: that of the only DNS SAN, or the only SPIFFE ID. If the certificate has both
+/// they must agree, since a sidecar would take the first.
+pub(crate) fn linkerd_id(
+    certificate: &X509Certificate<'_>,
+    domain: &LinkerdDomain,
+) -> Option<SpiffeId> {
+    let mut names = dns_sans(certificate);
+    let id = match (names.next(), names.next()) {
+        (None, _) => return sole_spiffe_id(certificate),
+        (Some(only), None) => domain.id(only)?,
+        _ => return None,
+    };
+    let agrees = uri_sans(certificate).all(|uri| uri == id.as_str());
+    agrees.then_some(id)
+}
+
+/// The certificate's SANs; none if the extension is malformed.
+fn sans<'a>(certificate: &'a X509Certificate<'_>) -> impl Iterator<Item = &'a GeneralName<'a>> {
     let san = certificate.subject_alternative_name().ok().flatten();
-    let names = san.into_iter().flat_map(|san| &san.value.general_names);
-    names.filter_map(|name| match name {
+    san.into_iter().flat_map(|san| &san.value.general_names)
+}
+
+pub(crate) fn uri_sans<'a>(certificate: &'a X509Certificate<'_>) -> impl Iterator<Item = &'a str> {
+    sans(certificate).filter_map(|name| match name {
         GeneralName::URI(uri) => Some(*uri),
+        _ => None,
+    })
+}
+
+fn dns_sans<'a>(certificate: &'a X509Certificate<'_>) -> impl Iterator<Item = &'a str> {
+    sans(certificate).filter_map(|name| match name {
+        GeneralName::DNSName(name) => Some(*name),
         _ => None,
     })
 }

@@ -15,7 +15,9 @@
 //! [`jwks`] holds the keys that verify the other kind of credential, JWTs.
 
 mod certificate;
-pub use certificate::{CertificateError, CertificateInfo, InvalidCertificate, WorkloadCertificate};
+pub use certificate::{
+    CertificateError, CertificateInfo, InvalidCertificate, LinkerdName, WorkloadCertificate,
+};
 
 mod ca_client;
 pub use ca_client::{CaClient, CsrRequest, IMPERSONATED_IDENTITY, IstioCa};

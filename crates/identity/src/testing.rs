@@ -13,7 +13,7 @@ use rcgen::{
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
-use spiffe::SpiffeId;
+use spiffe::{LinkerdDomain, SpiffeId};
 
 use crate::certificate::generate_key;
 use crate::{
@@ -57,6 +57,8 @@ pub struct TestCa {
     root_pem: String,
     /// Additional roots that this CA's workloads trust.
     also_trusted: Vec<String>,
+    /// If set, a signed request also gets its Linkerd name.
+    linkerd: Option<LinkerdDomain>,
 }
 
 impl TestCa {
@@ -70,6 +72,7 @@ impl TestCa {
             intermediates: Vec::new(),
             root_pem,
             also_trusted: Vec::new(),
+            linkerd: None,
         }
     }
 
@@ -84,6 +87,7 @@ impl TestCa {
             intermediates: [vec![pem], self.intermediates.clone()].concat(),
             root_pem: self.root_pem.clone(),
             also_trusted: self.also_trusted.clone(),
+            linkerd: self.linkerd.clone(),
         }
     }
 
@@ -113,6 +117,21 @@ impl TestCa {
     pub fn also_trusting(mut self, other: &Self) -> Self {
         self.also_trusted.push(other.root_pem.clone());
         self
+    }
+
+    /// Signs requests as a CA does while Linkerd is enabled.
+    #[must_use]
+    pub fn with_linkerd(mut self, domain: LinkerdDomain) -> Self {
+        self.linkerd = Some(domain);
+        self
+    }
+
+    /// The chain and the key of a sidecar, in PEM.
+    pub fn sidecar_pem(&self, id: &SpiffeId, domain: &LinkerdDomain) -> (String, String) {
+        let key = KeyPair::generate().expect("a key");
+        let validity = Validity::lasting(Duration::from_secs(3600));
+        let leaf = self.sign(&key, vec![linkerd_name(id, domain)], validity);
+        (leaf + &self.intermediates.concat(), key.serialize_pem())
     }
 
     /// This CA's root, without the additional trusted roots.
@@ -147,6 +166,31 @@ impl TestCa {
     /// Issues a certificate with the given validity period.
     pub fn issue_valid(&self, id: &SpiffeId, validity: Validity) -> Arc<WorkloadCertificate> {
         Arc::new(self.build(id, validity))
+    }
+
+    /// Like [`Self::issue`], with the Linkerd name before the SPIFFE ID.
+    pub fn issue_linkerd(&self, id: &SpiffeId, domain: &LinkerdDomain) -> Arc<WorkloadCertificate> {
+        self.presenting(id, domain, vec![linkerd_name(id, domain), uri(id)])
+    }
+
+    /// A sidecar's certificate, which has only the Linkerd name.
+    pub fn sidecar(&self, id: &SpiffeId, domain: &LinkerdDomain) -> Arc<WorkloadCertificate> {
+        self.presenting(id, domain, vec![linkerd_name(id, domain)])
+    }
+
+    /// A certificate that verifies its peers as `id` in `domain` would, and presents `names` to them.
+    pub fn presenting(
+        &self,
+        id: &SpiffeId,
+        domain: &LinkerdDomain,
+        names: Vec<SanType>,
+    ) -> Arc<WorkloadCertificate> {
+        let key = generate_key().expect("a key");
+        let validity = Validity::lasting(Duration::from_secs(3600));
+        let own = self.sign(&*key, vec![linkerd_name(id, domain), uri(id)], validity);
+        let own = WorkloadCertificate::from_pem(Some(id), &self.chain(own), &key.serialize_pem());
+        let leaf = CertificateDer::from_pem_slice(self.sign(&*key, names, validity).as_bytes());
+        Arc::new(own.expect("a certificate").with_leaf(leaf.expect("PEM")))
     }
 
     fn build(&self, id: &SpiffeId, validity: Validity) -> WorkloadCertificate {
@@ -186,7 +230,8 @@ impl TestCa {
     /// Signs a CSR for `id` and returns the chain as the certificate service would.
     pub fn sign_csr(&self, csr_pem: &str, id: &SpiffeId, validity: Validity) -> Vec<String> {
         let csr = CertificateSigningRequestParams::from_pem(csr_pem).expect("a valid request");
-        self.chain(self.sign(&csr.public_key, vec![uri(id)], validity))
+        let name = self.linkerd.iter().map(|domain| linkerd_name(id, domain));
+        self.chain(self.sign(&csr.public_key, name.chain([uri(id)]).collect(), validity))
     }
 
     fn chain(&self, leaf: String) -> Vec<String> {
@@ -248,6 +293,12 @@ fn ca_params(name: &str) -> CertificateParams {
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params
+}
+
+/// The DNS SAN of an identity in Linkerd's mutual TLS.
+pub fn linkerd_name(id: &SpiffeId, domain: &LinkerdDomain) -> SanType {
+    let name = domain.name(id).expect("an id of this domain");
+    SanType::DnsName(name.try_into().expect("a name is ASCII"))
 }
 
 /// The URI SAN of an identity.

@@ -6,6 +6,7 @@
 
 #[doc(hidden)]
 pub mod fuzzing;
+pub mod linkerd;
 mod optional_client;
 mod reason;
 
@@ -23,11 +24,11 @@ use rustls::{
     ClientConfig, CommonState, DigitallySignedStruct, DistinguishedName, Error, OtherError,
     ProtocolVersion, RootCertStore, ServerConfig, SignatureScheme,
 };
-use spiffe::SpiffeId;
+use spiffe::{LinkerdDomain, SpiffeId};
 
 pub use self::optional_client::{optional_client_auth, verify_client};
 pub use self::reason::handshake_reason;
-use crate::certificate::{parse, sole_spiffe_id, uri_sans, validity};
+use crate::certificate::{linkerd_id, parse, sole_spiffe_id, uri_sans, validity};
 pub use crate::crypto::{
     CipherSuites, KeyExchange, ProviderInUse, describe_preferred, install_provider, provider,
 };
@@ -90,8 +91,19 @@ pub fn server_config(certificate: &WorkloadCertificate) -> Result<Arc<ServerConf
     if let Some(config) = certificate.server_config.get() {
         return Ok(Arc::clone(config));
     }
+    let config = build_server_config(certificate, None, ALPN_H2)?;
+    let cached = certificate.server_config.get_or_init(|| Arc::new(config));
+    Ok(Arc::clone(cached))
+}
+
+fn build_server_config(
+    certificate: &WorkloadCertificate,
+    linkerd: Option<&LinkerdDomain>,
+    alpn: &[u8],
+) -> Result<ServerConfig, TlsError> {
     let verifier = ClientVerifier {
         chain: ChainVerifier::new(certificate),
+        linkerd: linkerd.cloned(),
         identity: certificate.identity().clone(),
     };
     let key = Arc::clone(certificate.certified_key());
@@ -103,11 +115,10 @@ pub fn server_config(certificate: &WorkloadCertificate) -> Result<Arc<ServerConf
         })?
         .with_client_cert_verifier(Arc::new(verifier))
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
-    config.alpn_protocols = vec![ALPN_H2.to_vec()];
+    config.alpn_protocols = vec![alpn.to_vec()];
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
-    let cached = certificate.server_config.get_or_init(|| Arc::new(config));
-    Ok(Arc::clone(cached))
+    Ok(config)
 }
 
 /// The client configuration for opening tunnels. The server must present a certificate that chains to our roots and has
@@ -116,11 +127,21 @@ pub fn client_config(
     certificate: &WorkloadCertificate,
     expected: &[SpiffeId],
 ) -> Result<Arc<ClientConfig>, TlsError> {
+    build_client_config(certificate, expected, None, ALPN_H2).map(Arc::new)
+}
+
+fn build_client_config(
+    certificate: &WorkloadCertificate,
+    expected: &[SpiffeId],
+    linkerd: Option<&LinkerdDomain>,
+    alpn: &[u8],
+) -> Result<ClientConfig, TlsError> {
     if expected.is_empty() {
         return Err(TlsError::NoExpectedIdentity);
     }
     let verifier = ServerVerifier {
         chain: ChainVerifier::new(certificate),
+        linkerd: linkerd.cloned(),
         expected: expected.into(),
     };
     let key = Arc::clone(certificate.certified_key());
@@ -133,15 +154,15 @@ pub fn client_config(
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
-    config.alpn_protocols = vec![ALPN_H2.to_vec()];
-    config.enable_sni = false;
+    config.alpn_protocols = vec![alpn.to_vec()];
+    config.enable_sni = linkerd.is_some();
     config.resumption = Resumption::disabled();
-    Ok(Arc::new(config))
+    Ok(config)
 }
 
 /// The identity of a chain: the leaf's only SPIFFE URI SAN.
 pub fn peer_identity(certificates: &[CertificateDer<'_>]) -> Option<SpiffeId> {
-    identity_of(certificates.first()?)
+    identity_in(certificates.first()?, None)
 }
 
 /// Whether a certificate has this URI SAN.
@@ -298,6 +319,8 @@ impl ChainVerifier {
 #[derive(Debug)]
 struct ClientVerifier {
     chain: ChainVerifier,
+    /// Set if clients may have a Linkerd name instead of a SPIFFE ID.
+    linkerd: Option<LinkerdDomain>,
     identity: SpiffeId,
 }
 
@@ -319,7 +342,7 @@ impl ClientCertVerifier for ClientVerifier {
         };
         self.chain.verify(PeerRole::Client, chain, now)?;
         let domain = self.identity.trust_domain();
-        let found = identity_of(end_entity).ok_or_else(|| {
+        let found = identity_in(end_entity, self.linkerd.as_ref()).ok_or_else(|| {
             to_rustls_error(PeerIdentityError::NoIdentity {
                 expected: format!("one of trust domain {domain}"),
             })
@@ -360,6 +383,8 @@ impl ClientCertVerifier for ClientVerifier {
 #[derive(Debug)]
 struct ServerVerifier {
     chain: ChainVerifier,
+    /// Set if servers may have a Linkerd name instead of a SPIFFE ID.
+    linkerd: Option<LinkerdDomain>,
     expected: Box<[SpiffeId]>,
 }
 
@@ -384,7 +409,7 @@ impl ServerCertVerifier for ServerVerifier {
             intermediates,
         };
         self.chain.verify(PeerRole::Server, chain, now)?;
-        let found = identity_of(end_entity).ok_or_else(|| {
+        let found = identity_in(end_entity, self.linkerd.as_ref()).ok_or_else(|| {
             to_rustls_error(PeerIdentityError::NoIdentity {
                 expected: self.expected_list(),
             })
@@ -421,8 +446,12 @@ impl ServerCertVerifier for ServerVerifier {
     }
 }
 
-fn identity_of(leaf: &CertificateDer<'_>) -> Option<SpiffeId> {
-    sole_spiffe_id(&parse(leaf).ok()?)
+fn identity_in(leaf: &CertificateDer<'_>, linkerd: Option<&LinkerdDomain>) -> Option<SpiffeId> {
+    let leaf = parse(leaf).ok()?;
+    match linkerd {
+        Some(domain) => linkerd_id(&leaf, domain),
+        None => sole_spiffe_id(&leaf),
+    }
 }
 
 fn to_rustls_error(reason: PeerIdentityError) -> Error {

@@ -6,7 +6,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use identity::testing::{TestCa, Validity};
+use identity::WorkloadCertificate;
+use identity::testing::{TestCa, Validity, linkerd_name, uri};
 use identity::tls::{self, PeerIdentityError, TlsError};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
@@ -14,7 +15,7 @@ use rustls::{
     CipherSuite, ClientConfig, CommonState, DigitallySignedStruct, HandshakeKind, NamedGroup,
     ProtocolVersion, ServerConfig, SignatureScheme,
 };
-use spiffe::SpiffeId;
+use spiffe::{LinkerdDomain, SpiffeId, TrustDomain};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -440,4 +441,79 @@ impl ServerCertVerifier for AcceptAnyServer {
             .signature_verification_algorithms
             .supported_schemes()
     }
+}
+
+fn linkerd_domain(namespace: &str) -> LinkerdDomain {
+    LinkerdDomain::new(namespace, "example.org", &TrustDomain::default()).unwrap()
+}
+
+#[tokio::test]
+async fn hbone_accepts_an_added_linkerd_name_but_not_one_alone() {
+    let (ca, domain) = (TestCa::new("root"), linkerd_domain("linkerd"));
+    let connect = |client: &WorkloadCertificate, server: &WorkloadCertificate| {
+        handshake(
+            tls::client_config(client, &[cart()]).unwrap(),
+            tls::server_config(server).unwrap(),
+        )
+    };
+    let [client, server] = [web(), cart()].map(|id| ca.issue_linkerd(&id, &domain));
+    let (at_client, at_server) = connect(&client, &server).await;
+    assert_eq!(at_client.unwrap().peer.unwrap(), cart());
+    assert_eq!(at_server.unwrap().peer.unwrap(), web());
+
+    let (_, at_server) = connect(&ca.sidecar(&web(), &domain), &server).await;
+    let (at_client, _) = connect(&client, &ca.sidecar(&cart(), &domain)).await;
+    for refusal in [error(at_server), error(at_client)] {
+        let reason = tls::identity_error(&refusal);
+        assert!(
+            matches!(reason, Some(PeerIdentityError::NoIdentity { .. })),
+            "{refusal}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn linkerds_tls_accepts_only_one_consistent_identity_of_its_domain() {
+    let (ca, domain) = (TestCa::new("root"), linkerd_domain("linkerd"));
+    let name = |id: SpiffeId| linkerd_name(&id, &domain);
+    let connect = |client: &WorkloadCertificate, server: &WorkloadCertificate| {
+        let client = tls::linkerd::client_config(client, &[cart()]).unwrap();
+        handshake(client, tls::linkerd::server_config(server).unwrap())
+    };
+    let server = ca.issue_linkerd(&cart(), &domain);
+    let foreign_id = id("spiffe://example.org/ns/shop/sa/web");
+    for (names, expected) in [
+        (vec![name(web())], Some(web())),
+        (vec![name(web()), uri(&web())], Some(web())),
+        (vec![uri(&web())], Some(web())),
+        (vec![uri(&foreign_id)], None),
+        (vec![name(web()), uri(&cart())], None),
+        (vec![name(web()), name(cart())], None),
+        (vec![linkerd_name(&web(), &linkerd_domain("other"))], None),
+    ] {
+        let client = ca.presenting(&web(), &domain, names.clone());
+        let (_, at_server) = connect(&client, &server).await;
+        assert_eq!(at_server.is_ok(), expected.is_some(), "{names:?}");
+        let chain = &client.certified_key().cert;
+        assert_eq!(
+            tls::linkerd::peer_identity(chain, &domain),
+            expected,
+            "{names:?}"
+        );
+    }
+    let client = ca.issue_linkerd(&web(), &domain);
+    connect(&client, &ca.sidecar(&cart(), &domain))
+        .await
+        .0
+        .unwrap();
+    let refusal = error(connect(&client, &ca.sidecar(&web(), &domain)).await.0);
+    let reason = tls::identity_error(&refusal);
+    assert!(
+        matches!(reason, Some(PeerIdentityError::WrongIdentity { .. })),
+        "{refusal}"
+    );
+    let stranger = TestCa::new("stranger")
+        .also_trusting(&ca)
+        .sidecar(&web(), &domain);
+    error(connect(&stranger, &server).await.1);
 }

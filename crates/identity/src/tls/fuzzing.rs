@@ -22,10 +22,12 @@ impl Verifiers {
         Self {
             client: ClientVerifier {
                 chain: ChainVerifier::new(certificate),
+                linkerd: None,
                 identity: certificate.identity().clone(),
             },
             server: ServerVerifier {
                 chain: ChainVerifier::new(certificate),
+                linkerd: None,
                 expected: [certificate.identity().clone()].into(),
             },
         }

@@ -21,7 +21,10 @@ use crate::path_validation::{self, PeerChain, VerifyOptions};
 
 /// Requests a client certificate, and accepts any or none.
 pub fn optional_client_auth() -> Arc<dyn ClientCertVerifier> {
-    Arc::new(KeyPossession(provider().signature_verification_algorithms))
+    Arc::new(KeyPossession {
+        algorithms: provider().signature_verification_algorithms,
+        required: None,
+    })
 }
 
 /// The identity of a client's chain, leaf first, if it is valid at `now` under one of the roots.
@@ -33,6 +36,18 @@ pub fn verify_client(
     roots_pem: &str,
     now: SystemTime,
 ) -> Result<SpiffeId, Error> {
+    let now = UnixTime::since_unix_epoch(now.duration_since(UNIX_EPOCH).unwrap_or_default());
+    let presented = PeerChain::new(chain).ok_or(Error::NoCertificatesPresented)?;
+    verify_chain(presented, roots_pem, now)?;
+    peer_identity(chain)
+        .ok_or_else(|| Error::General("the certificate does not have exactly one SPIFFE ID".into()))
+}
+
+pub(super) fn verify_chain(
+    chain: PeerChain<'_>,
+    roots_pem: &str,
+    now: UnixTime,
+) -> Result<(), Error> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(CertificateDer::pem_slice_iter(roots_pem.as_bytes()).flatten());
     let options = VerifyOptions {
@@ -41,19 +56,36 @@ pub fn verify_client(
         algorithms: provider().signature_verification_algorithms.all,
         crls: None,
     };
-    let now = UnixTime::since_unix_epoch(now.duration_since(UNIX_EPOCH).unwrap_or_default());
-    let presented = PeerChain::new(chain).ok_or(Error::NoCertificatesPresented)?;
-    path_validation::verify(presented, &options, now)?;
-    peer_identity(chain)
-        .ok_or_else(|| Error::General("the certificate does not have exactly one SPIFFE ID".into()))
+    path_validation::verify(chain, &options, now)
 }
 
-#[derive(Debug)]
-struct KeyPossession(WebPkiSupportedAlgorithms);
+type ChainCheck = Box<dyn Fn(PeerChain<'_>, UnixTime) -> Result<(), Error> + Send + Sync>;
+
+/// Checks that a client has its certificate's key.
+pub(super) struct KeyPossession {
+    algorithms: WebPkiSupportedAlgorithms,
+    /// If set, a certificate is required and must pass this check.
+    required: Option<ChainCheck>,
+}
+
+impl KeyPossession {
+    pub(super) fn requiring(check: ChainCheck) -> Arc<Self> {
+        Arc::new(Self {
+            algorithms: provider().signature_verification_algorithms,
+            required: Some(check),
+        })
+    }
+}
+
+impl std::fmt::Debug for KeyPossession {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("KeyPossession").finish_non_exhaustive()
+    }
+}
 
 impl ClientCertVerifier for KeyPossession {
     fn client_auth_mandatory(&self) -> bool {
-        false
+        self.required.is_some()
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
@@ -62,10 +94,19 @@ impl ClientCertVerifier for KeyPossession {
 
     fn verify_client_cert(
         &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: UnixTime,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
+        if let Some(check) = &self.required {
+            check(
+                PeerChain {
+                    leaf,
+                    intermediates,
+                },
+                now,
+            )?;
+        }
         Ok(ClientCertVerified::assertion())
     }
 
@@ -75,7 +116,7 @@ impl ClientCertVerifier for KeyPossession {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        crypto::verify_tls12_signature(message, certificate, signature, &self.0)
+        crypto::verify_tls12_signature(message, certificate, signature, &self.algorithms)
     }
 
     fn verify_tls13_signature(
@@ -84,10 +125,10 @@ impl ClientCertVerifier for KeyPossession {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        crypto::verify_tls13_signature(message, certificate, signature, &self.0)
+        crypto::verify_tls13_signature(message, certificate, signature, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_schemes()
+        self.algorithms.supported_schemes()
     }
 }
