@@ -278,7 +278,7 @@ impl StatusWriter {
         let StatusBackend::Directory(root) = &self.backend else {
             return Ok(());
         };
-        for kind in Kind::ALL {
+        for kind in Kind::ALL.iter().chain(Kind::LINKERD) {
             let directory = Path::new(STATUS_DIRECTORY).join(kind.as_str());
             for namespace in list_names(root, &directory)? {
                 let directory = directory.join(namespace);

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The Kubernetes, Gateway API and Istio objects that the mesh reads, and their parser. No API client and no runtime.
+//! The Kubernetes, Gateway API, Istio and Linkerd objects that the mesh reads, and their parser. No API client and no runtime.
 //!
 //! The types are lenient: every field is optional, unknown enum values are kept as strings, and unknown fields are
 //! kept wherever a misspelling would change a policy's meaning. Consumers validate them.
@@ -7,6 +7,7 @@
 //! | modules | job |
 //! |---|---|
 //! | `kubernetes`, `secret`, `gateway_api`, `istio` | the API types, all exported from the crate root |
+//! | [`linkerd`] | Linkerd's API types and annotations |
 //! | `open_enum`, `defect` | how those types keep unknown values, and record what was dropped |
 //! | `object`, `packed` | the table of kinds, keys, and an object of any kind, typed or compact |
 //! | `event`, [`problem`], `status_patch` | what a source publishes, and what a controller writes back |
@@ -22,6 +23,7 @@ mod event;
 mod gateway_api;
 mod istio;
 mod kubernetes;
+pub mod linkerd;
 mod object;
 mod open_enum;
 mod packed;
@@ -39,6 +41,11 @@ pub use gateway_api::*;
 pub use istio::*;
 pub use k8s_openapi;
 pub use kubernetes::*;
+pub use linkerd::{
+    EgressNetwork, ExternalWorkload, HTTPLocalRateLimitPolicy, LinkerdAuthorizationPolicy,
+    LinkerdHTTPRoute, LinkerdServer, MeshTLSAuthentication, NetworkAuthentication,
+    ServerAuthorization, ServiceProfile,
+};
 pub use object::{Kind, Object, ObjectKey, Resource, Scope};
 pub use packed::{Fingerprint, PackedObject};
 pub use parse::{check_subdomain, check_yaml, read_object};

@@ -14,6 +14,11 @@ use crate::defect::Defect;
 use crate::gateway_api::*;
 use crate::istio::*;
 use crate::kubernetes::*;
+use crate::linkerd::{
+    EgressNetwork, ExternalWorkload, HTTPLocalRateLimitPolicy, LinkerdAuthorizationPolicy,
+    LinkerdHTTPRoute, LinkerdServer, MeshTLSAuthentication, NetworkAuthentication,
+    ServerAuthorization, ServiceProfile,
+};
 use crate::secret::Secret;
 
 /// Identifies an object: at most one with this key exists at a time.
@@ -127,8 +132,10 @@ macro_rules! status {
 
 macro_rules! objects {
     (all { $( $kind:ident, $($row:tt),+; )+ } advisory { $( $advisory:ident, $($advisory_row:tt),+; )+ }
-     by_name { $($by_name:tt)+ }) => {
-        objects! { $( $kind, $($row),+; )+ $( $advisory, $($advisory_row),+; )+ $($by_name)+ }
+     linkerd { $( $linkerd:ident, $($linkerd_row:tt),+; )+ } by_name { $($by_name:tt)+ }) => {
+        objects! {
+            $( $kind, $($row),+; )+ $( $advisory, $($advisory_row),+; )+ $( $linkerd, $($linkerd_row),+; )+ $($by_name)+
+        }
 
         impl Kind {
             /// The kinds that configure the mesh or a cluster's workloads.
@@ -136,6 +143,8 @@ macro_rules! objects {
             /// The kinds that are read only to report configuration errors. They are not in [`Self::ALL`], and the
             /// initial sync does not wait for them.
             pub const ADVISORY: &[Self] = &[ $( Self::$advisory, )+ ];
+            /// Linkerd's kinds. They are not in [`Self::ALL`], and are watched only if Linkerd support is enabled.
+            pub const LINKERD: &[Self] = &[ $( Self::$linkerd, )+ ];
         }
     };
     ($( $kind:ident, $plural:literal, $scope:ident, $status:ident, $group:literal, [$($version:literal),+]; )+) => {
@@ -147,10 +156,14 @@ macro_rules! objects {
         }
 
         impl Kind {
-            /// Unique among the kinds, so Istio's Gateway has its group appended, as kubectl accepts it.
+            /// Unique among the kinds, so a name that two groups use has the group appended, as kubectl accepts it.
             pub fn as_str(self) -> &'static str {
-                if self == Self::IstioGateway {
-                    return "Gateway.networking.istio.io";
+                match self {
+                    Self::IstioGateway => return "Gateway.networking.istio.io",
+                    Self::LinkerdServer => return "Server",
+                    Self::LinkerdAuthorizationPolicy => return "AuthorizationPolicy.policy.linkerd.io",
+                    Self::LinkerdHTTPRoute => return "HTTPRoute.policy.linkerd.io",
+                    _ => {}
                 }
                 match self { $( Self::$kind => stringify!($kind), )+ }
             }
@@ -278,7 +291,19 @@ objects! {
         Sidecar, "sidecars", Namespace, without_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
         WorkloadGroup, "workloadgroups", Namespace, without_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
     }
-    // In neither list: only the objects that a gateway or a plugin refers to are read from an API server.
+    linkerd {
+        ExternalWorkload, "externalworkloads", Namespace, with_status, "workload.linkerd.io", ["v1beta1", "v1alpha1"];
+        LinkerdServer, "servers", Namespace, without_status, "policy.linkerd.io", ["v1beta3", "v1beta2", "v1beta1", "v1alpha1"];
+        EgressNetwork, "egressnetworks", Namespace, with_status, "policy.linkerd.io", ["v1alpha1"];
+        LinkerdHTTPRoute, "httproutes", Namespace, with_status, "policy.linkerd.io", ["v1beta3", "v1beta2", "v1beta1", "v1alpha1"];
+        MeshTLSAuthentication, "meshtlsauthentications", Namespace, without_status, "policy.linkerd.io", ["v1alpha1"];
+        NetworkAuthentication, "networkauthentications", Namespace, without_status, "policy.linkerd.io", ["v1alpha1"];
+        LinkerdAuthorizationPolicy, "authorizationpolicies", Namespace, without_status, "policy.linkerd.io", ["v1alpha1"];
+        ServerAuthorization, "serverauthorizations", Namespace, without_status, "policy.linkerd.io", ["v1beta1", "v1alpha1"];
+        HTTPLocalRateLimitPolicy, "httplocalratelimitpolicies", Namespace, with_status, "policy.linkerd.io", ["v1alpha1"];
+        ServiceProfile, "serviceprofiles", Namespace, without_status, "linkerd.io", ["v1alpha2", "v1alpha1"];
+    }
+    // In no list: only the objects that a gateway or a plugin refers to are read from an API server.
     by_name {
         Secret, "secrets", Namespace, without_status, "", ["v1"];
     }
@@ -290,8 +315,8 @@ pub(crate) const SECURITY_GROUP: &str = "security.istio.io";
 macro_rules! defects {
     ($($kind:ident),+) => {
         impl Object {
-            /// The fields that were dropped or converted during decoding. Only Istio's kinds store these; for other
-            /// kinds they are in the source's problems.
+            /// The fields that were dropped or converted during decoding. Only Istio's and Linkerd's kinds store these;
+            /// for other kinds they are in the source's problems.
             pub fn defects(&self) -> &[Defect] {
                 match self {
                     $( Self::$kind(object) => &object.defects, )+
@@ -320,27 +345,46 @@ defects!(
     TrafficExtension,
     VirtualService,
     WasmPlugin,
-    WorkloadEntry
+    WorkloadEntry,
+    EgressNetwork,
+    ExternalWorkload,
+    HTTPLocalRateLimitPolicy,
+    LinkerdAuthorizationPolicy,
+    LinkerdHTTPRoute,
+    LinkerdServer,
+    MeshTLSAuthentication,
+    NetworkAuthentication,
+    ServerAuthorization,
+    ServiceProfile
 );
 
 impl Kind {
-    /// The supported kind with this API group and `kind` field, if any.
-    pub fn find(group: &str, name: &str) -> Option<Self> {
-        let mut kinds = Self::ALL.iter().chain(Self::ADVISORY).copied();
-        kinds.find(|kind| kind.group() == group && kind.name() == name)
+    /// The kinds of all lists.
+    pub fn listed() -> impl Iterator<Item = Self> {
+        [Self::ALL, Self::ADVISORY, Self::LINKERD]
+            .into_iter()
+            .flatten()
+            .copied()
     }
 
-    /// The `kind` field of its objects. Two groups have a `Gateway`.
+    /// The supported kind with this API group and `kind` field, if any.
+    pub fn find(group: &str, name: &str) -> Option<Self> {
+        Self::listed().find(|kind| kind.group() == group && kind.name() == name)
+    }
+
+    /// The `kind` field of its objects. It is not unique among the groups.
     pub fn name(self) -> &'static str {
         match self {
             Self::IstioGateway => "Gateway",
+            Self::LinkerdAuthorizationPolicy => "AuthorizationPolicy",
+            Self::LinkerdHTTPRoute => "HTTPRoute",
             _ => self.as_str(),
         }
     }
 
-    /// The kind in [`Self::ALL`] with this name.
+    /// The kind in [`Self::ALL`] or [`Self::LINKERD`] with this name.
     pub fn from_name(name: &str) -> Option<Self> {
-        Self::ALL.iter().copied().find(|kind| kind.as_str() == name)
+        Self::listed().find(|kind| !kind.is_advisory() && kind.as_str() == name)
     }
 
     /// Whether it is one of [`Self::ADVISORY`].
@@ -351,6 +395,11 @@ impl Kind {
     /// Whether Istio defines the kind.
     pub fn is_istio(self) -> bool {
         self.group().ends_with(".istio.io")
+    }
+
+    /// Whether it is one of [`Self::LINKERD`].
+    pub fn is_linkerd(self) -> bool {
+        Self::LINKERD.contains(&self)
     }
 
     /// Whether the kind restricts access, so that a missing object of it admits more callers.
@@ -367,7 +416,11 @@ impl Kind {
     /// each controller writes all of it.
     pub fn controller_status_list(self) -> Option<&'static str> {
         match self {
-            Self::HTTPRoute | Self::GRPCRoute | Self::TLSRoute | Self::TCPRoute => Some("parents"),
+            Self::HTTPRoute
+            | Self::GRPCRoute
+            | Self::TLSRoute
+            | Self::TCPRoute
+            | Self::LinkerdHTTPRoute => Some("parents"),
             Self::BackendTLSPolicy => Some("ancestors"),
             _ => None,
         }
@@ -389,6 +442,8 @@ impl Kind {
                 | Self::Telemetry
                 | Self::WasmPlugin
                 | Self::TrafficExtension
+                | Self::EgressNetwork
+                | Self::HTTPLocalRateLimitPolicy
         ) || self.controller_status_list().is_some()
     }
 }

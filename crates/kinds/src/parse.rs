@@ -17,6 +17,7 @@ use std::path::Path;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
 use crate::defect::{Defect, Loss};
+use crate::linkerd::POLICY_GROUP;
 use crate::object::{Kind, Object, ObjectKey, with_type};
 use crate::packed::PackedObject;
 use crate::problem::{Problem, Severity};
@@ -100,8 +101,8 @@ impl From<DecodeError> for Finding {
 pub enum SecurityImpact {
     /// No security resource is lost.
     None,
-    /// A security resource is lost. This placeholder has its metadata and status, and [`Loss::Spec`]. A plugin counts as
-    /// one, and also keeps the readable fields of its spec.
+    /// A security resource is lost. This placeholder has its metadata and status, and [`Loss::Spec`]. Plugins and
+    /// the kinds of `policy.linkerd.io` count as such, and also keep the readable fields of their spec.
     Policy(PackedObject),
     /// The text may contain any security resource, in any namespace.
     Unknown,
@@ -109,20 +110,23 @@ pub enum SecurityImpact {
 
 impl SecurityImpact {
     fn assess(node: &Node<'_>, kind: Kind, failure: &DecodeError) -> Self {
-        if !kind.is_security() && !kind.is_plugin() {
-            return Self::None;
-        }
+        // The parser does not know whether Linkerd support is enabled, so Linkerd's kinds never block other objects.
+        let unidentified = match kind {
+            _ if kind.group() == POLICY_GROUP => Self::None,
+            _ if kind.is_security() || kind.is_plugin() => Self::Unknown,
+            _ => return Self::None,
+        };
         let Ok(key) = key_of(node, kind) else {
-            return Self::Unknown;
+            return unidentified;
         };
         let (mut rest, mut dropped) = (select_keys(node, &repair::SECTIONS), Vec::new());
-        if kind.is_plugin() {
+        if kind.is_plugin() || kind.is_linkerd() {
             rest = select_keys(node, &["metadata", "spec", "status"]);
             let decodes = |part: Node<'_>| read(&part, &key).is_ok();
             readable::drop_unreadable(&mut rest, "", &decodes, &mut dropped);
         }
         let Ok((mut placeholder, _)) = read(&rest, &key) else {
-            return Self::Unknown;
+            return unidentified;
         };
         if let Some(defects) = placeholder.defects_mut() {
             let lost = |field, reason: &str| Defect {

@@ -10,9 +10,11 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
 use crate::kubernetes::ObjectMeta;
+use crate::linkerd;
 
-/// The keys of a `kubernetes.io/tls` Secret, those of Istio's generic format, and that of a pull Secret.
-pub(crate) const USED_KEYS: [&str; 9] = [
+/// The keys of a `kubernetes.io/tls` Secret, those of Istio's generic format and of Linkerd's issuer, and that of a
+/// pull Secret.
+pub(crate) const USED_KEYS: [&str; 11] = [
     "tls.crt",
     "tls.key",
     "ca.crt",
@@ -22,6 +24,8 @@ pub(crate) const USED_KEYS: [&str; 9] = [
     "cacert",
     "crl",
     ".dockerconfigjson",
+    linkerd::ISSUER_CERTIFICATE_KEY,
+    linkerd::ISSUER_PRIVATE_KEY,
 ];
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -103,7 +103,6 @@ pub(crate) fn classify(api_version: &str, name: &str) -> KindSupport {
 
 /// Whether any group has a kind of this name.
 pub(crate) fn is_kind_name(name: &str) -> bool {
-    let mut supported = Kind::ALL.iter().chain(Kind::ADVISORY);
-    supported.any(|kind| kind.name() == name)
+    Kind::listed().any(|kind| kind.name() == name)
         || IGNORED_KINDS.iter().any(|(_, names)| names.contains(&name))
 }

@@ -2,7 +2,8 @@
 //! On-disk snapshots of the last valid objects of each manifest file, for use after a restart.
 //!
 //! Each manifest file has one snapshot, named by a hash of its path. Each line is a kind, a space and an object as
-//! JSON. The kinds that the first release cannot load are in a second file beside it. Secrets are never saved.
+//! JSON. The kinds that the first release cannot load are in a second file beside it, and Linkerd's in a third.
+//! Secrets are never saved.
 //! One more file holds the precedence of duplicate definitions. Only the owner can read the files.
 
 use std::collections::{BTreeMap, HashSet};
@@ -40,8 +41,8 @@ impl SnapshotStore {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Some(String::new()),
             text => text.ok(),
         };
-        let [first, second] = self.paths(manifest).map(read);
-        let text = Some(first? + &second?).filter(|text| !text.is_empty())?;
+        let text: Option<String> = self.paths(manifest).map(read).into_iter().collect();
+        let text = text.filter(|text| !text.is_empty())?;
         let objects = text.lines().map(|line| {
             let (kind, json) = line.split_once(' ')?;
             PackedObject::from_json(Kind::from_name(kind)?, json.as_bytes())
@@ -55,21 +56,27 @@ impl SnapshotStore {
         manifest: &Path,
         objects: impl Iterator<Item = (Kind, &'o PackedObject)>,
     ) -> io::Result<()> {
-        let mut texts = [Vec::new(), Vec::new()];
+        let mut texts = [Vec::new(), Vec::new(), Vec::new()];
         // Advisory kinds enforce nothing, and an earlier release could not load a snapshot that holds one.
-        for (kind, object) in objects.filter(|(kind, _)| Kind::ALL.contains(kind)) {
-            let text = &mut texts[usize::from(LATER_KINDS.contains(&kind))];
+        for (kind, object) in
+            objects.filter(|(kind, _)| Kind::ALL.contains(kind) || kind.is_linkerd())
+        {
+            let text = match kind {
+                _ if kind.is_linkerd() => &mut texts[2],
+                _ => &mut texts[usize::from(LATER_KINDS.contains(&kind))],
+            };
             write!(text, "{kind} ")?;
             text.extend_from_slice(&object.json());
             text.push(b'\n');
         }
-        let [first, second] = self.paths(manifest);
-        let first = self.write(&first, &texts[0]);
-        if first.is_err() {
-            // Half a snapshot must not pass for a whole one.
-            return remove(&second).and(first);
+        let paths = self.paths(manifest);
+        let mut files = paths.iter().zip(&texts);
+        let written = files.try_for_each(|(path, text)| self.write(path, text));
+        if written.is_err() {
+            // A part of a snapshot must not pass for a whole one.
+            paths.iter().try_for_each(|path| remove(path))?;
         }
-        self.write(&second, &texts[1])
+        written
     }
 
     /// The saved precedence. It is empty if there is none, or if it is damaged.
@@ -136,10 +143,14 @@ impl SnapshotStore {
         fs::rename(&temporary, path)
     }
 
-    /// The two files of a manifest's snapshot.
-    fn paths(&self, manifest: &Path) -> [PathBuf; 2] {
+    /// The files of a manifest's snapshot.
+    fn paths(&self, manifest: &Path) -> [PathBuf; 3] {
         let first = self.path(manifest);
-        [first.clone(), first.with_extension("2")]
+        [
+            first.clone(),
+            first.with_extension("2"),
+            first.with_extension("3"),
+        ]
     }
 
     fn path(&self, manifest: &Path) -> PathBuf {
