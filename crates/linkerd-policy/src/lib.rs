@@ -1,0 +1,31 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Linkerd's inbound policy: from its resources to the effective policy of one port of a workload. Pure.
+//!
+//! | module | job |
+//! |---|---|
+//! | `settings` | the settings of the Linkerd installation, and the default inbound policies |
+//! | `resource`, `clients`, `selector`, `problem` | validation of one resource |
+//! | `workload` | the ports, probes and annotations of a workload |
+//! | `policies`, `ports` | all resources, and their resolution for a workload |
+//! | `inbound` | the result: the effective policy of a port |
+
+mod clients;
+mod inbound;
+mod policies;
+mod ports;
+mod problem;
+mod resource;
+mod selector;
+mod settings;
+mod workload;
+
+pub use inbound::{
+    Authentication, Authorization, IdentityMatch, Inbound, Network, Protocol, RateLimit,
+    RateLimitOverride, Reference, Route, Rules,
+};
+pub use policies::{NamespacePolicies, Policies, Source};
+pub use ports::complement;
+pub use problem::Problem;
+pub use resource::{Resource, ServerRoute};
+pub use settings::{DefaultPolicy, Settings, parse_ports};
+pub use workload::{Defaults, Workload, WorkloadKind};

@@ -1,0 +1,483 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The policy resources of a cluster, and the effective policy that follows from them.
+
+use std::collections::{BTreeMap, HashMap};
+
+use kinds::linkerd::PortSet;
+use kinds::{
+    GRPCRouteMatch, GRPCRouteRule, HTTPRouteMatch, HTTPRouteRule, Kind, PathMatchType,
+    RoutePathMatch,
+};
+
+use crate::inbound::{
+    Authentication, Authorization, IdentityMatch, Inbound, Network, Protocol, RateLimit, Reference,
+    Route, Rules,
+};
+use crate::ports::{complement, difference, union};
+use crate::problem::{Problem, Problems};
+use crate::resource::{AuthorizationPolicy, PortReference, Resource, Server, ServerRoute};
+use crate::settings::{DefaultPolicy, Settings};
+use crate::workload::{Defaults, Workload, WorkloadKind};
+
+/// All valid resources, by namespace, kind and name.
+#[derive(Debug, Default)]
+pub struct Policies(HashMap<String, BTreeMap<Kind, BTreeMap<String, Resource>>>);
+
+/// What decides the policy of a port.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub enum Source {
+    Server(String),
+    Default(DefaultPolicy),
+}
+
+impl Policies {
+    /// Stores or removes a resource, and returns the previous one.
+    pub fn set(
+        &mut self,
+        namespace: &str,
+        kind: Kind,
+        name: &str,
+        resource: Option<Resource>,
+    ) -> Option<Resource> {
+        let kinds = self.0.entry(namespace.to_owned()).or_default();
+        let named = kinds.entry(kind).or_default();
+        let before = match resource {
+            Some(resource) => named.insert(name.to_owned(), resource),
+            None => named.remove(name),
+        };
+        if kinds.values().all(BTreeMap::is_empty) {
+            self.0.remove(namespace);
+        }
+        before
+    }
+
+    /// The namespaces that have a resource, in arbitrary order.
+    pub fn namespaces(&self) -> impl Iterator<Item = &str> {
+        self.0.keys().map(String::as_str)
+    }
+
+    pub fn namespace<'p>(&'p self, name: &'p str, settings: &'p Settings) -> NamespacePolicies<'p> {
+        NamespacePolicies {
+            all: self,
+            name,
+            settings,
+        }
+    }
+
+    fn of_kind(&self, namespace: &str, kind: Kind) -> Option<&BTreeMap<String, Resource>> {
+        self.0.get(namespace)?.get(&kind)
+    }
+}
+
+/// The view of one namespace.
+#[derive(Debug, Clone, Copy)]
+pub struct NamespacePolicies<'p> {
+    all: &'p Policies,
+    name: &'p str,
+    settings: &'p Settings,
+}
+
+impl<'p> NamespacePolicies<'p> {
+    pub fn get(self, kind: Kind, name: &str) -> Option<&'p Resource> {
+        self.all.of_kind(self.name, kind)?.get(name)
+    }
+
+    /// The resources of a kind, by name.
+    pub fn list(self, kind: Kind) -> impl Iterator<Item = (&'p str, &'p Resource)> {
+        let resources = self.all.of_kind(self.name, kind).into_iter().flatten();
+        resources.map(|(name, resource)| (name.as_str(), resource))
+    }
+
+    /// The routes that name a Server as a parent.
+    pub fn routes(self) -> impl Iterator<Item = (Kind, &'p str, &'p ServerRoute)> {
+        let kinds = [Kind::HTTPRoute, Kind::LinkerdHTTPRoute, Kind::GRPCRoute];
+        kinds.into_iter().flat_map(move |kind| {
+            self.list(kind)
+                .filter_map(move |(name, resource)| match resource {
+                    Resource::Route(route) => Some((kind, name, route)),
+                    _ => None,
+                })
+        })
+    }
+
+    /// The Servers that select a workload, oldest first, each with the ports that it names.
+    pub fn servers_of(self, workload: &Workload) -> Vec<(&'p str, PortSet)> {
+        let mut servers = Vec::new();
+        for (name, resource) in self.list(Kind::LinkerdServer) {
+            let Resource::Server(server) = resource else {
+                continue;
+            };
+            let selector = match workload.kind {
+                WorkloadKind::Pod | WorkloadKind::SidecarPod => &server.pods,
+                WorkloadKind::External => &server.external_workloads,
+            };
+            if selector
+                .as_ref()
+                .is_some_and(|selector| selector.matches(&workload.labels))
+            {
+                let ports = match &server.port {
+                    None => PortSet::from_iter([1..=u16::MAX]),
+                    Some(PortReference::Number(port)) => PortSet::from_iter([*port..=*port]),
+                    Some(PortReference::Name(name)) => {
+                        let named = workload.ports.iter().filter(|(own, _)| own == name);
+                        named.map(|(_, port)| *port..=*port).collect()
+                    }
+                };
+                servers.push((server.created, name, ports));
+            }
+        }
+        servers.sort_by_key(|(created, name, _)| (*created, *name));
+        servers
+            .into_iter()
+            .map(|(_, name, ports)| (name, ports))
+            .collect()
+    }
+
+    /// Divides all ports of a workload among its Servers and default policies. No set is empty.
+    pub fn sources(self, workload: &Workload, namespace: &Defaults) -> Vec<(Source, PortSet)> {
+        let (mut sources, mut taken) = (Vec::new(), PortSet::default());
+        for (name, ports) in self.servers_of(workload) {
+            sources.push((Source::Server(name.to_owned()), difference(&ports, &taken)));
+            taken = union(&taken, &ports);
+        }
+        // The injector has copied the namespace's annotations to a sidecar pod.
+        let inherited = Some(namespace).filter(|_| workload.kind == WorkloadKind::Pod);
+        let defaults = || std::iter::once(&workload.defaults).chain(inherited);
+        let policy = defaults().find_map(|defaults| defaults.policy);
+        let policy = policy.unwrap_or(self.settings.default_policy);
+        let required = defaults().find_map(|defaults| defaults.require_identity.as_ref());
+        if let Some(ports) = required.filter(|_| policy.authenticated() != policy) {
+            sources.push((
+                Source::Default(policy.authenticated()),
+                difference(ports, &taken),
+            ));
+            taken = union(&taken, ports);
+        }
+        sources.push((Source::Default(policy), complement(&taken)));
+        sources.retain(|(_, ports)| !ports.is_empty());
+        sources
+    }
+
+    /// The ports on which a Linkerd proxy does not parse HTTP.
+    pub fn opaque_ports(self, workload: &Workload, namespace: &Defaults) -> PortSet {
+        let named = |name: &str| Some(workload.ports.iter().find(|(own, _)| own == name)?.1);
+        let annotation = workload.defaults.opaque_ports.as_ref();
+        let mut opaque = match annotation.or(namespace.opaque_ports.as_ref()) {
+            Some(text) => PortSet::parse(text, &named).0,
+            None => self.settings.opaque_ports.iter().cloned().collect(),
+        };
+        // The oldest Server is applied last.
+        for (name, ports) in self.servers_of(workload).into_iter().rev() {
+            opaque = match self.protocol(name) {
+                Some(Protocol::Opaque | Protocol::Tls) => union(&opaque, &ports),
+                _ => difference(&opaque, &ports),
+            };
+        }
+        opaque
+    }
+
+    /// The effective policy of one port of a workload.
+    pub fn inbound(self, workload: &Workload, namespace: &Defaults, port: u16) -> Inbound {
+        let mut sources = self.sources(workload, namespace).into_iter();
+        let source = sources.find(|(_, ports)| ports.contains(port));
+        let source = source.map_or(Source::Default(DefaultPolicy::Deny), |(source, _)| source);
+        let mut inbound = self.policy(&source);
+        if inbound.server.is_default() && self.opaque_ports(workload, namespace).contains(port) {
+            inbound.protocol = Protocol::Opaque;
+        }
+        let probes = workload.probes.iter().filter(|(own, _)| *own == port);
+        let probes: Vec<_> = probes.map(|(_, path)| probe_match(path)).collect();
+        if !probes.is_empty()
+            && inbound
+                .http_routes
+                .iter()
+                .all(|route| route.reference.is_default())
+        {
+            let mut route = default_route("probe", http_rules(probes));
+            route.authorizations.push(Authorization {
+                reference: Reference::default_named("probe"),
+                networks: Network::all(),
+                authentication: Authentication::Unauthenticated,
+            });
+            inbound.http_routes.push(route);
+        }
+        inbound
+    }
+
+    /// The part of the effective policy that all workloads share: all but the probe route and opaque default ports.
+    pub fn policy(self, source: &Source) -> Inbound {
+        let grpc_rule = GRPCRouteRule {
+            matches: vec![GRPCRouteMatch::default()],
+            ..GRPCRouteRule::default()
+        };
+        let mut inbound = Inbound {
+            server: match source {
+                Source::Server(name) => Reference::policy("Server", name),
+                Source::Default(policy) => Reference::default_named(policy.as_str()),
+            },
+            protocol: Protocol::Detect,
+            authorizations: Vec::new(),
+            http_routes: vec![default_route(
+                "default",
+                http_rules(vec![HTTPRouteMatch::default()]),
+            )],
+            grpc_routes: vec![default_route("default", Rules::Grpc(vec![grpc_rule]))],
+            rate_limit: None,
+        };
+        match source {
+            Source::Server(name) => self.add_server(name, &mut inbound),
+            Source::Default(policy) => inbound.authorizations.extend(self.by_default(*policy)),
+        }
+        inbound
+    }
+
+    fn add_server(self, name: &str, inbound: &mut Inbound) {
+        let Some(server) = self.server(name) else {
+            return;
+        };
+        inbound.protocol = server.protocol;
+        let mut attached: Vec<_> = self.attached(name).collect();
+        if server.is_invalid || attached.iter().any(|(.., route)| route.is_unreadable) {
+            return;
+        }
+        inbound.rate_limit = self.rate_limit(name).cloned();
+        for (own, resource) in self.list(Kind::ServerAuthorization) {
+            if let Resource::ServerAuthorization(authorization) = resource
+                && authorization
+                    .server
+                    .as_ref()
+                    .is_none_or(|only| only == name)
+                && authorization.selector.matches(&server.labels)
+            {
+                inbound.authorizations.push(Authorization {
+                    reference: Reference::policy("ServerAuthorization", own),
+                    networks: authorization.networks.clone(),
+                    authentication: authorization.authentication.clone(),
+                });
+            }
+        }
+        inbound
+            .authorizations
+            .extend(self.targeting(Kind::LinkerdServer, name));
+        inbound
+            .authorizations
+            .extend(self.by_default(server.access_policy));
+        attached.sort_by_key(|(kind, name, route)| {
+            (route.created.is_none(), route.created, kind.group(), *name)
+        });
+        let has_grpc = self.has_grpc_routes(name);
+        attached.retain(|(kind, ..)| (*kind == Kind::GRPCRoute) == has_grpc);
+        let routes = attached.iter().map(|&(kind, name, route)| Route {
+            reference: Reference {
+                group: kind.group(),
+                kind: kind.name(),
+                name: name.to_owned(),
+            },
+            hostnames: route.hostnames.clone(),
+            rules: route.rules.clone(),
+            authorizations: self.targeting(kind, name),
+        });
+        if has_grpc {
+            inbound.grpc_routes = routes.collect();
+        } else if !attached.is_empty() {
+            inbound.http_routes = routes.collect();
+        }
+    }
+
+    /// The protocol of a Server. `None` if it does not exist.
+    pub fn protocol(self, server: &str) -> Option<Protocol> {
+        Some(self.server(server)?.protocol)
+    }
+
+    /// Whether a GRPCRoute is attached to a Server. It displaces all HTTPRoutes.
+    pub fn has_grpc_routes(self, server: &str) -> bool {
+        self.attached(server)
+            .any(|(kind, ..)| kind == Kind::GRPCRoute)
+    }
+
+    /// Whether a Server has routes that apply under its protocol.
+    pub fn has_route_rules(self, server: &str) -> bool {
+        let kind = if self.has_grpc_routes(server) {
+            Kind::GRPCRoute
+        } else {
+            Kind::HTTPRoute
+        };
+        self.protocol(server).and_then(Protocol::route_kind) == Some(kind.name())
+            && self.attached(server).next().is_some()
+    }
+
+    /// Each Server that loses a port of the workload, with an older Server that selects it and the port.
+    pub fn conflicts(self, workload: &Workload) -> Vec<(&'p str, &'p str, u16)> {
+        let servers = self.servers_of(workload);
+        let conflicts = servers
+            .iter()
+            .enumerate()
+            .filter_map(|(index, (name, ports))| {
+                servers[..index].iter().find_map(|(older, taken)| {
+                    let common = difference(ports, &complement(taken));
+                    Some((*name, *older, *common.ranges().first()?.start()))
+                })
+            });
+        conflicts.collect()
+    }
+
+    fn server(self, name: &str) -> Option<&'p Server> {
+        match self.get(Kind::LinkerdServer, name)? {
+            Resource::Server(server) => Some(server),
+            _ => None,
+        }
+    }
+
+    fn attached(self, server: &str) -> impl Iterator<Item = (Kind, &'p str, &'p ServerRoute)> {
+        self.routes().filter(move |(.., route)| {
+            route.refusal.is_none() && route.parents.iter().any(|parent| parent.name == server)
+        })
+    }
+
+    /// The oldest valid HTTPLocalRateLimitPolicy of a Server.
+    pub fn rate_limit(self, server: &str) -> Option<&'p RateLimit> {
+        let limits = self.list(Kind::HTTPLocalRateLimitPolicy);
+        let limits = limits.filter_map(|(_, resource)| match resource {
+            Resource::RateLimit(limit) if limit.server == server => Some(limit),
+            _ => None,
+        });
+        Some(&limits.min_by_key(|limit| limit.created)?.limit)
+    }
+
+    fn authorization_policies(self) -> impl Iterator<Item = (&'p str, &'p AuthorizationPolicy)> {
+        let policies = self.list(Kind::LinkerdAuthorizationPolicy);
+        policies.filter_map(|(name, resource)| match resource {
+            Resource::AuthorizationPolicy(policy) => Some((name, policy)),
+            _ => None,
+        })
+    }
+
+    /// The AuthorizationPolicies of a Server or route. One with a missing authentication is left out.
+    fn targeting(self, kind: Kind, name: &str) -> Vec<Authorization> {
+        let policies = self
+            .authorization_policies()
+            .filter(|(_, policy)| match &policy.target {
+                Some((target_kind, target)) => *target_kind == kind && target == name,
+                None => kind == Kind::LinkerdServer,
+            });
+        let resolve = |(name, policy): (&str, &AuthorizationPolicy)| {
+            let mut identities = policy.account.clone().map(|account| vec![account]);
+            let mut networks = Network::all();
+            for reference in &policy.authentications {
+                match self
+                    .all
+                    .of_kind(&reference.namespace, reference.kind)?
+                    .get(&reference.name)?
+                {
+                    Resource::MeshTls(listed) => identities = Some(listed.clone()),
+                    Resource::Networks(listed) => networks.clone_from(listed),
+                    _ => return None,
+                }
+            }
+            Some(Authorization {
+                reference: Reference::policy("AuthorizationPolicy", name),
+                networks,
+                authentication: identities
+                    .map_or(Authentication::Unauthenticated, Authentication::Identities),
+            })
+        };
+        policies.filter_map(resolve).collect()
+    }
+
+    fn by_default(self, policy: DefaultPolicy) -> Option<Authorization> {
+        use DefaultPolicy::*;
+        let networks = match policy {
+            Deny => return None,
+            ClusterAuthenticated | ClusterUnauthenticated => {
+                Network::list(&self.settings.cluster_networks)
+            }
+            AllAuthenticated | AllUnauthenticated | Audit => Network::all(),
+        };
+        let any_identity = vec![IdentityMatch::Suffix(Vec::new())];
+        Some(Authorization {
+            reference: Reference::default_named(policy.as_str()),
+            networks,
+            authentication: match policy {
+                AllAuthenticated | ClusterAuthenticated => Authentication::Identities(any_identity),
+                _ => Authentication::Unauthenticated,
+            },
+        })
+    }
+
+    /// Whether an AuthorizationPolicy of this namespace requires an authentication of `namespace`.
+    pub fn refers_to(self, namespace: &str) -> bool {
+        let policies = self.authorization_policies();
+        let mut references = policies.flat_map(|(_, policy)| &policy.authentications);
+        references.any(|reference| reference.namespace == namespace)
+    }
+
+    /// The references of an authorization to objects that are missing or invalid.
+    pub fn unresolved(self, resource: &Resource) -> Vec<Problem> {
+        let mut problems = Problems::default();
+        let mut check = |field: String, kind: Kind, namespace: &str, name: &str| {
+            let resources = self.all.of_kind(namespace, kind);
+            if !resources.is_some_and(|resources| resources.contains_key(name)) {
+                let parent = if kind.name().ends_with("Route") {
+                    " with a Server as its parent"
+                } else {
+                    ""
+                };
+                problems.add(
+                    field,
+                    format!("there is no valid {kind} {namespace}/{name}{parent}"),
+                );
+            }
+        };
+        match resource {
+            Resource::AuthorizationPolicy(policy) => {
+                if let Some((kind, name)) = &policy.target {
+                    check("spec.targetRef".to_owned(), *kind, self.name, name);
+                }
+                for reference in &policy.authentications {
+                    let field = format!("spec.requiredAuthenticationRefs[{}]", reference.index);
+                    check(field, reference.kind, &reference.namespace, &reference.name);
+                }
+            }
+            Resource::ServerAuthorization(authorization) => {
+                if let Some(name) = &authorization.server {
+                    check(
+                        "spec.server.name".to_owned(),
+                        Kind::LinkerdServer,
+                        self.name,
+                        name,
+                    );
+                }
+            }
+            _ => {}
+        }
+        problems.set_effect("the object admits no client");
+        problems.0
+    }
+}
+
+fn default_route(name: &str, rules: Rules) -> Route {
+    Route {
+        reference: Reference::default_named(name),
+        hostnames: Vec::new(),
+        rules,
+        authorizations: Vec::new(),
+    }
+}
+
+fn http_rules(matches: Vec<HTTPRouteMatch>) -> Rules {
+    Rules::Http(vec![HTTPRouteRule {
+        matches,
+        ..HTTPRouteRule::default()
+    }])
+}
+
+fn probe_match(path: &str) -> HTTPRouteMatch {
+    HTTPRouteMatch {
+        path: Some(RoutePathMatch {
+            match_type: Some(PathMatchType::Exact),
+            value: Some(path.to_owned()),
+        }),
+        method: Some("GET".to_owned()),
+        ..HTTPRouteMatch::default()
+    }
+}
