@@ -4,6 +4,7 @@
 //! After an intended change, `BLESS=1 cargo test -p kinds definitions` regenerates the files.
 
 mod admission;
+mod linkerd;
 
 use std::collections::BTreeSet;
 
@@ -380,21 +381,24 @@ fn deployed_custom_resource_definitions_match_the_types() {
     });
     let policies = ("admission.yaml", admission::HEADER, policies.collect());
     for (file, header, objects) in crds.into_iter().chain([policies]) {
-        let file = format!("{DEPLOY_DIR}/{file}");
-        let mut expected = header.to_owned();
-        for (position, object) in objects.iter().enumerate() {
-            if position > 0 {
-                expected.push_str("---\n");
-            }
-            write_yaml(object, 0, &mut expected);
-        }
-        if std::env::vars().any(|(name, _)| name == "BLESS") {
-            std::fs::write(&file, &expected).expect("written");
-        }
-        let actual = std::fs::read_to_string(&file).unwrap_or_default();
-        assert!(
-            actual == expected,
-            "{file} is out of date: regenerate it with BLESS=1"
-        );
+        assert_up_to_date(&format!("{DEPLOY_DIR}/{file}"), header, &objects);
     }
+}
+
+fn assert_up_to_date(file: &str, header: &str, objects: &[Value]) {
+    let mut expected = header.to_owned();
+    for (position, object) in objects.iter().enumerate() {
+        if position > 0 {
+            expected.push_str("---\n");
+        }
+        write_yaml(object, 0, &mut expected);
+    }
+    if std::env::vars().any(|(name, _)| name == "BLESS") {
+        std::fs::write(file, &expected).expect("written");
+    }
+    let actual = std::fs::read_to_string(file).unwrap_or_default();
+    assert!(
+        actual == expected,
+        "{file} is out of date: regenerate it with BLESS=1"
+    );
 }
