@@ -52,6 +52,7 @@ targets![
     spiffe,
     token,
     translate,
+    transport_header,
     tunnel_client,
     tunnel_server,
     wasm_host,

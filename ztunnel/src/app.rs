@@ -334,6 +334,10 @@ fn describe_metrics(metrics: &Metrics) {
             "Connections refused because the pod reached its connection limit (unstable)",
         ),
         (
+            "culvert_linkerd_waypoint_bypasses_total",
+            "Connections from Linkerd sidecars to a pod that bypassed its waypoint (unstable)",
+        ),
+        (
             "culvert_accept_exhausted_total",
             "Accepts that failed for lack of file descriptors or memory (unstable)",
         ),

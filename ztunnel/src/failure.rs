@@ -52,6 +52,9 @@ pub(crate) enum Failure {
     /// Not a valid CONNECT request.
     #[error("malformed request: {0}")]
     Malformed(MalformedRequest),
+    /// An authenticated Linkerd sidecar did not say where its connection goes.
+    #[error("invalid Linkerd transport header: {0}")]
+    TransportHeader(Box<linkerd_bridge::header::HeaderError>),
     /// A protocol error, which closes the client's tunnel.
     #[error("the client's tunnel broke the protocol: {0}")]
     ClientProtocol(TunnelError),
@@ -216,6 +219,7 @@ impl Failure {
             Self::ClientProtocol(_) => ResponseFlag::H2HandshakeFailure,
             Self::InboundRejected(_)
             | Self::Malformed(_)
+            | Self::TransportHeader(_)
             | Self::Socks5(_)
             | Self::Socks5Timeout(_)
             | Self::Socks5Truncated => ResponseFlag::BadRequest,

@@ -252,6 +252,8 @@ pub(crate) struct PodLimiters {
     eviction_log: LogThrottle,
     /// For admitted peers that failed to authenticate.
     pub handshake_failure_log: LogThrottle,
+    /// For Linkerd sidecars that bypassed a waypoint.
+    pub bypass_log: LogThrottle,
 }
 
 /// The state of [`PodLimiters`], for the admin API.
@@ -269,6 +271,7 @@ impl PodLimiters {
             half_open_tunnels: HandshakeLimiter::new(limits.half_open_tunnels),
             eviction_log: LogThrottle::default(),
             handshake_failure_log: LogThrottle::default(),
+            bypass_log: LogThrottle::default(),
         }
     }
 

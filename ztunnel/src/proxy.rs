@@ -7,6 +7,7 @@
 //! | [`socks5`] | 15080 | from the pod, with an explicit destination |
 //! | [`inbound`] | 15008 | HBONE to the pod |
 //! | [`passthrough`] | 15006 | plaintext to the pod |
+//! | [`linkerd`] | 15006 | Linkerd's mutual TLS to port 4143 of the pod |
 //! | [`dns`] | 15053 | the pod's DNS queries |
 
 pub(crate) mod connections;
@@ -14,6 +15,7 @@ pub(crate) mod context;
 pub(crate) mod dns;
 pub(crate) mod dry_run;
 pub(crate) mod inbound;
+mod linkerd;
 pub(crate) mod outbound;
 pub(crate) mod passthrough;
 pub(crate) mod relay;

@@ -12,7 +12,7 @@
 //!    │    ├─ on another network ──────────────► Gateway       authority: the service's name and port
 //!    │    ├─ workload addressed, has a waypoint► Waypoint      unless the source is that waypoint
 //!    │    ├─ HBONE endpoint ───────────────────► Hbone         authority: the endpoint and its target port
-//!    │    ├─ plain TCP endpoint ───────────────► Direct
+//!    │    ├─ any other endpoint ───────────────► Direct        with Linkerd's mutual TLS if it has a sidecar
 //!    │    └─ no endpoint ──────────────────────► Rejected
 //!    │         any of these, if the endpoint has only a host name: Unresolved, completed after a DNS lookup
 //!    │         a declared endpoint at a mesh pod's address or a cluster IP: routed again, to that address
@@ -34,7 +34,7 @@ use gateway::through_gateway;
 use hbone::wire::Authority;
 pub use inbound::{
     InboundRouteError, NextHop, ProxyHeaderInfo, candidate_services, check_destination,
-    check_exposed, destination_service, is_trusted_waypoint, next_hop,
+    check_exposed, destination_service, is_trusted_waypoint, next_hop, service_behind_waypoint,
 };
 use mesh::balance::{self, NoNextHop, PortRule, Upstream, server_identities};
 use mesh::service::Mode;
@@ -103,7 +103,7 @@ pub enum Route {
         /// The original destination.
         destination: SocketAddr,
     },
-    /// Plain TCP to a known workload.
+    /// No tunnel to a known workload: Linkerd's mutual TLS if its sidecar intercepts the port, otherwise plain TCP.
     Direct {
         destination: SocketAddr,
         workload: Arc<Workload>,
@@ -342,20 +342,22 @@ fn to_workload(
     let service = service.or_else(|| addressed.cloned());
     let original = input.destination.ip();
     let target = DialTarget::choose(&workload, service.as_deref(), original)?;
-    Ok(target.route(original, |ip| match workload.protocol {
-        TunnelProtocol::None => Route::Direct {
-            destination: SocketAddr::new(ip, port),
-            workload,
-            service,
-        },
-        TunnelProtocol::Hbone => Route::Hbone {
-            tunnel: SocketAddr::new(ip, capture::contract::INBOUND_HBONE_PORT),
-            authority: SocketAddr::new(ip, port).into(),
-            expected: server_identities(&workload, service.as_deref()),
-            workload,
-            service,
-        },
-    }))
+    Ok(
+        target.route(original, |ip| match workload.protocol_for(port) {
+            TunnelProtocol::None => Route::Direct {
+                destination: SocketAddr::new(ip, port),
+                workload,
+                service,
+            },
+            TunnelProtocol::Hbone => Route::Hbone {
+                tunnel: SocketAddr::new(ip, capture::contract::INBOUND_HBONE_PORT),
+                authority: SocketAddr::new(ip, port).into(),
+                expected: server_identities(&workload, service.as_deref()),
+                workload,
+                service,
+            },
+        }),
+    )
 }
 
 fn through_waypoint(

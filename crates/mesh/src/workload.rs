@@ -174,6 +174,14 @@ impl Workload {
         self.protocol == TunnelProtocol::Hbone || self.waypoint.is_some() || self.has_sidecar()
     }
 
+    /// The tunnel protocol for one of its ports. A port that Linkerd's annotation skips has none.
+    pub fn protocol_for(&self, port: u16) -> TunnelProtocol {
+        match &self.linkerd {
+            Some(linkerd) if linkerd.skips(port) => TunnelProtocol::None,
+            _ => self.protocol,
+        }
+    }
+
     /// Whether Linkerd's proxy runs in it.
     pub fn has_sidecar(&self) -> bool {
         self.linkerd.as_ref().is_some_and(|linkerd| linkerd.sidecar)
@@ -183,7 +191,7 @@ impl Workload {
     pub fn sidecar_for(&self, port: u16) -> Option<&Arc<Linkerd>> {
         self.linkerd
             .as_ref()
-            .filter(|linkerd| linkerd.intercepts(port))
+            .filter(|linkerd| linkerd.sidecar && !linkerd.skips(port))
     }
 
     /// Whether connections from and to it need a certificate of its identity.

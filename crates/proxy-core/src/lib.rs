@@ -14,6 +14,7 @@
 //! | [`host_cache`] | DNS cache for endpoints that have only a host name |
 //! | [`log_throttle`] | limits the log lines that clients can cause |
 //! | [`proxy_protocol`] | reads and writes PROXY protocol headers |
+//! | [`relay`] | copies between two streams, of which one or both use TLS |
 //! | [`tap`] | live streams of requests or connections on the admin port |
 //! | [`telemetry`] | Istio's labels and TCP metrics, recent failures, OTLP export |
 
@@ -27,6 +28,7 @@ pub mod failover;
 pub mod host_cache;
 pub mod log_throttle;
 pub mod proxy_protocol;
+pub mod relay;
 mod roots;
 pub mod tap;
 pub mod telemetry;

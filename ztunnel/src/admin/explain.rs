@@ -76,7 +76,7 @@ pub(crate) struct WorkloadSummary {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ExplainedHop {
-    /// "hbone", or "plain".
+    /// "hbone", "linkerd" or "plain".
     pub transport: &'static str,
     /// The authenticated identity of this hop's client.
     #[serde(skip_serializing_if = "Option::is_none")]

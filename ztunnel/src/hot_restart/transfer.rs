@@ -41,6 +41,8 @@ pub(crate) enum DrainReason {
     Unsupported,
     H2Engine,
     DoubleHbone,
+    /// Linkerd's mutual TLS, whose session state cannot be exported.
+    Linkerd,
     /// It was still being opened or reset at the deadline, or another stream of its tunnel was.
     Unsettled,
     /// The successor does not serve the pod, cannot authorize the connection or has too few file descriptors.
@@ -48,10 +50,11 @@ pub(crate) enum DrainReason {
 }
 
 impl DrainReason {
-    const ALL: [Self; 5] = [
+    const ALL: [Self; 6] = [
         Self::Unsupported,
         Self::H2Engine,
         Self::DoubleHbone,
+        Self::Linkerd,
         Self::Unsettled,
         Self::Refused,
     ];
@@ -62,6 +65,7 @@ impl DrainReason {
             Self::Unsupported => "unsupported",
             Self::H2Engine => "h2_engine",
             Self::DoubleHbone => "double_hbone",
+            Self::Linkerd => "linkerd",
             Self::Unsettled => "unsettled",
             Self::Refused => "refused",
         }

@@ -27,6 +27,7 @@ const MAX_IDLE_CAPACITY: usize = 64;
 pub(crate) const TCP: &str = "TCP";
 pub(crate) const HBONE: &str = "HBONE";
 pub(crate) const DOUBLE_HBONE: &str = "DOUBLEHBONE";
+pub(crate) const LINKERD: &str = "LINKERD";
 pub(crate) const SAME_NODE: &str = "SAMENODE";
 
 /// The attributes of an inbound connection that authorization policies match on.

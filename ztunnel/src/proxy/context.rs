@@ -205,6 +205,11 @@ impl PodContext {
         self.certificates.certificate(identity).await
     }
 
+    /// Like [`Self::certificate`], for a client that fetches the certificate itself.
+    pub(crate) fn certificate_source(&self) -> &dyn CertificateSource {
+        &*self.certificates
+    }
+
     /// The proxy's ports inside the pod, which are never valid destinations.
     pub(crate) fn proxy_ports(&self) -> ProxyPorts {
         ProxyPorts::new(self.shared.settings.socks5)

@@ -26,6 +26,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use tracing::{Instrument as _, debug, debug_span, info};
 
 use self::connection::{AppConnection, InboundContext};
+use super::connections::HBONE;
 use super::context::PodContext;
 use super::relay::until_stopped;
 use crate::config::Baggage;
@@ -33,6 +34,8 @@ use crate::failure::Failure;
 use crate::limits::HandshakePermit;
 use crate::route::canonical;
 use crate::telemetry::{Reporter, Security};
+
+pub(super) const HANDSHAKES_REFUSED: &str = "culvert_handshakes_refused_total";
 
 /// Serves one tunnel until it closes.
 pub(crate) async fn serve(
@@ -54,6 +57,7 @@ pub(crate) async fn serve(
             peer,
             local_addr,
             security: Security::MutualTls,
+            protocol: HBONE,
         },
         half_open: Mutex::new(half_open),
     });
@@ -84,6 +88,7 @@ pub(super) fn resume(
             peer,
             local_addr,
             security: Security::MutualTls,
+            protocol: HBONE,
         },
         half_open: Mutex::new(None),
     });
@@ -116,7 +121,7 @@ async fn serve_tunnel(
 }
 
 /// The failure to record for a tunnel that has ended, if any.
-fn tunnel_result(
+pub(super) fn tunnel_result(
     pod: &PodContext,
     peer: SocketAddr,
     result: Result<(), ServeError>,
@@ -170,8 +175,7 @@ fn error_message(error: &ServeError) -> String {
 impl PodContext {
     /// Counts a failed handshake of an unauthenticated peer and decides whether to log it.
     fn handshake_failure(&self, error: &ServeError) -> Failure {
-        metrics::counter!("culvert_handshakes_refused_total", "reason" => reason_label(error))
-            .increment(1);
+        metrics::counter!(HANDSHAKES_REFUSED, "reason" => reason_label(error)).increment(1);
         if error.is_untrusted_root() {
             self.shared.endpoints.count_untrusted_root("inbound");
         }

@@ -34,7 +34,7 @@ use self::hop::{Hop, RejectedRoute};
 pub(super) use self::same_node::SameNodeConnection;
 use super::connections::TrackedConnection;
 use super::context::{PodContext, reset};
-use super::relay::{Ending, relay_sockets, until_stopped};
+use super::relay::{Ending, relay_linkerd, relay_sockets, until_stopped};
 use crate::dns::hostnames::HostError;
 use crate::endpoints::{EndpointGuard, domain_of, endpoint_of};
 use crate::failure::Failure;
@@ -367,6 +367,14 @@ impl OpenConnection {
                     let sockets = SocketPair { near, far, unsent };
                     let end = relay_sockets(sockets, &meter, &mut tracked).await;
                     (end.into(), tracked)
+                };
+                Either::Right(relay.boxed())
+            }
+            Upstream::Linkerd(far) => {
+                let (meter, mut tracked) = (Arc::clone(meter), tracked);
+                let relay = async move {
+                    let ending = relay_linkerd(client, far, &meter, &mut tracked).await;
+                    (ending, tracked)
                 };
                 Either::Right(relay.boxed())
             }

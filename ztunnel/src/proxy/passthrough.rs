@@ -13,6 +13,7 @@ use tokio::net::TcpStream;
 
 use super::connections::{ConnectionView, InboundAttributes, TCP, TrackedConnection};
 use super::context::{PodContext, reset};
+use super::linkerd;
 use super::relay::{Ending, relay_sockets};
 use crate::failure::Failure;
 use crate::route;
@@ -52,6 +53,18 @@ async fn handle(
             return Err(failure);
         }
     };
+    if linkerd::is_inbound_port(&workload, destination.port()) {
+        // Boxed, so that it does not enlarge the future of a plaintext connection.
+        Box::pin(linkerd::serve(
+            pod,
+            worker,
+            client,
+            (peer, destination),
+            workload,
+        ))
+        .await;
+        return Ok(());
+    }
     pod.prefetch_labels(&workload, peer.ip());
     let (source, service) = {
         let store = pod.shared.mesh.read();

@@ -3,17 +3,24 @@
 //! ends or is stopped or suspended, and recording the outcome.
 
 use std::future::poll_fn;
-use std::io;
+use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Poll, ready};
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use hbone::{Attachment, Meter, RelayEnd, RelayOutcome, SocketPair, TcpRelayEnd};
+use hbone::{
+    Attachment, Meter, PeekedBytes, RESET_GRACE, RelayEnd, RelayOutcome, Side, SocketPair,
+    TcpRelayEnd,
+};
 use prost::Message as _;
+use proxy_core::relay::{CopyError, copy_both};
+use socket2::SockRef;
 use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
 
 use super::connections::{Signal, TrackedConnection};
 use super::suspended::{ConnectionState, RelayCollector, SameNodeState};
@@ -97,6 +104,54 @@ pub(crate) async fn relay_sockets(
         })
     })
     .await
+}
+
+/// Relays between the pod's socket and a Linkerd connection. Unless both directions end cleanly, both are reset.
+pub(crate) async fn relay_linkerd(
+    mut near: TcpStream,
+    mut far: Box<linkerd_bridge::Stream>,
+    meter: &Meter,
+    tracked: &mut TrackedConnection,
+) -> Ending {
+    // Set up front, so that it also applies if this future is dropped or the process is killed.
+    let _ = (near.set_zero_linger(), far.socket().set_zero_linger());
+    let peeked = PeekedBytes::default();
+    let copied = tokio::select! {
+        biased;
+        failure = poll_fn(|cx| tracked.poll_stopped(cx)) => return Ending::Closed(Err(failure)),
+        copied = copy_both(&mut near, &mut far, &peeked, meter) => copied,
+    };
+    let Err(CopyError { side, error }) = copied else {
+        for socket in [&near, far.socket()] {
+            let _ = SockRef::from(socket).set_linger(None);
+        }
+        return Ending::Closed(Ok(()));
+    };
+    if let Some(reason) = far.revoked() {
+        return Ending::Closed(Err(Failure::Revoked(Arc::clone(reason))));
+    }
+    // A reset discards the data that the kernel has yet to send.
+    let other = if side == Side::Near {
+        far.socket()
+    } else {
+        &near
+    };
+    let _ = timeout(RESET_GRACE, async {
+        while capture::socket::unsent(other).is_ok_and(|bytes| bytes > 0)
+            && other.peer_addr().is_ok()
+        {
+            sleep(Duration::from_millis(10)).await;
+        }
+    })
+    .await;
+    Ending::Closed(match error.kind() {
+        ErrorKind::ConnectionReset | ErrorKind::BrokenPipe | ErrorKind::NotConnected
+            if error.get_ref().is_none() =>
+        {
+            Ok(())
+        }
+        _ => Err(Failure::Relay(error.to_string())),
+    })
 }
 
 /// A reset by either side was propagated to the other, so it is not a mesh failure.

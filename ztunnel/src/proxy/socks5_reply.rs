@@ -66,6 +66,7 @@ impl Reply {
             | Failure::OnDemand(_)
             | Failure::InboundRejected(_)
             | Failure::Malformed(_)
+            | Failure::TransportHeader(_)
             | Failure::ClientProtocol(_)
             | Failure::Certificate { .. }
             | Failure::LocalTls(_)

@@ -65,6 +65,9 @@ pub fn reroute_declared(
         if let AddressOwner::Workload(_) = owner {
             if let Route::Hbone {
                 workload, service, ..
+            }
+            | Route::Direct {
+                workload, service, ..
             } = &mut route
             {
                 // Retries and health tracking identify an endpoint by the UID under which it was picked.

@@ -37,13 +37,16 @@ pub enum InboundRouteError {
     /// The tunnel came through an east-west gateway, and asks for something else than the gateway relays to this pod.
     #[error("{0} is not exposed to other networks through this workload")]
     NotExposed(String),
+    /// A Linkerd transport header names a service, which only a waypoint or a gateway accepts.
+    #[error("the Linkerd transport header names {0:?}, but this workload is not a gateway")]
+    NotAGateway(String),
 }
 
 impl InboundRouteError {
     /// The status of the CONNECT response.
     pub fn status(&self) -> StatusCode {
         match self {
-            Self::WrongDestination { .. } => StatusCode::BAD_REQUEST,
+            Self::WrongDestination { .. } | Self::NotAGateway(_) => StatusCode::BAD_REQUEST,
             Self::NotExposed(_) => StatusCode::NOT_FOUND,
             Self::UnknownHost(_) | Self::NoPort { .. } | Self::Loop(_) | Self::NoVip(_) => {
                 StatusCode::SERVICE_UNAVAILABLE
@@ -254,6 +257,13 @@ pub fn candidate_services(store: &Store, local: &Workload) -> Vec<Arc<Service>> 
         .filter_map(|name| store.service(&name.namespace, &name.hostname))
         .cloned()
         .collect()
+}
+
+/// A service that has a waypoint and leads to this port of the workload.
+pub fn service_behind_waypoint(store: &Store, local: &Workload, port: u16) -> Option<Arc<Service>> {
+    let mut services = candidate_services(store, local);
+    services.retain(|service| service.waypoints().next().is_some());
+    destination_service(&services, local, port, None)
 }
 
 /// Best guess at the addressed service: the candidate that the peer names, otherwise the first that has the port.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use capture::Netns;
 use identity::testing::{TestCa, Validity};
+use linkerd_bridge::testing::Sidecar;
 use prost::Message;
 use prost_types::value::Kind;
 use proto::ads::aggregated_discovery_service_server::{
@@ -59,7 +60,7 @@ impl ControlPlane {
         policies: Vec<Authorization>,
     ) -> Self {
         let plane = Self {
-            ca: Arc::new(TestCa::new("root")),
+            ca: Arc::new(TestCa::new("root").with_linkerd(linkerd_domain())),
             state: Arc::default(),
         };
         {
@@ -110,6 +111,15 @@ impl ControlPlane {
 
     pub(crate) fn issue(&self, identity: &spiffe::SpiffeId) -> Arc<identity::WorkloadCertificate> {
         self.ca.issue(identity)
+    }
+
+    /// A Linkerd sidecar with this identity, and the serial number of its certificate.
+    pub(crate) fn sidecar(&self, identity: &str) -> (Sidecar, Vec<u8>) {
+        let (chain, key) = self
+            .ca
+            .sidecar_pem(&identity.parse().unwrap(), &linkerd_domain());
+        let sidecar = Sidecar::from_pem(&chain, &key, self.root_pem()).unwrap();
+        (sidecar, identity::testing::serial_of_pem(&chain))
     }
 
     pub(crate) fn root_pem(&self) -> &str {
@@ -165,6 +175,10 @@ impl ControlPlane {
             let _ = stream.send(Ok(response.clone())).await;
         }
     }
+}
+
+fn linkerd_domain() -> spiffe::LinkerdDomain {
+    spiffe::LinkerdDomain::new("linkerd", "cluster.local", &Default::default()).unwrap()
 }
 
 fn address_name(address: &Address) -> String {

@@ -728,7 +728,7 @@ fn changed_server(change: impl FnOnce(&mut Workload)) -> Address {
     server
 }
 
-fn addresses(named_policies: Vec<String>) -> Vec<Address> {
+pub(crate) fn addresses(named_policies: Vec<String>) -> Vec<Address> {
     let workload = |name: &str, ip: Ipv4Addr| Workload {
         uid: format!("c//Pod/default/{name}"),
         name: name.into(),

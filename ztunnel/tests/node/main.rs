@@ -20,6 +20,7 @@ mod dns;
 mod failover;
 mod handover;
 mod limits;
+mod linkerd;
 mod logs;
 mod policy;
 mod release;

@@ -150,23 +150,30 @@ fn application_tunnel(tunnel: wire::ApplicationTunnel) -> Result<ApplicationTunn
 
 fn linkerd(wire: wire::Linkerd) -> Result<Linkerd, FieldError> {
     required("server_name", &wire.server_name)?;
-    let range = |(i, range): (usize, &wire::linkerd::PortRange)| {
-        Ok((
-            port(format_args!("skipped_ports[{i}].first"), range.first)?,
-            port(format_args!("skipped_ports[{i}].last"), range.last)?,
-        ))
-    };
-    let skipped_ports = wire.skipped_ports.iter().enumerate().map(range);
     Ok(Linkerd {
         inbound_port: match port("inbound_port", wire.inbound_port)? {
             0 => Linkerd::DEFAULT_INBOUND_PORT,
             port => port,
         },
-        skipped_ports: skipped_ports.collect::<Result<_, FieldError>>()?,
+        skipped_ports: port_ranges("skipped_ports", &wire.skipped_ports)?,
+        opaque_ports: port_ranges("opaque_ports", &wire.opaque_ports)?,
         server_name: wire.server_name,
         sidecar: wire.sidecar,
         uri_identity: Some(wire.uri_identity).filter(|uri| !uri.is_empty()),
     })
+}
+
+fn port_ranges(
+    field: &str,
+    ranges: &[wire::linkerd::PortRange],
+) -> Result<Vec<(u16, u16)>, FieldError> {
+    let convert = |(i, range): (usize, &wire::linkerd::PortRange)| {
+        Ok((
+            port(format_args!("{field}[{i}].first"), range.first)?,
+            port(format_args!("{field}[{i}].last"), range.last)?,
+        ))
+    };
+    ranges.iter().enumerate().map(convert).collect()
 }
 
 fn membership(name: &str, list: wire::PortList) -> Result<Membership, FieldError> {

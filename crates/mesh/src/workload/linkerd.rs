@@ -15,9 +15,12 @@ pub struct Linkerd {
     /// Whether Linkerd's proxy runs in it, so that clients must use Linkerd's mutual TLS.
     #[serde(default)]
     pub sidecar: bool,
-    /// The inclusive port ranges that the sidecar does not intercept.
+    /// The inclusive port ranges that neither a sidecar nor ztunnel intercepts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub skipped_ports: Vec<(u16, u16)>,
+    /// The inclusive port ranges that the sidecar does not parse as HTTP.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub opaque_ports: Vec<(u16, u16)>,
     /// The URI that its certificate has instead of the server name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uri_identity: Option<String>,
@@ -31,9 +34,19 @@ impl Linkerd {
     /// The inbound port of Linkerd's proxy, unless it is configured.
     pub const DEFAULT_INBOUND_PORT: u16 = 4143;
 
-    /// Whether a sidecar intercepts connections to `port`.
-    pub fn intercepts(&self, port: u16) -> bool {
-        let is_skipped = |(first, last): &(u16, u16)| (*first..=*last).contains(&port);
-        self.sidecar && !self.skipped_ports.iter().any(is_skipped)
+    /// Whether connections to `port` reach the application without a proxy.
+    pub fn skips(&self, port: u16) -> bool {
+        contains(&self.skipped_ports, port)
     }
+
+    /// Whether the sidecar relays `port` without parsing it.
+    pub fn is_opaque(&self, port: u16) -> bool {
+        contains(&self.opaque_ports, port)
+    }
+}
+
+fn contains(ranges: &[(u16, u16)], port: u16) -> bool {
+    ranges
+        .iter()
+        .any(|(first, last)| (*first..=*last).contains(&port))
 }

@@ -133,13 +133,38 @@ impl PathTracer<'_> {
         ExplainedHop {
             server: Some(WorkloadSummary::new(self.ctx, workload)),
             to: "endpoint",
-            verdict: match is_in_mesh(workload) {
+            verdict: match workload.protocol_for(to.port()) == TunnelProtocol::Hbone {
                 true => {
                     PolicyVerdict::evaluate(&self.ctx.store.policies_for(workload), &connection)
                 }
                 false => PolicyVerdict::no_policy(NO_POLICIES_OUTSIDE),
             },
             ..external_hop(to)
+        }
+    }
+
+    /// A proxy's hop to a workload that takes no tunnel.
+    fn direct_hop(
+        &self,
+        client: &SpiffeId,
+        workload: &Arc<Workload>,
+        to: SocketAddr,
+    ) -> ExplainedHop {
+        let Some(sidecar) = workload.sidecar_for(to.port()) else {
+            return self.plaintext_hop(workload, to);
+        };
+        let hop = TunnelHop {
+            client,
+            server: workload,
+            address: SocketAddr::new(to.ip(), sidecar.inbound_port),
+            authority: to.to_string(),
+            expected: std::slice::from_ref(&workload.identity),
+        };
+        let verdict =
+            PolicyVerdict::no_policy("policy is enforced by the destination's Linkerd sidecar");
+        ExplainedHop {
+            transport: "linkerd",
+            ..hop.explain(self.ctx, "endpoint", verdict)
         }
     }
 
@@ -165,7 +190,7 @@ impl PathTracer<'_> {
                 destination,
                 workload,
                 ..
-            } => hops.push(self.plaintext_hop(&workload, destination)),
+            } => hops.push(self.direct_hop(&self.source.identity, &workload, destination)),
             Route::Hbone {
                 tunnel,
                 authority,
@@ -274,8 +299,8 @@ impl PathTracer<'_> {
         let ip = ip.or((!workload.hostname.is_empty()).then_some(UNRESOLVED_IP));
         let ip = ip.ok_or_else(|| format!("{} has no address", workload.uid))?;
         let to = SocketAddr::new(ip, port);
-        if !is_in_mesh(&workload) {
-            let mut hop = self.plaintext_hop(&workload, to);
+        if workload.protocol_for(port) == TunnelProtocol::None {
+            let mut hop = self.direct_hop(&waypoint.identity, &workload, to);
             show_host(&mut hop, &workload.hostname);
             return Ok(hop);
         }

@@ -19,7 +19,7 @@ use super::channel::{Begin, Channel, Finished, Kind};
 use super::protocol::{SenderStep, StepResult};
 use super::{DrainReason, open_descriptors, reserve_descriptors};
 use crate::hot_restart::HandoverError;
-use crate::proxy::connections::{DOUBLE_HBONE, HBONE, SAME_NODE, TCP};
+use crate::proxy::connections::{DOUBLE_HBONE, HBONE, LINKERD, SAME_NODE, TCP};
 use crate::proxy::context::PodContext;
 use crate::proxy::resume::{ParsedBatch, ServedPods};
 use crate::proxy::suspended::{Batch, BatchState, PodId, RelayCollector, STATE_VERSION};
@@ -118,7 +118,7 @@ impl Sender<'_> {
         };
         let mut left = BTreeMap::new();
         for pod in self.pods.all() {
-            for protocol in [TCP, SAME_NODE, HBONE, DOUBLE_HBONE] {
+            for protocol in [TCP, SAME_NODE, HBONE, DOUBLE_HBONE, LINKERD] {
                 let reason = common_reason.unwrap_or_else(|| self.reason(&pod, protocol));
                 let count = pod.connections.count_of(protocol) as u64;
                 if count > 0 {
@@ -287,7 +287,7 @@ impl Sender<'_> {
         let count = |protocol| pod.connections.count_of(protocol);
         match self.moves_tunnels(pod) {
             // Permits also cover inbound tunnels, and connections that have not been routed yet.
-            true => pod.limiters.view().connections.open > count(DOUBLE_HBONE),
+            true => pod.limiters.view().connections.open > count(DOUBLE_HBONE) + count(LINKERD),
             false => count(TCP) + count(SAME_NODE) > 0,
         }
     }
@@ -295,6 +295,7 @@ impl Sender<'_> {
     fn reason(&self, pod: &PodContext, protocol: &str) -> DrainReason {
         match protocol {
             DOUBLE_HBONE => DrainReason::DoubleHbone,
+            LINKERD => DrainReason::Linkerd,
             HBONE if !self.moves_tunnels(pod) => DrainReason::H2Engine,
             _ if self.refused.contains(&pod.uid) => DrainReason::Refused,
             _ => DrainReason::Unsettled,

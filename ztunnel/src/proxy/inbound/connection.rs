@@ -7,7 +7,8 @@
 //! ```
 //!
 //! Takes a CONNECT request and the verified peer identity. Returns a socket to the application with the connection's
-//! record, or the HTTP status of the rejection. Tunnel streams and same-node connections share this path.
+//! record, or the HTTP status of the rejection. Tunnel streams, same-node connections and connections from Linkerd
+//! sidecars share this path.
 
 use std::fmt::Display;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -27,7 +28,7 @@ use crate::config::{AppTunnel, Baggage};
 use crate::failure::Failure;
 use crate::limits::ConnectionPermit;
 use crate::proxy::connections::{
-    ConnectionView, HBONE, InboundAttributes, RequestedDestination, SAME_NODE, TrackedConnection,
+    ConnectionView, InboundAttributes, RequestedDestination, TrackedConnection,
 };
 use crate::proxy::context::{ConnectTarget, PodContext};
 use crate::route::{self, ProxyHeaderInfo};
@@ -43,6 +44,8 @@ pub(crate) struct InboundContext {
     /// The pod address that the client connected to.
     pub local_addr: SocketAddr,
     pub security: Security,
+    /// The [`ConnectionView::protocol`] of its connections.
+    pub protocol: &'static str,
 }
 
 /// A connection whose destination this pod serves.
@@ -103,10 +106,10 @@ impl InboundContext {
             service,
             source,
         } = routed;
-        let (local_addr, authority, protocol) = match self.security {
-            Security::SameNode => (destination, None, SAME_NODE),
+        let (local_addr, authority) = match self.security {
+            Security::SameNode => (destination, None),
             Security::MutualTls | Security::Unknown => {
-                (self.local_addr, Some(request.authority.clone()), HBONE)
+                (self.local_addr, Some(request.authority.clone()))
             }
         };
         let record = pod.shared.recorder.open(
@@ -134,7 +137,7 @@ impl InboundContext {
             src: self.peer,
             original_dst: forwarded_host,
             actual_dst: destination,
-            protocol,
+            protocol: self.protocol,
             verdict: None,
         };
         let tracked = pod

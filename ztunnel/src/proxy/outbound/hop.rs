@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use hbone::wire::{Authority, ConnectRequest, Forwarded, TraceParent};
 use hbone::{BoxFuture, Dial, PoolKey, Stream};
+use linkerd_bridge::Payload;
 use mesh::failover::FailureDomain;
+use mesh::workload::Linkerd;
 use mesh::{Endpoint, Service};
 use ops::workers::WorkerId;
 use proxy_core::telemetry::baggage;
@@ -22,7 +24,7 @@ use crate::dns::hostnames::HostError;
 use crate::endpoints::endpoint_of;
 use crate::failure::Failure;
 use crate::proxy::connections::{
-    ConnectionView, DOUBLE_HBONE, HBONE, RequestedDestination, SAME_NODE, TCP,
+    ConnectionView, DOUBLE_HBONE, HBONE, LINKERD, RequestedDestination, SAME_NODE, TCP,
 };
 use crate::proxy::context::{ConnectTarget, PodContext};
 use crate::route::{Route, RouteError};
@@ -46,6 +48,11 @@ pub(super) struct Hop {
 enum Transport {
     Plain,
     SameNode(Shortcut),
+    /// Linkerd's mutual TLS to the sidecar of the application at `destination`.
+    Linkerd {
+        sidecar: Arc<Linkerd>,
+        destination: SocketAddr,
+    },
     Tunnel {
         authority: Authority,
         expected: Arc<[SpiffeId]>,
@@ -68,6 +75,7 @@ pub(crate) enum Upstream {
     Plain(TcpStream),
     Tunnel(Stream),
     SameNode(Box<SameNodeConnection>),
+    Linkerd(Box<linkerd_bridge::Stream>),
 }
 
 /// A connected upstream, with the peer's labels if they were unknown before the handshake.
@@ -103,16 +111,28 @@ impl Hop {
                 destination,
                 workload,
                 service,
-            } => Self {
-                to: destination,
-                role: HopRole::Destination,
-                endpoint,
-                inner_endpoint: None,
-                domain: None,
-                service,
-                peer: PeerLabels::with_identity_of(&workload),
-                transport: Transport::Plain,
-            },
+            } => {
+                let (to, transport) = match workload.sidecar_for(destination.port()).cloned() {
+                    None => (destination, Transport::Plain),
+                    Some(sidecar) => (
+                        SocketAddr::new(destination.ip(), sidecar.inbound_port),
+                        Transport::Linkerd {
+                            sidecar,
+                            destination,
+                        },
+                    ),
+                };
+                Self {
+                    to,
+                    role: HopRole::Destination,
+                    endpoint,
+                    inner_endpoint: None,
+                    domain: None,
+                    service,
+                    peer: PeerLabels::with_identity_of(&workload),
+                    transport,
+                }
+            }
             Route::Hbone {
                 tunnel,
                 authority,
@@ -205,7 +225,7 @@ impl Hop {
     pub(super) fn is_tunnel(&self) -> bool {
         matches!(
             self.transport,
-            Transport::Tunnel { .. } | Transport::Gateway { .. }
+            Transport::Tunnel { .. } | Transport::Gateway { .. } | Transport::Linkerd { .. }
         )
     }
 
@@ -234,6 +254,9 @@ impl Hop {
         let (security, authority) = match &self.transport {
             Transport::Plain => (Security::Unknown, None),
             Transport::SameNode(_) => (Security::SameNode, None),
+            Transport::Linkerd { destination, .. } => {
+                (Security::MutualTls, Some((*destination).into()))
+            }
             Transport::Tunnel { authority, .. } | Transport::Gateway { authority, .. } => {
                 (Security::MutualTls, Some(authority.clone()))
             }
@@ -251,6 +274,7 @@ impl Hop {
         let (original, protocol) = match self.transport {
             Transport::Plain => (self.to, TCP),
             Transport::SameNode(_) => (ctx.original, SAME_NODE),
+            Transport::Linkerd { .. } => (ctx.original, LINKERD),
             Transport::Tunnel { .. } => (ctx.original, HBONE),
             Transport::Gateway { .. } => (ctx.original, DOUBLE_HBONE),
         };
@@ -276,6 +300,14 @@ impl Hop {
                 let request = self.request(&shortcut.to.into(), ctx);
                 let local = shortcut.open(ctx, &request).await?;
                 return Ok(Upstream::SameNode(Box::new(local)).into());
+            }
+            Transport::Linkerd {
+                sidecar,
+                destination,
+            } => {
+                // Boxed, so that it does not enlarge the future of the other transports.
+                let stream = Box::pin(connect_to_sidecar(ctx, sidecar, *destination)).await?;
+                return Ok(Upstream::Linkerd(stream).into());
             }
             Transport::Tunnel {
                 authority,
@@ -314,7 +346,7 @@ impl Hop {
         ctx: &OutboundContext<'_>,
     ) -> impl Future<Output = Result<(), Failure>> + use<> {
         let key = match &self.transport {
-            Transport::Plain | Transport::SameNode(_) => None,
+            Transport::Plain | Transport::SameNode(_) | Transport::Linkerd { .. } => None,
             Transport::Tunnel { expected, .. } | Transport::Gateway { expected, .. } => {
                 Some(self.pool_key(ctx, expected))
             }
@@ -356,6 +388,23 @@ impl Hop {
             caller: None,
         }
     }
+}
+
+async fn connect_to_sidecar(
+    ctx: &OutboundContext<'_>,
+    sidecar: &Linkerd,
+    destination: SocketAddr,
+) -> Result<Box<linkerd_bridge::Stream>, Failure> {
+    let pod = ctx.pod;
+    let source = (&ctx.source.identity, pod.certificate_source());
+    let client =
+        linkerd_bridge::Client::new(source, (sidecar, destination), &pod.shared.settings.hbone);
+    let client = client.await.map_err(Failure::Tunnel)?;
+    let socket = pod
+        .connect_with_timeout(client.address(), ConnectTarget::Other)
+        .await?;
+    let connected = client.connect(socket, Payload::Unknown).await;
+    connected.map_err(Failure::Tunnel)
 }
 
 /// Dials tunnels from inside the pod, so that their source is the pod's address without an explicit bind.

@@ -27,7 +27,7 @@ use tracing::{Instrument as _, debug_span};
 
 use super::OutboundContext;
 use crate::failure::Failure;
-use crate::proxy::connections::TrackedConnection;
+use crate::proxy::connections::{SAME_NODE, TrackedConnection};
 use crate::proxy::context::PodContext;
 use crate::proxy::inbound::connection::{AppConnection, InboundContext};
 use crate::proxy::relay::{Ending, SocketsEnd, relay_sockets};
@@ -105,6 +105,7 @@ impl Shortcut {
             peer: ctx.peer,
             local_addr: self.to,
             security: Security::SameNode,
+            protocol: SAME_NODE,
         };
         let connecting = async {
             let authorized = inbound.authorize(request, &ctx.source.identity).await?;
