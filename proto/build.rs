@@ -2,7 +2,7 @@
 //! Compiles the schemas with protox, so that building needs no protoc.
 
 /// Every schema, by owner.
-const SCHEMAS: [&str; 19] = [
+const SCHEMAS: [&str; 20] = [
     "istio/workload.proto",
     "istio/security.proto",
     "istio/zds.proto",
@@ -12,6 +12,7 @@ const SCHEMAS: [&str; 19] = [
     "mesh/handover.proto",
     "mesh/connection_logs.proto",
     "mesh/gateway.proto",
+    "mesh/inbound_policy.proto",
     "mesh/plugin.proto",
     "mesh/waypoint.proto",
     "mesh/waypoint_policy.proto",
@@ -33,7 +34,8 @@ const SHARED_BYTES: [&str; 4] = [
 ];
 
 /// Rarely set fields, boxed to keep their messages small.
-const BOXED: [&str; 3] = [
+const BOXED: [&str; 4] = [
+    ".culvert.waypoint.Service.other_ports",
     ".istio.workload.Workload.linkerd",
     ".culvert.waypoint.Port.traffic_policy",
     ".culvert.waypoint.Destination.traffic_policy",

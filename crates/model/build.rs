@@ -3,11 +3,12 @@
 
 use std::path::PathBuf;
 
-const SCHEMAS: [&str; 6] = [
+const SCHEMAS: [&str; 7] = [
     "istio/workload.proto",
     "istio/security.proto",
     "mesh/waypoint.proto",
     "mesh/gateway.proto",
+    "mesh/inbound_policy.proto",
     "mesh/plugin.proto",
     "mesh/connection_logs.proto",
 ];

@@ -36,6 +36,14 @@ pub const CONNECTION_LOGS_TYPE_URL: &str = "type.googleapis.com/culvert.telemetr
 /// Prefix of the type URLs that only Culvert's control plane serves.
 pub const CULVERT_TYPE_URL_PREFIX: &str = "type.googleapis.com/culvert.";
 
+/// Prefix of the names of the [`security::Authorization`]s that are derived from Linkerd's policy. No object can have
+/// such a name.
+pub const LINKERD_POLICY_PREFIX: &str = "linkerd:";
+
+/// The name of the [`waypoint::Policy`] that denies everything at a waypoint that does not know
+/// [`inbound::InboundPolicy`]. Other waypoints ignore it.
+pub const OUTDATED_WAYPOINT_POLICY: &str = "linkerd:upgrade-this-waypoint";
+
 macro_rules! package {
     ($(#[$doc:meta])* $module:ident = $package:literal) => {
         $(#[$doc])*
@@ -86,6 +94,21 @@ package! {
 package! {
     /// `culvert.waypoint`: waypoint routes, policies and telemetry settings.
     waypoint = "culvert.waypoint"
+}
+
+pub use culvert::inbound;
+
+// The generated code refers to other packages by their full path.
+mod culvert {
+    use crate::waypoint;
+
+    package! {
+        /// `culvert.inbound`: Linkerd's inbound policy at waypoints.
+        inbound = "culvert.inbound"
+    }
+}
+mod istio {
+    pub(crate) use crate::security;
 }
 
 impl std::fmt::Debug for waypoint::RegistryCredentials {

@@ -143,6 +143,7 @@ fn workload_workload() {
                 sidecar: true,
                 skipped_ports: vec![workload::linkerd::PortRange { first: 2, last: 3 }],
                 uri_identity: text("u"),
+                opaque_ports: vec![workload::linkerd::PortRange { first: 4, last: 5 }],
             })),
         },
         "0a 01 6e | 12 01 73 | 1a 04 0a 00 00 01 | 22 01 77 | 28 01 | 32 01 74 | 3a 01 61 |
@@ -152,7 +153,8 @@ fn workload_workload() {
          b2 01 10 0a 03 73 2f 68 12 09 0a 07 08 50 10 90 3f 18 02 | ba 01 04 08 01 10 51 |
          c2 01 09 0a 01 72 12 01 7a 1a 01 73 | c8 01 01 |
          d2 01 0b 0a 01 65 12 06 0a 01 74 12 01 01 | da 01 02 08 05 |
-         ca 3e 01 69 | d0 3e 01 | da 3e 10 0a 01 6e 10 01 18 01 22 04 08 02 10 03 2a 01 75",
+         ca 3e 01 69 | d0 3e 01 |
+         da 3e 16 0a 01 6e 10 01 18 01 22 04 08 02 10 03 2a 01 75 32 04 08 04 10 05",
     );
 }
 
@@ -285,9 +287,10 @@ fn security_authorization() {
             dry_run: true,
             extensions: vec![extension()],
             peer_only: true,
+            at_waypoints: vec![1],
         },
         "0a 01 6e | 12 01 73 | 18 02 | 20 01 | 2a 07 0a 05 12 03 4a 01 50 | 30 01 |
-         3a 03 0a 01 65 | c8 3e 01",
+         3a 03 0a 01 65 | c8 3e 01 | d2 3e 01 01",
     );
     assert_eq!(
         [
@@ -661,6 +664,7 @@ fn waypoint_traffic_policies() {
             max_percent: 4,
             min_health_percent: 5,
             interval: seconds(6),
+            max_probation_ejection: None,
         }),
         limits: Some(waypoint::ConnectionLimits {
             http_version: 0,

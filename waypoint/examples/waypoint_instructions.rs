@@ -115,6 +115,7 @@ fn service(routes: usize) -> Service {
         hostname: "cart.shop.svc.cluster.local".into(),
         policies: Vec::new(),
         token_rules: Vec::new(),
+        other_ports: None,
         default_retry: None,
         backends: Vec::new(),
         telemetry: None,

@@ -37,7 +37,7 @@ use crate::admin;
 use crate::config::{Config, Mode};
 use crate::east_west::EastWestGateway;
 use crate::gateway::{self, Gateway};
-use crate::listener::hbone;
+use crate::listener::{hbone, linkerd};
 use crate::plugins::Plugins;
 use crate::xds::node::node;
 use crate::xds::{PluginHandler, handlers, mesh_handlers};
@@ -225,14 +225,18 @@ async fn serve(
     cert_ready.ready();
     info!(port, %identity, "serving");
     let limit = proxy.limits.tunnels;
-    let served = if let Listeners::EastWest(gateway) = listeners {
+    if let Listeners::EastWest(gateway) = listeners {
         let serve = |socket, peer| Arc::clone(&gateway).serve(socket, peer);
-        ops::serve::serve(listener, "hbone", limit, draining, serve).await
-    } else {
+        let served = ops::serve::serve(listener, "hbone", limit, draining, serve).await;
+        return served.context("HBONE listener failed");
+    }
+    let tunnels = async {
         let serve = |socket, peer| hbone::serve(Arc::clone(&proxy), socket, peer);
-        ops::serve::serve(listener, "hbone", limit, draining, serve).await
+        let served = ops::serve::serve(listener, "hbone", limit, draining, serve).await;
+        served.context("HBONE listener failed")
     };
-    served.context("HBONE listener failed")
+    tokio::try_join!(tunnels, linkerd::run(Arc::clone(&proxy)))?;
+    Ok(())
 }
 
 /// After every configuration change, closes the open connections that are no longer allowed.

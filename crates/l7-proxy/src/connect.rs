@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Connects to endpoints: HBONE to mesh endpoints and plain TCP to others, with TLS origination if configured.
+//! Connects to endpoints: HBONE to mesh endpoints, Linkerd's mutual TLS to sidecars and plain TCP to others, with TLS
+//! origination if configured.
 
 use std::net::SocketAddr;
 use std::slice;
@@ -14,8 +15,11 @@ use l7_rules::traffic::affinity::HashInput;
 use l7_rules::traffic::circuit_breaker::BreakerResource;
 use l7_rules::traffic::tls::TlsSettings;
 use l7_rules::traffic::{ConnectionSettings, LbPolicy};
+use linkerd_bridge::Payload;
+use linkerd_bridge::header::SessionProtocol;
 use mesh::{Endpoint, Service};
 use proxy_core::telemetry::{WorkloadLabels, baggage};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::destination::Destination;
@@ -188,7 +192,8 @@ pub(crate) async fn connect_endpoint(
     resolved: &ResolvedEndpoint,
 ) -> Result<Connected, Failure> {
     let connecting = async {
-        let mut connected = open_transport(proxy, downstream, destination, resolved).await?;
+        let mut connected =
+            open_transport(proxy, downstream, destination, version, resolved).await?;
         if let Some(tls) = &resolved.tls {
             // Boxed because the future is large and rarely needed.
             let handshake = Box::pin(originate_tls(
@@ -252,6 +257,7 @@ async fn open_transport(
     proxy: &Proxy,
     downstream: &DownstreamPeer,
     destination: &Destination,
+    version: Option<HttpVersion>,
     resolved: &ResolvedEndpoint,
 ) -> Result<Connected, Failure> {
     let to = resolved.address;
@@ -279,13 +285,27 @@ async fn open_transport(
         Failure::Tunnel(error)
     };
     match &resolved.transport {
-        UpstreamTransport::Plain => match within(CONNECT_TIMEOUT, to, dial(to)).await? {
-            Ok(socket) => Ok(UpstreamStream::Plain(socket).into()),
-            Err(error) => Err(Failure::Connect {
-                to,
-                error: Arc::new(error),
-            }),
-        },
+        UpstreamTransport::Plain => Ok(UpstreamStream::Plain(connect_tcp(to).await?).into()),
+        UpstreamTransport::Linkerd(sidecar) => {
+            let payload = match version {
+                _ if resolved.tls.is_some() => Payload::Opaque,
+                Some(HttpVersion::Http1) => Payload::Http(SessionProtocol::Http1),
+                Some(HttpVersion::Http2) => Payload::Http(SessionProtocol::Http2),
+                None => Payload::Unknown,
+            };
+            // Boxed because the future is large and rarely needed.
+            let connecting = Box::pin(async {
+                let source = (&proxy.local.identity, &proxy.certificates as _);
+                let client = linkerd_bridge::Client::new(source, (sidecar, to), &proxy.hbone);
+                let client = client.await.map_err(tunnel_failure)?;
+                let socket = connect_tcp(client.address()).await?;
+                client
+                    .connect(socket, payload)
+                    .await
+                    .map_err(tunnel_failure)
+            });
+            Ok(UpstreamStream::Linkerd(connecting.await?).into())
+        }
         UpstreamTransport::Tunnel { expected, caller } => {
             let address = SocketAddr::new(to.ip(), PORT);
             let key = tunnel_key(&proxy.local, expected, address);
@@ -328,6 +348,14 @@ async fn open_transport(
             })
         }
     }
+}
+
+async fn connect_tcp(to: SocketAddr) -> Result<TcpStream, Failure> {
+    let connected = within(CONNECT_TIMEOUT, to, dial(to)).await?;
+    connected.map_err(|error| Failure::Connect {
+        to,
+        error: Arc::new(error),
+    })
 }
 
 fn connect_request(

@@ -165,7 +165,10 @@ async fn detect_and_serve<T: Transport>(
         Detection::Opaque(upstream) => {
             cache.update(&key, false);
             let peeked = PeekedBytes { near, far };
-            match tcp::authorize(&downstream) {
+            let decision = tcp::authorize(&downstream);
+            match decision
+                .and_then(|log| tcp::authorize_endpoint(&downstream, &upstream).map(|()| log))
+            {
                 Ok(decision) => {
                     let relay = tcp::relay::<T>(&downstream, client, peeked, (*upstream, decision));
                     Box::pin(relay).await;

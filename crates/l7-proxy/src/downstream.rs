@@ -96,6 +96,7 @@ impl DownstreamPeer {
             service: None,
             server_name: OnceLock::new(),
             routed: OnceLock::new(),
+            endpoint: OnceLock::new(),
         }
     }
 }

@@ -108,6 +108,10 @@ fn start_probe(proxy: &Proxy, worker: WorkerId, state: &XdsState, target: &Picke
     }
     let expected = match &target.transport {
         UpstreamTransport::Plain => None,
+        UpstreamTransport::Linkerd(sidecar) => {
+            to.set_port(sidecar.inbound_port);
+            None
+        }
         UpstreamTransport::Tunnel { expected, .. } => {
             to.set_port(PORT);
             Some(expected)

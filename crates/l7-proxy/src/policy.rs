@@ -7,6 +7,7 @@
 //! are enforced by their ztunnels.
 
 pub(crate) mod cross_namespace;
+pub mod inbound;
 pub mod tracker;
 
 use std::net::{IpAddr, SocketAddr};
@@ -44,6 +45,8 @@ pub struct ConnectionAttrs {
     pub server_name: OnceLock<Option<Box<str>>>,
     /// The backend that a cross-namespace TCP or TLS route selected.
     pub routed: OnceLock<Box<CrossNamespaceTcpRoute>>,
+    /// The endpoint of an opaque TCP connection, once it has one.
+    pub endpoint: OnceLock<mesh::Endpoint>,
 }
 
 /// The result of the L4 check of a connection.

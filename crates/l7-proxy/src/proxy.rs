@@ -22,6 +22,7 @@ use crate::endpoints::{DestinationState, Endpoints, ResolvedEndpoint};
 use crate::local::{Limits, LocalInfo};
 use crate::plugin::Plugins;
 use crate::policy;
+use crate::policy::inbound::InboundCaller;
 use crate::policy::tracker::ConnectionTracker;
 use crate::policy::{ConnectionVerdict, EffectivePolicies};
 use crate::proxy::protocol_cache::ProtocolCache;
@@ -150,6 +151,8 @@ impl Proxy {
             };
             let denial = effective.authorize_tcp(attrs).err();
             let denial = denial.or_else(|| attrs.routed.get()?.check(&xds, attrs).err());
+            let caller = InboundCaller::from(attrs);
+            let denial = denial.or_else(|| caller.connection_denial(&xds, attrs.endpoint.get()?));
             denial.map_or(ConnectionVerdict::Allowed, ConnectionVerdict::Denied)
         })
     }

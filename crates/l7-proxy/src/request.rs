@@ -245,6 +245,9 @@ impl<'c> RequestContext<'c> {
         #[cfg(feature = "wasm")]
         let forwarding = plugins::forward(&self.filters, &mut forwarder, &mut request, record);
         let response = forwarding.await?;
+        if let Some([.., handshake]) = self.handshakes.as_deref_mut() {
+            handshake.sent = Some((response.1.endpoint.clone(), request.head.clone()));
+        }
         self.client_response(response, forward, cookie, (upgrade, client_upgrade))
     }
 

@@ -31,6 +31,7 @@ use crate::failure::Failure;
 use crate::labels::MetricLabels;
 use crate::policy::EffectivePolicies;
 use crate::policy::cross_namespace::{CrossNamespaceBackend, CrossNamespaceTcpRoute};
+use crate::policy::inbound::{self, InboundCaller};
 use crate::state::XdsState;
 use crate::telemetry::{DecisionLog, TcpRecord, TcpRecordParams};
 use crate::upstream::UpstreamStream;
@@ -217,8 +218,40 @@ async fn read_client_hello(
     Err(tls_error("the ClientHello is too large"))
 }
 
-/// Connects to the backend of the route that applies to this client, or else to the original destination.
+/// Connects to an endpoint whose inbound policy admits the client.
 async fn connect(
+    downstream: &DownstreamConnection,
+    server_name: Option<&str>,
+) -> Result<UpstreamConnection, Failure> {
+    let upstream = connect_by_route(downstream, server_name).await?;
+    authorize_endpoint(downstream, &upstream)?;
+    Ok(upstream)
+}
+
+/// Checks the endpoint's inbound policy before any byte is relayed. From then on, every policy change checks it again.
+pub(crate) fn authorize_endpoint(
+    downstream: &DownstreamConnection,
+    upstream: &UpstreamConnection,
+) -> Result<(), Failure> {
+    let (proxy, attrs) = (&downstream.proxy, downstream.tracked.attrs());
+    let xds = proxy.state.read();
+    let to = attrs
+        .endpoint
+        .get_or_init(|| inbound::target(&xds, &upstream.endpoint));
+    let caller = InboundCaller::from(attrs);
+    if let Some(policy) = caller.check::<()>(&xds, to, None)? {
+        proxy.recorder.record_audit(
+            downstream.peer.worker,
+            &policy,
+            (caller.ip, caller.identity),
+            to,
+        );
+    }
+    Ok(())
+}
+
+/// Connects to the backend of the route that applies to this client, or else to the original destination.
+async fn connect_by_route(
     downstream: &DownstreamConnection,
     server_name: Option<&str>,
 ) -> Result<UpstreamConnection, Failure> {
@@ -360,7 +393,7 @@ pub(crate) async fn relay<T: Transport>(
             };
             record.close(result);
         }
-        UpstreamStream::Tls(stream) => {
+        stream @ (UpstreamStream::Tls(_) | UpstreamStream::Linkerd(_)) => {
             let record = open(NearSide::Client);
             let relay =
                 tls_relay::relay::<T>(client, stream, peeked, record.meter(), tracked.stop());

@@ -298,6 +298,20 @@ impl Recorder {
         self.decisions.count(worker, decision)
     }
 
+    /// Logs and counts traffic that an endpoint's policy allows only because it is in audit mode.
+    pub(crate) fn record_audit(
+        &self,
+        worker: WorkerId,
+        policy: &mesh::PolicyName,
+        source: (std::net::IpAddr, Option<&SpiffeId>),
+        to: &mesh::Endpoint,
+    ) {
+        let policy = policy.to_string();
+        self.decisions.count_dry_run_denial(worker, &policy);
+        let identity = source.1.map(tracing::field::display);
+        tracing::info!(policy, src.addr = %source.0, src.identity = identity, endpoint = %to.workload, port = to.port, "dry run: policy would deny it");
+    }
+
     /// Counts an ext_authz check.
     pub(crate) fn count_ext_authz_check(&self, authorizer: &str, result: ExtAuthzResult) {
         let labels = [("authorizer", authorizer), ("result", result.as_str())];

@@ -21,6 +21,7 @@ pub(crate) enum UpstreamStream {
     Plain(TcpStream),
     /// TLS that the waypoint originated.
     Tls(Box<TlsStream<Self>>),
+    Linkerd(Box<linkerd_bridge::Stream>),
 }
 
 /// A new connection to an endpoint.
@@ -49,6 +50,7 @@ impl AsyncRead for UpstreamStream {
             Self::Tunnel(stream) => Pin::new(stream).poll_read(cx, buf),
             Self::Plain(socket) => Pin::new(socket).poll_read(cx, buf),
             Self::Tls(stream) => Pin::new(stream).poll_read(cx, buf),
+            Self::Linkerd(stream) => Pin::new(stream).poll_read(cx, buf),
         }
     }
 }
@@ -63,6 +65,7 @@ impl AsyncWrite for UpstreamStream {
             Self::Tunnel(stream) => Pin::new(stream).poll_write(cx, buf),
             Self::Plain(socket) => Pin::new(socket).poll_write(cx, buf),
             Self::Tls(stream) => Pin::new(stream).poll_write(cx, buf),
+            Self::Linkerd(stream) => Pin::new(stream).poll_write(cx, buf),
         }
     }
 
@@ -71,6 +74,7 @@ impl AsyncWrite for UpstreamStream {
             Self::Tunnel(stream) => Pin::new(stream).poll_flush(cx),
             Self::Plain(socket) => Pin::new(socket).poll_flush(cx),
             Self::Tls(stream) => Pin::new(stream).poll_flush(cx),
+            Self::Linkerd(stream) => Pin::new(stream).poll_flush(cx),
         }
     }
 
@@ -79,6 +83,7 @@ impl AsyncWrite for UpstreamStream {
             Self::Tunnel(stream) => Pin::new(stream).poll_shutdown(cx),
             Self::Plain(socket) => Pin::new(socket).poll_shutdown(cx),
             Self::Tls(stream) => Pin::new(stream).poll_shutdown(cx),
+            Self::Linkerd(stream) => Pin::new(stream).poll_shutdown(cx),
         }
     }
 }

@@ -17,8 +17,10 @@ use proto::waypoint::{self as wire};
 use spiffe::SpiffeId;
 
 mod buckets;
+mod port;
 
 pub use buckets::{BucketStore, MAX_BUCKETS};
+pub use port::PortLimits;
 
 /// Upper bound for `requests` and `burst` in a route's annotation.
 const MAX_REQUESTS: u32 = 1_000_000;
@@ -36,6 +38,8 @@ const RESET: HeaderName = HeaderName::from_static("x-ratelimit-reset");
 pub struct RateLimit {
     /// The route's kind, namespace and name.
     pub route: Arc<str>,
+    /// Identifies its buckets in the store.
+    buckets: Arc<str>,
     rate: Rate,
     key_by: BucketKey,
 }
@@ -102,6 +106,7 @@ impl RateLimit {
         };
         let interval = nanoseconds(per) / u64::from(requests);
         Ok(Self {
+            buckets: Arc::clone(&route),
             route,
             rate: Rate {
                 interval: interval.max(1),

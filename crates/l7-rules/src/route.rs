@@ -15,9 +15,11 @@
 
 mod conditions;
 mod error;
+mod expression;
 mod fault;
 pub(crate) mod filters;
 mod http_table;
+pub mod inbound;
 pub(crate) mod merged;
 mod paths;
 mod rule;
@@ -267,6 +269,8 @@ pub struct Service {
     /// Its FQDN.
     pub hostname: Arc<str>,
     ports: HashMap<u16, Port>,
+    /// Applies to every port that is not in `ports`.
+    other_ports: Option<Box<Port>>,
     policies: Box<[Policy]>,
     jwt_rules: Box<[JwtRule]>,
     /// The policies and JWT rules of its cross-namespace routes' backends that other waypoints serve.
@@ -327,6 +331,8 @@ impl Service {
                 return Err(ServiceError::DuplicatePort(number));
             }
         }
+        let other_ports = service.other_ports.as_deref();
+        let other_ports = other_ports.map(|port| Port::compile(0, port, retry).map(Box::new));
         // Invalid configuration in another namespace must not reject this service. Requests to an omitted backend are
         // denied.
         let backends = service.backends.iter().filter_map(|backend| {
@@ -338,6 +344,7 @@ impl Service {
             namespace: service.namespace.as_str().into(),
             hostname: service.hostname.as_str().into(),
             ports,
+            other_ports: other_ports.transpose()?,
             policies: policies.collect::<Result<_, _>>()?,
             jwt_rules: jwt_rules.collect::<Result<_, _>>()?,
             plugins: PluginList::compile(&service.plugins)?,
@@ -361,7 +368,7 @@ impl Service {
     }
 
     pub fn port(&self, number: u16) -> Option<&Port> {
-        self.ports.get(&number)
+        self.ports.get(&number).or(self.other_ports.as_deref())
     }
 
     /// Its ports by number, in arbitrary order.

@@ -79,7 +79,9 @@ impl Settings {
             }
             Err(_) => return Err(SettingsError::Normalization(value)),
         };
-        let policies = waypoint.policies.iter().map(Policy::compile);
+        let policies = waypoint.policies.iter();
+        let policies = policies.filter(|policy| policy.name != proto::OUTDATED_WAYPOINT_POLICY);
+        let policies = policies.map(Policy::compile);
         let jwt_rules = waypoint.token_rules.iter().map(JwtRule::compile);
         let authorizers = waypoint.authorizers.iter().map(Authorizer::compile);
         let trust_domains = waypoint.trust_domains.iter();

@@ -7,6 +7,7 @@ pub mod circuit_breaker;
 pub(crate) mod locality;
 pub mod outlier;
 pub mod retry;
+pub mod retry_ratio;
 pub(crate) mod slow_start;
 pub mod timeouts;
 pub mod tls;
@@ -166,11 +167,18 @@ fn outlier_policy(detection: &wire::OutlierDetection) -> Result<outlier::Outlier
     let defaults = outlier::OutlierPolicy::default();
     let base_ejection = duration("outlier_detection.base_ejection", detection.base_ejection)?;
     let base_ejection = base_ejection.unwrap_or(defaults.base_ejection);
+    let probation = duration(
+        "outlier_detection.max_probation_ejection",
+        detection.max_probation_ejection,
+    )?;
     Ok(outlier::OutlierPolicy {
+        probation: probation.is_some(),
         consecutive_gateway: detection.consecutive_gateway,
         consecutive_5xx: detection.consecutive_5xx,
         base_ejection,
-        max_ejection: defaults.max_ejection.max(base_ejection),
+        max_ejection: probation
+            .unwrap_or(defaults.max_ejection)
+            .max(base_ejection),
         interval: duration("outlier_detection.interval", detection.interval)?,
         max_percent: percent("outlier_detection.max_percent", detection.max_percent)?,
         min_health_percent: percent(
@@ -254,6 +262,7 @@ mod tests {
                 locality: None,
             }),
             outlier_detection: Some(wire::OutlierDetection {
+                max_probation_ejection: None,
                 consecutive_5xx: 7,
                 consecutive_gateway: 0,
                 base_ejection: seconds(600),

@@ -293,6 +293,7 @@ fn policy(entry: PolicyEntry) -> Policy {
         action: entry.action,
         rules: rules.collect(),
         sources: Sources::default(),
+        at_waypoints: None,
         enforcement: if entry.dry_run {
             Enforcement::DryRun
         } else {

@@ -8,12 +8,16 @@
 //! An unparsable value (corrupt, or from a newer control plane) is kept and marked, because dropping it would widen an
 //! ALLOW or narrow a DENY. See [`crate::authorize`] for how it is evaluated.
 
+mod waypoint_rules;
+
 use std::fmt;
 use std::sync::Arc;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use spiffe::SpiffeId;
+
+pub use self::waypoint_rules::WaypointRules;
 
 /// An authorization policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,6 +32,8 @@ pub struct Policy {
     pub enforcement: Enforcement,
     /// Which identities its source conditions are matched against.
     pub sources: Sources,
+    /// What a waypoint enforces before it sends traffic to a workload with this policy.
+    pub at_waypoints: Option<Arc<WaypointRules>>,
 }
 
 impl Policy {

@@ -25,6 +25,7 @@ mod intern;
 mod istio;
 mod kubernetes;
 mod label_index;
+pub mod linkerd;
 mod links;
 mod networks;
 mod rejections;
@@ -47,6 +48,7 @@ use self::gateway_api::routes::Use;
 use self::intern::Interner;
 use self::istio::service_entry::allocate::Allocator;
 pub use self::istio::wasm_plugin::load_state::{LoadReport, LoadReports, LoadState};
+pub use self::linkerd::routes::{Outbound, OutboundRoute};
 use self::links::{link, unlink};
 use self::remote::{MultiCluster, RemoteObject};
 use self::route::siblings::SiblingCache;
@@ -55,11 +57,13 @@ use self::store::Store;
 use crate::input::istio::mesh_config::MeshConfig;
 use crate::input::istio::request_authentication::JwksSource;
 use crate::input::istio::wasm_plugin::PluginId;
+use crate::input::linkerd::external_workload;
 use crate::input::route::status::ParentStatus;
 use crate::input::route::{ParentKey, RouteId};
 use crate::installation::Installation;
 use crate::mesh::Mesh;
 use crate::object::{NamespacedName, Problem};
+use crate::output::xds::linkerd_policy::PortPolicy;
 use crate::output::xds::{ResourceChange, ResourceKey, ResourceType, ResourceVersion};
 use crate::status::Condition;
 
@@ -72,6 +76,10 @@ enum DirtyKey {
     /// A ServiceEntry's hosts and inline endpoints.
     Entry(NamespacedName),
     WorkloadEntry(NamespacedName),
+    /// The address ranges, routes and status of one of Linkerd's EgressNetworks.
+    EgressNetwork(NamespacedName),
+    /// The status of an HTTPLocalRateLimitPolicy.
+    RateLimit(NamespacedName),
     /// The endpoints that an object of a remote cluster defines, or the addresses of its Service.
     Remote(Arc<RemoteObject>),
     /// The network gateways of a network.
@@ -101,6 +109,8 @@ enum DirtyKey {
     PeerAuthentication(NamespacedName),
     /// The shared policy that denies all plaintext. Exists while any PeerAuthentication does.
     StaticStrict,
+    /// A policy that is derived from Linkerd's resources. Exists while a pod references it, so it sorts after pods.
+    LinkerdPolicy(NamespacedName),
     /// The policy that denies traffic that bypasses these waypoints. Exists while a pod requires it. Must sort last,
     /// because deriving pods marks it dirty.
     RequireWaypoint(Arc<[NamespacedName]>),
@@ -124,6 +134,8 @@ struct Derived {
     gateways: Vec<NamespacedName>,
     /// If set, the pod accepts traffic only from these waypoints.
     required_waypoints: Option<Arc<[NamespacedName]>>,
+    /// The Linkerd policies that the pod references.
+    port_policies: Vec<PortPolicy>,
 }
 
 /// The changes caused by a batch of events.
@@ -352,6 +364,9 @@ impl Index {
             self.report_rejection(&key, &mut derived);
             self.track_gateways(&key, derived.gateways);
             self.track_required_waypoints(&key, derived.required_waypoints);
+            if let DirtyKey::Pod(name) = &key {
+                self.track_port_policies(name, derived.port_policies);
+            }
             if let DirtyKey::Route(id) = &key {
                 self.track_uses(id, derived.uses);
             }
@@ -537,7 +552,12 @@ impl DirtyKey {
         let (kind, name) = match self {
             Self::Service(name) => (Kind::Service, name),
             Self::Entry(name) => (Kind::ServiceEntry, name),
-            Self::WorkloadEntry(name) => (Kind::WorkloadEntry, name),
+            Self::WorkloadEntry(name) => {
+                let (kind, own_name) = external_workload::origin(&name.name);
+                return Some(ObjectKey::namespaced(kind, &*name.namespace, own_name));
+            }
+            Self::RateLimit(name) => (Kind::HTTPLocalRateLimitPolicy, name),
+            Self::EgressNetwork(name) => (Kind::EgressNetwork, name),
             Self::Policy(name) => (Kind::AuthorizationPolicy, name),
             Self::PeerAuthentication(name) => (Kind::PeerAuthentication, name),
             Self::Route(id) => (id.kind, &id.name),
@@ -555,6 +575,7 @@ impl DirtyKey {
             | Self::Ingress(_)
             | Self::ConnectionLogs(_)
             | Self::StaticStrict
+            | Self::LinkerdPolicy(_)
             | Self::RequireWaypoint(_) => return None,
         };
         Some(name.key(kind))

@@ -7,6 +7,7 @@
 pub mod gateway_api;
 pub mod istio;
 pub mod kubernetes;
+pub(crate) mod linkerd;
 pub mod lints;
 pub(crate) mod route;
 pub(crate) mod waypoint;

@@ -14,6 +14,8 @@ pub struct Installation {
     pub namespace: String,
     /// None for the default revision.
     pub revision: Option<String>,
+    /// None unless Linkerd support is enabled.
+    pub linkerd: Option<linkerd_policy::Settings>,
 }
 
 impl Installation {
@@ -23,6 +25,7 @@ impl Installation {
         Self {
             namespace,
             revision: revision.cloned(),
+            linkerd: None,
         }
     }
 

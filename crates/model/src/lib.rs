@@ -38,6 +38,13 @@ pub mod output;
 mod status;
 pub mod wellknown;
 
+/// Linkerd's outbound configuration, as [`index::Index`] returns it for sidecars.
+pub mod linkerd_routes {
+    pub use crate::index::{Outbound, OutboundRoute};
+    pub use crate::input::linkerd::profile::{Budget, Override, Profile, ProfileRoute};
+    pub use crate::input::linkerd::traffic::{Accrual, Annotations};
+}
+
 pub use mesh::{Mesh, VipRanges};
 pub use object::{Labels, NamespacedName, Parsed, Problem};
 pub use status::{Condition, Verdict};

@@ -6,6 +6,10 @@
 mod ingress;
 #[path = "incremental/istio_gateway.rs"]
 mod istio_gateway;
+#[path = "incremental/linkerd_policy.rs"]
+mod linkerd_inbound;
+#[path = "incremental/linkerd_routes.rs"]
+mod linkerd_routes;
 #[path = "incremental/remote.rs"]
 mod remote;
 #[path = "incremental/unreadable_plugin.rs"]
@@ -647,7 +651,14 @@ fn event() -> impl Strategy<Value = Event> {
 
 /// Checks after each batch that the index equals one built from scratch.
 fn check_against_rebuild(batches: Vec<Vec<Event>>) -> Result<(), TestCaseError> {
-    let mut index = Index::new(mesh());
+    check_index_against_rebuild(|| Index::new(mesh()), batches)
+}
+
+fn check_index_against_rebuild(
+    empty: fn() -> Index,
+    batches: Vec<Vec<Event>>,
+) -> Result<(), TestCaseError> {
+    let mut index = empty();
     let mut client = ClientState::default();
     let (mut objects, mut reports) = (BTreeMap::new(), BTreeMap::new());
     for batch in batches {
@@ -668,7 +679,7 @@ fn check_against_rebuild(batches: Vec<Vec<Event>>) -> Result<(), TestCaseError> 
             reports.extend(report.map(|report| (name.clone(), report)));
         }
         client.apply(changes);
-        let mut scratch = Index::new(mesh());
+        let mut scratch = empty();
         let mut expected = ClientState::default();
         let all = scratch.apply(objects.values().cloned().map(Event::Applied));
         let report = |name: &NamespacedName| Some((name.clone(), scratch.gateway_report(name)?));

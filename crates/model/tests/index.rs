@@ -3,6 +3,10 @@
 
 #[path = "index/ingress.rs"]
 mod ingress;
+#[path = "index/linkerd_policy.rs"]
+mod linkerd_inbound;
+#[path = "index/linkerd_workloads.rs"]
+mod linkerd_workloads;
 
 use kinds::{Document, Event};
 use model::Mesh;

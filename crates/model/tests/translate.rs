@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Golden tests: translates each cluster in `translate/*.yaml` and compares the result with the `*.golden` file beside
-//! it. A line `# cluster: NAME` starts the objects of a remote cluster.
+//! it. A line `# cluster: NAME` starts the objects of a remote cluster. A first line `# linkerd: on` enables Linkerd
+//! support.
 //!
 //! After an intended change, `BLESS=1 cargo test -p model --test translate` regenerates the golden files. Review
 //! the diff before you commit it.
@@ -11,9 +12,10 @@ use std::fs;
 use std::path::Path;
 
 use cluster::Directory;
-use model::index::Index;
 use model::index::remote::Reducer;
+use model::index::{Index, Startup};
 use model::input::gateway_api::report::{GatewayReport, ListenerReport};
+use model::installation::Installation;
 use model::output::xds::describe;
 use model::{Condition, Mesh, NamespacedName, VipRanges};
 use serde_json::{Value, json};
@@ -91,6 +93,16 @@ async fn translated(manifest: &Path) -> String {
     let batch = read(clusters.next().unwrap_or_default()).await;
     let remotes: Vec<_> = clusters.filter_map(|text| text.split_once('\n')).collect();
     let mut index = Index::new(mesh()).with_multi_cluster(!remotes.is_empty());
+    if text.starts_with("# linkerd: on") {
+        index = index.with_startup(Startup {
+            installation: Installation {
+                linkerd: Some(Default::default()),
+                ..Installation::new("istio-system".into(), &[])
+            },
+            config: Default::default(),
+            multi_root: false,
+        });
+    }
     let mut changes = index.apply(batch.events);
     for (cluster, objects) in &remotes {
         let remote = read(objects).await;
@@ -168,6 +180,18 @@ async fn translated(manifest: &Path) -> String {
         print(&mut text, &json!(index.local_summary()), 0);
         for (object, problems) in index.findings() {
             for problem in problems {
+                let _ = writeln!(text, "--- finding of {object}\n{problem}");
+            }
+        }
+    }
+    // Findings tell `ambient migrate linkerd` what needs a waypoint.
+    if index.linkerd().is_some() {
+        let known: Vec<_> = index.problems().collect();
+        for (object, problems) in index.findings() {
+            for problem in problems
+                .iter()
+                .filter(|problem| !known.contains(&(&object, problem)))
+            {
                 let _ = writeln!(text, "--- finding of {object}\n{problem}");
             }
         }

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::OnceLock;
 
 use http::{HeaderName, HeaderValue, Method, StatusCode};
-use l7_proxy::policy::{ConnectionAttrs, EffectivePolicies};
+use l7_proxy::policy::{ConnectionAttrs, EffectivePolicies, inbound};
 use l7_proxy::proxy::Proxy;
 use l7_proxy::state::XdsState;
 use l7_rules::authz::rbac;
@@ -185,6 +185,7 @@ fn evaluate(
         service: Some(name.clone()),
         server_name: OnceLock::new(),
         routed: OnceLock::new(),
+        endpoint: OnceLock::new(),
     };
     let claims = jwt.as_ref().map(|jwt| &jwt.claims);
     let access = policies.http_context(
@@ -212,26 +213,33 @@ fn evaluate(
     }
     let port = served.and_then(|served| served.port(input.port));
     let port = port.ok_or_else(|| format!("the service has no port {}", input.port))?;
+    let request = route::RouteRequest {
+        method: &head.method,
+        scheme: "http",
+        authority: &authority,
+        port: input.port,
+        path: &path,
+        query: query.as_deref(),
+        headers: &head.headers,
+        downstream: None,
+        claims,
+    };
+    let is_opaque = matches!(port.protocol, route::Protocol::Tcp | route::Protocol::Tls);
+    let mut backend = Some((input.service.clone(), input.port));
     match port.table(input.source.namespace()) {
         None => explanation.destination = Some(format!("{}:{}", input.service, input.port)),
         Some(Table::Http(table)) => {
-            let request = route::RouteRequest {
-                method: &head.method,
-                scheme: "http",
-                authority: &authority,
-                port: input.port,
-                path: &path,
-                query: query.as_deref(),
-                headers: &head.headers,
-                downstream: None,
-                claims,
-            };
             let now = UnixTime(now.try_into().unwrap_or(u32::MAX));
             let action = table.route(&request, now, &mut rand::rng());
             explanation.route = action.rule().map(|rule| rule.name.to_string());
+            backend = None;
             explanation.destination = Some(match &action {
                 RouteAction::Forward(forward) => {
                     let to = forward.destination;
+                    backend = Some((
+                        NamespacedHostname::new(&*to.namespace, &*to.hostname),
+                        to.port,
+                    ));
                     if forward.rule.name.namespace != input.service.namespace {
                         explanation.notes.push("the route is from another namespace: the backend's policies apply too, and are not evaluated here");
                     }
@@ -253,9 +261,17 @@ fn evaluate(
             });
         }
         Some(Table::Tls(_) | Table::Tcp(_)) => {
+            backend = None;
             explanation
                 .notes
                 .push("the port is TCP or TLS, so routing is per connection");
+        }
+    }
+    if let Some((service, port)) = &backend {
+        let request = Some(&request).filter(|_| !is_opaque);
+        let audited = inbound::check_service(state, (service, *port), &connection, request);
+        if let Some(policy) = audited.map_err(|failure| failure.to_string())? {
+            explanation.dry_run = Some(format!("denied by policy {policy}"));
         }
     }
     Ok(verdict)

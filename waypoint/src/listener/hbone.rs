@@ -99,28 +99,31 @@ async fn serve_tunnel(
         peer_addr: peer,
         service,
     });
-    let result = server.serve(socket, certificate, handler, drain).await;
-    let handshake_failure = result.as_ref().err().and_then(handshake_reason);
-    if result.as_ref().is_err_and(ServeError::is_untrusted_root) {
+    if let Err(error) = server.serve(socket, certificate, handler, drain).await {
+        record_serve_error(&proxy, peer, error);
+    }
+}
+
+/// Logs and counts a failed handshake or tunnel.
+pub(super) fn record_serve_error(proxy: &Proxy, peer: SocketAddr, error: ServeError) {
+    let handshake_failure = handshake_reason(&error);
+    if error.is_untrusted_root() {
         proxy.recorder.count_untrusted_root("inbound");
     }
-    let failure = match result {
-        Ok(()) => return,
-        Err(ServeError::Certificate(reason)) => Failure::Certificate(reason),
-        Err(ServeError::Handshake(error)) if tls::is_revoked(&error) => {
+    let failure = match error {
+        ServeError::Certificate(reason) => Failure::Certificate(reason),
+        ServeError::Handshake(error) if tls::is_revoked(&error) => {
             Failure::Revoked("client's certificate is revoked".into())
         }
         // Each of its streams has logged its own failure.
-        Err(ServeError::Revoked(reason)) => return info!(%peer, %reason, "tunnel ended"),
-        Err(ServeError::Tunnel(error)) if error.fault() == TunnelFault::Protocol => {
+        ServeError::Revoked(reason) => return info!(%peer, %reason, "tunnel ended"),
+        ServeError::Tunnel(error) if error.fault() == TunnelFault::Protocol => {
             Failure::ClientProtocol(error)
         }
-        Err(ServeError::Tunnel(error)) => return debug!(%peer, %error, "tunnel failed"),
-        Err(
-            error @ (ServeError::Handshake(_)
-            | ServeError::HandshakeTimeout(_)
-            | ServeError::PeerIdentity),
-        ) => Failure::ClientHandshake(error.to_string().into()),
+        ServeError::Tunnel(error) => return debug!(%peer, %error, "tunnel failed"),
+        ServeError::Handshake(_) | ServeError::HandshakeTimeout(_) | ServeError::PeerIdentity => {
+            Failure::ClientHandshake(error.to_string().into())
+        }
     };
     proxy.recorder.record_tunnel_failure(peer, &failure);
     if let Some(reason) = handshake_failure {
@@ -267,7 +270,7 @@ impl<S: StreamService> StreamHandler<S> {
 
 /// Resolves the destination and authorizes the connection at L4. Waits up to [`CONFIG_WAIT_TIMEOUT`] for missing
 /// config.
-async fn admit(proxy: &Proxy, peer: &DownstreamPeer) -> Result<Destination, Failure> {
+pub(super) async fn admit(proxy: &Proxy, peer: &DownstreamPeer) -> Result<Destination, Failure> {
     let local = &proxy.local;
     let attrs = peer.connection_attrs(local.address);
     let try_admit = |xds: &XdsState| {

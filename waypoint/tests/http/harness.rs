@@ -47,6 +47,10 @@ pub(crate) fn id(text: &str) -> SpiffeId {
     text.parse().unwrap()
 }
 
+pub(crate) fn linkerd_domain() -> spiffe::LinkerdDomain {
+    spiffe::LinkerdDomain::new("linkerd", "cluster.local", &Default::default()).unwrap()
+}
+
 /// Only guards against a hang.
 pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -124,7 +128,7 @@ impl TestEnv {
         connections: usize,
         recorder: fn(Metrics, usize) -> Arc<Recorder>,
     ) -> Self {
-        let ca = Arc::new(TestCa::new("root"));
+        let ca = Arc::new(TestCa::new("root").with_linkerd(linkerd_domain()));
         let state = Arc::new(SharedState::new());
         let metrics = Metrics::default();
         let workers = Workers::start(2).unwrap();

@@ -166,6 +166,7 @@ mod tests {
             rules: vec![],
             enforcement: Enforcement::Enforced,
             sources: mesh::policy::Sources::default(),
+            at_waypoints: None,
         })
     }
 

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! User-declared endpoints whose address is that of a mesh pod or a cluster IP. No I/O.
 //!
-//! A mesh pod is reached over HBONE, never in plaintext. The tunnel uses this waypoint's identity, so only a service in
+//! A mesh pod is reached over mutual TLS, never in plaintext. The tunnel uses this waypoint's identity, so only a service in
 //! the pod's or the waypoint's namespace may point there.
 
 use std::net::SocketAddr;
@@ -9,14 +9,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use mesh::balance::{self, EndpointAddress, PortRule};
-use mesh::workload::TunnelProtocol;
 use mesh::{AddressOwner, EndpointHealth, PickContext, Store, Workload};
 use rand::Rng;
 
-use super::transport::{ResolvedEndpoint, UpstreamTransport};
+use super::transport::{ResolvedEndpoint, UpstreamTransport, direct_transport};
 use crate::failure::Failure;
 
-/// Switches a declared endpoint to an HBONE tunnel to the mesh pod at its address.
+/// Switches a declared endpoint to the transport of the mesh pod at its address.
 ///
 /// # Errors
 /// The endpoint would lend the waypoint's identity to another namespace, or bypass another waypoint.
@@ -61,7 +60,8 @@ pub(crate) fn resolve(
             (pod, SocketAddr::new(ip, picked.port))
         }
     };
-    if pod.protocol != TunnelProtocol::Hbone {
+    let transport = direct_transport(&pod, None, address.port());
+    if transport == UpstreamTransport::Plain {
         return Ok(resolved);
     }
     if endpoint.namespace != pod.namespace && endpoint.namespace != waypoint_pod.namespace {
@@ -71,10 +71,7 @@ pub(crate) fn resolve(
     }
     Ok(ResolvedEndpoint {
         address,
-        transport: UpstreamTransport::Tunnel {
-            expected: balance::server_identities(&pod, None),
-            caller: None,
-        },
+        transport,
         // Retries and outlier detection identify an endpoint by the uid under which it was picked.
         workload: Arc::new(Workload {
             uid: endpoint.uid.clone(),
@@ -86,7 +83,7 @@ pub(crate) fn resolve(
 
 #[cfg(test)]
 mod tests {
-    use mesh::workload::Membership;
+    use mesh::workload::{Membership, TunnelProtocol};
     use mesh::{GatewayAddress, GatewayDestination, NetworkAddress, Service};
 
     use super::*;

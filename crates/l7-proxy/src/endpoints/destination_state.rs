@@ -19,6 +19,7 @@ use l7_rules::traffic::circuit_breaker::{
 };
 use l7_rules::traffic::outlier::OutlierDetector;
 use l7_rules::traffic::retry::AttemptOutcome;
+use l7_rules::traffic::retry_ratio::{RetryHistory, RetryRatio};
 use l7_rules::traffic::{LbPolicy, TrafficPolicy};
 use mesh::balance::{self, PortRule, Upstream};
 use mesh::hash::Key;
@@ -44,6 +45,8 @@ pub struct DestinationState {
     /// Updated on every error.
     outliers: Mutex<OutlierDetector>,
     breaker: CircuitBreaker,
+    /// Locked only by requests whose retry policy has a ratio.
+    pub(crate) retry_history: Mutex<RetryHistory>,
     round_robin: AtomicU64,
     /// Requests that wait for a connection, or for capacity to open one.
     pub queue: ConnectionQueue,
@@ -120,6 +123,18 @@ impl DestinationState {
         let is_allowed = |retries| retries < max && policy.budget.allows(requests, retries);
         let acquired = self.breaker.acquire_if(BreakerResource::Retry, is_allowed);
         acquired.then(|| self.permit(BreakerResource::Retry))
+    }
+
+    /// The same for a retry policy with a ratio, which replaces the traffic policy's budget.
+    pub(crate) fn acquire_retry_within(
+        self: &Arc<Self>,
+        policy: &TrafficPolicy,
+        ratio: &RetryRatio,
+        now: Instant,
+    ) -> Option<BreakerPermit> {
+        let permit = self.acquire(BreakerResource::Retry, &policy.limits).ok()?;
+        let is_allowed = self.retry_history.lock().try_retry(ratio, now);
+        is_allowed.then_some(permit)
     }
 
     fn permit(self: &Arc<Self>, kind: BreakerResource) -> BreakerPermit {

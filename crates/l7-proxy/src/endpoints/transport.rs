@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Determines the location and transport (plaintext, HBONE or double HBONE) of a picked endpoint. No I/O.
+//! Determines the location and transport (plaintext, HBONE, double HBONE or Linkerd's) of a picked endpoint. No I/O.
 //!
 //! Addresses on another network are not routable from here. The waypoint sends a CONNECT for the service's hostname to
 //! that network's gateway, and authenticates the peer behind it end to end against the service's subject alt names.
@@ -11,7 +11,7 @@ use hbone::wire::Authority;
 use l7_rules::traffic::tls::TlsSettings;
 use mesh::balance::{self, EndpointAddress, NoNextHop, PortRule, Upstream};
 use mesh::failover::FailureDomain;
-use mesh::workload::TunnelProtocol;
+use mesh::workload::{Linkerd, TunnelProtocol};
 use mesh::{Endpoint, GatewayAddress, GatewayDestination, PickContext, Service, Workload};
 use proxy_core::telemetry::WorkloadLabels;
 use rand::Rng;
@@ -69,6 +69,8 @@ pub enum UpstreamTransport {
         /// The client's identity, if the endpoint's policies need it. The stream is then not shared with other clients.
         caller: Option<SpiffeId>,
     },
+    /// Linkerd's mutual TLS to the endpoint's sidecar.
+    Linkerd(Arc<Linkerd>),
     /// Double HBONE through the gateway of the endpoint's network.
     Gateway(Arc<NetworkGateway>),
     /// HBONE from an ingress gateway to the service's waypoint, which picks the endpoint.
@@ -171,7 +173,9 @@ impl ResolvedEndpoint {
         let labels = WorkloadLabels::from_workload(&self.workload);
         match &self.transport {
             UpstreamTransport::Plain => (labels, ConnectionSecurity::None),
-            UpstreamTransport::Tunnel { .. } | UpstreamTransport::Waypoint(_) => (
+            UpstreamTransport::Tunnel { .. }
+            | UpstreamTransport::Waypoint(_)
+            | UpstreamTransport::Linkerd(_) => (
                 labels.with_principal(self.workload.identity.clone()),
                 ConnectionSecurity::MutualTls,
             ),
@@ -197,7 +201,7 @@ pub(super) fn workload_endpoint(
         workload: workload.clone(),
         port: address.port(),
         location: EndpointLocation::Address(address),
-        transport: direct_transport(workload, None),
+        transport: direct_transport(workload, None, address.port()),
         domain: None,
         tls: None,
     })
@@ -219,7 +223,7 @@ impl TransportResolver<'_> {
             workload: workload.clone(),
             port: *port,
             location: self.location(workload, Some(service), *port)?,
-            transport: direct_transport(workload, Some(service)),
+            transport: direct_transport(workload, Some(service), *port),
             domain: FailureDomain::of(workload, self.pod),
             tls: None,
         })
@@ -336,9 +340,16 @@ impl TransportResolver<'_> {
     }
 }
 
-fn direct_transport(workload: &Workload, service: Option<&Service>) -> UpstreamTransport {
-    match workload.protocol {
-        TunnelProtocol::None => UpstreamTransport::Plain,
+pub(super) fn direct_transport(
+    workload: &Workload,
+    service: Option<&Service>,
+    port: u16,
+) -> UpstreamTransport {
+    match workload.protocol_for(port) {
+        TunnelProtocol::None => match workload.sidecar_for(port) {
+            Some(sidecar) => UpstreamTransport::Linkerd(Arc::clone(sidecar)),
+            None => UpstreamTransport::Plain,
+        },
         TunnelProtocol::Hbone => UpstreamTransport::Tunnel {
             expected: balance::server_identities(workload, service),
             caller: None,

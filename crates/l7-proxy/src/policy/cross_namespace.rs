@@ -19,7 +19,6 @@ use std::sync::{Arc, OnceLock};
 use l7_rules::plugin::PluginKind;
 use l7_rules::route;
 use l7_rules::route::Protocol;
-use mesh::workload::TunnelProtocol;
 use mesh::{AddressOwner, Connection, Decision, Service, Workload};
 use spiffe::SpiffeId;
 
@@ -114,6 +113,7 @@ impl CrossNamespaceBackend {
             service: Some(key),
             server_name: connection.server_name.clone(),
             routed: OnceLock::new(),
+            endpoint: OnceLock::new(),
         };
         let caller = config.is_none().then(|| Caller {
             identity: connection.identity.clone(),
@@ -162,7 +162,10 @@ impl Caller {
         // A declared endpoint may have the address of a pod, in which case the pod's policies apply.
         let owner = xds.mesh.kubernetes_owner(&endpoint.workload.network, ip);
         let pod = match (&endpoint.transport, owner) {
-            (UpstreamTransport::Tunnel { .. }, Some(AddressOwner::Workload(pod))) => Some(pod),
+            (
+                UpstreamTransport::Tunnel { .. } | UpstreamTransport::Linkerd(_),
+                Some(AddressOwner::Workload(pod)),
+            ) => Some(pod),
             _ => None,
         };
         let workload = pod
@@ -174,11 +177,13 @@ impl Caller {
             _ if workload.waypoint.is_some() && workload.namespace != service.namespace => Err(
                 format!("its endpoint {} is behind a waypoint", workload.uid),
             ),
-            UpstreamTransport::Tunnel { .. } if pod.is_some() => {
+            UpstreamTransport::Tunnel { .. } | UpstreamTransport::Linkerd(_) if pod.is_some() => {
                 self.check_policies(xds, workload, endpoint.address)
             }
-            UpstreamTransport::Tunnel { .. } => check_address(xds, service, endpoint)
-                .and_then(|()| self.check_policies(xds, workload, endpoint.address)),
+            UpstreamTransport::Tunnel { .. } | UpstreamTransport::Linkerd(_) => {
+                check_address(xds, service, endpoint)
+                    .and_then(|()| self.check_policies(xds, workload, endpoint.address))
+            }
             UpstreamTransport::Gateway(_) | UpstreamTransport::Waypoint(_) => {
                 let ip = workload.addresses.first().copied().unwrap_or(ip);
                 self.check_policies(xds, workload, SocketAddr::new(ip, endpoint.port))
@@ -215,8 +220,7 @@ fn check_address(
     let ip = endpoint.address.ip().to_canonical();
     let is_protected = match xds.mesh.find(&endpoint.workload.network, ip, None) {
         Some(AddressOwner::Workload(owner)) => {
-            owner.uid != endpoint.workload.uid
-                && (owner.protocol == TunnelProtocol::Hbone || owner.waypoint.is_some())
+            owner.uid != endpoint.workload.uid && owner.is_protected()
         }
         Some(AddressOwner::Service(owner)) => {
             owner.key() != service.key()

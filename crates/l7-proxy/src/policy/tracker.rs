@@ -115,6 +115,7 @@ mod tests {
             service: None,
             server_name: std::sync::OnceLock::new(),
             routed: std::sync::OnceLock::new(),
+            endpoint: std::sync::OnceLock::new(),
         };
         let (kept, closed) = (tracker.track(attrs(1)), tracker.track(attrs(2)));
         closed.mark_opaque();

@@ -64,6 +64,7 @@ impl RequestContext<'_> {
                     uri: uri.clone(),
                     jwt: jwt.cloned(),
                     backend: None,
+                    sent: None,
                 });
             }
             return Ok(());

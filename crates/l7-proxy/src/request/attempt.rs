@@ -34,6 +34,7 @@ use crate::downstream::DownstreamPeer;
 use crate::endpoints::{ClientTarget, EndpointGuard, PickInput, PickedEndpoint, ResolvedEndpoint};
 use crate::failover;
 use crate::failure::{Failure, Flag};
+use crate::policy::inbound::{self, InboundCaller};
 use crate::proxy::Proxy;
 use crate::telemetry::request_record::RequestRecord;
 use crate::upstream::pool::{Lease, SendError};
@@ -49,7 +50,7 @@ pub(super) struct UpstreamRequest {
 
 /// An upstream request in the endpoint's HTTP version. Each attempt sends a copy of the head.
 pub(super) struct PreparedRequest {
-    head: Request<()>,
+    pub(super) head: Request<()>,
     version: HttpVersion,
     payload: RetryBody,
     upload: Option<Arc<UploadProgress>>,
@@ -166,11 +167,19 @@ impl Forwarder<'_> {
         let version = request.version;
         let mut tried = Vec::new();
         let mut retries = 0;
+        if let Some(ratio) = self.retry.ratio() {
+            let history = &dest_state.retry_history;
+            history.lock().record_request(ratio, Instant::now());
+        }
         loop {
             let start = Instant::now();
             // A block, so that the future does not keep space for the result.
             let backoff = {
-                let timer = AttemptTimer::start(self.deadlines, start, upload.as_ref());
+                let timer = AttemptTimer::start(
+                    (self.deadlines).limit_attempt(self.retry.header_timeout(retries)),
+                    start,
+                    upload.as_ref(),
+                );
                 let sending = Box::pin(self.attempt(head, version, payload, &mut tried, record));
                 let result = match timer {
                     None => sending.await,
@@ -187,11 +196,17 @@ impl Forwarder<'_> {
                 if let Some(upload) = &upload {
                     self.deadlines.restart(upload.active_until(now));
                 }
-                if let Err(AttemptError { failure, .. }) = &result
-                    && failure.is_forbidden()
-                {
+                if let Err(AttemptError { failure, .. }) = &result {
                     let recorder = &self.proxy.recorder;
-                    recorder.push_recent_failure(record.conn(), failure);
+                    match failure {
+                        Failure::RateLimited(limit) => {
+                            recorder.record_rate_limited(record.conn(), failure, limit);
+                        }
+                        _ if failure.is_forbidden() => {
+                            recorder.push_recent_failure(record.conn(), failure);
+                        }
+                        _ => {}
+                    }
                 }
                 let outcome = match &result {
                     Ok((response, _)) => AttemptOutcome::Status(response.status().as_u16()),
@@ -214,7 +229,10 @@ impl Forwarder<'_> {
                     || {
                         // Release the previous retry's share of the budget first.
                         record.retry_permit = None;
-                        retry_permit = dest_state.acquire_retry(policy);
+                        retry_permit = match self.retry.ratio() {
+                            Some(ratio) => dest_state.acquire_retry_within(policy, ratio, now),
+                            None => dest_state.acquire_retry(policy),
+                        };
                         retry_permit.is_some() && payload.rewind()
                     },
                     &mut rand::rng(),
@@ -373,6 +391,7 @@ impl Forwarder<'_> {
         record: &mut RequestRecord,
     ) -> Result<(Response<Incoming>, Lease), AttemptError> {
         let chosen = self.resolve(choice).await?;
+        self.authorize_endpoint(&chosen, request)?;
         let service = self.target.destination.service();
         record.record_attempt(&chosen, service.map(|service| service.as_ref().into()));
         let domain = remote.and_then(|remote| remote.domain.as_ref());
@@ -446,6 +465,29 @@ impl Forwarder<'_> {
         choice: PickedEndpoint,
     ) -> Result<ResolvedEndpoint, Failure> {
         connect::resolve(self.proxy, &self.target.destination, choice).await
+    }
+
+    /// Checks the endpoint's inbound policy for the client, or for the waypoint if the request is its own.
+    pub(super) fn authorize_endpoint<B>(
+        &self,
+        chosen: &ResolvedEndpoint,
+        request: &Request<B>,
+    ) -> Result<(), Failure> {
+        if !inbound::applies(&chosen.workload) {
+            return Ok(());
+        }
+        let (ip, identity) = match self.origin {
+            Origin::Client => (self.peer.addr.ip(), self.peer.identity.as_ref()),
+            Origin::Proxy => (self.proxy.local.address, Some(&self.proxy.local.identity)),
+        };
+        let xds = self.proxy.state.read();
+        let to = inbound::target(&xds, chosen);
+        if let Some(policy) = (InboundCaller { identity, ip }).check(&xds, &to, Some(request))? {
+            self.proxy
+                .recorder
+                .record_audit(self.peer.worker, &policy, (ip, identity), &to);
+        }
+        (InboundCaller { identity, ip }).check_rate(&xds, &to, &self.proxy.rate_limits)
     }
 
     pub(super) fn pick(

@@ -28,17 +28,20 @@ impl Forwarder<'_> {
     pub(super) async fn send_once(
         &self,
         version: HttpVersion,
-        mut request: Request<AnyBody>,
+        request: Request<AnyBody>,
     ) -> Result<(Response<Incoming>, ResponseGuard), Failure> {
         let (policy, dest_state) = (&self.target.policy, &self.target.dest_state);
         let permit = dest_state.acquire(BreakerResource::Request, &policy.limits)?;
         let mut tried = Vec::new();
+        let (head, mut body) = request.into_parts();
+        let head = Request::from_parts(head, ());
         loop {
             let (choice, endpoint_guard) = self.pick(&tried)?;
             tried.push(choice.endpoint());
             let domain = choice.domain.clone();
             let connected = async {
                 let chosen = self.resolve(choice).await?;
+                self.authorize_endpoint(&chosen, &head)?;
                 let lease = self.checkout(&chosen, version, domain.as_ref(), &tried);
                 Ok::<_, Failure>((lease.await?, chosen.address))
             };
@@ -60,7 +63,7 @@ impl Forwarder<'_> {
             };
             endpoint_guard.record_success();
             let reused = lease.reused;
-            match lease.send(request).await {
+            match lease.send(head.clone().map(|()| body)).await {
                 Ok(response) => {
                     let guard = ResponseGuard {
                         lease,
@@ -73,7 +76,7 @@ impl Forwarder<'_> {
                     match failed.request {
                         // A pooled connection closed before the request was sent, which does not count as an attempt.
                         Some(unsent) if reused => {
-                            request = unsent;
+                            body = unsent.into_body();
                             tried.pop();
                         }
                         _ => {

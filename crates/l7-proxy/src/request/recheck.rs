@@ -11,6 +11,7 @@ use super::uri::NormalizedUri;
 use crate::downstream::DownstreamConnection;
 use crate::policy::EffectivePolicies;
 use crate::policy::cross_namespace::CrossNamespaceBackend;
+use crate::policy::inbound::InboundCaller;
 use crate::state::XdsState;
 
 /// An upgrade request as it was authorized. A recheck does not verify the JWT or call ext_authz again.
@@ -20,12 +21,20 @@ pub(super) struct UpgradeHandshake {
     pub(super) jwt: Option<VerifiedJwt>,
     /// Set if it was authorized for the backend of a cross-namespace route.
     pub(super) backend: Option<route::Destination>,
+    /// In the last handshake: the endpoint, and the request as it was sent there.
+    pub(super) sent: Option<(mesh::Endpoint, http::Request<()>)>,
 }
 
 impl UpgradeHandshake {
     /// The reason why the request is denied now, if it is. Missing configuration does not close an open connection.
     fn denial(&self, xds: &XdsState, downstream: &DownstreamConnection) -> Option<Arc<str>> {
         let connection = downstream.tracked.attrs();
+        if let Some((endpoint, request)) = &self.sent
+            && let Err(failure) =
+                InboundCaller::from(connection).check(xds, endpoint, Some(request))
+        {
+            return Some(failure.to_string().into());
+        }
         let decide = |policies: &EffectivePolicies, attrs| {
             let request = self.uri.request_attrs(&self.head, self.jwt.as_ref());
             let verdict = policies

@@ -3,7 +3,7 @@
 
 use std::fmt::Write as _;
 
-use l7_rules::authz::rbac::{Decision, Verdict};
+use l7_rules::authz::rbac::{Decision, RuleRef, Verdict};
 use metrics::Counter;
 use ops::metrics::{HandleCache, Metrics};
 use ops::workers::WorkerId;
@@ -48,21 +48,35 @@ impl DecisionMetrics {
     }
 
     pub(super) fn count(&self, worker: WorkerId, decision: &Decision<'_>) -> DecisionLog {
-        let count_one = |cache: &HandleCache<Box<str>, Counter>, mode, verdict: &Verdict<'_>| {
-            let mut text = String::with_capacity(VERDICT_CAPACITY);
-            let _ = write!(text, "{verdict}");
-            let register = || (text.as_str().into(), self.register(mode, verdict));
-            cache
-                .get_or_insert(worker, text.as_str(), register)
-                .increment(1);
-            text
-        };
+        let count_one = |cache, mode, verdict| self.count_one(worker, cache, mode, verdict);
         let dry_run = decision.dry_run.as_ref();
         DecisionLog {
             policy: Some(count_one(&self.enforced, "enforced", &decision.verdict)),
             dry_run: dry_run.map(|verdict| count_one(&self.dry_run, "dry-run", verdict)),
             audit: decision.audit.map(|matched| matched.to_string().into()),
         }
+    }
+
+    pub(super) fn count_dry_run_denial(&self, worker: WorkerId, policy: &str) {
+        let verdict = Verdict::Denied(Some(RuleRef { policy, rule: 0 }));
+        self.count_one(worker, &self.dry_run, "dry-run", &verdict);
+    }
+
+    /// Counts a verdict and returns its text.
+    fn count_one(
+        &self,
+        worker: WorkerId,
+        cache: &HandleCache<Box<str>, Counter>,
+        mode: &str,
+        verdict: &Verdict<'_>,
+    ) -> String {
+        let mut text = String::with_capacity(VERDICT_CAPACITY);
+        let _ = write!(text, "{verdict}");
+        let register = || (text.as_str().into(), self.register(mode, verdict));
+        cache
+            .get_or_insert(worker, text.as_str(), register)
+            .increment(1);
+        text
     }
 
     pub(super) fn evict_unused(&self) {

@@ -55,8 +55,20 @@ impl BucketStore {
         self.take_at(limit, limit.key(identity, headers), now)
     }
 
+    /// The same for a limit that each endpoint has on its own.
+    pub(super) fn take_for(
+        &self,
+        endpoint: &str,
+        limit: &RateLimit,
+        identity: Option<&SpiffeId>,
+    ) -> RateLimitStatus {
+        let headers = HeaderMap::new();
+        let key = [endpoint.as_bytes(), limit.key(identity, &headers)].join(&b' ');
+        self.take_at(limit, &key, nanoseconds(self.epoch.elapsed()))
+    }
+
     pub(super) fn take_at(&self, limit: &RateLimit, client: &[u8], now: u64) -> RateLimitStatus {
-        let key = self.hasher.hash_one((&limit.route, client));
+        let key = self.hasher.hash_one((&limit.buckets, client));
         let shard = &self.shards[usize::try_from(key % SHARDS as u64).unwrap_or_default()];
         let mut shard = shard.lock();
         if let Some(bucket) = shard.buckets.get_mut(&key) {
@@ -66,11 +78,11 @@ impl BucketStore {
             return limit.rate.take(shard.buckets.entry(key).or_default(), now);
         }
         let mut overflow = self.overflow.lock();
-        if !overflow.contains_key(&limit.route) {
+        if !overflow.contains_key(&limit.buckets) {
             // This evicts the buckets of removed routes.
             overflow.retain(|_, bucket| bucket.0 > now);
         }
-        let bucket = overflow.entry(Arc::clone(&limit.route)).or_default();
+        let bucket = overflow.entry(Arc::clone(&limit.buckets)).or_default();
         limit.rate.take(bucket, now)
     }
 }

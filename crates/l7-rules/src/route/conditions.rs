@@ -12,6 +12,7 @@ use http::header::{self, HeaderName, HeaderValue};
 use proto::waypoint::Dialect;
 use proto::waypoint::value_match::Value as Wire;
 
+use super::expression::Expression;
 use super::{PseudoHeader, RouteRequest};
 use crate::authz::jwt;
 use crate::pattern::Pattern;
@@ -28,6 +29,7 @@ pub(super) struct Conditions {
     /// Inverted header conditions, none of which may match.
     without: Box<[(HeaderKey, ValueMatcher)]>,
     query: Box<[(Box<str>, ValueMatcher)]>,
+    expression: Option<Box<Expression>>,
     dialect: Dialect,
 }
 
@@ -58,6 +60,7 @@ impl Conditions {
             && self.headers.is_empty()
             && self.without.is_empty()
             && self.query.is_empty()
+            && self.expression.is_none()
     }
 
     /// Returns `None` if no request can ever match. If the match is invalid, it adds to `problems`: the conditions may
@@ -107,7 +110,14 @@ impl Conditions {
                 query.push((name.into(), value));
             }
         }
+        let expression = wire.condition.as_ref().map(Expression::compile).transpose();
+        let expression = expression.unwrap_or_else(|problem| {
+            possible = false;
+            problems.push(problem);
+            None
+        });
         possible.then(|| Self {
+            expression: expression.map(Box::new),
             method,
             headers: headers.into(),
             without: without.into(),
@@ -129,6 +139,7 @@ impl Conditions {
             && self.headers.iter().all(header)
             && !self.without.iter().any(header)
             && query.all(|(name, value)| value.matches_query(name, request.query, self.dialect))
+            && (self.expression.as_ref()).is_none_or(|expression| expression.matches(request))
     }
 }
 

@@ -113,11 +113,7 @@ impl HttpTable {
 
     /// Adds a match for the rule that will be pushed next.
     fn add_match(&mut self, wire: &HttpMatch, dialect: Dialect, problems: &mut Vec<String>) {
-        let matcher = match (&wire.grpc, &wire.path) {
-            (Some(grpc), _) => grpc_matcher(grpc, problems),
-            (None, Some(path)) => http_matcher(path, problems),
-            (None, None) => PathMatcher::Any,
-        };
+        let matcher = path_matcher(wire, problems);
         if let Some(conditions) = Conditions::compile(wire, dialect, problems) {
             let rule = self.rules.len();
             let replace_len = (dialect == Dialect::Istio).then(|| matched_length(wire));
@@ -179,6 +175,14 @@ fn matched_length(wire: &HttpMatch) -> usize {
         Some(Kind::Start(start)) => start.len(),
         Some(_) if wire.prefix_length > 0 => wire.prefix_length as usize,
         Some(_) => usize::MAX,
+    }
+}
+
+pub(super) fn path_matcher(wire: &HttpMatch, problems: &mut Vec<String>) -> PathMatcher {
+    match (&wire.grpc, &wire.path) {
+        (Some(grpc), _) => grpc_matcher(grpc, problems),
+        (None, Some(path)) => http_matcher(path, problems),
+        (None, None) => PathMatcher::Any,
     }
 }
 

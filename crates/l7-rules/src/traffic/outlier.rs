@@ -36,6 +36,8 @@ pub struct OutlierPolicy {
     pub max_percent: u32,
     /// Panic threshold: if a lower percentage of endpoints is healthy, all are used. Zero: only if none is healthy.
     pub min_health_percent: u32,
+    /// After an ejection, one error ejects the endpoint again for twice as long, and one success resets its record.
+    pub probation: bool,
 }
 
 impl Default for OutlierPolicy {
@@ -49,6 +51,7 @@ impl Default for OutlierPolicy {
             interval: None,
             max_percent: 10,
             min_health_percent: 0,
+            probation: false,
         }
     }
 }
@@ -125,11 +128,16 @@ impl OutlierDetector {
         if !over_threshold || ejected >= policy.max_ejected(total) {
             return None;
         }
-        (record.gateway_errors, record.all_errors) = (0, 0);
         record.ejections = record.decayed_ejections(policy, now).saturating_add(1);
+        let factor = if policy.probation {
+            2_u32.saturating_pow(record.ejections - 1)
+        } else {
+            (record.gateway_errors, record.all_errors) = (0, 0);
+            record.ejections
+        };
         let duration = policy
             .base_ejection
-            .saturating_mul(record.ejections)
+            .saturating_mul(factor)
             .min(policy.max_ejection);
         let duration = policy.interval.map_or(duration, |interval| {
             let intervals = duration.as_nanos().div_ceil(interval.as_nanos().max(1));
@@ -140,13 +148,17 @@ impl OutlierDetector {
         Some(duration)
     }
 
-    /// Resets the consecutive error counts. The ejection count only decays with time.
+    /// Resets the consecutive error counts. Without probation, the ejection count only decays with time.
     fn record_success(&mut self, policy: &OutlierPolicy, endpoint: &Endpoint, now: Instant) {
         let Some(record) = self.records.get_mut(endpoint) else {
             return;
         };
+        if policy.probation && record.is_ejected(now) {
+            // The attempt started before the ejection.
+            return;
+        }
         (record.gateway_errors, record.all_errors) = (0, 0);
-        if record.decayed_ejections(policy, now) == 0 {
+        if policy.probation || record.decayed_ejections(policy, now) == 0 {
             self.records.remove(endpoint);
         }
     }

@@ -9,6 +9,8 @@ use std::time::Duration;
 use http::HeaderMap;
 use rand::{Rng, RngExt};
 
+use super::retry_ratio::RetryRatio;
+
 /// Upper bound on configured retries, to prevent retry storms.
 const MAX_RETRIES: u32 = 100;
 
@@ -45,6 +47,8 @@ struct RetryOn {
     codes: Box<[u16]>,
     grpc_codes: Box<[u32]>,
     rate_limited: bool,
+    ratio: Option<RetryRatio>,
+    header_timeout: Option<Duration>,
 }
 
 /// How an attempt ended.
@@ -127,6 +131,11 @@ impl RetryPolicy {
                 codes: codes?,
                 grpc_codes: wire.grpc_codes.as_slice().into(),
                 rate_limited: wire.rate_limited,
+                ratio: wire.ratio.as_ref().map(RetryRatio::compile).transpose()?,
+                header_timeout: super::timeouts::parse_timeout(
+                    "retry timeout",
+                    wire.header_timeout,
+                )?,
             })),
             backoff: backoff.unwrap_or(DEFAULT_BACKOFF),
         })
@@ -176,6 +185,24 @@ impl RetryPolicy {
         self.conditions != RetryConditions::Safe
     }
 
+    /// The budget that replaces the traffic policy's.
+    pub fn ratio(&self) -> Option<&RetryRatio> {
+        self.explicit()?.ratio.as_ref()
+    }
+
+    /// How long the attempt after this many retries may wait for response headers. The last attempt has no limit.
+    pub fn header_timeout(&self, retries: u32) -> Option<Duration> {
+        let timeout = self.explicit()?.header_timeout;
+        timeout.filter(|_| retries < self.attempts)
+    }
+
+    fn explicit(&self) -> Option<&RetryOn> {
+        match &self.conditions {
+            RetryConditions::Safe => None,
+            RetryConditions::Explicit(retry_on) => Some(retry_on),
+        }
+    }
+
     fn is_retriable(&self, attempt: AttemptResult<'_>) -> bool {
         match (attempt.outcome, &self.conditions) {
             (
@@ -185,10 +212,10 @@ impl RetryPolicy {
                 _,
             ) => true,
             (_, RetryConditions::Safe) => false,
-            (
-                AttemptOutcome::Reset | AttemptOutcome::TimedOut,
-                RetryConditions::Explicit(retry_on),
-            ) => retry_on.resets,
+            (AttemptOutcome::Reset, RetryConditions::Explicit(retry_on)) => retry_on.resets,
+            (AttemptOutcome::TimedOut, RetryConditions::Explicit(retry_on)) => {
+                retry_on.resets || retry_on.header_timeout.is_some()
+            }
             (AttemptOutcome::Status(status), RetryConditions::Explicit(retry_on)) => {
                 let header = |name| attempt.headers?.get(name);
                 // As in Envoy, a rate-limited response is retried only by the rate limit condition.

@@ -57,7 +57,7 @@ impl Timeouts {
 }
 
 /// Zero disables a timeout, as in Gateway API.
-fn parse_timeout<D: TryInto<Duration>>(
+pub(super) fn parse_timeout<D: TryInto<Duration>>(
     name: &str,
     wire: Option<D>,
 ) -> Result<Option<Duration>, String> {
@@ -75,6 +75,12 @@ impl Deadlines {
     /// Counts the request's time from `start`, if that is later.
     pub fn restart(&mut self, start: Instant) {
         self.start = self.start.max(start);
+    }
+
+    /// The deadlines with a further limit on one attempt.
+    pub fn limit_attempt(mut self, limit: Option<Duration>) -> Self {
+        self.timeouts.attempt = limit.into_iter().chain(self.timeouts.attempt).min();
+        self
     }
 
     /// The deadlines that remain once the response's headers have arrived.

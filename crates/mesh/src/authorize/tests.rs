@@ -27,6 +27,7 @@ fn policy_of_rules(name: &str, action: Action, rules: Vec<Rule>) -> Arc<Policy> 
         rules,
         enforcement: Enforcement::Enforced,
         sources: Sources::default(),
+        at_waypoints: None,
     })
 }
 

@@ -9,13 +9,21 @@ use proto::security as wire;
 use super::{ConvertError, FieldError, parse_enum, parse_ip, required};
 use crate::policy::{
     Action, Clause, Enforcement, Match, Policy, PolicyScope, Rule, ServiceAccountMatch, Sources,
-    StringMatch, Unparsable, Values,
+    StringMatch, Unparsable, Values, WaypointRules,
 };
 
 /// Converts a policy. An invalid match value is kept as unparsable.
 pub(crate) fn policy(wire: wire::Authorization) -> Result<Policy, ConvertError> {
     let object = format!("Authorization {}/{}", wire.namespace, wire.name);
     convert(wire).map_err(|error| error.for_object(object))
+}
+
+impl TryFrom<wire::Authorization> for Policy {
+    type Error = ConvertError;
+
+    fn try_from(wire: wire::Authorization) -> Result<Self, ConvertError> {
+        policy(wire)
+    }
 }
 
 fn convert(wire: wire::Authorization) -> Result<Policy, FieldError> {
@@ -41,6 +49,8 @@ fn convert(wire: wire::Authorization) -> Result<Policy, FieldError> {
         } else {
             Sources::PeerAndCaller
         },
+        at_waypoints: (!wire.at_waypoints.is_empty())
+            .then(|| Arc::new(WaypointRules::new(wire.at_waypoints.into()))),
         name: wire.name.into(),
         namespace: wire.namespace.into(),
     })

@@ -46,6 +46,7 @@ pub(crate) fn policy(namespace: &str, name: &str, scope: PolicyScope) -> Policy 
         rules: vec![],
         enforcement: Enforcement::Enforced,
         sources: crate::policy::Sources::default(),
+        at_waypoints: None,
     }
 }
 

@@ -1,10 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Applies one event to the store and marks the dependent keys dirty.
 
+use kinds::linkerd::annotations::Annotations;
 use kinds::{Event, Kind, Object, ObjectKey};
 
-use super::Index;
 use super::store::{ObservedStatus, StatusTarget};
+use super::{Index, linkerd};
 use crate::input::gateway_api::{attachment, backend_tls, gateway, ingress, routes};
 use crate::input::istio::selector::WorkloadScope;
 use crate::input::istio::{
@@ -13,6 +14,7 @@ use crate::input::istio::{
     workload_entry,
 };
 use crate::input::kubernetes::{namespace, network_policy, pod, service, slice};
+use crate::input::linkerd::external_workload;
 use crate::input::lints;
 use crate::input::route::RouteId;
 use crate::object::{NamespacedName, Parsed, Problem};
@@ -63,17 +65,44 @@ impl Index {
     fn apply_object(&mut self, object: &Object) -> Option<ObjectKey> {
         let name = NamespacedName::new(self.interner.intern_str(object.namespace()), object.name());
         let (mut problems, mut route) = (Vec::new(), None);
+        let has_linkerd = self.linkerd().is_some();
         match object {
-            Object::Namespace(o) => self.set_namespace(&name.name, namespace::parse(o)),
+            _ if object.kind().is_linkerd() && !has_linkerd => {
+                self.set_problems(
+                    &object.key(),
+                    vec![Problem::new("apiVersion", linkerd::DISABLED)],
+                );
+                return None;
+            }
+            Object::Namespace(o) => {
+                let mut value = namespace::parse(o);
+                if has_linkerd {
+                    value.linkerd = Annotations::of(&o.metadata);
+                }
+                self.set_namespace(&name.name, value);
+            }
             Object::Node(o) => self.set_node(&name.name, namespace::parse_node(o)),
-            Object::Pod(o) => self.set_pod(&name, Some(take_value(pod::parse(o), &mut problems))),
+            Object::Pod(o) => {
+                let mut value = take_value(pod::parse(o), &mut problems);
+                if has_linkerd {
+                    value.read_linkerd(o);
+                }
+                self.set_pod(&name, Some(value));
+            }
             Object::Service(o) => {
-                let value = service::parse(o).map(|parsed| take_value(parsed, &mut problems));
+                let mut value = service::parse(o).map(|parsed| take_value(parsed, &mut problems));
+                if let Some(value) = value.as_mut().filter(|_| has_linkerd) {
+                    value.read_linkerd(o);
+                }
                 self.set_service(&name, value);
                 self.set_service_labels(&name, Some(object.labels()));
                 let spec = o.spec.as_ref();
                 let alias = spec.filter(|spec| spec.type_.as_deref() == Some("ExternalName"));
                 self.set_alias(&name, alias.and_then(|spec| spec.external_name.as_deref()));
+            }
+            // Its endpoints are ExternalWorkloads. As bare addresses, they would be dialled in plaintext.
+            Object::EndpointSlice(o) if has_linkerd && external_workload::is_own_slice(o) => {
+                self.set_slice(&name, None)
             }
             Object::EndpointSlice(o) => {
                 let value = slice::parse(o).map(|parsed| take_value(parsed, &mut problems));
@@ -133,6 +162,15 @@ impl Index {
                 }
                 self.set_peer_authentication(&name, Some(value));
             }
+            Object::HTTPRoute(_)
+            | Object::LinkerdHTTPRoute(_)
+            | Object::GRPCRoute(_)
+            | Object::TLSRoute(_)
+            | Object::TCPRoute(_)
+                if has_linkerd =>
+            {
+                route = crate::input::linkerd::route::parse(object);
+            }
             Object::HTTPRoute(o) => route = Some(routes::http(o)),
             Object::GRPCRoute(o) => route = Some(routes::grpc(o)),
             Object::TLSRoute(o) => route = Some(routes::tls(o)),
@@ -178,10 +216,13 @@ impl Index {
         if let Some(route) = route {
             let id = RouteId {
                 kind: object.kind(),
-                name,
+                name: name.clone(),
             };
             self.apply_route(&id, route, &mut problems);
             self.set_attachment(&id, attachment::parse(object));
+        }
+        if has_linkerd {
+            self.apply_linkerd(object.kind(), &name, Some(object), &mut problems);
         }
         self.record_object(object, problems)
     }
@@ -192,7 +233,11 @@ impl Index {
         super::replace_values(&mut self.lints, &key, lints::check(object));
         // Security kinds report their defects themselves, together with the effect.
         if !key.kind.is_security() {
-            problems.extend(object.defects().iter().map(Problem::from));
+            let mut defects: Vec<_> = object.defects().iter().map(Problem::from).collect();
+            if key.kind.is_linkerd() {
+                defects.retain(|defect| problems.iter().all(|known| known.field != defect.field));
+            }
+            problems.append(&mut defects);
         }
         self.set_problems(&key, problems);
         let target = StatusTarget::new(object, ObservedStatus::from_object(object)?);
@@ -237,8 +282,15 @@ impl Index {
             Kind::RequestAuthentication => self.set_authentication(&name, None),
             Kind::Telemetry => self.set_telemetry(&name, None),
             Kind::PeerAuthentication => self.set_peer_authentication(&name, None),
-            kind @ (Kind::HTTPRoute | Kind::GRPCRoute | Kind::TLSRoute | Kind::TCPRoute) => {
-                let id = RouteId { kind, name };
+            kind @ (Kind::HTTPRoute
+            | Kind::LinkerdHTTPRoute
+            | Kind::GRPCRoute
+            | Kind::TLSRoute
+            | Kind::TCPRoute) => {
+                let id = RouteId {
+                    kind,
+                    name: name.clone(),
+                };
                 self.set_route(&id, None);
                 self.set_attachment(&id, None);
             }
@@ -249,8 +301,11 @@ impl Index {
             kind @ (Kind::WasmPlugin | Kind::TrafficExtension) => {
                 self.set_plugin(kind, &name, None)
             }
-            Kind::NetworkPolicy => self.set_network_policy(name, None),
+            Kind::NetworkPolicy => self.set_network_policy(name.clone(), None),
             _ => {}
+        }
+        if self.linkerd().is_some() {
+            self.apply_linkerd(key.kind, &name, None, &mut Vec::new());
         }
         self.lints.remove(&key);
         self.set_problems(&key, Vec::new());

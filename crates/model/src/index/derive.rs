@@ -18,6 +18,8 @@ impl Index {
             DirtyKey::Service(name) => self.derive_service(dirty_key, name),
             DirtyKey::Entry(name) => self.derive_entry(name),
             DirtyKey::WorkloadEntry(name) => self.derive_workload_entry(name),
+            DirtyKey::EgressNetwork(name) => self.derive_egress_network(name),
+            DirtyKey::RateLimit(name) => self.derive_rate_limit(name),
             DirtyKey::Remote(object) => self.derive_remote(object),
             DirtyKey::Network(name) => self.derive_network(name),
             DirtyKey::Policy(name) => self.derive_policy(name),
@@ -32,6 +34,7 @@ impl Index {
             DirtyKey::TlsPolicy(name) => self.derive_tls_policy(name),
             DirtyKey::Authentication(name) => self.derive_authentication(name),
             DirtyKey::ConnectionLogs(namespace) => self.derive_connection_logs(namespace),
+            DirtyKey::LinkerdPolicy(name) => self.derive_linkerd_policy(name),
             DirtyKey::StaticStrict => Some(self.derive_static_strict()),
             DirtyKey::RequireWaypoint(waypoints) => self.derive_require_waypoint(waypoints),
         };

@@ -6,6 +6,7 @@
 
 mod conditions;
 mod network_policies;
+mod opaque_ports;
 mod references;
 mod selectors;
 
@@ -67,6 +68,7 @@ impl Index {
         }
         for (namespace, ns) in &self.store.namespaces {
             self.check_waypoint_labels(namespace, ns, &mut findings);
+            self.check_opaque_ports(namespace, ns, &mut findings);
             self.check_selectors(namespace, ns, &mut findings);
             references::check_target_ports(self, namespace, ns, &mut findings);
             for (name, gateway) in &ns.gateways {
@@ -85,6 +87,9 @@ impl Index {
         self.check_gateway_workloads(&mut findings);
         self.check_network_policies(&mut findings);
         self.check_shared_services(&mut findings);
+        self.check_linkerd_outbound(&mut findings);
+        self.check_rate_limits(&mut findings);
+        self.check_linkerd_policies(&mut findings);
         findings
     }
 
@@ -190,7 +195,7 @@ impl Index {
             return for_hosts(parents.chain(route.hosts.iter().cloned()).collect());
         }
         let affected = match object.kind {
-            Kind::Pod | Kind::WorkloadEntry => Some(for_namespace(false)),
+            Kind::Pod | Kind::WorkloadEntry | Kind::ExternalWorkload => Some(for_namespace(false)),
             Kind::Service => Some(for_hosts(self.hostnames_of(&ParentKey::Service(name)))),
             Kind::ServiceEntry => {
                 Some(for_hosts(self.hostnames_of(&ParentKey::ServiceEntry(name))))

@@ -6,6 +6,7 @@ use std::hash::Hash;
 use std::sync::Arc;
 
 use crate::input::kubernetes::pod::Pod;
+use crate::input::linkerd::workload::LinkerdPod;
 use crate::object::Labels;
 
 /// Never sweep below this size: it costs more than it frees.
@@ -17,6 +18,7 @@ pub(super) struct Interner {
     strings: Pool<str>,
     labels: Pool<Labels>,
     ports: Pool<[(String, u16)]>,
+    linkerd: Pool<LinkerdPod>,
 }
 
 impl Interner {
@@ -36,6 +38,7 @@ impl Interner {
             service_account: self.strings.intern(pod.service_account),
             ports: self.ports.intern(pod.ports),
             workload_name: self.strings.intern(pod.workload_name),
+            linkerd: pod.linkerd.map(|linkerd| self.linkerd.intern(linkerd)),
             ..pod
         }
     }

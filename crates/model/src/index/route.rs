@@ -15,10 +15,12 @@ use prost::Message as _;
 use proto::waypoint as wire;
 
 use self::siblings::{MAX_ROUTES, SiblingCache};
+use super::linkerd::routes::NEEDS_WAYPOINT;
 use super::links::{link, unlink};
 use super::{Derived, DirtyKey, Index};
 use crate::input::istio::mesh_config::Visibility;
 use crate::input::kubernetes::service::ServicePort;
+use crate::input::linkerd::egress;
 use crate::input::route::status::{ParentService, ParentStatus};
 use crate::input::route::tables::{Resolver, ServedService};
 use crate::input::route::{
@@ -90,7 +92,7 @@ impl Index {
                 Reference::Host { host, .. } | Reference::Destination { host, .. } => {
                     self.alias_targets(host).chain([host]).cloned().collect()
                 }
-                Reference::Invalid(_) => continue,
+                Reference::EgressNetwork { .. } | Reference::Invalid(_) => continue,
             };
             for host in &hosts {
                 op.apply(&mut self.store.routes_by_backend_host, host, id);
@@ -236,9 +238,16 @@ impl Index {
             token_rules: self.jwt_rules_for(&target),
             virtual_services: &virtual_services,
         };
-        let backends = self.cross_namespace_backends(&input);
-        let mut message = tables::service_config(input, self);
+        let mut backends = self.cross_namespace_backends(&input);
+        let mut message = tables::service_config(&input, self);
         self.store.mesh_defaults.add_retry(&mut message);
+        if self.linkerd().is_some() {
+            self.add_linkerd_routes(parent, &input, &mut message);
+            backends.extend(self.cross_namespace_backends(&ServedService {
+                routes: &self.profiles_for(parent),
+                ..input
+            }));
+        }
         let name = workload::host_key(namespace, hostname);
         let resources = waypoints.into_iter().map(|waypoint| {
             let mut config = message.clone();
@@ -266,6 +275,9 @@ impl Index {
         id: &RouteId,
         siblings: &mut SiblingCache,
     ) -> Option<Derived> {
+        if id.kind == Kind::ServiceProfile {
+            return self.derive_profile(id);
+        }
         let route = self.route(id)?;
         let unresolved = tables::unresolved(id, route, self);
         let mut derived = Derived::default();
@@ -279,7 +291,15 @@ impl Index {
                 .push(Problem::new("spec.parentRefs", message));
         }
         for parent in &route.parents {
-            let service = self.parent_service(&parent.object, &mut derived.gateways);
+            let egress_ports;
+            let service = match &parent.object {
+                ParentKey::EgressNetwork(name) => {
+                    egress_ports = self.egress_ports(name);
+                    let binding = self.egress_binding(name, &mut derived.gateways);
+                    binding.map(|binding| (&egress_ports[..], binding))
+                }
+                other => self.parent_service(other, &mut derived.gateways),
+            };
             let ports = service.as_ref().map_or(&[][..], |(ports, _)| ports);
             let siblings = siblings.summary(self, &parent.object, ports);
             let competing = siblings.first.get(&id.name.namespace).into_iter().flatten();
@@ -291,6 +311,11 @@ impl Index {
                 routes: &attached,
             });
             let mut conditions = status::conditions(id, route, parent, service, &unresolved);
+            for condition in conditions.iter_mut().filter(|_| self.linkerd().is_some()) {
+                if condition.kind == status::RESOLVED_WAYPOINTS && condition.is_negative() {
+                    condition.message = format!("{NEEDS_WAYPOINT}: {}", condition.message);
+                }
+            }
             if !siblings.admitted.contains(id) {
                 let service = parent.object.name();
                 let message = format!(
@@ -306,6 +331,7 @@ impl Index {
                 conditions,
             });
         }
+        derived.parents.extend(self.server_parents(id, route));
         self.derive_gateway_route(id, route, &mut derived);
         Some(derived)
     }
@@ -352,6 +378,7 @@ impl Index {
                     self.visibility(&name.namespace),
                 )
             }
+            ParentKey::EgressNetwork(_) => return None,
         };
         if visibility == Visibility::None {
             return None;
@@ -383,6 +410,7 @@ impl DirtyKey {
         match parent {
             ParentKey::Service(name) => Self::Service(name.clone()),
             ParentKey::ServiceEntry(name) => Self::Entry(name.clone()),
+            ParentKey::EgressNetwork(name) => Self::EgressNetwork(name.clone()),
         }
     }
 }
@@ -420,6 +448,14 @@ impl Index {
         let mut subset_name = None;
         let (namespace, hostname, ports, port) = match reference {
             Reference::Invalid(error) => return Err(error.clone()),
+            Reference::EgressNetwork { name, port } => {
+                return Ok(wire::Destination {
+                    namespace: name.namespace.to_string(),
+                    hostname: egress::hostname(name),
+                    port: port.or(requested_port).unwrap_or_default().into(),
+                    ..wire::Destination::default()
+                });
+            }
             Reference::Service { name, port } => {
                 let ns = self.store.objects_in(&name.namespace);
                 let hostname = self.mesh.hostname(&name.namespace, &name.name);

@@ -26,6 +26,8 @@ pub enum StatusUpdate {
         conditions: Vec<kinds::Condition>,
         /// The addresses allocated to a ServiceEntry's hosts.
         addresses: Option<Vec<kinds::ServiceEntryAddress>>,
+        /// The target of an HTTPLocalRateLimitPolicy.
+        target_ref: Option<Box<serde_json::Value>>,
         /// Other controllers' conditions, to be preserved.
         others: Vec<kinds::Condition>,
         /// The resource version that `others` was read at.
@@ -136,6 +138,10 @@ fn object_update(
             object: object.clone(),
         });
     };
+    // On Linkerd's kinds, this controller takes the place of Linkerd's.
+    let is_owned = |current: &kinds::Condition| {
+        is_owned(current) || object.kind.is_linkerd() && current.type_ == "Accepted"
+    };
     let write = |conditions, addresses| {
         let others = target.conditions.iter();
         let others = others.filter(|current| !is_owned(current));
@@ -144,6 +150,7 @@ fn object_update(
             uid: target.uid.clone(),
             conditions,
             addresses,
+            target_ref: target.target_ref.clone(),
             others: others.cloned().collect(),
             version: target.resource_version.clone(),
         })

@@ -12,6 +12,8 @@ use super::hosts::Claimants;
 use super::istio::gateway::IstioIngress;
 use super::istio::wasm_plugin::PluginStore;
 use super::label_index::{LabelIndex, SelectorIndex};
+use super::linkerd::policy::PolicyStore;
+use super::linkerd::routes::OutboundStore;
 use crate::input::gateway_api::backend_tls::BackendTls;
 use crate::input::gateway_api::gateway::{Class, Gateway};
 use crate::input::istio::authorization_policy::Policy;
@@ -81,6 +83,8 @@ pub(super) struct Store {
     pub(super) rules_by_host: HashMap<Host, BTreeSet<NamespacedName>>,
     pub(super) istio_ingress: IstioIngress,
     pub(super) plugins: PluginStore,
+    pub(super) linkerd_outbound: OutboundStore,
+    pub(super) linkerd_policies: PolicyStore,
     /// NetworkPolicies that restrict ingress. No resource depends on them.
     pub(super) network_policies: BTreeMap<NamespacedName, NetworkPolicy>,
     /// The claims on each IP address.
@@ -132,6 +136,8 @@ pub struct StatusTarget {
     pub(crate) other_revision: bool,
     /// The condition that lists its unknown fields. Security kinds list them in their own conditions.
     pub(crate) unknown_fields: Option<status::Condition>,
+    /// The `status.targetRef` that the CRD of an HTTPLocalRateLimitPolicy requires.
+    pub(crate) target_ref: Option<Box<serde_json::Value>>,
 }
 
 /// The current status of an object, from all writers.
@@ -159,6 +165,14 @@ impl StatusTarget {
             resource_version: version.unwrap_or_default(),
             other_revision: false,
             unknown_fields: status::unknown_fields(object),
+            target_ref: match object {
+                Object::HTTPLocalRateLimitPolicy(o) => Some(Box::new(serde_json::json!({
+                    "group": kinds::linkerd::POLICY_GROUP,
+                    "kind": o.spec.target_ref.kind,
+                    "name": o.spec.target_ref.name,
+                }))),
+                _ => None,
+            },
         }
     }
 
@@ -217,8 +231,11 @@ impl ObservedStatus {
             Object::IstioGateway(o) => conditions(o.status.as_ref()),
             Object::WasmPlugin(o) => conditions(o.status.as_ref()),
             Object::TrafficExtension(o) => conditions(o.status.as_ref()),
+            Object::EgressNetwork(o) => conditions(o.status.as_ref()),
+            Object::HTTPLocalRateLimitPolicy(o) => conditions(o.status.as_ref()),
             Object::BackendTLSPolicy(o) => ancestors(o.status.as_ref()),
             Object::HTTPRoute(o) => parents(o.status.as_ref()),
+            Object::LinkerdHTTPRoute(o) => parents(o.status.as_ref()),
             Object::GRPCRoute(o) => parents(o.status.as_ref()),
             Object::TLSRoute(o) => parents(o.status.as_ref()),
             Object::TCPRoute(o) => parents(o.status.as_ref()),

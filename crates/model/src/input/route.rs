@@ -246,7 +246,7 @@ impl RouteId {
     pub(crate) fn precedence(&self) -> KindPrecedence {
         match self.kind {
             Kind::GRPCRoute => KindPrecedence::Grpc,
-            Kind::HTTPRoute => KindPrecedence::Http,
+            Kind::HTTPRoute | Kind::LinkerdHTTPRoute => KindPrecedence::Http,
             Kind::TLSRoute => KindPrecedence::Tls,
             _ => KindPrecedence::Tcp,
         }

@@ -95,6 +95,9 @@ fn check(endpoint: Workload, service: Service, expected: &str) {
             };
             match endpoint.transport {
                 UpstreamTransport::Plain => format!("plain {location}"),
+                UpstreamTransport::Linkerd(sidecar) => {
+                    format!("linkerd {location} of {}", sidecar.server_name)
+                }
                 UpstreamTransport::Waypoint(waypoint) => {
                     format!(
                         "waypoint {location} of {} for {}",

@@ -15,6 +15,7 @@ fn service(ports: Vec<(u32, Vec<RouteTable>)>) -> Service {
     };
     let wire = WireService {
         plugins: Vec::new(),
+        other_ports: None,
         namespace: "mesh".into(),
         hostname: "echo-v1.mesh.svc.cluster.local".into(),
         ports: ports.into_iter().map(port).collect(),
@@ -80,6 +81,7 @@ fn malformed_or_ambiguous_resources_are_rejected() {
             ..WirePort::default()
         };
         let mut wire = WireService {
+            other_ports: None,
             plugins: Vec::new(),
             namespace: "n".into(),
             hostname: "h".into(),

@@ -54,6 +54,25 @@ const BAD: [AttemptOutcome; 5] = [AttemptOutcome::Status(503); 5];
 const GOOD: AttemptOutcome = AttemptOutcome::Status(200);
 
 #[test]
+fn on_probation_one_error_doubles_the_ejection_and_one_success_resets_it() {
+    let mut service = Service::new(10);
+    service.policy.probation = true;
+    assert_eq!(service.record(1, &BAD), Some(30));
+    // This attempt started before the ejection.
+    assert_eq!(service.record(1, &[GOOD]), None);
+    assert!(service.is_ejected(1));
+    for (previous, next) in [(30, 60), (60, 120), (120, 240), (240, 300)] {
+        service.advance(previous);
+        assert!(service.outliers.is_failing(&endpoint(1)) && !service.is_ejected(1));
+        assert_eq!(service.record(1, &BAD[..1]), Some(next));
+    }
+    service.advance(300);
+    assert_eq!(service.record(1, &[GOOD]), None);
+    assert_eq!(service.record(1, &BAD[1..]), None);
+    assert_eq!(service.record(1, &BAD[..1]), Some(30));
+}
+
+#[test]
 fn consecutive_errors_eject_an_endpoint_temporarily() {
     let mut service = Service::new(10);
     assert_eq!(service.record(1, &BAD[1..]), None);

@@ -26,7 +26,9 @@ impl Index {
             let Some(ns) = self.store.objects_in(&name.namespace) else {
                 continue;
             };
-            for (pod_name, pod) in selected(ns, policy).filter(|(_, pod)| accepts_hbone(ns, pod)) {
+            for (pod_name, pod) in
+                selected(ns, policy).filter(|(_, pod)| accepts_hbone(self, ns, pod))
+            {
                 let isolated = by_pod.entry((&name.namespace, pod_name));
                 isolated
                     .or_insert_with(|| (ns, pod, Vec::new()))
@@ -83,16 +85,12 @@ fn selected<'a>(
 }
 
 /// Whether a pod is in the mesh, is labelled to join it, or is a waypoint.
-fn accepts_hbone(ns: &NamespaceObjects, pod: &Pod) -> bool {
-    let modes = [&*pod.labels, &ns.namespace.labels];
-    let mode = modes
-        .iter()
-        .find_map(|labels| labels.get(wellknown::DATAPLANE_MODE));
+fn accepts_hbone(index: &Index, ns: &NamespaceObjects, pod: &Pod) -> bool {
     let gateway = pod.labels.get(wellknown::GATEWAY_NAME);
     let gateway = gateway.and_then(|name| ns.gateways.get(name.as_str()));
     pod.phase == PodPhase::Active
         && pod.network == PodNetwork::Own
         && (pod.tunnel != Tunnel::None
-            || mode.is_some_and(|mode| mode == "ambient")
+            || index.is_enrolled(&ns.namespace, pod)
             || gateway.is_some_and(|gateway| gateway.class == wellknown::WAYPOINT_CLASS))
 }

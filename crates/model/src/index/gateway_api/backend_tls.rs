@@ -308,6 +308,7 @@ impl Index {
         Some(match key {
             ParentKey::Service(name) => &ns.services.get(&name.name)?.ports,
             ParentKey::ServiceEntry(name) => &ns.entries.get(&name.name)?.ports,
+            ParentKey::EgressNetwork(_) => return None,
         })
     }
 
@@ -321,6 +322,9 @@ impl Index {
                 let ns = self.store.objects_in(&name.namespace);
                 let entry = ns.and_then(|ns| ns.entries.get(&name.name));
                 entry.map_or_else(Vec::new, |entry| entry.hosts.to_vec())
+            }
+            ParentKey::EgressNetwork(name) => {
+                vec![crate::input::linkerd::egress::hostname(name).into()]
             }
         }
     }

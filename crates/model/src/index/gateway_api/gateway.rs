@@ -87,6 +87,7 @@ impl Index {
         );
         let mut policies = self.policies_for(&TargetKey::Gateway(name.clone()));
         policies.extend(self.policies_for(&class));
+        policies.extend(self.outdated_waypoint_policy(name));
         let mut jwt_rules = self.jwt_rules_for(&TargetKey::Gateway(name.clone()));
         jwt_rules.extend(self.jwt_rules_for(&class));
         let plugins = self.plugins_for_all_traffic(name);

@@ -299,7 +299,7 @@ impl Index {
             Reference::Host { host, .. } | Reference::Destination { host, .. } => {
                 Some(host.clone())
             }
-            Reference::Invalid(_) => None,
+            Reference::EgressNetwork { .. } | Reference::Invalid(_) => None,
         })
     }
 

@@ -110,11 +110,18 @@ impl Index {
             application_tunnel: instance.and_then(|gateway| gateway.application_tunnel()),
         };
         let mut message = self.with_network_gateway(workload::endpoint(&self.mesh, input));
+        if let Some(external) = &model.external {
+            self.complete_external(&ns.namespace, external, &mut message);
+        }
         let conflict_message = self.address_conflict(name, endpoint);
         if conflict_message.is_some() {
             // It stays an endpoint of its services, but no proxy finds it by this address.
             message.set_network_mode(wire::NetworkMode::HostNetwork);
         }
+        let address_field = match model.external {
+            Some(_) => "spec.workloadIPs",
+            None => "spec.address",
+        };
         let conflict = status::address_conflict(conflict_message.as_slice());
         Some(Derived {
             resources: vec![workload_resource(message)],
@@ -122,7 +129,7 @@ impl Index {
             problems: self
                 .missing_gateway("spec.network", endpoint)
                 .into_iter()
-                .chain(conflict_message.map(|reason| Problem::new("spec.address", reason)))
+                .chain(conflict_message.map(|reason| Problem::new(address_field, reason)))
                 .collect(),
             gateways,
             ..Derived::default()

@@ -60,7 +60,12 @@ impl Index {
             for (gateway, _) in accounts.iter().flatten() {
                 let gateway = NamespacedName::new(name.namespace.clone(), &**gateway);
                 let dependents = self.gateway_dependents.get(&gateway).into_iter().flatten();
-                let policies = dependents.filter(|key| matches!(key, DirtyKey::RequireWaypoint(_)));
+                let policies = dependents.filter(|key| {
+                    matches!(
+                        key,
+                        DirtyKey::RequireWaypoint(_) | DirtyKey::LinkerdPolicy(_)
+                    )
+                });
                 self.dirty.extend(policies.cloned());
             }
         }
@@ -103,6 +108,9 @@ impl Index {
         policies.extend(required_waypoints.as_ref().map(|waypoints| {
             bypass_policy::name(&self.mesh.root_namespace, waypoints).to_string()
         }));
+        let port_policies = self.port_policies((name, pod), ns, &mut gateways);
+        let names = port_policies.iter();
+        policies.extend(names.map(|policy| format!("{}/{}", name.namespace, policy.name())));
         let services = ns.services_of(&name.name, pod).into_iter();
         let services = services.map(|(service, model)| {
             let ports = if model.selector.is_empty() {
@@ -136,6 +144,8 @@ impl Index {
             },
         );
         let mut message = self.with_network_gateway(message);
+        message.linkerd = self.linkerd_of_pod(name, &ns.namespace, pod);
+        self.set_opaque_ports(kinds::Kind::Pod, &mut message);
         if self.is_multi_cluster() {
             let managed = pod.labels.get(wellknown::GATEWAY_MANAGED);
             message.east_west_gateway =
@@ -149,6 +159,7 @@ impl Index {
             resources: vec![workload_resource(message)],
             gateways,
             required_waypoints,
+            port_policies,
             ..Derived::default()
         })
     }

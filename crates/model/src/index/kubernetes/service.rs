@@ -125,7 +125,7 @@ impl Index {
             waypoint_resources: self.waypoint_resources(
                 &parent,
                 &message.hostname,
-                &model.ports,
+                &self.with_opaque_ports(&ns.namespace, model),
                 &binding,
             ),
             resources: std::iter::once(service_resource(key, message))

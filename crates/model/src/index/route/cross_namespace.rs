@@ -39,7 +39,7 @@ impl Index {
                 .map(|parent| DirtyKey::from_parent(&parent.object));
             let by_host = route.hosts.iter().flat_map(|host| self.keys_for_host(host));
             parents.extend(by_reference.chain(by_host).filter(|parent| {
-                crosses_namespace || matches!(parent, DirtyKey::Service(name) | DirtyKey::Entry(name) if name.namespace != id.name.namespace)
+                crosses_namespace || matches!(parent, DirtyKey::Service(name) | DirtyKey::Entry(name) | DirtyKey::EgressNetwork(name) if name.namespace != id.name.namespace)
             }));
         }
         self.dirty.extend(parents);

@@ -4,6 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
+use kinds::Kind;
+
 use crate::index::Index;
 use crate::input::kubernetes::service::ServicePort;
 use crate::input::route::tables::AttachedRoute;
@@ -58,7 +60,8 @@ impl Index {
             .routes_by_parent
             .get(parent)
             .into_iter()
-            .flatten();
+            .flatten()
+            .filter(|id| id.kind != Kind::ServiceProfile);
         let mut routes = self.attached(ids, parent);
         if routes.len() > MAX_ROUTES {
             routes.sort_by_key(|attached| (attached.route.created, attached.id));

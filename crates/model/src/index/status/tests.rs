@@ -32,6 +32,7 @@ fn target(conditions: Vec<kinds::Condition>) -> StatusTarget {
         resource_version: String::new(),
         other_revision: false,
         unknown_fields: None,
+        target_ref: None,
     }
 }
 
@@ -190,6 +191,7 @@ fn foreign_conditions_are_rewritten_with_their_resource_version() {
         uid: "u".into(),
         conditions: vec![],
         addresses: None,
+        target_ref: None,
         others: vec![other],
         version: "7".into(),
     };

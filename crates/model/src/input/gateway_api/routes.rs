@@ -5,7 +5,7 @@ pub(crate) mod filters;
 pub(crate) mod grpc;
 pub(crate) mod http;
 mod l4;
-mod matching;
+pub(crate) mod matching;
 mod policy;
 
 pub(crate) use self::l4::{tcp, tls};

@@ -4,6 +4,7 @@
 use crate::input::istio::endpoint;
 use crate::input::istio::endpoint::Endpoint;
 use crate::input::kubernetes::pod::{Tunnel, tunnel};
+use crate::input::linkerd::external_workload::External;
 use crate::object::{Labels, Parsed, annotation, created, first_label};
 use crate::wellknown;
 
@@ -18,6 +19,8 @@ pub(crate) struct WorkloadEntry {
     pub workload_name: String,
     /// Whether it uses HBONE.
     pub tunnel: Tunnel,
+    /// Set if it was read from an ExternalWorkload.
+    pub external: Option<Box<External>>,
 }
 
 /// Parses a WorkloadEntry. Metadata labels override spec labels with the same key.
@@ -37,6 +40,7 @@ pub(crate) fn parse(entry: &kinds::WorkloadEntry) -> Parsed<Option<WorkloadEntry
             workload_name: name.unwrap_or_default().to_owned(),
             tunnel: tunnel(&endpoint.labels, meta),
             endpoint,
+            external: None,
         }
     });
     Parsed { value, problems }

@@ -2,6 +2,7 @@
 //! Model of a Namespace and of a Node's locality.
 
 use k8s_openapi::api::core::v1 as core;
+use kinds::linkerd::annotations::Annotations;
 
 use crate::input::kubernetes::service::{Distribution, parse_distribution};
 use crate::input::waypoint::{Bypass, Canary, IngressUse, WaypointChoice, parse_ingress_use};
@@ -25,6 +26,8 @@ pub(crate) struct Namespace {
     pub distribution: Option<Distribution>,
     /// The value of its network label. That of the control plane's namespace is the cluster's network.
     pub network: String,
+    /// Empty while Linkerd support is off.
+    pub linkerd: Annotations,
 }
 
 pub(crate) fn parse(namespace: &core::Namespace) -> Namespace {
@@ -38,6 +41,7 @@ pub(crate) fn parse(namespace: &core::Namespace) -> Namespace {
         distribution: annotation(meta, wellknown::TRAFFIC_DISTRIBUTION).map(parse_distribution),
         network: labels.get(wellknown::NETWORK).cloned().unwrap_or_default(),
         labels,
+        linkerd: Annotations::default(),
     }
 }
 

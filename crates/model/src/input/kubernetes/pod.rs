@@ -6,8 +6,10 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kinds::linkerd::annotations::Annotations;
 
 use crate::input::istio::topology::{self, Topology};
+use crate::input::linkerd::workload::{self as linkerd_pod, LinkerdPod, Sidecar};
 use crate::input::waypoint::Bypass;
 use crate::object::{Labels, Parsed, Problem, annotation, first_label, is_service_account};
 use crate::wellknown;
@@ -44,9 +46,32 @@ pub struct Pod {
     pub(crate) runs_gateway: bool,
     /// A gateway pod's own `gatewayTopology`.
     pub(crate) topology: Option<Topology>,
+    /// None while Linkerd support is off, and for a pod with neither Linkerd's annotations nor its sidecar.
+    pub(crate) linkerd: Option<Arc<LinkerdPod>>,
 }
 
 impl Pod {
+    /// Adds what is read only if Linkerd support is on.
+    pub(crate) fn read_linkerd(&mut self, pod: &core::Pod) {
+        self.linkerd = linkerd_pod::parse(pod);
+        if self.sidecar().is_some() {
+            (self.tunnel, self.awaits_addresses) = (Tunnel::None, false);
+        }
+    }
+
+    /// Its Linkerd sidecar.
+    pub(crate) fn sidecar(&self) -> Option<&Sidecar> {
+        self.linkerd.as_ref()?.sidecar.as_ref()
+    }
+
+    /// Its own Linkerd annotations.
+    pub(crate) fn linkerd_annotations(&self) -> &Annotations {
+        static NONE: Annotations = Annotations(Labels::new());
+        self.linkerd
+            .as_ref()
+            .map_or(&NONE, |linkerd| &linkerd.annotations)
+    }
+
     /// Looks up a TCP port by name.
     pub fn port(&self, name: &str) -> Option<u16> {
         let found = self
@@ -159,6 +184,7 @@ pub(crate) fn parse(pod: &core::Pod) -> Parsed<Pod> {
         topology: runs_gateway
             .then(|| topology::parse(meta, &mut problems))
             .flatten(),
+        linkerd: None,
     };
     Parsed { value, problems }
 }

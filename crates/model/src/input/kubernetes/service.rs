@@ -1,11 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Model of a Service.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use kinds::linkerd::annotations::Annotations;
 use proto::waypoint;
 use proto::workload::{AppProtocol, IpFamilies};
 
@@ -38,6 +40,30 @@ pub(crate) struct Service {
     pub ingress: Option<IngressUse>,
     /// Whether its pods accept traffic that bypasses the waypoint, if set.
     pub bypass: Option<Bypass>,
+    /// Its own Linkerd annotations. Empty while Linkerd support is off.
+    pub linkerd: Annotations,
+    /// The `appProtocol` of its ports, as written. Empty while Linkerd support is off.
+    pub app_protocols: BTreeMap<u16, String>,
+}
+
+impl Service {
+    /// Adds what is read only if Linkerd support is on.
+    pub(crate) fn read_linkerd(&mut self, service: &core::Service) {
+        self.linkerd = Annotations::of(&service.metadata);
+        let ports = service
+            .spec
+            .iter()
+            .flat_map(|spec| spec.ports.iter().flatten());
+        let declared =
+            ports.filter_map(|port| Some((port_number(port.port)?, port.app_protocol.clone()?)));
+        self.app_protocols = declared.collect();
+    }
+
+    /// The number of the port with this name.
+    pub(crate) fn port_named(&self, name: &str) -> Option<u16> {
+        let found = self.ports.iter().find(|port| port.name == name);
+        found.map(|port| port.port)
+    }
 }
 
 /// The waypoint configuration of a Service or ServiceEntry.
@@ -148,6 +174,8 @@ pub(crate) fn parse(service: &core::Service) -> Option<Parsed<Service>> {
         bypass: Bypass::parse(&service.metadata),
         waypoint: ServiceWaypoint::parse(&service.metadata),
         ingress: parse_ingress_use(&labels),
+        linkerd: Annotations::default(),
+        app_protocols: BTreeMap::new(),
     };
     Some(Parsed { value, problems })
 }

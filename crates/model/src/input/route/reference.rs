@@ -23,13 +23,15 @@ pub(crate) enum ParentKey {
     Service(NamespacedName),
     /// A ServiceEntry, with all its hosts.
     ServiceEntry(NamespacedName),
+    /// One of Linkerd's EgressNetworks.
+    EgressNetwork(NamespacedName),
 }
 
 impl ParentKey {
     /// The object's name.
     pub(crate) fn name(&self) -> &NamespacedName {
         match self {
-            Self::Service(name) | Self::ServiceEntry(name) => name,
+            Self::Service(name) | Self::ServiceEntry(name) | Self::EgressNetwork(name) => name,
         }
     }
 
@@ -38,6 +40,11 @@ impl ParentKey {
         match self {
             Self::Service(name) => TargetKey::Service(name.clone()),
             Self::ServiceEntry(name) => TargetKey::ServiceEntry(name.clone()),
+            // No policy can target it, but those of its namespace apply as to a ServiceEntry.
+            Self::EgressNetwork(name) => TargetKey::ServiceEntry(NamespacedName::new(
+                name.namespace.clone(),
+                format!("EgressNetwork/{}", name.name),
+            )),
         }
     }
 }
@@ -72,10 +79,14 @@ impl Parent {
         })
     }
 
-    /// Whether the reference selects this port. Without `port` and `sectionName` it selects all ports.
+    /// Whether the reference selects this port. Without `port` and `sectionName` it selects all ports of a service,
+    /// and none of an EgressNetwork.
     pub(crate) fn selects(&self, port: &ServicePort) -> bool {
         let section = self.reference.section_name.as_deref();
         let port_filter = self.reference.port;
+        if matches!(self.object, ParentKey::EgressNetwork(_)) {
+            return port_filter == Some(port.port.into());
+        }
         section.is_none_or(|name| name.is_empty() || *name == port.name)
             && port_filter.is_none_or(|number| number == i64::from(port.port))
     }
@@ -125,6 +136,12 @@ pub(crate) enum Reference {
         port: Option<u16>,
         /// The DestinationRule subset.
         subset: Option<String>,
+    },
+    /// The address that the client connected to, in one of Linkerd's EgressNetworks.
+    EgressNetwork {
+        name: NamespacedName,
+        /// Defaults to the port that the client connected to.
+        port: Option<u16>,
     },
     Invalid(ResolveError),
 }

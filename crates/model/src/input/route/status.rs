@@ -11,7 +11,9 @@ use serde_json::{Value, json};
 
 use super::reference::gateway_kind;
 use super::tables::AttachedRoute;
-use super::{ErrorReason, Parent, ResolveError, Route, RouteError, RouteId, tables, tcp_ports};
+use super::{
+    ErrorReason, Parent, ParentKey, ResolveError, Route, RouteError, RouteId, tables, tcp_ports,
+};
 use crate::input::kubernetes::service::ServicePort;
 use crate::input::waypoint::binding::Binding;
 use crate::status::{Condition, Verdict, condition, summarize};
@@ -109,10 +111,20 @@ fn check_attachment(
     parent: &Parent,
     service: Option<ParentService<'_>>,
 ) -> Result<(), (&'static str, String)> {
+    let is_egress = matches!(parent.object, ParentKey::EgressNetwork(_));
     let Some(service) = service else {
         let name = parent.object.name();
-        return Err(("NoMatchingParent", format!("there is no service {name}")));
+        let kind = if is_egress {
+            "EgressNetwork"
+        } else {
+            "service"
+        };
+        return Err(("NoMatchingParent", format!("there is no {kind} {name}")));
     };
+    if is_egress && parent.reference.port.is_none() {
+        let message = "a reference to an EgressNetwork must have a port";
+        return Err(("NoMatchingParent", message.to_owned()));
+    }
     let selected: Vec<_> = tcp_ports(service.ports)
         .filter(|(port, _)| parent.selects(port))
         .collect();

@@ -153,18 +153,18 @@ impl TrafficBlock {
 
 /// Builds the waypoint config of a service.
 pub(crate) fn service_config(
-    service: ServedService<'_>,
+    service: &ServedService<'_>,
     resolver: &impl Resolver,
 ) -> wire::Service {
     let ports = tcp_ports(service.ports).map(|(port, protocol)| {
         let mut message = wire::Port {
             number: port.port.into(),
             protocol: protocol.into(),
-            tables: port_tables(&service, port, protocol, resolver),
+            tables: port_tables(service, port, protocol, resolver),
             traffic_policy: None,
             with_plugins: None,
         };
-        match resolver.policy(&service, port.port) {
+        match resolver.policy(service, port.port) {
             Ok(policy) => message.traffic_policy = policy,
             Err(error) => {
                 let block = TrafficBlock {
@@ -190,6 +190,7 @@ pub(crate) fn service_config(
         default_retry: None,
         backends: Vec::new(),
         plugins: Vec::new(),
+        other_ports: None,
     }
 }
 

@@ -44,7 +44,10 @@ const HTTP_RULE: &str = "waypoint.HttpRule";
 /// # Errors
 /// If `body` is not a valid message of this type.
 pub fn resource(kind: ResourceType, body: &[u8]) -> Result<Value, Box<dyn std::error::Error>> {
-    let descriptor = descriptor(kind);
+    render(descriptor(kind), body)
+}
+
+fn render(descriptor: MessageDescriptor, body: &[u8]) -> Result<Value, Box<dyn std::error::Error>> {
     let options = SerializeOptions::new().stringify_64_bit_integers(false);
     let mut value = DynamicMessage::decode(descriptor.clone(), body)?
         .serialize_with_options(serde_json::value::Serializer, &options)?;
@@ -112,6 +115,10 @@ fn adjust(message: &str, value: &mut Value) {
             set_default("scope", json!("GLOBAL"));
             set_default("action", json!("ALLOW"));
             set_default("rules", json!([]));
+            let inbound = DESCRIPTORS.get_message_by_name("culvert.inbound.InboundPolicy");
+            if let Some((inbound, encoded)) = inbound.zip(value.get_mut("atWaypoints")) {
+                *encoded = render(inbound, &bytes(encoded)).unwrap_or_default();
+            }
         }
         "waypoint.Policy" => {
             set_default("action", json!("ALLOW"));

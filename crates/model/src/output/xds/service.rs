@@ -134,7 +134,45 @@ pub(crate) fn host(host: EntryHost<'_>, input: ServiceInput<'_>) -> wire::Servic
     }
 }
 
-/// The fields that both kinds of service share.
+/// What ztunnel does with a connection to a service of address ranges that has no waypoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Unrouted {
+    Passed,
+    Rejected,
+}
+
+/// Builds the message for address ranges outside the cluster. It has no ports and no endpoints.
+pub(crate) fn external_ranges(
+    (hostname, ranges): (&str, &[IpNet]),
+    (visibility, unrouted): (Visibility, Unrouted),
+    created: Option<i64>,
+    input: ServiceInput<'_>,
+) -> wire::Service {
+    wire::Service {
+        hostname: hostname.to_owned(),
+        addresses: ranges
+            .iter()
+            .map(|net| range(input.network, *net))
+            .collect(),
+        load_balancing: (unrouted == Unrouted::Passed).then(|| wire::LoadBalancing {
+            mode: Mode::Passthrough.into(),
+            health_policy: HealthPolicy::AllowAll.into(),
+            ..wire::LoadBalancing::default()
+        }),
+        visibility: match visibility {
+            Visibility::Public => wire::service::Visibility::Public,
+            Visibility::Namespace | Visibility::None => wire::service::Visibility::Namespace,
+        }
+        .into(),
+        service_entry: Some(wire::service::ServiceEntry {
+            created: created.unwrap_or_default(),
+            export_to: Vec::new(),
+        }),
+        ..common(input, None)
+    }
+}
+
+/// The fields that all kinds of service share.
 fn common(input: ServiceInput<'_>, ingress: Option<IngressUse>) -> wire::Service {
     let bound = matches!(input.waypoint, Binding::Bound { .. });
     let ingress = ingress.or(input.namespace.ingress);

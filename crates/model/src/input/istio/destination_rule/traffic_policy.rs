@@ -185,6 +185,7 @@ fn outliers(
         ],
     );
     wire::OutlierDetection {
+        max_probation_ejection: None,
         consecutive_5xx: diag.number(
             at,
             "consecutive5xxErrors",

@@ -159,6 +159,7 @@ fn parse_match(
             query,
             method,
             grpc: None,
+            condition: None,
             prefix_length: u32::try_from(prefix_length).unwrap_or_default(),
         },
     })

@@ -1,0 +1,282 @@
+// SPDX-License-Identifier: Apache-2.0
+//! EgressNetworks in the index. Each becomes a service with address ranges, like a ServiceEntry with `resolution: NONE`.
+//!
+//! | policy | with a waypoint | without |
+//! |---|---|---|
+//! | `Allow` | routes apply, and other traffic passes | all traffic passes |
+//! | `Deny` | routes apply, and other traffic is rejected | the service has no endpoint, so ztunnel rejects all traffic |
+//!
+//! The ranges that are sent for one namespace are disjoint, so proxies need not know Linkerd's precedence.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use kinds::{Kind, ObjectKey};
+use proto::waypoint as wire;
+use proto::workload::AppProtocol;
+
+use super::route_tables::ParentPort;
+use super::routes::NEEDS_WAYPOINT;
+use crate::index::derive::service_resource;
+use crate::index::{Derived, Index};
+use crate::input::istio::mesh_config::Visibility;
+use crate::input::kubernetes::namespace::Namespace;
+use crate::input::kubernetes::service::{ServicePort, TargetPort, port_number};
+use crate::input::linkerd::egress::{
+    Block, EgressNetwork, GLOBAL_NAMESPACE, Refusal, TrafficPolicy, hostname, subtract,
+};
+use crate::input::route::{ParentKey, status};
+use crate::input::waypoint::binding::{Binding, DestinationKind};
+use crate::input::waypoint::status::waypoint_bound;
+use crate::object::NamespacedName;
+use crate::output::xds::service::{self, ServiceInput, Unrouted};
+use crate::output::xds::workload::host_key;
+use crate::status::{Condition, Verdict, WAYPOINT_MISSING, condition};
+
+impl Index {
+    fn egress_network(&self, name: &NamespacedName) -> Option<&EgressNetwork> {
+        self.store.linkerd_outbound.egress_networks.get(name)
+    }
+
+    fn egress_denies(&self, name: &NamespacedName) -> bool {
+        (self.egress_network(name)).is_some_and(|network| network.policy == TrafficPolicy::Deny)
+    }
+
+    /// The blocks of a namespace's EgressNetworks by precedence: the smallest, then the oldest, then by name.
+    fn egress_blocks(&self, namespace: &str) -> Vec<(&NamespacedName, &Block)> {
+        let networks = self.store.linkerd_outbound.egress_networks.iter();
+        let networks = networks.filter(|(name, _)| *name.namespace == *namespace);
+        let blocks = networks.flat_map(|(name, network)| {
+            network
+                .blocks
+                .iter()
+                .map(move |block| (network.created, name, block))
+        });
+        let mut blocks: Vec<_> = blocks.collect();
+        blocks.sort_by_key(|(created, name, block)| (block.size, *created, *name));
+        blocks
+            .into_iter()
+            .map(|(_, name, block)| (name, block))
+            .collect()
+    }
+
+    /// The EgressNetwork that applies to a client's connections to an address, and whether its policy is `Deny`.
+    pub fn linkerd_egress(&self, ip: IpAddr, client_ns: &str) -> Option<(ObjectKey, bool)> {
+        let mut blocks = self.egress_blocks(client_ns);
+        if blocks.is_empty() {
+            blocks = self.egress_blocks(GLOBAL_NAMESPACE);
+        }
+        let contains = |block: &Block| block.ranges.iter().any(|range| range.contains(&ip));
+        let (name, _) = blocks.into_iter().find(|(_, block)| contains(block))?;
+        Some((name.key(Kind::EgressNetwork), self.egress_denies(name)))
+    }
+
+    /// The ports that its routes name.
+    pub(in crate::index) fn egress_ports(&self, name: &NamespacedName) -> Vec<ServicePort> {
+        let routes = self.routes_for(&ParentKey::EgressNetwork(name.clone()));
+        let parents = routes.iter().flat_map(|route| &route.parents);
+        let numbers: BTreeSet<u16> = parents
+            .filter_map(|parent| port_number(parent.reference.port?))
+            .collect();
+        let port = |port| ServicePort {
+            name: String::new(),
+            port,
+            target: TargetPort::Number(port),
+            protocol: AppProtocol::Unknown,
+            waypoint_protocol: Some(wire::Protocol::Detect),
+        };
+        numbers.into_iter().map(port).collect()
+    }
+
+    pub(in crate::index) fn egress_binding(
+        &self,
+        name: &NamespacedName,
+        gateways: &mut Vec<NamespacedName>,
+    ) -> Option<Binding> {
+        let waypoint = &self.egress_network(name)?.waypoint;
+        Some(self.bind_service(waypoint, name, Visibility::Public, gateways))
+    }
+
+    pub(in crate::index) fn derive_egress_network(&self, name: &NamespacedName) -> Option<Derived> {
+        let network = self.egress_network(name)?;
+        let mut derived = Derived::default();
+        let binding = self.egress_binding(name, &mut derived.gateways)?;
+        let is_bound = matches!(binding, Binding::Bound { .. });
+        let blocks = self.egress_blocks(&name.namespace);
+        let (mut ranges, mut taken) = (Vec::new(), Vec::new());
+        for (owner, block) in &blocks {
+            if *owner == name {
+                ranges.extend(subtract(&block.ranges, &taken));
+            }
+            taken.extend(&block.ranges);
+        }
+        let is_global = *name.namespace == *GLOBAL_NAMESPACE;
+        let global = (!is_global).then(|| self.egress_blocks(GLOBAL_NAMESPACE));
+        let global: Vec<IpNet> = global
+            .iter()
+            .flatten()
+            .flat_map(|(_, block)| block.ranges.clone())
+            .collect();
+        let mut add = |host: &str, mut ranges: Vec<IpNet>, waypoint: &Binding, unrouted| {
+            // Proxies prefer a single address to any range, so those of the global networks are repeated.
+            let is_single = |range: &&IpNet| range.prefix_len() == range.max_prefix_len();
+            let singles = global.iter().filter(is_single);
+            let singles: Vec<_> = singles
+                .filter(|ip| ranges.iter().any(|range| range.contains(*ip)))
+                .collect();
+            ranges.extend(singles);
+            let ranges = Vec::from_iter(BTreeSet::from_iter(ranges));
+            let input = ServiceInput {
+                name,
+                namespace: &Namespace::default(),
+                network: self.network(),
+                waypoint,
+            };
+            let visibility = if is_global {
+                Visibility::Public
+            } else {
+                Visibility::Namespace
+            };
+            let message = service::external_ranges(
+                (host, &ranges),
+                (visibility, unrouted),
+                network.created,
+                input,
+            );
+            derived
+                .resources
+                .push(service_resource(host_key(&name.namespace, host), message));
+        };
+        let host = hostname(name);
+        let unrouted = match network.policy == TrafficPolicy::Deny && !is_bound {
+            true => Unrouted::Rejected,
+            false => Unrouted::Passed,
+        };
+        add(&host, ranges, &binding, unrouted);
+        // A namespace with its own networks is exempt from the global ones, also where its own do not apply.
+        let exempt = subtract(&global, &taken);
+        if !exempt.is_empty() && blocks.first().is_some_and(|(first, _)| *first == name) {
+            let host = format!("{}.{}.exempt.linkerd.invalid", name.name, name.namespace);
+            add(&host, exempt, &Binding::Unbound, Unrouted::Passed);
+        }
+        let parent = ParentKey::EgressNetwork(name.clone());
+        derived.waypoint_resources =
+            self.waypoint_resources(&parent, &host, &self.egress_ports(name), &binding);
+        derived.conditions.push(accepted(network.refusal));
+        derived
+            .conditions
+            .extend(waypoint_bound(&binding, None, DestinationKind::Service));
+        let is_annotated = self
+            .store
+            .linkerd_outbound
+            .annotations(&name.key(Kind::EgressNetwork))
+            .is_some();
+        let effect = match network.policy {
+            TrafficPolicy::Deny if !self.routes_for(&parent).is_empty() => Some(
+                "ztunnel rejects all connections to its ranges, also those that its routes allow",
+            ),
+            TrafficPolicy::Allow if is_annotated => Some("its annotations have no effect"),
+            TrafficPolicy::Allow | TrafficPolicy::Deny => None,
+        };
+        derived
+            .conditions
+            .extend(effect.filter(|_| !is_bound).map(|effect| {
+                let message = format!("{NEEDS_WAYPOINT}: {effect}");
+                condition(
+                    WAYPOINT_MISSING,
+                    Verdict::True,
+                    "NoWaypointForEgressNetwork",
+                    message,
+                )
+            }));
+        Some(derived)
+    }
+
+    /// Makes the traffic policy apply to the traffic on a port that none of its routes matches.
+    pub(super) fn add_traffic_policy(&self, own: &ParentPort<'_>, port: &mut wire::Port) {
+        let denies = self.egress_denies(own.name);
+        for table in &mut port.tables {
+            if !table.http.is_empty() {
+                table.http.push(match denies {
+                    true => own.last_route(forbidden(own.name)),
+                    false => own.default_route(),
+                });
+            } else if !table.tls.is_empty() && !denies {
+                table.tls.push(wire::TlsRoute {
+                    namespace: own.name.namespace.to_string(),
+                    name: own.name.name.to_string(),
+                    created: i64::MAX,
+                    hostnames: vec!["*".to_owned()],
+                    backends: own.tcp_backends(),
+                });
+            }
+        }
+        let other = self.other_egress_ports(own.name);
+        if denies {
+            // With protocol detection, a connection that is not HTTP would pass the HTTP routes.
+            port.set_protocol(wire::Protocol::Tcp);
+        }
+        if port
+            .tables
+            .iter()
+            .all(|table| !table.client_namespace.is_empty())
+        {
+            port.tables.extend(other.tables);
+        }
+    }
+
+    /// The configuration of the ports that no route names.
+    pub(super) fn other_egress_ports(&self, name: &NamespacedName) -> wire::Port {
+        let denial = wire::RouteTable {
+            tcp: vec![wire::TcpRoute {
+                namespace: name.namespace.to_string(),
+                name: name.name.to_string(),
+                created: 0,
+                backends: vec![wire::TcpBackend {
+                    weight: 1,
+                    target: Some(wire::tcp_backend::Target::Invalid(denial(name))),
+                }],
+            }],
+            ..wire::RouteTable::default()
+        };
+        wire::Port {
+            protocol: wire::Protocol::Tcp.into(),
+            tables: Vec::from_iter(self.egress_denies(name).then_some(denial)),
+            ..wire::Port::default()
+        }
+    }
+}
+
+fn denial(name: &NamespacedName) -> String {
+    format!("EgressNetwork {name} denies traffic that matches none of its routes")
+}
+
+fn forbidden(name: &NamespacedName) -> wire::HttpRule {
+    wire::HttpRule {
+        name: "deny".to_owned(),
+        direct_response: Some(wire::DirectResponse {
+            status: 403,
+            body: denial(name).into(),
+        }),
+        ..wire::HttpRule::default()
+    }
+}
+
+/// The `Accepted` condition, with Linkerd's reasons where it has one.
+fn accepted(refusal: Option<Refusal>) -> Condition {
+    let (verdict, reason, message) = match refusal {
+        None => (Verdict::True, "Accepted", ""),
+        Some(Refusal::Overlap) => (
+            Verdict::False,
+            "EgressReasonNetworkOverlap",
+            "spec.networks: overlaps the cluster's networks, and applies only outside them",
+        ),
+        Some(Refusal::Invalid) => (
+            Verdict::False,
+            "UnsupportedValue",
+            "has an invalid or unknown field, and so denies traffic that matches no route",
+        ),
+    };
+    status::accepted(verdict, reason, message.to_owned())
+}

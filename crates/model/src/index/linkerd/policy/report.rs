@@ -1,0 +1,191 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The status of routes at their Servers, and the findings that depend on several of Linkerd's policy resources.
+
+use std::collections::{BTreeSet, HashSet};
+
+use kinds::{Kind, ObjectKey};
+use linkerd_policy::{NamespacePolicies, Resource, Rules, ServerRoute, Source};
+
+use super::SharedPolicy;
+use crate::index::{Findings, Index};
+use crate::input::istio::mesh_config::Visibility;
+use crate::input::route::status::{self, ParentStatus, RESOLVED_WAYPOINTS};
+use crate::input::route::{Route, RouteId};
+use crate::object::{NamespacedName, Problem};
+use crate::status::{Verdict, condition};
+
+impl Index {
+    /// The status of a route for each of its Server parents.
+    pub(in crate::index) fn server_parents(
+        &self,
+        id: &RouteId,
+        route: &Route,
+    ) -> Vec<ParentStatus> {
+        let namespace = &*id.name.namespace;
+        let Some(policies) = self.linkerd_policies(namespace) else {
+            return Vec::new();
+        };
+        let Some(Resource::Route(own)) = policies.get(id.kind, &id.name.name) else {
+            return Vec::new();
+        };
+        let parents = own.parents.iter().map(|parent| {
+            let refusal = refusal(policies, id.kind, own, &parent.name);
+            let is_attached = refusal.is_none();
+            let mut conditions = status::parent_conditions(route, refusal, &[]);
+            let mut shared = self.policies_of_server(namespace, &parent.name);
+            let unserved =
+                shared.any(|shared| shared.captured > 0 && shared.policy.waypoints.is_empty());
+            conditions.extend(is_attached.then(|| match unserved {
+                true => condition(
+                    RESOLVED_WAYPOINTS,
+                    Verdict::False,
+                    "NoWaypoint",
+                    needs_waypoint(&parent.name),
+                ),
+                false => {
+                    let message = "every ambient pod of the Server has a waypoint";
+                    condition(
+                        RESOLVED_WAYPOINTS,
+                        Verdict::True,
+                        RESOLVED_WAYPOINTS,
+                        message,
+                    )
+                }
+            }));
+            ParentStatus {
+                reference: parent.clone(),
+                conditions,
+            }
+        });
+        parents.collect()
+    }
+
+    fn policies_of_server<'s>(
+        &'s self,
+        namespace: &'s str,
+        server: &'s str,
+    ) -> impl Iterator<Item = &'s SharedPolicy> {
+        let shared = self
+            .store
+            .linkerd_policies
+            .shared_in(namespace)
+            .map(|(_, shared)| shared);
+        shared.filter(
+            move |shared| matches!(&shared.policy.source, Source::Server(name) if name == server),
+        )
+    }
+
+    /// Reports missing references, Servers that lose a port, and routes that an ambient pod cannot enforce.
+    pub(in crate::index) fn check_linkerd_policies(&self, findings: &mut Findings) {
+        let store = &self.store.linkerd_policies;
+        let mut found = BTreeSet::new();
+        for namespace in store.resources.namespaces() {
+            let Some(policies) = self.linkerd_policies(namespace) else {
+                continue;
+            };
+            let key = |kind, name: &str| ObjectKey::namespaced(kind, namespace, name);
+            for kind in [Kind::LinkerdAuthorizationPolicy, Kind::ServerAuthorization] {
+                for (name, resource) in policies.list(kind) {
+                    let problems = policies.unresolved(resource).into_iter();
+                    found.extend(problems.map(|problem| {
+                        (key(kind, name), Problem::new(problem.field, problem.reason))
+                    }));
+                }
+            }
+            for (kind, name, route) in policies.routes() {
+                let attached = route.parents.iter().map(|parent| parent.name.as_str());
+                for server in
+                    attached.filter(|server| refusal(policies, kind, route, server).is_none())
+                {
+                    let waypoint = self.lacks_waypoint(namespace, server);
+                    let waypoint =
+                        waypoint.then(|| Problem::new("spec.parentRefs", needs_waypoint(server)));
+                    let problems = waypoint.into_iter().chain(filters(route));
+                    found.extend(problems.map(|problem| (key(kind, name), problem)));
+                }
+            }
+        }
+        let mut seen = HashSet::new();
+        for (name, workload) in store.pods.iter().chain(&store.external_workloads) {
+            let policies = self.linkerd_policies(&name.namespace);
+            let Some(policies) = policies.filter(|_| seen.insert((&name.namespace, workload)))
+            else {
+                continue;
+            };
+            for (server, older, port) in policies.conflicts(workload) {
+                let reason = format!(
+                    "the older Server {older} also selects port {port} of a workload, and applies there"
+                );
+                let key = ObjectKey::namespaced(Kind::LinkerdServer, &*name.namespace, server);
+                found.insert((key, Problem::new("spec.port", reason)));
+            }
+        }
+        for (key, problem) in found {
+            findings.entry(key).or_default().push(problem);
+        }
+    }
+
+    /// Whether a pod of the Server has no waypoint. Without pods, as in a folder of manifests, whether no Service of
+    /// the namespace has one.
+    pub(in crate::index) fn lacks_waypoint(&self, namespace: &str, server: &str) -> bool {
+        let mut shared = self.policies_of_server(namespace, server).peekable();
+        if shared.peek().is_some() {
+            return shared.any(|shared| shared.policy.waypoints.is_empty());
+        }
+        let mut services = self
+            .store
+            .objects_in(namespace)
+            .into_iter()
+            .flat_map(|ns| &ns.services);
+        services.all(|(name, service)| {
+            let (name, mut requested) = (NamespacedName::new(namespace, name.clone()), Vec::new());
+            self.bind_service(&service.waypoint, &name, Visibility::Public, &mut requested);
+            requested.is_empty()
+        })
+    }
+}
+
+/// The condition reason and the message if a route does not apply to a Server.
+fn refusal(
+    policies: NamespacePolicies<'_>,
+    kind: Kind,
+    route: &ServerRoute,
+    server: &str,
+) -> Option<(&'static str, String)> {
+    if let Some(refusal) = &route.refusal {
+        return Some(("UnsupportedValue", refusal.clone()));
+    }
+    let Some(protocol) = policies.protocol(server) else {
+        return Some((
+            "NoMatchingParent",
+            format!("spec.parentRefs: there is no Server {server}"),
+        ));
+    };
+    if kind != Kind::GRPCRoute && policies.has_grpc_routes(server) {
+        let message =
+            format!("spec.parentRefs: Server {server} has a GRPCRoute, which takes precedence");
+        return Some(("RouteReasonConflicted", message));
+    }
+    (protocol.route_kind() != Some(kind.name())).then(|| {
+        let message = format!(
+            "spec.parentRefs: the proxyProtocol of Server {server} does not use this kind of route"
+        );
+        ("UnsupportedValue", message)
+    })
+}
+
+fn needs_waypoint(server: &str) -> String {
+    format!(
+        "Server {server} needs a waypoint to enforce routes for ambient pods, which deny all connections to its port \
+         until their Service has the label istio.io/use-waypoint"
+    )
+}
+
+fn filters(route: &ServerRoute) -> Option<Problem> {
+    let index = match &route.rules {
+        Rules::Http(rules) => rules.iter().position(|rule| !rule.filters.is_empty()),
+        Rules::Grpc(rules) => rules.iter().position(|rule| !rule.filters.is_empty()),
+    }?;
+    let reason = "only a sidecar applies the filters of a Server's route; an ambient pod's matching requests get a 403";
+    Some(Problem::new(format!("spec.rules[{index}].filters"), reason))
+}

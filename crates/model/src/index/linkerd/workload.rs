@@ -1,0 +1,173 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Linkerd's part of Workloads and service ports: who speaks Linkerd's TLS, and which ports are skipped or opaque.
+
+use std::borrow::Cow;
+
+use kinds::linkerd::PortSet;
+use kinds::linkerd::annotations::{self, Annotations};
+use proto::{waypoint, workload as wire};
+
+use crate::index::Index;
+use crate::input::kubernetes::namespace::Namespace;
+use crate::input::kubernetes::pod::{Health, Pod, PodNetwork, Tunnel};
+use crate::input::kubernetes::service::{Service, ServicePort};
+use crate::input::linkerd::external_workload::{self, External};
+use crate::object::NamespacedName;
+use crate::wellknown;
+
+/// The `appProtocol` of a Service port that is relayed as bytes.
+const OPAQUE_PROTOCOL: &str = "linkerd.io/opaque";
+
+impl Index {
+    /// Whether a pod's labels or annotations ask for it to be captured. The node agent's own selectors and excluded
+    /// namespaces are not known here.
+    pub(in crate::index) fn is_enrolled(&self, namespace: &Namespace, pod: &Pod) -> bool {
+        let modes =
+            [&*pod.labels, &namespace.labels].map(|labels| labels.get(wellknown::DATAPLANE_MODE));
+        let by_label = match modes.map(|mode| mode.map(String::as_str)) {
+            [Some("none"), _] => Some(false),
+            [Some("ambient"), _] | [_, Some("ambient")] => Some(true),
+            [_, Some("none")] => Some(false),
+            _ => None,
+        };
+        let by_annotation = || {
+            let [own, inherited] = [pod.linkerd_annotations(), &namespace.linkerd]
+                .map(|all| all.get(annotations::INJECT));
+            self.linkerd()
+                .is_some_and(|settings| settings.inject_enrols)
+                && annotations::requests_mesh(own, inherited)
+        };
+        pod.network == PodNetwork::Own
+            && pod.sidecar().is_none()
+            && by_label.unwrap_or_else(by_annotation)
+    }
+
+    /// The Linkerd field of a pod's Workload. `None` if the pod does not speak Linkerd's TLS.
+    pub(in crate::index) fn linkerd_of_pod(
+        &self,
+        name: &NamespacedName,
+        namespace: &Namespace,
+        pod: &Pod,
+    ) -> Option<Box<wire::Linkerd>> {
+        let server_name = self
+            .linkerd()?
+            .identity(&name.namespace, &pod.service_account);
+        let mut field = wire::Linkerd {
+            server_name,
+            ..wire::Linkerd::default()
+        };
+        // A ready pod that is not captured yet cannot answer TLS. One that is not ready is captured before it starts.
+        let is_starting = pod.health == Health::NotReady && self.is_enrolled(namespace, pod);
+        let is_waypoint =
+            pod.tunnel == Tunnel::Native && pod.labels.contains_key(wellknown::GATEWAY_NAME);
+        if let Some(sidecar) = pod.sidecar() {
+            field.sidecar = true;
+            field.inbound_port = sidecar.inbound_port.into();
+            field.skipped_ports = wire_ports(&sidecar.skipped);
+            let opaque =
+                self.opaque_ports(pod.linkerd_annotations(), namespace, &|name| pod.port(name));
+            field.opaque_ports = wire_ports(&opaque);
+        } else if pod.tunnel == Tunnel::Captured || (pod.tunnel == Tunnel::None && is_starting) {
+            let skipped = pod
+                .linkerd_annotations()
+                .inherited(&namespace.linkerd, annotations::SKIP_INBOUND_PORTS);
+            field.skipped_ports =
+                wire_ports(&PortSet::parse(skipped.unwrap_or_default(), &|name| pod.port(name)).0);
+        } else if !is_waypoint {
+            return None;
+        }
+        Some(Box::new(field))
+    }
+
+    /// The opaque ports of a pod or Service: by its annotation, else its namespace's, else the default list. `named`
+    /// resolves its port names.
+    pub(in crate::index) fn opaque_ports(
+        &self,
+        own: &Annotations,
+        namespace: &Namespace,
+        named: &dyn Fn(&str) -> Option<u16>,
+    ) -> PortSet {
+        match own.inherited(&namespace.linkerd, annotations::OPAQUE_PORTS) {
+            Some(text) => PortSet::parse(text, named).0,
+            None => self
+                .linkerd()
+                .iter()
+                .flat_map(|settings| settings.opaque_ports.iter().cloned())
+                .collect(),
+        }
+    }
+
+    /// A Service's ports, with the opaque ones as TCP. As in Linkerd, `appProtocol` wins over the annotation. The
+    /// default list applies only to ports whose protocol would be detected.
+    pub(in crate::index) fn with_opaque_ports<'a>(
+        &self,
+        namespace: &Namespace,
+        service: &'a Service,
+    ) -> Cow<'a, [ServicePort]> {
+        if self.linkerd().is_none() {
+            return Cow::Borrowed(&service.ports);
+        }
+        let own = &service.linkerd;
+        let opaque = self.opaque_ports(own, namespace, &|name| service.port_named(name));
+        let is_annotated = own
+            .inherited(&namespace.linkerd, annotations::OPAQUE_PORTS)
+            .is_some();
+        let mut ports = service.ports.clone();
+        for port in &mut ports {
+            let Some(protocol) = &mut port.waypoint_protocol else {
+                continue;
+            };
+            let is_opaque = match service.app_protocols.get(&port.port) {
+                Some(declared) => declared == OPAQUE_PROTOCOL,
+                None => {
+                    opaque.contains(port.port)
+                        && (is_annotated || *protocol == waypoint::Protocol::Detect)
+                }
+            };
+            if is_opaque {
+                *protocol = waypoint::Protocol::Tcp;
+            }
+        }
+        Cow::Owned(ports)
+    }
+
+    /// Turns the Workload of a WorkloadEntry into that of the ExternalWorkload that it was read from.
+    pub(in crate::index) fn complete_external(
+        &self,
+        namespace: &Namespace,
+        external: &External,
+        message: &mut wire::Workload,
+    ) {
+        message.name = external_workload::origin(&message.name).1.to_owned();
+        let cluster = &self.mesh.cluster_id;
+        message.uid = format!(
+            "{cluster}/workload.linkerd.io/ExternalWorkload/{}/{}",
+            message.namespace, message.name
+        );
+        if external.health == Health::NotReady {
+            message.set_status(wire::WorkloadStatus::Unhealthy);
+        }
+        let skipped = external.annotations.get(annotations::SKIP_INBOUND_PORTS);
+        message.linkerd = Some(Box::new(wire::Linkerd {
+            server_name: external.server_name.clone(),
+            inbound_port: external.inbound_port.into(),
+            sidecar: true,
+            skipped_ports: wire_ports(&PortSet::parse(skipped.unwrap_or_default(), &|_| None).0),
+            uri_identity: external.uri_identity.clone(),
+            opaque_ports: wire_ports(
+                &self.opaque_ports(&external.annotations, namespace, &|_| None),
+            ),
+        }));
+        self.set_opaque_ports(kinds::Kind::ExternalWorkload, message);
+    }
+}
+
+pub(super) fn wire_ports(ports: &PortSet) -> Vec<wire::linkerd::PortRange> {
+    let ranges = ports.ranges().iter();
+    ranges
+        .map(|range| wire::linkerd::PortRange {
+            first: (*range.start()).into(),
+            last: (*range.end()).into(),
+        })
+        .collect()
+}

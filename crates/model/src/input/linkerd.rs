@@ -1,0 +1,10 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Linkerd's resources and annotations. They are read only if Linkerd support is enabled.
+
+pub(crate) mod egress;
+pub(crate) mod external_workload;
+pub(crate) mod profile;
+pub(crate) mod rate_limit;
+pub(crate) mod route;
+pub(crate) mod traffic;
+pub(crate) mod workload;
