@@ -6,7 +6,7 @@
 //! | [`authenticate`] | Authenticates a caller by its service account token, and authorizes the identity that it requests. |
 //! | [`signing`] | Validates the CA's certificates and key, creates a self-managed root, and signs CSRs. |
 //! | `rotation` | Decides which step of a root rotation is safe, from the certificates that all replicas have issued. |
-//! | `source` | Loads the CA's certificates and key from files or Secrets. |
+//! | `source` | Loads the CA's certificates and key from files, Istio's Secrets or Linkerd's issuer. |
 //! | `reload` | Keeps the active CA while its source changes. |
 
 pub mod authenticate;
@@ -19,4 +19,4 @@ mod source;
 
 pub use reload::{CaChanges, CaReport, ReloadableCa};
 pub use rotation::ReplicaRecord;
-pub use source::{CaSource, SecretPoller};
+pub use source::{CaSource, LinkerdObjects, SecretPoller};

@@ -7,11 +7,12 @@
 mod report;
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::{Mutex, RwLock};
-use spiffe::SpiffeId;
+use spiffe::{LinkerdDomain, SpiffeId};
 use time::OffsetDateTime;
 
 pub use self::report::CaReport;
@@ -19,15 +20,22 @@ use crate::authenticate::Caller;
 use crate::rotation;
 use crate::rotation::issued::{Issuance, IssuedCertificates};
 use crate::rotation::replicas::{ReplicaCache, ReplicaRecord};
+use crate::rotation::sidecars::SidecarRoots;
 use crate::rotation::{BlockedStep, SignerChoice};
+use crate::signing::chain::FileNames;
 use crate::signing::material::CaMaterial;
 use crate::signing::serving::{ServingCertificate, ServingName};
-use crate::signing::{Ca, CaError, CertLifetimes, EXPIRY_WARNING_PERIOD, SignError};
+use crate::signing::{
+    Ca, CaError, CertLifetimes, EXPIRY_WARNING_PERIOD, SidecarCertificate, SidecarRequest,
+    SignError,
+};
 
 /// The active CA, and the desired one that it moves towards.
 #[derive(Debug)]
 pub struct ReloadableCa {
     lifetimes: CertLifetimes,
+    /// Set while Linkerd support is on.
+    linkerd: Option<LinkerdDomain>,
     active: RwLock<Ca>,
     desired: Mutex<DesiredCa>,
     issued: IssuedCertificates,
@@ -44,6 +52,7 @@ struct DesiredCa {
     /// The problem last logged.
     problem: Option<String>,
     blocked: Vec<BlockedStep>,
+    sidecars: SidecarRoots,
 }
 
 /// What changed in the active CA.
@@ -70,18 +79,44 @@ impl ReloadableCa {
         if ca.check_validity(now).is_ok() {
             ca.log_activation(now);
         }
+        let mut sidecars = SidecarRoots::default();
+        remember_bundle(&mut sidecars, material, &ca);
         Ok(Self {
             lifetimes,
+            linkerd: None,
             active: RwLock::new(ca.clone()),
             desired: Mutex::new(DesiredCa {
                 target: ca,
                 load_error: None,
                 problem: None,
                 blocked: Vec::new(),
+                sidecars,
             }),
             issued: IssuedCertificates::new(settle_time),
             replicas: Mutex::new(ReplicaCache::single_replica()),
         })
+    }
+
+    /// With a domain, workload certificates also carry their Linkerd name, and sidecars can get certificates.
+    #[must_use]
+    pub fn with_linkerd(self, linkerd: Option<LinkerdDomain>) -> Self {
+        Self { linkerd, ..self }
+    }
+
+    /// The domain of Linkerd's names, while Linkerd support is on.
+    pub fn linkerd(&self) -> Option<&LinkerdDomain> {
+        self.linkerd.as_ref()
+    }
+
+    /// Replaces the pods that have a Linkerd sidecar, each given with its `linkerd.io/trust-root-sha256`. Call it
+    /// between [`Self::set_desired`] and [`Self::advance`].
+    pub fn observe_sidecars<'a>(&self, pods: impl Iterator<Item = (impl Display, &'a str)>) {
+        let DesiredCa {
+            target, sidecars, ..
+        } = &mut *self.desired.lock();
+        sidecars.observe(pods, &target.bundle.anchors);
+        metrics::gauge!("culvert_linkerd_sidecars_with_other_roots")
+            .set(sidecars.behind().len() as f64);
     }
 
     /// Declares that other replicas may exist. Rotation steps that could affect them wait until their records are read.
@@ -130,7 +165,34 @@ impl ReloadableCa {
         now: SystemTime,
     ) -> Result<Vec<String>, SignError> {
         let ca = self.active();
-        let (chain, not_after) = ca.sign_with_expiry(csr_pem, identity, validity_seconds, now)?;
+        let (chain, not_after) =
+            ca.sign_with_expiry(csr_pem, identity, self.linkerd(), validity_seconds, now)?;
+        self.record_issued(&ca, caller, identity, not_after);
+        Ok(chain)
+    }
+
+    /// Issues a certificate that has only the Linkerd name of `identity`, and records it.
+    ///
+    /// # Errors
+    /// The identity has no such name, or the CA is outside its validity period.
+    pub fn sign_sidecar(
+        &self,
+        request: &SidecarRequest,
+        identity: &SpiffeId,
+        caller: &Caller,
+        now: SystemTime,
+    ) -> Result<SidecarCertificate, SignError> {
+        let name = self.linkerd().and_then(|domain| domain.name(identity));
+        let name = name.ok_or(SignError::RequestedNames(
+            "the identity has no Linkerd name",
+        ))?;
+        let ca = self.active();
+        let certificate = ca.sign_sidecar(request, &name, now)?;
+        self.record_issued(&ca, caller, identity, certificate.not_after);
+        Ok(certificate)
+    }
+
+    fn record_issued(&self, ca: &Ca, caller: &Caller, identity: &SpiffeId, not_after: SystemTime) {
         let issuance = Issuance {
             roots: Arc::clone(&ca.bundle.anchors),
             signing_root: ca.signing.chain.root.clone(),
@@ -138,7 +200,6 @@ impl ReloadableCa {
         };
         self.issued
             .record(caller, identity, issuance, Instant::now());
-        Ok(chain)
     }
 
     /// As [`Ca::issue_serving`].
@@ -155,10 +216,12 @@ impl ReloadableCa {
 
     /// Sets the desired CA, or records why it failed to load. [`Self::advance`] decides when it becomes active.
     pub fn set_desired(&self, material: Result<CaMaterial, CaError>) {
-        let loaded = material.and_then(|material| Ca::load(&material, self.lifetimes));
+        let loaded =
+            material.and_then(|material| Ok((Ca::load(&material, self.lifetimes)?, material)));
         let mut desired = self.desired.lock();
         match loaded {
-            Ok(ca) => {
+            Ok((ca, material)) => {
+                remember_bundle(&mut desired.sidecars, &material, &ca);
                 tracing::info!(location = %ca.signing.chain.location, ?ca, "loaded the CA");
                 desired.target = ca;
                 desired.load_error = None;
@@ -187,6 +250,7 @@ impl ReloadableCa {
         let problem = problem
             .or_else(|| desired.load_error.clone())
             .or_else(|| Some(expired.filter(|_| next.same_as(&active))?.to_string()));
+        metrics::gauge!("culvert_ca_problem").set(f64::from(problem.is_some()));
         desired.set_problem(problem);
         desired.set_blocked(blocked);
         let changes = CaChanges {
@@ -222,8 +286,15 @@ impl ReloadableCa {
         let certs = self.issued.in_use(now, is_authorized);
         let replicas = self.replicas.lock().peers(now, Instant::now());
         let (before, after) = (active.trust_config(), target.trust_config());
-        let step = rotation::step(before, after, &certs, &replicas, Instant::now())
-            .map_err(|swapped| format!("{}: {swapped}", target.signing.chain.location))?;
+        let step = rotation::step(
+            before,
+            after,
+            &certs,
+            &desired.sidecars,
+            &replicas,
+            Instant::now(),
+        )
+        .map_err(|swapped| format!("{}: {swapped}", target.signing.chain.location))?;
         let signer = match step.signer {
             SignerChoice::Desired => target,
             SignerChoice::Active => active,
@@ -241,9 +312,23 @@ impl ReloadableCa {
         let desired = self.desired.lock();
         let blocked = desired.blocked.iter().map(ToString::to_string).collect();
         let replicas = self.replicas.lock().peers(now, Instant::now());
-        CaReport::new(&self.active(), &certs, &replicas, now)
-            .with_rotation(desired.problem.clone(), blocked)
+        let active = self.active();
+        let report = CaReport::new(&active, &certs, &replicas, now)
+            .with_rotation(desired.problem.clone(), blocked);
+        match self.linkerd {
+            Some(_) => report.with_linkerd(&active, &desired.sidecars),
+            None => report,
+        }
     }
+}
+
+/// Remembers a bundle as it is stored, which Linkerd's injector uses, and as this CA distributes it.
+fn remember_bundle(sidecars: &mut SidecarRoots, material: &CaMaterial, ca: &Ca) {
+    let stored = material
+        .file(FileNames::of(material).roots)
+        .unwrap_or_default();
+    sidecars.remember(&String::from_utf8_lossy(stored), &ca.bundle.anchors);
+    sidecars.remember(ca.root_bundle_pem(), &ca.bundle.anchors);
 }
 
 impl DesiredCa {
@@ -281,7 +366,8 @@ impl DesiredCa {
 }
 
 impl Ca {
-    fn same_signer(&self, other: &Self) -> bool {
+    /// Whether both sign with the same certificate chain.
+    pub fn same_signer(&self, other: &Self) -> bool {
         let (own, other) = (&self.signing.chain, &other.signing.chain);
         own.signer == other.signer && own.intermediates == other.intermediates
     }

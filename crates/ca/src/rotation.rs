@@ -12,6 +12,7 @@
 
 pub(crate) mod issued;
 pub(crate) mod replicas;
+pub(crate) mod sidecars;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,6 +25,7 @@ use xxhash_rust::xxh64::Xxh64;
 
 pub use self::replicas::ReplicaRecord;
 use self::replicas::{Blocker, PeerReplica, PeerReplicas};
+use self::sidecars::SidecarRoots;
 
 /// A root as verifiers identify it: by subject and public key. A root reissued with the same key is the same anchor.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -188,7 +190,7 @@ impl std::fmt::Display for BlockedStep {
 /// The desired bundle both adds and removes roots in one step.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "root-cert.pem lacks {lacks} and adds {adds}: clients that trust only the former could not connect to those that trust only the latter; keep both until all clients trust both"
+    "the root bundle lacks {lacks} and adds {adds}: clients that trust only the former could not connect to those that trust only the latter; keep both until all clients trust both"
 )]
 pub(crate) struct RootsSwapped {
     lacks: String,
@@ -223,6 +225,7 @@ pub(crate) fn step(
     active: TrustConfig<'_>,
     desired: TrustConfig<'_>,
     certs: &[IssuedCert],
+    sidecars: &SidecarRoots,
     peers: &PeerReplicas,
     now: Instant,
 ) -> Result<RotationStep, RootsSwapped> {
@@ -237,10 +240,11 @@ pub(crate) fn step(
     let mut blocked = Vec::new();
     let mut signer = SignerChoice::Desired;
     if desired.signing_root != active.signing_root {
-        let local = certs
+        let clients = certs
             .iter()
             .filter(|cert| !cert.trusts(desired.signing_root, now))
             .map(IssuedCert::label);
+        let local = clients.chain(sidecars.not_trusting(desired.signing_root));
         let (count, untrusting) =
             collect_blockers(local, peers, |peer| peer.not_trusting(desired.signing_root));
         if !untrusting.is_empty() {
@@ -351,7 +355,15 @@ mod tests {
             signing_root: &signers[side],
             roots: &bundles[side],
         });
-        let step = step(before, after, certs, &no_peers(), Instant::now()).unwrap();
+        let step = step(
+            before,
+            after,
+            certs,
+            &SidecarRoots::default(),
+            &no_peers(),
+            Instant::now(),
+        )
+        .unwrap();
         let signer = match step.signer {
             SignerChoice::Active => active.0,
             SignerChoice::Desired => desired.0,
@@ -460,7 +472,15 @@ mod tests {
             roots: &bundles[bundle],
         };
         let check = |before, after, expected: &[StepKind]| {
-            let step = step(before, after, &[], &PeerReplicas::Unknown, Instant::now()).unwrap();
+            let step = step(
+                before,
+                after,
+                &[],
+                &SidecarRoots::default(),
+                &PeerReplicas::Unknown,
+                Instant::now(),
+            )
+            .unwrap();
             let blocked: Vec<_> = step.blocked.iter().map(|step| step.kind).collect();
             assert_eq!(blocked, expected);
         };
@@ -479,7 +499,15 @@ mod tests {
                 signing_root: signer,
                 roots: &roots[..],
             });
-        let error = step(before, after, &[], &no_peers(), Instant::now()).unwrap_err();
+        let error = step(
+            before,
+            after,
+            &[],
+            &SidecarRoots::default(),
+            &no_peers(),
+            Instant::now(),
+        )
+        .unwrap_err();
         let text = error.to_string();
         assert!(
             text.contains("lacks \"old\" (serial 1) and adds \"new\" (serial 1)"),

@@ -13,6 +13,7 @@ pub(crate) mod chain;
 mod csr;
 #[doc(hidden)]
 pub mod fuzzing;
+mod linkerd;
 pub(crate) mod material;
 pub(crate) mod serving;
 pub(crate) mod store;
@@ -28,12 +29,13 @@ use rcgen::{
     KeyUsagePurpose, PublicKeyData, SanType, SerialNumber, SignatureAlgorithm, SigningKey,
 };
 use rustls_pki_types::PrivatePkcs8KeyDer;
-use spiffe::{SpiffeId, TrustDomain};
+use spiffe::{LinkerdDomain, SpiffeId, TrustDomain};
 use time::OffsetDateTime;
 use tonic::Code;
 use zeroize::Zeroize;
 
 use self::chain::CertChain;
+pub use self::linkerd::{SidecarCertificate, SidecarRequest};
 pub use self::material::{CaLocation, CaMaterial};
 pub use self::serving::{ServingCertificate, ServingName};
 pub use self::store::open_or_create;
@@ -49,6 +51,11 @@ const SERVING_TTL: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 
 /// A warning is logged if the CA expires within this time.
 pub(crate) const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+
+const WORKLOAD_USAGES: [ExtendedKeyUsagePurpose; 2] = [
+    ExtendedKeyUsagePurpose::ServerAuth,
+    ExtendedKeyUsagePurpose::ClientAuth,
+];
 
 /// How long workload certificates are valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,12 +108,20 @@ pub enum CaError {
     Create(rcgen::Error),
     #[error("the CA's certificate in {location} failed the signing self-test: {reason}")]
     SelfTest { location: String, reason: String },
-    #[error("Secret {namespace}/{name}: {error}")]
-    Secret {
-        namespace: String,
-        name: String,
+    #[error("{object}: {error}")]
+    Request {
+        object: String,
         error: cluster::RequestError,
     },
+    #[error("{object} does not exist")]
+    Missing { object: String },
+    #[error(
+        "the mesh runs under root {root}, which is not one of Linkerd's trust anchors, so its proxies would reject \
+         certificates from Linkerd's issuer. With Linkerd support off, rotate the root to Linkerd's: (1) add Linkerd's \
+         anchors to root-cert.pem of the plugged-in CA, (2) replace its certificate and key with Linkerd's issuer, \
+         (3) remove the old root. Turn Linkerd support on once /debug/ca lists no waits"
+    )]
+    OtherRoot { root: String },
     #[error(
         "Secrets cacerts and istio-ca-secret of namespace {namespace} are gone: a restart will create a new root"
     )]
@@ -116,7 +131,7 @@ pub enum CaError {
 impl CaError {
     /// Whether the API server rejected the request with a 4xx status other than 429, which is transient.
     pub(crate) fn is_rejection(&self) -> bool {
-        let Self::Secret { error, .. } = self else {
+        let Self::Request { error, .. } = self else {
             return false;
         };
         error
@@ -130,6 +145,8 @@ impl CaError {
 pub enum SignError {
     #[error("certificate request: {0}")]
     Request(String),
+    #[error("certificate request: {0}")]
+    RequestedNames(&'static str),
     #[error("certificate request: the signature does not match the key")]
     Signature,
     #[error(
@@ -155,10 +172,24 @@ impl SignError {
             Self::Request(_) | Self::Signature | Self::Key(_) | Self::TooLong { .. } => {
                 Code::InvalidArgument
             }
+            Self::RequestedNames(_) => Code::FailedPrecondition,
             Self::SignerExpired(_)
             | Self::SignerNotYetValid(_)
             | Self::Name { .. }
             | Self::Signing(_) => Code::Internal,
+        }
+    }
+
+    /// The `reason` label of the counters of refusals.
+    pub fn label(&self) -> &'static str {
+        match self {
+            Self::Request(_) | Self::RequestedNames(_) | Self::Signature | Self::Key(_) => {
+                "request"
+            }
+            Self::TooLong { .. } => "validity",
+            Self::SignerExpired(_) => "signer_expired",
+            Self::SignerNotYetValid(_) => "signer_not_yet_valid",
+            Self::Name { .. } | Self::Signing(_) => "signing",
         }
     }
 
@@ -267,7 +298,7 @@ impl Ca {
     }
 
     /// As [`Self::from_directory`], without checking the validity period.
-    pub(crate) fn load(material: &CaMaterial, lifetimes: CertLifetimes) -> Result<Self, CaError> {
+    pub fn load(material: &CaMaterial, lifetimes: CertLifetimes) -> Result<Self, CaError> {
         let (chain, key) = chain::load(material)?;
         let location = chain.path.clone();
         let invalid = |error: rcgen::Error| CaError::InvalidFile {
@@ -331,15 +362,17 @@ impl Ca {
         validity_seconds: i64,
         now: SystemTime,
     ) -> Result<Vec<String>, SignError> {
-        self.sign_with_expiry(csr_pem, identity, validity_seconds, now)
+        self.sign_with_expiry(csr_pem, identity, None, validity_seconds, now)
             .map(|(pems, _)| pems)
     }
 
-    /// As [`Self::sign`], and also returns the leaf's expiry.
+    /// As [`Self::sign`], and also returns the leaf's expiry. With `linkerd`, the identity's name in it is the first
+    /// SAN, since a sidecar takes the first as the identity.
     pub(crate) fn sign_with_expiry(
         &self,
         csr_pem: &str,
         identity: &SpiffeId,
+        linkerd: Option<&LinkerdDomain>,
         validity_seconds: i64,
         now: SystemTime,
     ) -> Result<(Vec<String>, SystemTime), SignError> {
@@ -349,15 +382,30 @@ impl Ca {
             .as_str()
             .try_into()
             .map_err(|error: rcgen::Error| SignError::Signing(error.to_string()))?;
-        let usages = vec![
-            ExtendedKeyUsagePurpose::ServerAuth,
-            ExtendedKeyUsagePurpose::ClientAuth,
-        ];
-        let leaf = self.issue(&key, vec![SanType::URI(uri)], usages, ttl, now)?;
+        let name = linkerd.and_then(|domain| domain.name(identity));
+        let mut names = Vec::from_iter(name.as_deref().map(dns_name).transpose()?);
+        names.push(SanType::URI(uri));
+        let leaf = self.issue(&key, names, WORKLOAD_USAGES.into(), ttl, now)?;
         let mut pems = vec![leaf.pem()];
         pems.extend(self.signing.chain.intermediates_pem.iter().cloned());
         pems.push(self.bundle.pem.clone());
         Ok((pems, self.not_after().min(now + ttl)))
+    }
+
+    /// Issues a certificate that has only the DNS name `name`, for the default lifetime.
+    pub(crate) fn sign_sidecar(
+        &self,
+        request: &SidecarRequest,
+        name: &str,
+        now: SystemTime,
+    ) -> Result<SidecarCertificate, SignError> {
+        let (names, ttl) = (vec![dns_name(name)?], self.lifetimes.default);
+        let leaf = self.issue(&request.key, names, WORKLOAD_USAGES.into(), ttl, now)?;
+        Ok(SidecarCertificate {
+            leaf: leaf.der().clone(),
+            intermediates: self.signing.chain.intermediates.clone(),
+            not_after: self.not_after().min(now + ttl),
+        })
     }
 
     /// Issues istiod-lite's TLS serving certificate, with a new key.
@@ -376,9 +424,7 @@ impl Ca {
         let names = names
             .iter()
             .map(|name| match name {
-                ServingName::Dns(name) => Ok(SanType::DnsName(
-                    name.as_str().try_into().map_err(signing_error)?,
-                )),
+                ServingName::Dns(name) => dns_name(name),
                 ServingName::Ip(ip) => Ok(SanType::IpAddress(*ip)),
             })
             .collect::<Result<_, SignError>>()?;
@@ -470,6 +516,11 @@ impl Ca {
             .map_err(|error| fail(error.to_string()))?;
         chain::check_issued(leaf.der(), &chain.signer).map_err(fail)
     }
+}
+
+fn dns_name(name: &str) -> Result<SanType, SignError> {
+    let name = name.try_into().map(SanType::DnsName);
+    name.map_err(|error: rcgen::Error| SignError::Signing(error.to_string()))
 }
 
 fn serial() -> SerialNumber {

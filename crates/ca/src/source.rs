@@ -8,6 +8,8 @@
 //! The Secrets are polled by name, which needs `get` permission on only these two and caches no others. Replicas agree
 //! on the root, because only one create can succeed.
 
+mod linkerd;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
@@ -20,6 +22,8 @@ use serde_json::{Value, json};
 use spiffe::TrustDomain;
 use tokio::sync::mpsc;
 
+use self::linkerd::IssuerReader;
+pub use self::linkerd::LinkerdObjects;
 use crate::signing::material::CaMaterial;
 use crate::signing::{CaError, chain, store};
 
@@ -60,6 +64,15 @@ impl CaSource {
         let material = secrets.load_or_create().await;
         let (sender, receiver) = mpsc::channel(1);
         ops::task::spawn("CA Secrets", secrets.run(sender, poll_interval));
+        (Self::Secrets(receiver), material)
+    }
+
+    /// Reads and follows the issuer and the trust anchors in Linkerd's `namespace`. Waits until both exist.
+    pub async fn linkerd(objects: LinkerdObjects, namespace: &str) -> (Self, CaMaterial) {
+        let mut reader = IssuerReader::new(objects, namespace);
+        let material = reader.load().await;
+        let (sender, receiver) = mpsc::channel(1);
+        ops::task::spawn("Linkerd's issuer", reader.run(material.clone(), sender));
         (Self::Secrets(receiver), material)
     }
 
@@ -105,6 +118,15 @@ impl SecretPoller {
             trust_domain,
             last_seen: None,
         }
+    }
+
+    /// Reads the CA once, and creates none.
+    ///
+    /// # Errors
+    /// The request fails.
+    pub async fn existing(mut self) -> Result<Option<CaMaterial>, CaError> {
+        let found = self.get().await?;
+        self.detect_change(found).transpose()
     }
 
     async fn load_or_create(&mut self) -> CaMaterial {
@@ -239,9 +261,8 @@ impl SecretPoller {
     }
 
     fn request_error(&self, name: &str, error: RequestError) -> CaError {
-        CaError::Secret {
-            namespace: self.namespace.clone(),
-            name: name.to_owned(),
+        CaError::Request {
+            object: format!("Secret {}/{name}", self.namespace),
             error,
         }
     }

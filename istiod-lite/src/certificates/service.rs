@@ -92,26 +92,8 @@ impl CsrError {
             Self::Caller(error) => error.label(),
             Self::Cluster(_) | Self::NoCluster => "cluster",
             Self::Identity { .. } => "identity",
-            Self::Denied { denial, .. } => match &**denial {
-                IdentityDenial::NotTrusted { .. } | IdentityDenial::Machine => "not_trusted",
-                IdentityDenial::NoEntry { .. } => "no_entry",
-                IdentityDenial::NoPod { .. } => "no_pod",
-                IdentityDenial::UidMismatch { .. } => "other_uid",
-                IdentityDenial::ServiceAccountMismatch { .. } => "other_service_account",
-                IdentityDenial::Terminated { .. } => "ended",
-                IdentityDenial::NoNode { .. } => "no_node",
-                IdentityDenial::NodeMismatch { .. } => "other_node",
-                IdentityDenial::ForeignTrustDomain { .. } => "foreign_trust_domain",
-                IdentityDenial::NotOnNode { .. } => "not_on_node",
-                IdentityDenial::InvalidIdentity(_) => "no_identity",
-            },
-            Self::Sign { error, .. } => match error {
-                SignError::Request(_) | SignError::Signature | SignError::Key(_) => "request",
-                SignError::TooLong { .. } => "validity",
-                SignError::SignerExpired(_) => "signer_expired",
-                SignError::SignerNotYetValid(_) => "signer_not_yet_valid",
-                SignError::Name { .. } | SignError::Signing(_) => "signing",
-            },
+            Self::Denied { denial, .. } => denial.label(),
+            Self::Sign { error, .. } => error.label(),
         }
     }
 }

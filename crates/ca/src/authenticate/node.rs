@@ -126,6 +126,25 @@ pub enum IdentityDenial {
     InvalidIdentity(SpiffeError),
 }
 
+impl IdentityDenial {
+    /// The `reason` label of the counters of refusals.
+    pub fn label(&self) -> &'static str {
+        match self {
+            Self::NotTrusted { .. } | Self::Machine => "not_trusted",
+            Self::NoEntry { .. } => "no_entry",
+            Self::NoPod { .. } => "no_pod",
+            Self::UidMismatch { .. } => "other_uid",
+            Self::ServiceAccountMismatch { .. } => "other_service_account",
+            Self::Terminated { .. } => "ended",
+            Self::NoNode { .. } => "no_node",
+            Self::NodeMismatch { .. } => "other_node",
+            Self::ForeignTrustDomain { .. } => "foreign_trust_domain",
+            Self::NotOnNode { .. } => "not_on_node",
+            Self::InvalidIdentity(_) => "no_identity",
+        }
+    }
+}
+
 /// Decides which identities a caller may request.
 #[derive(Clone, Debug)]
 pub struct NodeAuthorizer {

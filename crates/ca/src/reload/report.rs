@@ -4,12 +4,19 @@
 use std::collections::BTreeMap;
 use std::time::{Instant, SystemTime};
 
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject as _;
 use serde::Serialize;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
+use x509_parser::certificate::X509Certificate;
+use x509_parser::oid_registry::{OID_EC_P256, OID_NIST_EC_P384};
+use x509_parser::prelude::FromDer as _;
+use x509_parser::public_key::PublicKey;
 
 use crate::rotation::IssuedCert;
 use crate::rotation::replicas::{PeerReplica, PeerReplicas};
+use crate::rotation::sidecars::SidecarRoots;
 use crate::signing::Ca;
 
 /// How many clients that lack a root are listed by name.
@@ -36,6 +43,50 @@ pub struct CaReport {
     certificates: usize,
     /// For each other replica, how many of its certificates may be in use. `None` if unknown.
     replicas: Option<BTreeMap<String, usize>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    linkerd: Option<LinkerdReport>,
+}
+
+#[derive(Debug, Clone, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct LinkerdReport {
+    issuer: Option<CertificateReport>,
+    anchors: Vec<CertificateReport>,
+    /// How many sidecars were injected with other trust anchors than the configured ones.
+    sidecars_with_other_roots: usize,
+    /// A sample of their pods.
+    pods_to_restart: Vec<String>,
+}
+
+#[derive(Debug, Clone, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct CertificateReport {
+    subject: String,
+    not_before: String,
+    not_after: String,
+    /// For example `ECDSA P-256` or `RSA 2048`.
+    key: String,
+}
+
+impl CertificateReport {
+    fn new(der: &[u8]) -> Option<Self> {
+        let (_, certificate) = X509Certificate::from_der(der).ok()?;
+        let key = certificate.public_key();
+        let curve = key.algorithm.parameters.as_ref();
+        let key = match (key.parsed(), curve.and_then(|curve| curve.as_oid().ok())) {
+            (Ok(PublicKey::RSA(rsa)), _) => format!("RSA {}", rsa.key_size()),
+            (_, Some(curve)) if curve == OID_EC_P256 => "ECDSA P-256".to_owned(),
+            (_, Some(curve)) if curve == OID_NIST_EC_P384 => "ECDSA P-384".to_owned(),
+            (_, Some(curve)) => format!("OID {curve}"),
+            (_, None) => format!("OID {}", key.algorithm.algorithm),
+        };
+        Some(Self {
+            subject: certificate.subject().to_string(),
+            not_before: rfc3339(certificate.validity().not_before.to_datetime()),
+            not_after: rfc3339(certificate.validity().not_after.to_datetime()),
+            key,
+        })
+    }
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -107,7 +158,22 @@ impl CaReport {
                 PeerReplicas::Known(peers) => Some(peers.iter().map(count).collect()),
                 PeerReplicas::Unknown => None,
             },
+            linkerd: None,
         }
+    }
+
+    pub(crate) fn with_linkerd(self, ca: &Ca, sidecars: &SidecarRoots) -> Self {
+        let anchors = CertificateDer::pem_slice_iter(ca.root_bundle_pem().as_bytes()).flatten();
+        let pods = sidecars.behind().take(MAX_LISTED_CLIENTS);
+        let linkerd = Some(LinkerdReport {
+            issuer: CertificateReport::new(&ca.signing.chain.signer),
+            anchors: anchors
+                .filter_map(|der| CertificateReport::new(&der))
+                .collect(),
+            sidecars_with_other_roots: sidecars.behind().len(),
+            pods_to_restart: pods.map(str::to_owned).collect(),
+        });
+        Self { linkerd, ..self }
     }
 
     pub(crate) fn with_rotation(self, problem: Option<String>, blocked_steps: Vec<String>) -> Self {

@@ -270,7 +270,7 @@ fn invalid_ca_files_change_nothing() {
         renew(&reloadable, &proxy("a")).unwrap();
     };
     new.write(&directory, &[&new]);
-    check("root-cert.pem lacks \"CN=old\"");
+    check("the root bundle lacks \"CN=old\"");
     fs::write(directory.path().join("ca-key.pem"), &old.key).unwrap();
     check("does not belong to the certificate");
     fs::remove_file(directory.path().join("ca-key.pem")).unwrap();

@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use cluster::kinds::linkerd;
 use rcgen::{KeyPair, PublicKeyData};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -83,7 +84,7 @@ impl CertValidity {
     }
 }
 
-/// A file naming convention for CA material: Istio's or cert-manager's.
+/// A file naming convention for CA material: Istio's, cert-manager's or Linkerd's.
 pub(crate) struct FileNames {
     pub(crate) certificate: &'static str,
     key: &'static str,
@@ -104,8 +105,33 @@ const CERT_MANAGER: FileNames = FileNames {
     roots: "ca.crt",
     chain: None,
 };
+/// Linkerd's scheme `linkerd.io/tls`.
+const LINKERD: FileNames = FileNames {
+    certificate: linkerd::ISSUER_CERTIFICATE_KEY,
+    key: linkerd::ISSUER_PRIVATE_KEY,
+    roots: linkerd::TRUST_ROOTS_KEY,
+    chain: None,
+};
+/// Linkerd's scheme `kubernetes.io/tls`. Sidecars trust the ConfigMap, so the Secret's `ca.crt` is not used.
+const LINKERD_CERT_MANAGER: FileNames = FileNames {
+    roots: linkerd::TRUST_ROOTS_KEY,
+    ..CERT_MANAGER
+};
 
 impl FileNames {
+    /// The convention that `material` follows.
+    pub(crate) fn of(material: &CaMaterial) -> &'static Self {
+        let present = |name: &str| material.file(name).is_some();
+        match material.location {
+            CaLocation::Linkerd { .. } if present(CERT_MANAGER.certificate) => {
+                &LINKERD_CERT_MANAGER
+            }
+            CaLocation::Linkerd { .. } => &LINKERD,
+            _ if CERT_MANAGER.all().any(present) && !ISTIO.all().any(present) => &CERT_MANAGER,
+            _ => &ISTIO,
+        }
+    }
+
     fn all(&self) -> impl Iterator<Item = &'static str> {
         [
             Some(self.certificate),
@@ -133,11 +159,7 @@ pub(crate) fn files(directory: &Path) -> Vec<PathBuf> {
 /// Parses and validates everything except the validity periods.
 pub(crate) fn load(material: &CaMaterial) -> Result<(CertChain, KeyPair), CaError> {
     let present = |name: &str| material.file(name).is_some();
-    let names = if CERT_MANAGER.all().any(present) && !ISTIO.all().any(present) {
-        &CERT_MANAGER
-    } else {
-        &ISTIO
-    };
+    let names = FileNames::of(material);
     if let Some(missing) = names.all().find(|name| !present(name)) {
         return Err(CaError::Incomplete {
             location: material.location.clone(),

@@ -17,12 +17,22 @@ use super::SignError;
 const MAX_BYTES: usize = 64 << 10;
 
 pub(crate) fn public_key(pem: &str) -> Result<SubjectPublicKeyInfo, SignError> {
-    if pem.len() > MAX_BYTES {
-        return Err(SignError::Request(format!("larger than {MAX_BYTES} bytes")));
-    }
+    check_size(pem.as_bytes())?;
     let der = CertificateSigningRequestDer::from_pem_slice(pem.as_bytes())
         .map_err(|error| SignError::Request(format!("not a PEM certificate request: {error}")))?;
-    let (rest, request) = X509CertificationRequest::from_der(&der).map_err(|error| {
+    verified_key(&parse(&der)?)
+}
+
+fn check_size(request: &[u8]) -> Result<(), SignError> {
+    if request.len() > MAX_BYTES {
+        return Err(SignError::Request(format!("larger than {MAX_BYTES} bytes")));
+    }
+    Ok(())
+}
+
+pub(super) fn parse(der: &[u8]) -> Result<X509CertificationRequest<'_>, SignError> {
+    check_size(der)?;
+    let (rest, request) = X509CertificationRequest::from_der(der).map_err(|error| {
         SignError::Request(format!("not a PKCS #10 certificate request: {error}"))
     })?;
     if !rest.is_empty() {
@@ -30,6 +40,12 @@ pub(crate) fn public_key(pem: &str) -> Result<SubjectPublicKeyInfo, SignError> {
             "trailing bytes after the certificate request".to_owned(),
         ));
     }
+    Ok(request)
+}
+
+pub(super) fn verified_key(
+    request: &X509CertificationRequest<'_>,
+) -> Result<SubjectPublicKeyInfo, SignError> {
     let key = &request.certification_request_info.subject_pki;
     check_key_type(key)?;
     request

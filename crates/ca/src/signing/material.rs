@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
 use cluster::k8s_openapi::api::core::v1::Secret;
+use cluster::kinds::{self, linkerd};
 use zeroize::Zeroizing;
 
 use super::{CaError, chain};
@@ -18,7 +19,14 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CaLocation {
     Directory(PathBuf),
-    Secret { namespace: String, name: String },
+    Secret {
+        namespace: String,
+        name: String,
+    },
+    /// Linkerd's issuer Secret and its ConfigMap of trust anchors.
+    Linkerd {
+        namespace: String,
+    },
 }
 
 impl CaLocation {
@@ -26,7 +34,11 @@ impl CaLocation {
     pub(crate) fn describe(&self, file: &str) -> String {
         match self {
             Self::Directory(directory) => directory.join(file).display().to_string(),
-            Self::Secret { .. } => format!("{self}, key {file}"),
+            Self::Linkerd { namespace } if file == linkerd::TRUST_ROOTS_KEY => {
+                let name = linkerd::TRUST_ROOTS_CONFIG_MAP;
+                format!("ConfigMap {namespace}/{name}, key {file}")
+            }
+            Self::Secret { .. } | Self::Linkerd { .. } => format!("{self}, key {file}"),
         }
     }
 }
@@ -36,11 +48,15 @@ impl fmt::Display for CaLocation {
         match self {
             Self::Directory(directory) => directory.display().fmt(f),
             Self::Secret { namespace, name } => write!(f, "Secret {namespace}/{name}"),
+            Self::Linkerd { namespace } => {
+                write!(f, "Secret {namespace}/{}", linkerd::ISSUER_SECRET)
+            }
         }
     }
 }
 
 /// The unvalidated files of a CA.
+#[derive(Clone, PartialEq, Eq)]
 pub struct CaMaterial {
     pub(crate) location: CaLocation,
     files: BTreeMap<String, Zeroizing<Vec<u8>>>,
@@ -93,6 +109,20 @@ impl CaMaterial {
                 name: name.to_owned(),
             },
             files: files.filter(|(_, bytes)| !bytes.is_empty()).collect(),
+        }
+    }
+
+    /// Takes Linkerd's issuer, in either scheme, and its trust anchors.
+    pub fn from_linkerd(namespace: &str, issuer: &kinds::Secret, anchors: &str) -> Self {
+        let values = issuer.keys().into_iter();
+        let values = values.filter_map(|key| Some((key, issuer.get(key)?)));
+        let files = values.chain([(linkerd::TRUST_ROOTS_KEY, anchors.to_owned())]);
+        let files = files.map(|(key, text)| (key.to_owned(), Zeroizing::new(text.into_bytes())));
+        Self {
+            location: CaLocation::Linkerd {
+                namespace: namespace.to_owned(),
+            },
+            files: files.collect(),
         }
     }
 
