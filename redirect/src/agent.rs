@@ -33,6 +33,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use capture::Netns;
+use cluster::kinds::linkerd::annotations::Annotations;
 use cluster::{Batch, Event, Kind, Object, ObjectKey, Problem, Severity, Source, StatusWriter};
 use ops::health::ReadyHandle;
 use ops::shutdown::DrainSignal;
@@ -215,7 +216,8 @@ impl Agent {
                 Event::Applied(Object::Namespace(namespace)) => {
                     let name = namespace.metadata.name.clone().unwrap_or_default();
                     let labels = namespace.metadata.labels.clone().unwrap_or_default();
-                    self.parts.state.namespace_applied(&name, labels);
+                    let linkerd = Annotations::of(&namespace.metadata);
+                    self.parts.state.namespace_applied(&name, labels, linkerd);
                 }
                 Event::Deleted(ObjectKey {
                     kind: Kind::Pod,

@@ -13,7 +13,7 @@ use ops::env_vars::{ConfigError, Reader, parse_duration};
 use ops::logging::LogConfig;
 
 pub use self::variables::COMMAND_LINE;
-use crate::agent::enroll::{EnrolmentSettings, Selector};
+use crate::agent::enroll::{EnrolmentSettings, LinkerdAnnotations, Selector};
 use crate::cni::install;
 use crate::cni::install::conflist;
 use crate::cni::install::conflist::{DesiredConfig, InstallMode};
@@ -130,7 +130,13 @@ fn source(reader: &mut Reader<'_>) -> SourceConfig {
 }
 
 fn enrolment(reader: &mut Reader<'_>) -> EnrolmentSettings {
+    let enabled = reader.select_by_bool(
+        "LINKERD_INJECT_ENROLS",
+        LinkerdAnnotations::SkipAndInject,
+        LinkerdAnnotations::Skip,
+    );
     let mut settings = EnrolmentSettings {
+        linkerd: reader.select_by_bool("LINKERD_ENABLED", enabled, LinkerdAnnotations::None),
         excluded_namespaces: reader.list("EXCLUDE_NAMESPACES"),
         ..EnrolmentSettings::default()
     };

@@ -31,7 +31,8 @@ use redirect::rules::model::{
     Action, BaseChain, Chain, ChainKind, Family, Hook, Match, Rule, Set, Table, Transport,
 };
 use redirect::rules::plan::{
-    CaptureScope, Dns, Families, Inbound, POD_TABLES, PodOptions, PodPlan, pod_plan, reduced_plan,
+    CaptureScope, Dns, Families, Inbound, POD_TABLES, PodOptions, PodPlan, Skipped, pod_plan,
+    reduced_plan,
 };
 use redirect::rules::probes::ProbeOptions;
 use redirect::rules::program::ProgramOutcome;
@@ -89,6 +90,7 @@ fn options() -> impl Strategy<Value = PodOptions> {
             dns: if dns { Dns::Captured } else { Dns::Untouched },
             outbound_interfaces: if vms { vec!["vm0".into()] } else { vec![] },
             probes: ProbeOptions::default(),
+            skipped: Skipped::default(),
         },
     )
 }
@@ -260,6 +262,7 @@ fn foreign_table() -> Table {
         dns: Dns::Captured,
         outbound_interfaces: vec!["eth1".into()],
         probes: ProbeOptions::default(),
+        skipped: Skipped::default(),
     })
     .tables
     .remove(1);
@@ -335,6 +338,7 @@ impl TableAnomaly {
                     dns: Dns::Untouched,
                     outbound_interfaces: vec![],
                     probes: ProbeOptions::default(),
+                    skipped: Skipped::default(),
                 });
                 let planned = plan
                     .tables
@@ -706,6 +710,7 @@ fn a_plan_converges_from_each_known_kind_of_leftover() {
         dns: Dns::Captured,
         outbound_interfaces: vec![],
         probes: ProbeOptions::default(),
+        skipped: Skipped::default(),
     });
     let clean = InitialState {
         tables: vec![],

@@ -14,8 +14,8 @@ use capture::socket::original_dst;
 use redirect::rules::model::{Action, BaseChain, Chain, ChainKind, Family, Hook, Rule, Table};
 use redirect::rules::nftables::{ApplyOutcome, SetMembers};
 use redirect::rules::plan::{
-    Dns, Families, HostOptions, Inbound, POD_TABLES, PodOptions, PodPlan, TAG_TABLE, host_plan,
-    pod_plan, probe_set,
+    Dns, Families, HostOptions, Inbound, POD_TABLES, PodOptions, PodPlan, Skipped, TAG_TABLE,
+    host_plan, pod_plan, probe_set,
 };
 use redirect::rules::probes::{ProbeKey, ProbeOptions, ProbeSources};
 use redirect::rules::program::ProgramOutcome;
@@ -258,6 +258,51 @@ fn an_ingress_gateway_receives_plaintext_traffic_directly() {
         connect(&pair.pod, addr(node_ip(family), 8080)).unwrap();
         accept(&outbound);
     }
+}
+
+#[test]
+fn skipped_ports_and_sources_are_not_captured_except_for_linkerds_port() {
+    let pair = NetnsPair::new();
+    let apply = |skipped| {
+        let plan = pod_plan(&PodOptions {
+            skipped,
+            ..options()
+        });
+        program::apply(&pair.pod, &plan).unwrap();
+        assert_eq!(
+            program::apply(&pair.pod, &plan).unwrap(),
+            ProgramOutcome::Unchanged
+        );
+    };
+    let (plaintext, outbound) = (proxy(&pair.pod, 15006), proxy(&pair.pod, 15001));
+    let check_inbound = |family, port, is_skipped| {
+        let server = application(&pair.pod, port);
+        let _client = connect(&pair.node, addr(pod_ip(family), port)).unwrap();
+        accept(if is_skipped { &server } else { &plaintext });
+    };
+    // The bounds differ in both bytes, so that a wrong byte order fails.
+    apply(Skipped {
+        inbound_ports: [4000..=4400].into_iter().collect(),
+        outbound_ports: [8080..=8080].into_iter().collect(),
+        ..Skipped::default()
+    });
+    for family in FAMILIES {
+        for port in [3999, 4000, 4143, 4200, 4400, 4401] {
+            check_inbound(family, port, [4000, 4200, 4400].contains(&port));
+        }
+        for port in [8079, 8080, 8081] {
+            let server = application(&pair.node, port);
+            let _client = connect(&pair.pod, addr(node_ip(family), port)).unwrap();
+            accept(if port == 8080 { &server } else { &outbound });
+        }
+    }
+    apply(Skipped {
+        sources: vec![node_ip(Family::V4).into()],
+        ..Skipped::default()
+    });
+    check_inbound(Family::V4, 80, true);
+    check_inbound(Family::V4, 4143, false);
+    check_inbound(Family::V6, 81, false);
 }
 
 #[test]

@@ -9,7 +9,7 @@
 use std::path::Path;
 
 use redirect::rules::plan::{
-    CaptureScope, Dns, Families, HostOptions, Inbound, PodOptions, host_plan, pod_plan,
+    CaptureScope, Dns, Families, HostOptions, Inbound, PodOptions, Skipped, host_plan, pod_plan,
     reduced_plan,
 };
 use redirect::rules::probes::ProbeOptions;
@@ -37,6 +37,7 @@ fn options() -> PodOptions {
         dns: Dns::Untouched,
         outbound_interfaces: Vec::new(),
         probes: ProbeOptions::default(),
+        skipped: Skipped::default(),
     }
 }
 

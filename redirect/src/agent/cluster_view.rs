@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Converts a Kubernetes Pod to the agent's model of it. No I/O.
 
-use cluster::kinds::Pod as KubernetesPod;
+use cluster::kinds::{Pod as KubernetesPod, linkerd};
 
 use crate::agent::enroll::PodNetwork;
 use crate::agent::state::{Pod, PodPhase, REDIRECTION_ANNOTATION, Redirection};
@@ -52,6 +52,10 @@ pub(crate) fn pod_on_node(pod: &KubernetesPod, node: &str) -> Option<Pod> {
             _ => PodPhase::Running,
         },
         ips,
+        has_linkerd_sidecar: linkerd::sidecar(pod).is_some(),
+        named_ports: linkerd::named_ports(pod)
+            .map(|(name, port)| (name.to_owned(), port))
+            .collect(),
     })
 }
 

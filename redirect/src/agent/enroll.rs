@@ -2,10 +2,11 @@
 //! Decides whether a pod is enrolled in the mesh, and gives the reason if not. No I/O.
 //!
 //! By default the label `istio.io/dataplane-mode` on the pod or its namespace decides. Other selectors can be
-//! configured in Istio's format.
+//! configured in Istio's format. Linkerd's `linkerd.io/inject` can enrol pods too.
 
 use std::collections::BTreeMap;
 
+use cluster::kinds::linkerd::annotations::{INJECT, requests_mesh};
 use serde::Deserialize;
 
 const MODE_LABEL: &str = "istio.io/dataplane-mode";
@@ -23,6 +24,9 @@ pub(crate) struct EnrolmentInput<'a> {
     pub labels: &'a Labels,
     pub annotations: &'a Labels,
     pub network: PodNetwork,
+    pub has_linkerd_sidecar: bool,
+    /// The namespace's `linkerd.io/inject`.
+    pub namespace_inject: Option<&'a str>,
 }
 
 /// Which network namespace a pod uses.
@@ -61,6 +65,15 @@ pub(crate) enum ExclusionReason {
 pub(crate) struct EnrolmentSettings {
     pub selectors: Vec<Selector>,
     pub excluded_namespaces: Vec<String>,
+    pub linkerd: LinkerdAnnotations,
+}
+
+/// Which of Linkerd's annotations apply.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LinkerdAnnotations {
+    None,
+    Skip,
+    SkipAndInject,
 }
 
 impl Default for EnrolmentSettings {
@@ -86,6 +99,7 @@ impl Default for EnrolmentSettings {
                 },
             ],
             excluded_namespaces: vec!["kube-system".into()],
+            linkerd: LinkerdAnnotations::None,
         }
     }
 }
@@ -128,7 +142,7 @@ pub(crate) fn enrolment(input: EnrolmentInput<'_>, settings: &EnrolmentSettings)
     if input.network == PodNetwork::Host {
         return exclude(ExclusionReason::HostNetwork);
     }
-    if input.annotations.contains_key(SIDECAR_ANNOTATION) {
+    if input.has_linkerd_sidecar || input.annotations.contains_key(SIDECAR_ANNOTATION) {
         return exclude(ExclusionReason::Sidecar);
     }
     if input.labels.get(TUNNEL_LABEL).map(String::as_str) == Some("http") {
@@ -148,8 +162,23 @@ pub(crate) fn enrolment(input: EnrolmentInput<'_>, settings: &EnrolmentSettings)
     match (selected, input.labels.get(MODE_LABEL).map(String::as_str)) {
         (true, _) => Enrolment::Enrolled,
         (false, Some("none")) => exclude(ExclusionReason::OptedOut),
+        (false, _)
+            if settings.linkerd == LinkerdAnnotations::SkipAndInject && is_injected(input) =>
+        {
+            Enrolment::Enrolled
+        }
         (false, _) => exclude(ExclusionReason::NotSelected),
     }
+}
+
+/// Whether `linkerd.io/inject` asks for the pod to be in the mesh. The namespace's label wins over it.
+fn is_injected(input: EnrolmentInput<'_>) -> bool {
+    let own = input.annotations.get(INJECT).map(String::as_str);
+    input
+        .namespace_labels
+        .get(MODE_LABEL)
+        .is_none_or(|mode| mode != "none")
+        && requests_mesh(own, input.namespace_inject)
 }
 
 impl LabelSelector {
@@ -197,6 +226,8 @@ mod tests {
             labels: &pod_labels,
             annotations: &annotations,
             network: PodNetwork::Isolated,
+            has_linkerd_sidecar: false,
+            namespace_inject: None,
         };
         assert_eq!(
             enrolment(input, &EnrolmentSettings::default()),
@@ -235,6 +266,51 @@ mod tests {
     }
 
     #[test]
+    fn inject_annotation_enrols_only_if_enabled_and_after_labels_and_sidecars() {
+        let (on, off, odd) = (Some("enabled"), Some("disabled"), Some("yes"));
+        let (ambient, none) = (Some("ambient"), Some("none"));
+        // The annotations and labels of the namespace and the pod; then the result without and with the setting.
+        for (inject, modes, expected) in [
+            ([None, None], [None, None], [false, false]),
+            ([on, None], [None, None], [false, true]),
+            ([Some("ingress"), Some("")], [None, None], [false, true]),
+            ([off, on], [None, None], [false, true]),
+            ([on, off], [None, None], [false, false]),
+            ([off, None], [None, None], [false, false]),
+            ([on, odd], [None, None], [false, false]),
+            ([odd, on], [None, None], [false, false]),
+            ([on, on], [None, none], [false, false]),
+            ([on, on], [none, None], [false, false]),
+            ([off, off], [ambient, None], [true, true]),
+        ] {
+            let annotations = inject[1].map(|value| (INJECT.to_owned(), value.to_owned()));
+            let mut input = EnrolmentInput {
+                namespace: "shop",
+                namespace_labels: &labels(modes[0]),
+                labels: &labels(modes[1]),
+                annotations: &annotations.into_iter().collect(),
+                network: PodNetwork::Isolated,
+                has_linkerd_sidecar: false,
+                namespace_inject: inject[0],
+            };
+            let settings = [LinkerdAnnotations::Skip, LinkerdAnnotations::SkipAndInject];
+            let settings = settings.map(|linkerd| EnrolmentSettings {
+                linkerd,
+                ..EnrolmentSettings::default()
+            });
+            let enrolled = settings
+                .each_ref()
+                .map(|settings| enrolment(input, settings) == Enrolment::Enrolled);
+            assert_eq!(enrolled, expected, "{inject:?}, {modes:?}");
+            input.has_linkerd_sidecar = true;
+            assert_eq!(
+                enrolment(input, &settings[1]),
+                Enrolment::Excluded(ExclusionReason::Sidecar)
+            );
+        }
+    }
+
+    #[test]
     fn hard_exclusions_win_over_labels() {
         let ambient = labels(Some("ambient"));
         let none = Labels::new();
@@ -265,6 +341,8 @@ mod tests {
                 labels: &ambient,
                 annotations,
                 network,
+                has_linkerd_sidecar: false,
+                namespace_inject: None,
             };
             assert_eq!(
                 enrolment(input, &EnrolmentSettings::default()),
@@ -285,6 +363,8 @@ mod tests {
                 labels: &labels,
                 annotations: &Labels::new(),
                 network: PodNetwork::Isolated,
+                has_linkerd_sidecar: false,
+                namespace_inject: None,
             };
             assert_eq!(enrolment(input, &EnrolmentSettings::default()), expected);
         };

@@ -26,14 +26,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use capture::NetnsId;
+use cluster::kinds::linkerd::annotations::{Annotations, INJECT};
 
 use crate::agent::checkpoint::Sandbox;
 use crate::agent::enroll::{
-    Enrolment, EnrolmentInput, EnrolmentSettings, Labels, PodNetwork, enrolment,
+    Enrolment, EnrolmentInput, EnrolmentSettings, Labels, LinkerdAnnotations, PodNetwork, enrolment,
 };
 use crate::rules::nftables::SetMembers;
 use crate::rules::plan::{
-    CaptureScope, Dns, Families, PodOptions, PodPlan, pod_plan, reduced_plan,
+    CaptureScope, Dns, Families, PodOptions, PodPlan, Skipped, pod_plan, reduced_plan,
 };
 use crate::rules::probes::{ProbeKey, ProbeOptions, ProbeSources};
 use crate::zds::server::PodAcks;
@@ -69,7 +70,8 @@ pub(crate) struct DesiredPodRef<'a> {
 pub(crate) struct AgentState {
     options: NodeOptions,
     pods: BTreeMap<String, Pod>,
-    namespaces: BTreeMap<String, Labels>,
+    /// The labels and Linkerd annotations of each namespace.
+    namespaces: BTreeMap<String, (Labels, Annotations)>,
     sandboxes: BTreeMap<String, Arc<Sandbox>>,
     rules: BTreeMap<String, AppliedRules>,
     released: BTreeMap<String, NetnsId>,
@@ -149,8 +151,8 @@ impl AgentState {
             .retain(|uid, _| pods.contains_key(uid) || sandboxes.contains_key(uid));
     }
 
-    pub(crate) fn namespace_applied(&mut self, name: &str, labels: Labels) {
-        self.namespaces.insert(name.to_owned(), labels);
+    pub(crate) fn namespace_applied(&mut self, name: &str, labels: Labels, linkerd: Annotations) {
+        self.namespaces.insert(name.to_owned(), (labels, linkerd));
     }
 
     pub(crate) fn namespace_deleted(&mut self, name: &str) {
@@ -340,13 +342,15 @@ impl AgentState {
         if pod.phase == PodPhase::Terminated {
             return DesiredState::Terminated;
         }
-        let no_labels = Labels::new();
+        let (namespace_labels, inherited) = self.namespace_of(pod);
         let input = EnrolmentInput {
             namespace: &pod.namespace,
-            namespace_labels: self.namespaces.get(&pod.namespace).unwrap_or(&no_labels),
+            namespace_labels,
             labels: &pod.labels,
             annotations: &pod.annotations,
             network: pod.network,
+            has_linkerd_sidecar: pod.has_linkerd_sidecar,
+            namespace_inject: inherited.get(INJECT),
         };
         match enrolment(input, &self.options.enrolment) {
             Enrolment::Enrolled => DesiredState::Captured(self.options_of(pod)),
@@ -354,9 +358,26 @@ impl AgentState {
         }
     }
 
+    fn namespace_of(&self, pod: &Pod) -> &(Labels, Annotations) {
+        static UNKNOWN: (Labels, Annotations) = (Labels::new(), Annotations(Labels::new()));
+        self.namespaces.get(&pod.namespace).unwrap_or(&UNKNOWN)
+    }
+
     fn options_of(&self, pod: &Pod) -> PodOptions {
         let node = &self.options;
+        let named = |name: &str| {
+            let mut ports = pod.named_ports.iter();
+            ports.find_map(|(own, number)| (own == name).then_some(*number))
+        };
         PodOptions {
+            skipped: match node.enrolment.linkerd {
+                LinkerdAnnotations::None => Skipped::default(),
+                _ => Skipped::for_pod(
+                    &Annotations::from_map(&pod.annotations),
+                    &self.namespace_of(pod).1,
+                    &named,
+                ),
+            },
             probes: ProbeOptions {
                 sources: node.probe_sources,
                 tag: node.probe_key.as_ref().map(|key| key.tag(&pod.uid)),

@@ -36,6 +36,11 @@ const VARIABLES: &[Variable] = &[
     variable("EXCLUDE_NAMESPACES", "kube-system",
         "Namespaces whose pods are never in the mesh, separated by commas; empty: none")
         .flag("exclude-namespaces").syntax(Syntax::List),
+    variable("LINKERD_ENABLED", "false", "Honour Linkerd's annotations that skip ports and subnets")
+        .flag("linkerd").syntax(Syntax::BOOLEAN),
+    variable("LINKERD_INJECT_ENROLS", "false",
+        "With `--linkerd`, also enrol pods without a sidecar by `linkerd.io/inject`; set it on the control plane too")
+        .flag("linkerd-inject-enrols").syntax(Syntax::BOOLEAN),
     variable("AMBIENT_DNS_CAPTURE", "true",
         "Capture DNS in pods where ztunnel listens for it, unless a pod annotation overrides this")
         .flag("dns-capture").syntax(Syntax::BOOLEAN),

@@ -16,7 +16,7 @@ use netlink_packet_route::address::{AddressAttribute, AddressFlags};
 use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
 
 use crate::rules::model::Family;
-use crate::rules::plan::{Dns, Families, HostOptions, Inbound, PodOptions, pod_plan};
+use crate::rules::plan::{Dns, Families, HostOptions, Inbound, PodOptions, Skipped, pod_plan};
 use crate::rules::probes::{ProbeKey, ProbeMode, ProbeOptions};
 use crate::rules::program;
 
@@ -65,6 +65,7 @@ pub(crate) fn run(family: Family) -> Result<(), SelfTestError> {
         dns: Dns::Captured,
         outbound_interfaces: Vec::new(),
         probes: ProbeOptions::default(),
+        skipped: Skipped::default(),
     };
     program::apply(&pod, &pod_plan(&options))
         .map_err(|error| fail_at(SelfTestStep::Rules)(error.to_string()))?;

@@ -3,6 +3,7 @@
 
 use std::fmt;
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 use capture::contract::Mark;
 use ipnet::IpNet;
@@ -111,6 +112,8 @@ pub enum Match {
     DestinationIn(Set),
     SourcePort(Transport, CmpOp, u16),
     DestinationPort(Transport, CmpOp, u16),
+    /// The TCP destination port is in this range.
+    DestinationPorts(RangeInclusive<u16>),
     PacketMark(CmpOp, Mark),
     ConnectionMark(CmpOp, Mark),
     /// The user that owns the local socket.
@@ -259,6 +262,9 @@ impl fmt::Display for Match {
             Self::DestinationIn(set) => write!(f, "{} daddr @{}", ip(set.family), set.name),
             Self::SourcePort(transport, op, port) => write!(f, "{transport} sport {op}{port}"),
             Self::DestinationPort(transport, op, port) => write!(f, "{transport} dport {op}{port}"),
+            Self::DestinationPorts(ports) => {
+                write!(f, "tcp dport {}-{}", ports.start(), ports.end())
+            }
             Self::PacketMark(op, Mark { value, mask }) => {
                 write!(f, "meta mark & {mask:#x} {}{value:#x}", equality(*op))
             }

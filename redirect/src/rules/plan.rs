@@ -15,6 +15,7 @@
 
 mod host;
 mod machine;
+mod skipped;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,6 +30,7 @@ use capture::contract::{
 pub(crate) use self::host::tag_plan;
 pub use self::host::{HostOptions, TAG_TABLE, host_plan, probe_set};
 pub use self::machine::{Exclusions, MachineOptions, machine_plan};
+pub use self::skipped::Skipped;
 use crate::rules::model::{
     Action, BaseChain, Chain, ChainKind, CmpOp, Family, Hook, Match, Rule, Table, Transport,
 };
@@ -55,6 +57,7 @@ pub struct PodOptions {
     /// Traffic that arrives from these interfaces is outbound: virtual machines and containers nested in the pod.
     pub outbound_interfaces: Vec<String>,
     pub probes: ProbeOptions,
+    pub skipped: Skipped,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,6 +105,7 @@ impl PodOptions {
                 })
                 .unwrap_or_default(),
             probes: ProbeOptions::default(),
+            skipped: Skipped::default(),
         }
     }
 }
@@ -229,6 +233,7 @@ fn nat_table(options: &PodOptions) -> Table {
         prerouting.push(rule(matches, Action::Return));
     }
     if options.inbound == Inbound::Captured {
+        prerouting.extend(options.skipped.inbound_rules());
         prerouting.extend(tag.map(|tag| rule([Match::Syn(tag)], Action::Accept)));
         prerouting.extend(families.clone().map(|family| {
             rule(
@@ -300,6 +305,7 @@ fn nat_table(options: &PodOptions) -> Table {
             Action::Accept,
         )
     }));
+    output.extend(options.skipped.outbound_rules());
     output.extend(families.map(|family| {
         rule(
             [

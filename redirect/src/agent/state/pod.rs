@@ -19,6 +19,9 @@ pub(crate) struct Pod {
     pub ips: Vec<IpAddr>,
     /// The value of its redirection annotation.
     pub redirection: Option<Redirection>,
+    pub has_linkerd_sidecar: bool,
+    /// The container ports that have a name.
+    pub named_ports: Vec<(String, u16)>,
 }
 
 /// Set by the kubelet on the mirror pod of a static pod.

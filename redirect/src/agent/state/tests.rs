@@ -21,6 +21,8 @@ fn pod(uid: &str) -> Pod {
         phase: PodPhase::Running,
         ips: Vec::new(),
         redirection: None,
+        has_linkerd_sidecar: false,
+        named_ports: Vec::new(),
     }
 }
 
@@ -60,7 +62,7 @@ fn state(sandboxes: &[Sandbox]) -> AgentState {
         .map(|sandbox| (sandbox.uid.clone(), sandbox.clone()))
         .collect();
     let mut state = AgentState::new(options, sandboxes);
-    state.namespace_applied("shop", labels("ambient"));
+    state.namespace_applied("shop", labels("ambient"), Annotations::default());
     state
 }
 
@@ -208,11 +210,11 @@ fn enrolled() -> AgentState {
 #[test]
 fn labels_enrol_running_pods() {
     let mut state = state(&[sandbox("a", 1)]);
-    state.namespace_applied("shop", Labels::new());
+    state.namespace_applied("shop", Labels::new(), Annotations::default());
     state.pod_applied(pod("a"));
     assert_eq!(reconcile(&mut state, RuleOrigin::New), [""; 0]);
     assert!(state.desired_pods().is_empty());
-    state.namespace_applied("shop", labels("ambient"));
+    state.namespace_applied("shop", labels("ambient"), Annotations::default());
     assert_eq!(
         reconcile(&mut state, RuleOrigin::New),
         ["annotate a pending"]
@@ -263,7 +265,7 @@ fn a_pod_whose_label_comes_back_is_captured_again() {
         reconcile(&mut state, RuleOrigin::New),
         ["reduce a to Nothing", "annotate a nothing"]
     );
-    state.namespace_applied("shop", labels("ambient"));
+    state.namespace_applied("shop", labels("ambient"), Annotations::default());
     assert_eq!(
         reconcile(&mut state, RuleOrigin::New),
         ["capture a", "annotate a enabled"]
@@ -296,7 +298,7 @@ fn unresponsive_ztunnel_does_not_keep_a_pod_captured_forever() {
 #[test]
 fn a_pod_released_while_no_agent_ran_is_cleaned_up() {
     let mut state = state(&[sandbox("a", 1)]);
-    state.namespace_applied("shop", Labels::new());
+    state.namespace_applied("shop", Labels::new(), Annotations::default());
     state.pod_applied(Pod {
         redirection: Some(Redirection::Enabled),
         ..pod("a")
@@ -311,7 +313,7 @@ fn a_pod_released_while_no_agent_ran_is_cleaned_up() {
 fn release_started_by_a_previous_agent_is_resumed() {
     // The annotation is already removed. Only the checkpoint shows that the pod was captured.
     let mut state = state(&[captured("a", 1)]);
-    state.namespace_applied("shop", Labels::new());
+    state.namespace_applied("shop", Labels::new(), Annotations::default());
     state.pod_applied(pod("a"));
     report(&mut state, "a", 1, true);
     assert_eq!(
@@ -512,9 +514,40 @@ fn a_started_mesh_pod_counts_as_uncaptured_until_it_has_rules_and_ztunnel_serves
     assert_eq!(state.uncaptured_pods(), 0, "captured");
     ack(&mut state, "a", 1, "cannot bind");
     assert_eq!(state.uncaptured_pods(), 1, "rejected by ztunnel");
-    state.namespace_applied("shop", labels("none"));
+    state.namespace_applied("shop", labels("none"), Annotations::default());
     assert_eq!(state.uncaptured_pods(), 0, "not in the mesh");
-    state.namespace_applied("shop", labels("ambient"));
+    state.namespace_applied("shop", labels("ambient"), Annotations::default());
     state.sandbox_torn_down("a");
     assert_eq!(state.uncaptured_pods(), 0, "stopped");
+}
+
+#[test]
+fn skip_annotations_are_inherited_and_apply_only_with_linkerd_support() {
+    let list = |pairs: &[(&str, &str)]| -> Labels {
+        let pair =
+            |(key, value): &(&str, &str)| (format!("config.linkerd.io/{key}"), (*value).to_owned());
+        pairs.iter().map(pair).collect()
+    };
+    let mut state = state(&[]);
+    let inherited = list(&[
+        ("skip-inbound-ports", "db,90-99,x"),
+        ("skip-outbound-ports", "443"),
+        ("skip-subnets", "10.1.0.0/16,y"),
+    ]);
+    state.namespace_applied("shop", labels("ambient"), Annotations(inherited));
+    state.pod_applied(Pod {
+        annotations: list(&[("skip-outbound-ports", "")]),
+        named_ports: vec![("db".into(), 5432)],
+        ..pod("u")
+    });
+    let skipped = |state: &AgentState| match state.desired("u") {
+        DesiredState::Captured(options) => options.skipped,
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(skipped(&state), Skipped::default());
+    state.options.enrolment.linkerd = LinkerdAnnotations::Skip;
+    let skipped = skipped(&state);
+    assert_eq!(skipped.inbound_ports.ranges(), [90..=99, 5432..=5432]);
+    assert!(skipped.outbound_ports.is_empty());
+    assert_eq!(skipped.sources, ["10.1.0.0/16".parse().unwrap()]);
 }

@@ -35,6 +35,7 @@ const INTERFACE_NAME_LENGTH: usize = 16;
 const CHECKSUM_INET: u32 = 1;
 
 // Offsets in a TCP header, and two of its flags.
+const TCP_DESTINATION_PORT: u32 = 2;
 const TCP_ACKNOWLEDGMENT: u32 = 8;
 const TCP_FLAGS: u32 = 13;
 const TCP_CHECKSUM: u32 = 16;
@@ -46,6 +47,8 @@ const NF_ACCEPT: u32 = 1;
 const NFT_JUMP: u32 = -3i32 as u32;
 const NFT_RETURN: u32 = -5i32 as u32;
 const NFT_NAT_SNAT: u32 = 0;
+const NFT_CMP_LTE: u32 = 3;
+const NFT_CMP_GTE: u32 = 5;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Expression {
@@ -185,6 +188,14 @@ fn lower_match(condition: &Match, exprs: &mut Vec<Expression>) {
         }
         Match::DestinationPort(transport, op, port) => {
             exprs.extend(match_port(*transport, Side::Destination, *op, *port))
+        }
+        Match::DestinationPorts(ports) => {
+            exprs.extend(match_transport(Transport::Tcp));
+            exprs.extend([
+                payload(TRANSPORT_HEADER, TCP_DESTINATION_PORT, 2),
+                cmp(NFT_CMP_GTE, ports.start().to_be_bytes().into()),
+                cmp(NFT_CMP_LTE, ports.end().to_be_bytes().into()),
+            ]);
         }
         Match::PacketMark(op, mark) => exprs.extend([
             meta(META_MARK),
@@ -402,14 +413,14 @@ fn compare(op: CmpOp, bytes: impl Into<Vec<u8>>) -> Expression {
         CmpOp::Eq => 0,
         CmpOp::Ne => 1,
     };
+    cmp(operation, bytes.into())
+}
+
+fn cmp(operation: u32, bytes: Vec<u8>) -> Expression {
     // source register, operation, data
     expression(
         "cmp",
-        [
-            number(1, REGISTER),
-            number(2, operation),
-            data(3, bytes.into()),
-        ],
+        [number(1, REGISTER), number(2, operation), data(3, bytes)],
     )
 }
 

@@ -4,7 +4,9 @@
 use capture::contract::{NAT_TABLE, OUTBOUND_PORT};
 use ipnet::IpNet;
 
-use super::{Dns, Families, Inbound, OUTPUT, PREROUTING, PodOptions, PodPlan, pod_plan, rule};
+use super::{
+    Dns, Families, Inbound, OUTPUT, PREROUTING, PodOptions, PodPlan, Skipped, pod_plan, rule,
+};
 use crate::rules::model::{Action, CmpOp, Match, Rule, Transport};
 use crate::rules::probes::ProbeOptions;
 
@@ -41,6 +43,7 @@ pub fn machine_plan(options: &MachineOptions) -> PodPlan {
         dns: options.dns,
         outbound_interfaces: Vec::new(),
         probes: ProbeOptions::default(),
+        skipped: Skipped::default(),
     });
     let nat = plan
         .tables
