@@ -1,0 +1,226 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The Helm values of Linkerd's control plane, as far as injection reads them.
+
+use std::ops::RangeInclusive;
+
+use linkerd_policy::{Settings, parse_ports};
+use serde_json::{Value, json};
+
+use crate::pod::text;
+
+/// The ConfigMap in Linkerd's namespace whose key `values` holds the installation's values.
+pub const CONFIG_MAP: &str = "linkerd-config";
+
+/// Linkerd's defaults. The proxy's version has none: it is that of the installation.
+const DEFAULTS: &str = r#"{
+  "clusterDomain": "cluster.local", "imagePullPolicy": "IfNotPresent", "disableIPv6": true, "cniEnabled": false,
+  "identity": {"serviceAccountTokenProjection": true},
+  "debugContainer": {"image": {"name": "cr.l5d.io/linkerd/debug"}},
+  "networkValidator": {"logLevel": "debug", "logFormat": "plain", "timeout": "10s"},
+  "proxyInit": {
+    "iptablesMode": "nft", "ignoreInboundPorts": "4567,4568", "ignoreOutboundPorts": "4567,4568",
+    "runAsUser": 65534, "runAsGroup": 65534
+  },
+  "proxy": {
+    "image": {"name": "cr.l5d.io/linkerd/proxy"},
+    "uid": 2102, "gid": -1, "await": true, "nativeSidecar": true, "enableShutdownEndpoint": false,
+    "logLevel": "warn,linkerd=info,hickory=error", "logFormat": "plain", "metrics": {"hostnameLabels": false},
+    "ports": {"admin": 4191, "control": 4190, "inbound": 4143, "outbound": 4140},
+    "outboundConnectTimeout": "1000ms", "inboundConnectTimeout": "100ms",
+    "outboundDiscoveryCacheUnusedTimeout": "5s", "inboundDiscoveryCacheUnusedTimeout": "90s",
+    "control": {"streams": {"initialTimeout": "3s", "idleTimeout": "5m", "lifetime": "1h"}},
+    "runtime": {"workers": {"minimum": 1}},
+    "resources": {"cpu": {}, "memory": {}, "ephemeral-storage": {}},
+    "livenessProbe": {"initialDelaySeconds": 10, "timeoutSeconds": 1},
+    "readinessProbe": {"initialDelaySeconds": 2, "timeoutSeconds": 1},
+    "startupProbe": {"initialDelaySeconds": 0, "periodSeconds": 1, "failureThreshold": 120},
+    "inbound": {"server": {"http2": {"keepAliveInterval": "10s", "keepAliveTimeout": "3s"}}},
+    "outbound": {"server": {"http2": {"keepAliveInterval": "10s", "keepAliveTimeout": "3s"}}}
+  }
+}"#;
+
+/// Values over Linkerd's defaults. Paths are dotted, as in `proxy.image.name`.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Values(Value);
+
+impl Default for Values {
+    fn default() -> Self {
+        let mut values = Self(serde_json::from_str(DEFAULTS).expect("the defaults are JSON"));
+        values.apply_settings(&Settings::default());
+        values.set("identityTrustDomain", Value::Null);
+        values
+    }
+}
+
+impl Values {
+    /// Parses a Helm values file, or the key `values` of [`CONFIG_MAP`].
+    ///
+    /// # Errors
+    /// If it is not YAML, or a value has another type than its default.
+    pub fn parse(yaml: &str) -> Result<Self, String> {
+        // The parser's message goes on to quote the input, which may hold a private key.
+        let given = serde_saphyr::from_str(yaml).map_err(|error| match error.location() {
+            Some(at) => format!("not valid YAML in line {}", at.line()),
+            None => "not valid YAML".to_owned(),
+        })?;
+        let mut values = Self::default();
+        merge(&mut values.0, given, "values")?;
+        Ok(values)
+    }
+
+    /// The control plane's settings that match these values.
+    ///
+    /// # Errors
+    /// Names the invalid value.
+    pub fn settings(&self, namespace: &str) -> Result<Settings, String> {
+        let networks = self.text("clusterNetworks");
+        let networks = networks.split(',').filter(|network| !network.is_empty());
+        let networks: Result<_, _> = networks.map(|network| network.trim().parse()).collect();
+        Ok(Settings {
+            namespace: namespace.to_owned(),
+            trust_domain: self.text_or("identityTrustDomain", "clusterDomain"),
+            default_policy: (self.text("proxy.defaultInboundPolicy").parse())
+                .map_err(|error| format!("proxy.defaultInboundPolicy: {error}"))?,
+            cluster_networks: networks.map_err(|error| format!("clusterNetworks: {error}"))?,
+            opaque_ports: parse_ports(&self.text("proxy.opaquePorts"))
+                .map_err(|error| format!("proxy.opaquePorts: {error}"))?,
+            inject_enrols: false,
+        })
+    }
+
+    /// The same values with another DNS domain.
+    #[must_use]
+    pub fn in_cluster_domain(mut self, domain: &str) -> Self {
+        self.set("clusterDomain", domain.into());
+        self
+    }
+
+    pub(crate) fn apply_settings(&mut self, settings: &Settings) {
+        let networks = settings.cluster_networks.iter().map(ToString::to_string);
+        self.set("clusterNetworks", Vec::from_iter(networks).join(",").into());
+        self.set("identityTrustDomain", settings.trust_domain.as_str().into());
+        self.set(
+            "proxy.defaultInboundPolicy",
+            settings.default_policy.as_str().into(),
+        );
+        self.set(
+            "proxy.opaquePorts",
+            format_ports(&settings.opaque_ports).into(),
+        );
+    }
+
+    pub(crate) fn get(&self, path: &str) -> &Value {
+        path.split('.').fold(&self.0, |value, key| &value[key])
+    }
+
+    /// The parents in `path` must be maps of the defaults.
+    pub(crate) fn set(&mut self, path: &str, value: Value) {
+        *path.split('.').fold(&mut self.0, |map, key| &mut map[key]) = value;
+    }
+
+    /// A scalar as text; empty if it is not set.
+    pub fn text(&self, path: &str) -> String {
+        scalar(self.get(path))
+    }
+
+    pub(crate) fn text_or(&self, path: &str, fallback: &str) -> String {
+        self.text(if self.is_set(path) { path } else { fallback })
+    }
+
+    /// Helm's notion of truth: not absent, false, zero or empty.
+    pub(crate) fn is_set(&self, path: &str) -> bool {
+        match self.get(path) {
+            Value::Null => false,
+            Value::Bool(value) => *value,
+            Value::Number(number) => number.as_f64() != Some(0.0),
+            Value::String(text) => !text.is_empty(),
+            Value::Array(list) => !list.is_empty(),
+            Value::Object(map) => !map.is_empty(),
+        }
+    }
+
+    /// The tag of the image of `proxy` or `debugContainer`; empty if it is not known.
+    pub(crate) fn version(&self, section: &str) -> String {
+        self.text_or(&format!("{section}.image.version"), "linkerdVersion")
+    }
+
+    /// A container with the image of `proxy` or `debugContainer`.
+    pub(crate) fn container(&self, name: &str, section: &str) -> Value {
+        let mut image = self.text(&format!("{section}.image.name"));
+        let version = self.version(section);
+        if !version.is_empty() {
+            image = format!("{image}:{version}");
+        }
+        json!({
+            "name": name,
+            "image": image,
+            "imagePullPolicy": self.text_or(&format!("{section}.image.pullPolicy"), "imagePullPolicy"),
+            "terminationMessagePolicy": "FallbackToLogsOnError",
+        })
+    }
+
+    /// A container with the proxy's image and resources.
+    pub(crate) fn proxy_image_container(&self, name: &str) -> Value {
+        let mut container = self.container(name, "proxy");
+        for resource in ["cpu", "memory", "ephemeral-storage"] {
+            for (bound, field) in [("request", "requests"), ("limit", "limits")] {
+                let path = format!("proxy.resources.{resource}.{bound}");
+                if self.is_set(&path) {
+                    container["resources"][field][resource] = self.text(&path).into();
+                }
+            }
+        }
+        container
+    }
+
+    /// The address of a listener for all of the pod's addresses.
+    pub(crate) fn unspecified_address(&self) -> &'static str {
+        match self.is_set("disableIPv6") {
+            true => "0.0.0.0",
+            false => "[::]",
+        }
+    }
+
+    pub(crate) fn proxy_group(&self) -> Option<u64> {
+        self.get("proxy.gid").as_u64()
+    }
+}
+
+pub(crate) fn scalar(value: &Value) -> String {
+    match value {
+        Value::Bool(_) | Value::Number(_) => value.to_string(),
+        _ => text(value).to_owned(),
+    }
+}
+
+/// Writes ports as annotations and values list them.
+pub fn format_ports(ranges: &[RangeInclusive<u16>]) -> String {
+    let ranges = ranges
+        .iter()
+        .map(|range| match (range.start(), range.end()) {
+            (first, last) if first == last => first.to_string(),
+            (first, last) => format!("{first}-{last}"),
+        });
+    Vec::from_iter(ranges).join(",")
+}
+
+fn merge(current: &mut Value, given: Value, path: &str) -> Result<(), String> {
+    match (current, given) {
+        (_, Value::Null) => {}
+        (Value::Object(map), Value::Object(given)) => {
+            for (key, value) in given {
+                let path = format!("{path}.{key}");
+                merge(map.entry(key).or_insert(Value::Null), value, &path)?;
+            }
+        }
+        (Value::Object(_), _) => return Err(format!("{path} is not a map")),
+        (Value::Bool(_), given) if !given.is_boolean() => {
+            return Err(format!("{path} is not a boolean"));
+        }
+        (Value::Number(_), given) if !given.is_number() => {
+            return Err(format!("{path} is not a number"));
+        }
+        (current, given) => *current = given,
+    }
+    Ok(())
+}
