@@ -8,6 +8,7 @@ pub(crate) mod dry_run;
 pub(crate) mod edges;
 pub(crate) mod explain;
 mod finding;
+pub(crate) mod inject;
 pub(crate) mod migrate;
 pub(crate) mod ps;
 pub(crate) mod stat;

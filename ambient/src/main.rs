@@ -125,6 +125,11 @@ enum Command {
     /// Reports what a migration from another mesh would change
     #[command(subcommand)]
     Migrate(migrate::Source),
+    /// Adds Linkerd's inject annotation, or its sidecar, to manifests and prints them
+    #[command(
+        after_help = "Examples:\n  ambient inject manifests/ | kubectl apply -f -\n  kubectl get deploy/web -o yaml | ambient inject --manual -\n  ambient inject --manual --trust-anchors ca.crt --values values.yaml web.yaml\n\nThe report goes to standard error. The exit status is 2, and nothing is printed, if the input is invalid."
+    )]
+    Inject(commands::inject::Arguments),
     /// Prints a shell completion script
     #[command(after_help = "Example:\n  source <(ambient completion bash)")]
     Completion { shell: clap_complete::Shell },
@@ -165,6 +170,7 @@ fn main() -> ExitCode {
         Command::Cluster(action) => commands::cluster::run(&action),
         Command::Workload(action) => workload::run(&action),
         Command::Migrate(source) => migrate::run(&source),
+        Command::Inject(arguments) => commands::inject::run(&arguments),
         Command::Completion { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Arguments::command(), "ambient", &mut script);

@@ -48,7 +48,13 @@ fn report(mut documents: Documents, arguments: &Arguments) -> Result<(String, Ex
         });
     }
     analysis::set_default_namespace(&mut documents.objects, &arguments.namespace);
-    let installation = Installation::new(arguments.system_namespace.clone(), &[]);
+    // Manifests do not say whether Linkerd support is on, so Linkerd's objects are checked as if it were.
+    let has_linkerd =
+        (documents.objects.iter()).any(|object| object.group().ends_with("linkerd.io"));
+    let installation = Installation {
+        linkerd: has_linkerd.then(linkerd_policy::Settings::default),
+        ..Installation::new(arguments.system_namespace.clone(), &[])
+    };
     let found = analysis::findings(&documents.objects, installation).into_iter();
     let found =
         found.map(|finding| Finding::new((), finding.manifest, &finding.field, &finding.reason));

@@ -1,10 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
 //! `ambient migrate istio`: what would change if a mesh moved from Istio to Culvert, and the steps of the move.
 //!
-//! It reads a cluster or manifest files, and changes nothing.
+//! It reads a cluster or manifest files, and changes nothing. [`linkerd`] does the same for Linkerd.
 
 mod findings;
 mod inventory;
+mod linkerd;
 mod policies;
 mod settings;
 #[cfg(test)]
@@ -42,6 +43,11 @@ pub(crate) enum Source {
         after_help = "Examples:\n  ambient migrate istio --context staging\n  ambient migrate istio -f manifests/ --output json\n\nIt changes nothing. The exit status is 1 if there are findings, and 2 if the input could not be read."
     )]
     Istio(Istio),
+    /// Says of each Linkerd object whether it works as it is, needs a waypoint or is unsupported, and prints the steps
+    #[command(
+        after_help = "Examples:\n  ambient migrate linkerd --context staging\n  ambient migrate linkerd -f manifests/ --namespace shop --output json\n\nIt changes nothing. The exit status is 1 if an object needs a waypoint or is unsupported, and 2 if the input could not be read."
+    )]
+    Linkerd(linkerd::Arguments),
 }
 
 #[derive(Debug, Args)]
@@ -59,7 +65,11 @@ pub(crate) struct Istio {
     cluster: Cluster,
 }
 
-pub(crate) fn run(Source::Istio(arguments): &Source) -> Result<(String, ExitCode), Error> {
+pub(crate) fn run(source: &Source) -> Result<(String, ExitCode), Error> {
+    let arguments = match source {
+        Source::Istio(arguments) => arguments,
+        Source::Linkerd(arguments) => return linkerd::run(arguments),
+    };
     let namespace = &arguments.system_namespace;
     let documents = match arguments.filename.as_slice() {
         [] => inventory::read(&arguments.cluster, namespace)?,

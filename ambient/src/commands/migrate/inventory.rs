@@ -85,7 +85,7 @@ fn ca_bundles(objects: &[Document]) -> BTreeSet<(String, String)> {
     bundles.collect()
 }
 
-fn add(documents: &mut Documents, listed: Result<Vec<serde_json::Value>, Error>) {
+pub(super) fn add(documents: &mut Documents, listed: Result<Vec<serde_json::Value>, Error>) {
     match listed {
         Ok(objects) => documents
             .objects

@@ -1,0 +1,167 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The steps of the move, as shell commands. No I/O.
+
+use linkerd_policy::Settings;
+use serde_json::json;
+
+use super::verdicts::Report;
+use super::workloads::Workload;
+use crate::output::escape;
+
+const WEBHOOK: &str = "mutatingwebhookconfiguration linkerd-proxy-injector-webhook-config";
+const DEPLOYMENTS: &str = "deployment linkerd-destination linkerd-identity linkerd-proxy-injector";
+
+/// Each Service that sidecars call, and the one that replaces it.
+const SERVICES: [(&str, &str); 3] = [
+    ("linkerd-identity-headless", "istiod-l5d-identity"),
+    ("linkerd-dst-headless", "istiod-l5d-destination"),
+    ("linkerd-policy", "istiod-l5d-policy"),
+];
+
+pub(super) struct Step {
+    pub(super) title: &'static str,
+    /// A line that starts with `#` describes what no command can do.
+    pub(super) commands: Vec<String>,
+}
+
+/// Steps that have nothing to do are left out.
+pub(super) fn plan(
+    report: &Report<'_>,
+    settings: &Settings,
+    cluster_domain: &str,
+    system: &str,
+) -> Vec<Step> {
+    let linkerd = format!("kubectl --namespace {}", settings.namespace);
+    let helm = format!("culvert deploy/chart --namespace {system}");
+    let install = vec![
+        "kubectl apply --filename deploy/base/namespace.yaml".to_owned(),
+        format!(
+            "helm install {helm} --wait --set-json {}",
+            quote(&chart_values(settings, cluster_domain))
+        ),
+        "ambient check".to_owned(),
+    ];
+    let services = SERVICES.map(|(theirs, ours)| {
+        let patch = json!({"spec": {"type": "ExternalName", "externalName": format!("{ours}.{system}.svc.{cluster_domain}")}});
+        format!("{linkerd} patch service {theirs} --type merge --patch {}", quote(&patch.to_string()))
+    });
+    let target = json!({"service": {"name": "istiod", "namespace": system, "port": 8443, "path": "/"}, "caBundle": "'\"$anchors\"'"});
+    let patch = json!([{"op": "replace", "path": "/webhooks/0/clientConfig", "value": target}]);
+    let webhook = vec![
+        format!(
+            "anchors=$({linkerd} get configmap linkerd-identity-trust-roots --output 'jsonpath={{.data.ca-bundle\\.crt}}' | base64 | tr -d '\\n')"
+        ),
+        format!(
+            "kubectl patch {WEBHOOK} --type json --patch '{}'",
+            patch.to_string().replace("\\\"", "\"")
+        ),
+    ];
+    let stop = vec![
+        "kubectl delete validatingwebhookconfiguration linkerd-policy-validator-webhook-config linkerd-sp-validator-webhook-config --ignore-not-found".to_owned(),
+        format!("{linkerd} scale {DEPLOYMENTS} --replicas 0"),
+        format!("{linkerd} wait pod --selector 'linkerd.io/control-plane-component in (destination,identity)' --for delete --timeout 5m"),
+    ];
+    let waypoints = report.waypoints.iter();
+    let waypoints = waypoints.map(|name| {
+        format!(
+            "ambient waypoint apply --namespace {} --enroll-namespace --wait",
+            quote(name)
+        )
+    });
+    let pending = report
+        .workloads
+        .iter()
+        .filter(|workload| !workload.has_moved());
+    let remove = vec![
+        format!("helm upgrade {helm} --reset-then-reuse-values --wait --set linkerd.injectEnrols=true"),
+        format!("kubectl delete {WEBHOOK}"),
+        format!("{linkerd} delete {DEPLOYMENTS}"),
+        "# Do not run `linkerd uninstall` or `helm uninstall`: Culvert still reads Linkerd's CRDs, issuer and trust anchors.".to_owned(),
+    ];
+    let steps = [
+        ("Install Culvert with Linkerd support", install),
+        ("Point Linkerd's Services at Culvert", services.into()),
+        ("Point Linkerd's injector webhook at Culvert", webhook),
+        (
+            "Stop Linkerd's control plane, so that running sidecars reconnect to Culvert",
+            stop,
+        ),
+        ("Add the waypoints", waypoints.collect()),
+        (
+            "Move the workloads, one at a time",
+            pending.flat_map(move_workload).collect(),
+        ),
+        ("Remove Linkerd's control plane", remove),
+    ];
+    let steps = steps
+        .into_iter()
+        .map(|(title, commands)| Step { title, commands });
+    steps.filter(|step| !step.commands.is_empty()).collect()
+}
+
+/// The argument of Helm's `--set-json`, with the values that differ from the defaults.
+fn chart_values(settings: &Settings, cluster_domain: &str) -> String {
+    let values = |settings: &Settings| {
+        let networks = settings.cluster_networks.iter().map(ToString::to_string);
+        [
+            ("namespace", settings.namespace.clone()),
+            ("trustDomain", settings.trust_domain.clone()),
+            ("defaultInboundPolicy", settings.default_policy.to_string()),
+            ("clusterNetworks", Vec::from_iter(networks).join(",")),
+            (
+                "opaquePorts",
+                linkerd_inject::format_ports(&settings.opaque_ports),
+            ),
+        ]
+    };
+    let mut linkerd = json!({"enabled": true});
+    for ((key, value), (_, default)) in values(settings)
+        .into_iter()
+        .zip(values(&Settings::default()))
+    {
+        if value != default {
+            linkerd[key] = value.into();
+        }
+    }
+    match cluster_domain {
+        "cluster.local" => format!("linkerd={linkerd}"),
+        _ => format!("linkerd={linkerd},clusterDomain={}", json!(cluster_domain)),
+    }
+}
+
+fn move_workload(workload: &Workload<'_>) -> Vec<String> {
+    let document = workload.document;
+    let kind = document.kind();
+    let object = quote(&format!("{}/{}", kind.to_lowercase(), document.name()));
+    let namespace = quote(document.namespace());
+    let kubectl = format!("kubectl --namespace {namespace}");
+    let patch = format!(
+        "{kubectl} patch {object} --patch {}",
+        quote(&workload.patch().to_string())
+    );
+    let manual = |action: &str| escape(&format!("# {object} in {namespace}: {action}"));
+    match kind {
+        _ if workload.is_ingress() => vec![manual(
+            "keep its sidecar until it no longer needs ingress mode",
+        )],
+        "Pod" | "Job" => vec![manual(
+            "create it again without a sidecar, and with the pod label istio.io/dataplane-mode=ambient",
+        )],
+        "CronJob" => vec![patch],
+        _ if kind.starts_with("Replica")
+            || document.text("/spec/updateStrategy/type") == "OnDelete" =>
+        {
+            vec![patch, manual("delete its pods, one at a time")]
+        }
+        _ => vec![patch, format!("{kubectl} rollout status {object}")],
+    }
+}
+
+/// Makes text one word of a shell command.
+fn quote(text: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-./".contains(c);
+    match !text.is_empty() && text.chars().all(is_plain) {
+        true => text.to_owned(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
+    }
+}

@@ -1,0 +1,189 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Tests of the verdicts and steps, over manifests.
+
+use clap::Parser;
+use serde_json::Value;
+
+use super::*;
+
+const SHOP: &str = r#"
+{apiVersion: v1, kind: Namespace, metadata: {name: shop, annotations: {linkerd.io/inject: enabled}}}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: web}
+spec:
+  selector: {matchLabels: {app: web}}
+  template:
+    metadata: {labels: {app: web}}
+    spec: {serviceAccountName: web, containers: [{name: web, ports: [{name: http, containerPort: 80}]}]}
+---
+{apiVersion: v1, kind: Service, metadata: {name: web}, spec: {selector: {app: web}, ports: [{name: http, port: 80}]}}
+---
+{apiVersion: policy.linkerd.io/v1beta3, kind: Server, metadata: {name: web}, spec: {podSelector: {matchLabels: {app: web}}, port: http}}
+---
+{apiVersion: policy.linkerd.io/v1alpha1, kind: AuthorizationPolicy, metadata: {name: web}, spec: {
+  targetRef: {group: policy.linkerd.io, kind: Server, name: web}, requiredAuthenticationRefs: [{kind: ServiceAccount, name: web}]}}
+"#;
+
+#[derive(Parser)]
+struct CommandLine {
+    #[command(flatten)]
+    arguments: Arguments,
+}
+
+fn output(manifests: &str, format: &str) -> (String, ExitCode) {
+    let CommandLine { arguments } =
+        CommandLine::parse_from(["", "-f", "-", "-n", "shop", "-o", format]);
+    report(
+        Documents::parse("shop.yaml", manifests.as_bytes()),
+        &arguments,
+    )
+    .unwrap()
+}
+
+/// The verdicts as `EFFECT OBJECT`, all commands, and the exit status, for [`SHOP`] with further manifests.
+fn migrate(further: &str) -> (Vec<String>, String, ExitCode) {
+    let (text, code) = output(&format!("{SHOP}---\n{further}"), "json");
+    eprintln!("{text}");
+    let report: Value = serde_json::from_str(&text).unwrap();
+    let list = |value: &Value| value.as_array().unwrap().clone();
+    let word = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let verdicts = list(&report["findings"]).into_iter();
+    let mut verdicts: Vec<_> = verdicts
+        .map(|finding| format!("{} {}", word(&finding["effect"]), word(&finding["object"])))
+        .collect();
+    verdicts.dedup();
+    let commands = list(&report["steps"])
+        .into_iter()
+        .flat_map(|step| list(&step["commands"]));
+    (
+        verdicts,
+        commands.map(|command| word(&command) + "\n").collect(),
+        code,
+    )
+}
+
+#[test]
+fn l4_policy_works_as_it_is_and_the_steps_are_in_order() {
+    let (verdicts, commands, code) = migrate("");
+    let expected = [
+        "AuthorizationPolicy shop/web",
+        "Deployment shop/web",
+        "Namespace shop",
+        "Server shop/web",
+    ];
+    assert_eq!(verdicts, expected.map(|object| format!("Works {object}")));
+    assert_eq!(code, ExitCode::SUCCESS);
+    let positions = [
+        r#"--set-json 'linkerd={"enabled":true}'"#,
+        "istiod-l5d-destination.istio-system.svc.cluster.local",
+        r#""caBundle":"'"$anchors"'""#,
+        "--replicas 0",
+        r#"--namespace shop patch deployment/web --patch '{"spec":{"template":{"metadata":{"labels":{"istio.io/dataplane-mode":"ambient"}}}}}'"#,
+        "delete mutatingwebhookconfiguration",
+    ];
+    assert!(
+        positions
+            .map(|part| commands.find(part).expect(part))
+            .is_sorted()
+    );
+    assert!(!commands.contains("ambient waypoint"));
+    assert!(
+        output(SHOP, "table")
+            .0
+            .contains("\nWorks as it is\n  shop.yaml:")
+    );
+}
+
+#[test]
+fn l7_features_need_a_waypoint_in_the_namespace_of_their_service() {
+    for (object, manifest) in [
+        (
+            "HTTPRoute shop/a",
+            "{apiVersion: policy.linkerd.io/v1beta3, kind: HTTPRoute, metadata: {name: a}, spec: {
+              parentRefs: [{group: policy.linkerd.io, kind: Server, name: web}], rules: [{matches: [{method: GET}]}]}}",
+        ),
+        (
+            "HTTPRoute shop/a",
+            "{apiVersion: policy.linkerd.io/v1beta3, kind: HTTPRoute, metadata: {name: a}, spec: {
+              parentRefs: [{group: core, kind: Service, name: web, port: 80}], rules: [{timeouts: {request: 1s}}]}}",
+        ),
+        (
+            "ServiceProfile shop/web.shop.svc.cluster.local",
+            "{apiVersion: linkerd.io/v1alpha2, kind: ServiceProfile, metadata: {name: web.shop.svc.cluster.local}, spec: {
+              routes: [{name: a, condition: {method: GET}, isRetryable: true}]}}",
+        ),
+        (
+            "HTTPLocalRateLimitPolicy shop/a",
+            "{apiVersion: policy.linkerd.io/v1alpha1, kind: HTTPLocalRateLimitPolicy, metadata: {name: a}, spec: {
+              targetRef: {group: policy.linkerd.io, kind: Server, name: web}, total: {requestsPerSecond: 5}}}",
+        ),
+        (
+            "Service shop/a",
+            "{apiVersion: v1, kind: Service, metadata: {name: a, annotations: {retry.linkerd.io/http: 5xx}},
+              spec: {selector: {app: web}, ports: [{name: http, port: 80}]}}",
+        ),
+    ] {
+        let (verdicts, commands, code) = migrate(manifest);
+        assert!(verdicts.contains(&format!("NeedsWaypoint {object}")), "{object}: {verdicts:?}");
+        assert!(!verdicts.iter().any(|verdict| verdict.starts_with("Unsupported")), "{object}: {verdicts:?}");
+        assert!(commands.contains("ambient waypoint apply --namespace shop "), "{object}");
+        assert_eq!(code, ExitCode::from(1));
+    }
+}
+
+#[test]
+fn invalid_objects_extensions_and_ingress_mode_are_unsupported() {
+    for (object, manifest) in [
+        ("Link shop/a", "{apiVersion: multicluster.linkerd.io/v1alpha3, kind: Link, metadata: {name: a}}"),
+        (
+            "ConfigMap linkerd/linkerd-config",
+            "{apiVersion: v1, kind: ConfigMap, metadata: {name: linkerd-config, namespace: linkerd},
+              data: {values: 'identity: {serviceAccountTokenProjection: false}'}}",
+        ),
+        ("TrafficSplit shop/a", "{apiVersion: split.smi-spec.io/v1alpha2, kind: TrafficSplit, metadata: {name: a}}"),
+        ("Namespace viz", "{apiVersion: v1, kind: Namespace, metadata: {name: viz, labels: {linkerd.io/extension: viz}}}"),
+        (
+            "Pod shop/a",
+            "{apiVersion: v1, kind: Pod, metadata: {name: a, annotations: {linkerd.io/inject: ingress}}, spec: {containers: []}}",
+        ),
+        (
+            "Pod shop/a",
+            "{apiVersion: v1, kind: Pod, metadata: {name: a, annotations: {config.linkerd.io/admin-port: x}}, spec: {containers: []}}",
+        ),
+        (
+            "NetworkAuthentication shop/a",
+            "{apiVersion: policy.linkerd.io/v1alpha1, kind: NetworkAuthentication, metadata: {name: a}, spec: {networks: [{cidr: x}]}}",
+        ),
+    ] {
+        let (verdicts, _, code) = migrate(manifest);
+        let of_object: Vec<_> = verdicts.iter().filter(|verdict| verdict.ends_with(object)).collect();
+        assert_eq!(of_object, [&format!("Unsupported {object}")]);
+        assert_eq!(code, ExitCode::from(1));
+    }
+    assert_eq!(migrate("a: [").2, ExitCode::from(2));
+}
+
+#[test]
+fn the_commands_carry_the_installations_values_and_remove_a_manual_sidecar() {
+    let (_, commands, _) = migrate(
+        r#"{apiVersion: v1, kind: ConfigMap, metadata: {name: linkerd-config, namespace: linkerd},
+  data: {values: "{identityTrustDomain: example.org, proxy: {defaultInboundPolicy: deny}}"}}
+---
+{apiVersion: apps/v1, kind: StatefulSet, metadata: {name: "db'; id"}, spec: {template: {spec: {containers: [{name: db}, {name: linkerd-proxy}]}}}}
+---
+{apiVersion: apps/v1, kind: DaemonSet, metadata: {name: moved}, spec: {template: {metadata: {labels: {istio.io/dataplane-mode: ambient}}}}}
+---
+{apiVersion: v1, kind: Pod, metadata: {name: web-1-a, labels: {pod-template-hash: "1"}, ownerReferences: [{kind: ReplicaSet, name: web-1}]}}
+"#,
+    );
+    assert!(
+        commands.contains(
+            r#"{"defaultInboundPolicy":"deny","enabled":true,"trustDomain":"example.org"}"#
+        )
+    );
+    assert!(commands.contains(r"patch 'statefulset/db'\''; id' --patch"));
+    assert!(commands.contains(r#""containers":[{"$patch":"delete","name":"linkerd-proxy"}]"#));
+    assert!(!commands.contains("moved") && !commands.contains("web-1-a"));
+}

@@ -1,0 +1,275 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The verdict on each object. No I/O.
+//!
+//! The control plane's model analyzes the objects as they will be after the move, once without waypoints and once with
+//! one in every namespace. A finding that the waypoints resolve needs one, and any other is unsupported or invalid.
+//! Only the features that the model does not read at all are listed here.
+
+use std::collections::BTreeSet;
+
+use cluster::{Document, Documents, Kind};
+use kinds::linkerd::annotations::INJECT;
+use linkerd_inject::Values;
+use model::analysis;
+use model::installation::Installation;
+use serde_json::{Value, json};
+
+use super::workloads::{Namespaces, Workload, merge};
+use crate::commands::migrate::{items, text};
+
+const WAYPOINT: &str = "waypoint";
+const EXTENSION_LABEL: &str = "linkerd.io/extension";
+const MULTICLUSTER: &str =
+    "Culvert does not mirror services or read Links; link the clusters with `ambient cluster link`";
+
+/// The order is that of the report. The names are those of the JSON output.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Verdict {
+    NotChecked,
+    Unsupported,
+    NeedsWaypoint,
+    Works,
+}
+
+pub(super) type Finding = crate::commands::finding::Finding<Verdict>;
+
+pub(super) struct Report<'d> {
+    /// At least one for each object that Linkerd reads.
+    pub(super) findings: Vec<Finding>,
+    pub(super) workloads: Vec<Workload<'d>>,
+    /// The namespaces that need a waypoint.
+    pub(super) waypoints: BTreeSet<String>,
+}
+
+pub(super) fn collect<'d>(
+    documents: &'d Documents,
+    installation: &Installation,
+    linkerd_namespace: &str,
+) -> Report<'d> {
+    let namespaces = documents
+        .objects
+        .iter()
+        .filter(|object| object.kind() == "Namespace");
+    let namespaces: Namespaces<'_> = namespaces
+        .map(|object| (object.name(), &object.value))
+        .collect();
+    let mut findings: BTreeSet<_> = (documents.problems.iter())
+        .map(|problem| Finding::from_problem(Verdict::NotChecked, problem))
+        .collect();
+    let (mut moved, mut subjects, mut workloads) = (Vec::new(), Vec::new(), Vec::new());
+    let names: BTreeSet<_> = (documents.objects.iter())
+        .map(|object| (object.namespace(), object.kind(), object.name()))
+        .collect();
+    for document in &documents.objects {
+        let owner = linkerd_inject::owner(&document.value);
+        if owner.is_some_and(|(kind, name)| names.contains(&(document.namespace(), kind, name))) {
+            continue;
+        }
+        if let Some(message) = not_read(document) {
+            findings.insert(Finding::new(Verdict::Unsupported, document, "", message));
+        } else if is_part_of_linkerd(document, linkerd_namespace) {
+            continue;
+        } else if let Some(workload) = Workload::of(document, &namespaces) {
+            findings.extend(check_workload(&workload));
+            moved.push(workload.moved());
+            subjects.push(document);
+            workloads.push(workload);
+        } else {
+            moved.push(document.clone());
+            subjects.extend(is_read_by_linkerd(document).then_some(document));
+        }
+    }
+    let (analyzed, waypoints) = analyze(&moved, installation);
+    let works: Vec<_> = (subjects.iter())
+        .map(|document| Finding::new(Verdict::Works, document, "", "no change is needed"))
+        .collect();
+    let listed: BTreeSet<_> = works.iter().map(|finding| &finding.object).collect();
+    let location = |finding: &Finding| (finding.object.clone(), finding.field.clone());
+    // The injector and the model both check some annotations.
+    let by_model: BTreeSet<_> = analyzed.iter().map(location).collect();
+    findings.retain(|finding| finding.field.is_none() || !by_model.contains(&location(finding)));
+    findings.extend(
+        analyzed
+            .into_iter()
+            .filter(|finding| listed.contains(&finding.object)),
+    );
+    let reported: BTreeSet<_> = findings
+        .iter()
+        .map(|finding| finding.object.clone())
+        .collect();
+    findings.extend(
+        works
+            .into_iter()
+            .filter(|finding| !reported.contains(&finding.object)),
+    );
+    Report {
+        findings: findings.into_iter().collect(),
+        workloads,
+        waypoints,
+    }
+}
+
+/// The model's findings, and the namespaces whose waypoints resolve some.
+fn analyze(moved: &[Document], installation: &Installation) -> (Vec<Finding>, BTreeSet<String>) {
+    let with_waypoints = add_waypoints(moved);
+    let [without, with] =
+        [moved, &with_waypoints].map(|objects| analysis::findings(objects, installation.clone()));
+    let finding = |verdict, found: &analysis::ManifestFinding<'_>| {
+        Finding::new(verdict, found.manifest, &found.field, &found.reason)
+    };
+    let unresolved: BTreeSet<_> = with
+        .iter()
+        .map(|found| finding(Verdict::Unsupported, found))
+        .collect();
+    let (mut findings, mut namespaces) = (Vec::new(), BTreeSet::new());
+    for found in &without {
+        let unsupported = finding(Verdict::Unsupported, found);
+        if unresolved.contains(&unsupported) {
+            findings.push(unsupported);
+        } else {
+            findings.push(finding(Verdict::NeedsWaypoint, found));
+            namespaces.extend(target_namespaces(found.manifest));
+        }
+    }
+    let at_waypoints = with
+        .iter()
+        .filter(|found| namespaces.contains(found.manifest.namespace()));
+    findings.extend(at_waypoints.map(|found| finding(Verdict::Unsupported, found)));
+    (findings, namespaces)
+}
+
+/// The objects after `ambient waypoint apply --enroll-namespace` in every namespace.
+fn add_waypoints(objects: &[Document]) -> Vec<Document> {
+    let label = json!({"metadata": {"labels": {"istio.io/use-waypoint": WAYPOINT}}});
+    let mut all = Vec::new();
+    let namespaces: BTreeSet<_> = objects.iter().map(Document::namespace).collect();
+    for name in namespaces.into_iter().filter(|name| !name.is_empty()) {
+        let mut namespace =
+            json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
+        merge(&mut namespace, &label);
+        let gateway = json!({
+            "apiVersion": "gateway.networking.k8s.io/v1", "kind": "Gateway",
+            "metadata": {"name": WAYPOINT, "namespace": name},
+            "spec": {"gatewayClassName": "istio-waypoint", "listeners": [{"name": "mesh", "port": 15008, "protocol": "HBONE"}]},
+        });
+        all.extend([namespace, gateway].map(Document::from));
+    }
+    // A later definition replaces an earlier one.
+    all.extend(objects.iter().cloned().map(|mut object| {
+        if object.kind() == "Namespace" {
+            merge(&mut object.value, &label);
+        }
+        object
+    }));
+    all
+}
+
+/// The namespaces of the services that an object configures. A client's route or profile is in another one.
+fn target_namespaces(document: &Document) -> Vec<String> {
+    let own = document.namespace();
+    let parents = items(&document.value["spec"]["parentRefs"]);
+    let mut namespaces: Vec<_> = parents
+        .map(|parent| parent["namespace"].as_str().unwrap_or(own))
+        .collect();
+    match document.kind() {
+        "ServiceProfile" => namespaces.extend(document.name().split('.').nth(1)),
+        "Namespace" => namespaces.push(document.name()),
+        _ if namespaces.is_empty() => namespaces.push(own),
+        _ => {}
+    }
+    namespaces.into_iter().map(str::to_owned).collect()
+}
+
+fn keys(map: &Value) -> impl Iterator<Item = &str> {
+    map.as_object()
+        .into_iter()
+        .flatten()
+        .map(|(key, _)| key.as_str())
+}
+
+/// Why Culvert has no use for an object of Linkerd or of its extensions.
+fn not_read(document: &Document) -> Option<&'static str> {
+    let labels = &document.value["metadata"]["labels"];
+    let is_mirrored = |key: &str| {
+        key.starts_with("mirror.linkerd.io/") || key.starts_with("multicluster.linkerd.io/")
+    };
+    Some(match (document.group(), document.kind()) {
+        ("multicluster.linkerd.io", _) => MULTICLUSTER,
+        ("", "Service") if keys(labels).any(is_mirrored) => MULTICLUSTER,
+        ("split.smi-spec.io", _) => {
+            "Culvert does not read SMI's resources; use an HTTPRoute with weighted backends"
+        }
+        ("", "Namespace") | ("apps", "Deployment") => match labels[EXTENSION_LABEL].as_str()? {
+            "viz" => {
+                "viz and tap see only pods with a sidecar; use `ambient stat`, `tap`, `top` and `dashboard`"
+            }
+            "multicluster" => MULTICLUSTER,
+            _ => "Culvert does not run Linkerd's extensions",
+        },
+        (group, kind) if group.ends_with("linkerd.io") && Kind::find(group, kind).is_none() => {
+            "Culvert does not read this kind"
+        }
+        _ => return None,
+    })
+}
+
+/// Whether the object is removed together with Linkerd.
+fn is_part_of_linkerd(document: &Document, linkerd_namespace: &str) -> bool {
+    let labels = &document.value["metadata"]["labels"];
+    let is_named = document.kind() == "Namespace" && document.name() == linkerd_namespace;
+    is_named || document.namespace() == linkerd_namespace || labels.get(EXTENSION_LABEL).is_some()
+}
+
+fn is_read_by_linkerd(document: &Document) -> bool {
+    let pointer = linkerd_inject::template_pointer(&document.value).unwrap_or_default();
+    let annotations = document
+        .value
+        .pointer(&format!("{pointer}/metadata/annotations"));
+    let mut parents = items(&document.value["spec"]["parentRefs"]);
+    document.group().ends_with("linkerd.io")
+        || annotations
+            .into_iter()
+            .flat_map(keys)
+            .any(|key| key.contains("linkerd.io/"))
+        || parents
+            .any(|parent| ["Service", "Server", "EgressNetwork"].contains(&text(&parent["kind"])))
+}
+
+/// Checks Linkerd's installation, whose values are in `config`.
+pub(super) fn check_values(config: &Document, values: &Values) -> Option<Finding> {
+    let message = "running sidecars cannot renew their certificates at Culvert; set identity.serviceAccountTokenProjection=true and replace their pods first";
+    (values.text("identity.serviceAccountTokenProjection") == "false")
+        .then(|| Finding::new(Verdict::Unsupported, config, "data.values", message))
+}
+
+fn check_workload(workload: &Workload<'_>) -> Vec<Finding> {
+    let finding = |verdict, annotation: &str, message: &str| {
+        let field = workload.field(&format!("metadata.annotations[{annotation:?}]"));
+        Finding::new(verdict, workload.document, &field, message)
+    };
+    let problems = linkerd_inject::check_annotations(workload.pod).into_iter();
+    let mut findings: Vec<_> = problems
+        .map(|problem| finding(Verdict::Unsupported, &problem.name, &problem.reason))
+        .collect();
+    if workload.is_ingress() {
+        let message = "ambient mode has no ingress mode, which routes by the header l5d-dst-override; make the controller send to Service addresses, then set `enabled`";
+        findings.push(finding(Verdict::Unsupported, INJECT, message));
+    }
+    let annotations = keys(&workload.pod["metadata"]["annotations"]);
+    let unused: Vec<_> = annotations
+        .filter(|name| linkerd_inject::is_sidecar_only(name))
+        .collect();
+    if findings.is_empty() && !unused.is_empty() {
+        let message = format!(
+            "without a sidecar, these have no effect: {}",
+            unused.join(", ")
+        );
+        findings.push(Finding::new(
+            Verdict::Works,
+            workload.document,
+            "",
+            &message,
+        ));
+    }
+    findings
+}
