@@ -49,7 +49,11 @@ pub(crate) fn debug(
 ) -> Routes {
     let (dump_state, policy_state) = (state.clone(), state.clone());
     let cluster_state = state.clone();
-    monitoring
+    let routes = match state.linkerd.clone() {
+        Some(discovery) => monitoring.get("/debug/linkerd", move |_| json(&discovery.report())),
+        None => monitoring,
+    };
+    routes
         .get("/debug/clusterz", move |_| {
             json(&remote::statuses(&cluster_state))
         })

@@ -31,11 +31,12 @@ use crate::certificates::service::CaService;
 use crate::clusters::remote::OwnCluster;
 use crate::clusters::source::ClusterBackend;
 use crate::clusters::{Controller, SharedState, StatusSink};
-use crate::config::{CaConfig, Config, TokenConfig, TokenVerifier};
+use crate::config::{CaConfig, Config, LinkerdAddresses, TokenVerifier};
 use crate::controllers::istiod_detector::IstiodDetector;
 use crate::controllers::jwks::JwksFetcher;
 use crate::controllers::plugin_sync::PluginSync;
 use crate::controllers::{gateways, root_configmaps};
+use crate::linkerd;
 use crate::serving::{ListenerLimits, ServingCertResolver};
 use crate::xds::cache::XdsCache;
 use crate::xds::server::XdsService;
@@ -63,6 +64,10 @@ pub struct ServerHandle {
     pub admin: SocketAddr,
     /// Address of the probe and metrics endpoints.
     pub monitoring: SocketAddr,
+    /// Addresses of the APIs for Linkerd's sidecars, if Linkerd support is on.
+    pub linkerd: Option<LinkerdAddresses>,
+    /// Address of the injector webhook, if Linkerd support is on.
+    pub injector: Option<SocketAddr>,
     servers: JoinHandle<anyhow::Result<()>>,
 }
 
@@ -84,8 +89,8 @@ pub async fn start(
     let lifetimes = config.ca.lifetimes;
     let settle_time = config.ca.root_settle_time;
     let ca = ReloadableCa::open(&material, lifetimes, settle_time, SystemTime::now())?;
-    let ca = Arc::new(ca);
-    let tokens = open_tokens(&config.tokens, &cluster)?;
+    let ca = Arc::new(ca.with_linkerd(linkerd::domain(&config)?));
+    let tokens = open_tokens(&config.tokens.verifier, &config.tokens.audiences, &cluster)?;
     let listener = bind(config.listen)?;
     let admin_listener = bind(config.admin)?;
     let monitoring_listener = bind(config.monitoring)?;
@@ -93,8 +98,11 @@ pub async fn start(
     let monitoring_address = monitoring_listener.local_addr()?;
 
     let remotes = cluster.remotes(&config, &metrics)?;
+    let index = Arc::new(RwLock::new(index));
+    let has_sidecars = config.installation.linkerd.is_some();
     let state = SharedState {
-        index: Arc::new(RwLock::new(index)),
+        linkerd: has_sidecars.then(|| linkerd_api::Discovery::start(&index, drain.clone())),
+        index,
         xds_cache: Arc::new(XdsCache::default()),
         source_problems: Arc::default(),
         connections: Arc::default(),
@@ -156,10 +164,17 @@ pub async fn start(
         cluster_id: config.mesh.cluster_id.as_str().into(),
     };
     let serving_cert = ServingCertResolver::empty();
+    let injector = crate::injector::start(
+        &config,
+        &ca_context,
+        cluster.client(),
+        &serving_cert,
+        &drain,
+    )?;
     let ca_task = CaReconciler {
         context: ca_context.clone(),
         source: ca_source,
-        roots_path: config.ca.state_dir.join("root-cert.pem"),
+        roots_path: config.ca.roots_path(),
         resolver: Arc::clone(&serving_cert),
         names: config.ca.serving_names.clone(),
         ready: ca_ready,
@@ -215,6 +230,7 @@ pub async fn start(
             control_plane: format!("{}:15012", deployed.hosts()[0]),
             revisions: config.revisions.clone(),
             root_namespace: namespace.clone(),
+            linkerd: config.installation.linkerd.is_some(),
         };
         let reconciler = match config.ingress {
             true => Reconciler::new(settings).with_ingress(),
@@ -242,9 +258,27 @@ pub async fn start(
     let server = Server::builder()
         .initial_connection_window_size(CONNECTION_WINDOW)
         .initial_stream_window_size(STREAM_WINDOW)
-        .max_concurrent_streams(MAX_STREAMS)
         .http2_keepalive_interval(Some(PING_INTERVAL))
-        .http2_keepalive_timeout(Some(PING_TIMEOUT))
+        .http2_keepalive_timeout(Some(PING_TIMEOUT));
+    let linkerd_apis =
+        ca_context
+            .ca
+            .linkerd()
+            .zip(state.linkerd.as_ref())
+            .map(|(domain, sidecars)| {
+                let audiences = [linkerd_api::TOKEN_AUDIENCE.to_owned()];
+                let apis = linkerd::Apis {
+                    domain: domain.clone(),
+                    ca: ca_context.clone(),
+                    tokens: open_tokens(&config.tokens.verifier, &audiences, &cluster)?,
+                    destination: sidecars.destination_routes(),
+                    policy: sidecars.policy_routes(),
+                };
+                apis.bind(config.linkerd_apis, &server, &drain)
+            });
+    let (linkerd_addresses, linkerd_servers) = linkerd_apis.transpose()?.unzip();
+    let server = server
+        .max_concurrent_streams(MAX_STREAMS)
         .max_connection_age(MAX_CONNECTION_AGE)
         .max_connection_age_grace(MAX_CONNECTION_AGE_GRACE)
         .add_service(discovery)
@@ -269,7 +303,8 @@ pub async fn start(
                 .await
                 .context("the monitoring server failed")
         };
-        tokio::try_join!(server, admin_server, monitoring_server)?;
+        let linkerd_servers = futures_util::future::try_join_all(linkerd_servers);
+        tokio::try_join!(server, linkerd_servers, admin_server, monitoring_server)?;
         // Wait until the Lease is released and the record of issued certificates is published.
         for handle in election.into_iter().chain(replica_sync).chain(plugin_sync) {
             handle
@@ -283,6 +318,8 @@ pub async fn start(
         address,
         admin: admin_address,
         monitoring: monitoring_address,
+        linkerd: linkerd_addresses,
+        injector,
         servers,
     })
 }
@@ -327,7 +364,8 @@ fn bind(address: SocketAddr) -> anyhow::Result<TcpListener> {
     ops::listen::bind(address).with_context(|| format!("cannot listen on {address}"))
 }
 
-/// Opens the CA's storage: the `--cacerts` directory if set, else a Secret in the cluster, else the state directory.
+/// Opens the CA's storage: the `--cacerts` directory if set, else Linkerd's issuer while Linkerd support is on, else a
+/// Secret in the cluster, else the state directory.
 async fn open_ca_source(
     config: &Config,
     cluster: &ClusterBackend,
@@ -337,6 +375,9 @@ async fn open_ca_source(
         cacerts,
         ..
     } = &config.ca;
+    if let (None, Some(settings)) = (cacerts, &config.installation.linkerd) {
+        return linkerd::open_issuer(config, cluster, &settings.namespace).await;
+    }
     let trust_domain = &config.mesh.trust_domain;
     Ok(match (cacerts, cluster.client()) {
         (Some(directory), _) => CaSource::directory(directory.clone())?,
@@ -352,19 +393,23 @@ async fn open_ca_source(
     })
 }
 
-fn open_tokens(tokens: &TokenConfig, cluster: &ClusterBackend) -> anyhow::Result<TokenSource> {
-    match &tokens.verifier {
+fn open_tokens(
+    verifier: &TokenVerifier,
+    audiences: &[String],
+    cluster: &ClusterBackend,
+) -> anyhow::Result<TokenSource> {
+    match verifier {
         TokenVerifier::TokenReview => {
             let client = cluster
                 .client()
                 .context("TokenReview requires an API server")?;
-            let reviewer = TokenReviewer::new(client, tokens.audiences.clone());
+            let reviewer = TokenReviewer::new(client, audiences.to_vec());
             Ok(TokenSource::TokenReview(reviewer))
         }
         TokenVerifier::Jwks { jwks, issuer } => {
             let expected = ExpectedClaims {
                 issuer: issuer.clone(),
-                audiences: tokens.audiences.clone(),
+                audiences: audiences.to_vec(),
                 leeway: ExpectedClaims::DEFAULT_LEEWAY,
             };
             Ok(TokenSource::Jwks(JwksAuthenticator::open(jwks, expected)?))

@@ -83,6 +83,8 @@ pub struct SharedState {
     pub own_cluster: Arc<remote::OwnCluster>,
     /// The state of the remote clusters. None while multi-cluster support is off.
     pub remotes: Option<Clusters>,
+    /// The answers for Linkerd's sidecars. None while Linkerd support is off.
+    pub linkerd: Option<linkerd_api::Discovery>,
     pub(crate) status_queue: Arc<StatusQueue>,
 }
 
@@ -185,6 +187,9 @@ impl Controller {
             waypoint_services = counts[2],
             "initial cluster sync complete"
         );
+        if let Some(discovery) = &self.state.linkerd {
+            discovery.set_synced();
+        }
         ready.ready();
         synced.notify_one();
         let mut published = Instant::now();
@@ -248,7 +253,15 @@ impl Controller {
     /// Applies local events, which may change which services are global.
     fn apply(&self, events: Events) -> Changes {
         let mut index = self.state.index.write();
-        let changes = index.apply(events);
+        let changes = match &self.state.linkerd {
+            None => index.apply(events),
+            Some(discovery) => {
+                let mut changed = linkerd_api::Changed::default();
+                let changes = index.apply(events.into_iter().inspect(|event| changed.add(event)));
+                discovery.notify(changed);
+                changes
+            }
+        };
         if let Some(remotes) = &self.remotes {
             remotes.set_scope(index.service_scope());
         }

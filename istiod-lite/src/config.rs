@@ -5,7 +5,7 @@ mod variables;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::net::SocketAddr;
+use std::net::{Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
@@ -33,6 +33,10 @@ pub struct Config {
     pub admin: SocketAddr,
     /// Address of the probe and metrics endpoints.
     pub monitoring: SocketAddr,
+    /// Addresses of the APIs for Linkerd's sidecars, used while Linkerd support is on.
+    pub linkerd_apis: LinkerdAddresses,
+    /// Address of the injector webhook, used while Linkerd support is on.
+    pub linkerd_injector: SocketAddr,
     /// The control plane's revision, then its tags. Never empty.
     pub revisions: Vec<String>,
     /// The control plane's namespace and revision.
@@ -80,6 +84,14 @@ pub enum SourceConfig {
     Kubernetes(Option<PathBuf>),
 }
 
+/// The addresses of the APIs for Linkerd's sidecars.
+#[derive(Debug, Clone, Copy)]
+pub struct LinkerdAddresses {
+    pub identity: SocketAddr,
+    pub destination: SocketAddr,
+    pub policy: SocketAddr,
+}
+
 /// CA settings.
 #[derive(Debug, Clone)]
 pub struct CaConfig {
@@ -93,6 +105,13 @@ pub struct CaConfig {
     pub lifetimes: CertLifetimes,
     /// How long after a push of new roots a proxy is assumed to have them.
     pub root_settle_time: Duration,
+}
+
+impl CaConfig {
+    /// The file that the root bundle is published to.
+    pub(crate) fn roots_path(&self) -> PathBuf {
+        self.state_dir.join("root-cert.pem")
+    }
 }
 
 /// Client authentication with service account tokens.
@@ -130,12 +149,17 @@ impl Config {
         let source = source(&mut reader);
         let mesh = mesh(&mut reader);
         let revisions = list(&mut reader, "REVISION", None);
-        let installation = Installation::new(mesh.root_namespace.clone(), &revisions);
+        let installation = Installation {
+            linkerd: linkerd(&mut reader),
+            ..Installation::new(mesh.root_namespace.clone(), &revisions)
+        };
         let ztunnels = installation.names(&format!("{}/ztunnel", mesh.root_namespace));
         let config = Self {
             listen: reader.parse("LISTEN_ADDRESS"),
             admin: reader.parse("ADMIN_ADDRESS"),
             monitoring: reader.parse("MONITORING_ADDRESS"),
+            linkerd_apis: linkerd_apis(&mut reader),
+            linkerd_injector: reader.parse("LINKERD_INJECTOR_ADDRESS"),
             takeover_delay: duration(&mut reader, "ISTIOD_TAKEOVER_DELAY"),
             replica: reader.parse("POD_NAME"),
             lease: lease(&mut reader),
@@ -199,6 +223,37 @@ fn mesh(reader: &mut Reader<'_>) -> Mesh {
         root_namespace: reader.parse("ROOT_NAMESPACE"),
         auto_allocate: reader.select_by_bool("PILOT_ENABLE_IP_AUTOALLOCATE", Some(ranges), None),
         dry_run_at_ztunnels: reader.parse("AMBIENT_ENABLE_DRY_RUN_AUTHORIZATION_POLICY"),
+    }
+}
+
+fn linkerd(reader: &mut Reader<'_>) -> Option<linkerd_policy::Settings> {
+    let name = |reader: &mut Reader<'_>, variable| {
+        reader.value(variable, |text| {
+            cluster::check_subdomain(text).map_err(String::from)?;
+            Ok(text.to_owned())
+        })
+    };
+    let settings = linkerd_policy::Settings {
+        namespace: name(reader, "LINKERD_NAMESPACE"),
+        trust_domain: name(reader, "LINKERD_TRUST_DOMAIN"),
+        default_policy: reader.parse("LINKERD_DEFAULT_INBOUND_POLICY"),
+        cluster_networks: list(reader, "LINKERD_CLUSTER_NETWORKS", None),
+        opaque_ports: reader.value("LINKERD_OPAQUE_PORTS", linkerd_policy::parse_ports),
+        inject_enrols: reader.parse("LINKERD_INJECT_ENROLS"),
+    };
+    reader.select_by_bool("LINKERD_ENABLED", Some(settings), None)
+}
+
+fn linkerd_apis(reader: &mut Reader<'_>) -> LinkerdAddresses {
+    // A wildcard address would conflict with the debug endpoints, which have this port on loopback.
+    let ip = reader
+        .optional("POD_IP")
+        .unwrap_or(Ipv6Addr::UNSPECIFIED.into());
+    let identity = reader.optional("LINKERD_IDENTITY_ADDRESS");
+    LinkerdAddresses {
+        identity: identity.unwrap_or(SocketAddr::new(ip, 8080)),
+        destination: reader.parse("LINKERD_DESTINATION_ADDRESS"),
+        policy: reader.parse("LINKERD_POLICY_ADDRESS"),
     }
 }
 

@@ -14,6 +14,8 @@
 //! | [`xds`] | The resource cache, the ADS server and its sessions. |
 //! | `certificates` | The certificate signing service, and the loops that keep the CA current. |
 //! | `controllers` | Leader election, and the loops that write to the API server or poll other objects. |
+//! | `injector` | The admission webhook that adds Linkerd's sidecar. |
+//! | `linkerd` | Opens Linkerd's issuer, and runs the listeners for its sidecars. |
 //! | `admin`, `cluster_probe` | Monitoring and debug endpoints; probes of the remote clusters. |
 //! | `serving`, `bearer`, `api_reads`, `clock` | The TLS listener, bearer tokens, single API reads and timestamps. |
 
@@ -27,5 +29,7 @@ mod cluster_probe;
 pub mod clusters;
 pub mod config;
 mod controllers;
+mod injector;
+mod linkerd;
 mod serving;
 pub mod xds;

@@ -112,7 +112,12 @@ pub(crate) fn incoming(
                         )
                         .increment(1);
                         // Without the port, so that the log throttle treats one peer's messages as repeats.
-                        tracing::warn!(peer = %peer.ip(), %error, "TLS handshake failed");
+                        let peer = peer.ip();
+                        if error.is_missing_certificate() {
+                            tracing::debug!(%peer, %error, "TLS handshake failed");
+                        } else {
+                            tracing::warn!(%peer, %error, "TLS handshake failed");
+                        }
                     }
                 }
             }
@@ -150,8 +155,18 @@ impl HandshakeError {
         match self {
             Self::Evicted => "crowded",
             Self::Timeout => "timeout",
+            Self::Io(_) if self.is_missing_certificate() => "no_certificate",
             Self::Io(_) => "handshake",
         }
+    }
+
+    /// Expected from each starting Linkerd sidecar, which connects before it is certified and then retries.
+    fn is_missing_certificate(&self) -> bool {
+        let Self::Io(error) = self else {
+            return false;
+        };
+        let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+        cause == Some(&rustls::Error::NoCertificatesPresented)
     }
 }
 

@@ -5,6 +5,15 @@
 #[allow(unreachable_pub, reason = "shared by the tests of this directory")]
 mod support;
 
+#[allow(unreachable_pub, reason = "shared by the tests of Linkerd's APIs")]
+#[path = "support/linkerd.rs"]
+mod linkerd;
+#[path = "control_plane/linkerd_discovery.rs"]
+mod linkerd_discovery;
+#[path = "control_plane/linkerd_identity.rs"]
+mod linkerd_identity;
+#[path = "control_plane/linkerd_injector.rs"]
+mod linkerd_injector;
 #[path = "control_plane/plugins.rs"]
 mod plugins;
 #[allow(unreachable_pub, reason = "shared with the benchmarks")]

@@ -14,7 +14,6 @@ use ca::authenticate::{
 use spiffe::SpiffeId;
 use tonic::metadata::MetadataMap;
 
-use super::pods::IndexedPods;
 use super::reconciler::CaContext;
 use crate::bearer;
 use crate::serving::TlsPeer;
@@ -86,7 +85,7 @@ impl Authenticator {
 
     /// Whether a machine's WorkloadEntry was deleted, or has changed its identity, since it was authenticated.
     pub(crate) fn is_removed_machine(&self, caller: &Caller) -> bool {
-        caller.pod().is_none() && self.identity(caller).is_err()
+        caller.pod().is_none() && self.context.own_identity(caller).is_err()
     }
 
     async fn by_token(
@@ -135,19 +134,12 @@ impl Authenticator {
             },
             node: None,
         };
-        match self.identity(&caller) {
+        match self.context.own_identity(&caller) {
             Ok(identity) => Ok((caller, identity)),
             Err(denial) => Err(CallerError::Entry {
                 caller: Box::new(caller),
                 denial: Box::new(denial),
             }),
         }
-    }
-
-    fn identity(&self, caller: &Caller) -> Result<SpiffeId, IdentityDenial> {
-        let index = self.context.index.read();
-        self.context
-            .authorizer
-            .own_identity(caller, &IndexedPods(&index))
     }
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use std::{fs, io};
 
-use ca::authenticate::{Caller, NodeAuthorizer};
+use ca::authenticate::{Caller, IdentityDenial, NodeAuthorizer};
 use ca::signing::ServingName;
 use ca::{CaReport, CaSource, ReloadableCa, ReplicaRecord};
 use model::index::Index;
@@ -41,6 +41,12 @@ impl CaContext {
     pub(crate) fn record(&self) -> ReplicaRecord {
         self.ca
             .record(SystemTime::now(), self.is_authorized(&self.index.read()))
+    }
+
+    /// The caller's own identity, if its pod or WorkloadEntry matches its credentials.
+    pub(crate) fn own_identity(&self, caller: &Caller) -> Result<SpiffeId, IdentityDenial> {
+        self.authorizer
+            .own_identity(caller, &IndexedPods(&self.index.read()))
     }
 
     fn is_authorized(&self, index: &Index) -> impl FnMut(&Caller, &SpiffeId) -> bool {
@@ -98,6 +104,11 @@ impl CaReconciler {
 
     fn advance(&self) -> ca::CaChanges {
         let index = self.context.index.read();
+        if self.context.ca.linkerd().is_some() {
+            self.context
+                .ca
+                .observe_sidecars(index.sidecar_trust_roots());
+        }
         let is_authorized = self.context.is_authorized(&index);
         self.context.ca.advance(SystemTime::now(), is_authorized)
     }

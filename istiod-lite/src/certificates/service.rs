@@ -178,10 +178,7 @@ impl CaService {
     }
 
     fn own_identity(&self, caller: &Caller) -> Result<SpiffeId, CsrError> {
-        let CaContext {
-            authorizer, index, ..
-        } = &self.context;
-        let decision = authorizer.own_identity(caller, &IndexedPods(&index.read()));
+        let decision = self.context.own_identity(caller);
         decision.map_err(|denial| CsrError::Denied {
             caller: Box::new(caller.clone()),
             denial: Box::new(denial),

@@ -204,7 +204,10 @@ impl ClusterBackend {
 /// The watches that the index needs, metadata-only where that is enough.
 fn watch_specs(config: &Config) -> impl Iterator<Item = WatchSpec> {
     let installation = &config.installation;
-    let kinds = Kind::ALL.iter().chain(Kind::ADVISORY);
+    let linkerd = Kind::LINKERD
+        .iter()
+        .filter(|_| installation.linkerd.is_some());
+    let kinds = Kind::ALL.iter().chain(Kind::ADVISORY).chain(linkerd);
     kinds.filter_map(move |kind| match kind {
         kind if kind.is_advisory() && kind.is_istio() => Some(WatchSpec::metadata(*kind)),
         Kind::Namespace | Kind::Node => Some(WatchSpec::metadata(*kind)),

@@ -116,6 +116,33 @@ const VARIABLES: &[Variable] = &[
     variable("LEASE_RETRY_PERIOD", "2s",
         "Interval between attempts to acquire or renew the Lease; less than the renew deadline")
         .flag("lease-retry-period"),
+    variable("LINKERD_ENABLED", "false",
+        "Whether to read Linkerd's resources and annotations, sign with its issuer and serve its sidecars")
+        .flag("linkerd").syntax(Syntax::BOOLEAN),
+    variable("LINKERD_NAMESPACE", "linkerd", "The namespace that Linkerd was installed in").flag("linkerd-namespace"),
+    variable("LINKERD_TRUST_DOMAIN", "cluster.local", "Linkerd's identity trust domain").flag("linkerd-trust-domain"),
+    variable("LINKERD_DEFAULT_INBOUND_POLICY", "all-unauthenticated",
+        "Linkerd's policy for ports without a Server: `all-unauthenticated`, `all-authenticated`, \
+         `cluster-unauthenticated`, `cluster-authenticated`, `deny` or `audit`").flag("linkerd-default-inbound-policy"),
+    variable("LINKERD_CLUSTER_NETWORKS", linkerd_policy::Settings::CLUSTER_NETWORKS,
+        "The networks of the cluster's pods and Services, separated by commas").flag("linkerd-cluster-networks"),
+    variable("LINKERD_OPAQUE_PORTS", linkerd_policy::Settings::OPAQUE_PORTS,
+        "The ports and port ranges that are opaque without an annotation, separated by commas")
+        .flag("linkerd-opaque-ports"),
+    variable("LINKERD_INJECT_ENROLS", "false",
+        "Whether `linkerd.io/inject` enrols a pod in the ambient mesh instead of adding a sidecar; set it on the node \
+         agent too").flag("linkerd-inject-enrols").syntax(Syntax::BOOLEAN),
+    variable("LINKERD_IDENTITY_ADDRESS", "",
+        "Address of Linkerd's Identity API; by default port 8080 of the pod's IP, or `[::]:8080` if that is not set")
+        .flag("linkerd-identity"),
+    variable("LINKERD_DESTINATION_ADDRESS", "[::]:8086", "Address of Linkerd's Destination API")
+        .flag("linkerd-destination"),
+    variable("LINKERD_POLICY_ADDRESS", "[::]:8090", "Address of Linkerd's Policy APIs").flag("linkerd-policy"),
+    variable("POD_IP", "",
+        "IP address of this replica. With it, Linkerd's Identity API and the debug endpoints can both use port 8080")
+        .flag("pod-ip"),
+    variable("LINKERD_INJECTOR_ADDRESS", "[::]:8443", "Address of the admission webhook that adds Linkerd's sidecar")
+        .flag("linkerd-injector"),
     variable("RUST_LOG", "info", "Log filter: level or target=level, separated by commas"),
     variable("LOG_FORMAT", "plain", "Log format").syntax(Syntax::OneOf(&["plain", "json"])),
 ];

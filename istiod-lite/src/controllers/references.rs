@@ -59,7 +59,11 @@ pub(crate) fn wanted(index: &Index, ca_namespace: &str) -> BTreeSet<ObjectKey> {
     let key =
         |kind, name: NamespacedName| ObjectKey::namespaced(kind, &*name.namespace, &*name.name);
     let is_ca = |name: &NamespacedName| {
-        *name.namespace == *ca_namespace && CA_SECRETS.contains(&&*name.name)
+        let in_linkerd = index
+            .linkerd()
+            .is_some_and(|linkerd| *name.namespace == linkerd.namespace);
+        (*name.namespace == *ca_namespace && CA_SECRETS.contains(&&*name.name))
+            || (in_linkerd && *name.name == *cluster::kinds::linkerd::ISSUER_SECRET)
     };
     let secrets = index
         .referenced_secrets()

@@ -18,8 +18,8 @@ use serde_json::json;
 use crate::controllers::istiod_detector::IstiodDetector;
 use crate::controllers::leader::Leadership;
 
-const NAME: &str = "istio-ca-root-cert";
-const KEY: &str = "root-cert.pem";
+pub(crate) const NAME: &str = "istio-ca-root-cert";
+pub(crate) const KEY: &str = "root-cert.pem";
 /// Marks the ConfigMap as mesh configuration for Istio's own tools.
 const LABEL: (&str, &str) = ("istio.io/config", "true");
 /// Namespaces that run no mesh workloads.

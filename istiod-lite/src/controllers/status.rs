@@ -64,6 +64,7 @@ pub(crate) fn write_all(
                 uid,
                 conditions,
                 addresses,
+                target_ref,
                 others,
                 version,
             } => {
@@ -76,6 +77,9 @@ pub(crate) fn write_all(
                 let mut set = |field: &str, value| patch.status.insert(field.to_owned(), value);
                 if !conditions.is_empty() {
                     set("conditions", serde_json::json!(conditions));
+                }
+                if let Some(target) = target_ref.as_ref().filter(|_| !conditions.is_empty()) {
+                    set("targetRef", serde_json::json!(target));
                 }
                 if let Some(addresses) = addresses.as_ref().filter(|list| !list.is_empty()) {
                     set("addresses", serde_json::json!(addresses));

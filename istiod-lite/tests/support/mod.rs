@@ -80,7 +80,7 @@ impl TestServer {
         for (name, object) in files {
             write(&directory.path().join("manifests").join(name), object);
         }
-        let (running, shutdown) = run(directory.path(), &arguments).await;
+        let (running, shutdown) = run(directory.path(), &arguments).await.expect("started");
         Self {
             directory,
             key,
@@ -94,7 +94,18 @@ impl TestServer {
     pub async fn restart(&mut self) {
         self.shutdown.start();
         self.running.finished().await.expect("a clean shutdown");
-        (self.running, self.shutdown) = run(self.directory.path(), &self.arguments).await;
+        (self.running, self.shutdown) = run(self.directory.path(), &self.arguments)
+            .await
+            .expect("started");
+    }
+
+    /// Starts a second control plane over the same directory, with other flags.
+    pub async fn start_another(
+        &self,
+        arguments: &[&str],
+    ) -> anyhow::Result<(ServerHandle, Shutdown)> {
+        let arguments: Vec<String> = arguments.iter().map(ToString::to_string).collect();
+        run(self.directory.path(), &arguments).await
     }
 
     pub fn put(&self, name: &str, object: &Value) {
@@ -110,12 +121,16 @@ impl TestServer {
     }
 
     pub fn token(&self, caller: Caller<'_>) -> String {
+        self.token_for(caller, "istio-ca")
+    }
+
+    pub fn token_for(&self, caller: Caller<'_>, audience: &str) -> String {
         let since = SystemTime::now()
             .duration_since(SystemTime::UNIX_EPOCH)
             .expect("after 1970");
         let pod = json!({"name": caller.pod, "uid": caller.uid});
         let claims = json!({
-            "iss": "lab", "aud": ["istio-ca"], "exp": since.as_secs() + 600,
+            "iss": "lab", "aud": [audience], "exp": since.as_secs() + 600,
             "sub": format!("system:serviceaccount:{}:{}", caller.namespace, caller.account),
             "kubernetes.io": {
                 "namespace": caller.namespace,
@@ -193,7 +208,7 @@ pub async fn page(address: std::net::SocketAddr, path: &str) -> String {
     response
 }
 
-async fn run(directory: &Path, further: &[String]) -> (ServerHandle, Shutdown) {
+async fn run(directory: &Path, further: &[String]) -> anyhow::Result<(ServerHandle, Shutdown)> {
     let path = |name: &str| directory.join(name).to_string_lossy().into_owned();
     let arguments = [
         format!("--source=dir:{}", path("manifests")),
@@ -203,14 +218,17 @@ async fn run(directory: &Path, further: &[String]) -> (ServerHandle, Shutdown) {
         "--listen=127.0.0.1:0".to_owned(),
         "--admin=127.0.0.1:0".to_owned(),
         "--monitoring=127.0.0.1:0".to_owned(),
+        "--linkerd-injector=127.0.0.1:0".to_owned(),
+        "--linkerd-identity=127.0.0.1:0".to_owned(),
+        "--linkerd-destination=127.0.0.1:0".to_owned(),
+        "--linkerd-policy=127.0.0.1:0".to_owned(),
         "--name=127.0.0.1".to_owned(),
     ];
     let variables = COMMAND_LINE.apply(arguments.iter().chain(further), Default::default());
     let config = Config::read(&variables.expect("flags")).expect("valid");
     let (shutdown, drain) = shutdown::channel();
     let metrics = Metrics::new(Limits::default());
-    let running = app::start(config, metrics, drain).await.expect("started");
-    (running, shutdown)
+    Ok((app::start(config, metrics, drain).await?, shutdown))
 }
 
 fn write(path: &Path, object: &Value) {

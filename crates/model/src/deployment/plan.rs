@@ -48,6 +48,8 @@ pub struct WaypointSettings {
     pub revisions: Vec<String>,
     /// The namespace that has the cluster's network label and the class defaults ConfigMap.
     pub root_namespace: String,
+    /// Whether Linkerd support is on.
+    pub linkerd: bool,
 }
 
 /// Pod settings common to all waypoints and ingress gateways.
@@ -127,6 +129,9 @@ pub(super) fn objects(
     settings
         .pods
         .apply(&mut workload["spec"]["template"]["spec"]);
+    if settings.linkerd {
+        adapt_to_linkerd(&mut workload["spec"]["template"], role);
+    }
     let pod = &mut workload["spec"]["template"]["spec"];
     match role {
         Role::Waypoint => {}
@@ -388,6 +393,16 @@ fn deployment(common: &CommonMetadata, settings: &WaypointSettings, names: &Obje
             },
         },
     })
+}
+
+/// Keeps Linkerd's sidecar out of the pod, and declares the port on which a waypoint serves sidecars.
+fn adapt_to_linkerd(template: &mut Value, role: Role) {
+    template["metadata"]["annotations"][kinds::linkerd::annotations::INJECT] = json!("disabled");
+    if role == Role::Waypoint
+        && let Some(ports) = template["spec"]["containers"][0]["ports"].as_array_mut()
+    {
+        ports.push(json!({"name": "linkerd", "containerPort": kinds::linkerd::INBOUND_PORT, "protocol": "TCP"}));
+    }
 }
 
 fn container(common: &CommonMetadata, settings: &WaypointSettings) -> Value {

@@ -105,5 +105,6 @@ fn settings(cluster: Cluster) -> WaypointSettings {
         control_plane: format!("{}:{CONTROL_PLANE_PORT}", cluster.control_plane_name()),
         revisions: vec!["default".to_owned()],
         root_namespace: SYSTEM_NAMESPACE.to_owned(),
+        linkerd: false,
     }
 }

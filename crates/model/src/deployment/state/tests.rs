@@ -18,6 +18,7 @@ fn settings() -> WaypointSettings {
         trust_domain: "cluster.local".to_owned(),
         control_plane: "istiod.istio-system.svc:15012".to_owned(),
         root_namespace: "istio-system".to_owned(),
+        linkerd: false,
         revisions: vec!["default".to_owned()],
     }
 }
@@ -545,5 +546,38 @@ fn a_gateway_outside_the_discovered_namespaces_gets_nothing() {
         fixture.state.discover(|namespace| namespace == selected);
         fixture.lookup(&[]);
         assert_eq!(fixture.reconcile(), expected);
+    }
+}
+
+#[test]
+fn with_linkerd_a_waypoint_declares_its_port_and_gets_no_sidecar() {
+    let fixture = Fixture::new(json!({}));
+    let gateway = &fixture.state.gateways[&fixture.gateway];
+    for linkerd in [false, true] {
+        let settings = WaypointSettings {
+            linkerd,
+            ..settings()
+        };
+        let objects = plan::objects(
+            gateway,
+            (Role::Waypoint, None),
+            &settings,
+            "",
+            &Default::default(),
+        )
+        .expect("a plan");
+        let (_, deployment) = objects
+            .iter()
+            .find(|(key, _)| key.kind == Kind::Deployment)
+            .expect("a Deployment");
+        let template = &deployment["spec"]["template"];
+        assert_eq!(
+            template["metadata"]["annotations"]["linkerd.io/inject"] == "disabled",
+            linkerd
+        );
+        assert_eq!(
+            template["spec"]["containers"][0]["ports"][2]["containerPort"] == 4143,
+            linkerd
+        );
     }
 }

@@ -318,7 +318,10 @@ impl Index {
                 .filter(|_| pod.native_tunnel && pod.status() == wire::WorkloadStatus::Healthy)?;
             let mut endpoint = self.endpoint(&pod, SocketAddr::new(ip, INBOUND_PORT));
             let authority = format!("{host}:{}", target.port);
-            endpoint.tls.as_mut()?.transport = Transport::Waypoint { authority };
+            endpoint.tls = Some(Tls {
+                transport: Transport::Waypoint { authority },
+                ..tls(pod.linkerd.as_deref()?, INBOUND_PORT)?
+            });
             Some(endpoint)
         };
         let mut endpoints: Vec<_> = pods
@@ -351,10 +354,12 @@ impl Index {
         } else if workload.linkerd.is_some() {
             labels.push(("external_workload", workload.name.clone()));
         }
-        let tls = workload
+        // A waypoint accepts Linkerd's TLS only for its services, not for its own ports.
+        let linkerd = workload
             .linkerd
             .as_deref()
-            .and_then(|linkerd| tls(linkerd, address.port()));
+            .filter(|_| !workload.native_tunnel);
+        let tls = linkerd.and_then(|linkerd| tls(linkerd, address.port()));
         let settings = self.linkerd().filter(|_| tls.is_some());
         labels.extend(settings.map(|settings| ("control_plane_ns", settings.namespace.clone())));
         Endpoint {

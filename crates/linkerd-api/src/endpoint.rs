@@ -1,0 +1,163 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Describes endpoints to a sidecar: how to reach each one, and how the set has changed.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use linkerd2_proxy_api::destination::protocol_hint::{self, OpaqueTransport};
+use linkerd2_proxy_api::destination::tls_identity::{DnsLikeIdentity, Strategy, UriLikeIdentity};
+use linkerd2_proxy_api::destination::update::Update as Change;
+use linkerd2_proxy_api::destination::{
+    AddrSet, AuthorityOverride, Http2ClientParams, NoEndpoints, ProtocolHint, TlsIdentity, Update,
+    WeightedAddr, WeightedAddrSet, http2_client_params,
+};
+use model::index::linkerd::{Endpoint, Endpoints, Preference, Tls, Transport};
+
+use crate::convert::{labels, seconds};
+
+/// Keeps a message well below the 4 MiB that a gRPC client accepts.
+const MAX_ENDPOINTS_PER_UPDATE: usize = 2000;
+/// Sidecars do not use the weight. This is the value that Linkerd sends.
+const WEIGHT: u32 = 10_000;
+
+/// Where a client runs. Empty if unknown.
+#[derive(Debug, Default)]
+pub(crate) struct Location {
+    pub(crate) node: String,
+    pub(crate) zone: String,
+}
+
+impl Location {
+    /// The endpoints that a client at this location uses.
+    fn select<'a>(&self, set: &'a Endpoints) -> BTreeMap<SocketAddr, &'a Endpoint> {
+        let matching = |keep: &dyn Fn(&Endpoint) -> bool| -> BTreeMap<_, _> {
+            let kept = set.endpoints.iter().filter(|endpoint| keep(endpoint));
+            kept.map(|endpoint| (endpoint.address, endpoint)).collect()
+        };
+        let on_node = |endpoint: &Endpoint| !self.node.is_empty() && endpoint.node == self.node;
+        let in_zone = |endpoint: &Endpoint| !self.zone.is_empty() && endpoint.zone == self.zone;
+        let tiers: &[&dyn Fn(&Endpoint) -> bool] = match set.preference {
+            Preference::OnlyNode => return matching(&on_node),
+            Preference::Node => &[&on_node, &in_zone],
+            Preference::Zone => &[&in_zone],
+            Preference::None => &[],
+        };
+        let nearest = tiers
+            .iter()
+            .map(|tier| matching(tier))
+            .find(|found| !found.is_empty());
+        nearest.unwrap_or_else(|| matching(&|_| true))
+    }
+}
+
+/// The updates that take a client from `before` to `after`. `None` is a service that does not exist, and `before` is
+/// missing on a new stream. Additions come first, so that the set is never empty in between.
+pub(crate) fn updates(
+    before: Option<&Option<Endpoints>>,
+    after: Option<&Endpoints>,
+    client: &Location,
+) -> Vec<Update> {
+    let update = |change| Update {
+        update: Some(change),
+    };
+    let old = before
+        .and_then(Option::as_ref)
+        .map(|set| client.select(set))
+        .unwrap_or_default();
+    let new = after.map(|set| client.select(set)).unwrap_or_default();
+    let Some(set) = after.filter(|_| !new.is_empty()) else {
+        let exists = after.is_some();
+        let is_known = old.is_empty() && before.is_some_and(|before| before.is_some() == exists);
+        let change = (!is_known).then_some(Change::NoEndpoints(NoEndpoints { exists }));
+        return change.map(update).into_iter().collect();
+    };
+    let changed = new
+        .values()
+        .filter(|endpoint| old.get(&endpoint.address) != Some(endpoint));
+    let changed: Vec<_> = changed.collect();
+    let added = changed.chunks(MAX_ENDPOINTS_PER_UPDATE).map(|chunk| {
+        Change::Add(WeightedAddrSet {
+            addrs: chunk
+                .iter()
+                .map(|endpoint| describe(endpoint, &client.zone))
+                .collect(),
+            metric_labels: labels([
+                ("namespace", &*set.service.namespace),
+                ("service", &*set.service.name),
+            ]),
+        })
+    });
+    let removed = old.keys().filter(|address| !new.contains_key(address));
+    let addrs: Vec<_> = removed.map(|address| (*address).into()).collect();
+    let removed = (!addrs.is_empty()).then_some(Change::Remove(AddrSet { addrs }));
+    added.chain(removed).map(update).collect()
+}
+
+pub(crate) fn describe(endpoint: &Endpoint, client_zone: &str) -> WeightedAddr {
+    let locality = match endpoint.zone.as_str() {
+        zone if zone.is_empty() || client_zone.is_empty() => "unknown",
+        zone if zone == client_zone => "local",
+        _ => "remote",
+    };
+    let own = endpoint
+        .labels
+        .iter()
+        .map(|(key, value)| (*key, value.as_str()));
+    let tls = endpoint.tls.as_ref();
+    let keep_alive = http2_client_params::KeepAlive {
+        interval: Some(seconds(10)),
+        timeout: Some(seconds(3)),
+        while_idle: true,
+    };
+    // Through ztunnel, the pings would reach the application, and gRPC servers close a connection that sends this many.
+    let answers_pings = tls.is_some_and(|tls| tls.transport == Transport::Upgrade);
+    WeightedAddr {
+        addr: Some(endpoint.address.into()),
+        weight: WEIGHT,
+        metric_labels: labels(own.chain([
+            ("zone", endpoint.zone.as_str()),
+            ("zone_locality", locality),
+        ])),
+        tls_identity: tls.map(identity),
+        protocol_hint: tls.and_then(hint),
+        authority_override: tls.and_then(|tls| match &tls.transport {
+            Transport::Waypoint { authority } => Some(AuthorityOverride {
+                authority_override: authority.clone(),
+            }),
+            _ => None,
+        }),
+        http2: answers_pings.then(|| Http2ClientParams {
+            keep_alive: Some(keep_alive),
+            ..Http2ClientParams::default()
+        }),
+        resource_ref: None,
+    }
+}
+
+fn identity(tls: &Tls) -> TlsIdentity {
+    let name = DnsLikeIdentity {
+        name: tls.server_name.clone(),
+    };
+    TlsIdentity {
+        strategy: Some(match &tls.uri {
+            Some(uri) => Strategy::UriLikeIdentity(UriLikeIdentity { uri: uri.clone() }),
+            None => Strategy::DnsLikeIdentity(name.clone()),
+        }),
+        server_name: Some(name),
+    }
+}
+
+fn hint(tls: &Tls) -> Option<ProtocolHint> {
+    let protocol = match tls.transport {
+        Transport::Direct => return None,
+        Transport::Upgrade => Some(protocol_hint::Protocol::H2(protocol_hint::H2 {})),
+        Transport::Opaque => Some(protocol_hint::Protocol::Opaque(protocol_hint::Opaque {})),
+        Transport::Waypoint { .. } => None,
+    };
+    Some(ProtocolHint {
+        protocol,
+        opaque_transport: Some(OpaqueTransport {
+            inbound_port: tls.inbound_port.into(),
+        }),
+    })
+}

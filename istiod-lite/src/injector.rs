@@ -1,0 +1,301 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The admission webhook that adds Linkerd's sidecar to the pods that have not moved to ambient mode.
+//!
+//! It uses the control plane's serving certificate, which chains to Linkerd's trust anchors. Those are therefore the
+//! webhook configuration's `caBundle`, and the control plane needs no right on that object.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use cluster::Client;
+use http::{Method, Request, StatusCode};
+use http_body_util::{BodyExt as _, LengthLimitError, Limited};
+use hyper::body::Incoming;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use linkerd_inject::{CONFIG_MAP, Injector, Outcome, Values};
+use linkerd_policy::Settings;
+use ops::admin::{self, AdminResponse};
+use ops::shutdown::DrainSignal;
+use parking_lot::Mutex;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
+use tokio::time::timeout;
+use tokio_stream::StreamExt as _;
+
+use crate::api_reads;
+use crate::certificates::reconciler::CaContext;
+use crate::config::Config;
+use crate::serving::{self, ListenerLimits, ServingCertResolver, TlsConnection};
+
+/// Above etcd's limit for an object.
+const MAX_BODY_BYTES: usize = 2 << 20;
+const LIMITS: ListenerLimits = ListenerLimits {
+    handshakes: 64,
+    connections: 128,
+};
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Longer than the 90 s after which the API server closes an idle connection, so that it never reuses a closed one.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Well below the 10 s that the API server waits for the webhook.
+const API_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Deserialize)]
+struct Review {
+    request: ReviewRequest,
+}
+
+#[derive(Deserialize)]
+struct ReviewRequest {
+    uid: String,
+    namespace: String,
+    operation: String,
+    /// Parsed last, so that a request that waits holds only its bytes.
+    object: Box<RawValue>,
+}
+
+struct Webhook {
+    settings: Settings,
+    cluster_domain: String,
+    context: CaContext,
+    client: Option<Client>,
+    /// The last valid values of Linkerd's ConfigMap, or why there are none yet.
+    values: Mutex<Result<Values, String>>,
+}
+
+/// Starts the webhook if Linkerd support is on, and returns its address.
+///
+/// # Errors
+/// If the listener cannot be opened.
+pub(crate) fn start(
+    config: &Config,
+    context: &CaContext,
+    client: Option<Client>,
+    certificate: &Arc<ServingCertResolver>,
+    drain: &DrainSignal,
+) -> anyhow::Result<Option<SocketAddr>> {
+    let Some(settings) = &config.installation.linkerd else {
+        return Ok(None);
+    };
+    let address = config.linkerd_injector;
+    let listener =
+        ops::listen::bind(address).with_context(|| format!("cannot listen on {address}"))?;
+    let address = listener.local_addr()?;
+    let mut tls = Arc::unwrap_or_clone(serving::tls_config(Arc::clone(certificate))?);
+    tls.alpn_protocols = vec![b"http/1.1".to_vec()];
+    let webhook = Arc::new(Webhook {
+        settings: settings.clone(),
+        cluster_domain: config.mesh.cluster_domain.clone(),
+        context: context.clone(),
+        values: Mutex::new(match client {
+            Some(_) => Err("it has not been read yet".to_owned()),
+            None => Ok(Values::default()),
+        }),
+        client,
+    });
+    if let Some(client) = webhook.client.clone() {
+        let polling = Arc::clone(&webhook).poll_values(client, config.poll_interval, drain.clone());
+        ops::task::spawn("Linkerd's values", polling);
+    }
+    let mut incoming = serving::incoming(listener, Arc::new(tls), drain.clone(), LIMITS);
+    let drain = drain.clone();
+    ops::task::spawn("injector webhook", async move {
+        while let Some(Ok(connection)) = incoming.next().await {
+            tokio::spawn(Arc::clone(&webhook).serve(connection, drain.clone()));
+        }
+    });
+    Ok(Some(address))
+}
+
+impl Webhook {
+    async fn poll_values(self: Arc<Self>, client: Client, interval: Duration, drain: DrainSignal) {
+        let path = format!(
+            "/api/v1/namespaces/{}/configmaps/{CONFIG_MAP}",
+            self.settings.namespace
+        );
+        let mut logged = None;
+        while !drain.is_draining() {
+            let read = match api_reads::get(&client, &path).await {
+                // Linkerd may be uninstalled while some workloads keep their sidecars.
+                Ok(None) => Ok(self.values.lock().clone().unwrap_or_default()),
+                Ok(Some(map)) => Values::parse(map["data"]["values"].as_str().unwrap_or("{}")),
+                Err(error) => Err(error.to_string()),
+            };
+            let error = read.as_ref().err().cloned();
+            if let Some(error) = error.as_ref().filter(|_| error != logged) {
+                tracing::warn!(
+                    path,
+                    error,
+                    "cannot read Linkerd's values; keeping the last valid ones"
+                );
+            }
+            logged = error;
+            if read.is_ok() || self.values.lock().is_err() {
+                *self.values.lock() = read;
+            }
+            tokio::time::sleep(interval).await;
+        }
+    }
+
+    async fn serve(self: Arc<Self>, connection: TlsConnection, drain: DrainSignal) {
+        let service = hyper::service::service_fn(|request| {
+            let webhook = Arc::clone(&self);
+            async move { Ok::<_, Infallible>(webhook.respond(request).await) }
+        });
+        let connection = hyper::server::conn::http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(IDLE_TIMEOUT)
+            .serve_connection(TokioIo::new(connection), service);
+        tokio::pin!(connection);
+        let result = tokio::select! {
+            result = &mut connection => result,
+            () = drain.requested() => {
+                connection.as_mut().graceful_shutdown();
+                connection.await
+            }
+        };
+        if let Err(error) = result {
+            tracing::debug!(%error, "webhook connection ended");
+        }
+    }
+
+    async fn respond(&self, request: Request<Incoming>) -> AdminResponse {
+        match read_review(request).await {
+            Ok(request) => {
+                let mut response = self.review(&request).await;
+                response["uid"] = request.uid.into();
+                admin::json(
+                    &json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response}),
+                )
+            }
+            Err((status, reason, message)) => {
+                count("bad_request", reason);
+                tracing::warn!(reason, "invalid request to the injector webhook");
+                admin::text(status, format!("{message}\n"))
+            }
+        }
+    }
+
+    async fn review(&self, request: &ReviewRequest) -> Value {
+        if request.operation != "CREATE" {
+            count("skipped", "unsupported_operation");
+            return json!({"allowed": true});
+        }
+        let Some(namespace) = self.namespace(&request.namespace).await else {
+            return reject(request, "unknown_namespace", "the namespace cannot be read");
+        };
+        let object: Value = serde_json::from_str(request.object.get()).unwrap_or_default();
+        let values = self.values.lock().clone();
+        let unread = values.as_ref().err().cloned();
+        let values = values
+            .unwrap_or_default()
+            .in_cluster_domain(&self.cluster_domain);
+        let ca = self.context.ca.active();
+        let admission = Injector::with_values(&self.settings, values, ca.root_bundle_pem())
+            .admit(&object, &namespace);
+        let mut warnings = admission.warnings.clone();
+        match (&admission.outcome, unread) {
+            (Outcome::Rejected(reason), _) => return reject(request, "invalid_object", reason),
+            // The pod's controller retries. Admitting it would start it outside the mesh.
+            (Outcome::Injected, Some(error)) => {
+                let message = format!(
+                    "ConfigMap {}/{CONFIG_MAP}: {error}",
+                    self.settings.namespace
+                );
+                return reject(request, "unknown_values", &message);
+            }
+            (Outcome::Injected, None) => count("injected", ""),
+            (Outcome::Skipped(skip), _) => {
+                count("skipped", skip.as_str());
+                warnings.extend(
+                    skip.is_unintended()
+                        .then(|| format!("no sidecar was added: {skip}")),
+                );
+            }
+        }
+        if let Some(warning) = warnings.first() {
+            // A controller's user does not see admission warnings.
+            tracing::warn!(
+                namespace = request.namespace,
+                ?warning,
+                count = warnings.len(),
+                "admitted a pod with warnings"
+            );
+        }
+        let mut response = json!({"allowed": true, "warnings": warnings});
+        let patch = admission.patch(&object);
+        if !patch.is_empty() {
+            response["patchType"] = "JSONPatch".into();
+            response["patch"] = BASE64.encode(Value::from(patch).to_string()).into();
+        }
+        response
+    }
+
+    /// Prefers the API server to the index, because a rollout often follows a change of the namespace at once.
+    async fn namespace(&self, name: &str) -> Option<Value> {
+        if let Some(client) = &self.client {
+            let path = format!("/api/v1/namespaces/{name}");
+            if let Ok(Ok(namespace)) = timeout(API_TIMEOUT, api_reads::get(client, &path)).await {
+                return namespace;
+            }
+        }
+        self.context.index.read().linkerd_namespace(name)
+    }
+}
+
+/// The error is the status, the metric's reason, and the message.
+async fn read_review(
+    request: Request<Incoming>,
+) -> Result<ReviewRequest, (StatusCode, &'static str, String)> {
+    if request.method() != Method::POST {
+        return Err((
+            StatusCode::METHOD_NOT_ALLOWED,
+            "method",
+            "only POST is served".to_owned(),
+        ));
+    }
+    let body = Limited::new(request.into_body(), MAX_BODY_BYTES).collect();
+    let body = match timeout(BODY_TIMEOUT, body).await {
+        Ok(Ok(body)) => body.to_bytes(),
+        Ok(Err(error)) if error.is::<LengthLimitError>() => {
+            let message = format!("the body is larger than {MAX_BODY_BYTES} bytes");
+            return Err((StatusCode::PAYLOAD_TOO_LARGE, "size", message));
+        }
+        _ => {
+            return Err((
+                StatusCode::REQUEST_TIMEOUT,
+                "body",
+                "the body is incomplete".to_owned(),
+            ));
+        }
+    };
+    let invalid = |error: String| {
+        (
+            StatusCode::BAD_REQUEST,
+            "json",
+            format!("not an AdmissionReview: {error}"),
+        )
+    };
+    let Review { request } =
+        serde_json::from_slice(&body).map_err(|error| invalid(error.to_string()))?;
+    // The name becomes part of an API path.
+    cluster::check_subdomain(&request.namespace)
+        .map_err(|error| invalid(format!("request.namespace: {error}")))?;
+    Ok(request)
+}
+
+fn reject(request: &ReviewRequest, reason: &'static str, message: &str) -> Value {
+    count("rejected", reason);
+    tracing::warn!(namespace = request.namespace, reason, error = ?message, "the injector webhook rejected an object");
+    json!({"allowed": false, "status": {"code": 400, "message": message}})
+}
+
+fn count(result: &'static str, reason: &'static str) {
+    metrics::counter!("culvert_linkerd_admissions_total", "result" => result, "reason" => reason)
+        .increment(1);
+}
