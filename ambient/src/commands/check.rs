@@ -1,10 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Health checks for `ambient check`. Pure. This module checks a ztunnel's config dump, [`install`] the installed
-//! components, [`nodes`] preflight reports and versions, and [`control_plane`] the CA and xDS sync status.
+//! components, [`nodes`] preflight reports and versions, [`control_plane`] the CA and xDS sync status, and
+//! [`linkerd`] Linkerd's trust anchors and issuer.
 
 mod command;
 mod control_plane;
 mod install;
+mod linkerd;
 mod nodes;
 
 use std::fmt::Write as _;

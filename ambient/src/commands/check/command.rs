@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use time::OffsetDateTime;
 
-use super::{Finding, Level, control_plane, install, nodes};
+use super::{Finding, Level, control_plane, install, linkerd, nodes};
 use crate::client::admin::AdminRequest;
 use crate::client::ztunnels::{CONFIG_DUMP, ISTIOD_ADMIN_PORT, QueryResult, Ztunnels};
 use crate::commands::{QueryArgs, cluster};
@@ -86,7 +86,9 @@ fn check_mesh_pods(ztunnels: &Ztunnels) -> Vec<Finding> {
     findings.extend(preflights.iter().flat_map(nodes::preflight));
     let page =
         |path| ztunnels.query_each(&pods.replicas, ISTIOD_ADMIN_PORT, AdminRequest::Get(path));
-    findings.extend(control_plane::ca_status(&page("/debug/ca")));
+    let authorities = page("/debug/ca");
+    findings.extend(control_plane::ca_status(&authorities));
+    findings.extend(linkerd::trust(&authorities, OffsetDateTime::now_utc()));
     findings.extend(control_plane::configuration(&page("/debug/problems")));
     let proxies: Vec<String> = pods.ztunnels.iter().map(|pod| pod.name.clone()).collect();
     findings.extend(control_plane::sync(&page("/debug/connections"), &proxies));
