@@ -43,6 +43,22 @@ multiCluster:
   # Whether the control plane reads the clusters that remote Secrets name, and deploys east-west gateways. It may then list
   # the Secrets of istio-system. Also creates the account with which other clusters read this one.
   enabled: false
+linkerd:
+  # Whether the mesh reads Linkerd's resources and annotations, signs with its issuer and serves its sidecars
+  # (docs/guides/migrating-from-linkerd.md).
+  enabled: false
+  # Whether `linkerd.io/inject` enrols new pods in the ambient mesh. The injector then adds no sidecar.
+  injectEnrols: false
+  # The values that Linkerd was installed with. Each defaults to Linkerd's own default.
+  namespace: ""
+  # identityTrustDomain
+  trustDomain: ""
+  # proxy.defaultInboundPolicy
+  defaultInboundPolicy: ""
+  # clusterNetworks, separated by commas
+  clusterNetworks: ""
+  # proxy.opaquePorts, separated by commas
+  opaquePorts: ""
 # Mesh-wide settings, written to the key `mesh` of the ConfigMap `istio`: extensionProviders, trustDomainAliases, …
 # If empty, the chart creates no such ConfigMap and leaves an existing one unchanged.
 meshConfig: {}

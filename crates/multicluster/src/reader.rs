@@ -104,7 +104,7 @@ impl Reader {
             tokio::time::sleep(delay).await;
             let scope = scope.borrow().clone().unwrap_or_default();
             let reducer = Reducer::new(&self.cluster, mesh, namespace, scope);
-            let failure = match Session::open(&kubeconfig, reducer).await {
+            let failure = match Box::pin(Session::open(&kubeconfig, reducer)).await {
                 Ok(session) => return session,
                 Err(failure) => failure,
             };

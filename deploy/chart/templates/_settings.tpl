@@ -62,6 +62,7 @@
   "clusterDomain" (.Values.clusterDomain | default ($global.proxy).clusterDomain)
   "clusterId" (.Values.clusterId | default ($global.multiCluster).clusterName)
   "multiCluster" $multiCluster
+  "linkerd" ((.Values.linkerd).enabled | default false | ternary .Values.linkerd dict)
   "network" (.Values.network | default (ternary $global.network "" $multiCluster))
   "istiodNodeSelector" (.Values.istiod.nodeSelector | default $global.defaultNodeSelector)
   "istiodTolerations" (.Values.istiod.tolerations | default $global.defaultTolerations)

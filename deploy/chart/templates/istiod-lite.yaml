@@ -203,6 +203,9 @@ spec:
   # xDS and certificates, over TLS. There is no plaintext port, and no webhook that needs one.
   - {name: https-dns, port: 15012, targetPort: grpc, appProtocol: tls}
   - {name: http-monitoring, port: 15014, targetPort: http, appProtocol: http}
+  {{- if $settings.linkerd }}
+  - {name: linkerd-inject, port: 8443, targetPort: linkerd-inject, appProtocol: https}
+  {{- end }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -338,6 +341,18 @@ spec:
         {{- with $settings.network }}
         - {name: NETWORK, value: {{ quote . }}}
         {{- end }}
+        {{- with $settings.linkerd }}
+        - {name: LINKERD_ENABLED, value: "true"}
+        - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+        {{- if .injectEnrols }}
+        - {name: LINKERD_INJECT_ENROLS, value: "true"}
+        {{- end }}
+        {{- range $name, $value := dict "NAMESPACE" .namespace "TRUST_DOMAIN" .trustDomain "DEFAULT_INBOUND_POLICY" .defaultInboundPolicy "CLUSTER_NETWORKS" .clusterNetworks "OPAQUE_PORTS" .opaquePorts }}
+        {{- with $value }}
+        - {name: LINKERD_{{ $name }}, value: {{ quote . }}}
+        {{- end }}
+        {{- end }}
+        {{- end }}
         - {name: RUST_LOG, value: {{ .Values.logLevel | quote }}}
         {{- range $name, $value := .Values.istiod.env }}
         - {name: {{ quote $name }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | toJson }}}
@@ -350,6 +365,12 @@ spec:
         ports:
         - {name: grpc, containerPort: 15012}
         - {name: http, containerPort: 15014}
+        {{- if $settings.linkerd }}
+        - {name: l5d-identity, containerPort: 8080}
+        - {name: l5d-destination, containerPort: 8086}
+        - {name: l5d-policy, containerPort: 8090}
+        - {name: linkerd-inject, containerPort: 8443}
+        {{- end }}
         readinessProbe:
           httpGet: {path: /ready, port: http}
           periodSeconds: 3

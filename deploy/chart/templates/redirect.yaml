@@ -227,6 +227,12 @@ spec:
         {{- end }}
         - {name: RUST_BACKTRACE, value: "1"}
         - {name: LOG_FORMAT, value: json}
+        {{- with $settings.linkerd }}
+        - {name: LINKERD_ENABLED, value: "true"}
+        {{- if .injectEnrols }}
+        - {name: LINKERD_INJECT_ENROLS, value: "true"}
+        {{- end }}
+        {{- end }}
         ports:
         - {name: metrics, containerPort: {{ $settings.metricsPort }}}
         readinessProbe:

@@ -16,26 +16,36 @@ use serde_json::Value;
 const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     (
         "ztunnel",
-        "proxy-core capture hbone mesh xds identity ops spiffe proto",
+        "linkerd-bridge proxy-core capture hbone mesh xds identity ops spiffe proto",
     ),
     (
         "waypoint",
-        "l7-proxy l7-rules wasm wasm-fetch proxy-core capture hbone mesh xds identity ops spiffe proto",
+        "linkerd-bridge l7-proxy l7-rules wasm wasm-fetch proxy-core capture hbone mesh xds identity ops spiffe proto",
     ),
     (
         "istiod-lite",
-        "multicluster model ca cluster kinds identity ops spiffe proto",
+        "linkerd-api linkerd-inject linkerd-policy multicluster model ca cluster kinds identity ops spiffe proto",
     ),
     ("redirect", "cluster kinds capture ops proto"),
-    ("ambient", "multicluster model cluster kinds ops"),
+    (
+        "ambient",
+        "linkerd-inject linkerd-policy multicluster model cluster kinds ops",
+    ),
     (
         "l7-proxy",
-        "l7-rules wasm proxy-core hbone mesh xds identity ops spiffe proto",
+        "linkerd-bridge l7-rules wasm proxy-core hbone mesh xds identity ops spiffe proto",
     ),
     ("l7-rules", "mesh identity spiffe proto"),
     ("proxy-core", "hbone mesh xds identity ops spiffe proto"),
     ("multicluster", "model cluster kinds ops"),
-    ("model", "kinds spiffe proto"),
+    ("model", "linkerd-policy kinds spiffe proto"),
+    (
+        "linkerd-api",
+        "linkerd-policy model ca kinds identity ops spiffe proto",
+    ),
+    ("linkerd-bridge", "hbone mesh identity spiffe"),
+    ("linkerd-inject", "linkerd-policy kinds"),
+    ("linkerd-policy", "kinds spiffe"),
     ("ca", "cluster kinds identity ops spiffe proto"),
     ("cluster", "kinds"),
     ("hbone", "capture identity spiffe"),
@@ -53,11 +63,26 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("workspace-hack", ""),
 ];
 
-/// Further dependencies that only the tests of a crate may have. Those of `model` read directories of manifests.
-const ALLOWED_IN_TESTS: &[(&str, &str)] = &[("model", "cluster")];
+/// Further dependencies that only the tests of a crate may have. Those of `model` read directories of manifests, and
+/// evaluate translated policies as the proxies do. Those of `waypoint` serve what the model derives from manifests.
+const ALLOWED_IN_TESTS: &[(&str, &str)] = &[
+    ("model", "cluster"),
+    ("model", "l7-rules"),
+    ("model", "mesh"),
+    ("waypoint", "kinds"),
+    ("waypoint", "model"),
+];
 
 /// Crates without I/O. They depend on no runtime and open no socket.
-const PURE_CRATES: &[&str] = &["kinds", "l7-rules", "mesh", "model", "spiffe"];
+const PURE_CRATES: &[&str] = &[
+    "kinds",
+    "l7-rules",
+    "linkerd-inject",
+    "linkerd-policy",
+    "mesh",
+    "model",
+    "spiffe",
+];
 
 /// Crates that add no code to a binary. Any crate may depend on them.
 const BUILD_SUPPORT: &[&str] = &["build-info", "workspace-hack"];

@@ -33,7 +33,7 @@ struct Template {
 
 const NO_WRAPPER: (&str, &str) = ("", "");
 
-const TEMPLATED: [Template; 8] = [
+const TEMPLATED: [Template; 9] = [
     Template {
         file: "admission.yaml",
         lines: &[],
@@ -62,6 +62,7 @@ const TEMPLATED: [Template; 8] = [
     AGENT,
     ZTUNNEL,
     MULTI_CLUSTER,
+    LINKERD,
 ];
 
 /// Generated from the kustomize component.
@@ -75,6 +76,28 @@ const MULTI_CLUSTER: Template = Template {
         ("name: istiod,", "name: istiod{{ $suffix }},"),
     ],
     wrapper: ("{{- if $settings.multiCluster }}\n", "{{- end }}\n"),
+};
+
+/// Generated from the kustomize component.
+const LINKERD: Template = Template {
+    file: "linkerd.yaml",
+    lines: &[],
+    everywhere: &[
+        ("name: istiod,", "name: istiod{{ $suffix }},"),
+        (
+            "namespace: linkerd\n",
+            "namespace: {{ $settings.linkerd.namespace | default \"linkerd\" | quote }}\n",
+        ),
+        (
+            "selector: {app: istiod}",
+            "selector: {app: istiod{{ if $suffix }}, istio.io/rev: culvert{{ end }}}",
+        ),
+        (
+            "matchLabels: {app: istiod}",
+            "matchLabels: {app: istiod{{ if $suffix }}, istio.io/rev: culvert{{ end }}}",
+        ),
+    ],
+    wrapper: ("{{- if $settings.linkerd }}\n", "{{- end }}\n"),
 };
 
 const ISTIOD: Template = Template {
@@ -151,7 +174,36 @@ const ISTIOD: Template = Template {
         {{- end }}
         {{- with $settings.network }}
         - {name: NETWORK, value: {{ quote . }}}
+        {{- end }}
+        {{- with $settings.linkerd }}
+        - {name: LINKERD_ENABLED, value: "true"}
+        - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+        {{- if .injectEnrols }}
+        - {name: LINKERD_INJECT_ENROLS, value: "true"}
+        {{- end }}
+        {{- range $name, $value := dict "NAMESPACE" .namespace "TRUST_DOMAIN" .trustDomain "DEFAULT_INBOUND_POLICY" .defaultInboundPolicy "CLUSTER_NETWORKS" .clusterNetworks "OPAQUE_PORTS" .opaquePorts }}
+        {{- with $value }}
+        - {name: LINKERD_{{ $name }}, value: {{ quote . }}}
+        {{- end }}
+        {{- end }}
         {{- end }}"#,
+        ),
+        (
+            "        - {name: http, containerPort: 15014}",
+            "LINE
+        {{- if $settings.linkerd }}
+        - {name: l5d-identity, containerPort: 8080}
+        - {name: l5d-destination, containerPort: 8086}
+        - {name: l5d-policy, containerPort: 8090}
+        - {name: linkerd-inject, containerPort: 8443}
+        {{- end }}",
+        ),
+        (
+            "  - {name: http-monitoring, port: 15014, targetPort: http, appProtocol: http}",
+            "LINE
+  {{- if $settings.linkerd }}
+  - {name: linkerd-inject, port: 8443, targetPort: linkerd-inject, appProtocol: https}
+  {{- end }}",
         ),
         CLUSTER_DOMAIN,
         (RUST_LOG_LINE, "VARIABLES(istiod)"),
@@ -253,6 +305,16 @@ const AGENT: Template = Template {
         {{- else }}
         - --health=[::]:{{ $settings.healthPort }}
         {{- end }}",
+        ),
+        (
+            "        - {name: LOG_FORMAT, value: json}",
+            r#"LINE
+        {{- with $settings.linkerd }}
+        - {name: LINKERD_ENABLED, value: "true"}
+        {{- if .injectEnrols }}
+        - {name: LINKERD_INJECT_ENROLS, value: "true"}
+        {{- end }}
+        {{- end }}"#,
         ),
         (RUST_LOG_LINE, "VARIABLES(cni)"),
         (
@@ -433,9 +495,10 @@ fn templates() -> Result<Vec<(PathBuf, String)>> {
 impl Template {
     /// The file's path in `deploy`.
     fn source(&self) -> String {
-        match self.file == MULTI_CLUSTER.file {
-            true => "multi-cluster/rbac.yaml".to_owned(),
-            false => format!("base/{}", self.file),
+        match self.file {
+            file if file == MULTI_CLUSTER.file => "multi-cluster/rbac.yaml".to_owned(),
+            file if file == LINKERD.file => "linkerd/resources.yaml".to_owned(),
+            file => format!("base/{file}"),
         }
     }
 
