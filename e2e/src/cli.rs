@@ -23,7 +23,7 @@ use self::args::{Cli, CliCommand, UpArgs};
 use self::dashboard::Dashboard;
 use crate::bench::data_path::{load, relay};
 use crate::control_plane::conformance;
-use crate::handle::{Lab, LabHandle, StartOptions, status};
+use crate::handle::{Lab, LabHandle, LabVariant, StartOptions, status};
 use crate::host::binaries;
 use crate::host::environment::Environment;
 use crate::isolation::namespaces;
@@ -212,6 +212,7 @@ fn run(cli: Cli) -> Result<ExitCode> {
                 .block_on(local(async { hostile::run(&hostile).await }))
                 .map(|()| ExitCode::SUCCESS)
         }
+        CliCommand::LinkerdSidecar(command) => command.run().map(|()| ExitCode::SUCCESS),
         CliCommand::Launch(launch) => launch.exec().map(|()| ExitCode::FAILURE),
         CliCommand::Serve { services } => {
             raise_file_limit();
@@ -278,7 +279,11 @@ fn start(environment: &Environment, name: &str, up: &UpArgs) -> Result<ExitCode>
         true => crate::host::tools::with_gateway_api(environment)?,
         false => environment.clone(),
     };
-    let mut lab = Lab::start(environment, &options, |line| eprintln!("  {line}"))?;
+    let variant = match up.linkerd {
+        true => LabVariant::Linkerd,
+        false => LabVariant::Default,
+    };
+    let mut lab = Lab::start_with(environment, &options, variant, |line| eprintln!("  {line}"))?;
     let _link = up
         .link
         .as_ref()
@@ -372,6 +377,9 @@ fn enter_lab(options: &LabOptions) -> Result<ExitCode> {
         }
         if options.api_server {
             command.arg("--api-server");
+        }
+        if options.linkerd {
+            command.arg("--linkerd");
         }
         if let Some(dir) = &options.runtime {
             command.arg("--runtime").arg(dir);

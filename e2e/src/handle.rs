@@ -53,6 +53,16 @@ pub struct StartOptions {
     pub api_server: bool,
 }
 
+/// The mesh that a lab starts with.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum LabVariant<'a> {
+    Default,
+    /// The default, with Linkerd support.
+    Linkerd,
+    /// None: see [`crate::lab::LabOptions::runtime`].
+    Empty(&'a Path),
+}
+
 /// A running lab. It stops when this is dropped or this process exits.
 #[derive(Debug)]
 pub struct Lab {
@@ -77,7 +87,7 @@ impl Lab {
         options: &StartOptions,
         on_progress: impl FnMut(&str),
     ) -> Result<Self> {
-        Self::start_with(environment, options, None, on_progress)
+        Self::start_with(environment, options, LabVariant::Default, on_progress)
     }
 
     /// Starts a lab with an empty cluster: see [`crate::lab::LabOptions::runtime`].
@@ -86,13 +96,18 @@ impl Lab {
         start: &StartOptions,
         runtime: &Path,
     ) -> Result<Self> {
-        Self::start_with(environment, start, Some(runtime), |_progress| {})
+        Self::start_with(
+            environment,
+            start,
+            LabVariant::Empty(runtime),
+            |_progress| {},
+        )
     }
 
-    fn start_with(
+    pub(crate) fn start_with(
         environment: &Environment,
         options: &StartOptions,
-        runtime: Option<&Path>,
+        variant: LabVariant<'_>,
         mut on_progress: impl FnMut(&str),
     ) -> Result<Self> {
         let state = StateDir::for_lab(&environment.state_root()?, &options.name)?;
@@ -101,7 +116,7 @@ impl Lab {
         let binaries = BinaryPaths {
             executable: options.executable.clone(),
             bin_dir: options.bin_dir.clone(),
-            runtime: runtime.map(Path::to_owned),
+            runtime: None,
         };
         for binary in crate::host::binaries::BINARIES {
             binaries.mesh_binary(binary)?;
@@ -118,9 +133,11 @@ impl Lab {
         if let Some(dir) = &options.manifests {
             command.arg("--manifests").arg(dir);
         }
-        if let Some(dir) = runtime {
-            command.arg("--runtime").arg(dir);
-        }
+        match variant {
+            LabVariant::Default => &mut command,
+            LabVariant::Linkerd => command.arg("--linkerd"),
+            LabVariant::Empty(dir) => command.arg("--runtime").arg(dir),
+        };
         if options.keep {
             command.arg("--keep");
         }
@@ -283,6 +300,7 @@ pub struct SharedLab {
     manifest: Option<fn() -> String>,
     disks: DiskMode,
     api_server: bool,
+    variant: LabVariant<'static>,
     lab: OnceLock<Result<Lab, String>>,
 }
 
@@ -301,6 +319,7 @@ impl SharedLab {
             manifest: None,
             disks: DiskMode::Shared,
             api_server: false,
+            variant: LabVariant::Default,
             lab: OnceLock::new(),
         }
     }
@@ -317,6 +336,13 @@ impl SharedLab {
         self
     }
 
+    /// Enables Linkerd support.
+    #[must_use]
+    pub const fn with_linkerd(mut self) -> Self {
+        self.variant = LabVariant::Linkerd;
+        self
+    }
+
     /// Like [`Self::new`], with small disks that a test can fill.
     pub const fn with_small_disks(file: &'static str, executable: &'static str) -> Self {
         Self {
@@ -326,6 +352,7 @@ impl SharedLab {
             manifest: None,
             disks: DiskMode::Small,
             api_server: false,
+            variant: LabVariant::Default,
             lab: OnceLock::new(),
         }
     }
@@ -343,6 +370,7 @@ impl SharedLab {
             manifest: Some(manifest),
             disks: DiskMode::Shared,
             api_server: false,
+            variant: LabVariant::Default,
             lab: OnceLock::new(),
         }
     }
@@ -386,7 +414,7 @@ impl SharedLab {
             disks: self.disks,
             api_server: self.api_server,
         };
-        let lab = Lab::start(&environment, &options, |_progress| {})?;
+        let lab = Lab::start_with(&environment, &options, self.variant, |_progress| {})?;
         lab.wait_for_ready_pods()?;
         Ok(lab)
     }

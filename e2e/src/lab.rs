@@ -14,6 +14,7 @@ mod controllers;
 mod kubelet;
 pub(crate) mod kubelet_server;
 pub(crate) mod last_good;
+pub mod linkerd;
 pub mod links;
 pub(crate) mod mirror;
 mod objects;
@@ -43,6 +44,7 @@ use crate::lab::cgroups::Cgroups;
 use crate::lab::container::BinaryPaths;
 use crate::lab::control_plane::ControlPlane;
 use crate::lab::kubelet::Kubelet;
+use crate::lab::linkerd::{Installation, LinkerdSupport};
 use crate::lab::objects::ObjectStore;
 use crate::lab::resolver::Resolver;
 use crate::state::{DiskMode, LabRecord, StateDir, process_start_time, write_json};
@@ -76,6 +78,9 @@ pub struct LabOptions {
     /// Store the cluster's objects in a real API server
     #[arg(long)]
     pub api_server: bool,
+    /// Enable Linkerd support
+    #[arg(long)]
+    pub linkerd: bool,
     /// Start with an empty cluster. The executables `container` and `cni` in this directory run the mesh that is
     /// installed later
     #[arg(long, requires = "api_server")]
@@ -212,6 +217,11 @@ async fn run_cluster(options: &LabOptions, state: &StateDir, record: &LabRecord)
         Some(_) => MeshSource::InstalledLater,
         None => MeshSource::BuiltIn,
     };
+    let linkerd = match options.linkerd {
+        true => LinkerdSupport::On,
+        false => LinkerdSupport::Off,
+    };
+    let installation = options.linkerd.then(Installation::generate).transpose()?;
     let states = layout
         .clusters()
         .iter()
@@ -227,7 +237,15 @@ async fn run_cluster(options: &LabOptions, state: &StateDir, record: &LabRecord)
         };
         write_json(&state.jwks(), &issuer.jwks()?)?;
         issuer.save(state.root())?;
-        apply_built_in(&objects, state.cluster(), layout, mesh).await?;
+        apply_built_in(&objects, state.cluster(), layout, mesh, linkerd).await?;
+        if let Some(installation) = &installation {
+            objects
+                .apply("linkerd.yaml", &installation.manifest()?)
+                .await?;
+            if let Some(server) = servers.get(index) {
+                server.deploy_linkerd().await?;
+            }
+        }
         if let Some(dir) = &options.manifests {
             apply_dir(&objects, dir).await?;
         }
@@ -260,11 +278,15 @@ async fn run_cluster(options: &LabOptions, state: &StateDir, record: &LabRecord)
             Some(server) => server.control_plane_arguments()?,
             None => control_plane::directory_source(state),
         };
-        let mut control_plane = ControlPlane::start(state, layout, binaries.clone(), source)?;
+        let mut control_plane =
+            ControlPlane::start(state, layout, binaries.clone(), source, linkerd)?;
         // The node daemons mount the root certificates that the control plane publishes, so they cannot start earlier.
         tokio::select! {
             outcome = control_plane.ready() => outcome?,
             () = stop.cancelled() => return Ok(()),
+        }
+        if let (Some(server), Some(installation)) = (servers.get(index), &installation) {
+            server.admin().put(&installation.webhook()).await?;
         }
         progress(format!("{} is ready", cluster.daemon()));
         control_planes.push(control_plane);
@@ -327,6 +349,7 @@ async fn apply_built_in(
     cluster: Cluster,
     layout: Layout,
     mesh: MeshSource,
+    linkerd: LinkerdSupport,
 ) -> Result<()> {
     for (name, text) in manifests::BUILT_IN {
         if mesh == MeshSource::InstalledLater && name != "cluster.yaml" {
@@ -334,6 +357,10 @@ async fn apply_built_in(
         }
         let text = manifests::on_nodes(text, layout.nodes(cluster))
             .with_context(|| format!("built-in {name}"))?;
+        let text = match linkerd {
+            LinkerdSupport::On => linkerd::enable_agents(&text)?,
+            LinkerdSupport::Off => text,
+        };
         objects
             .apply(name, &text)
             .await

@@ -260,7 +260,7 @@ impl StateDir {
         }
     }
 
-    pub(crate) fn read_record(&self) -> Result<LabRecord> {
+    pub fn read_record(&self) -> Result<LabRecord> {
         let path = self.record();
         if !path.exists() {
             bail!(

@@ -16,6 +16,7 @@ use crate::network::link::LinkConfig;
 use crate::output::OutputFormat;
 use crate::topology::{Layout, Node};
 use crate::workloads::dns::client::Resolve;
+use crate::workloads::linkerd::SidecarCommand;
 use crate::workloads::traffic::client::ClientCommand;
 use crate::workloads::traffic::server::Service;
 use crate::workloads::{cert_probe, hostile, native};
@@ -181,6 +182,9 @@ pub(super) enum CliCommand {
     /// Terminate and originate HBONE tunnels without ztunnel; run it in a pod
     #[command(hide = true, subcommand)]
     Native(native::Native),
+    /// Run a container of a Linkerd sidecar
+    #[command(hide = true, subcommand)]
+    LinkerdSidecar(SidecarCommand),
     /// Act as a malicious peer of an HBONE port and report the result as JSON; run it on a node
     #[command(hide = true, subcommand)]
     Hostile(hostile::HostileCommand),
@@ -217,6 +221,9 @@ pub(super) struct UpArgs {
     /// Keep the cluster's objects in a real API server, with Kubernetes' controllers (installed on first use, or from KUBEBUILDER_ASSETS)
     #[arg(long)]
     pub(super) api_server: bool,
+    /// Enable Linkerd support, with a new trust anchor and issuer; sidecars run the proxy that LINKERD_PROXY names
+    #[arg(long, conflicts_with = "layout")]
+    pub(super) linkerd: bool,
     /// Start without running the checks
     #[arg(long, conflicts_with = "once")]
     pub(super) no_tour: bool,

@@ -73,6 +73,14 @@ impl Environment {
         self.value("ENVOY").map(PathBuf::from)
     }
 
+    /// `LINKERD_PROXY`: the linkerd2-proxy binary that runs in pods with a Linkerd sidecar.
+    pub fn linkerd_proxy(&self) -> Result<PathBuf> {
+        let path = self.value("LINKERD_PROXY").context(
+            "a Linkerd sidecar needs a real proxy: start the lab with LINKERD_PROXY set to a linkerd2-proxy binary",
+        )?;
+        std::fs::canonicalize(path).with_context(|| format!("LINKERD_PROXY={path}"))
+    }
+
     /// `HBONE_ENGINE`: the HBONE engine of the node proxies, `own` (native, the default) or `library` (h2).
     pub fn hbone_engine(&self) -> &str {
         self.value("HBONE_ENGINE").unwrap_or("own")

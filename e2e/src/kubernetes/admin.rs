@@ -312,7 +312,7 @@ pub enum DeleteMode<'a> {
 }
 
 /// Kinds that the mesh does not watch but that tests and the lab apply.
-const UNWATCHED_KINDS: [(&str, &str, Scope); 14] = [
+const UNWATCHED_KINDS: [(&str, &str, Scope); 15] = [
     ("ClusterRole", "clusterroles", Scope::Cluster),
     ("ClusterRoleBinding", "clusterrolebindings", Scope::Cluster),
     (
@@ -322,6 +322,11 @@ const UNWATCHED_KINDS: [(&str, &str, Scope); 14] = [
     ),
     ("DaemonSet", "daemonsets", Scope::Namespace),
     ("Lease", "leases", Scope::Namespace),
+    (
+        "MutatingWebhookConfiguration",
+        "mutatingwebhookconfigurations",
+        Scope::Cluster,
+    ),
     ("NetworkPolicy", "networkpolicies", Scope::Namespace),
     ("ReplicaSet", "replicasets", Scope::Namespace),
     ("ResourceQuota", "resourcequotas", Scope::Namespace),
@@ -352,7 +357,8 @@ pub fn path(object: &Value) -> Result<String> {
     let group = if version.contains('/') { "apis" } else { "api" };
     let watched = Kind::ALL
         .iter()
-        .map(|known| (known.as_str(), known.plural(), known.scope()));
+        .chain(Kind::LINKERD)
+        .map(|known| (known.name(), known.plural(), known.scope()));
     let mut known = watched.chain(UNWATCHED_KINDS);
     let found = known.find(|(known, ..)| *known == kind);
     let (_, plural, scope) = found.with_context(|| format!("unknown kind {kind:?}"))?;

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::host::environment::{Environment, GATEWAY_API, private_directory};
 use crate::kubernetes::tokens::ISSUER;
-use crate::kubernetes::{API_SERVER, Admin, Cluster, ServerOptions, TokenRequest};
+use crate::kubernetes::{API_SERVER, Admin, Cluster, ServerOptions, TokenRequest, permissive_crd};
 use crate::lab::mirror::{self, Readiness};
 use crate::lab::objects::{self, ObjectStore};
 use crate::lab::{MeshSource, control_plane, kubelet_server, probe, progress};
@@ -102,6 +102,18 @@ impl ApiServer {
         Ok(())
     }
 
+    /// Installs CRDs for Linkerd's kinds, and the rights of `deploy/linkerd`. Linkerd's namespace must exist.
+    pub(super) async fn deploy_linkerd(&self) -> Result<()> {
+        let mut objects = crate::manifests::deploy::linkerd_objects()?;
+        objects.retain(|object| object["apiVersion"] == "rbac.authorization.k8s.io/v1");
+        objects.extend(cluster::Kind::LINKERD.iter().copied().map(permissive_crd));
+        install(&self.admin, objects).await
+    }
+
+    pub(super) fn admin(&self) -> &Admin {
+        &self.admin
+    }
+
     /// The object store for the kubelets.
     pub(super) async fn objects(&self) -> Result<ObjectStore> {
         let (admin, kubeconfig) = (self.admin.clone(), self.kubeconfig.clone());
@@ -147,18 +159,23 @@ async fn renew_token(admin: &Admin, state: &StateDir) -> Result<()> {
     write_atomically(&token_path(state), token.as_bytes())
 }
 
-/// Applies `deploy/base`. The CRDs go first, concurrently, because each is slow to become established.
+/// Applies `deploy/base`.
 async fn deploy(admin: &Admin, layout: Layout) -> Result<()> {
-    let (mut crds, others): (Vec<Value>, Vec<Value>) =
-        objects::base_objects(layout)?.into_iter().partition(is_crd);
+    let mut objects = objects::base_objects(layout)?;
     if let Some(dir) = Environment::from_process().gateway_api() {
         let real = read_crds(&dir).with_context(|| format!("{GATEWAY_API}={}", dir.display()))?;
-        crds.retain(|crd| {
+        objects.retain(|object| {
             real.iter()
-                .all(|real| real["metadata"]["name"] != crd["metadata"]["name"])
+                .all(|real| real["metadata"]["name"] != object["metadata"]["name"])
         });
-        crds.extend(real);
+        objects.extend(real);
     }
+    install(admin, objects).await
+}
+
+/// The CRDs go first, concurrently, because each is slow to become established.
+async fn install(admin: &Admin, objects: Vec<Value>) -> Result<()> {
+    let (crds, others): (Vec<Value>, Vec<Value>) = objects.into_iter().partition(is_crd);
     try_join_all(crds.iter().map(|crd| admin.install_crd(crd))).await?;
     for object in &others {
         admin.put(object).await?;

@@ -22,7 +22,7 @@ pub struct Ca {
 
 pub(super) const DEFAULT_LIFETIME: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
-fn params(name: &str, lifetime: Duration) -> CertificateParams {
+pub(super) fn params(name: &str, lifetime: Duration) -> CertificateParams {
     let now = SystemTime::now();
     let mut params = CertificateParams::default();
     // Backdated for tests that set the clock back.

@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use crate::isolation::launch::CapabilityGrant;
 use crate::kubernetes::tokens::{AUDIENCE, ISSUER};
 use crate::lab::container::{BinaryPaths, ProcessSpec};
+use crate::lab::linkerd::{self, LinkerdSupport};
 use crate::lab::probe;
 use crate::state::{StateDir, write_atomically};
 use crate::topology::{CONTROL_PLANE_PORT, Layout, Location, SYSTEM_NAMESPACE, TRUST_DOMAIN};
@@ -36,6 +37,7 @@ impl ControlPlane {
         layout: Layout,
         binaries: Rc<BinaryPaths>,
         source: Vec<String>,
+        linkerd: LinkerdSupport,
     ) -> Result<Self> {
         let mut environment = vec![
             ("RUST_LOG", "info".to_owned()),
@@ -45,6 +47,11 @@ impl ControlPlane {
             environment.push(("AMBIENT_ENABLE_MULTI_NETWORK", "true".to_owned()));
             environment.push(("NETWORK", layout.network(state.cluster()).to_owned()));
             environment.push(("CACERTS_DIR", state.ca().display().to_string()));
+        }
+        if linkerd == LinkerdSupport::On {
+            environment.push((linkerd::ENABLED, "true".to_owned()));
+            let address = state.cluster().control_plane().v4;
+            environment.push(("POD_IP", address.to_string()));
         }
         let process = ProcessSpec {
             program: binaries.mesh_binary(BINARY)?,

@@ -11,6 +11,7 @@
 
 mod container_state;
 mod image;
+mod linkerd;
 mod plan;
 mod pod;
 mod reboot;

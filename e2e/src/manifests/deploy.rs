@@ -65,6 +65,13 @@ pub(crate) fn multi_cluster_rights() -> Result<Vec<Value>> {
         .context("deploy/multi-cluster/rbac.yaml")
 }
 
+/// The objects that `deploy/linkerd` adds, and the Services of its `takeover.yaml`.
+pub(crate) fn linkerd_objects() -> Result<Vec<Value>> {
+    let added = documents(include_str!("../../../deploy/linkerd/resources.yaml"))?;
+    let takeover = documents(include_str!("../../../deploy/linkerd/takeover.yaml"))?;
+    Ok([added, takeover].concat())
+}
+
 /// The pod template of a Deployment or DaemonSet, as a Pod without a name.
 pub fn template_pod(workload: &Value) -> Option<Value> {
     let mut pod = workload["spec"].get("template")?.clone();

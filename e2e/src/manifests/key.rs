@@ -69,8 +69,7 @@ impl StoredKind {
             plural,
             namespaced: true,
         });
-        let watched = Kind::ALL.iter().chain(Kind::ADVISORY);
-        watched.copied().map(Self::from).chain(others)
+        Kind::listed().map(Self::from).chain(others)
     }
 
     pub(crate) fn from_document(document: &Document) -> Option<Self> {

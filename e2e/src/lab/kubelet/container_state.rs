@@ -46,6 +46,10 @@ pub(super) struct ContainerState {
     /// The TCP ports that it declares.
     pub(super) ports: BTreeSet<u16>,
     pub(super) is_stand_in: bool,
+    /// The containers after it start only once it has been ready.
+    pub(super) awaited: bool,
+    /// The `sleep` of its `preStop` hook.
+    pub(super) pre_stop_sleep: Duration,
     /// The command of an `exec` readiness probe.
     pub(super) probe: Option<ProcessSpec>,
     /// The process group of a host command.
@@ -90,7 +94,13 @@ impl ContainerState {
         state: &StateDir,
         pod: &PodName,
     ) -> Self {
+        let hooks = container.lifecycle.as_ref();
+        let sleep = hooks.and_then(|hooks| hooks.pre_stop.as_ref()?.sleep.as_ref());
         Self {
+            awaited: false,
+            pre_stop_sleep: Duration::from_secs(
+                sleep.map_or(0, |sleep| sleep.seconds.unsigned_abs()),
+            ),
             name: container.name.clone(),
             pod: pod.clone(),
             image: container.image.clone().unwrap_or_default(),

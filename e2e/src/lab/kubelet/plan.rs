@@ -5,6 +5,8 @@
 //!    entrypoint, inside the container's [`ContainerView`];
 //! 2. the lab's binary for an image `culvert/…`, which is given the real paths of its mounts;
 //! 3. a stand-in HTTP server. An init container is skipped instead.
+//!
+//! The containers of a Linkerd sidecar are special: see [`linkerd`].
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -15,7 +17,7 @@ use kinds::Pod;
 
 use super::container_state::{ContainerRole, ContainerState};
 use super::image::{ENTRYPOINT, LocalImage};
-use super::{KubeletState, stand_in};
+use super::{KubeletState, linkerd, stand_in};
 use crate::host::environment::{Environment, private_directory};
 use crate::isolation::container_view::{ContainerView, Mount};
 use crate::isolation::launch::CapabilityGrant;
@@ -112,6 +114,13 @@ impl PodPlan<'_> {
         let mut view = self.view(container, &env)?;
         if let Some(image) = &local_image {
             image.add_to(&mut view)?;
+        }
+        if let Some(process) = linkerd::process(container, binaries, &mut view)? {
+            write_json(&self.view_file(container), &view)?;
+            let view = Some(self.view_file(container));
+            let mut running = new_container(ProcessSpec { view, ..process })?;
+            running.awaited = linkerd::is_awaited(container);
+            return Ok(running);
         }
         let command = command.and(argv.first());
         let on_host = command.and_then(|_| self.host_process(container, &view, &argv).transpose());

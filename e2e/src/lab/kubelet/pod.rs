@@ -338,6 +338,10 @@ impl PodRunner {
                     .err()
                     .map(|reason| format!("container {}: {reason}", container.name));
                 problem = problem.or(reason);
+                container.awaited &= !container.ready;
+                if container.awaited {
+                    break;
+                }
             }
             let phase = phase(containers);
             if matches!(phase, Phase::Succeeded | Phase::Failed) {
@@ -413,7 +417,7 @@ impl PodRunner {
         }
     }
 
-    /// Sends SIGTERM to the containers, waits for the grace period, then kills them.
+    /// Sends SIGTERM to the containers, and to the sidecars when those have exited. Kills all after the grace period.
     async fn terminate(self, network: PodNetwork, mut containers: Vec<ContainerState>) {
         if self.is_rebooting() {
             return self.power_off(network, containers).await;
@@ -428,16 +432,12 @@ impl PodRunner {
         if self.shared.shutting_down.get() {
             grace = grace.min(SHUTDOWN_GRACE_PERIOD);
         }
-        for child in containers.iter_mut().flat_map(ContainerState::children) {
-            if let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) {
-                // It may have exited between the two calls.
-                let _already_gone = kill(Pid::from_raw(pid), Signal::SIGTERM);
-            }
-        }
+        let (sidecars, others): (Vec<_>, Vec<_>) = containers
+            .iter_mut()
+            .partition(|container| container.role == ContainerRole::Sidecar);
         let exits = async {
-            for child in containers.iter_mut().flat_map(ContainerState::children) {
-                let _status = child.wait().await;
-            }
+            join_all(others.into_iter().map(stop_container)).await;
+            join_all(sidecars.into_iter().map(stop_container)).await;
         };
         let _killed_below = tokio::time::timeout(grace, exits).await;
         for container in &mut containers {
@@ -541,5 +541,21 @@ impl PodRunner {
             progress(format!("{}: cannot write its record: {error:#}", self.name));
         }
         written.is_ok()
+    }
+}
+
+/// Sleeps for the container's `preStop` hook, sends SIGTERM to its processes, and waits until they exit.
+async fn stop_container(container: &mut ContainerState) {
+    if !container.pre_stop_sleep.is_zero() {
+        tokio::time::sleep(container.pre_stop_sleep).await;
+    }
+    for child in container.children() {
+        if let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) {
+            // It may have exited between the two calls.
+            let _already_gone = kill(Pid::from_raw(pid), Signal::SIGTERM);
+        }
+    }
+    for child in container.children() {
+        let _status = child.wait().await;
     }
 }

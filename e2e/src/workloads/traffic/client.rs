@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use crate::host::stdin_watch::stdin_closed;
 use crate::workloads::traffic::payload::{Payload, Receipt};
 use crate::workloads::traffic::requests::RequestsArgs;
-use crate::workloads::traffic::{Outcome, Report, http, load, requests, source_port, tls};
+use crate::workloads::traffic::{Outcome, Report, chain, http, load, requests, source_port, tls};
 
 /// Subcommands of `e2e traffic`.
 #[derive(Debug, Clone, Subcommand)]
@@ -41,6 +41,8 @@ pub(crate) enum ClientCommand {
     /// Send requests on keep-alive connections, as applications do: `e2e traffic requests grpc 10.96.0.10:80 --times
     /// 10`
     Requests(RequestsArgs),
+    /// Send HTTP requests at a fixed rate until stdin closes; a server on port 8090 passes `/via/ADDRESS/PATH` on
+    Paced(chain::PacedArgs),
     /// Resolve a name with the system resolver, without connecting
     Lookup {
         #[arg(value_parser = parse_endpoint)]
@@ -150,6 +152,7 @@ pub(crate) async fn run_client(command: &ClientCommand) -> Report {
             get(*target, path, headers, *times, tls).await
         }
         ClientCommand::Requests(args) => requests::run(args).await,
+        ClientCommand::Paced(args) => chain::paced(args).await,
         ClientCommand::Lookup { target } => Progress::new(*target).finish(Ok(())),
         ClientCommand::Echo { target, volume } => echo(*target, volume).await,
         ClientCommand::Greet { target } => greet(*target).await,

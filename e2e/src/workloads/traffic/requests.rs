@@ -48,9 +48,9 @@ pub(crate) struct RequestsArgs {
     pub clients: u32,
 }
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const WEBSOCKET_MESSAGES: u32 = 4;
-const MAX_REPORTED_FAILURES: usize = 20;
+pub(super) const MAX_REPORTED_FAILURES: usize = 20;
 
 /// Runs the clients. The report counts successes in `connections` and lists the first failures in `response`, one per
 /// line.
@@ -108,7 +108,7 @@ struct Connections {
     http2: Option<http2::SendRequest<FullBody>>,
 }
 
-fn error_chain(error: impl std::error::Error) -> String {
+pub(super) fn error_chain(error: impl std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(inner) = source {
@@ -125,7 +125,9 @@ async fn connect(target: SocketAddr) -> Result<TokioIo<TcpStream>, String> {
     Ok(TokioIo::new(stream))
 }
 
-async fn connect_http1(target: SocketAddr) -> Result<http1::SendRequest<FullBody>, String> {
+pub(super) async fn connect_http1(
+    target: SocketAddr,
+) -> Result<http1::SendRequest<FullBody>, String> {
     let (sender, connection) = http1::handshake(connect(target).await?)
         .await
         .map_err(error_chain)?;

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! A typical application server: HTTP/1.1 with keep-alive, HTTP/2 with gRPC trailers, and WebSocket.
 //!
-//! `/grpc` and `/echo` echo the body, `/ws` upgrades to a byte echo, and other paths return the pod's name. On
-//! shutdown, requests in flight are completed.
+//! `/grpc` and `/echo` echo the body, `/ws` upgrades to a byte echo, `/via` calls another server ([`super::chain`]),
+//! and other paths return the pod's name. On shutdown, requests in flight are completed.
 
 use std::convert::Infallible;
 use std::io;
@@ -137,6 +137,13 @@ async fn handle_request(
                 _ => body.boxed(),
             };
         }
+        Some("via") => match super::chain::forward(&path).await {
+            Ok(upstream) => *response.body_mut() = text(format!("{pod} {upstream}")),
+            Err(error) => {
+                *response.status_mut() = StatusCode::BAD_GATEWAY;
+                *response.body_mut() = text(format!("{pod}: {error}"));
+            }
+        },
         _ => {
             let page = serde_json::json!({"pod": &*pod, "path": path});
             *response.body_mut() = text(page.to_string());

@@ -5,6 +5,8 @@
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
+mod linkerd;
+
 use e2e::handle::{HANG_TIMEOUT, Lab, STRICT_POLICY, SharedLab};
 use e2e::topology::Node;
 use e2e::workloads::traffic::Outcome;
