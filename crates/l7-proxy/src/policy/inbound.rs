@@ -129,11 +129,12 @@ impl InboundCaller<'_> {
         to: &Endpoint,
         request: Option<&RouteRequest<'_>>,
     ) -> Result<Option<PolicyName>, Failure> {
-        let Some(workload) = xds
-            .mesh
-            .workload(&to.workload)
-            .filter(|_| xds.listeners.is_none())
-        else {
+        // As in Linkerd, a skipped port has no policy. It is reached in plaintext, without the waypoint's identity.
+        let is_checked = |workload: &&Arc<Workload>| {
+            let linkerd = workload.linkerd.as_ref();
+            xds.listeners.is_none() && linkerd.is_none_or(|linkerd| !linkerd.skips(to.port))
+        };
+        let Some(workload) = xds.mesh.workload(&to.workload).filter(is_checked) else {
             return Ok(None);
         };
         let ip = workload.addresses.first().copied();

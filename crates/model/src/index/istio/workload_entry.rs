@@ -111,7 +111,7 @@ impl Index {
         };
         let mut message = self.with_network_gateway(workload::endpoint(&self.mesh, input));
         if let Some(external) = &model.external {
-            self.complete_external(&ns.namespace, external, &mut message);
+            self.complete_external(external, &mut message);
         }
         let conflict_message = self.address_conflict(name, endpoint);
         if conflict_message.is_some() {

@@ -64,9 +64,6 @@ impl Index {
             field.sidecar = true;
             field.inbound_port = sidecar.inbound_port.into();
             field.skipped_ports = wire_ports(&sidecar.skipped);
-            let opaque =
-                self.opaque_ports(pod.linkerd_annotations(), namespace, &|name| pod.port(name));
-            field.opaque_ports = wire_ports(&opaque);
         } else if pod.tunnel == Tunnel::Captured || (pod.tunnel == Tunnel::None && is_starting) {
             let skipped = pod
                 .linkerd_annotations()
@@ -79,7 +76,7 @@ impl Index {
         Some(Box::new(field))
     }
 
-    /// The opaque ports of a pod or Service: by its annotation, else its namespace's, else the default list. `named`
+    /// The opaque ports of a Service: by its annotation, else its namespace's, else the default list. `named`
     /// resolves its port names.
     pub(in crate::index) fn opaque_ports(
         &self,
@@ -134,7 +131,6 @@ impl Index {
     /// Turns the Workload of a WorkloadEntry into that of the ExternalWorkload that it was read from.
     pub(in crate::index) fn complete_external(
         &self,
-        namespace: &Namespace,
         external: &External,
         message: &mut wire::Workload,
     ) {
@@ -154,9 +150,7 @@ impl Index {
             sidecar: true,
             skipped_ports: wire_ports(&PortSet::parse(skipped.unwrap_or_default(), &|_| None).0),
             uri_identity: external.uri_identity.clone(),
-            opaque_ports: wire_ports(
-                &self.opaque_ports(&external.annotations, namespace, &|_| None),
-            ),
+            opaque_ports: Vec::new(),
         }));
         self.set_opaque_ports(kinds::Kind::ExternalWorkload, message);
     }
