@@ -90,6 +90,7 @@ impl Index {
         self.check_linkerd_outbound(&mut findings);
         self.check_rate_limits(&mut findings);
         self.check_linkerd_policies(&mut findings);
+        self.check_sidecars_behind_waypoints(&mut findings);
         findings
     }
 

@@ -347,3 +347,42 @@ fn an_external_workload_is_a_sidecar_endpoint_beside_a_workload_entry_of_its_nam
         ]
     );
 }
+
+#[test]
+fn a_pod_with_a_sidecar_behind_a_waypoint_is_reported() {
+    let gateway = json!({
+        "apiVersion": "gateway.networking.k8s.io/v1", "kind": "Gateway",
+        "metadata": {"namespace": "shop", "name": "waypoint"},
+        "spec": {"gatewayClassName": "istio-waypoint", "listeners": [{"name": "mesh", "port": 15008, "protocol": "HBONE"}]},
+        "status": {"addresses": [{"type": "Hostname", "value": "waypoint"}]},
+    });
+    for (container, has_waypoint, expected) in [
+        ("linkerd-proxy", true, true),
+        ("linkerd-proxy", false, false),
+        ("app", true, false),
+    ] {
+        let mut service = json!({
+            "apiVersion": "v1", "kind": "Service", "metadata": {"namespace": "shop", "name": "web"},
+            "spec": {"clusterIP": "10.96.0.1", "selector": {"app": "web"}, "ports": [{"port": 80}]},
+        });
+        if has_waypoint {
+            service["metadata"]["labels"] = json!({"istio.io/use-waypoint": "waypoint"});
+        }
+        let mut pod = pod(json!({}));
+        pod["metadata"]["labels"] = json!({"app": "web"});
+        pod["spec"]["containers"][0]["name"] = container.into();
+        let mut index = enabled(false);
+        apply(&mut index, &[gateway.clone(), service, pod]);
+        let findings = format!(
+            "{:?}",
+            index
+                .findings()
+                .get(&ObjectKey::namespaced(Kind::Pod, "shop", "web"))
+        );
+        assert_eq!(
+            findings.contains("bypasses the waypoint shop/waypoint"),
+            expected,
+            "{findings}"
+        );
+    }
+}
