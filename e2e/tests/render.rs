@@ -716,6 +716,100 @@ fn multi_cluster_support_adds_the_same_rights_and_settings_with_helm_and_kustomi
 }
 
 #[test]
+fn linkerd_support_adds_the_same_objects_with_helm_and_kustomize_and_nothing_when_off() -> Result<()>
+{
+    let (off, chart) = (helm(&[])?, helm(&["linkerd.enabled=true"])?);
+    let overlay = documented_overlay("# linkerd/kustomization.yaml")?;
+    assert_eq!(
+        changes(&off, &chart),
+        changes(&kustomized(Path::new(DEPLOY))?, &overlay)
+    );
+    let text = serde_json::to_string(&off)?.to_lowercase();
+    assert!(!text.contains("linkerd") && !text.contains("l5d"));
+    check(&["linkerd.injectEnrols=true,linkerd.namespace=l5d"], &[])?;
+
+    let rules = &chart["ClusterRole /istiod-linkerd"]["rules"];
+    for kind in cluster::Kind::LINKERD {
+        let lists = |rule: &Value, field: &str, item: &str| {
+            rule[field]
+                .as_array()
+                .is_some_and(|items| items.contains(&json!(item)))
+        };
+        let grants = |rule: &Value| {
+            lists(rule, "apiGroups", kind.group())
+                && lists(rule, "resources", kind.plural())
+                && lists(rule, "verbs", "watch")
+        };
+        assert!(rules.as_array().into_iter().flatten().any(grants), "{kind}");
+    }
+
+    // Each of Linkerd's names leads to a headless Service with only the port that sidecars dial.
+    let takeover = std::fs::read_to_string(format!("{DEPLOY}/linkerd/takeover.yaml"))?;
+    let takeover = by_name(e2e::manifests::documents(&takeover)?)?;
+    for (name, port) in [
+        ("identity-headless", 8080),
+        ("dst-headless", 8086),
+        ("policy", 8090),
+    ] {
+        let target =
+            takeover[&format!("Service linkerd/linkerd-{name}")]["spec"]["externalName"].as_str();
+        let target = target.and_then(|host| host.strip_suffix(".istio-system.svc.cluster.local"));
+        let spec = &chart[&format!(
+            "Service istio-system/{}",
+            target.context("a Service's name")?
+        )]["spec"];
+        assert_eq!(
+            (
+                &spec["clusterIP"],
+                &spec["ports"][0]["port"],
+                &spec["ports"][1]
+            ),
+            (&json!("None"), &json!(port), &Value::Null)
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn linkerds_values_reach_both_programs_and_follow_a_side_by_side_install() -> Result<()> {
+    let chart = helm(&[
+        "revision=culvert,linkerd.enabled=true,linkerd.injectEnrols=true,linkerd.namespace=l5d,linkerd.trustDomain=example.org",
+        "linkerd.defaultInboundPolicy=deny,linkerd.clusterNetworks=10.0.0.0/8,linkerd.opaquePorts=25",
+    ])?;
+    let (istiod, agent) = (
+        "Deployment istio-system/istiod-culvert",
+        "DaemonSet istio-system/istio-cni-node-culvert",
+    );
+    for (workload, name, value) in [
+        (agent, "ENABLED", "true"),
+        (agent, "INJECT_ENROLS", "true"),
+        (istiod, "INJECT_ENROLS", "true"),
+        (istiod, "NAMESPACE", "l5d"),
+        (istiod, "TRUST_DOMAIN", "example.org"),
+        (istiod, "DEFAULT_INBOUND_POLICY", "deny"),
+        (istiod, "CLUSTER_NETWORKS", "10.0.0.0/8"),
+        (istiod, "OPAQUE_PORTS", "25"),
+    ] {
+        let variables =
+            chart[workload]["spec"]["template"]["spec"]["containers"][0]["env"].as_array();
+        let expected = json!({"name": format!("LINKERD_{name}"), "value": value});
+        assert!(
+            variables.is_some_and(|all| all.contains(&expected)),
+            "{workload}: {expected}"
+        );
+    }
+    assert_eq!(
+        chart["RoleBinding l5d/istiod-linkerd"]["subjects"][0]["name"],
+        "istiod-culvert"
+    );
+    assert_eq!(
+        chart["Service istio-system/istiod-l5d-policy"]["spec"]["selector"],
+        chart[istiod]["spec"]["selector"]["matchLabels"]
+    );
+    Ok(())
+}
+
+#[test]
 fn the_installation_guides_overlay_works_as_documented() -> Result<()> {
     let after = documented_overlay("# mesh/kustomization.yaml")?;
     let changed = changes(&kustomized(Path::new(DEPLOY))?, &after);

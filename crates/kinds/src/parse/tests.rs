@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 
+mod linkerd;
 mod secrets;
 
 use proptest::prelude::*;
