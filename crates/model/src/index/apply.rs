@@ -230,7 +230,8 @@ impl Index {
     /// Records an object's problems and current status. Returns its key if its status may need an update.
     fn record_object(&mut self, object: &Object, mut problems: Vec<Problem>) -> Option<ObjectKey> {
         let key = object.key();
-        super::replace_values(&mut self.lints, &key, lints::check(object));
+        let lints = lints::check(object, self.linkerd());
+        super::replace_values(&mut self.lints, &key, lints);
         // Security kinds report their defects themselves, together with the effect.
         if !key.kind.is_security() {
             let mut defects: Vec<_> = object.defects().iter().map(Problem::from).collect();

@@ -3,6 +3,7 @@
 //! kind. They are only reported and do not affect the mesh.
 
 use kinds::{Kind, Object};
+use linkerd_policy::Settings;
 
 use crate::object::Problem;
 use crate::wellknown;
@@ -58,7 +59,7 @@ pub(crate) fn label_field(key: &str) -> String {
 }
 
 /// Runs all lints on an object.
-pub(crate) fn check(object: &Object) -> Vec<Problem> {
+pub(crate) fn check(object: &Object, linkerd: Option<&Settings>) -> Vec<Problem> {
     if let Some(reason) = unsupported_kind(object.kind()) {
         return vec![Problem::new("kind", reason)];
     }
@@ -97,12 +98,15 @@ pub(crate) fn check(object: &Object) -> Vec<Problem> {
         let reason = format!("{mode:?} is neither ambient nor none, and has no effect");
         problems.push(Problem::new(label_field(wellknown::DATAPLANE_MODE), reason));
     }
-    problems.extend(parents_without_group(object));
+    problems.extend(parents_without_group(object, linkerd));
     problems
 }
 
 /// The group of a route's parent defaults to the Gateway API's, which has no Service or ServiceEntry.
-fn parents_without_group(object: &Object) -> impl Iterator<Item = Problem> {
+fn parents_without_group(
+    object: &Object,
+    linkerd: Option<&Settings>,
+) -> impl Iterator<Item = Problem> {
     let parents = match object {
         Object::HTTPRoute(route) => &route.spec.parent_refs[..],
         Object::GRPCRoute(route) => &route.spec.parent_refs,
@@ -110,16 +114,22 @@ fn parents_without_group(object: &Object) -> impl Iterator<Item = Problem> {
         Object::TLSRoute(route) => &route.spec.parent_refs,
         _ => &[],
     };
-    parents.iter().enumerate().filter_map(|(index, parent)| {
-        let mut kinds = [Kind::Service, Kind::ServiceEntry].into_iter();
-        let kind = kinds.find(|kind| parent.kind.as_deref() == Some(kind.as_str()))?;
-        let group = parent.group.as_deref();
-        let is_default =
-            group.is_none_or(|group| group == Kind::Gateway.group() || group == "core");
-        let reason = format!(
-            "must be {:?} for a {kind}; this parent is ignored",
-            kind.group()
-        );
-        is_default.then(|| Problem::new(format!("spec.parentRefs[{index}].group"), reason))
-    })
+    parents
+        .iter()
+        .enumerate()
+        .filter_map(move |(index, parent)| {
+            let mut kinds = [Kind::Service, Kind::ServiceEntry].into_iter();
+            let kind = kinds.find(|kind| parent.kind.as_deref() == Some(kind.as_str()))?;
+            let group = parent.group.as_deref();
+            if linkerd.is_some() && (kind, group) == (Kind::Service, Some("core")) {
+                return None;
+            }
+            let is_default =
+                group.is_none_or(|group| group == Kind::Gateway.group() || group == "core");
+            let reason = format!(
+                "must be {:?} for a {kind}; this parent is ignored",
+                kind.group()
+            );
+            is_default.then(|| Problem::new(format!("spec.parentRefs[{index}].group"), reason))
+        })
 }
