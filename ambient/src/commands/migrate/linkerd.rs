@@ -178,6 +178,9 @@ fn table(objects: usize, report: &Report<'_>, steps: &[Step]) -> String {
     text += &format!("\nSteps (how to check and roll back each one: {GUIDE})\n");
     for (number, step) in (1..).zip(steps) {
         text += &format!("  {number}. {}\n", step.title);
+        if step.commands.is_empty() {
+            text += "     # Nothing to do.\n";
+        }
         for command in &step.commands {
             text += &format!("     {}\n", escape(command));
         }

@@ -24,7 +24,7 @@ pub(super) struct Step {
     pub(super) commands: Vec<String>,
 }
 
-/// Steps that have nothing to do are left out.
+/// The steps have the guide's titles and numbers, so some may have no commands.
 pub(super) fn plan(
     report: &Report<'_>,
     settings: &Settings,
@@ -57,6 +57,7 @@ pub(super) fn plan(
         ),
     ];
     let stop = vec![
+        "# Running sidecars stay connected to Linkerd's control plane until it stops.".to_owned(),
         "kubectl delete validatingwebhookconfiguration linkerd-policy-validator-webhook-config linkerd-sp-validator-webhook-config --ignore-not-found".to_owned(),
         format!("{linkerd} scale {DEPLOYMENTS} --replicas 0"),
         format!("{linkerd} wait pod --selector 'linkerd.io/control-plane-component in (destination,identity)' --for delete --timeout 5m"),
@@ -73,30 +74,28 @@ pub(super) fn plan(
         .iter()
         .filter(|workload| !workload.has_moved());
     let remove = vec![
+        "# Continue only when no pod has a sidecar.".to_owned(),
         format!("helm upgrade {helm} --reset-then-reuse-values --wait --set linkerd.injectEnrols=true"),
         format!("kubectl delete {WEBHOOK}"),
         format!("{linkerd} delete {DEPLOYMENTS}"),
         "# Do not run `linkerd uninstall` or `helm uninstall`: Culvert still reads Linkerd's CRDs, issuer and trust anchors.".to_owned(),
     ];
     let steps = [
-        ("Install Culvert with Linkerd support", install),
-        ("Point Linkerd's Services at Culvert", services.into()),
-        ("Point Linkerd's injector webhook at Culvert", webhook),
+        ("Install Culvert", install),
         (
-            "Stop Linkerd's control plane, so that running sidecars reconnect to Culvert",
-            stop,
+            "Take over the control plane",
+            [services.into(), webhook, stop].concat(),
         ),
-        ("Add the waypoints", waypoints.collect()),
+        ("Add waypoints", waypoints.collect()),
         (
-            "Move the workloads, one at a time",
+            "Move the workloads",
             pending.flat_map(move_workload).collect(),
         ),
         ("Remove Linkerd's control plane", remove),
     ];
-    let steps = steps
-        .into_iter()
-        .map(|(title, commands)| Step { title, commands });
-    steps.filter(|step| !step.commands.is_empty()).collect()
+    steps
+        .map(|(title, commands)| Step { title, commands })
+        .into()
 }
 
 /// The argument of Helm's `--set-json`, with the values that differ from the defaults.

@@ -45,7 +45,6 @@ fn output(manifests: &str, format: &str) -> (String, ExitCode) {
 /// The verdicts as `EFFECT OBJECT`, all commands, and the exit status, for [`SHOP`] with further manifests.
 fn migrate(further: &str) -> (Vec<String>, String, ExitCode) {
     let (text, code) = output(&format!("{SHOP}---\n{further}"), "json");
-    eprintln!("{text}");
     let report: Value = serde_json::from_str(&text).unwrap();
     let list = |value: &Value| value.as_array().unwrap().clone();
     let word = |value: &Value| value.as_str().unwrap_or_default().to_owned();

@@ -24,7 +24,7 @@ const INJECTED: [(&str, &str); 9] = [
     ("volumes", "linkerd-podinfo"),
 ];
 
-/// The annotations and labels of the namespaces, by name.
+/// The Namespace objects, by name.
 pub(super) type Namespaces<'d> = BTreeMap<&'d str, &'d Value>;
 
 /// A Pod, or an object with a pod template, that Linkerd meshes or that has moved.
@@ -86,7 +86,7 @@ impl<'d> Workload<'d> {
     }
 
     /// The strategic merge patch that moves the workload. In place of a sidecar in the template, it sets the annotation,
-    /// so that Linkerd's default policy still applies and removing the label brings a sidecar back.
+    /// so that removing the label brings a sidecar back.
     pub(super) fn patch(&self) -> Value {
         let mut patch = json!({"metadata": {"labels": {MODE_LABEL: "ambient"}}});
         if self.has_sidecar() {
