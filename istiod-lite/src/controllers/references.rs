@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use cluster::kinds::linkerd::ISSUER_SECRET;
 use cluster::{Client, Event, Kind, Object, ObjectKey, RequestError, WatchSpec, kinds};
 use futures_util::{StreamExt as _, stream};
 use model::NamespacedName;
@@ -63,7 +64,7 @@ pub(crate) fn wanted(index: &Index, ca_namespace: &str) -> BTreeSet<ObjectKey> {
             .linkerd()
             .is_some_and(|linkerd| *name.namespace == linkerd.namespace);
         (*name.namespace == *ca_namespace && CA_SECRETS.contains(&&*name.name))
-            || (in_linkerd && *name.name == *cluster::kinds::linkerd::ISSUER_SECRET)
+            || (in_linkerd && *name.name == *ISSUER_SECRET)
     };
     let secrets = index
         .referenced_secrets()
