@@ -38,6 +38,7 @@ const ONE_CLUSTER: [&str; 14] = [
     "guides/certificates.md",
 ];
 const TWO_NETWORKS: &str = "guides/multi-network.md";
+const LINKERD: &str = "guides/migrating-from-linkerd.md";
 /// Guides that another suite runs, with its file.
 const RUN_ELSEWHERE: [(&str, &str); 1] =
     [("guides/migrating-from-istio.md", "e2e/tests/istio/main.rs")];
@@ -59,7 +60,7 @@ fn every_guide_is_run() -> Result<()> {
             ensure!(source.contains(&name), "{suite} does not read docs/{page}");
         } else {
             ensure!(
-                ONE_CLUSTER.contains(&page.as_str()) || page == TWO_NETWORKS,
+                ONE_CLUSTER.contains(&page.as_str()) || page == TWO_NETWORKS || page == LINKERD,
                 "no test runs docs/{page}; add it to {}",
                 file!()
             );
@@ -81,6 +82,12 @@ fn the_commands_for_one_cluster_work() -> Result<()> {
 fn the_commands_for_two_networks_work() -> Result<()> {
     static LAB: SharedLab = SharedLab::with_layout(Layout::TwoNetworks, "manual-2", E2E);
     run_page(LAB.lab(), TWO_NETWORKS, |_| Ok(()))
+}
+
+#[test]
+fn the_commands_for_linkerd_work() -> Result<()> {
+    static LAB: SharedLab = SharedLab::new("manual-linkerd", E2E).with_linkerd();
+    run_page(LAB.lab(), LINKERD, |_| Ok(()))
 }
 
 /// Runs the `sh` blocks of a page. Calls `inspect` before the last one, while the page's waypoint still runs.
@@ -159,7 +166,7 @@ fn only_an_ellipsis_matches_other_text() {
 #[test]
 fn the_manifests_have_no_findings() -> Result<()> {
     let elsewhere = RUN_ELSEWHERE.map(|(page, _)| page);
-    for page in [&ONE_CLUSTER[..], &[TWO_NETWORKS], &elsewhere].concat() {
+    for page in [&ONE_CLUSTER[..], &[TWO_NETWORKS, LINKERD], &elsewhere].concat() {
         let mut manifests = Vec::new();
         for block in page::blocks(page)?.iter().filter(|b| b.language == "yaml") {
             manifests.extend(manifest(&block.text).context(block.location.clone())?);
