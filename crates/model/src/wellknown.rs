@@ -55,8 +55,10 @@ pub(crate) const SERVICE_TYPE: &str = "networking.istio.io/service-type";
 pub(crate) const GATEWAY_MANAGED: &str = "gateway.istio.io/managed";
 /// The controller that writes the status of routes for services.
 pub(crate) const MESH_CONTROLLER: &str = "istio.io/mesh-controller";
+/// The value of [`GATEWAY_MANAGED`] for the objects of a waypoint.
+pub(crate) const WAYPOINT_MANAGED: &str = "istio.io-mesh-controller";
 /// Values of [`GATEWAY_MANAGED`] whose services never have a waypoint, to avoid loops.
-pub(crate) const MESH_CONTROLLERS: [&str; 2] = ["istio.io-mesh-controller", EAST_WEST_MANAGED];
+pub(crate) const MESH_CONTROLLERS: [&str; 2] = [WAYPOINT_MANAGED, EAST_WEST_MANAGED];
 /// Label of the root namespace: the network of this cluster's pods. Label of a Gateway: the network that it gives
 /// access to.
 pub(crate) const NETWORK: &str = "topology.istio.io/network";

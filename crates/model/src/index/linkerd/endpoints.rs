@@ -314,8 +314,8 @@ impl Index {
             .mesh
             .hostname(&target.service.namespace, &target.service.name);
         let endpoint = |pod: wire::Workload| {
-            let ip = address(&pod, service)
-                .filter(|_| pod.native_tunnel && pod.status() == wire::WorkloadStatus::Healthy)?;
+            let ip =
+                address(&pod, service).filter(|_| pod.status() == wire::WorkloadStatus::Healthy)?;
             let mut endpoint = self.endpoint(&pod, SocketAddr::new(ip, INBOUND_PORT));
             let authority = format!("{host}:{}", target.port);
             endpoint.tls = Some(Tls {
@@ -325,6 +325,10 @@ impl Index {
             Some(endpoint)
         };
         let mut endpoints: Vec<_> = pods
+            .filter(|name| {
+                self.pod(&name.namespace, &name.name)
+                    .is_some_and(|pod| pod.is_waypoint())
+            })
             .flat_map(|name| workloads(self.derive_pod(&name)))
             .filter_map(endpoint)
             .collect();
@@ -358,7 +362,7 @@ impl Index {
         let linkerd = workload
             .linkerd
             .as_deref()
-            .filter(|_| !workload.native_tunnel);
+            .filter(|_| !workload.native_tunnel && !pod.is_some_and(|pod| pod.is_waypoint()));
         let tls = linkerd.and_then(|linkerd| tls(linkerd, address.port()));
         let settings = self.linkerd().filter(|_| tls.is_some());
         labels.extend(settings.map(|settings| ("control_plane_ns", settings.namespace.clone())));

@@ -58,8 +58,6 @@ impl Index {
         };
         // A ready pod that is not captured yet cannot answer TLS. One that is not ready is captured before it starts.
         let is_starting = pod.health == Health::NotReady && self.is_enrolled(namespace, pod);
-        let is_waypoint =
-            pod.tunnel == Tunnel::Native && pod.labels.contains_key(wellknown::GATEWAY_NAME);
         if let Some(sidecar) = pod.sidecar() {
             field.sidecar = true;
             field.inbound_port = sidecar.inbound_port.into();
@@ -70,7 +68,7 @@ impl Index {
                 .inherited(&namespace.linkerd, annotations::SKIP_INBOUND_PORTS);
             field.skipped_ports =
                 wire_ports(&PortSet::parse(skipped.unwrap_or_default(), &|name| pod.port(name)).0);
-        } else if !is_waypoint {
+        } else if !pod.is_waypoint() {
             return None;
         }
         Some(Box::new(field))

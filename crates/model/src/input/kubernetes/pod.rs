@@ -51,6 +51,18 @@ pub struct Pod {
 }
 
 impl Pod {
+    /// Whether it runs a waypoint. One that the control plane deploys has no tunnel label.
+    pub(crate) fn is_waypoint(&self) -> bool {
+        let managed = self.labels.get(wellknown::GATEWAY_MANAGED);
+        self.labels.contains_key(wellknown::GATEWAY_NAME)
+            && self.sidecar().is_none()
+            && match self.tunnel {
+                Tunnel::Native => true,
+                Tunnel::Captured => false,
+                Tunnel::None => managed.is_some_and(|value| value == wellknown::WAYPOINT_MANAGED),
+            }
+    }
+
     /// Adds what is read only if Linkerd support is on.
     pub(crate) fn read_linkerd(&mut self, pod: &core::Pod) {
         self.linkerd = linkerd_pod::parse(pod);
