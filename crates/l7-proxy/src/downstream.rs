@@ -58,6 +58,8 @@ pub struct PropagatedMetadata {
     /// The address of the original client, if the peer is a proxy.
     pub forwarded_for: Option<SocketAddr>,
     pub traceparent: Option<TraceParent>,
+    /// The `Host` of a request without one. A Linkerd sidecar removes the header when it names the service itself.
+    pub default_host: Option<HeaderValue>,
 }
 
 impl DownstreamPeer {

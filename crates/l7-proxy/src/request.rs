@@ -260,6 +260,12 @@ impl<'c> RequestContext<'c> {
         if self.downstream.proxy.recorder.taps().has_subscribers() {
             self.capture_for_taps(policies, &head.headers);
         }
+        if let Some(host) = &self.downstream.peer.propagated.default_host
+            && head.uri.authority().is_none()
+        {
+            let entry = head.headers.entry(header::HOST);
+            entry.or_insert_with(|| host.clone());
+        }
         let is_outside = self.downstream.outside().is_some();
         let trusted_hops = is_outside.then(|| policies.settings.hops_trusted_from(None));
         if let Some(hops) = trusted_hops {

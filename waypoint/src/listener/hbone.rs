@@ -259,6 +259,7 @@ impl<S: StreamService> StreamHandler<S> {
                 baggage: request.baggage.clone(),
                 forwarded_for: forwarded.and_then(|forwarded| forwarded.source),
                 traceparent: request.traceparent,
+                default_host: None,
             },
             reach: match is_remote {
                 true => Reach::OwnNetwork,

@@ -187,6 +187,10 @@ fn identify_peer(
         Some(workload) if workload.identity == identity => WorkloadLabels::from_workload(workload),
         _ => WorkloadLabels::from_peer(None, &identity),
     };
+    let propagated = PropagatedMetadata {
+        default_host: authority.to_string().parse().ok(),
+        ..PropagatedMetadata::default()
+    };
     DownstreamPeer {
         scheme: "http",
         worker,
@@ -194,7 +198,7 @@ fn identify_peer(
         source: source.with_principal(identity.clone()),
         identity: Some(identity),
         authority,
-        propagated: PropagatedMetadata::default(),
+        propagated,
         reach: Reach::AnyNetwork,
     }
 }
