@@ -119,6 +119,19 @@ impl Ztunnels {
         Ok(self.query_each(&pods, ADMIN_PORT, request))
     }
 
+    /// The response of the first ztunnel that answers.
+    pub(crate) fn query_any(&self, request: AdminRequest<'_>) -> Option<Value> {
+        if !self.uses_cluster() {
+            return self
+                .ztunnel
+                .iter()
+                .find_map(|address| admin::query(address, request).ok());
+        }
+        let pods = self.running("ztunnel", self.node.as_deref()).ok()?;
+        pods.chunks(1)
+            .find_map(|pod| self.query_each(pod, ADMIN_PORT, request).pop()?.result.ok())
+    }
+
     /// Queries a waypoint: the one at HOST:PORT, or each pod of the cluster's NAMESPACE/NAME.
     ///
     /// # Errors

@@ -59,7 +59,12 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     } else {
         Mode::Annotation
     };
-    let (manifests, report) = rewrite(&parts, &injector(arguments)?, mode)?;
+    let maps = format!(
+        "/api/v1/namespaces/{}/configmaps",
+        arguments.linkerd_namespace
+    );
+    let find = |name: &str| arguments.cluster.find(&maps, name);
+    let (manifests, report) = rewrite(&parts, &injector(arguments, find)?, mode)?;
     report
         .iter()
         .for_each(|line| output::note(output::escape(line)));
@@ -75,18 +80,23 @@ fn error(target: impl ToString, cause: impl ToString) -> Error {
     }
 }
 
-fn injector(arguments: &Arguments) -> Result<Injector, Error> {
+/// `find` gets a ConfigMap of Linkerd's namespace, if it exists.
+fn injector(
+    arguments: &Arguments,
+    find: impl Fn(&str) -> Result<Option<Value>, Error>,
+) -> Result<Injector, Error> {
     let namespace = &arguments.linkerd_namespace;
     let from_cluster = |name: &str, key: &str| {
-        let map = (arguments.cluster)
-            .get(&format!("/api/v1/namespaces/{namespace}/configmaps/{name}"))?;
-        let text = map["data"][key].as_str().map(str::to_owned);
-        text.ok_or_else(|| {
-            error(
-                object_name("ConfigMap", namespace, name),
-                format!("has no key {key}"),
-            )
-        })
+        let invalid = |cause: &str| error(object_name("ConfigMap", namespace, name), cause);
+        match find(name)? {
+            Some(map) => {
+                let text = map["data"][key].as_str().map(str::to_owned);
+                text.ok_or_else(|| invalid(&format!("has no key {key}")))
+            }
+            // Linkerd's default values apply.
+            None if name == CONFIG_MAP => Ok(String::new()),
+            None => Err(invalid("not found")),
+        }
     };
     let uses_cluster = arguments.manual && arguments.trust_anchors.is_none();
     let load = |file: &Option<PathBuf>, name, key| match file {
@@ -293,6 +303,34 @@ mod tests {
             }
             assert_eq!(injected(&output, mode).unwrap().0, output);
         }
+    }
+
+    #[test]
+    fn the_cluster_needs_the_trust_anchors_but_not_the_values() {
+        #[derive(clap::Parser)]
+        struct CommandLine {
+            #[command(flatten)]
+            arguments: Arguments,
+        }
+        let CommandLine { arguments } = clap::Parser::parse_from(["", "--manual", "-"]);
+        let anchors = json!({"data": {TRUST_ROOTS_KEY: "-----BEGIN CERTIFICATE-----"}});
+        let only_anchors =
+            |name: &str| Ok((name == TRUST_ROOTS_CONFIG_MAP).then(|| anchors.clone()));
+        assert!(injector(&arguments, only_anchors).is_ok());
+
+        let missing = injector(&arguments, |_| Ok(None)).err().unwrap();
+        assert_eq!(
+            missing.to_string(),
+            "ConfigMap linkerd/linkerd-identity-trust-roots: not found"
+        );
+        let forbidden = |name: &str| match name {
+            CONFIG_MAP => Err(error("kubectl", "forbidden")),
+            _ => only_anchors(name),
+        };
+        assert_eq!(
+            injector(&arguments, forbidden).err().unwrap().cause,
+            "forbidden"
+        );
     }
 
     #[test]

@@ -190,7 +190,13 @@ fn apply(
             }
             _ => {}
         }
-        if label(DATAPLANE_MODE) != Some("ambient") {
+        // The user may not be allowed to list pods.
+        let pods = || {
+            cluster
+                .get(&format!("/api/v1/namespaces/{namespace}/pods"))
+                .unwrap_or_default()
+        };
+        if gateway::is_outside_mesh(&object, pods) {
             note(format_args!(
                 "namespace {namespace} is not in the mesh: kubectl label namespace {namespace} {DATAPLANE_MODE}=ambient"
             ));

@@ -197,7 +197,8 @@ impl Injector {
         }
         self.add_containers(pod, &values);
 
-        let checksum = digest(&SHA256, self.trust_anchors.as_bytes());
+        // The CA recognizes the hash of the trimmed bundle, whatever whitespace surrounds its own copy.
+        let checksum = digest(&SHA256, self.trust_anchors.trim().as_bytes());
         let checksum = checksum.as_ref().iter().map(|byte| format!("{byte:02x}"));
         let annotations = &mut pod["metadata"]["annotations"];
         annotations["linkerd.io/created-by"] = "culvert".into();

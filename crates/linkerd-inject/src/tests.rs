@@ -330,3 +330,14 @@ fn a_field_of_the_wrong_type_is_rejected_by_name() {
             .contains("secret")
     );
 }
+
+#[test]
+fn whitespace_around_the_trust_anchors_does_not_change_their_hash() {
+    let hash = |anchors: &str| {
+        let injector = Injector::new(&Settings::default(), "cluster.local", anchors);
+        let result = injector.rewrite(&pod(json!({})), &namespace(json!({})), Mode::Sidecar);
+        result.object["metadata"]["annotations"]["linkerd.io/trust-root-sha256"].clone()
+    };
+    assert_eq!(hash("abc\n\n"), hash("abc"));
+    assert_ne!(hash("abd"), hash("abc"));
+}

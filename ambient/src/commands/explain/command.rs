@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use serde_json::Value;
 
 use crate::client::admin::{AdminRequest, Error};
-use crate::client::ztunnels::Ztunnels;
+use crate::client::ztunnels::{CONFIG_DUMP, Ztunnels};
 use crate::commands::{QueryArgs, dry_run, explain};
 use crate::json;
 use crate::output::{CommandResult, Output, pretty_json};
@@ -48,6 +48,7 @@ pub(crate) fn evaluate(
     let mut explanation =
         explain::best_response(responses.into_iter().map(|response| response.result))?;
     check_no_ingress_gateway(&explanation, ztunnels)?;
+    check_no_sidecar(&explanation["source"], || ztunnels.query_any(CONFIG_DUMP))?;
     let waypoints = waypoints(&explanation);
     let mut text = explain::table(&explanation);
     let mut is_allowed = explain::allowed(&explanation);
@@ -112,5 +113,56 @@ fn check_no_ingress_gateway(explanation: &Value, ztunnels: &Ztunnels) -> Result<
                 "{pod} is an ingress gateway, whose routes and policies are not evaluated; read its access log"
             ),
         }),
+    }
+}
+
+/// A ztunnel takes a source with a Linkerd sidecar for a plaintext client, so its verdict is wrong.
+fn check_no_sidecar(source: &Value, dump: impl FnOnce() -> Option<Value>) -> Result<(), Error> {
+    let Some(dump) = (source["inMesh"] == false).then(dump).flatten() else {
+        return Ok(());
+    };
+    let pod = json::text(&source["workload"]);
+    let is_source_with_sidecar = |workload: &Value| {
+        let [namespace, name] = ["namespace", "name"].map(|key| json::text(&workload[key]));
+        workload["linkerd"]["sidecar"] == true && pod == format!("{namespace}/{name}")
+    };
+    match json::items(&dump, "workloads")
+        .into_iter()
+        .any(is_source_with_sidecar)
+    {
+        false => Ok(()),
+        true => Err(Error {
+            target: "explain".to_owned(),
+            cause: format!(
+                "{pod} has a Linkerd sidecar, whose connections cannot be explained; read the destination's access log"
+            ),
+        }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_source_with_a_linkerd_sidecar_gets_no_verdict() {
+        let dump = json!({"workloads": [
+            {"namespace": "app", "name": "sc", "linkerd": {"sidecar": true}},
+            {"namespace": "app", "name": "waypoint", "linkerd": {"sidecar": false}},
+            {"namespace": "other", "name": "sc"},
+        ]});
+        let check = |pod: &str| {
+            check_no_sidecar(&json!({"workload": pod, "inMesh": false}), || {
+                Some(dump.clone())
+            })
+        };
+        let cause = check("app/sc").unwrap_err().cause;
+        assert!(cause.starts_with("app/sc has a Linkerd sidecar"), "{cause}");
+        check("app/waypoint").unwrap();
+        check("other/sc").unwrap();
+        let ambient = json!({"workload": "app/web", "inMesh": true});
+        check_no_sidecar(&ambient, || panic!("an ambient source needs no dump")).unwrap();
     }
 }

@@ -2,6 +2,7 @@
 //! Builds a waypoint's Gateway (class `istio-waypoint`) and reads its status. No I/O.
 
 use clap::ValueEnum;
+use kinds::linkerd::annotations::{INJECT, requests_mesh};
 use serde_json::{Value, json};
 
 use crate::json::{items, text};
@@ -47,6 +48,20 @@ pub(crate) fn object(
             "listeners": [{"name": "mesh", "port": 15008, "protocol": "HBONE"}],
         },
     })
+}
+
+/// Whether to advise labelling a namespace as ambient. One that uses Linkerd moves one workload at a time, and the
+/// label would move them all. `pods` lists its pods.
+pub(crate) fn is_outside_mesh(namespace: &Value, pods: impl FnOnce() -> Value) -> bool {
+    let uses_linkerd = |object: &Value| {
+        let lists = ["initContainers", "containers"].into_iter();
+        let mut containers = lists.flat_map(|list| items(&object["spec"], list));
+        requests_mesh(object["metadata"]["annotations"][INJECT].as_str(), None)
+            || containers.any(|container| container["name"] == "linkerd-proxy")
+    };
+    namespace["metadata"]["labels"][DATAPLANE_MODE] != "ambient"
+        && !uses_linkerd(namespace)
+        && !items(&pods(), "items").into_iter().any(uses_linkerd)
 }
 
 pub(crate) fn is_waypoint(gateway: &Value) -> bool {
@@ -155,6 +170,25 @@ pub(crate) fn status_rows(gateway: &Value) -> Vec<Vec<String>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_namespace_that_uses_linkerd_is_not_outside_the_mesh() {
+        let ambient = json!({"metadata": {"labels": {DATAPLANE_MODE: "ambient"}}});
+        let inject = |value: &str| json!({"metadata": {"annotations": {INJECT: value}}});
+        let with = |list: &str, name: &str| json!({"spec": {list: [{"name": name}]}});
+        for (namespace, pod, expected) in [
+            (json!({}), with("containers", "app"), true),
+            (inject("disabled"), inject("disabled"), true),
+            (ambient, json!({}), false),
+            (inject("enabled"), json!({}), false),
+            (json!({}), inject("enabled"), false),
+            (json!({}), with("containers", "linkerd-proxy"), false),
+            (json!({}), with("initContainers", "linkerd-proxy"), false),
+        ] {
+            let is_outside = is_outside_mesh(&namespace, || json!({"items": [pod]}));
+            assert_eq!(is_outside, expected, "{namespace} {pod}");
+        }
+    }
 
     #[test]
     fn the_gateway_has_only_the_requested_labels() {

@@ -57,6 +57,7 @@ pub(super) fn plan(
         ),
     ];
     let stop = vec![
+        "# Restart one workload, and check that it becomes ready and can be called.".to_owned(),
         "# Running sidecars stay connected to Linkerd's control plane until it stops.".to_owned(),
         "kubectl delete validatingwebhookconfiguration linkerd-policy-validator-webhook-config linkerd-sp-validator-webhook-config --ignore-not-found".to_owned(),
         format!("{linkerd} scale {DEPLOYMENTS} --replicas 0"),
@@ -142,6 +143,9 @@ fn move_workload(workload: &Workload<'_>) -> Vec<String> {
     match kind {
         _ if workload.is_ingress() => vec![manual(
             "keep its sidecar until it no longer needs ingress mode",
+        )],
+        _ if !workload.awaiting_containers().is_empty() => vec![manual(
+            "keep its sidecar until it no longer runs linkerd-await",
         )],
         "Pod" | "Job" => vec![manual(
             "create it again without a sidecar, and with the pod label istio.io/dataplane-mode=ambient",

@@ -186,3 +186,24 @@ fn the_commands_carry_the_installations_values_and_remove_a_manual_sidecar() {
     assert!(commands.contains(r#""containers":[{"$patch":"delete","name":"linkerd-proxy"}]"#));
     assert!(!commands.contains("moved") && !commands.contains("web-1-a"));
 }
+
+#[test]
+fn a_workload_that_runs_linkerd_await_is_reported_and_not_moved() {
+    for field in [
+        "command: [/linkerd-await, '--shutdown', '--', /job]",
+        "args: ['-c', 'linkerd-await -- /job']",
+    ] {
+        let manifest = format!(
+            "apiVersion: apps/v1\nkind: Deployment\nmetadata: {{name: worker}}\n\
+             spec: {{template: {{spec: {{containers: [{{name: a, {field}}}]}}}}}}\n"
+        );
+        let (verdicts, commands, code) = migrate(&manifest);
+        let of_worker: Vec<_> = verdicts
+            .iter()
+            .filter(|verdict| verdict.ends_with("/worker"))
+            .collect();
+        assert_eq!(of_worker, ["Unsupported Deployment shop/worker"]);
+        assert!(!commands.contains("patch deployment/worker"), "{commands}");
+        assert_eq!(code, ExitCode::from(1));
+    }
+}

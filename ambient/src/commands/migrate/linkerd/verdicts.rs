@@ -255,6 +255,15 @@ fn check_workload(workload: &Workload<'_>) -> Vec<Finding> {
         let message = "ambient mode has no ingress mode, which routes by the header l5d-dst-override; make the controller send to Service addresses, then set `enabled`";
         findings.push(finding(Verdict::Unsupported, INJECT, message));
     }
+    for field in workload.awaiting_containers() {
+        let message = "linkerd-await waits for a sidecar, and with --shutdown stops it; an ambient pod has none, so run the program directly";
+        findings.push(Finding::new(
+            Verdict::Unsupported,
+            workload.document,
+            &field,
+            message,
+        ));
+    }
     let annotations = keys(&workload.pod["metadata"]["annotations"]);
     let unused: Vec<_> = annotations
         .filter(|name| linkerd_inject::is_sidecar_only(name))

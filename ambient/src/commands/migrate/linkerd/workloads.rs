@@ -73,6 +73,21 @@ impl<'d> Workload<'d> {
         self.injected().any(|(_, name)| name == "linkerd-proxy")
     }
 
+    /// The fields of the containers that run `linkerd-await`, which needs a sidecar.
+    pub(super) fn awaiting_containers(&self) -> Vec<String> {
+        let mut fields = Vec::new();
+        for list in ["initContainers", "containers"] {
+            for (index, container) in items(&self.pod["spec"][list]).enumerate() {
+                let awaits = |key: &&str| {
+                    items(&container[*key]).any(|word| text(word).contains("linkerd-await"))
+                };
+                let key = ["command", "args"].into_iter().find(awaits);
+                fields.extend(key.map(|key| self.field(&format!("spec.{list}[{index}].{key}"))));
+            }
+        }
+        fields
+    }
+
     pub(super) fn has_moved(&self) -> bool {
         let [own, inherited] = [self.pod, self.namespace]
             .map(|object| text(&object["metadata"]["labels"][MODE_LABEL]));
