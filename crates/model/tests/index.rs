@@ -14,14 +14,18 @@ use model::index::{Changes, Index};
 use serde_json::{Value, json};
 
 fn index() -> Index {
-    Index::new(Mesh {
+    Index::new(mesh())
+}
+
+fn mesh() -> Mesh {
+    Mesh {
         cluster_id: "Kubernetes".into(),
         cluster_domain: "cluster.local".into(),
         trust_domain: Default::default(),
         root_namespace: "istio-system".into(),
         auto_allocate: None,
         dry_run_at_ztunnels: true,
-    })
+    }
 }
 
 fn apply(index: &mut Index, manifests: &[Value]) -> Changes {

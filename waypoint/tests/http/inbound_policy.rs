@@ -1,6 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 //! An endpoint's Linkerd inbound policy is enforced on the original caller, whichever way traffic reaches the endpoint.
 
+use std::sync::Arc;
+
+use mesh::workload::Linkerd;
 use prost::Message as _;
 use proto::inbound::{InboundPolicy, InboundRoute};
 use proto::security::{self, Authorization, string_match};
@@ -183,4 +186,45 @@ async fn a_websocket_ends_when_its_route_denies_the_caller() {
     read_until(&mut stream, "ping").await;
     admit("admin");
     assert!(with_timeout(stream.read_u8()).await.is_err());
+}
+
+#[tokio::test]
+async fn a_skipped_port_is_exempt_with_and_without_a_sidecar() {
+    for protocol in [Protocol::Http1, Protocol::Tcp] {
+        let mut env = TestEnv::new().await;
+        let backend = match protocol {
+            Protocol::Tcp => tcp_echo().await,
+            _ => application("app").await,
+        };
+        let app = env.add_service("app", &[backend]);
+        env.serve("app", protocol, vec![]);
+        let port = reference_policy(&env, "app");
+        set_policy(&env, port, only("nobody"), vec![]);
+        let is_served = async || {
+            if protocol == Protocol::Http1 {
+                return env.get(app, "/").await.status == 200;
+            }
+            let Ok(mut stream) = env.try_connect(app).await else {
+                return false;
+            };
+            stream.write_u8(0).await.is_ok() && with_timeout(stream.read_u8()).await.is_ok()
+        };
+        for (sidecar, skipped) in [(false, port - 1), (false, port), (true, port)] {
+            let mut pod = (**env.state.read().mesh.workload("c//Pod/shop/app-0").unwrap()).clone();
+            pod.linkerd = Some(Arc::new(Linkerd {
+                server_name: "app.shop.serviceaccount.identity.linkerd.cluster.local".into(),
+                inbound_port: Linkerd::DEFAULT_INBOUND_PORT,
+                sidecar,
+                skipped_ports: vec![(skipped, skipped)],
+                opaque_ports: Vec::new(),
+                uri_identity: None,
+            }));
+            env.state.update_mesh(|mesh| mesh.upsert_workload(pod));
+            assert_eq!(
+                is_served().await,
+                skipped == port,
+                "{protocol:?}, sidecar: {sidecar}"
+            );
+        }
+    }
 }

@@ -67,6 +67,15 @@ pub(crate) fn target(xds: &XdsState, endpoint: &ResolvedEndpoint) -> Endpoint {
     }
 }
 
+/// An endpoint's workload, if this proxy enforces its policy. As in Linkerd, a skipped port has none: it is reached in
+/// plaintext, without the waypoint's identity.
+fn checked_workload<'x>(xds: &'x XdsState, to: &Endpoint) -> Option<&'x Arc<Workload>> {
+    xds.mesh.workload(&to.workload).filter(|workload| {
+        let linkerd = workload.linkerd.as_ref();
+        xds.listeners.is_none() && linkerd.is_none_or(|linkerd| !linkerd.skips(to.port))
+    })
+}
+
 impl InboundCaller<'_> {
     /// Counts an authorized request against the endpoint's rate limits.
     ///
@@ -78,10 +87,7 @@ impl InboundCaller<'_> {
         to: &Endpoint,
         buckets: &BucketStore,
     ) -> Result<(), Failure> {
-        let workload = xds
-            .mesh
-            .workload(&to.workload)
-            .filter(|_| xds.listeners.is_none());
+        let workload = checked_workload(xds, to);
         let mut keys = workload
             .iter()
             .flat_map(|workload| workload.authorization_policies.iter());
@@ -129,12 +135,7 @@ impl InboundCaller<'_> {
         to: &Endpoint,
         request: Option<&RouteRequest<'_>>,
     ) -> Result<Option<PolicyName>, Failure> {
-        // As in Linkerd, a skipped port has no policy. It is reached in plaintext, without the waypoint's identity.
-        let is_checked = |workload: &&Arc<Workload>| {
-            let linkerd = workload.linkerd.as_ref();
-            xds.listeners.is_none() && linkerd.is_none_or(|linkerd| !linkerd.skips(to.port))
-        };
-        let Some(workload) = xds.mesh.workload(&to.workload).filter(is_checked) else {
+        let Some(workload) = checked_workload(xds, to) else {
             return Ok(None);
         };
         let ip = workload.addresses.first().copied();

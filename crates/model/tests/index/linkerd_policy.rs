@@ -585,3 +585,47 @@ fn a_sidecar_gets_probe_routes_opaque_ports_and_its_waypoint() {
         )])]
     );
 }
+
+#[test]
+fn a_server_that_protects_nothing_is_reported() {
+    let web = json!({"matchLabels": {"app": "web"}});
+    let others = json!({"matchExpressions": [{"key": "app", "operator": "DoesNotExist"}]});
+    let mut portless = pod("old");
+    portless["spec"]["containers"] = json!([{"name": "app"}]);
+    portless["status"]["podIP"] = "10.77.1.2".into();
+    for (spec, expected) in [
+        (json!({"podSelector": web, "port": "http"}), None),
+        (json!({"podSelector": web, "port": 9}), None),
+        (json!({"podSelector": web, "port": "linkerd-admin"}), None),
+        (
+            json!({"podSelector": web, "port": "htpp"}),
+            Some(r#"spec.port: no selected pod has a TCP port named "htpp""#),
+        ),
+        // Only the waypoint's pod has no such label.
+        (
+            json!({"podSelector": others, "port": 80}),
+            Some("spec.podSelector: matches no pod"),
+        ),
+        (
+            json!({"externalWorkloadSelector": web, "port": 80}),
+            Some("spec.externalWorkloadSelector: matches no ExternalWorkload"),
+        ),
+    ] {
+        let objects = [
+            pod("web"),
+            portless.clone(),
+            resource("Server", "web", spec),
+        ];
+        let mut index = index(Settings::default());
+        apply(&mut index, &[&objects[..], &waypoint()].concat());
+        let expected =
+            expected.map(|text| format!("Server shop/web: {text}, so the Server protects nothing"));
+        assert_eq!(findings(&index), Vec::from_iter(expected));
+        index.apply([Event::Deleted(ObjectKey::namespaced(
+            Kind::LinkerdServer,
+            "shop",
+            "web",
+        ))]);
+        assert_eq!(findings(&index), [""; 0]);
+    }
+}

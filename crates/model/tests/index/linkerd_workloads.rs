@@ -1,8 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The switch for Linkerd support, and what Linkerd's sidecars and annotations change in Workloads and service ports.
 
-use kinds::{Event, Kind, ObjectKey};
+use kinds::{Document, Event, Kind, ObjectKey};
 use linkerd_policy::Settings;
+use model::index::remote::Reducer;
 use model::index::{Changes, Index, Startup};
 use model::installation::Installation;
 use model::output::xds::ResourceType;
@@ -10,7 +11,7 @@ use prost::Message as _;
 use proto::{waypoint, workload as wire};
 use serde_json::{Value, json};
 
-use super::{apply, index};
+use super::{apply, index, mesh};
 
 const WEB: &str = "web.shop.serviceaccount.identity.linkerd.cluster.local";
 
@@ -384,5 +385,51 @@ fn a_pod_with_a_sidecar_behind_a_waypoint_is_reported() {
             expected,
             "{findings}"
         );
+    }
+}
+
+#[test]
+fn a_remote_pod_is_left_out_and_reported_while_it_has_a_sidecar() {
+    let service = |address: &str| {
+        json!({
+            "apiVersion": "v1", "kind": "Service",
+            "metadata": {"namespace": "shop", "name": "web", "labels": {"istio.io/global": "true"}},
+            "spec": {"clusterIP": address, "selector": {"app": "web"}, "ports": [{"port": 80}]},
+        })
+    };
+    let event =
+        |manifest: Value| Event::Applied(Document::from(manifest).object().0.expect("an object"));
+    let mut index = enabled(false).with_multi_cluster(true);
+    apply(&mut index, &[service("10.96.0.1")]);
+    let mut reducer = Reducer::new(
+        "east",
+        &mesh(),
+        "istio-system",
+        index.service_scope().clone(),
+    );
+    reducer.apply([event(service("10.97.0.1"))]);
+    let mut is_published = false;
+    for container in ["linkerd-proxy", "log", "linkerd-proxy"] {
+        let mut remote = pod(json!({}));
+        remote["metadata"]["labels"] = json!({"app": "web"});
+        remote["status"]["conditions"] = json!([{"type": "Ready", "status": "True"}]);
+        remote["spec"]["containers"] = json!([{"name": "app"}, {"name": container}]);
+        reducer.apply([event(remote)]);
+        for change in index.apply_remote("east", reducer.take_update()).resources {
+            if &*change.key.name == "east//Pod/shop/web" {
+                is_published = change.body.is_some();
+            }
+        }
+        let has_sidecar = container == "linkerd-proxy";
+        assert_eq!(is_published, !has_sidecar);
+        let summary = index
+            .remote_summary("east")
+            .expect("a summary")
+            .problems
+            .concat();
+        for report in [summary, format!("{:?}", index.findings())] {
+            let reason = "Pod shop/web of cluster east is left out: it has a Linkerd sidecar";
+            assert_eq!(report.contains(reason), has_sidecar, "{report}");
+        }
     }
 }

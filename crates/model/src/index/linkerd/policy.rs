@@ -10,7 +10,7 @@ mod report;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use kinds::linkerd::PortSet;
+use kinds::linkerd::{PortSet, ServerSpec};
 use kinds::{Kind, Object, ObjectKey};
 use linkerd_policy::{
     Authentication, Authorization, DefaultPolicy, Defaults, IdentityMatch, Inbound,
@@ -40,6 +40,8 @@ const UNLIMITED: u32 = 1_000_000;
 #[derive(Debug, Default)]
 pub(in crate::index) struct PolicyStore {
     resources: Policies,
+    /// The Servers as written, for findings.
+    servers: HashMap<NamespacedName, ServerSpec>,
     pods: HashMap<NamespacedName, Workload>,
     external_workloads: HashMap<NamespacedName, Workload>,
     namespaces: HashMap<Arc<str>, Defaults>,
@@ -134,6 +136,12 @@ impl Index {
         object: Option<&Object>,
         problems: &mut Vec<Problem>,
     ) {
+        let servers = &mut self.store.linkerd_policies.servers;
+        if let Some(Object::LinkerdServer(server)) = object {
+            servers.insert(name.clone(), server.spec.clone());
+        } else if kind == Kind::LinkerdServer {
+            servers.remove(name);
+        }
         let mut found = Vec::new();
         match (kind, object) {
             (_, Some(Object::Pod(pod))) => {

@@ -85,7 +85,10 @@ impl Index {
                     }
                 }
             }
-            if !services.is_empty() && self.collision(object, endpoint).is_none() {
+            if !services.is_empty()
+                && !endpoint.has_sidecar
+                && self.collision(object, endpoint).is_none()
+            {
                 derived.resources.push(workload_resource(wire::Workload {
                     services,
                     ..endpoint.workload.clone()
@@ -265,7 +268,7 @@ impl Index {
         let mut uids = Vec::new();
         for member in self.remote_members(name) {
             if member.cluster.is_flat {
-                let endpoints = member.endpoints().filter(matches);
+                let endpoints = member.endpoints().filter(|e| !e.has_sidecar && matches(e));
                 uids.extend(endpoints.map(|endpoint| endpoint.workload.uid.clone()));
             } else if member.serving().all(|endpoint| matches(&endpoint)) {
                 let workloads = self.split_horizon(name, member).into_iter();

@@ -100,6 +100,8 @@ pub(super) struct Endpoint {
     /// The services that it backs, with its ports for each.
     pub(super) services: Vec<(NamespacedName, wire::PortList)>,
     pub(super) labels: Arc<Labels>,
+    /// Whether it is a pod with a Linkerd sidecar. Its workload has no Linkerd settings, so proxies must not dial it.
+    pub(super) has_sidecar: bool,
 }
 
 impl Endpoint {

@@ -17,8 +17,8 @@ use crate::input::kubernetes::service::Service;
 use crate::object::{NamespacedName, Problem};
 use crate::wellknown;
 
-/// How many address collisions a summary lists.
-const MAX_COLLISIONS: usize = 10;
+/// How many omitted endpoints a summary lists.
+const MAX_OMISSIONS: usize = 10;
 
 /// What a cluster shares.
 #[derive(Debug, Clone, PartialEq, Eq, Default, serde::Serialize)]
@@ -97,12 +97,12 @@ impl Index {
         let cluster = self.multi.clusters.get(id)?;
         let mut problems = Vec::from_iter(self.missing_cluster_gateway(id, cluster));
         let objects = cluster.endpoints.iter().filter(|_| cluster.is_flat);
-        let mut collisions = objects.flat_map(|(object, endpoints)| {
+        let mut omissions = objects.flat_map(|(object, endpoints)| {
             let endpoints = endpoints.iter();
-            endpoints.filter_map(move |endpoint| self.collision_message(object, endpoint))
+            endpoints.filter_map(move |endpoint| self.omission(object, endpoint))
         });
-        problems.extend(collisions.by_ref().take(MAX_COLLISIONS));
-        if let more @ 1.. = collisions.count() {
+        problems.extend(omissions.by_ref().take(MAX_OMISSIONS));
+        if let more @ 1.. = omissions.count() {
             problems.push(format!(
                 "{more} more endpoints are left out for this reason"
             ));
@@ -268,9 +268,8 @@ impl Index {
             return;
         }
         let endpoints = member.cluster.endpoints_of(member.name);
-        let collisions =
-            endpoints.filter_map(|(object, endpoint)| self.collision_message(object, endpoint));
-        for reason in collisions.take(MAX_COLLISIONS) {
+        let omissions = endpoints.filter_map(|(object, endpoint)| self.omission(object, endpoint));
+        for reason in omissions.take(MAX_OMISSIONS) {
             report(Problem::new("endpoints", reason));
         }
         let binding =
@@ -297,7 +296,13 @@ impl Index {
         }
     }
 
-    fn collision_message(&self, object: &Arc<RemoteObject>, endpoint: &Endpoint) -> Option<String> {
+    /// Why an endpoint on this cluster's network is left out.
+    fn omission(&self, object: &Arc<RemoteObject>, endpoint: &Endpoint) -> Option<String> {
+        if endpoint.has_sidecar {
+            return Some(format!(
+                "{object} is left out: it has a Linkerd sidecar, which other clusters cannot reach with mutual TLS; move it to ambient mode"
+            ));
+        }
         let (ip, owner) = self.collision(object, endpoint)?;
         Some(format!(
             "{object} is left out: its address {ip} belongs to {owner}, and clusters on one network need distinct ranges"

@@ -49,6 +49,8 @@ pub struct Reducer {
     scope: ServiceScope,
     /// The labels of the shared Services.
     labels: BTreeMap<NamespacedName, Labels>,
+    /// The pods in the index that have a Linkerd sidecar.
+    sidecars: BTreeSet<NamespacedName>,
     /// The kinds of which any object was dropped.
     dropped: BTreeSet<Kind>,
     relists: BTreeSet<Relist>,
@@ -70,6 +72,7 @@ impl Reducer {
             }),
             scope,
             labels: BTreeMap::new(),
+            sidecars: BTreeSet::new(),
             dropped: BTreeSet::new(),
             relists: BTreeSet::new(),
             to_prune: BTreeSet::new(),
@@ -231,6 +234,15 @@ impl Reducer {
                 self.index.dirty.insert(DirtyKey::Service(name.clone()));
             }
         }
+        if let Object::Pod(pod) = &object {
+            let has_changed = match kinds::linkerd::sidecar(pod) {
+                Some(_) => self.sidecars.insert(name.clone()),
+                None => self.sidecars.remove(&name),
+            };
+            self.index
+                .dirty
+                .extend(has_changed.then(|| DirtyKey::Pod(name.clone())));
+        }
         let before = self.selection(key.kind, &name);
         self.index.apply_event(Event::Applied(object));
         let after = self.selection(key.kind, &name);
@@ -272,6 +284,8 @@ impl Reducer {
         let name = NamespacedName::new(namespace, key.name.as_str());
         if key.kind == Kind::Service {
             self.labels.remove(&name);
+        } else if key.kind == Kind::Pod {
+            self.sidecars.remove(&name);
         }
         if self.selection(key.kind, &name) != Selection::Nothing {
             self.to_prune.insert(name.namespace);
@@ -301,6 +315,10 @@ impl Reducer {
             let keys = unneeded.map(|name| ObjectKey::namespaced(kind, namespace, &**name));
             for key in keys.collect::<Vec<_>>() {
                 self.dropped.insert(kind);
+                if kind == Kind::Pod {
+                    self.sidecars
+                        .remove(&NamespacedName::new(namespace, key.name.as_str()));
+                }
                 self.index.apply_event(Event::Deleted(key));
             }
         }
@@ -359,6 +377,7 @@ impl Reducer {
                 },
                 services,
                 labels: labels.clone().unwrap_or_default(),
+                has_sidecar: kind == Kind::Pod && self.sidecars.contains(name),
             })
         };
         let bodies = derived.resources.iter().map(|(_, _, body)| body);

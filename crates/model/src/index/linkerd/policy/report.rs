@@ -1,18 +1,24 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The status of routes at their Servers, and the findings that depend on several of Linkerd's policy resources.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kinds::{Kind, ObjectKey};
 use linkerd_policy::{NamespacePolicies, Resource, Rules, ServerRoute, Source};
 
 use super::SharedPolicy;
 use crate::index::{Findings, Index};
 use crate::input::istio::mesh_config::Visibility;
+use crate::input::kubernetes::pod::Tunnel;
 use crate::input::route::status::{self, ParentStatus, RESOLVED_WAYPOINTS};
 use crate::input::route::{Route, RouteId};
 use crate::object::{NamespacedName, Problem};
 use crate::status::{Verdict, condition};
+use crate::wellknown;
+
+/// The names of a sidecar's own ports. Pod templates and ambient pods do not have them.
+const SIDECAR_PORTS: [&str; 2] = ["linkerd-admin", "linkerd-proxy"];
 
 impl Index {
     /// The status of a route for each of its Server parents.
@@ -75,10 +81,10 @@ impl Index {
         )
     }
 
-    /// Reports missing references, Servers that lose a port, and routes that an ambient pod cannot enforce.
+    /// Reports missing references, Servers that have no port or lose one, and routes that an ambient pod cannot enforce.
     pub(in crate::index) fn check_linkerd_policies(&self, findings: &mut Findings) {
         let store = &self.store.linkerd_policies;
-        let mut found = BTreeSet::new();
+        let mut found = self.servers_without_ports();
         for namespace in store.resources.namespaces() {
             let Some(policies) = self.linkerd_policies(namespace) else {
                 continue;
@@ -123,6 +129,52 @@ impl Index {
         for (key, problem) in found {
             findings.entry(key).or_default().push(problem);
         }
+    }
+
+    /// The Servers that select no workload, or whose named port none of their workloads has.
+    fn servers_without_ports(&self) -> BTreeSet<(ObjectKey, Problem)> {
+        let store = &self.store.linkerd_policies;
+        // Waypoints and gateways are exempt from policy. If they counted, adding a waypoint would resolve a finding.
+        let pods = store.pods.iter().filter(|(name, _)| {
+            self.pod(&name.namespace, &name.name).is_some_and(|pod| {
+                !pod.labels.contains_key(wellknown::GATEWAY_NAME)
+                    || pod.tunnel == Tunnel::Captured
+                    || pod.sidecar().is_some()
+            })
+        });
+        let workloads: HashSet<_> = pods
+            .chain(&store.external_workloads)
+            .map(|(name, workload)| (&*name.namespace, workload))
+            .collect();
+        let mut has_port: HashMap<_, bool> = HashMap::new();
+        for (namespace, workload) in workloads {
+            let policies = self.linkerd_policies(namespace).into_iter();
+            for (server, ports) in policies.flat_map(|policies| policies.servers_of(workload)) {
+                *has_port.entry((namespace, server)).or_default() |= !ports.is_empty();
+            }
+        }
+        let found = store.servers.iter().filter_map(|(name, spec)| {
+            let (selector, kind) = match (&spec.pod_selector, &spec.external_workload_selector) {
+                (None, Some(_)) => ("spec.externalWorkloadSelector", "ExternalWorkload"),
+                _ => ("spec.podSelector", "pod"),
+            };
+            let (field, cause) = match (has_port.get(&(&*name.namespace, &*name.name)), &spec.port)
+            {
+                (None, _) => (selector, format!("matches no {kind}")),
+                (Some(false), Some(IntOrString::String(port)))
+                    if !SIDECAR_PORTS.contains(&port.as_str()) =>
+                {
+                    (
+                        "spec.port",
+                        format!("no selected {kind} has a TCP port named {port:?}"),
+                    )
+                }
+                _ => return None,
+            };
+            let reason = format!("{cause}, so the Server protects nothing");
+            Some((name.key(Kind::LinkerdServer), Problem::new(field, reason)))
+        });
+        found.collect()
     }
 
     /// Whether a pod of the Server has no waypoint. Without pods, as in a folder of manifests, whether no Service of
