@@ -9,7 +9,7 @@ use crate::values::Values;
 
 pub(crate) const LOCK_VOLUME: &str = "linkerd-proxy-init-xtables-lock";
 const NETWORK_CAPABILITIES: [&str; 2] = ["NET_ADMIN", "NET_RAW"];
-const NOBODY: u64 = 65534;
+const UNPRIVILEGED_ID: u64 = 65534;
 
 pub(crate) fn init_container(values: &Values, pod: &Value) -> Value {
     let mut container = values.proxy_image_container("linkerd-init");
@@ -34,7 +34,7 @@ pub(crate) fn init_container(values: &Values, pod: &Value) -> Value {
     let id = |path| match values.get(path).as_u64() {
         _ if as_root => 0,
         Some(id @ 1..) => id,
-        _ => NOBODY,
+        _ => UNPRIVILEGED_ID,
     };
     container["securityContext"] = json!({
         "allowPrivilegeEscalation": privileged,
@@ -133,8 +133,8 @@ pub(crate) fn network_validator(values: &Values) -> Value {
                 "allowPrivilegeEscalation": false,
                 "capabilities": {"drop": ["ALL"]},
                 "runAsNonRoot": true,
-                "runAsUser": NOBODY,
-                "runAsGroup": NOBODY,
+                "runAsUser": UNPRIVILEGED_ID,
+                "runAsGroup": UNPRIVILEGED_ID,
                 "readOnlyRootFilesystem": true,
                 "seccompProfile": {"type": "RuntimeDefault"},
             }),

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Validates Linkerd's policy resources, with the checks of its CRDs and its admission webhook.
 //!
-//! An invalid authorization or authentication admits nobody. An invalid Server denies everything that it may select.
+//! An invalid authorization or authentication admits no client. An invalid Server denies everything that it may select.
 
 use kinds::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kinds::linkerd as api;

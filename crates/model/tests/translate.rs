@@ -184,7 +184,7 @@ async fn translated(manifest: &Path) -> String {
             }
         }
     }
-    // Findings tell `ambient migrate linkerd` what needs a waypoint.
+    // `ambient migrate linkerd` reads from the findings what needs a waypoint.
     if index.linkerd().is_some() {
         let known: Vec<_> = index.problems().collect();
         for (object, problems) in index.findings() {

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A remote network that is declared by hand, with a WorkloadEntry and a Gateway of class `istio-remote`.
+//! A remote network that is declared with a WorkloadEntry and a Gateway of class `istio-remote`.
 
 use e2e::topology::Cluster;
 

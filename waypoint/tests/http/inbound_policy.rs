@@ -96,7 +96,7 @@ async fn routes_answer_403_and_404_and_audit_only_counts() {
             route("/api/admin", only("admin")),
             route("/new", audited),
         ];
-        set_policy(&env, port, only("nobody"), routes);
+        set_policy(&env, port, only("unknown"), routes);
         for (path, expected) in [
             ("/api", 200),
             ("/other", 404),
@@ -131,7 +131,7 @@ async fn the_policy_of_a_backend_applies_to_the_rewritten_request() {
     set_policy(
         &env,
         port,
-        only("nobody"),
+        only("unknown"),
         vec![
             route("/api", only("client")),
             route("/admin", only("admin")),
@@ -174,7 +174,7 @@ async fn a_websocket_ends_when_its_route_denies_the_caller() {
         set_policy(
             &env,
             port,
-            only("nobody"),
+            only("unknown"),
             vec![route("/chat", only(account))],
         )
     };
@@ -199,7 +199,7 @@ async fn a_skipped_port_is_exempt_with_and_without_a_sidecar() {
         let app = env.add_service("app", &[backend]);
         env.serve("app", protocol, vec![]);
         let port = reference_policy(&env, "app");
-        set_policy(&env, port, only("nobody"), vec![]);
+        set_policy(&env, port, only("unknown"), vec![]);
         let is_served = async || {
             if protocol == Protocol::Http1 {
                 return env.get(app, "/").await.status == 200;

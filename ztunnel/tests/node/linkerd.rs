@@ -1,13 +1,16 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Linkerd's mutual TLS in both directions, against a stand-in sidecar.
 
+use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, Shutdown, TcpListener};
-use std::process::Command;
 
 use linkerd_bridge::header::{Header, SessionProtocol};
 use linkerd_bridge::testing::{Incoming, Sidecar};
 use proto::workload::{GatewayAddress, Linkerd, NetworkAddress, address, gateway_address};
+use redirect::rules::model::{Action, CmpOp, Match, Transport};
+use redirect::rules::plan::{Dns, Families, PodOptions, PodPlan, pod_plan};
+use redirect::rules::program;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
@@ -76,25 +79,31 @@ fn serve_sidecar(
     receiver
 }
 
+/// The node agent's rule for inbound plaintext, narrowed to Linkerd's port. The harness expects no other capture.
+fn capture_linkerd_port() -> PodPlan {
+    let options = PodOptions::for_pod(&BTreeMap::new(), Families::V4, Dns::Untouched);
+    let mut plan = pod_plan(&options);
+    plan.routing.clear();
+    let chains = plan.tables.iter_mut().flat_map(|table| &mut table.chains);
+    for chain in chains.filter(|chain| chain.base.is_none()) {
+        chain
+            .rules
+            .retain(|rule| rule.action == Action::Redirect(15006));
+        for rule in &mut chain.rules {
+            let port = Match::DestinationPort(Transport::Tcp, CmpOp::Eq, 4143);
+            rule.matches.push(port);
+        }
+    }
+    plan
+}
+
 /// Starts a node whose server accepts Linkerd's TLS, with the capture rule for its port. `waypoint` gives the service one.
 async fn start_accepting(
     settings: &[(&str, &str)],
     waypoint: Option<GatewayAddress>,
 ) -> (Node, FakeAgent) {
     let (node, agent) = Node::start_with_settings(settings).await;
-    let redirect = || {
-        let rule = "-t nat -A PREROUTING -p tcp --dport 4143 -j REDIRECT --to-ports 15006";
-        Command::new("iptables")
-            .arg("-w")
-            .args(rule.split(' '))
-            .status()
-    };
-    let status = node
-        .server
-        .spawn_thread_in("iptables", redirect)
-        .unwrap()
-        .join();
-    assert!(status.unwrap().unwrap().unwrap().success());
+    program::apply(&node.server, &capture_linkerd_port()).unwrap();
     // The service first, so that the server's update shows that both have arrived.
     for mut address in addresses(vec![]).into_iter().skip(1).rev() {
         match address.r#type.as_mut().unwrap() {

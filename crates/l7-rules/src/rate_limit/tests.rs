@@ -7,13 +7,17 @@ use super::*;
 const SECOND: u64 = 1_000_000_000;
 
 fn limit(requests: u32, seconds: i64, burst: u32, by: Option<WireBy>) -> RateLimit {
+    limit_of("HTTPRoute shop/r", requests, seconds, burst, by)
+}
+
+fn limit_of(route: &str, requests: u32, seconds: i64, burst: u32, by: Option<WireBy>) -> RateLimit {
     let wire = wire::RateLimit {
         requests,
         per: Some(prost_types::Duration { seconds, nanos: 0 }),
         burst,
         by,
     };
-    RateLimit::compile("HTTPRoute shop/r".into(), &wire).unwrap()
+    RateLimit::compile(route.into(), &wire).unwrap()
 }
 
 #[test]
@@ -71,15 +75,19 @@ fn buckets_are_per_client_and_per_route() {
     check(&by_identity, &alice, None, true);
     check(&by_identity, &alice, Some("u"), false);
     check(&by_identity, &bob, None, true);
-    let mut other = limit(1, 3600, 0, Some(WireBy::Header("X-User".into())));
-    other.route = "HTTPRoute shop/other".into();
+    let other = limit_of(
+        "HTTPRoute shop/other",
+        1,
+        3600,
+        0,
+        Some(WireBy::Header("X-User".into())),
+    );
     check(&other, &alice, Some("u"), true);
     check(&other, &bob, Some("u"), false);
     check(&other, &bob, Some("v"), true);
     check(&other, &bob, None, true);
     check(&other, &alice, None, false);
-    let mut all = limit(1, 3600, 0, None);
-    all.route = "HTTPRoute shop/all".into();
+    let all = limit_of("HTTPRoute shop/all", 1, 3600, 0, None);
     check(&all, &alice, Some("u"), true);
     check(&all, &bob, Some("v"), false);
 }

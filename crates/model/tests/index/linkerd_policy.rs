@@ -326,7 +326,7 @@ fn a_connection_must_pass_the_policies_of_both_linkerd_and_istio() {
 }
 
 #[test]
-fn invalid_objects_admit_nobody_and_name_their_field() {
+fn invalid_objects_admit_no_client_and_name_their_field() {
     let networks = |networks: Value| {
         resource(
             "NetworkAuthentication",
