@@ -27,9 +27,12 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
         "linkerd-api linkerd-inject linkerd-policy multicluster model ca cluster kinds identity ops spiffe proto",
     ),
     ("redirect", "cluster kinds capture ops proto"),
+    ("ipam", "ipam-core ipam-eni cluster kinds capture ops"),
+    ("ipam-eni", "ipam-core"),
+    ("ipam-core", ""),
     (
         "ambient",
-        "linkerd-inject linkerd-policy multicluster model cluster kinds ops",
+        "ipam-core linkerd-inject linkerd-policy multicluster model cluster kinds ops",
     ),
     (
         "l7-proxy",
@@ -65,16 +68,19 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
 
 /// Further dependencies that only the tests of a crate may have. Those of `model` read directories of manifests, and
 /// evaluate translated policies as the proxies do. Those of `waypoint` serve what the model derives from manifests.
+/// Those of `ztunnel` apply the node agent's capture rules.
 const ALLOWED_IN_TESTS: &[(&str, &str)] = &[
     ("model", "cluster"),
     ("model", "l7-rules"),
     ("model", "mesh"),
     ("waypoint", "kinds"),
     ("waypoint", "model"),
+    ("ztunnel", "redirect"),
 ];
 
 /// Crates without I/O. They depend on no runtime and open no socket.
 const PURE_CRATES: &[&str] = &[
+    "ipam-core",
     "kinds",
     "l7-rules",
     "linkerd-inject",

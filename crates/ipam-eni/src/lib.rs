@@ -1,0 +1,2 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Pod addresses from AWS network interfaces.
