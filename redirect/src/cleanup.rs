@@ -12,10 +12,10 @@ use anyhow::{Context as _, bail, ensure};
 use capture::Netns;
 use capture::contract::NAT_TABLE;
 use clap::Parser;
+use cni_plugin::client::{AgentError, call_agent};
 
 use crate::agent::checkpoint::{CheckpointStore, Sandbox};
 use crate::agent::{host_path, processes};
-use crate::cni::client::{AgentError, call_agent};
 use crate::cni::{api, install};
 use crate::rules::istio::{HOST_CHAINS, IstioRules, POD_CHAINS};
 use crate::rules::model::Family;

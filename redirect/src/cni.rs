@@ -7,9 +7,8 @@
 //! `install` copies the plugin to the node and adds it to the runtime's network configuration.
 
 pub mod api;
-pub(crate) mod client;
 pub(crate) mod install;
 pub(crate) mod plugin;
 pub(crate) mod server;
 
-pub use plugin::{PluginOutput, fuzzing, run};
+pub use plugin::{fuzzing, run};

@@ -8,9 +8,9 @@
 mod conntrack;
 mod dns_listener;
 pub(crate) mod istio;
-pub mod model;
-pub mod nftables;
 pub mod plan;
 pub mod probes;
 pub mod program;
 pub mod routes;
+
+pub use nftables::{self, model};

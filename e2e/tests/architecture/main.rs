@@ -26,8 +26,14 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
         "istiod-lite",
         "linkerd-api linkerd-inject linkerd-policy multicluster model ca cluster kinds identity ops spiffe proto",
     ),
-    ("redirect", "cluster kinds capture ops proto"),
-    ("ipam", "ipam-core ipam-eni cluster kinds capture ops"),
+    (
+        "redirect",
+        "cni-plugin nftables cluster kinds capture ops proto",
+    ),
+    (
+        "ipam",
+        "ipam-core ipam-eni cni-plugin nftables cluster kinds capture ops",
+    ),
     ("ipam-eni", "ipam-core"),
     ("ipam-core", ""),
     (
@@ -57,6 +63,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("identity", "spiffe proto"),
     ("wasm", "ops"),
     ("wasm-fetch", ""),
+    ("nftables", "capture"),
+    ("cni-plugin", ""),
     ("kinds", ""),
     ("capture", ""),
     ("ops", ""),

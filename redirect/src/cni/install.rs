@@ -9,15 +9,13 @@
 mod conflict_backoff;
 pub(crate) mod conflist;
 
-use std::collections::BTreeMap;
-use std::fs::{self, Permissions};
-use std::io::{self, Read, Write};
+use std::io;
 use std::os::fd::AsFd;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cni_plugin::files::{FileError, install_binary, read_config_dir, remove_file, write_config};
 use inotify::{Inotify, WatchMask};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use ops::health::ReadyHandle;
@@ -25,12 +23,8 @@ use ops::shutdown::DrainSignal;
 use tracing::{info, warn};
 
 use conflict_backoff::ConflictBackoff;
-use conflist::{ConfigFiles, DesiredConfig, FileChange, InstallMode, NotInstalled};
+use conflist::{DesiredConfig, FileChange, InstallMode, NotInstalled};
 
-/// Larger than any network configuration.
-const MAX_FILE_SIZE: u64 = 1024 * 1024;
-/// More files than any real CNI configuration directory has.
-const MAX_FILES: usize = 256;
 /// Timeout of one inotify poll. Bounds how long the blocking thread outlives the installer.
 const POLL_TIMEOUT_MS: u8 = 200;
 /// The agent's value of [`Settings::check_interval`].
@@ -55,27 +49,12 @@ pub(crate) struct Settings {
 /// Why the plugin is not installed, or may not be.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum InstallError {
-    #[error("{action} {}: {cause}", .path.display())]
-    Io {
-        action: &'static str,
-        path: PathBuf,
-        cause: io::Error,
-    },
-    #[error("{}: more than {MAX_FILES} files", .0.display())]
-    TooManyFiles(PathBuf),
+    #[error(transparent)]
+    File(#[from] FileError),
     #[error("{}: Istio's agent has not installed its plugin in the first configuration", .0.display())]
     NotSuperseded(PathBuf),
     #[error(transparent)]
     NotInstalled(#[from] NotInstalled),
-}
-
-fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> InstallError {
-    let path = path.to_owned();
-    move |cause| InstallError::Io {
-        action,
-        path,
-        cause,
-    }
 }
 
 /// The result of a successful reconcile.
@@ -93,7 +72,7 @@ impl Settings {
     /// # Errors
     /// An I/O error on a directory or file, or [`NotInstalled`].
     pub(crate) fn reconcile(&self) -> Result<InstallStatus, InstallError> {
-        let binary_changed = self.install_binary()?;
+        let binary_changed = install_binary(&self.plugin, &self.bin_dir.join(conflist::PLUGIN))?;
         let plan = conflist::plan(&read_config_dir(&self.net_dir)?, &self.desired);
         let repaired = binary_changed || !plan.changes.is_empty();
         for change in &plan.changes {
@@ -127,20 +106,6 @@ impl Settings {
         }
         self.reconcile()
     }
-
-    fn install_binary(&self) -> Result<bool, InstallError> {
-        let target = self.bin_dir.join(conflist::PLUGIN);
-        let desired =
-            fs::read(&self.plugin).map_err(io_error("reading the plugin binary", &self.plugin))?;
-        let executable =
-            fs::metadata(&target).is_ok_and(|existing| existing.permissions().mode() & 0o111 != 0);
-        if executable && fs::read(&target).is_ok_and(|existing| existing == desired) {
-            return Ok(false);
-        }
-        // A running binary cannot be overwritten, but it can be replaced by a rename.
-        replace(&target, &desired, 0o755)?;
-        Ok(true)
-    }
 }
 
 /// Removes our entries from the configurations once the entry of Istio's agent is active.
@@ -156,73 +121,10 @@ pub(crate) fn remove_superseded(net_dir: &Path) -> Result<(), InstallError> {
 }
 
 fn apply_change(net_dir: &Path, change: &FileChange) -> Result<(), InstallError> {
-    match change {
-        FileChange::Write { name, list } => {
-            let path = net_dir.join(name);
-            let mut text = serde_json::to_vec_pretty(list)
-                .expect("broken invariant: a JSON value is valid JSON");
-            text.push(b'\n');
-            // Keep the mode of an existing file. A new file is readable only by root.
-            let mode = fs::metadata(&path).map_or(0o600, |existing| existing.permissions().mode());
-            replace(&path, &text, mode)
-        }
-        FileChange::Remove { name } => {
-            let path = net_dir.join(name);
-            match fs::remove_file(&path) {
-                Err(cause) if cause.kind() != io::ErrorKind::NotFound => {
-                    Err(io_error("removing", &path)(cause))
-                }
-                _ => Ok(()),
-            }
-        }
-    }
-}
-
-/// Reads the CNI configuration files in a directory. An unreadable file maps to its error.
-fn read_config_dir(path: &Path) -> Result<ConfigFiles, InstallError> {
-    let mut files = BTreeMap::new();
-    for entry in fs::read_dir(path).map_err(io_error("reading directory", path))? {
-        let entry = entry.map_err(io_error("reading directory", path))?;
-        let Some(name) = entry.file_name().to_str().map(str::to_owned) else {
-            continue;
-        };
-        if !conflist::is_configuration(&name) {
-            continue;
-        }
-        if files.len() == MAX_FILES {
-            return Err(InstallError::TooManyFiles(path.to_owned()));
-        }
-        files.insert(name, read(&entry.path()));
-    }
-    Ok(files)
-}
-
-fn read(path: &Path) -> Result<Vec<u8>, String> {
-    let mut bytes = Vec::new();
-    let file = fs::File::open(path).map_err(|cause| cause.to_string())?;
-    let length = file.take(MAX_FILE_SIZE + 1).read_to_end(&mut bytes);
-    match length.map_err(|cause| cause.to_string())? as u64 {
-        length if length > MAX_FILE_SIZE => Err(format!("larger than {MAX_FILE_SIZE} bytes")),
-        _ => Ok(bytes),
-    }
-}
-
-/// Replaces a file atomically through a temporary file and a rename. Overwrites a leftover temporary file.
-fn replace(path: &Path, bytes: &[u8], mode: u32) -> Result<(), InstallError> {
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let temp = path.with_file_name(format!(".{name}.new"));
-    let written = fs::File::create(&temp).and_then(|mut file| {
-        file.set_permissions(Permissions::from_mode(mode & 0o7777))?;
-        file.write_all(bytes)?;
-        file.sync_all()
-    });
-    written
-        .and_then(|()| fs::rename(&temp, path))
-        .inspect_err(|_| {
-            // Do not waste space on a full disk.
-            let _leftover = fs::remove_file(&temp);
-        })
-        .map_err(io_error("writing", path))
+    Ok(match change {
+        FileChange::Write { name, list } => write_config(&net_dir.join(name), list),
+        FileChange::Remove { name } => remove_file(&net_dir.join(name)),
+    }?)
 }
 
 /// Keeps the plugin installed until shutdown is requested, and reports the status through `ready`.

@@ -15,66 +15,29 @@ use std::path::PathBuf;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use cni_plugin::client::{AgentError, call_agent};
+use cni_plugin::{
+    BAD_CONFIGURATION, CniError, PluginOutput, PodArgs, TRY_AGAIN, VERSIONS, convert_result,
+    parse_config, parse_pod_args, required_var, version_result,
+};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::cni::api;
 use crate::cni::api::{AddReply, AddRequest, DelRequest, GcRequest, PodAddress, PodIp};
-use crate::cni::client::{AgentError, call_agent};
 
-/// Supported versions of the CNI specification, oldest first.
-pub(crate) const VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 /// The default name of the agent's DaemonSet, whose pods must start while no agent runs.
 pub(crate) const DAEMON_SET: &str = "istio-cni-node";
 
 const DEFAULT_RUN_DIR: &str = "/var/run/istio-cni";
 const DEFAULT_EXCLUDED: &str = "kube-system";
 
-/// An error result as defined by the CNI specification.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct CniError {
-    pub code: u32,
-    pub message: String,
-    pub details: String,
-}
-
-const INCOMPATIBLE_VERSION: u32 = 1;
-const BAD_ENVIRONMENT: u32 = 4;
-const UNDECODABLE: u32 = 6;
-const BAD_CONFIGURATION: u32 = 7;
-const TRY_AGAIN: u32 = 11;
 /// CHECK found that the pod is not captured correctly.
 const NOT_CAPTURED: u32 = 100;
 
-/// The plugin's output and exit status.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PluginOutput {
-    pub stdout: String,
-    pub success: bool,
-}
-
 /// Runs one invocation of the plugin.
 pub fn run(environment: &BTreeMap<String, String>, stdin: &[u8]) -> PluginOutput {
-    match dispatch(environment, stdin) {
-        Ok(stdout) => PluginOutput {
-            stdout,
-            success: true,
-        },
-        Err(error) => {
-            let version =
-                requested_version(stdin).filter(|version| VERSIONS.contains(&version.as_str()));
-            let stdout = json!({
-                "cniVersion": version.as_deref().unwrap_or(VERSIONS[VERSIONS.len() - 1]),
-                "code": error.code,
-                "msg": error.message,
-                "details": error.details,
-            });
-            PluginOutput {
-                stdout: stdout.to_string(),
-                success: false,
-            }
-        }
-    }
+    PluginOutput::new(dispatch(environment, stdin), stdin)
 }
 
 fn dispatch(environment: &BTreeMap<String, String>, stdin: &[u8]) -> Result<String, CniError> {
@@ -87,15 +50,8 @@ fn dispatch(environment: &BTreeMap<String, String>, stdin: &[u8]) -> Result<Stri
         "CHECK" => check(environment, stdin),
         "GC" => gc(stdin),
         "STATUS" => status(stdin),
-        "VERSION" => Ok(json!({
-            "cniVersion": requested_version(stdin).as_deref().unwrap_or(VERSIONS[VERSIONS.len() - 1]),
-            "supportedVersions": VERSIONS,
-        })
-        .to_string()),
-        other => Err(error(
-            BAD_ENVIRONMENT,
-            format!("CNI_COMMAND: unknown command {other:?}"),
-        )),
+        "VERSION" => Ok(version_result(stdin)),
+        other => Err(CniError::unknown_command(other)),
     }
 }
 
@@ -136,31 +92,6 @@ fn default_excluded() -> Option<Vec<String>> {
 }
 
 impl PluginConfig {
-    /// `since` is the first CNI version that has the command.
-    fn parse(stdin: &[u8], since: &str) -> Result<Self, CniError> {
-        let value: Value = serde_json::from_slice(stdin)
-            .map_err(|cause| error(UNDECODABLE, format!("network configuration: {cause}")))?;
-        if !value.is_object() {
-            return Err(error(
-                BAD_CONFIGURATION,
-                "network configuration: not an object".to_owned(),
-            ));
-        }
-        let config: Self = serde_json::from_value(value)
-            .map_err(|cause| error(BAD_CONFIGURATION, format!("network configuration: {cause}")))?;
-        let position = |version: &str| VERSIONS.iter().position(|known| *known == version);
-        match position(&config.version) {
-            Some(found) if Some(found) >= position(since) => Ok(config),
-            _ => Err(error(
-                INCOMPATIBLE_VERSION,
-                format!(
-                    "network configuration: cniVersion {:?}: need one of {VERSIONS:?}, from {since}",
-                    config.version
-                ),
-            )),
-        }
-    }
-
     fn socket(&self) -> PathBuf {
         self.cni_agent_run_dir
             .clone()
@@ -189,68 +120,13 @@ impl PluginConfig {
     /// The previous plugin's result, converted to the requested CNI version.
     fn result(self) -> String {
         let mut result = self.previous.unwrap_or_else(|| json!({"dns": {}}));
-        if let Some(result) = result.as_object_mut() {
-            result.insert("cniVersion".into(), self.version.clone().into());
-            let has_version_field = self.version.starts_with("0.");
-            for ip in result
-                .get_mut("ips")
-                .and_then(Value::as_array_mut)
-                .into_iter()
-                .flatten()
-            {
-                let Some(ip) = ip.as_object_mut() else {
-                    continue;
-                };
-                if has_version_field && !ip.contains_key("version") {
-                    let v6 = ip
-                        .get("address")
-                        .and_then(Value::as_str)
-                        .is_some_and(|address| address.contains(':'));
-                    ip.insert("version".into(), if v6 { "6" } else { "4" }.into());
-                } else if !has_version_field {
-                    ip.remove("version");
-                }
-            }
-        }
+        convert_result(&mut result, &self.version);
         result.to_string()
     }
 }
 
-/// The pod's identity from `CNI_ARGS`.
-struct PodArgs<'a> {
-    namespace: &'a str,
-    name: &'a str,
-    uid: Option<&'a str>,
-}
-
-fn parse_pod_args(environment: &BTreeMap<String, String>) -> Result<Option<PodArgs<'_>>, CniError> {
-    let arguments = environment
-        .get("CNI_ARGS")
-        .map(String::as_str)
-        .unwrap_or_default();
-    let mut pairs = BTreeMap::new();
-    for pair in arguments.split(';').filter(|pair| !pair.is_empty()) {
-        let (key, value) = pair.split_once('=').ok_or_else(|| {
-            error(
-                BAD_ENVIRONMENT,
-                format!("CNI_ARGS: {pair:?} is not KEY=VALUE"),
-            )
-        })?;
-        pairs.insert(key, value);
-    }
-    let arg = |key: &str| pairs.get(key).copied().filter(|value| !value.is_empty());
-    Ok(match (arg("K8S_POD_NAMESPACE"), arg("K8S_POD_NAME")) {
-        (Some(namespace), Some(name)) => Some(PodArgs {
-            namespace,
-            name,
-            uid: arg("K8S_POD_UID"),
-        }),
-        _ => None,
-    })
-}
-
 fn add(environment: &BTreeMap<String, String>, stdin: &[u8]) -> Result<String, CniError> {
-    let config = PluginConfig::parse(stdin, VERSIONS[0])?;
+    let config = parse_config::<PluginConfig>(stdin, VERSIONS[0])?;
     let request = build_request(environment, &config)?;
     if let Some(request) = request {
         let body = serde_json::to_vec(&request)
@@ -281,7 +157,7 @@ fn add(environment: &BTreeMap<String, String>, stdin: &[u8]) -> Result<String, C
 }
 
 fn check(environment: &BTreeMap<String, String>, stdin: &[u8]) -> Result<String, CniError> {
-    let config = PluginConfig::parse(stdin, "0.4.0")?;
+    let config = parse_config::<PluginConfig>(stdin, "0.4.0")?;
     if let Some(request) = build_request(environment, &config)? {
         let body = serde_json::to_vec(&request)
             .expect("broken invariant: a request of strings is valid JSON");
@@ -310,7 +186,7 @@ fn check(environment: &BTreeMap<String, String>, stdin: &[u8]) -> Result<String,
 /// Never fails, so that pod deletion is never blocked. The agent also sees the deletion in its pod watch.
 fn del(environment: &BTreeMap<String, String>, stdin: &[u8]) {
     let (Ok(config), Some(container_id)) = (
-        PluginConfig::parse(stdin, VERSIONS[0]),
+        parse_config::<PluginConfig>(stdin, VERSIONS[0]),
         environment.get("CNI_CONTAINERID"),
     ) else {
         return;
@@ -332,7 +208,7 @@ fn del(environment: &BTreeMap<String, String>, stdin: &[u8]) {
 }
 
 fn gc(stdin: &[u8]) -> Result<String, CniError> {
-    let config = PluginConfig::parse(stdin, "1.1.0")?;
+    let config = parse_config::<PluginConfig>(stdin, "1.1.0")?;
     let container_ids = config
         .valid_attachments
         .iter()
@@ -353,7 +229,7 @@ fn gc(stdin: &[u8]) -> Result<String, CniError> {
 /// Succeeds without an agent. A failure would make the whole node NotReady whenever the agent restarts, and the runtime
 /// would then not start the agent's own pod. ADD still fails for each pod that needs the agent.
 fn status(stdin: &[u8]) -> Result<String, CniError> {
-    PluginConfig::parse(stdin, "1.1.0")?;
+    parse_config::<PluginConfig>(stdin, "1.1.0")?;
     Ok(String::new())
 }
 
@@ -379,20 +255,10 @@ fn build_request(
     }))
 }
 
-fn required_var<'a>(
-    environment: &'a BTreeMap<String, String>,
-    name: &str,
-) -> Result<&'a str, CniError> {
-    match environment.get(name) {
-        Some(value) if !value.is_empty() => Ok(value),
-        _ => Err(error(BAD_ENVIRONMENT, format!("{name} is not set"))),
-    }
-}
-
 /// The addresses in the previous plugin's result.
 fn addresses(result: &Value) -> Result<Vec<PodIp>, CniError> {
     let invalid = |index: usize, reason: String| {
-        error(
+        CniError::new(
             BAD_CONFIGURATION,
             format!("prevResult.ips[{index}]: {reason}"),
         )
@@ -432,19 +298,6 @@ fn octets(address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(v4) => v4.octets().to_vec(),
         IpAddr::V6(v6) => v6.octets().to_vec(),
-    }
-}
-
-fn requested_version(stdin: &[u8]) -> Option<String> {
-    let value: Value = serde_json::from_slice(stdin).ok()?;
-    Some(value.get("cniVersion")?.as_str()?.to_owned())
-}
-
-fn error(code: u32, message: String) -> CniError {
-    CniError {
-        code,
-        message,
-        details: String::new(),
     }
 }
 

@@ -17,11 +17,9 @@
 //! Multus delegates to the first file that is not its own, so a copy of its configuration would make it call itself. If
 //! Multus is the primary, the plugin is always chained.
 
-use std::collections::BTreeMap;
-
+use cni_plugin::VERSIONS;
+pub(crate) use cni_plugin::files::{ConfigFiles, is_configuration};
 use serde_json::{Map, Value, json};
-
-use crate::cni::plugin::VERSIONS;
 
 /// The plugin's `type`, which is also the name of its binary.
 pub(crate) const PLUGIN: &str = "istio-cni";
@@ -32,9 +30,6 @@ const DEFAULT_NETWORK_NAME: &str = "k8s-pod-network";
 const STANDALONE_FILE: &str = "istio-cni.conf";
 /// Used when a single-plugin configuration has a version without conflist support.
 const DEFAULT_CNI_VERSION: &str = "0.3.1";
-
-/// File contents by name. An unreadable file maps to its error.
-pub(crate) type ConfigFiles = BTreeMap<String, Result<Vec<u8>, String>>;
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct DesiredConfig {
@@ -104,15 +99,6 @@ fn format_skipped(files: &[String]) -> String {
         [] => String::new(),
         files => format!("; skipped: {}", files.join(", ")),
     }
-}
-
-/// Whether a runtime would read a file of this name.
-pub(crate) fn is_configuration(name: &str) -> bool {
-    let hidden = name.starts_with('.');
-    !hidden
-        && [".conf", ".conflist", ".json"]
-            .iter()
-            .any(|suffix| name.ends_with(suffix))
 }
 
 /// Computes the changes that install the plugin.

@@ -3,12 +3,14 @@
 
 use std::collections::BTreeMap;
 
-use super::{PluginConfig, VERSIONS, build_request};
+use cni_plugin::{VERSIONS, parse_config};
+
+use super::{PluginConfig, build_request};
 use crate::cni::api::{AddReply, AddRequest, DelRequest, GcRequest};
 
 /// Parses an ADD, and checks the request to the agent and the result for the runtime.
 pub fn add(environment: &BTreeMap<String, String>, stdin: &[u8]) {
-    let Ok(config) = PluginConfig::parse(stdin, VERSIONS[0]) else {
+    let Ok(config) = parse_config::<PluginConfig>(stdin, VERSIONS[0]) else {
         return;
     };
     if let Ok(Some(sent)) = build_request(environment, &config) {
@@ -36,5 +38,5 @@ pub fn api_body(body: &[u8]) {
 
 /// Parses an HTTP response of the agent.
 pub fn response(bytes: &[u8]) {
-    crate::cni::client::fuzzing::response(bytes);
+    cni_plugin::client::fuzzing::response(bytes);
 }

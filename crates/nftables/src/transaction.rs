@@ -15,8 +15,8 @@ use nix::sys::socket::{
 };
 
 use super::{NftError, encode_comment, hook_number, inet};
-use crate::rules::model::{Chain, Family, Set, Table};
-use crate::rules::nftables::expression::lower;
+use crate::expression::lower;
+use crate::model::{Chain, Family, Set, Table};
 
 /// Socket buffer space for one step or its ACK, with a margin.
 const BUFFER_PER_STEP: usize = 2048;
@@ -29,7 +29,7 @@ const NFT_TYPE_IPV4_ADDR: u32 = 7;
 const NFT_TYPE_IPV6_ADDR: u32 = 8;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum PutMode {
+pub(crate) enum PutMode {
     /// Flush the table's chains and refill them.
     InPlace,
     /// Delete and re-create the table.
@@ -37,7 +37,7 @@ pub(super) enum PutMode {
 }
 
 /// A batch of netlink messages, each with a description for error reports.
-pub(super) struct Transaction {
+pub(crate) struct Transaction {
     chain: nftables::Chained<'static>,
     steps: Vec<(String, Vec<u8>)>,
 }
@@ -76,7 +76,7 @@ impl Transaction {
         self.record_step(start, || format!("creating table {name}"));
     }
 
-    pub(super) fn delete_table(&mut self, name: &str) {
+    pub(crate) fn delete_table(&mut self, name: &str) {
         let start = self.next_offset();
         self.chain
             .request()
@@ -86,7 +86,7 @@ impl Transaction {
         self.record_step(start, || format!("deleting table {name}"));
     }
 
-    pub(super) fn delete_rule(&mut self, family: &Nfgenmsg, table: &str, chain: &str, handle: u64) {
+    pub(crate) fn delete_rule(&mut self, family: &Nfgenmsg, table: &str, chain: &str, handle: u64) {
         let start = self.next_offset();
         self.chain
             .request()
@@ -100,7 +100,7 @@ impl Transaction {
         });
     }
 
-    pub(super) fn delete_chain(&mut self, family: &Nfgenmsg, table: &str, chain: &str) {
+    pub(crate) fn delete_chain(&mut self, family: &Nfgenmsg, table: &str, chain: &str) {
         let start = self.next_offset();
         self.chain
             .request()
@@ -111,7 +111,7 @@ impl Transaction {
         self.record_step(start, || format!("deleting chain {chain} of table {table}"));
     }
 
-    pub(super) fn put_table(&mut self, table: &Table, mode: PutMode) {
+    pub(crate) fn put_table(&mut self, table: &Table, mode: PutMode) {
         self.add_table(table.name);
         if mode == PutMode::Recreate {
             self.delete_table(table.name);
@@ -213,7 +213,7 @@ impl Transaction {
         });
     }
 
-    pub(super) fn add_elements(&mut self, table: &str, set: Set, members: &[(&IpAddr, &String)]) {
+    pub(crate) fn add_elements(&mut self, table: &str, set: Set, members: &[(&IpAddr, &String)]) {
         let start = self.next_offset();
         {
             let mut request = self.chain.request().set_create().op_newsetelem_do(&inet());
@@ -241,7 +241,7 @@ impl Transaction {
         });
     }
 
-    pub(super) fn delete_elements(
+    pub(crate) fn delete_elements(
         &mut self,
         table: &str,
         set: Set,
@@ -273,7 +273,7 @@ impl Transaction {
         });
     }
 
-    pub(super) fn commit(mut self) -> Result<(), NftError> {
+    pub(crate) fn commit(mut self) -> Result<(), NftError> {
         if self.steps.is_empty() {
             return Ok(());
         }
@@ -293,7 +293,7 @@ impl Transaction {
 
 /// Sends a batch, and returns the kernel's first error with the message that it quotes. Uses its own socket, because
 /// the batch and all its ACKs must fit into the buffers at once, and the library's buffers fit only about 250 steps.
-pub(super) fn exchange(batch: &[u8], steps: usize) -> nix::Result<Option<(Errno, Vec<u8>)>> {
+pub(crate) fn exchange(batch: &[u8], steps: usize) -> nix::Result<Option<(Errno, Vec<u8>)>> {
     let netlink = socket(
         AddressFamily::Netlink,
         SockType::Raw,

@@ -87,7 +87,7 @@ pub struct Tag {
 
 impl Tag {
     /// An untagged SYN, as the kernel sends it.
-    pub(crate) const NONE: Self = Self {
+    pub const NONE: Self = Self {
         acknowledgment: 0,
         urgent: 0,
     };
@@ -139,6 +139,8 @@ pub enum Action {
     OriginalZone(u16),
     /// Rewrites the source.
     Snat(IpAddr),
+    /// Rewrites the source to an address of the outgoing interface.
+    Masquerade,
     /// Writes the tag into a SYN.
     Tag(Tag),
 }
@@ -298,6 +300,7 @@ impl fmt::Display for Action {
                 write!(f, "ct mark set ct mark & {:#x} ^ {value:#x}", !mask)
             }
             Self::RestoreMark => f.write_str("meta mark set ct mark"),
+            Self::Masquerade => f.write_str("masquerade"),
             Self::Zone(zone) => write!(f, "ct zone set {zone}"),
             Self::OriginalZone(zone) => write!(f, "ct original zone set {zone}"),
             Self::Tag(tag) => write!(f, "tcp ackseq set {tag:?} tcp urgptr set {tag:?}"),

@@ -5,10 +5,11 @@
 //! update. It is idempotent. [`inspect`] compares every chain and rule with the kernel's dump, expression by
 //! expression.
 
-pub(crate) mod compat;
+pub mod compat;
 mod expression;
 #[doc(hidden)]
 pub mod fuzzing;
+pub mod model;
 mod ruleset;
 mod transaction;
 
@@ -18,8 +19,8 @@ use std::net::IpAddr;
 
 use netlink_bindings::nftables::Nfgenmsg;
 
-use crate::rules::model::{Family, Hook, Set, Table};
-use crate::rules::nftables::expression::{lower, matches_dump};
+use crate::expression::{lower, matches_dump};
+use crate::model::{Family, Hook, Set, Table};
 use ruleset::{KernelBaseChain, KernelSet, KernelTable, Ruleset, read_set};
 use transaction::{PutMode, Transaction};
 
@@ -143,7 +144,7 @@ pub fn existing<'a>(names: &[&'a str]) -> Result<Vec<&'a str>, NftError> {
 }
 
 /// Whether this chain exists and has no rule.
-pub(crate) fn is_empty_chain(table: &str, chain: &str) -> Result<bool, NftError> {
+pub fn is_empty_chain(table: &str, chain: &str) -> Result<bool, NftError> {
     let actual = Ruleset::read()?;
     let chain = actual
         .tables

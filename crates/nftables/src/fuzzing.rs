@@ -8,7 +8,7 @@ use netlink_bindings::traits::NetlinkRequest;
 
 use super::ruleset::{Ruleset, collect_elements};
 use super::{SetMembers, compare};
-use crate::rules::model::Table;
+use crate::model::Table;
 
 /// One reply to a dump.
 pub enum Reply<'a> {

@@ -12,7 +12,7 @@ use nix::errno::Errno;
 use super::NftError;
 use super::ruleset::{read_error, text};
 use super::transaction::{Transaction, exchange};
-use crate::rules::model::Family;
+use crate::model::Family;
 
 /// The kernel frees deleted rules, and their references to sets, after a grace period.
 const BUSY_ATTEMPTS: u32 = 40;
@@ -25,7 +25,7 @@ struct Rule {
 }
 
 /// Returns the `chains` that are non-empty and are the target of a jump, or `None` if `chains[0]` does not exist.
-pub(crate) fn active_chains(
+pub fn active_chains(
     family: Family,
     table: &str,
     chains: &[&str],
@@ -42,7 +42,7 @@ pub(crate) fn active_chains(
 }
 
 /// Deletes these chains and the jumps to them in one transaction.
-pub(crate) fn delete(family: Family, table: &str, chains: &[&str]) -> Result<(), NftError> {
+pub fn delete(family: Family, table: &str, chains: &[&str]) -> Result<(), NftError> {
     let existing = read_chains(family, table).map_err(read_error("chains"))?;
     let mut transaction = Transaction::default();
     for rule in read_rules(family, table).map_err(read_error("rules"))? {
@@ -57,7 +57,7 @@ pub(crate) fn delete(family: Family, table: &str, chains: &[&str]) -> Result<(),
 }
 
 /// Destroys an IP set, if it exists.
-pub(crate) fn destroy_ipset(name: &str) -> Result<(), NftError> {
+pub fn destroy_ipset(name: &str) -> Result<(), NftError> {
     // From linux/netfilter/ipset/ip_set.h.
     const CMD_DESTROY: u16 = 3;
     const ATTR_PROTOCOL: u16 = 1;

@@ -9,7 +9,7 @@ use netlink_bindings::utils::ErrorContext;
 use netlink_socket2::{NetlinkSocket, ReplyError};
 
 use super::{NftError, SetMembers, decode_comment, hook_number, inet};
-use crate::rules::model::{BaseChain, Family, Set};
+use crate::model::{BaseChain, Family, Set};
 
 /// NFT_TABLE_F_DORMANT.
 const DORMANT: u32 = 1;
@@ -18,21 +18,21 @@ const ACCEPT: u32 = 1;
 
 /// The kernel's tables of family `inet`.
 #[derive(Default)]
-pub(super) struct Ruleset {
-    pub(super) tables: BTreeMap<String, KernelTable>,
+pub(crate) struct Ruleset {
+    pub(crate) tables: BTreeMap<String, KernelTable>,
 }
 
 #[derive(Default)]
-pub(super) struct KernelTable {
+pub(crate) struct KernelTable {
     /// Disabled: its chains see no packets.
-    pub(super) dormant: bool,
-    pub(super) chains: BTreeMap<String, KernelChain>,
-    pub(super) sets: BTreeMap<String, KernelSet>,
+    pub(crate) dormant: bool,
+    pub(crate) chains: BTreeMap<String, KernelChain>,
+    pub(crate) sets: BTreeMap<String, KernelSet>,
 }
 
 /// A set's element type. A plain set of addresses has no flags.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct KernelSet {
+pub(crate) struct KernelSet {
     key_length: u32,
     flags: u32,
 }
@@ -50,19 +50,19 @@ impl From<Set> for KernelSet {
 }
 
 #[derive(Default)]
-pub(super) struct KernelChain {
-    pub(super) base: Option<KernelBaseChain>,
+pub(crate) struct KernelChain {
+    pub(crate) base: Option<KernelBaseChain>,
     /// The expressions of each rule, as dumped.
-    pub(super) rules: Vec<Vec<u8>>,
+    pub(crate) rules: Vec<Vec<u8>>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct KernelBaseChain {
-    pub(super) kind: String,
-    pub(super) hook: u32,
-    pub(super) priority: i32,
+pub(crate) struct KernelBaseChain {
+    pub(crate) kind: String,
+    pub(crate) hook: u32,
+    pub(crate) priority: i32,
     /// The verdict for packets that match no rule.
-    pub(super) policy: u32,
+    pub(crate) policy: u32,
 }
 
 impl From<BaseChain> for KernelBaseChain {
@@ -77,7 +77,7 @@ impl From<BaseChain> for KernelBaseChain {
 }
 
 impl Ruleset {
-    pub(super) fn read() -> Result<Self, NftError> {
+    pub(crate) fn read() -> Result<Self, NftError> {
         let mut socket = NetlinkSocket::new();
         let mut ruleset = Self::default();
         ruleset
@@ -129,7 +129,7 @@ impl Ruleset {
         Ok(())
     }
 
-    pub(super) fn add_table(
+    pub(crate) fn add_table(
         &mut self,
         table: &nftables::IterableTableAttrs<'_>,
     ) -> Result<(), ErrorContext> {
@@ -138,7 +138,7 @@ impl Ruleset {
         Ok(())
     }
 
-    pub(super) fn add_chain(
+    pub(crate) fn add_chain(
         &mut self,
         chain: &nftables::IterableChainAttrs<'_>,
     ) -> Result<(), ErrorContext> {
@@ -162,7 +162,7 @@ impl Ruleset {
         Ok(())
     }
 
-    pub(super) fn add_set(
+    pub(crate) fn add_set(
         &mut self,
         set: &nftables::IterableSetAttrs<'_>,
     ) -> Result<(), ErrorContext> {
@@ -175,7 +175,7 @@ impl Ruleset {
         Ok(())
     }
 
-    pub(super) fn add_rule(
+    pub(crate) fn add_rule(
         &mut self,
         rule: &nftables::IterableRuleAttrs<'_>,
     ) -> Result<(), ErrorContext> {
@@ -190,7 +190,7 @@ impl Ruleset {
     }
 }
 
-pub(super) fn read_set(table: &str, set: Set) -> Result<SetMembers, NftError> {
+pub(crate) fn read_set(table: &str, set: Set) -> Result<SetMembers, NftError> {
     fn read(table: &str, set: Set) -> Result<SetMembers, ReplyError> {
         let mut request = nftables::Request::new().op_getsetelem_dump(&inet());
         request
@@ -212,7 +212,7 @@ pub(super) fn read_set(table: &str, set: Set) -> Result<SetMembers, NftError> {
 }
 
 /// Adds a reply's elements to `members`. Ignores elements that are not IP addresses.
-pub(super) fn collect_elements(
+pub(crate) fn collect_elements(
     list: &nftables::IterableSetelemListAttrs<'_>,
     members: &mut SetMembers,
 ) {
@@ -241,11 +241,11 @@ fn address(key: &[u8]) -> Option<IpAddr> {
     <[u8; 16]>::try_from(key).ok().map(IpAddr::from)
 }
 
-pub(super) fn text(name: &std::ffi::CStr) -> String {
+pub(crate) fn text(name: &std::ffi::CStr) -> String {
     name.to_string_lossy().into_owned()
 }
 
-pub(super) fn read_error(object: &'static str) -> impl Fn(ReplyError) -> NftError {
+pub(crate) fn read_error(object: &'static str) -> impl Fn(ReplyError) -> NftError {
     move |error| NftError::Read {
         object,
         cause: error.to_string(),

@@ -4,7 +4,7 @@
 use super::parse;
 
 /// Checks that bytes after a complete response do not change it.
-pub(crate) fn response(bytes: &[u8]) {
+pub fn response(bytes: &[u8]) {
     if let Ok(Some(parsed)) = parse(bytes) {
         let extended = [bytes, b"\r\n\r\n"].concat();
         let reparsed = parse(&extended)

@@ -10,7 +10,7 @@ use netlink_bindings::utils::{
     chop_header, finalize_nested_header, push_header, push_nested_header,
 };
 
-use crate::rules::model::{Action, CmpOp, Family, Match, Rule, Transport};
+use crate::model::{Action, CmpOp, Family, Match, Rule, Transport};
 
 const REGISTER: u32 = 1;
 const VERDICT_REGISTER: u32 = 0;
@@ -265,6 +265,7 @@ fn lower_action(action: &Action, exprs: &mut Vec<Expression>) {
             ));
             exprs.extend(set_tcp(TCP_URGENT, &tag.urgent.to_be_bytes()));
         }
+        Action::Masquerade => exprs.push(expression("masq", [])),
         Action::Snat(address) => {
             let family = match address {
                 IpAddr::V4(_) => libc::NFPROTO_IPV4,

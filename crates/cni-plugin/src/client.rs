@@ -1,20 +1,21 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Minimal blocking HTTP client for the agent's Unix socket, with a deadline. The plugin makes one request per process,
-//! so it needs no async runtime.
+//! Minimal blocking HTTP client for the agent's Unix socket, with a deadline. A plugin makes few requests, one at a
+//! time, so it needs no async runtime.
 
-pub(crate) mod fuzzing;
+#[doc(hidden)]
+pub mod fuzzing;
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Larger than any response of the agent.
-const MAX_RESPONSE_SIZE: usize = 64 * 1024;
+/// Larger than any response of an agent. The longest lists the attachments that a GC has deleted.
+const MAX_RESPONSE_SIZE: usize = 4 * 1024 * 1024;
 const MAX_HEADERS: usize = 32;
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum AgentError {
+pub enum AgentError {
     #[error("no agent at {socket}: {cause}")]
     Unreachable { socket: String, cause: io::Error },
     #[error("the agent did not respond within {0:?}")]
@@ -28,7 +29,7 @@ pub(crate) enum AgentError {
 }
 
 /// Sends one request and returns the response body if the status is 200.
-pub(crate) fn call_agent(
+pub fn call_agent(
     socket: &Path,
     method: &str,
     path: &str,
