@@ -6,7 +6,7 @@
 //!
 //! | modules | job |
 //! |---|---|
-//! | `kubernetes`, `secret`, `gateway_api`, `istio` | the API types, all exported from the crate root |
+//! | `kubernetes`, `secret`, `gateway_api`, `istio`, `cilium` | the API types, all exported from the crate root |
 //! | [`linkerd`] | Linkerd's API types and annotations |
 //! | `open_enum`, `defect` | how those types keep unknown values, and record what was dropped |
 //! | `object`, `packed` | the table of kinds, keys, and an object of any kind, typed or compact |
@@ -15,6 +15,7 @@
 //! | `documents` | one-shot loader of manifest files for CLI commands |
 //! | `schema`, `crds` | tests that generate the CRDs of `deploy/base` from the types |
 
+mod cilium;
 #[cfg(test)]
 mod crds;
 mod defect;
@@ -34,6 +35,7 @@ mod secret;
 mod status_patch;
 mod tree;
 
+pub use cilium::{CIDRGroupSpec, CiliumCIDRGroup};
 pub use defect::{Defect, Loss, UnknownFields};
 pub use documents::{Document, Documents};
 pub use event::{Batch, Event, Events};

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::cilium::CiliumCIDRGroup;
 use crate::defect::Defect;
 use crate::gateway_api::*;
 use crate::istio::*;
@@ -132,9 +133,11 @@ macro_rules! status {
 
 macro_rules! objects {
     (all { $( $kind:ident, $($row:tt),+; )+ } advisory { $( $advisory:ident, $($advisory_row:tt),+; )+ }
-     linkerd { $( $linkerd:ident, $($linkerd_row:tt),+; )+ } by_name { $($by_name:tt)+ }) => {
+     linkerd { $( $linkerd:ident, $($linkerd_row:tt),+; )+ } cilium { $( $cilium:ident, $($cilium_row:tt),+; )+ }
+     by_name { $($by_name:tt)+ }) => {
         objects! {
-            $( $kind, $($row),+; )+ $( $advisory, $($advisory_row),+; )+ $( $linkerd, $($linkerd_row),+; )+ $($by_name)+
+            $( $kind, $($row),+; )+ $( $advisory, $($advisory_row),+; )+ $( $linkerd, $($linkerd_row),+; )+
+            $( $cilium, $($cilium_row),+; )+ $($by_name)+
         }
 
         impl Kind {
@@ -145,6 +148,8 @@ macro_rules! objects {
             pub const ADVISORY: &[Self] = &[ $( Self::$advisory, )+ ];
             /// Linkerd's kinds. They are not in [`Self::ALL`], and are watched only if Linkerd support is enabled.
             pub const LINKERD: &[Self] = &[ $( Self::$linkerd, )+ ];
+            /// Cilium's kinds. They are not in [`Self::ALL`], and are watched only if CIDR groups are enabled.
+            pub const CILIUM: &[Self] = &[ $( Self::$cilium, )+ ];
         }
     };
     ($( $kind:ident, $plural:literal, $scope:ident, $status:ident, $group:literal, [$($version:literal),+]; )+) => {
@@ -303,6 +308,9 @@ objects! {
         HTTPLocalRateLimitPolicy, "httplocalratelimitpolicies", Namespace, with_status, "policy.linkerd.io", ["v1alpha1"];
         ServiceProfile, "serviceprofiles", Namespace, without_status, "linkerd.io", ["v1alpha2", "v1alpha1"];
     }
+    cilium {
+        CiliumCIDRGroup, "ciliumcidrgroups", Cluster, without_status, "cilium.io", ["v2", "v2alpha1"];
+    }
     // In no list: only the objects that a gateway or a plugin refers to are read from an API server.
     by_name {
         Secret, "secrets", Namespace, without_status, "", ["v1"];
@@ -315,7 +323,7 @@ pub(crate) const SECURITY_GROUP: &str = "security.istio.io";
 macro_rules! defects {
     ($($kind:ident),+) => {
         impl Object {
-            /// The fields that were dropped or converted during decoding. Only Istio's and Linkerd's kinds store these;
+            /// The fields that were dropped or converted during decoding. Only Istio's, Linkerd's and Cilium's kinds store these;
             /// for other kinds they are in the source's problems.
             pub fn defects(&self) -> &[Defect] {
                 match self {
@@ -355,13 +363,14 @@ defects!(
     MeshTLSAuthentication,
     NetworkAuthentication,
     ServerAuthorization,
-    ServiceProfile
+    ServiceProfile,
+    CiliumCIDRGroup
 );
 
 impl Kind {
     /// The kinds of all lists.
     pub fn listed() -> impl Iterator<Item = Self> {
-        [Self::ALL, Self::ADVISORY, Self::LINKERD]
+        [Self::ALL, Self::ADVISORY, Self::LINKERD, Self::CILIUM]
             .into_iter()
             .flatten()
             .copied()
@@ -382,7 +391,7 @@ impl Kind {
         }
     }
 
-    /// The kind in [`Self::ALL`] or [`Self::LINKERD`] with this name.
+    /// The listed kind with this name, unless it is advisory.
     pub fn from_name(name: &str) -> Option<Self> {
         Self::listed().find(|kind| !kind.is_advisory() && kind.as_str() == name)
     }

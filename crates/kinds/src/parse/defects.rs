@@ -6,8 +6,8 @@ use crate::istio::{AuthorizationPolicy, RuleFrom, RuleTo};
 use crate::object::Kind;
 use crate::tree::{IgnoredField, Node, Step, Value, field_path};
 
-/// The ignored keys that are configuration errors: those at the top level, in the metadata, and in the spec of Istio's
-/// and Linkerd's kinds. The other kinds' specs have valid fields that are not read.
+/// The ignored keys that are configuration errors: those at the top level, in the metadata, and in the spec of Istio's,
+/// Linkerd's and Cilium's kinds. The other kinds' specs have valid fields that are not read.
 pub(super) fn unknown_keys(kind: Kind, ignored: Vec<IgnoredField>) -> impl Iterator<Item = Defect> {
     ignored
         .into_iter()
@@ -17,7 +17,8 @@ pub(super) fn unknown_keys(kind: Kind, ignored: Vec<IgnoredField>) -> impl Itera
             };
             let is_error = match section.as_str() {
                 "apiVersion" | "kind" | "status" => false,
-                "spec" => kind.is_linkerd() || (kind.is_istio() && !kind.is_advisory()),
+                "spec" if kind.is_istio() => !kind.is_advisory(),
+                "spec" => kind.is_linkerd() || Kind::CILIUM.contains(&kind),
                 "metadata" => path.len() == 2,
                 _ => path.len() == 1,
             };
