@@ -1,0 +1,24 @@
+# SPDX-License-Identifier: Apache-2.0
+# Turns on pod addresses in the mode cluster-pool, and LoadBalancer addresses: see docs/reference/ipam.md.
+# The chart is generated from the resources: run `BLESS=1 cargo test -p e2e --lib chart` after changing one.
+apiVersion: kustomize.config.k8s.io/v1alpha1
+kind: Component
+components:
+- services
+resources:
+- operator-rbac.yaml
+- agent.yaml
+patches:
+- patch: |-
+    apiVersion: apps/v1
+    kind: Deployment
+    metadata: {name: ipam-operator, namespace: istio-system}
+    spec:
+      template:
+        spec:
+          containers:
+          - name: ipam
+            env:
+            - {name: CILIUM_IPAM, value: cluster-pool}
+            - {name: CILIUM_CLUSTER_POOL_IPV4_CIDR, value: 10.0.0.0/8}
+            - {name: CILIUM_CLUSTER_POOL_IPV4_MASK_SIZE, value: "24"}
