@@ -1,0 +1,30 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Cilium's IPAM resources and the Kubernetes objects that they refer to, with only the fields that are used.
+//!
+//! Unknown fields are dropped when an object is read, so objects are written with patches. Empty fields are not
+//! serialized.
+
+mod block;
+mod cilium_node;
+mod eni;
+mod fields;
+mod kubernetes;
+mod pod_pool;
+mod selector;
+
+pub use block::Block;
+pub use cilium_node::*;
+pub use eni::*;
+pub use fields::{is_default, unknown_fields};
+pub use kubernetes::*;
+pub use pod_pool::*;
+pub use selector::{LabelSelector, Requirement, SelectorError, is_subdomain};
+
+/// The pool of pods that name none, unless the agent has another default.
+pub const DEFAULT_POOL: &str = "default";
+/// On a CiliumNode: the mode of the Culvert agent that runs on the node. Cilium's own agent does not set it.
+pub const MODE_ANNOTATION: &str = "culvert.io/ipam-mode";
+/// On a CiliumNode: `true` makes the operator skip it.
+pub const IGNORE_ANNOTATION: &str = "ipam.cilium.io/ignore";
+/// On a CiliumPodIPPool: `true` keeps the source addresses of its pods.
+pub const SKIP_MASQUERADE_ANNOTATION: &str = "ipam.cilium.io/skip-masquerade";

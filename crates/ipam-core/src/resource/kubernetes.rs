@@ -1,0 +1,207 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The fields of Kubernetes' own objects that address management reads.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+use super::fields::is_default;
+
+/// An object's `metadata`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Metadata {
+    /// The object's name.
+    #[serde(skip_serializing_if = "is_default")]
+    pub name: String,
+    /// Empty for a cluster-scoped object.
+    #[serde(skip_serializing_if = "is_default")]
+    pub namespace: String,
+    /// Differs between objects that had the same name.
+    #[serde(skip_serializing_if = "is_default")]
+    pub uid: String,
+    /// The precondition for a write.
+    #[serde(skip_serializing_if = "is_default")]
+    pub resource_version: String,
+    /// Increases with each change of `spec`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub generation: i64,
+    /// RFC 3339 in UTC, so text order is time order.
+    #[serde(skip_serializing_if = "is_default")]
+    pub creation_timestamp: Option<String>,
+    /// Set while the object is being deleted.
+    #[serde(skip_serializing_if = "is_default")]
+    pub deletion_timestamp: Option<String>,
+    /// The labels.
+    #[serde(skip_serializing_if = "is_default")]
+    pub labels: BTreeMap<String, String>,
+    /// The annotations.
+    #[serde(skip_serializing_if = "is_default")]
+    pub annotations: BTreeMap<String, String>,
+    /// The objects with which this one is deleted.
+    #[serde(skip_serializing_if = "is_default")]
+    pub owner_references: Vec<OwnerReference>,
+}
+
+impl Metadata {
+    /// The value of an annotation. An empty value counts as absent.
+    pub fn annotation(&self, key: &str) -> Option<&str> {
+        self.annotations
+            .get(key)
+            .map(String::as_str)
+            .filter(|value| !value.is_empty())
+    }
+}
+
+/// An entry of `metadata.ownerReferences`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct OwnerReference {
+    /// The owner's group and version.
+    #[serde(skip_serializing_if = "is_default")]
+    pub api_version: String,
+    /// The owner's kind.
+    #[serde(skip_serializing_if = "is_default")]
+    pub kind: String,
+    /// The owner's name.
+    #[serde(skip_serializing_if = "is_default")]
+    pub name: String,
+    /// The owner's UID.
+    #[serde(skip_serializing_if = "is_default")]
+    pub uid: String,
+}
+
+/// A Node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Node {
+    /// Its metadata.
+    #[serde(skip_serializing_if = "is_default")]
+    pub metadata: Metadata,
+    /// Its `spec`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub spec: NodeSpec,
+    /// Its `status`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub status: NodeStatus,
+}
+
+/// A Node's `spec`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeSpec {
+    /// The first of `pod_cidrs`.
+    #[serde(rename = "podCIDR", skip_serializing_if = "is_default")]
+    pub pod_cidr: Option<IpNet>,
+    /// The blocks that Kubernetes assigned, at most one per family.
+    #[serde(rename = "podCIDRs", skip_serializing_if = "is_default")]
+    pub pod_cidrs: Vec<IpNet>,
+    /// The cloud's name for the machine.
+    #[serde(rename = "providerID", skip_serializing_if = "is_default")]
+    pub provider_id: String,
+    /// The taints.
+    #[serde(skip_serializing_if = "is_default")]
+    pub taints: Vec<Taint>,
+}
+
+/// A taint of a Node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Taint {
+    /// The key.
+    #[serde(skip_serializing_if = "is_default")]
+    pub key: String,
+    /// The value.
+    #[serde(skip_serializing_if = "is_default")]
+    pub value: String,
+    /// For example, `NoSchedule`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub effect: String,
+}
+
+/// A Node's `status`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeStatus {
+    /// Its addresses and host names.
+    #[serde(skip_serializing_if = "is_default")]
+    pub addresses: Vec<NodeAddress>,
+}
+
+/// An address or host name of a Node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeAddress {
+    /// For example, `InternalIP`, `ExternalIP` or `Hostname`.
+    #[serde(rename = "type", skip_serializing_if = "is_default")]
+    pub kind: String,
+    /// The address or name.
+    #[serde(skip_serializing_if = "is_default")]
+    pub address: String,
+}
+
+impl NodeAddress {
+    /// The address, unless it is a name.
+    pub fn ip(&self) -> Option<IpAddr> {
+        self.address.parse().ok()
+    }
+}
+
+/// A Pod.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Pod {
+    /// Its metadata.
+    #[serde(skip_serializing_if = "is_default")]
+    pub metadata: Metadata,
+    /// Its `spec`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub spec: PodSpec,
+    /// Its `status`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub status: PodStatus,
+}
+
+/// A Pod's `spec`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct PodSpec {
+    /// Empty until the pod is scheduled.
+    #[serde(skip_serializing_if = "is_default")]
+    pub node_name: String,
+    /// Whether the pod uses the node's addresses.
+    #[serde(skip_serializing_if = "is_default")]
+    pub host_network: bool,
+}
+
+/// A Pod's `status`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PodStatus {
+    /// For example, `Pending` or `Running`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub phase: String,
+    /// At most one address per family.
+    #[serde(rename = "podIPs", skip_serializing_if = "is_default")]
+    pub pod_ips: Vec<PodIp>,
+}
+
+/// An entry of `status.podIPs`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PodIp {
+    /// The address.
+    #[serde(skip_serializing_if = "is_default")]
+    pub ip: String,
+}
+
+/// A Namespace.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Namespace {
+    /// Its metadata.
+    #[serde(skip_serializing_if = "is_default")]
+    pub metadata: Metadata,
+}
