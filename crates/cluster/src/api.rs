@@ -10,6 +10,7 @@
 //! invalid one does not affect the others.
 
 mod cache;
+mod raw;
 mod spec;
 mod stream;
 mod watch;
@@ -23,7 +24,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 pub use cache::WatchUpdate;
-pub use spec::WatchSpec;
+pub use raw::{RawEvent, Resource, watch_raw};
+pub use spec::{Filter, Projection, WatchSpec, percent_encode};
 pub use watch::Watch;
 
 use crate::client::{Client, Connection};

@@ -6,9 +6,10 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `api` | the API server source: a watcher per kind, and a cache that turns their updates into batches; a [`Watch`] has no cache |
+//! | `api` | the API server source: a watcher per kind, and a cache that turns their updates into batches; a [`Watch`] has no cache, and [`watch_raw`] no types |
 //! | `directory` | the directory source: inotify, and the state of the manifest files |
 //! | `client` | connection settings and requests to the API server |
+//! | [`lease`] | leader election |
 //! | [`status`] | writes status to the API server or to status files |
 //! | `overlay` | the format of status files, and how they are merged into objects |
 //!
@@ -21,11 +22,15 @@ mod directory;
 mod format_v1;
 #[doc(hidden)]
 pub mod fuzzing;
+pub mod lease;
 mod overlay;
 mod source;
 pub mod status;
 
-pub use api::{Api, Watch, WatchSpec, WatchUpdate};
+pub use api::{
+    Api, Filter, Projection, RawEvent, Resource, Watch, WatchSpec, WatchUpdate, percent_encode,
+    watch_raw,
+};
 pub use client::{Client, Connection, ConnectionError, Credentials, RequestError};
 pub use directory::Directory;
 pub use kinds::{

@@ -14,10 +14,26 @@ pub struct WatchSpec {
 }
 
 /// The parts of an object to request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Projection {
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Projection {
+    /// The whole object.
+    #[default]
     Full,
+    /// Its metadata only.
     Metadata,
+}
+
+/// Which objects of a resource to watch. The default is all of them, in full.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Filter {
+    /// The only namespace to watch.
+    pub namespace: Option<String>,
+    /// A field selector.
+    pub fields: Option<String>,
+    /// A label selector.
+    pub labels: Option<String>,
+    /// The parts of each object.
+    pub projection: Projection,
 }
 
 impl WatchSpec {
@@ -37,6 +53,15 @@ impl WatchSpec {
         Self {
             projection: Projection::Metadata,
             ..Self::all(kind)
+        }
+    }
+
+    pub(super) fn filter(&self) -> Filter {
+        Filter {
+            namespace: self.namespace.clone(),
+            fields: self.fields.clone(),
+            labels: self.labels.clone(),
+            projection: self.projection,
         }
     }
 
@@ -106,7 +131,8 @@ pub(crate) fn crd_path(kind: Kind) -> Option<String> {
     (!built_in).then(|| format!("{CRDS}/{}.{}", kind.plural(), kind.group()))
 }
 
-fn percent_encode(text: &str) -> String {
+/// Encodes a segment of a URL path.
+pub fn percent_encode(text: &str) -> String {
     let mut encoded = String::with_capacity(text.len());
     for byte in text.bytes() {
         match byte {

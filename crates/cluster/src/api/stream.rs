@@ -13,13 +13,13 @@ use http::header::ACCEPT;
 use http::{HeaderValue, Request, Response};
 use kinds::ObjectMeta;
 use kube::client::Body;
-use kube::core::{ApiResource, DynamicResourceScope, GroupVersionKind};
+use kube::core::{ApiResource, DynamicResourceScope};
 use kube::runtime::watcher;
 use serde::{Deserialize, Deserializer, de};
 use serde_json::value::RawValue;
 use tokio::sync::Notify;
 
-use super::spec::{Projection, WatchSpec};
+use super::spec::{Filter, Projection};
 use crate::client::{Client, RequestError, error_chain};
 
 const MAX_PAGE_BYTES: usize = 64 << 20;
@@ -43,26 +43,24 @@ pub(super) enum StreamError {
     Malformed(RequestError),
 }
 
-/// Lists and then watches the objects in an API version. `watching` is notified whenever the server accepts a watch.
+/// Lists and then watches the objects of a resource. `watching` is notified whenever the server accepts a watch.
 pub(super) fn open(
     client: &Client,
-    spec: &WatchSpec,
-    version: &str,
+    resource: &ApiResource,
+    filter: &Filter,
     page_size: u32,
     watching: Arc<Notify>,
 ) -> impl Stream<Item = Result<watcher::Event<RawObject>, StreamError>> + use<> {
-    let (client, projection) = (client.clone(), spec.projection);
+    let (client, projection) = (client.clone(), filter.projection);
     let send = move |request| send(client.clone(), request, projection, watching.clone());
     let client = kube::Client::new(tower::service_fn(send), "");
-    let kind = GroupVersionKind::gvk(spec.kind.group(), version, spec.kind.name());
-    let resource = ApiResource::from_gvk_with_plural(&kind, spec.kind.plural());
-    let api = match &spec.namespace {
-        Some(namespace) => kube::Api::namespaced_with(client, namespace, &resource),
-        None => kube::Api::all_with(client, &resource),
+    let api = match &filter.namespace {
+        Some(namespace) => kube::Api::namespaced_with(client, namespace, resource),
+        None => kube::Api::all_with(client, resource),
     };
     let config = watcher::Config {
-        label_selector: spec.labels.clone(),
-        field_selector: spec.fields.clone(),
+        label_selector: filter.labels.clone(),
+        field_selector: filter.fields.clone(),
         timeout: Some(WATCH_TIMEOUT_SECONDS),
         page_size: Some(page_size),
         ..watcher::Config::default()

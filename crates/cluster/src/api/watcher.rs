@@ -21,6 +21,7 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use http::Request;
 use kinds::{Kind, PackedObject, Severity, parse};
+use kube::core::{ApiResource, GroupVersionKind};
 use kube::runtime::watcher::Event;
 use serde::Deserialize;
 use tokio::sync::{Notify, mpsc};
@@ -31,13 +32,13 @@ use super::spec::{Projection, WatchSpec, crd_path, group_path};
 use super::stream::{self, ACCEPT_METADATA, RawObject, StreamError, jittered};
 use crate::client::{Client, RequestError};
 
-const PAGE_SIZE: u32 = 250;
+pub(super) const PAGE_SIZE: u32 = 250;
 const MAX_DISCOVERY_BYTES: usize = 4 << 20;
 /// How often to check whether a missing CRD has been installed.
 const CRD_POLL_INTERVAL: Duration = Duration::from_secs(4);
 /// The same for advisory kinds, which most clusters never install.
 const ADVISORY_CRD_POLL_INTERVAL: Duration = Duration::from_secs(60);
-const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+pub(super) const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_min_delay(Duration::from_millis(100))
     .with_max_delay(Duration::from_secs(10))
     .without_max_times();
@@ -90,10 +91,12 @@ impl KindWatcher {
     /// Lists and watches, until an error requires a relist.
     async fn watch(&mut self, version: &str) {
         let watching = Arc::new(Notify::new());
+        let kind = self.spec.kind;
+        let name = GroupVersionKind::gvk(kind.group(), version, kind.name());
         let events = stream::open(
             &self.client,
-            &self.spec,
-            version,
+            &ApiResource::from_gvk_with_plural(&name, kind.plural()),
+            &self.spec.filter(),
             self.page_size,
             watching.clone(),
         );
