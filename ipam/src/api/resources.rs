@@ -1,0 +1,85 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The resources that this program uses, and the key of an object.
+
+use std::fmt;
+
+pub use cluster::Resource;
+use serde::Deserialize;
+
+pub const NODES: Resource = resource("", &["v1"], "Node", "nodes");
+pub const PODS: Resource = resource("", &["v1"], "Pod", "pods");
+pub const NAMESPACES: Resource = resource("", &["v1"], "Namespace", "namespaces");
+pub const SERVICES: Resource = resource("", &["v1"], "Service", "services");
+pub const EVENTS: Resource = resource("", &["v1"], "Event", "events");
+pub const ENDPOINT_SLICES: Resource = resource(
+    "discovery.k8s.io",
+    &["v1"],
+    "EndpointSlice",
+    "endpointslices",
+);
+pub const LEASES: Resource = resource("coordination.k8s.io", &["v1"], "Lease", "leases");
+pub const CILIUM_NODES: Resource = resource("cilium.io", &["v2"], "CiliumNode", "ciliumnodes");
+pub const POD_IP_POOLS: Resource = resource(
+    "cilium.io",
+    &["v2", "v2alpha1"],
+    "CiliumPodIPPool",
+    "ciliumpodippools",
+);
+pub const LOAD_BALANCER_IP_POOLS: Resource = resource(
+    "cilium.io",
+    &["v2", "v2alpha1"],
+    "CiliumLoadBalancerIPPool",
+    "ciliumloadbalancerippools",
+);
+pub const L2_ANNOUNCEMENT_POLICIES: Resource = resource(
+    "cilium.io",
+    &["v2", "v2alpha1"],
+    "CiliumL2AnnouncementPolicy",
+    "ciliuml2announcementpolicies",
+);
+
+const fn resource(
+    group: &'static str,
+    versions: &'static [&'static str],
+    kind: &'static str,
+    plural: &'static str,
+) -> Resource {
+    Resource {
+        group,
+        versions,
+        kind,
+        plural,
+    }
+}
+
+/// Identifies an object of a resource. It deserializes from the object's `metadata`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
+#[serde(default)]
+pub struct Key {
+    /// Empty if the resource is cluster-scoped.
+    pub namespace: String,
+    pub name: String,
+}
+
+impl Key {
+    pub fn new(namespace: impl Into<String>, name: impl Into<String>) -> Self {
+        Self {
+            namespace: namespace.into(),
+            name: name.into(),
+        }
+    }
+
+    /// The key of a cluster-scoped object.
+    pub fn cluster(name: impl Into<String>) -> Self {
+        Self::new("", name)
+    }
+}
+
+impl fmt::Display for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &*self.namespace {
+            "" => f.write_str(&self.name),
+            namespace => write!(f, "{namespace}/{}", self.name),
+        }
+    }
+}

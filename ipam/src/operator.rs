@@ -1,0 +1,131 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The operator: waits to become the leader, then runs the controllers that its settings enable.
+//!
+//! It uses the Lease of Cilium's operator, so at most one of the two is active. Controllers start after the election,
+//! so they begin with current lists, and the process exits when it loses the Lease.
+
+use std::pin::{Pin, pin};
+
+use anyhow::anyhow;
+use cluster::lease::{Election, LeaseSpec, LeaseTimes};
+use futures_util::future::try_join_all;
+use http::StatusCode;
+use ops::admin::{Routes, text};
+use ops::env_vars::{Reader, Variable, variable};
+use tokio::sync::oneshot;
+use tracing::info;
+
+use crate::api::{Api, MANAGER};
+use crate::daemon::{Common, Context, Daemon, lease_times};
+use crate::services;
+
+const LEASE_NAME: &str = "cilium-operator-resource-lock";
+
+pub(crate) const DAEMON: Daemon<Config> = Daemon {
+    usage: "Assigns blocks of addresses to nodes, and addresses to Services\n\nUsage: ipam operator [OPTIONS]",
+    admin: "[::]:9234",
+    variables,
+    read: Config::read,
+};
+
+pub(crate) struct Config {
+    lease: LeaseTimes,
+    services: services::Config,
+}
+
+#[rustfmt::skip]
+fn variables() -> Vec<Variable> {
+    let mut table = Vec::new();
+    table.extend(services::variables());
+    table.extend([
+        variable("CILIUM_LEADER_ELECTION_LEASE_DURATION", "15s",
+            "How long other replicas wait for the leader to renew its Lease").flag("leader-election-lease-duration"),
+        variable("CILIUM_LEADER_ELECTION_RENEW_DEADLINE", "10s",
+            "How long the leader keeps writing without a renewal").flag("leader-election-renew-deadline"),
+        variable("CILIUM_LEADER_ELECTION_RETRY_PERIOD", "2s",
+            "Interval between attempts to acquire or renew the Lease").flag("leader-election-retry-period"),
+    ]);
+    table
+}
+
+impl Config {
+    fn read(reader: &mut Reader<'_>, common: &Common) -> Self {
+        let names = [
+            "CILIUM_LEADER_ELECTION_RETRY_PERIOD",
+            "CILIUM_LEADER_ELECTION_RENEW_DEADLINE",
+            "CILIUM_LEADER_ELECTION_LEASE_DURATION",
+        ];
+        Self {
+            lease: lease_times(reader, names),
+            services: services::Config::read(reader, common),
+        }
+    }
+}
+
+/// Runs until the drain, a controller's failure, or the loss of the Lease.
+pub(crate) async fn run(config: Config, context: Context) -> anyhow::Result<()> {
+    let api = context.connect().await?;
+    context.metrics.describe(
+        "culvert_leader",
+        "Whether this replica holds the leader Lease.",
+    );
+    context.serve_admin(Routes::new().get("/healthz", |_| text(StatusCode::OK, "ok\n")))?;
+    let host = nix::unistd::gethostname().unwrap_or_default();
+    let spec = LeaseSpec {
+        namespace: context.common.namespace.clone(),
+        name: LEASE_NAME.to_owned(),
+        identity: format!(
+            "{MANAGER}_{}_{:016x}",
+            host.display(),
+            rand::random::<u64>()
+        ),
+        manager: MANAGER,
+        times: config.lease,
+    };
+    info!(
+        namespace = spec.namespace,
+        name = spec.name,
+        "waiting for the Lease, which another replica or Cilium's operator may hold"
+    );
+    let (election, leadership) = Election::new(api.client().clone(), spec);
+    let (release, released) = oneshot::channel();
+    let election = election.run(
+        async {
+            if released.await.is_err() {
+                std::future::pending::<()>().await
+            }
+        },
+        |is_leader| metrics::gauge!("culvert_leader").set(f64::from(u8::from(is_leader))),
+    );
+    let election = ops::task::spawn("leader election", election);
+    let api = api.while_leading(leadership.clone());
+    let leading = async {
+        leadership.acquired().await;
+        let controllers = pin!(lead(config, &api, &context));
+        tokio::select! {
+            () = leadership.lost() => Err(anyhow!("lost the Lease {LEASE_NAME}")),
+            Err(error) = controllers => Err(error),
+        }
+    };
+    let result = tokio::select! {
+        result = leading => result,
+        () = context.drain.requested() => Ok(()),
+    };
+    // The next leader must not list objects that a write of this one can still change. It then waits for the expiry.
+    if !api.has_open_writes() && release.send(()).is_ok() {
+        election.await?;
+    }
+    result
+}
+
+/// Runs the controllers until one fails.
+async fn lead(config: Config, api: &Api, context: &Context) -> anyhow::Result<()> {
+    let mut controllers: Vec<Pin<Box<dyn Future<Output = anyhow::Result<()>> + '_>>> = Vec::new();
+    controllers.push(Box::pin(services::run(
+        config.services,
+        api.clone(),
+        context.metrics.clone(),
+    )));
+    try_join_all(controllers).await?;
+    Ok(())
+}
