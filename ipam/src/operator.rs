@@ -4,12 +4,19 @@
 //! It uses the Lease of Cilium's operator, so at most one of the two is active. Controllers start after the election,
 //! so they begin with current lists, and the process exits when it loses the Lease.
 
+mod blocks;
+mod gauges;
+mod node_gc;
+mod settings;
+
 use std::pin::{Pin, pin};
+use std::time::Duration;
 
 use anyhow::anyhow;
 use cluster::lease::{Election, LeaseSpec, LeaseTimes};
 use futures_util::future::try_join_all;
 use http::StatusCode;
+use ipam_core::Mode;
 use ops::admin::{Routes, text};
 use ops::env_vars::{Reader, Variable, variable};
 use tokio::sync::oneshot;
@@ -30,14 +37,19 @@ pub(crate) const DAEMON: Daemon<Config> = Daemon {
 
 pub(crate) struct Config {
     lease: LeaseTimes,
+    blocks: Option<settings::Settings>,
+    /// Zero disables the deletion of CiliumNodes.
+    nodes_gc_interval: Duration,
     services: services::Config,
 }
 
 #[rustfmt::skip]
 fn variables() -> Vec<Variable> {
-    let mut table = Vec::new();
+    let mut table = settings::variables();
     table.extend(services::variables());
     table.extend([
+        variable("CILIUM_NODES_GC_INTERVAL", "5m",
+            "How long a Node must be missing before its CiliumNode is deleted; 0s: never").flag("nodes-gc-interval"),
         variable("CILIUM_LEADER_ELECTION_LEASE_DURATION", "15s",
             "How long other replicas wait for the leader to renew its Lease").flag("leader-election-lease-duration"),
         variable("CILIUM_LEADER_ELECTION_RENEW_DEADLINE", "10s",
@@ -57,6 +69,8 @@ impl Config {
         ];
         Self {
             lease: lease_times(reader, names),
+            blocks: settings::Settings::read(reader, common),
+            nodes_gc_interval: reader.duration("CILIUM_NODES_GC_INTERVAL"),
             services: services::Config::read(reader, common),
         }
     }
@@ -92,7 +106,7 @@ pub(crate) async fn run(config: Config, context: Context) -> anyhow::Result<()> 
     let election = election.run(
         async {
             if released.await.is_err() {
-                std::future::pending::<()>().await
+                std::future::pending::<()>().await;
             }
         },
         |is_leader| metrics::gauge!("culvert_leader").set(f64::from(u8::from(is_leader))),
@@ -121,6 +135,12 @@ pub(crate) async fn run(config: Config, context: Context) -> anyhow::Result<()> 
 /// Runs the controllers until one fails.
 async fn lead(config: Config, api: &Api, context: &Context) -> anyhow::Result<()> {
     let mut controllers: Vec<Pin<Box<dyn Future<Output = anyhow::Result<()>> + '_>>> = Vec::new();
+    if let Some(settings) = config.blocks {
+        controllers.push(Box::pin(blocks::run(settings, api, context)));
+    }
+    if context.common.mode != Mode::None && !config.nodes_gc_interval.is_zero() {
+        controllers.push(Box::pin(node_gc::run(config.nodes_gc_interval, api)));
+    }
     controllers.push(Box::pin(services::run(
         config.services,
         api.clone(),
