@@ -32,7 +32,7 @@ use crate::lab::LabOptions;
 use crate::network::{link, routes};
 use crate::output::{OutputFormat, printable};
 use crate::state::{DiskMode, StateDir, process_start_time};
-use crate::topology::{Layout, Location, Node};
+use crate::topology::{Layout, Location, Node, PrimaryCni};
 use crate::workloads::traffic::client::run_client;
 use crate::workloads::traffic::server::serve;
 use crate::workloads::{cert_probe, hostile, native};
@@ -105,6 +105,10 @@ fn run(cli: Cli) -> Result<ExitCode> {
         CliCommand::Link { settings } => {
             let state = StateDir::for_lab(&environment.state_root()?, &name)?;
             let record = namespaces::join_lab(&state, JoinScope::MountsAndPids)?;
+            ensure!(
+                PrimaryCni::from(record.ipam) == PrimaryCni::Simulated,
+                "the link carries only the lab's own pod network; start the lab without --ipam"
+            );
             // Run as a child in the lab's pid namespace: entering network namespaces needs a /proc that lists the
             // process.
             let mut command = Command::new(&record.executable);
@@ -255,6 +259,7 @@ fn start(environment: &Environment, name: &str, up: &UpArgs) -> Result<ExitCode>
             let mut programs = binaries::BINARIES.to_vec();
             // For the dashboard, and to link clusters.
             programs.extend((!up.once).then_some("ambient"));
+            programs.extend(up.ipam.mode.iter().flat_map(|_| binaries::IPAM_BINARIES));
             let features = up.wasm.then_some(binaries::WASM);
             binaries::build_with_features(&programs, features.as_slice(), environment, &executable)?
         }
@@ -273,14 +278,15 @@ fn start(environment: &Environment, name: &str, up: &UpArgs) -> Result<ExitCode>
         layout: up.layout,
         keep: up.keep,
         disks: DiskMode::Shared,
-        api_server: up.api_server,
+        api_server: up.api_server || up.ipam.mode.is_some(),
     };
-    let environment = &match up.api_server {
+    let environment = &match options.api_server {
         true => crate::host::tools::with_gateway_api(environment)?,
         false => environment.clone(),
     };
     let variant = match up.linkerd {
         true => LabVariant::Linkerd,
+        false if up.ipam.mode.is_some() => LabVariant::Ipam(&up.ipam),
         false => LabVariant::Default,
     };
     let mut lab = Lab::start_with(environment, &options, variant, |line| eprintln!("  {line}"))?;
@@ -381,6 +387,7 @@ fn enter_lab(options: &LabOptions) -> Result<ExitCode> {
         if options.linkerd {
             command.arg("--linkerd");
         }
+        command.args(options.ipam.arguments());
         if let Some(dir) = &options.runtime {
             command.arg("--runtime").arg(dir);
         }

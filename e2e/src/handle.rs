@@ -35,6 +35,7 @@ pub use crate::host::HANG_TIMEOUT;
 use crate::host::environment::Environment;
 use crate::lab::LabEvent;
 use crate::lab::container::BinaryPaths;
+use crate::lab::ipam::IpamOptions;
 use crate::state::{DiskMode, StateDir};
 use crate::topology::{Layout, Node};
 
@@ -59,6 +60,8 @@ pub(crate) enum LabVariant<'a> {
     Default,
     /// The default, with Linkerd support.
     Linkerd,
+    /// The default, with address management.
+    Ipam(&'a IpamOptions),
     /// None: see [`crate::lab::LabOptions::runtime`].
     Empty(&'a Path),
 }
@@ -104,6 +107,15 @@ impl Lab {
         )
     }
 
+    /// Starts a lab in which `ipam` assigns addresses. It needs an API server.
+    pub fn start_with_ipam(
+        environment: &Environment,
+        start: &StartOptions,
+        ipam: &IpamOptions,
+    ) -> Result<Self> {
+        Self::start_with(environment, start, LabVariant::Ipam(ipam), |_progress| {})
+    }
+
     pub(crate) fn start_with(
         environment: &Environment,
         options: &StartOptions,
@@ -136,6 +148,12 @@ impl Lab {
         match variant {
             LabVariant::Default => &mut command,
             LabVariant::Linkerd => command.arg("--linkerd"),
+            LabVariant::Ipam(ipam) => {
+                for binary in crate::host::binaries::IPAM_BINARIES {
+                    binaries.mesh_binary(binary)?;
+                }
+                command.args(ipam.arguments())
+            }
             LabVariant::Empty(dir) => command.arg("--runtime").arg(dir),
         };
         if options.keep {

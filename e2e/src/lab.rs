@@ -11,6 +11,7 @@ pub mod cgroups;
 pub(crate) mod container;
 pub(crate) mod control_plane;
 mod controllers;
+pub mod ipam;
 mod kubelet;
 pub(crate) mod kubelet_server;
 pub(crate) mod last_good;
@@ -33,6 +34,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -43,12 +45,13 @@ use crate::lab::api_server::ApiServer;
 use crate::lab::cgroups::Cgroups;
 use crate::lab::container::BinaryPaths;
 use crate::lab::control_plane::ControlPlane;
+use crate::lab::ipam::IpamOptions;
 use crate::lab::kubelet::Kubelet;
 use crate::lab::linkerd::{Installation, LinkerdSupport};
 use crate::lab::objects::ObjectStore;
 use crate::lab::resolver::Resolver;
 use crate::state::{DiskMode, LabRecord, StateDir, process_start_time, write_json};
-use crate::topology::{Cluster, Layout};
+use crate::topology::{Cluster, Layout, PrimaryCni};
 use crate::{manifests, network};
 
 /// Options of the lab process.
@@ -81,6 +84,8 @@ pub struct LabOptions {
     /// Enable Linkerd support
     #[arg(long)]
     pub linkerd: bool,
+    #[command(flatten)]
+    pub ipam: IpamOptions,
     /// Start with an empty cluster. The executables `container` and `cni` in this directory run the mesh that is
     /// installed later
     #[arg(long, requires = "api_server")]
@@ -162,7 +167,7 @@ fn set_up_and_run(options: &LabOptions) -> Result<()> {
     }
     // The node agent recognises health checks by the process that makes them.
     launch::set_process_name("kubelet")?;
-    network::build(&state, options.layout)?;
+    network::build(&state, options.layout, options.ipam.mode.into())?;
     for cluster in options
         .layout
         .clusters()
@@ -182,6 +187,7 @@ fn set_up_and_run(options: &LabOptions) -> Result<()> {
         layout: options.layout,
         disks: options.disks,
         api_server: options.api_server,
+        ipam: options.ipam.mode,
     };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -213,6 +219,7 @@ async fn run_cluster(options: &LabOptions, state: &StateDir, record: &LabRecord)
 
     let issuer = Rc::new(TokenIssuer::generate()?);
     let layout = options.layout;
+    let primary = PrimaryCni::from(options.ipam.mode);
     let mesh = match options.runtime {
         Some(_) => MeshSource::InstalledLater,
         None => MeshSource::BuiltIn,
@@ -221,6 +228,12 @@ async fn run_cluster(options: &LabOptions, state: &StateDir, record: &LabRecord)
         true => LinkerdSupport::On,
         false => LinkerdSupport::Off,
     };
+    let mut redirect_env = ipam::redirect_environment(primary, &options.bin_dir);
+    redirect_env.extend(
+        options
+            .linkerd
+            .then(|| (linkerd::ENABLED, "true".to_owned())),
+    );
     let installation = options.linkerd.then(Installation::generate).transpose()?;
     let states = layout
         .clusters()
@@ -237,7 +250,10 @@ async fn run_cluster(options: &LabOptions, state: &StateDir, record: &LabRecord)
         };
         write_json(&state.jwks(), &issuer.jwks()?)?;
         issuer.save(state.root())?;
-        apply_built_in(&objects, state.cluster(), layout, mesh, linkerd).await?;
+        apply_built_in(&objects, state.cluster(), layout, mesh, &redirect_env).await?;
+        if let Some(server) = servers.get(index) {
+            ipam::deploy(server.admin(), &state, &options.ipam).await?;
+        }
         if let Some(installation) = &installation {
             objects
                 .apply("linkerd.yaml", &installation.manifest()?)
@@ -305,11 +321,17 @@ async fn run_cluster(options: &LabOptions, state: &StateDir, record: &LabRecord)
             tasks.push(controllers::start(state.clone()).await?);
         }
         if mesh == MeshSource::BuiltIn {
-            tasks.push(services::start(state.clone(), layout, objects.clone())?);
+            tasks.push(services::start(
+                state.clone(),
+                layout,
+                options.ipam.mode,
+                objects.clone(),
+            )?);
         }
         kubelets.push(Kubelet::start(
             state,
             layout,
+            primary,
             binaries.clone(),
             objects,
             cgroups.clone(),
@@ -343,13 +365,13 @@ async fn run_cluster(options: &LabOptions, state: &StateDir, record: &LabRecord)
     Ok(())
 }
 
-/// Applies the built-in manifests for a cluster's nodes and for its network.
+/// Applies the built-in manifests for a cluster's nodes and for its network. The node agents also get `redirect_env`.
 async fn apply_built_in(
     objects: &ObjectStore,
     cluster: Cluster,
     layout: Layout,
     mesh: MeshSource,
-    linkerd: LinkerdSupport,
+    redirect_env: &[(&str, String)],
 ) -> Result<()> {
     for (name, text) in manifests::BUILT_IN {
         if mesh == MeshSource::InstalledLater && name != "cluster.yaml" {
@@ -357,10 +379,7 @@ async fn apply_built_in(
         }
         let text = manifests::on_nodes(text, layout.nodes(cluster))
             .with_context(|| format!("built-in {name}"))?;
-        let text = match linkerd {
-            LinkerdSupport::On => linkerd::enable_agents(&text)?,
-            LinkerdSupport::Off => text,
-        };
+        let text = with_redirect_env(text, redirect_env)?;
         objects
             .apply(name, &text)
             .await
@@ -373,6 +392,24 @@ async fn apply_built_in(
             .with_context(|| format!("built-in {name}"))?;
     }
     Ok(())
+}
+
+/// Adds environment variables to the node agents of a manifest.
+fn with_redirect_env(manifest: String, variables: &[(&str, String)]) -> Result<String> {
+    if variables.is_empty() {
+        return Ok(manifest);
+    }
+    let mut documents = manifests::documents(&manifest)?;
+    for document in &mut documents {
+        if let Some(container) = document.pointer_mut("/spec/containers/0")
+            && container["image"] == "culvert/redirect"
+            && let Some(env) = container["env"].as_array_mut()
+        {
+            let entries = variables.iter();
+            env.extend(entries.map(|(name, value)| json!({"name": name, "value": value})));
+        }
+    }
+    Ok(linkerd::to_manifest(&documents))
 }
 
 const START_TIMEOUT: Duration = Duration::from_secs(180);

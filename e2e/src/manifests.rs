@@ -85,7 +85,7 @@ pub enum Outcome {
     Created,
     Configured,
     Unchanged,
-    /// The mesh does not support the kind, so the object was not sent to the API server.
+    /// Nothing in this lab supports the kind, so the object was not stored.
     Skipped,
 }
 
@@ -115,6 +115,7 @@ pub(crate) fn apply_input(directory: &Path, input: &Input) -> Result<Vec<Applied
             Labels::preserve(old, &mut document).with_context(|| key.to_string())?;
         }
         let outcome = match &old {
+            _ if key.kind.is_for_ipam() => Outcome::Skipped,
             None => Outcome::Created,
             Some(old) if *old == document => Outcome::Unchanged,
             Some(_) => Outcome::Configured,
@@ -122,7 +123,7 @@ pub(crate) fn apply_input(directory: &Path, input: &Input) -> Result<Vec<Applied
         stored.push((path, document, Applied { key, outcome }));
     }
     for (path, document, applied) in &stored {
-        if applied.outcome != Outcome::Unchanged {
+        if matches!(applied.outcome, Outcome::Created | Outcome::Configured) {
             store(path, document)?;
         }
     }

@@ -26,7 +26,9 @@ use rtnetlink::{
 };
 
 use crate::state::StateDir;
-use crate::topology::{Cluster, IpPair, Layout, Location, Node, POD_PREFIX, external, resolver};
+use crate::topology::{
+    Cluster, IpPair, Layout, Location, Node, POD_PREFIX, PrimaryCni, external, resolver,
+};
 
 /// The bridge of a node's pods, and the bridge between the nodes.
 pub(crate) const POD_BRIDGE: &str = "cni0";
@@ -41,21 +43,15 @@ const PORT_RANGE: &str = "20000 60999";
 
 /// Creates the namespaces of the nodes, the control planes, the DNS server and the external host, connected by a bridge
 /// in the namespace of the calling process.
-pub fn build(state: &StateDir, layout: Layout) -> Result<()> {
+pub fn build(state: &StateDir, layout: Layout, primary: PrimaryCni) -> Result<()> {
     let lab_netns = Netns::current().context("the lab's own network namespace")?;
-    apply_sysctls(&lab_netns)?;
-    with_netlink(&lab_netns, async |netlink| {
-        netlink
-            .link()
-            .add(LinkBridge::new(LINK_BRIDGE).up().build())
-            .execute()
-            .await
-            .context("the bridge between the nodes")
-    })?;
+    add_link_bridge(&lab_netns)?;
     for node in Node::ALL {
         let netns = create(&state.netns(&Location::Node(node)))?;
         attach_to_link(&lab_netns, &netns, &format!("to-{node}"), node.uplink())?;
-        configure_node(&netns, node, layout)?;
+        if primary == PrimaryCni::Simulated {
+            configure_node(&netns, node, layout)?;
+        }
     }
     let pods_of = |cluster| -> Vec<(IpPair, Node)> {
         let nodes = layout.nodes(cluster).iter();
@@ -85,10 +81,31 @@ pub fn build(state: &StateDir, layout: Layout) -> Result<()> {
     let (host, routes) = (Location::External, pods_of(Cluster::First));
     attach_host(state, &lab_netns, &host, "to-external", external(), routes)?;
     // `connect` needs a route to a load balancer or a Service. Their rules, or a ztunnel's, then replace the destination.
-    let netns = Netns::open(state.netns(&host)).context("the external host's namespace")?;
-    with_netlink(&netns, async |netlink| {
-        let uplink = link_index(&netlink, UPLINK).await?;
-        route_via(&netlink, None, Node::A.uplink(), uplink).await
+    let mut default_routes = vec![host];
+    if primary == PrimaryCni::Ipam {
+        // Only the nodes know where a pod's address is.
+        default_routes.extend([Location::Resolver, Location::ControlPlane(Cluster::First)]);
+    }
+    for location in default_routes {
+        let netns = Netns::open(state.netns(&location)).context("a host's namespace")?;
+        with_netlink(&netns, async |netlink| {
+            let uplink = link_index(&netlink, UPLINK).await?;
+            route_via(&netlink, None, Node::A.uplink(), uplink).await
+        })?;
+    }
+    Ok(())
+}
+
+/// Creates the bridge between the nodes in a new namespace.
+pub fn add_link_bridge(netns: &Netns) -> Result<()> {
+    apply_sysctls(netns)?;
+    with_netlink(netns, async |netlink| {
+        netlink
+            .link()
+            .add(LinkBridge::new(LINK_BRIDGE).up().build())
+            .execute()
+            .await
+            .context("the bridge between the nodes")
     })
 }
 
@@ -210,7 +227,7 @@ pub(crate) fn attach_pod(
     })
 }
 
-/// Removes a pod's veth pair from the node's side, if it exists.
+/// Removes a pod's veth pair by one of its ends, if it exists.
 pub(crate) fn detach_pod(node: &Netns, host_device: &str) -> Result<()> {
     let host = host_device.to_owned();
     with_netlink(node, async move |netlink| {
@@ -226,7 +243,13 @@ pub(crate) fn detach_pod(node: &Netns, host_device: &str) -> Result<()> {
     })
 }
 
-fn attach_to_link(lab_netns: &Netns, target: &Netns, name: &str, addresses: IpPair) -> Result<()> {
+/// Connects `target` to the bridge in `lab_netns`, through its `eth0`. `name` is the bridge's end of the veth pair.
+pub fn attach_to_link(
+    lab_netns: &Netns,
+    target: &Netns,
+    name: &str,
+    addresses: IpPair,
+) -> Result<()> {
     let fd = target.as_fd().as_raw_fd();
     let near = name.to_owned();
     with_netlink(lab_netns, async move |netlink| {
@@ -284,7 +307,7 @@ fn configure_node(netns: &Netns, node: Node, layout: Layout) -> Result<()> {
 }
 
 /// Applies the sysctls that every lab namespace needs before it has devices.
-fn apply_sysctls(netns: &Netns) -> Result<()> {
+pub fn apply_sysctls(netns: &Netns) -> Result<()> {
     in_namespace(netns, || {
         for family in ["all", "default"] {
             sysctl(&format!("net/ipv6/conf/{family}/disable_ipv6"), "0")?;

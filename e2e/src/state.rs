@@ -25,7 +25,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::host::environment::private_directory;
-use crate::topology::{Cluster, IpPair, Layout, Location, Node, PodName};
+use crate::topology::{Cluster, IpPair, IpamMode, Layout, Location, Node, PodName};
 
 /// The paths of one lab.
 #[derive(Debug, Clone)]
@@ -187,6 +187,16 @@ impl StateDir {
         self.root.join(node.name())
     }
 
+    /// The CNI configurations that agents install on a node, like `/etc/cni/net.d`.
+    pub fn cni_net_dir(&self, node: Node) -> PathBuf {
+        self.node(node).join("net.d")
+    }
+
+    /// The socket and state of a node's IPAM agent, like `/var/run/cilium`.
+    pub fn ipam_run_dir(&self, node: Node) -> PathBuf {
+        self.node(node).join("cilium")
+    }
+
     pub fn netns(&self, location: &Location) -> PathBuf {
         let dir = self.root.join("netns");
         match location {
@@ -331,6 +341,8 @@ pub struct LabRecord {
     /// Whether the lab has a real API server.
     #[serde(default)]
     pub api_server: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ipam: Option<IpamMode>,
 }
 
 /// Where the lab's files are stored.

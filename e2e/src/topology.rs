@@ -13,6 +13,7 @@
 //! Every IPv4 address has an IPv6 counterpart: 10.77.x.y is fd77:x::y.
 
 mod clusters;
+mod ipam;
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -22,6 +23,7 @@ use cluster::{Kind, ObjectKey};
 use serde::{Deserialize, Serialize};
 
 pub use self::clusters::{Cluster, Layout};
+pub use self::ipam::{IpamMode, PrimaryCni};
 
 /// The trust domain, cluster ID and system namespace of the lab's cluster.
 pub(crate) const TRUST_DOMAIN: &str = "cluster.local";

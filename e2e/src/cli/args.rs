@@ -12,6 +12,7 @@ use crate::bench::data_path::load::LoadArgs;
 use crate::control_plane::conformance;
 use crate::isolation::launch::Launch;
 use crate::lab::LabOptions;
+use crate::lab::ipam::IpamOptions;
 use crate::network::link::LinkConfig;
 use crate::output::OutputFormat;
 use crate::topology::{Layout, Node};
@@ -215,20 +216,22 @@ pub(super) struct UpArgs {
         long,
         value_enum,
         default_value = "one-cluster",
-        conflicts_with = "once"
+        conflicts_with_all = ["once", "ipam"]
     )]
     pub(super) layout: Layout,
     /// Keep the cluster's objects in a real API server, with Kubernetes' controllers (installed on first use, or from KUBEBUILDER_ASSETS)
     #[arg(long)]
     pub(super) api_server: bool,
     /// Enable Linkerd support, with a new trust anchor and issuer; sidecars run the proxy that LINKERD_PROXY names
-    #[arg(long, conflicts_with = "layout")]
+    #[arg(long, conflicts_with_all = ["layout", "ipam"])]
     pub(super) linkerd: bool,
+    #[command(flatten)]
+    pub(super) ipam: IpamOptions,
     /// Start without running the checks
     #[arg(long, conflicts_with = "once")]
     pub(super) no_tour: bool,
     /// Impair the link between the nodes, such as `delay=20ms,loss=1%` (see `e2e link --help`)
-    #[arg(long, value_name = "SETTINGS")]
+    #[arg(long, value_name = "SETTINGS", conflicts_with = "ipam")]
     pub(super) link: Option<LinkConfig>,
 }
 

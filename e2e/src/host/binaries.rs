@@ -21,6 +21,9 @@ pub const BINARIES: [&str; 5] = [
     "redirect-cni",
 ];
 
+/// The binaries for address management, which only a lab with `--ipam` needs.
+pub const IPAM_BINARIES: [&str; 2] = ["ipam", "ipam-cni"];
+
 /// The Cargo feature that lets the waypoint run Wasm plugins. Tests always enable it.
 pub const WASM: &str = "wasm";
 

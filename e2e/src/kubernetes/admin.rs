@@ -312,7 +312,20 @@ pub enum DeleteMode<'a> {
 }
 
 /// Kinds that the mesh does not watch but that tests and the lab apply.
-const UNWATCHED_KINDS: [(&str, &str, Scope); 15] = [
+const UNWATCHED_KINDS: [(&str, &str, Scope); 20] = [
+    (
+        "CiliumL2AnnouncementPolicy",
+        "ciliuml2announcementpolicies",
+        Scope::Cluster,
+    ),
+    (
+        "CiliumLoadBalancerIPPool",
+        "ciliumloadbalancerippools",
+        Scope::Cluster,
+    ),
+    ("CiliumNode", "ciliumnodes", Scope::Cluster),
+    ("CiliumNodeConfig", "ciliumnodeconfigs", Scope::Namespace),
+    ("CiliumPodIPPool", "ciliumpodippools", Scope::Cluster),
     ("ClusterRole", "clusterroles", Scope::Cluster),
     ("ClusterRoleBinding", "clusterrolebindings", Scope::Cluster),
     (
@@ -358,6 +371,7 @@ pub fn path(object: &Value) -> Result<String> {
     let watched = Kind::ALL
         .iter()
         .chain(Kind::LINKERD)
+        .chain(Kind::CILIUM)
         .map(|known| (known.name(), known.plural(), known.scope()));
     let mut known = watched.chain(UNWATCHED_KINDS);
     let found = known.find(|(known, ..)| *known == kind);

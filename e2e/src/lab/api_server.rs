@@ -90,7 +90,7 @@ impl ApiServer {
             let patch = json!({
                 "apiVersion": "v1", "kind": "Node", "metadata": {"name": node.name()},
                 "status": {
-                    "addresses": [{"type": "InternalIP", "address": node.uplink().v4}],
+                    "addresses": node.uplink().both().map(|ip| json!({"type": "InternalIP", "address": ip})),
                     "daemonEndpoints": {"kubeletEndpoint": {"Port": kubelet_server::PORT}},
                     "conditions": [{"type": "Ready", "status": "True"}],
                 },
@@ -174,7 +174,7 @@ async fn deploy(admin: &Admin, layout: Layout) -> Result<()> {
 }
 
 /// The CRDs go first, concurrently, because each is slow to become established.
-async fn install(admin: &Admin, objects: Vec<Value>) -> Result<()> {
+pub(super) async fn install(admin: &Admin, objects: Vec<Value>) -> Result<()> {
     let (crds, others): (Vec<Value>, Vec<Value>) = objects.into_iter().partition(is_crd);
     try_join_all(crds.iter().map(|crd| admin.install_crd(crd))).await?;
     for object in &others {

@@ -44,7 +44,7 @@ impl BinaryPaths {
             Some("load") => &["traffic", "load", "--forever"],
             Some("client") => &["traffic"],
             Some("native") => &["native", "serve"],
-            Some(name @ ("ztunnel" | "waypoint" | "redirect")) => {
+            Some(name @ ("ztunnel" | "waypoint" | "redirect" | "ipam")) => {
                 return Ok(Some((self.mesh_binary(name)?, &[])));
             }
             _ => return Ok(None),

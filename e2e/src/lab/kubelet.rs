@@ -42,7 +42,7 @@ use crate::lab::objects::ObjectStore;
 use crate::lab::progress;
 use crate::lab::sandbox::SandboxRuntime;
 use crate::state::StateDir;
-use crate::topology::{Layout, Location, Node, PodName};
+use crate::topology::{Layout, Location, Node, PodName, PrimaryCni};
 
 /// Backoff between attempts to write to the API server.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
@@ -98,6 +98,7 @@ impl Kubelet {
     pub(super) fn start(
         state: StateDir,
         layout: Layout,
+        primary: PrimaryCni,
         binaries: Rc<BinaryPaths>,
         objects: Rc<ObjectStore>,
         cgroups: Rc<Cgroups>,
@@ -108,7 +109,7 @@ impl Kubelet {
         for node in layout.nodes(state.cluster()).iter().copied() {
             runtimes.insert(
                 node,
-                SandboxRuntime::new(state.clone(), layout, node, binaries.clone())?,
+                SandboxRuntime::new(state.clone(), layout, primary, node, binaries.clone())?,
             );
             namespaces.insert(
                 node,

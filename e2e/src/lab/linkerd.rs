@@ -123,21 +123,7 @@ fn sec1_pem(key: &KeyPair) -> String {
     format!("-----BEGIN {label}-----\n{first}\n{second}\n{third}\n-----END {label}-----\n")
 }
 
-/// Adds the feature's variable to the node agents among the built-in manifests.
-pub(super) fn enable_agents(manifest: &str) -> Result<String> {
-    let mut documents = crate::manifests::documents(manifest)?;
-    for document in &mut documents {
-        if let Some(container) = document.pointer_mut("/spec/containers/0")
-            && container["image"] == "culvert/redirect"
-            && let Some(env) = container["env"].as_array_mut()
-        {
-            env.push(json!({"name": ENABLED, "value": "true"}));
-        }
-    }
-    Ok(to_manifest(&documents))
-}
-
-fn to_manifest(objects: &[Value]) -> String {
+pub(super) fn to_manifest(objects: &[Value]) -> String {
     let documents: Vec<String> = objects.iter().map(Value::to_string).collect();
     documents.join("\n---\n")
 }

@@ -5,7 +5,8 @@
 //!  ADD: namespace ─► primary plugin (simulated: device, addresses, routes) ─► redirect-cni, with `prevResult`
 //!  DEL: redirect-cni ─► primary plugin ─► namespace
 //! ```
-//! The chain is read from the node's configuration file, as a runtime reads it.
+//! The chain is read from the node's configuration file, as a runtime reads it. If `ipam-cni` is the primary plugin, the
+//! agents write that file.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -18,13 +19,15 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
+use crate::host::environment::private_directory;
 use crate::isolation::launch::{CapabilityGrant, Isolation, Launch};
 use crate::lab::container::BinaryPaths;
 use crate::network::{self, UPLINK};
 use crate::state::{StateDir, read_json, write_json};
-use crate::topology::{IpPair, Layout, Location, Node, POD_PREFIX, PodName};
+use crate::topology::{IpPair, Layout, Location, Node, POD_PREFIX, PodName, PrimaryCni};
 
 const PRIMARY_PLUGIN: &str = "lab-primary";
+const IPAM_PLUGIN: &str = "ipam-cni";
 const CHAINED_PLUGIN: &str = "istio-cni";
 const CNI_VERSION: &str = "1.0.0";
 /// The host numbers for pods in a node's pod network. Lower ones are reserved for the gateway and other uses.
@@ -37,6 +40,7 @@ pub(super) struct SandboxRuntime {
     node: Node,
     /// See [`Layout::pod_range`].
     pod_range: Node,
+    primary: PrimaryCni,
     binaries: Rc<BinaryPaths>,
     hosts: std::cell::RefCell<HostAllocator>,
 }
@@ -48,10 +52,30 @@ pub(super) struct Sandbox {
     pub uid: String,
     pub container_id: String,
     pub netns: PathBuf,
-    pub addresses: IpPair,
-    host: u8,
+    /// The host number, if the lab has assigned the addresses.
+    host: Option<u8>,
+    /// The chain at the time of ADD, which a runtime also uses for DEL.
+    plugins: Vec<Value>,
     /// The result of CNI ADD, passed to the plugins again on DEL.
     result: Value,
+}
+
+impl Sandbox {
+    /// The addresses in the result of ADD.
+    pub(super) fn addresses(&self) -> Result<IpPair> {
+        let entries = self.result["ips"].as_array().into_iter().flatten();
+        let texts = entries.filter_map(|entry| Some(entry["address"].as_str()?.split_once('/')?.0));
+        let v4 = texts.clone().find_map(|text| text.parse().ok());
+        let v6 = texts.clone().find_map(|text| text.parse().ok());
+        let (v4, v6) = v4.zip(v6).with_context(|| {
+            format!(
+                "the lab needs an IPv4 and an IPv6 address for each pod, but CNI ADD for {} returned {:?}",
+                self.pod,
+                Vec::from_iter(texts)
+            )
+        })?;
+        Ok(IpPair { v4, v6 })
+    }
 }
 
 /// Allocates host numbers round robin, so that an address is not reused immediately.
@@ -85,10 +109,11 @@ impl HostAllocator {
 }
 
 impl SandboxRuntime {
-    /// Creates the runtime and writes the node's CNI configuration.
+    /// Creates the runtime, and the node's CNI configuration or the directory for it.
     pub(super) fn new(
         state: StateDir,
         layout: Layout,
+        primary: PrimaryCni,
         node: Node,
         binaries: Rc<BinaryPaths>,
     ) -> Result<Self> {
@@ -96,11 +121,18 @@ impl SandboxRuntime {
             state,
             node,
             pod_range: layout.pod_range(node),
+            primary,
             binaries,
             hosts: Default::default(),
         };
-        crate::host::environment::private_directory(&runtime.run_dir())?;
-        write_json(&runtime.conflist_path(), &runtime.conflist())?;
+        private_directory(&runtime.run_dir())?;
+        match primary {
+            PrimaryCni::Simulated => write_json(&runtime.conflist_path()?, &runtime.conflist())?,
+            PrimaryCni::Ipam => {
+                private_directory(&runtime.state.cni_net_dir(node))?;
+                private_directory(&runtime.state.ipam_run_dir(node))?;
+            }
+        }
         Ok(runtime)
     }
 
@@ -109,8 +141,21 @@ impl SandboxRuntime {
         self.state.node(self.node).join("istio-cni")
     }
 
-    fn conflist_path(&self) -> PathBuf {
-        self.state.node(self.node).join("10-lab.conflist")
+    /// The lab's own configuration, or the first of those that the agents have installed.
+    fn conflist_path(&self) -> Result<PathBuf> {
+        if self.primary == PrimaryCni::Simulated {
+            return Ok(self.state.node(self.node).join("10-lab.conflist"));
+        }
+        let dir = self.state.cni_net_dir(self.node);
+        let entries = std::fs::read_dir(&dir).with_context(|| dir.display().to_string())?;
+        let paths = entries.flatten().map(|entry| entry.path());
+        let lists = paths.filter(|path| path.extension().is_some_and(|end| end == "conflist"));
+        lists.min().with_context(|| {
+            format!(
+                "network is not ready: no CNI configuration in {}",
+                dir.display()
+            )
+        })
     }
 
     fn conflist(&self) -> Value {
@@ -145,22 +190,25 @@ impl SandboxRuntime {
         pod: &PodName,
         uid: &str,
         requested: Option<u8>,
-    ) -> Result<Sandbox> {
-        let host = match requested {
-            Some(host) => self.hosts.borrow_mut().allocate_exact(host)?,
-            None => self.hosts.borrow_mut().allocate()?,
+    ) -> Result<(Sandbox, IpPair)> {
+        let plugins = self.plugins()?;
+        let host = match (self.primary, requested) {
+            (PrimaryCni::Ipam, None) => None,
+            (PrimaryCni::Ipam, Some(_)) => bail!("with --ipam, a pod cannot request its address"),
+            (_, Some(host)) => Some(self.hosts.borrow_mut().allocate_exact(host)?),
+            (_, None) => Some(self.hosts.borrow_mut().allocate()?),
         };
         let mut sandbox = Sandbox {
             pod: pod.clone(),
             uid: uid.to_owned(),
             container_id: format!("{:032x}", rand::random::<u128>()),
             netns: self.state.netns(&Location::Pod(pod.clone())),
-            addresses: self.pod_range.pod(host),
             host,
+            plugins,
             result: Value::Null,
         };
         match self.add_chain(&mut sandbox).await {
-            Ok(()) => Ok(sandbox),
+            Ok(addresses) => Ok((sandbox, addresses)),
             Err(error) => {
                 if let Err(leftover) = self.remove(&sandbox).await {
                     crate::lab::progress(format!(
@@ -172,7 +220,7 @@ impl SandboxRuntime {
         }
     }
 
-    async fn add_chain(&self, sandbox: &mut Sandbox) -> Result<()> {
+    async fn add_chain(&self, sandbox: &mut Sandbox) -> Result<IpPair> {
         let path = sandbox.netns.clone();
         blocking(move || {
             network::remove(&path)
@@ -180,60 +228,71 @@ impl SandboxRuntime {
                 .map(drop)
         })
         .await?;
-        for plugin in self.plugins()? {
-            let kind = plugin["type"].as_str().unwrap_or_default().to_owned();
-            sandbox.result = match kind.as_str() {
-                PRIMARY_PLUGIN => self.primary_add(sandbox).await?,
-                CHAINED_PLUGIN => self
+        for plugin in sandbox.plugins.clone() {
+            sandbox.result = match sandbox.host {
+                Some(host) if plugin["type"] == PRIMARY_PLUGIN => {
+                    self.primary_add(sandbox, host).await?
+                }
+                _ => self
                     .call("ADD", &plugin, sandbox)
                     .await?
-                    .context("redirect-cni returned no result for ADD")?,
-                other => bail!(
-                    "the node's CNI configuration names the plugin `{other}`, which the lab does not have"
-                ),
+                    .with_context(|| format!("{} returned no result for ADD", plugin["type"]))?,
             };
         }
-        Ok(())
+        sandbox.addresses()
     }
 
     /// Removes the sandbox. Runs every step, and returns the first error.
     pub(super) async fn remove(&self, sandbox: &Sandbox) -> Result<()> {
         let mut outcome = Ok(());
-        for plugin in self.plugins()?.iter().rev() {
+        for plugin in sandbox.plugins.iter().rev() {
             let step = match plugin["type"].as_str() {
-                Some(CHAINED_PLUGIN) => self.call("DEL", plugin, sandbox).await.map(drop),
-                _ => self.primary_del(sandbox).await,
+                Some(PRIMARY_PLUGIN) => self.primary_del(sandbox).await,
+                _ => self.call("DEL", plugin, sandbox).await.map(drop),
             };
             outcome = outcome.and(step);
         }
-        let path = sandbox.netns.clone();
-        outcome = outcome.and(blocking(move || network::remove(&path)).await);
-        self.hosts.borrow_mut().used.remove(&sandbox.host);
-        outcome
+        outcome.and(self.remove_namespace(sandbox).await)
     }
 
-    /// Removes the sandbox without calling the chained plugin, as on power loss.
+    async fn remove_namespace(&self, sandbox: &Sandbox) -> Result<()> {
+        let path = sandbox.netns.clone();
+        let removed = blocking(move || network::remove(&path)).await;
+        if let Some(host) = sandbox.host {
+            self.hosts.borrow_mut().used.remove(&host);
+        }
+        removed
+    }
+
+    /// Removes the sandbox without calling a plugin, as on power loss.
     pub(crate) async fn power_off(&self, sandbox: &Sandbox) -> Result<()> {
         let device = self.primary_del(sandbox).await;
-        let path = sandbox.netns.clone();
-        let namespace = blocking(move || network::remove(&path)).await;
-        self.hosts.borrow_mut().used.remove(&sandbox.host);
-        device.and(namespace)
+        device.and(self.remove_namespace(sandbox).await)
     }
 
-    /// Empties the node's run directory, as a reboot does.
+    /// Empties the agents' run directories, as a reboot does.
     pub(crate) fn clear_run_dir(&self) -> Result<()> {
-        let run_dir = self.run_dir();
-        std::fs::remove_dir_all(&run_dir)
-            .with_context(|| format!("cannot empty {}", run_dir.display()))?;
-        crate::host::environment::private_directory(&run_dir)
+        let dirs = [self.run_dir(), self.state.ipam_run_dir(self.node)];
+        for dir in dirs.iter().filter(|dir| dir.exists()) {
+            std::fs::remove_dir_all(dir)
+                .with_context(|| format!("cannot empty {}", dir.display()))?;
+            private_directory(dir)?;
+        }
+        Ok(())
     }
 
     fn plugins(&self) -> Result<Vec<Value>> {
-        let list: Value = read_json(&self.conflist_path())?;
+        let list: Value = read_json(&self.conflist_path()?)?;
         let plugins = list["plugins"]
             .as_array()
             .context("the node's CNI configuration has no plugins")?;
+        // On a cluster, a taint keeps pods off a node until then.
+        ensure!(
+            plugins
+                .iter()
+                .any(|plugin| plugin["type"] == CHAINED_PLUGIN),
+            "network is not ready: the node agent has not installed its CNI plugin"
+        );
         let with_list_keys = |plugin: &Value| {
             let mut plugin = plugin.clone();
             plugin["cniVersion"] = list["cniVersion"].clone();
@@ -248,14 +307,14 @@ impl SandboxRuntime {
     }
 
     /// Simulates the primary CNI plugin's ADD, and returns its result.
-    async fn primary_add(&self, sandbox: &Sandbox) -> Result<Value> {
-        let (node_path, pod_path, device) = (
-            self.node_netns(),
-            sandbox.netns.clone(),
-            host_device(sandbox.host),
+    async fn primary_add(&self, sandbox: &Sandbox, host: u8) -> Result<Value> {
+        let (node_path, pod_path, device) =
+            (self.node_netns(), sandbox.netns.clone(), host_device(host));
+        let (addresses, gateway, host_device) = (
+            self.pod_range.pod(host),
+            self.pod_range.gateway(),
+            device.clone(),
         );
-        let (addresses, gateway, host_device) =
-            (sandbox.addresses, self.pod_range.gateway(), device.clone());
         let mac = blocking(move || {
             let (node, pod) = (Netns::open(node_path)?, Netns::open(pod_path)?);
             network::attach_pod(&node, &pod, &host_device, addresses, gateway)
@@ -277,14 +336,25 @@ impl SandboxRuntime {
         }))
     }
 
+    /// Removes the pod's veth pair.
     async fn primary_del(&self, sandbox: &Sandbox) -> Result<()> {
-        let (node, device) = (self.node_netns(), host_device(sandbox.host));
-        blocking(move || network::detach_pod(&Netns::open(node)?, &device)).await
+        let (netns, device) = match sandbox.host {
+            Some(host) => (self.node_netns(), host_device(host)),
+            None => (sandbox.netns.clone(), UPLINK.to_owned()),
+        };
+        blocking(move || network::detach_pod(&Netns::open(netns)?, &device)).await
     }
 
     /// Runs a plugin as a runtime does: verb and pod in the environment, configuration on standard input.
     async fn call(&self, verb: &str, plugin: &Value, sandbox: &Sandbox) -> Result<Option<Value>> {
-        let program = self.binaries.chained_plugin()?;
+        let kind = plugin["type"].as_str().unwrap_or_default();
+        let program = match kind {
+            CHAINED_PLUGIN => self.binaries.chained_plugin()?,
+            IPAM_PLUGIN => self.binaries.mesh_binary(kind)?,
+            _ => bail!(
+                "the node's CNI configuration names the plugin `{kind}`, which the lab does not have"
+            ),
+        };
         let node = self.node_netns();
         let mut command = Command::from(Launch::command(
             &self.binaries.executable,
@@ -321,11 +391,14 @@ impl SandboxRuntime {
         let mut child = command
             .spawn()
             .with_context(|| format!("cannot run {}", program.display()))?;
-        let mut input = child.stdin.take().context("redirect-cni's input")?;
+        let mut input = child.stdin.take().context("the plugin's input")?;
         // A plugin that fails early may not read its input to the end.
         let _unread = input.write_all(&serde_json::to_vec(&configuration)?).await;
         drop(input);
-        let output = child.wait_with_output().await.context("redirect-cni")?;
+        let output = child
+            .wait_with_output()
+            .await
+            .context("the plugin's output")?;
         let response: Option<Value> = serde_json::from_slice(&output.stdout).ok();
         if !output.status.success() {
             let message = response.map_or_else(
@@ -341,7 +414,7 @@ impl SandboxRuntime {
             );
             bail!("CNI {verb} for {}: {message}", sandbox.pod);
         }
-        if verb == "ADD" {
+        if verb == "ADD" && kind == CHAINED_PLUGIN {
             let ips = response.as_ref().map(|response| &response["ips"]);
             ensure!(
                 ips == Some(&sandbox.result["ips"]),

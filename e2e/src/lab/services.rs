@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Cluster DNS records, kube-proxy rules and a load balancer, which make Services work outside the mesh, with or without
-//! an API server. The external host reaches only the first cluster's load balancer.
+//! an API server. The external host reaches only the first cluster's load balancer. If `ipam` runs, it replaces the
+//! load balancer, and the external host sends its packets to the node that announces the address.
 //!
 //! ```text
 //!  Services, Pods, EndpointSlices ─► endpoints (pure) ─┬─► records, in a file that the DNS server reads
@@ -22,27 +23,36 @@ use cluster::{Batch, Event, Kind, Object, ObjectKey, StatusPatch};
 use serde_json::json;
 use tokio::task::JoinHandle;
 
-use self::endpoints::ServicePlan;
+use self::endpoints::{NodeRoutes, Routes, ServicePlan};
 use self::load_balancer::Allocator;
 use crate::lab::objects::ObjectStore;
 use crate::lab::progress;
 use crate::network::in_namespace;
 use crate::state::{StateDir, write_json};
-use crate::topology::{Cluster, Layout, Location};
-use crate::workloads::dns::cluster::records_file;
+use crate::topology::{Cluster, IpamMode, Layout, Location, Node};
+use crate::workloads::dns::cluster::{Records, records_file};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// What was last written successfully.
+#[derive(Default)]
+struct Installed {
+    records: Records,
+    nodes: BTreeMap<Node, NodeRoutes>,
+    external_routes: Routes,
+}
 
 /// Keeps the records and rules of a cluster's nodes up to date.
 pub(super) fn start(
     state: StateDir,
     layout: Layout,
+    ipam: Option<IpamMode>,
     store: Rc<ObjectStore>,
 ) -> Result<JoinHandle<()>> {
     let mut source = store.source()?;
     Ok(tokio::task::spawn_local(async move {
         let mut objects = BTreeMap::new();
-        let mut installed = ServicePlan::default();
+        let mut installed = Installed::default();
         let mut allocator = Allocator::new(state.cluster());
         let mut last_error = None;
         loop {
@@ -52,8 +62,10 @@ pub(super) fn start(
                 Err(_) => {}
             }
             let desired = ServicePlan::from_objects(objects.values());
-            let outcome = install(&state, layout, &mut installed, desired).await;
-            let outcome = outcome.and(assign_addresses(&store, &mut allocator, &objects).await);
+            let mut outcome = install(&state, layout, ipam, &mut installed, desired).await;
+            if ipam.is_none() {
+                outcome = outcome.and(assign_addresses(&store, &mut allocator, &objects).await);
+            }
             let error = outcome.err().map(|error| format!("{error:#}"));
             if let Some(error) = error.as_ref().filter(|_| error != last_error) {
                 progress(format!(
@@ -102,7 +114,8 @@ fn observe(objects: &mut BTreeMap<ObjectKey, Object>, batch: Batch) {
 async fn install(
     state: &StateDir,
     layout: Layout,
-    installed: &mut ServicePlan,
+    ipam: Option<IpamMode>,
+    installed: &mut Installed,
     desired: ServicePlan,
 ) -> Result<()> {
     let cluster = state.cluster();
@@ -111,22 +124,30 @@ async fn install(
         for node in nodes {
             write_json(&records_file(state.root(), *node), &desired.records)?;
         }
-        installed.records = desired.records;
+        installed.records = desired.records.clone();
     }
-    if installed.routes != desired.routes {
-        for node in nodes.iter().copied() {
-            let netns =
-                Netns::open(state.netns(&Location::Node(node))).context("a node's namespace")?;
-            let routes = desired.routes.clone();
-            let work =
-                move || in_namespace(&netns, move || nat::install(layout, cluster, node, &routes));
-            tokio::task::spawn_blocking(work)
-                .await?
-                .with_context(|| format!("the rules of {node}"))?;
+    for node in nodes.iter().copied() {
+        let routes = match ipam {
+            Some(_) => desired.for_announcing_node(node.name()),
+            None => NodeRoutes {
+                routes: desired.routes.clone(),
+                ..NodeRoutes::default()
+            },
+        };
+        let current = installed.nodes.entry(node).or_default();
+        if *current == routes {
+            continue;
         }
-        installed.routes = desired.routes;
+        let netns =
+            Netns::open(state.netns(&Location::Node(node))).context("a node's namespace")?;
+        let work =
+            move || nat::install(layout, ipam.into(), cluster, node, &routes).map(|()| routes);
+        *current = tokio::task::spawn_blocking(move || in_namespace(&netns, work))
+            .await?
+            .with_context(|| format!("the rules of {node}"))?;
     }
-    if state.cluster() == Cluster::First && installed.external_routes != desired.external_routes {
+    let has_load_balancer = cluster == Cluster::First && ipam.is_none();
+    if has_load_balancer && installed.external_routes != desired.external_routes {
         let netns = Netns::open(state.netns(&Location::External)).context("the external host")?;
         let routes = desired.external_routes.clone();
         let work = move || in_namespace(&netns, move || nat::install_load_balancer(&routes));

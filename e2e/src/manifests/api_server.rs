@@ -3,7 +3,7 @@
 //! for files.
 
 use anyhow::{Context as _, Result};
-use cluster::Kind;
+use cluster::{Kind, RequestError};
 use serde_json::{Value, json};
 
 use super::{Applied, Input, Key, Labels, Outcome};
@@ -31,7 +31,14 @@ pub(crate) async fn apply(admin: &Admin, input: &Input) -> Result<Vec<Applied>> 
             object.remove("status");
         }
         let before = resource_version(admin.find(&document).await?);
-        let after = resource_version(Some(admin.apply(&document).await?));
+        let after = match admin.apply(&document).await {
+            Err(error) if key.kind.is_for_ipam() && is_not_found(&error) => {
+                let outcome = Outcome::Skipped;
+                applied.push(Applied { key, outcome });
+                continue;
+            }
+            stored => resource_version(Some(stored?)),
+        };
         if key.kind == Kind::Node.into() && before.is_none() && document["spec"]["taints"].is_null()
         {
             // The server taints a new node as not ready, and no controller of the lab would lift that.
@@ -78,6 +85,10 @@ pub(crate) fn object_stub(key: impl Into<Key>) -> Value {
 /// Whether the kind belongs to the Gateway API, whose CRDs are installed separately.
 pub(crate) fn is_gateway_api(kind: Kind) -> bool {
     kind.group() == "gateway.networking.k8s.io"
+}
+
+fn is_not_found(error: &anyhow::Error) -> bool {
+    error.downcast_ref().and_then(RequestError::code) == Some(404)
 }
 
 fn resource_version(object: Option<Value>) -> Option<String> {

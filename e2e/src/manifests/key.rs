@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use cluster::{Document, Kind, ObjectKey};
 use kinds::Scope;
 
-/// A kind that the lab stores: one that the mesh reads, or one of [`LAB_ONLY_KINDS`].
+/// A kind that the lab stores: one that the mesh reads, or one of [`LAB_ONLY_KINDS`] or [`IPAM_KINDS`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StoredKind {
     pub name: &'static str,
@@ -22,6 +22,29 @@ const LAB_ONLY_KINDS: [[&str; 4]; 3] = [
     ["Secret", "", "v1", "secrets"],
     ["StatefulSet", "apps", "v1", "statefulsets"],
     ["DaemonSet", "apps", "v1", "daemonsets"],
+];
+
+/// Cluster-scoped kinds that `ipam` reads. Only a lab that runs it has their CRDs.
+const IPAM_KINDS: [[&str; 4]; 4] = [
+    [
+        "CiliumL2AnnouncementPolicy",
+        "cilium.io",
+        "v2alpha1",
+        "ciliuml2announcementpolicies",
+    ],
+    [
+        "CiliumLoadBalancerIPPool",
+        "cilium.io",
+        "v2",
+        "ciliumloadbalancerippools",
+    ],
+    ["CiliumNode", "cilium.io", "v2", "ciliumnodes"],
+    [
+        "CiliumPodIPPool",
+        "cilium.io",
+        "v2alpha1",
+        "ciliumpodippools",
+    ],
 ];
 
 /// kubectl's short names.
@@ -62,12 +85,13 @@ impl From<Kind> for StoredKind {
 
 impl StoredKind {
     fn all() -> impl Iterator<Item = Self> {
-        let others = LAB_ONLY_KINDS.map(|[name, group, version, plural]| Self {
+        let others = LAB_ONLY_KINDS.iter().chain(&IPAM_KINDS);
+        let others = others.map(|kind @ [name, group, version, plural]| Self {
             name,
             group,
             version,
             plural,
-            namespaced: true,
+            namespaced: !IPAM_KINDS.contains(kind),
         });
         Kind::listed().map(Self::from).chain(others)
     }
@@ -114,6 +138,11 @@ impl StoredKind {
     pub(crate) fn is_unsupported(self) -> bool {
         self.mesh_kind()
             .is_some_and(|kind| kind.is_advisory() && kind != Kind::NetworkPolicy)
+    }
+
+    /// Whether only a lab with `--ipam` uses objects of this kind.
+    pub(crate) fn is_for_ipam(self) -> bool {
+        IPAM_KINDS.iter().any(|[name, ..]| *name == self.name)
     }
 
     pub(crate) fn api_version(self) -> String {

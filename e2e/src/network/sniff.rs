@@ -285,11 +285,17 @@ impl Capture {
 
     /// Packets are captured at the node's ingress, or at egress if the node itself sent them to a pod.
     fn is_capture_point(&self, device: &str, packet_type: u8, source: IpAddr) -> bool {
+        // The devices of `ipam-cni`.
+        let is_routed_pod = device.starts_with("lxc");
         match packet_type {
             PACKET_HOST | PACKET_OTHERHOST => {
-                device.starts_with("pod") || [network::UPLINK, link::DEVICE].contains(&device)
+                is_routed_pod
+                    || device.starts_with("pod")
+                    || [network::UPLINK, link::DEVICE].contains(&device)
             }
-            PACKET_OUTGOING => device == POD_BRIDGE && self.node_addresses.contains(&source),
+            PACKET_OUTGOING => {
+                (is_routed_pod || device == POD_BRIDGE) && self.node_addresses.contains(&source)
+            }
             _ => false,
         }
     }

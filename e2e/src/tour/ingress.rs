@@ -2,14 +2,15 @@
 //! The tour's ingress checks: a client outside the cluster calls a service of the waypoint checks over HTTPS. The
 //! objects stay in the lab, and the certificate in its state directory.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 
 use crate::handle::{HANG_TIMEOUT, LabHandle, eventually};
 use crate::harness::ingress::{Ingress, ServerCertificate, received_headers};
-use crate::topology::{self, Node};
+use crate::topology::{self, IpPair, Node};
 use crate::tour::Check;
 
 const OBJECTS: &str = include_str!("ingress.yaml");
+const LOAD_BALANCER: &str = include_str!("load-balancer.yaml");
 const HOST: &str = "store.example.com";
 const PORT: u16 = 443;
 /// It runs on node-b.
@@ -21,11 +22,20 @@ pub(super) fn run(lab: &LabHandle) -> Result<Vec<Check>> {
         "{}\n---\n{OBJECTS}",
         certificate.secret("store", "ingress")
     ))?;
+    let mut sources = vec![topology::external()];
+    if lab.state().read_record()?.ipam.is_some() {
+        lab.apply(LOAD_BALANCER)?;
+        // The node that announces the address masquerades the client.
+        sources = Node::ALL.map(Node::uplink).to_vec();
+    }
     let ingress = Ingress::wait(lab, "store", "ingress")?;
     Ok(vec![
         Check::new("HTTPS from outside", https(&ingress, &certificate)),
         Check::new("mTLS to the pod", upstream(lab, &ingress, &certificate)),
-        Check::new("forged headers", forged_headers(&ingress, &certificate)),
+        Check::new(
+            "forged headers",
+            forged_headers(&ingress, &certificate, &sources),
+        ),
     ])
 }
 
@@ -80,7 +90,12 @@ fn upstream(lab: &LabHandle, ingress: &Ingress, certificate: &ServerCertificate)
     ))
 }
 
-fn forged_headers(ingress: &Ingress, certificate: &ServerCertificate) -> Result<String> {
+/// `sources` are the addresses that the gateway may see as its client's.
+fn forged_headers(
+    ingress: &Ingress,
+    certificate: &ServerCertificate,
+    sources: &[IpPair],
+) -> Result<String> {
     let forged = [
         "--header",
         "x-forwarded-for: 192.0.2.1",
@@ -88,11 +103,11 @@ fn forged_headers(ingress: &Ingress, certificate: &ServerCertificate) -> Result<
         "x-forwarded-client-cert: URI=192.0.2.1",
     ];
     let headers = received_headers(&ingress.get_tls(certificate, PORT, "/", &forged)?)?;
-    let real = format!("x-forwarded-for: {}", topology::external().v4);
-    let is_forged = |line: &String| line.contains("192.0.2.1");
-    ensure!(
-        headers.contains(&real) && !headers.iter().any(is_forged),
-        "{BACKEND} received {headers:?}"
-    );
+    let is_forged = headers.iter().any(|line| line.contains("192.0.2.1"));
+    let mut expected = sources
+        .iter()
+        .map(|source| format!("x-forwarded-for: {}", source.v4));
+    let real = expected.find(|line| headers.contains(line) && !is_forged);
+    let real = real.with_context(|| format!("{BACKEND} received {headers:?}"))?;
     Ok(format!("removed; {BACKEND} received {real}"))
 }

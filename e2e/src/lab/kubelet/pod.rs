@@ -45,7 +45,7 @@ pub(super) struct PodRunner {
 enum PodNetwork {
     /// The node's own namespace.
     Host,
-    Sandbox(Sandbox),
+    Sandbox(Sandbox, IpPair),
 }
 
 /// Annotation that requests the last octet of the pod's address, from 10 to 249.
@@ -162,7 +162,7 @@ impl PodRunner {
             let attempt =
                 self.shared.runtimes[&self.node].add(&self.name, self.runtime_uid(), requested);
             match attempt.await {
-                Ok(sandbox) => return Some(PodNetwork::Sandbox(sandbox)),
+                Ok((sandbox, addresses)) => return Some(PodNetwork::Sandbox(sandbox, addresses)),
                 Err(error) => {
                     let reason = Some(format!("{error:#}"));
                     self.report(None, &[], Phase::Pending, reason).await;
@@ -413,7 +413,7 @@ impl PodRunner {
     fn netns(&self, network: &PodNetwork) -> PathBuf {
         match network {
             PodNetwork::Host => self.shared.state.netns(&Location::Node(self.node)),
-            PodNetwork::Sandbox(sandbox) => sandbox.netns.clone(),
+            PodNetwork::Sandbox(sandbox, _) => sandbox.netns.clone(),
         }
     }
 
@@ -443,7 +443,7 @@ impl PodRunner {
         for container in &mut containers {
             container.kill().await;
         }
-        if let PodNetwork::Sandbox(sandbox) = &network
+        if let PodNetwork::Sandbox(sandbox, _) = &network
             && !self.shared.shutting_down.get()
             && let Err(error) = self.shared.runtimes[&self.node].remove(sandbox).await
         {
@@ -459,7 +459,7 @@ impl PodRunner {
     /// Simulates power loss: no SIGTERM, CNI DEL or status update. The network goes first, or the kernel would close
     /// the connections of the killed processes.
     async fn power_off(self, network: PodNetwork, mut containers: Vec<ContainerState>) {
-        if let PodNetwork::Sandbox(sandbox) = &network
+        if let PodNetwork::Sandbox(sandbox, _) = &network
             && let Err(error) = self.shared.runtimes[&self.node].power_off(sandbox).await
         {
             progress(format!("{}: {error:#}", self.name));
@@ -480,7 +480,7 @@ impl PodRunner {
     fn addresses(&self, network: &PodNetwork) -> IpPair {
         match network {
             PodNetwork::Host => self.node.uplink(),
-            PodNetwork::Sandbox(sandbox) => sandbox.addresses,
+            PodNetwork::Sandbox(_, addresses) => *addresses,
         }
     }
 

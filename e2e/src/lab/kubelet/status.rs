@@ -62,6 +62,18 @@ impl PodStatus<'_> {
                 status[field] = list.into_iter().map(ContainerState::status).collect();
             }
         }
+        if self.netns.is_none() {
+            let waiting =
+                json!({"waiting": {"reason": "ContainerCreating", "message": self.message}});
+            let containers = self.pod.spec.iter().flat_map(|spec| &spec.containers);
+            let statuses = containers.map(|container| {
+                json!({
+                    "name": container.name, "image": container.image.as_deref().unwrap_or_default(), "imageID": "",
+                    "ready": false, "restartCount": 0, "state": waiting,
+                })
+            });
+            status["containerStatuses"] = statuses.collect();
+        }
         if let Some(addresses) = self.addresses {
             status["podIP"] = json!(addresses.v4);
             status["podIPs"] = json!(addresses.both().map(|ip| json!({"ip": ip})));

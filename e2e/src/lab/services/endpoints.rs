@@ -26,6 +26,18 @@ pub(super) struct ServicePlan {
     pub(super) routes: Routes,
     /// The part of `routes` that is for load balancer addresses.
     pub(super) external_routes: Routes,
+    /// The keys of `external_routes` with `externalTrafficPolicy: Local`.
+    local_only: BTreeSet<(u8, SocketAddr)>,
+    /// The node of each pod address.
+    nodes: BTreeMap<IpAddr, String>,
+}
+
+/// What one node does with connections to Services.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct NodeRoutes {
+    pub(super) routes: Routes,
+    /// The keys of `routes` whose connections get the node's address as their source.
+    pub(super) masqueraded: BTreeSet<(u8, SocketAddr)>,
 }
 
 struct Endpoint {
@@ -52,7 +64,10 @@ impl ServicePlan {
                     && let Some(spec) = &service.spec
                 {
                     let host = format!("{}.{namespace}.svc.{TRUST_DOMAIN}.", object.name());
-                    let ingress: Vec<IpAddr> = load_balancer::addresses(service).collect();
+                    let listed = spec.external_ips.iter().flatten();
+                    let ingress: Vec<IpAddr> = load_balancer::addresses(service)
+                        .chain(listed.filter_map(|ip| ip.parse().ok()))
+                        .collect();
                     plan.add(
                         &host,
                         spec,
@@ -61,12 +76,33 @@ impl ServicePlan {
                     );
                     external.extend(ingress);
                 }
+                if let Object::Pod(pod) = object {
+                    plan.nodes.extend(placements(pod));
+                }
             }
         }
         plan.external_routes = plan.routes.clone();
         plan.external_routes
             .retain(|(_, address), _| external.contains(&address.ip()));
         plan
+    }
+
+    /// The routes of a node that receives connections to load balancer addresses itself. Like kube-proxy, it either
+    /// masquerades them, so that replies from another node return through it, or uses only its own pods.
+    pub(super) fn for_announcing_node(&self, node: &str) -> NodeRoutes {
+        let mut routes = self.routes.clone();
+        routes.retain(|key, backends| {
+            if self.local_only.contains(key) {
+                backends.retain(|backend| self.nodes.get(&backend.ip()).is_some_and(|n| n == node));
+            }
+            !backends.is_empty()
+        });
+        let external = self.external_routes.keys().copied();
+        let masqueraded = external.filter(|key| !self.local_only.contains(key));
+        NodeRoutes {
+            routes,
+            masqueraded: masqueraded.collect(),
+        }
     }
 
     fn add(&mut self, host: &str, spec: &ServiceSpec, ingress: &[IpAddr], endpoints: &[Endpoint]) {
@@ -89,6 +125,10 @@ impl ServicePlan {
                 Some("SCTP") => 132,
                 _ => 6,
             };
+            if spec.external_traffic_policy.as_deref() == Some("Local") {
+                let key = |ip: &IpAddr| (protocol, SocketAddr::new(*ip, number));
+                self.local_only.extend(ingress.iter().map(key));
+            }
             for endpoint in endpoints {
                 let Some(target) = endpoint.ports[index] else {
                     continue;
@@ -146,6 +186,16 @@ impl ServicePlan {
             self.record(&format!("_{name}._{protocol}.{host}"), [record]);
         }
     }
+}
+
+/// Each address of a pod, with its node.
+fn placements(pod: &Pod) -> impl Iterator<Item = (IpAddr, String)> {
+    let node = pod.spec.as_ref().and_then(|spec| spec.node_name.as_ref());
+    let addresses = pod
+        .status
+        .iter()
+        .flat_map(|status| status.pod_ips.iter().flatten());
+    addresses.filter_map(move |pod_ip| Some((pod_ip.ip.parse().ok()?, node?.clone())))
 }
 
 fn has_family(spec: &ServiceSpec, address: IpAddr) -> bool {
@@ -261,7 +311,7 @@ mod tests {
 apiVersion: v1
 kind: Pod
 metadata: {name: db-0, labels: {app: db}}
-spec: {hostname: db-0, subdomain: db, containers: [{name: db, ports: [{name: sql, containerPort: 5432}]}]}
+spec: {nodeName: a, hostname: db-0, subdomain: db, containers: [{name: db, ports: [{name: sql, containerPort: 5432}]}]}
 status: {podIPs: [{ip: 10.1.0.1}, {ip: 'fd00::1'}], conditions: [{type: Ready, status: 'True'}]}
 ---
 apiVersion: v1
@@ -332,6 +382,25 @@ spec: ";
             let found = format!("{:?}", plan.records).replace(".default.svc.cluster.local.", "");
             assert_eq!(found, records, "{spec}");
             assert_eq!(format!("{:?}", plan.routes), routes, "{spec}");
+        }
+    }
+
+    #[test]
+    fn an_announcing_node_masquerades_or_uses_only_its_own_pods() {
+        for (policy, node, routes, masqueraded) in [
+            ("Cluster", "b", 1, 1),
+            ("Local", "a", 1, 0),
+            ("Local", "b", 0, 0),
+        ] {
+            let spec = format!(
+                "{{externalIPs: [192.0.2.1], externalTrafficPolicy: {policy}, selector: {{app: db}}, ports: [{{port: 1}}]}}"
+            );
+            let documents = Documents::parse("test.yaml", format!("{BACKENDS}{spec}").as_bytes());
+            let objects = documents.objects.iter();
+            let objects: Vec<Object> = objects.map(|d| d.object().0.unwrap()).collect();
+            let found = ServicePlan::from_objects(objects.iter()).for_announcing_node(node);
+            let counts = (found.routes.len(), found.masqueraded.len());
+            assert_eq!(counts, (routes, masqueraded), "{policy} on {node}");
         }
     }
 }

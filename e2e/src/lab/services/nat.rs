@@ -7,7 +7,7 @@
 //! linux/netfilter/nf_tables.h.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::AsRawFd as _;
 
 use anyhow::{Context as _, Result};
@@ -18,8 +18,10 @@ use nix::sys::socket::{
     sockopt,
 };
 
-use super::endpoints::Routes;
-use crate::topology::{Cluster, IpPair, Layout, Node, POD_PREFIX, external, load_balancer};
+use super::endpoints::{NodeRoutes, Routes};
+use crate::topology::{
+    Cluster, IpPair, Layout, Node, POD_PREFIX, PrimaryCni, external, load_balancer,
+};
 
 const TABLE: &str = "lab-services";
 const SERVICES: &str = "services";
@@ -38,6 +40,10 @@ const META_MARK: u32 = 3;
 const META_FAMILY: u32 = 15;
 const META_PROTOCOL: u32 = 16;
 const META_RANDOM: u32 = 24;
+const CT_DESTINATION_PORT: u32 = 12;
+const CT_DESTINATION_V4: u32 = 20;
+const CT_DESTINATION_V6: u32 = 22;
+const CT_ORIGINAL: u8 = 0;
 const NETWORK_HEADER: u32 = 1;
 const TRANSPORT_HEADER: u32 = 2;
 const EQUAL: u32 = 0;
@@ -52,13 +58,24 @@ const REG_2: u32 = 2;
 const CLOSED_PORT: u16 = 1;
 
 /// Replaces a node's rules. The calling thread must be in its network namespace.
-pub(super) fn install(layout: Layout, cluster: Cluster, node: Node, routes: &Routes) -> Result<()> {
+pub(super) fn install(
+    layout: Layout,
+    primary: PrimaryCni,
+    cluster: Cluster,
+    node: Node,
+    NodeRoutes {
+        routes,
+        masqueraded,
+    }: &NodeRoutes,
+) -> Result<()> {
     let backends = routes.values().flatten().map(|backend| backend.ip());
     let backends: BTreeSet<IpAddr> = backends.collect();
-    let hairpins = backends
-        .into_iter()
-        .filter_map(|backend| hairpin(layout.pod_range(node), backend));
+    let hairpins = backends.into_iter().filter_map(|backend| match primary {
+        PrimaryCni::Simulated => hairpin(layout.pod_range(node), backend),
+        PrimaryCni::Ipam => Some(routed_hairpin(node, backend)),
+    });
     let mut rules: Vec<Vec<u8>> = hairpins.collect();
+    rules.extend(masqueraded.iter().map(|key| masquerade_service(node, *key)));
     if layout != Layout::OneCluster {
         rules.extend(refusals(cluster.load_balancer(0), node.uplink()));
     }
@@ -186,6 +203,47 @@ fn hairpin(node: Node, backend: IpAddr) -> Option<Vec<u8>> {
         translate(SNAT, gateway, None),
     ];
     Some(rule(HAIRPIN, &expressions))
+}
+
+/// Hairpin SNAT to the node's address, for a routed pod that a Service sends back to itself.
+fn routed_hairpin(node: Node, backend: IpAddr) -> Vec<u8> {
+    let offset = if backend.is_ipv4() { 12 } else { 8 };
+    let expressions = [
+        destination_is(backend),
+        payload(NETWORK_HEADER, offset, EQUAL, &octets(backend)),
+        snat_to_node(node, backend),
+    ];
+    rule(HAIRPIN, &expressions)
+}
+
+/// SNAT to the node's address for the connections that were addressed to a Service.
+fn masquerade_service(node: Node, (protocol, service): (u8, SocketAddr)) -> Vec<u8> {
+    let original = |key: u32, value: &[u8]| {
+        let fields = [
+            number(1, REG_1),
+            number(2, key),
+            attribute(3, &[CT_ORIGINAL]),
+        ];
+        [expression("ct", &fields), compare(EQUAL, value)].concat()
+    };
+    let address_key = match service {
+        SocketAddr::V4(_) => CT_DESTINATION_V4,
+        SocketAddr::V6(_) => CT_DESTINATION_V6,
+    };
+    let expressions = [
+        meta(META_FAMILY, EQUAL, &[family(service.ip())]),
+        meta(META_PROTOCOL, EQUAL, &[protocol]),
+        original(address_key, &octets(service.ip())),
+        original(CT_DESTINATION_PORT, &service.port().to_be_bytes()),
+        snat_to_node(node, service.ip()),
+    ];
+    rule(HAIRPIN, &expressions)
+}
+
+/// SNAT to the node's address in the family of `destination`.
+fn snat_to_node(node: Node, destination: IpAddr) -> Vec<u8> {
+    let [v4, v6] = node.uplink().both();
+    translate(SNAT, if destination.is_ipv4() { v4 } else { v6 }, None)
 }
 
 fn commit(batch: &[u8]) -> nix::Result<()> {
