@@ -128,6 +128,17 @@ impl CiliumPodIPPool {
 }
 
 impl PoolFamily {
+    /// The number of blocks in the CIDRs, including reserved ranges. It saturates.
+    pub fn block_count(&self) -> u64 {
+        let bits = self
+            .cidrs
+            .iter()
+            .filter_map(|cidr| self.mask_size.checked_sub(cidr.prefix_len()));
+        bits.fold(0, |total, bits| {
+            total.saturating_add(2u64.saturating_pow(bits.into()))
+        })
+    }
+
     /// Checks that the CIDRs are disjoint and can be divided into blocks.
     pub fn validate(&self, family: Family) -> Result<(), PoolError> {
         let fail = |field: &str, problem: String| {
