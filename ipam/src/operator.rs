@@ -41,12 +41,15 @@ pub(crate) struct Config {
     /// Zero disables the deletion of CiliumNodes.
     nodes_gc_interval: Duration,
     services: services::Config,
+    /// `None` in other modes.
+    eni: Option<crate::eni::operator::OperatorFlags>,
 }
 
 #[rustfmt::skip]
 fn variables() -> Vec<Variable> {
     let mut table = settings::variables();
     table.extend(services::variables());
+    table.extend(crate::eni::operator::variables());
     table.extend([
         variable("CILIUM_NODES_GC_INTERVAL", "5m",
             "How long a Node must be missing before its CiliumNode is deleted; 0s: never").flag("nodes-gc-interval"),
@@ -72,6 +75,8 @@ impl Config {
             blocks: settings::Settings::read(reader, common),
             nodes_gc_interval: reader.duration("CILIUM_NODES_GC_INTERVAL"),
             services: services::Config::read(reader, common),
+            eni: (common.mode == Mode::Eni)
+                .then(|| crate::eni::operator::OperatorFlags::read(reader)),
         }
     }
 }
@@ -116,8 +121,11 @@ pub(crate) async fn run(config: Config, context: Context) -> anyhow::Result<()> 
     let leading = async {
         leadership.acquired().await;
         let controllers = pin!(lead(config, &api, &context));
+        // In a task of its own, so that a busy controller cannot make it miss a short loss.
+        let lost = ops::task::spawn("leadership", async move { leadership.lost().await });
         tokio::select! {
-            () = leadership.lost() => Err(anyhow!("lost the Lease {LEASE_NAME}")),
+            biased;
+            _ = lost => Err(anyhow!("lost the Lease {LEASE_NAME}")),
             Err(error) = controllers => Err(error),
         }
     };
@@ -146,6 +154,13 @@ async fn lead(config: Config, api: &Api, context: &Context) -> anyhow::Result<()
         api.clone(),
         context.metrics.clone(),
     )));
+    if let Some(flags) = config.eni {
+        controllers.push(Box::pin(crate::eni::operator::run(
+            flags,
+            api.clone(),
+            context.metrics.clone(),
+        )));
+    }
     try_join_all(controllers).await?;
     Ok(())
 }

@@ -27,6 +27,7 @@ const MAX_PENDING_EVENTS: usize = 64;
 
 /// Runs until it is dropped.
 pub(super) async fn run(settings: Settings, api: &Api, context: &Context) -> anyhow::Result<()> {
+    let ready = context.readiness.register("nodes and pools");
     let mut gauges = Gauges::new(context.metrics.clone(), context.common.mode);
     let mut cilium_nodes: Store<ObservedNode> = api.watch(Selection::all(&CILIUM_NODES));
     let mut nodes: Store<Node> = api.watch(Selection::all(&NODES));
@@ -59,6 +60,7 @@ pub(super) async fn run(settings: Settings, api: &Api, context: &Context) -> any
         nodes = cilium_nodes.objects().len(),
         "adopted the blocks of all CiliumNodes"
     );
+    ready.ready();
 
     let start = Instant::now();
     let (mut writes, mut events) = (FuturesUnordered::new(), FuturesUnordered::new());

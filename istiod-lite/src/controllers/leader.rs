@@ -2,7 +2,7 @@
 //! Leader election with [`cluster::lease`]. All replicas serve; only the leader writes to the API server.
 
 use cluster::Client;
-pub use cluster::lease::LeaseTimes;
+pub(crate) use cluster::lease::LeaseTimes;
 use cluster::lease::{self, Election, LeaseSpec};
 use model::installation::Installation;
 use model::wellknown::FIELD_MANAGER;
