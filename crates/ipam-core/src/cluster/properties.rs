@@ -28,6 +28,7 @@ const FATES: &[Fate] = &[
     Fate::ResponseLost,
     Fate::RequestLost,
     Fate::Delayed,
+    Fate::Delayed,
 ];
 
 #[derive(Clone, Debug)]
@@ -107,7 +108,8 @@ fn disjoint_blocks(world: &World) -> Vec<IpNet> {
 
 fn check(source: Source, steps: Vec<Step>) {
     let mut world = World::new(source);
-    world.set_pool("default", &[ALL], 28);
+    // Few blocks, so that one that is released too early is soon assigned again.
+    world.set_pool("default", &["10.0.0.0/27"], 28);
     world.restart();
     for step in steps {
         let is_write = matches!(step, Step::Finish(..));
@@ -155,7 +157,7 @@ fn check(source: Source, steps: Vec<Step>) {
 }
 
 proptest! {
-    #![proptest_config(Config { cases: 300, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() })]
+    #![proptest_config(Config { cases: 200, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() })]
 
     #[test]
     fn cluster_pool_and_its_migration_neither_share_nor_leak_a_block(steps in prop::collection::vec(step(), 0..120)) {

@@ -177,6 +177,21 @@ fn a_new_operator_invalidates_writes_in_flight_before_it_assigns() {
 }
 
 #[test]
+fn the_block_of_a_write_that_timed_out_stays_held() {
+    let mut world = World::new(ipv4_pool(&["10.0.0.0/24"], 24));
+    world.set_ipam("a", &json!({}));
+    world.deliver(Kind::CiliumNode, 1);
+    world.send(1);
+    world.finish(0, Fate::Delayed);
+    world.set_ipam("b", &json!({}));
+    world.deliver(Kind::CiliumNode, 1);
+    world.send(9);
+    assert_eq!(world.requests[1].1.target, Target::Status);
+    assert_node(&mut world, "a", &["10.0.0.0/24"], "");
+    assert_node(&mut world, "b", &[], "allocator full");
+}
+
+#[test]
 fn a_node_that_rejects_all_writes_blocks_no_other_and_is_retried_with_backoff() {
     let mut world = World::new(ipv4_pool(&["10.0.0.0/16"], 24));
     world.set_ipam("a", &json!({}));
