@@ -1,0 +1,551 @@
+// SPDX-License-Identifier: Apache-2.0
+
+//! The operations of the REST API, the expiry of unconfirmed addresses, and deferred deletions.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::net::IpAddr;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io};
+
+use anyhow::Context;
+use http::StatusCode;
+use ipam_core::node::{self, Allocation, Allocator, Error, Journal, PoolChoice, Request};
+use ipam_core::{Family, Mode, PerFamily};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::time::{ClockId, clock_gettime};
+use tokio::sync::{Mutex, MutexGuard};
+use tracing::{debug, info, warn};
+
+use super::eni_routing::EniRouting;
+use super::pool_lookup::PoolLookup;
+use super::state::{Problem, State};
+use super::{metrics, recovery};
+use crate::datapath;
+use crate::rest::{
+    self, AddressDetails, AttachedAddress, AttachmentKey, FamilyAddressing, NodeAddressing,
+};
+
+/// How often timers and deferred deletions are checked.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(500);
+const MAX_OWNER_BYTES: usize = 512;
+
+/// A failed request.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub(super) struct ApiError {
+    pub(super) status: StatusCode,
+    pub(super) message: String,
+}
+
+impl ApiError {
+    pub(super) fn new(status: StatusCode, message: impl Display) -> Self {
+        Self {
+            status,
+            message: format!("{message:#}"),
+        }
+    }
+
+    fn invalid(message: impl Display) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, message)
+    }
+
+    fn internal(message: impl Display) -> Self {
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, message)
+    }
+}
+
+impl From<Error> for ApiError {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::UnknownAttachment(_) => Self::new(StatusCode::NOT_FOUND, error),
+            _ => Self::internal(error),
+        }
+    }
+}
+
+/// The socket of a request.
+pub(super) struct Caller(pub(super) OwnedFd);
+
+/// Carries out requests.
+pub(super) struct Service {
+    state: Arc<State>,
+    pools: Option<PoolLookup>,
+    routing: Option<Arc<EniRouting>>,
+    /// Orders the operations that have several steps.
+    order: Mutex<()>,
+}
+
+impl Service {
+    pub(super) fn new(
+        state: Arc<State>,
+        pools: Option<PoolLookup>,
+        routing: Option<Arc<EniRouting>>,
+    ) -> Self {
+        Self {
+            state,
+            pools,
+            routing,
+            order: Mutex::new(()),
+        }
+    }
+
+    /// Waits for the caller's turn. If the plugin has given up by then, the runtime may have made the next call for the
+    /// same attachment: a late ADD would leak an address, and a late DEL would release one that is in use.
+    async fn turn(&self, caller: &Caller) -> Result<MutexGuard<'_, ()>, ApiError> {
+        let turn = self.order.lock().await;
+        let mut socket = [PollFd::new(caller.0.as_fd(), PollFlags::empty())];
+        match poll(&mut socket, PollTimeout::ZERO) {
+            Ok(0) => Ok(turn),
+            _ => {
+                let error =
+                    ApiError::new(StatusCode::REQUEST_TIMEOUT, "the client has disconnected");
+                warn!(%error, "dropping a request");
+                Err(error)
+            }
+        }
+    }
+
+    pub(super) fn health(&self) -> rest::Health {
+        self.state.health()
+    }
+
+    pub(super) fn config(&self) -> rest::Config {
+        let ipam_mode = self.state.settings.mode.to_string();
+        rest::Config {
+            status: rest::ConfigStatus {
+                ipam_mode,
+                addressing: self.addressing(),
+            },
+        }
+    }
+
+    fn addressing(&self) -> NodeAddressing {
+        let [ipv4, ipv6] = Family::ALL.map(|family| {
+            let ip = self.state.router(family)?;
+            let alloc_range = self
+                .state
+                .read(|allocator| allocator.get(ip).map(|router| router.block));
+            Some(FamilyAddressing {
+                enabled: true,
+                ip,
+                alloc_range,
+            })
+        });
+        NodeAddressing { ipv4, ipv6 }
+    }
+
+    pub(super) async fn add(
+        &self,
+        add: rest::AddRequest,
+        caller: &Caller,
+    ) -> Result<rest::Attachment, ApiError> {
+        add.key.validate().map_err(ApiError::invalid)?;
+        check_length(&add.owner, &add.pod_uid)?;
+        if let Some(has_restarted) = self.state.recovered_pods.lock().get_mut(&add.owner) {
+            *has_restarted = true;
+        }
+        let mut request = Request {
+            owner: add.owner,
+            pod_uid: add.pod_uid,
+            pools: PerFamily::default(),
+            attachment: Some(attachment(&add.key)),
+            expires: add.expiration,
+        };
+        let mut turn = self.turn(caller).await?;
+        self.apply_deferred(&add.key).map_err(ApiError::internal)?;
+        // A repeated ADD needs no pool.
+        if self
+            .state
+            .read(|allocator| allocator.attachment(&attachment(&add.key)).is_empty())
+        {
+            drop(turn);
+            self.choose_pools(&mut request, None, "").await?;
+            turn = self.turn(caller).await?;
+        }
+        let allocations = self.allocate_next(request)?;
+        drop(turn);
+        if let Some(routing) = &self.routing {
+            // The DEL that follows a failed ADD releases the addresses.
+            routing
+                .attach(&allocations)
+                .await
+                .map_err(|error| refuse(&allocations[0].owner, error))?;
+        }
+        self.describe_attachment(&allocations)
+    }
+
+    async fn choose_pools(
+        &self,
+        request: &mut Request,
+        family: Option<Family>,
+        pool: &str,
+    ) -> Result<(), ApiError> {
+        let families: Vec<_> = self
+            .state
+            .settings
+            .enabled_families()
+            .filter(|enabled| family.is_none_or(|wanted| wanted == *enabled))
+            .collect();
+        match (&self.pools, family) {
+            (_, Some(family)) if families.is_empty() => {
+                return Err(refuse(&request.owner, Error::FamilyDisabled(family)));
+            }
+            (Some(pools), _) if pool.is_empty() => {
+                let selected = pools
+                    .select(&request.owner, &request.pod_uid, &families)
+                    .await;
+                request.pools = selected.map_err(|error| refuse(&request.owner, error))?;
+            }
+            (pools, _) => {
+                let known = pools.as_ref().and_then(|pools| pools.choice(pool));
+                let choice = known.unwrap_or_else(|| PoolChoice {
+                    name: pool.into(),
+                    skip_masquerade: false,
+                });
+                families
+                    .into_iter()
+                    .for_each(|family| request.pools[family] = Some(choice.clone()));
+            }
+        }
+        Ok(())
+    }
+
+    fn allocate_next(&self, request: Request) -> Result<Vec<Allocation>, ApiError> {
+        let owner = request.owner.clone();
+        if self.state.settings.mode == Mode::DelegatedPlugin {
+            return Err(refuse(
+                &owner,
+                "Operation not supported: with --ipam delegated-plugin, another plugin assigns the addresses",
+            ));
+        }
+        let result = self.state.change(|allocator, journal| {
+            // Until the node has its router address, a pod could take the last free address.
+            if let Some(family) = self
+                .state
+                .settings
+                .enabled_families()
+                .find(|family| self.state.router(*family).is_none())
+            {
+                return Err(format!("the node has no {family} addresses"));
+            }
+            let before = allocator.allocations().len();
+            let allocations = allocator
+                .allocate(request, now(), journal)
+                .map_err(|error| error.to_string())?;
+            if allocator.allocations().len() > before {
+                record("allocate", &allocations);
+            }
+            Ok(allocations)
+        });
+        result.map_err(|error| {
+            // The demand has grown.
+            self.state.notify();
+            let causes = [Problem::Capacity, Problem::Operator]
+                .into_iter()
+                .filter_map(|problem| self.state.problems.get(problem));
+            refuse(
+                &owner,
+                causes.fold(error, |text, cause| format!("{text}; {cause}")),
+            )
+        })
+    }
+
+    fn describe(&self, allocation: &Allocation) -> AddressDetails {
+        let mut details = AddressDetails {
+            expiration_uuid: allocation
+                .expiry
+                .as_ref()
+                .map(|expiry| expiry.uuid.clone())
+                .unwrap_or_default(),
+            skip_masquerade: allocation.skip_masquerade,
+            ..AddressDetails::new(allocation.ip)
+        };
+        if let Some(node) = &*self.state.cilium_node.lock() {
+            crate::eni::node::describe(node, &mut details);
+        }
+        details
+    }
+
+    fn describe_attachment(
+        &self,
+        allocations: &[Allocation],
+    ) -> Result<rest::Attachment, ApiError> {
+        let mut attachment = rest::Attachment {
+            owner: String::new(),
+            addresses: Vec::new(),
+        };
+        // A family may have been disabled since the allocation.
+        for (allocation, router) in allocations
+            .iter()
+            .filter_map(|each| Some((each, self.state.router(each.family())?)))
+        {
+            attachment.owner.clone_from(&allocation.owner);
+            let (pool, block) = (allocation.pool.clone(), allocation.block);
+            attachment.addresses.push(AttachedAddress {
+                pool,
+                block,
+                router,
+                details: self.describe(allocation),
+            });
+        }
+        if attachment.addresses.is_empty() {
+            return Err(ApiError::new(
+                StatusCode::NOT_FOUND,
+                "the attachment has no address",
+            ));
+        }
+        Ok(attachment)
+    }
+
+    pub(super) async fn confirm(&self, key: &AttachmentKey) -> Result<(), ApiError> {
+        let _turn = self.order.lock().await;
+        self.state
+            .change(|allocator, journal| allocator.confirm(&attachment(key), journal))?;
+        Ok(())
+    }
+
+    pub(super) fn lookup(&self, key: &AttachmentKey) -> Result<rest::Attachment, ApiError> {
+        let allocations: Vec<_> = self.state.read(|allocator| {
+            allocator
+                .attachment(&attachment(key))
+                .into_iter()
+                .cloned()
+                .collect()
+        });
+        self.describe_attachment(&allocations)
+    }
+
+    pub(super) async fn delete(
+        &self,
+        key: &AttachmentKey,
+        caller: &Caller,
+    ) -> Result<(), ApiError> {
+        let _turn = self.turn(caller).await?;
+        self.release(|allocator, journal| allocator.detach(&attachment(key), journal))?;
+        Ok(())
+    }
+
+    pub(super) async fn collect(
+        &self,
+        request: rest::GcRequest,
+        caller: &Caller,
+    ) -> Result<BTreeSet<AttachmentKey>, ApiError> {
+        let _turn = self.turn(caller).await?;
+        let valid: Vec<_> = request.valid.iter().map(attachment).collect();
+        let stale = self
+            .state
+            .read(|allocator| keys(allocator.stale(&request.network, &valid)));
+        remove_interfaces(stale.clone())
+            .await
+            .map_err(ApiError::internal)?;
+        for Allocation { ip, owner, .. } in
+            self.release(|allocator, journal| allocator.collect(&request.network, &valid, journal))?
+        {
+            info!(%ip, owner, "released the address of an attachment that the runtime does not know");
+        }
+        Ok(stale)
+    }
+
+    fn release(
+        &self,
+        release: impl FnOnce(&mut Allocator, &mut dyn Journal) -> Result<Vec<Allocation>, Error>,
+    ) -> Result<Vec<Allocation>, Error> {
+        self.state
+            .change(release)
+            .inspect(|released| record("release", released))
+    }
+
+    pub(super) async fn allocate(
+        &self,
+        family: Option<Family>,
+        owner: &str,
+        pool: &str,
+        expires: bool,
+    ) -> Result<rest::IpamResponse, ApiError> {
+        check_length(owner, "")?;
+        let mut request = Request {
+            owner: owner.into(),
+            expires,
+            ..Request::default()
+        };
+        self.choose_pools(&mut request, family, pool).await?;
+        let mut response = rest::IpamResponse {
+            host_addressing: self.addressing(),
+            ..Default::default()
+        };
+        for allocation in self.allocate_next(request)? {
+            let pair = &mut response.address;
+            let (ip, pool, details) = match allocation.family() {
+                Family::Ipv4 => (&mut pair.ipv4, &mut pair.ipv4_pool_name, &mut response.ipv4),
+                Family::Ipv6 => (&mut pair.ipv6, &mut pair.ipv6_pool_name, &mut response.ipv6),
+            };
+            (*ip, *details) = (Some(allocation.ip), Some(self.describe(&allocation)));
+            *pool = allocation.pool;
+        }
+        Ok(response)
+    }
+
+    pub(super) fn allocate_ip(&self, ip: IpAddr, owner: &str, pool: &str) -> Result<(), ApiError> {
+        check_length(owner, "")?;
+        let allocation = self
+            .state
+            .change(|allocator, journal| allocator.allocate_ip(ip, owner, pool, journal))?;
+        record("allocate", &[allocation]);
+        Ok(())
+    }
+
+    pub(super) fn release_ip(&self, ip: IpAddr, pool: &str) -> Result<(), ApiError> {
+        let released = self
+            .state
+            .change(|allocator, journal| match allocator.get(ip) {
+                Some(held) if recovery::is_recovered(held) => Err(ApiError::internal(format!(
+                    "IP is in use by endpoint {}",
+                    held.owner
+                ))),
+                Some(held) if !pool.is_empty() && held.pool != pool => Err(ApiError::internal(
+                    format!("IP {ip} is from pool {:?}, not {pool:?}", held.pool),
+                )),
+                _ => Ok(allocator.release(ip, journal)?),
+            })?;
+        record("release", released.as_slice());
+        Ok(())
+    }
+
+    /// Releases expired addresses and applies deferred deletions. Never returns.
+    pub(super) async fn maintain(self: Arc<Self>) {
+        loop {
+            let result = self.apply_all_deferred().await.and(self.expire().await);
+            self.state.problems.report(
+                Problem::Release,
+                result.context("failed to release addresses, retrying"),
+            );
+            tokio::time::sleep(MAINTENANCE_INTERVAL).await;
+        }
+    }
+
+    async fn expire(&self) -> anyhow::Result<()> {
+        let (_turn, now) = (self.order.lock().await, now());
+        if self
+            .state
+            .read(Allocator::next_deadline)
+            .is_none_or(|deadline| deadline > now)
+        {
+            return Ok(());
+        }
+        remove_interfaces(self.state.read(|allocator| keys(allocator.expired(now)))).await?;
+        for Allocation { ip, owner, .. } in
+            self.release(|allocator, journal| allocator.expire(now, journal))?
+        {
+            warn!(%ip, owner, "Released IP after expiration");
+        }
+        // The demand may have shrunk.
+        self.state.notify();
+        Ok(())
+    }
+
+    pub(super) async fn apply_all_deferred(&self) -> anyhow::Result<()> {
+        for key in deferred_deletions(&self.state.settings.socket)
+            .context("reading the deferred deletions")?
+        {
+            let _turn = self.order.lock().await;
+            self.apply_deferred(&key)?;
+        }
+        Ok(())
+    }
+
+    /// Applies the deferred deletion of an attachment, if there is one. The caller must have its turn.
+    fn apply_deferred(&self, key: &AttachmentKey) -> anyhow::Result<()> {
+        let path = rest::deferred_deletions(&self.state.settings.socket).join(key.to_string());
+        if path.try_exists()? {
+            self.release(|allocator, journal| allocator.detach(&attachment(key), journal))?;
+            fs::remove_file(&path).with_context(|| format!("removing {}", path.display()))?;
+        }
+        Ok(())
+    }
+}
+
+/// The attachments whose DEL did not reach the agent.
+pub(super) fn deferred_deletions(socket: &Path) -> io::Result<Vec<AttachmentKey>> {
+    match fs::read_dir(rest::deferred_deletions(socket)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        entries => Ok(entries?
+            .flatten()
+            .filter_map(|entry| AttachmentKey::parse(entry.file_name().to_str()?))
+            .collect()),
+    }
+}
+
+/// Removes the pods' interfaces, which must not keep an address that is released.
+async fn remove_interfaces(keys: BTreeSet<AttachmentKey>) -> anyhow::Result<()> {
+    let remove = |key| {
+        datapath::remove_attachment(&key)
+            .with_context(|| format!("removing the interface of {key}"))
+    };
+    tokio::task::spawn_blocking(move || keys.into_iter().try_for_each(remove)).await?
+}
+
+pub(super) fn attachment(key: &AttachmentKey) -> node::Attachment {
+    let AttachmentKey {
+        network,
+        container_id,
+        interface,
+    } = key.clone();
+    node::Attachment {
+        network,
+        container_id,
+        interface,
+    }
+}
+
+fn keys(allocations: Vec<&Allocation>) -> BTreeSet<AttachmentKey> {
+    let attachments = allocations
+        .into_iter()
+        .filter_map(|allocation| allocation.attachment.clone());
+    attachments
+        .map(
+            |node::Attachment {
+                 network,
+                 container_id,
+                 interface,
+             }| AttachmentKey {
+                network,
+                container_id,
+                interface,
+            },
+        )
+        .collect()
+}
+
+fn refuse(owner: &str, reason: impl Display) -> ApiError {
+    let error = ApiError::new(StatusCode::BAD_GATEWAY, reason);
+    warn!(owner, %error, "failed to allocate an address");
+    metrics::count_failure();
+    error
+}
+
+fn check_length(owner: &str, pod_uid: &str) -> Result<(), ApiError> {
+    if owner.len().max(pod_uid.len()) > MAX_OWNER_BYTES {
+        return Err(ApiError::invalid(format!(
+            "owner and pod-uid must not exceed {MAX_OWNER_BYTES} bytes"
+        )));
+    }
+    Ok(())
+}
+
+fn record(action: &'static str, allocations: &[Allocation]) {
+    for allocation in allocations {
+        debug!(action, ip = %allocation.ip, pool = allocation.pool, owner = allocation.owner, "address event");
+        metrics::count_event(action, allocation.family());
+    }
+}
+
+/// The time since boot, so that a timer survives a restart of the agent.
+fn now() -> Duration {
+    clock_gettime(ClockId::CLOCK_BOOTTIME)
+        .expect("broken invariant: Linux has CLOCK_BOOTTIME")
+        .into()
+}
