@@ -151,6 +151,7 @@ impl Config {
         let revisions = list(&mut reader, "REVISION", None);
         let installation = Installation {
             linkerd: linkerd(&mut reader),
+            cidr_groups: reader.parse("CIDR_GROUPS_ENABLED"),
             ..Installation::new(mesh.root_namespace.clone(), &revisions)
         };
         let ztunnels = installation.names(&format!("{}/ztunnel", mesh.root_namespace));

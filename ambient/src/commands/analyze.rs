@@ -48,11 +48,12 @@ fn report(mut documents: Documents, arguments: &Arguments) -> Result<(String, Ex
         });
     }
     analysis::set_default_namespace(&mut documents.objects, &arguments.namespace);
-    // Manifests do not say whether Linkerd support is on, so Linkerd's objects are checked as if it were.
+    // Manifests do not say whether Linkerd support and CIDR groups are on, so objects are checked as if they were.
     let has_linkerd =
         (documents.objects.iter()).any(|object| object.group().ends_with("linkerd.io"));
     let installation = Installation {
         linkerd: has_linkerd.then(linkerd_policy::Settings::default),
+        cidr_groups: true,
         ..Installation::new(arguments.system_namespace.clone(), &[])
     };
     let found = analysis::findings(&documents.objects, installation).into_iter();

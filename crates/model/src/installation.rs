@@ -16,6 +16,8 @@ pub struct Installation {
     pub revision: Option<String>,
     /// None unless Linkerd support is enabled.
     pub linkerd: Option<linkerd_policy::Settings>,
+    /// Whether AuthorizationPolicies may refer to CiliumCIDRGroups.
+    pub cidr_groups: bool,
 }
 
 impl Installation {
@@ -26,6 +28,7 @@ impl Installation {
             namespace,
             revision: revision.cloned(),
             linkerd: None,
+            cidr_groups: false,
         }
     }
 

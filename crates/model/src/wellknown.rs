@@ -102,6 +102,20 @@ pub(crate) const TRUSTED_GATEWAYS: &str = "culvert.io/trusted-gateways";
 pub(crate) const RATE_LIMIT: &str = "culvert.io/rate-limit";
 /// Annotation of an AuthorizationPolicy: log only.
 pub(crate) const DRY_RUN: &str = "istio.io/dry-run";
+/// Annotation of an AuthorizationPolicy: its rules match only source addresses in these CiliumCIDRGroups.
+pub(crate) const SOURCE_CIDR_GROUPS: &str = "culvert.io/source-cidr-groups";
+/// Annotation of an AuthorizationPolicy: its rules match only source addresses outside these CiliumCIDRGroups.
+pub(crate) const NOT_SOURCE_CIDR_GROUPS: &str = "culvert.io/not-source-cidr-groups";
+/// Like [`SOURCE_CIDR_GROUPS`], for the original client's address.
+pub(crate) const REMOTE_CIDR_GROUPS: &str = "culvert.io/remote-cidr-groups";
+/// Like [`NOT_SOURCE_CIDR_GROUPS`], for the original client's address.
+pub(crate) const NOT_REMOTE_CIDR_GROUPS: &str = "culvert.io/not-remote-cidr-groups";
+
+/// Whether a key is one of the annotations for CiliumCIDRGroups, or a misspelling of one.
+pub(crate) fn is_cidr_group_key(key: &str) -> bool {
+    let key = key.to_ascii_lowercase();
+    key.starts_with("culvert") && (key.contains("cidr") || key.ends_with("-groups"))
+}
 
 /// Labels that name a workload, the first that is set wins.
 pub(crate) const WORKLOAD_NAME: [&str; 1] = ["service.istio.io/workload-name"];

@@ -2,6 +2,8 @@
 //! Incremental indexing: after any sequence of events the index equals one built from scratch, and it emits no
 //! redundant change.
 
+#[path = "incremental/cidr_groups.rs"]
+mod cidr_groups;
 #[path = "incremental/ingress.rs"]
 mod ingress;
 #[path = "incremental/istio_gateway.rs"]

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Golden tests: translates each cluster in `translate/*.yaml` and compares the result with the `*.golden` file beside
 //! it. A line `# cluster: NAME` starts the objects of a remote cluster. A first line `# linkerd: on` enables Linkerd
-//! support.
+//! support, and `# cidr groups: on` CIDR groups.
 //!
 //! After an intended change, `BLESS=1 cargo test -p model --test translate` regenerates the golden files. Review
 //! the diff before you commit it.
@@ -93,10 +93,15 @@ async fn translated(manifest: &Path) -> String {
     let batch = read(clusters.next().unwrap_or_default()).await;
     let remotes: Vec<_> = clusters.filter_map(|text| text.split_once('\n')).collect();
     let mut index = Index::new(mesh()).with_multi_cluster(!remotes.is_empty());
-    if text.starts_with("# linkerd: on") {
+    let (linkerd, cidr_groups) = (
+        text.starts_with("# linkerd: on"),
+        text.starts_with("# cidr groups: on"),
+    );
+    if linkerd || cidr_groups {
         index = index.with_startup(Startup {
             installation: Installation {
-                linkerd: Some(Default::default()),
+                linkerd: linkerd.then(Default::default),
+                cidr_groups,
                 ..Installation::new("istio-system".into(), &[])
             },
             config: Default::default(),

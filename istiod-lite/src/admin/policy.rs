@@ -8,7 +8,6 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use cluster::{Kind, Object};
 use http::StatusCode;
 use model::index::Index;
-use model::input::istio::authorization_policy;
 use model::input::istio::target_refs::TargetKey;
 use ops::admin::{AdminRequest, AdminResponse, json, text};
 use prost::Message as _;
@@ -44,7 +43,7 @@ fn translate(index: &Index, body: &[u8]) -> Result<Value, String> {
     else {
         unreachable!("broken invariant: read_object returns the requested kind");
     };
-    let translated = authorization_policy::translate(&parsed, index.root_namespace());
+    let translated = index.translate_policy(&parsed);
     let model = &translated.value;
     let problems: Vec<String> = translated
         .problems

@@ -207,7 +207,12 @@ fn watch_specs(config: &Config) -> impl Iterator<Item = WatchSpec> {
     let linkerd = Kind::LINKERD
         .iter()
         .filter(|_| installation.linkerd.is_some());
-    let kinds = Kind::ALL.iter().chain(Kind::ADVISORY).chain(linkerd);
+    let cilium = Kind::CILIUM.iter().filter(|_| installation.cidr_groups);
+    let kinds = Kind::ALL
+        .iter()
+        .chain(Kind::ADVISORY)
+        .chain(linkerd)
+        .chain(cilium);
     kinds.filter_map(move |kind| match kind {
         kind if kind.is_advisory() && kind.is_istio() => Some(WatchSpec::metadata(*kind)),
         Kind::Namespace | Kind::Node => Some(WatchSpec::metadata(*kind)),

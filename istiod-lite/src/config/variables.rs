@@ -116,6 +116,8 @@ const VARIABLES: &[Variable] = &[
     variable("LEASE_RETRY_PERIOD", "2s",
         "Interval between attempts to acquire or renew the Lease; less than the renew deadline")
         .flag("lease-retry-period"),
+    variable("CIDR_GROUPS_ENABLED", "false", "Whether to read CiliumCIDRGroups, to which AuthorizationPolicies can refer")
+        .flag("cidr-groups").syntax(Syntax::BOOLEAN),
     variable("LINKERD_ENABLED", "false",
         "Whether to read Linkerd's resources and annotations, sign with its issuer and serve its sidecars")
         .flag("linkerd").syntax(Syntax::BOOLEAN),

@@ -7,11 +7,11 @@ use kinds::{Event, Kind, Object, ObjectKey};
 use super::store::{ObservedStatus, StatusTarget};
 use super::{Index, linkerd};
 use crate::input::gateway_api::{attachment, backend_tls, gateway, ingress, routes};
+use crate::input::istio::authorization_policy::cidr_groups;
 use crate::input::istio::selector::WorkloadScope;
 use crate::input::istio::{
-    authorization_policy, destination_rule, gateway as istio_gateway, mesh_config,
-    peer_authentication, request_authentication, service_entry, telemetry, wasm_plugin,
-    workload_entry,
+    destination_rule, gateway as istio_gateway, mesh_config, peer_authentication,
+    request_authentication, service_entry, telemetry, wasm_plugin, workload_entry,
 };
 use crate::input::kubernetes::{namespace, network_policy, pod, service, slice};
 use crate::input::linkerd::external_workload;
@@ -136,12 +136,13 @@ impl Index {
                 let class = take_value(gateway::parse_class(o), &mut problems);
                 self.set_class(&name.name, Some(class));
             }
-            Object::AuthorizationPolicy(o) => {
-                let mut parsed = authorization_policy::translate(o, &self.mesh.root_namespace);
-                if !self.mesh.dry_run_at_ztunnels {
-                    parsed.value.reject_dry_run();
-                }
-                self.set_policy(&name, Some(take_value(parsed, &mut problems)));
+            Object::AuthorizationPolicy(o) => problems = self.apply_policy(&name, Some(o)),
+            Object::CiliumCIDRGroup(o) if self.has_cidr_groups() => {
+                let group = take_value(cidr_groups::parse(o), &mut problems);
+                self.set_cidr_group(&name.name, Some(group));
+            }
+            Object::CiliumCIDRGroup(_) => {
+                problems.push(Problem::new("kind", cidr_groups::DISABLED))
             }
             Object::RequestAuthentication(o) => {
                 let parsed = request_authentication::translate(o, &self.mesh.root_namespace);
@@ -279,7 +280,8 @@ impl Index {
                 self.set_class(&name.name, None);
                 self.set_class_controller(&name.name, None);
             }
-            Kind::AuthorizationPolicy => self.set_policy(&name, None),
+            Kind::AuthorizationPolicy => drop(self.apply_policy(&name, None)),
+            Kind::CiliumCIDRGroup => self.set_cidr_group(&name.name, None),
             Kind::RequestAuthentication => self.set_authentication(&name, None),
             Kind::Telemetry => self.set_telemetry(&name, None),
             Kind::PeerAuthentication => self.set_peer_authentication(&name, None),

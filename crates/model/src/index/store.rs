@@ -17,6 +17,7 @@ use super::linkerd::routes::OutboundStore;
 use crate::input::gateway_api::backend_tls::BackendTls;
 use crate::input::gateway_api::gateway::{Class, Gateway};
 use crate::input::istio::authorization_policy::Policy;
+use crate::input::istio::authorization_policy::cidr_groups::CidrGroups;
 use crate::input::istio::destination_rule::DestinationRule;
 use crate::input::istio::mesh_config::MeshConfig;
 use crate::input::istio::mesh_config::defaults::MeshDefaults;
@@ -55,6 +56,9 @@ pub(super) struct Store {
     pub(super) hosts: HashMap<Arc<str>, Claimants>,
     /// AuthorizationPolicies by target.
     pub(super) policies_by_target: HashMap<TargetKey, BTreeSet<NamespacedName>>,
+    pub(super) cidr_groups: CidrGroups,
+    /// The original objects of the AuthorizationPolicies that refer to CIDR groups.
+    pub(super) policies_with_groups: BTreeMap<NamespacedName, Arc<kinds::AuthorizationPolicy>>,
     /// RequestAuthentications by target.
     pub(super) authentications_by_target: HashMap<TargetKey, BTreeSet<NamespacedName>>,
     /// The fetched JWKS of each source, or the fetch error.

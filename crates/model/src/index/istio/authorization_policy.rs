@@ -3,6 +3,7 @@
 //! conditions.
 
 mod callers;
+mod cidr_groups;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use crate::input::istio::target_refs::TargetKey;
 use crate::object::{Labels, NamespacedName};
 
 impl Index {
-    pub(in crate::index) fn set_policy(&mut self, name: &NamespacedName, after: Option<Policy>) {
+    fn set_policy(&mut self, name: &NamespacedName, after: Option<Policy>) {
         let ns = self.store.objects_mut(&name.namespace);
         let before = ns.policies.get(&name.name).cloned();
         if before != after {

@@ -15,6 +15,7 @@
 
 mod accounts;
 pub(crate) mod callers;
+pub(crate) mod cidr_groups;
 mod fail_closed;
 mod lint;
 mod matching;
@@ -25,6 +26,7 @@ mod waypoint;
 use proto::{security as wire, waypoint as wp};
 
 pub(crate) use self::accounts::NamedAccount;
+use self::cidr_groups::CidrGroups;
 use self::matching::ClauseEntry;
 use crate::input::istio::defects::summary;
 use crate::input::istio::selector::{WorkloadScope, parse_scope};
@@ -80,17 +82,35 @@ impl Policy {
     }
 }
 
-/// Translates a policy.
+/// Translates a policy, with CIDR groups disabled.
 pub fn translate(policy: &kinds::AuthorizationPolicy, root_namespace: &str) -> Parsed<Policy> {
+    translate_with_groups(policy, root_namespace, None)
+}
+
+/// Translates a policy. `groups` is `None` if CIDR groups are disabled.
+pub(crate) fn translate_with_groups(
+    policy: &kinds::AuthorizationPolicy,
+    root_namespace: &str,
+    groups: Option<&CidrGroups>,
+) -> Parsed<Policy> {
     let defects = fail_closed::find_defects(policy);
+    let (mut substitute, effect) = match defects.is_serious() {
+        true => fail_closed::substitute(policy, &defects),
+        false => (policy.clone(), ""),
+    };
+    let warnings = [&lint::check(&substitute.spec), defects.harmless()].concat();
+    // A substitute with another action or other rules is already the strictest.
+    let (written, enforced) = (&policy.spec, &substitute.spec);
+    let unusable = match written.action == enforced.action && written.rules == enforced.rules {
+        true => cidr_groups::restrict(&mut substitute, groups),
+        false => Vec::new(),
+    };
+    let mut translated = translate_intact(&substitute, root_namespace, &warnings);
     if !defects.is_serious() {
-        return translate_intact(policy, root_namespace, defects.harmless());
+        cidr_groups::report(&mut translated, unusable);
+        return translated;
     }
-    let (substitute, effect) = fail_closed::substitute(policy, &defects);
-    let Parsed {
-        mut value,
-        mut problems,
-    } = translate_intact(&substitute, root_namespace, defects.harmless());
+    let Parsed { value, problems } = &mut translated;
     let mut extent = "where it applies";
     let namespace = namespace_of(&policy.metadata);
     if policy.spec.selector.is_some() && has_references(&policy.spec) {
@@ -98,7 +118,7 @@ pub fn translate(policy: &kinds::AuthorizationPolicy, root_namespace: &str) -> P
             references(&policy.spec),
             namespace,
             root_namespace,
-            &mut problems,
+            problems,
         );
         value.for_waypoints = Some(waypoint::policy(&substitute).0);
     }
@@ -110,8 +130,9 @@ pub fn translate(policy: &kinds::AuthorizationPolicy, root_namespace: &str) -> P
             false => "in its whole namespace",
         };
     }
-    value.invalid = Some(defects.report(&format!("{effect} {extent}"), &mut problems));
-    Parsed { value, problems }
+    value.invalid = Some(defects.report(&format!("{effect} {extent}"), problems));
+    cidr_groups::report(&mut translated, unusable);
+    translated
 }
 
 fn references(spec: &kinds::AuthorizationPolicySpec) -> TargetRefs<'_> {
@@ -142,7 +163,6 @@ fn translate_intact(
         accounts: accounts::collect(spec, namespace),
     };
     let mut problems = target_warnings(references(spec), namespace);
-    problems.extend(lint::check(spec));
     problems.extend_from_slice(warnings);
     let warnings = (!problems.is_empty()).then(|| summary(&problems));
     if has_references(spec) && spec.selector.is_none() {

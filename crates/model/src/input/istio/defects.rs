@@ -167,11 +167,13 @@ pub(crate) fn summary(problems: &[Problem]) -> String {
     parts.join("; ")
 }
 
-/// Whether a stray key of the metadata may be a part of the spec, the dry-run annotation or the namespace.
+/// Whether a stray key of the metadata may be a part of the spec, an annotation that changes its effect, or the namespace.
 fn matters_in_metadata(metadata: &ObjectMeta, key: &str, value: &Value) -> bool {
+    let is_annotation = |key: &str| key == wellknown::DRY_RUN || wellknown::is_cidr_group_key(key);
+    let mut inner = value.as_object().into_iter().flatten();
     RESOURCE_KEYS.contains(&key)
-        || key == wellknown::DRY_RUN
-        || value.get(wellknown::DRY_RUN).is_some()
+        || is_annotation(key)
+        || inner.any(|(key, _)| is_annotation(key))
         || value.is_string() && metadata.namespace.as_deref() == Some("default")
 }
 
