@@ -6,10 +6,10 @@
 platform: ""
 
 image:
-  # Images are REGISTRY/culvert/{istiod-lite,redirect,ztunnel,waypoint}. Also applies to the waypoints that the control
+  # Images are REGISTRY/culvert/{istiod-lite,redirect,ztunnel,waypoint,ipam}. Also applies to the waypoints that the control
   # plane deploys.
   registry: ""
-  # Tag of all four images. Default: the chart's version.
+  # Tag of all images. Default: the chart's version.
   tag: ""
   # Always, IfNotPresent or Never. If empty, the Kubernetes default applies.
   pullPolicy: ""
@@ -63,7 +63,7 @@ linkerd:
 # If empty, the chart creates no such ConfigMap and leaves an existing one unchanged.
 meshConfig: {}
 
-# Log level of all three components, in RUST_LOG syntax.
+# Log level of all components, in RUST_LOG syntax.
 logLevel: info
 # For the node agent and ztunnel; {type: spc_t} on OpenShift.
 seLinuxOptions: {}
@@ -108,3 +108,87 @@ ztunnel:
   nodeSelector: {}
   tolerations: []
   env: {}
+
+# Address management (docs/reference/ipam.md). The names are those of Cilium's chart, whose top-level values are under `ipam`
+# here. Every other setting is a variable in a workload's `env`.
+ipam:
+  # Whether to run the operator and, unless the mode is `none`, the agent that provides the pod network.
+  enabled: false
+  # cluster-pool, multi-pool, kubernetes, crd, delegated-plugin or eni. `none` manages only the addresses of Services, on a
+  # cluster that has a pod network.
+  mode: cluster-pool
+  # Whether to install the CRDs that the cluster lacks. `helm template` cannot see Cilium's own: set this to false to keep them.
+  crds: true
+  ipv4: {enabled: true}
+  ipv6: {enabled: false}
+  operator:
+    # They must not overlap the networks of nodes and Services. CIDRs may be added later; the mask sizes cannot change.
+    clusterPoolIPv4PodCIDRList: [10.0.0.0/8]
+    clusterPoolIPv4MaskSize: 24
+    clusterPoolIPv6PodCIDRList: ["fd00::/104"]
+    clusterPoolIPv6MaskSize: 120
+    # For multi-pool, such as {default: {ipv4: {cidrs: [10.10.0.0/16], maskSize: 24}}}. An existing pool stays unchanged.
+    autoCreateCiliumPodIPPools: {}
+    # At most one on each node.
+    replicas: 1
+    requests: {cpu: 10m, memory: 32Mi}
+    limits: {}
+    nodeSelector: {}
+    # Added to those for a node without a pod network.
+    tolerations: []
+    env: {}
+  agent:
+    requests: {cpu: 10m, memory: 32Mi}
+    limits: {}
+    nodeSelector: {}
+    tolerations: []
+    env: {}
+  cni:
+    # Whether you provide the nodes' CNI configuration, for example to use ipam-cni with `bridge`. Needed for delegated-plugin.
+    customConf: false
+  ciliumNodeUpdateRate: 15s
+  # Spare addresses for each pool, such as "default=8,mars=4".
+  multiPoolPreAllocation: ""
+  # There is no tunnel. Without direct routes, your network must route each node's blocks.
+  autoDirectNodeRoutes: true
+  # Without masquerading, pods reach only hosts that have a route back to them.
+  enableIPv4Masquerade: false
+  enableIPv6Masquerade: false
+  ipv4NativeRoutingCIDR: ""
+  ipv6NativeRoutingCIDR: ""
+  # 0 means the MTU of the node's default route.
+  MTU: 0
+  # For the mode eni.
+  eni:
+    # The ARN of the role for the operator's service account.
+    iamRole: ""
+    ec2APIEndpoint: ""
+    awsEnablePrefixDelegation: false
+    awsReleaseExcessIPs: false
+    eniTags: {}
+    gcInterval: 5m
+    gcTags: {}
+    subnetIDsFilter: []
+    # Such as [key=value].
+    subnetTagsFilter: []
+  # Whether LoadBalancer Services get addresses from CiliumLoadBalancerIPPools.
+  enableLBIPAM: true
+  # What serves a LoadBalancer Service that has no class: lbipam, nodeipam or none.
+  defaultLBServiceIPAM: lbipam
+  nodeIPAM: {enabled: false}
+  # Runs the DaemonSet ipam-l2.
+  l2announcements:
+    enabled: false
+    leaseDuration: 15s
+    leaseRenewDeadline: 5s
+    leaseRetryPeriod: 2s
+    requests: {cpu: 10m, memory: 32Mi}
+    limits: {}
+    nodeSelector: {}
+    tolerations: []
+    env: {}
+  # The interfaces that may announce, such as [eth+]. All by default.
+  devices: []
+  cidrGroups:
+    # Whether AuthorizationPolicies may refer to CiliumCIDRGroups. It does not need `ipam.enabled`.
+    enabled: false

@@ -23,3 +23,8 @@ FROM scratch AS redirect
 COPY redirect /redirect
 COPY redirect-cni /opt/cni/bin/istio-cni
 ENTRYPOINT ["/redirect"]
+
+# The agent copies the CNI plugin from its own directory to the node.
+FROM scratch AS ipam
+COPY ipam ipam-cni /
+ENTRYPOINT ["/ipam"]

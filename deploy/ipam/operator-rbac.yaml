@@ -19,7 +19,7 @@ rules:
 # Creates the pools that its settings name.
 - apiGroups: [cilium.io]
   resources: [ciliumpodippools]
-  verbs: [get, list, watch, create, patch]
+  verbs: [list, watch, create]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

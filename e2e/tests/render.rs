@@ -2,6 +2,9 @@
 //! Renders `deploy/chart` with Helm and `deploy` with kustomize. Both must produce the same objects, each value must
 //! change only its own fields, and invalid values must be rejected.
 
+#[path = "render/ipam.rs"]
+mod ipam;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
@@ -641,13 +644,17 @@ fn block(first: &str) -> Result<String> {
 
 /// Renders the installation guide's overlay that starts with the line `first`.
 fn documented_overlay(first: &str) -> Result<Objects> {
+    overlay(&block(first)?)
+}
+
+/// Renders a kustomization in which `../culvert/deploy` is this checkout's.
+fn overlay(overlay: &str) -> Result<Objects> {
     let dir = tempfile::tempdir()?;
     // Kustomize accepts only relative paths.
     let deploy = std::fs::canonicalize(DEPLOY)?;
     let overlay_dir = std::fs::canonicalize(dir.path())?;
     let mut relative: PathBuf = overlay_dir.components().skip(1).map(|_| "..").collect();
     relative.extend(deploy.components().skip(1));
-    let overlay = block(first)?;
     ensure!(overlay.contains("../culvert/deploy"), "{overlay}");
     let overlay = overlay.replace("../culvert/deploy", &relative.display().to_string());
     std::fs::write(dir.path().join("kustomization.yaml"), &overlay)?;

@@ -63,6 +63,7 @@
   "clusterId" (.Values.clusterId | default ($global.multiCluster).clusterName)
   "multiCluster" $multiCluster
   "linkerd" ((.Values.linkerd).enabled | default false | ternary .Values.linkerd dict)
+  "ipam" (include "culvert.ipam" . | fromJson)
   "network" (.Values.network | default (ternary $global.network "" $multiCluster))
   "istiodNodeSelector" (.Values.istiod.nodeSelector | default $global.defaultNodeSelector)
   "istiodTolerations" (.Values.istiod.tolerations | default $global.defaultTolerations)

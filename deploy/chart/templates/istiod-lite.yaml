@@ -341,6 +341,9 @@ spec:
         {{- with $settings.network }}
         - {name: NETWORK, value: {{ quote . }}}
         {{- end }}
+        {{- if $settings.ipam.cidrGroups }}
+        - {name: CIDR_GROUPS_ENABLED, value: "true"}
+        {{- end }}
         {{- with $settings.linkerd }}
         - {name: LINKERD_ENABLED, value: "true"}
         - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}

@@ -22,6 +22,11 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: culvert-privile
 subjects:
 - {kind: ServiceAccount, name: istio-cni{{ $settings.suffix }}, namespace: istio-system}
 - {kind: ServiceAccount, name: ztunnel{{ $settings.suffix }}, namespace: istio-system}
+{{- range list "agent" "l2" "operator" }}
+{{- if get $settings.ipam . }}
+- {kind: ServiceAccount, name: ipam-{{ . }}, namespace: istio-system}
+{{- end }}
+{{- end }}
 {{- if not $settings.suffix }}
 ---
 # Lets Multus call the CNI plugin. A side-by-side install keeps Istio's NetworkAttachmentDefinition.

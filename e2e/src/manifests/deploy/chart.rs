@@ -1,7 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Generates the Helm templates of `deploy/chart` from the files of `deploy/base`. Each file is copied with its
+//! Generates the Helm templates of `deploy/chart` from the files of `deploy/base` and the components. Each file is copied with its
 //! comments, and the lines that chart values control are replaced. A line to replace that is missing or occurs twice is
 //! an error.
+
+mod ipam;
 
 use std::path::PathBuf;
 
@@ -12,8 +14,9 @@ use super::BASE;
 /// The directory of the chart's templates.
 const TEMPLATES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/chart/templates");
 /// Templates that are not generated from the base.
-const HANDWRITTEN: [&str; 4] = [
+const HANDWRITTEN: [&str; 5] = [
     "NOTES.txt",
+    "_ipam.tpl",
     "_settings.tpl",
     "namespace.yaml",
     "openshift.yaml",
@@ -174,6 +177,9 @@ const ISTIOD: Template = Template {
         {{- end }}
         {{- with $settings.network }}
         - {name: NETWORK, value: {{ quote . }}}
+        {{- end }}
+        {{- if $settings.ipam.cidrGroups }}
+        - {name: CIDR_GROUPS_ENABLED, value: "true"}
         {{- end }}
         {{- with $settings.linkerd }}
         - {name: LINKERD_ENABLED, value: "true"}
@@ -480,6 +486,7 @@ const RUST_LOG_LINE: &str = "        - {name: RUST_LOG, value: info}";
 fn templates() -> Result<Vec<(PathBuf, String)>> {
     TEMPLATED
         .iter()
+        .chain(&ipam::TEMPLATES)
         .map(|template| {
             let base = PathBuf::from(BASE).with_file_name(template.source());
             let text =
@@ -498,6 +505,7 @@ impl Template {
         match self.file {
             file if file == MULTI_CLUSTER.file => "multi-cluster/rbac.yaml".to_owned(),
             file if file == LINKERD.file => "linkerd/resources.yaml".to_owned(),
+            file if file.starts_with("ipam/") => file.to_owned(),
             file => format!("base/{file}"),
         }
     }
@@ -527,18 +535,27 @@ impl Template {
             text = text.replace(part, replacement);
         }
         if self.wrapper == CRD_WRAPPER {
-            let (key, value) = KEEP_ANNOTATION;
-            let annotated = format!("{METADATA}  annotations: {{{key}: {value}}}\n");
-            text = text.replace(METADATA, &annotated);
+            text = annotate_crds(&text);
+        } else if self.file == ipam::CRDS {
+            text = ipam::guard_crds(&text);
         }
         let (before, after) = self.wrapper;
-        let uses_settings = [before, &text].iter().any(|text| text.contains("$suffix"));
+        let uses_settings =
+            before.contains("$settings") || before.contains("$suffix") || text.contains("$suffix");
         let settings = if uses_settings { SETTINGS } else { "" };
         Ok(format!(
             "{settings}{before}# Generated from deploy/{}: `{BLESS_COMMAND}` writes this file.\n{text}{after}",
             self.source()
         ))
     }
+}
+
+fn annotate_crds(text: &str) -> String {
+    let (key, value) = KEEP_ANNOTATION;
+    text.replace(
+        METADATA,
+        &format!("{METADATA}  annotations: {{{key}: {value}}}\n"),
+    )
 }
 
 fn expand_version(line: &str) -> String {
@@ -595,6 +612,7 @@ mod tests {
         let generated = templates().unwrap();
         if std::env::vars().any(|(name, _)| name == "BLESS") {
             for (path, text) in &generated {
+                std::fs::create_dir_all(path.parent().unwrap()).unwrap();
                 std::fs::write(path, text).unwrap();
             }
         }
@@ -607,6 +625,7 @@ mod tests {
             );
         }
         let mut expected: Vec<String> = HANDWRITTEN.map(str::to_owned).to_vec();
+        expected.push("ipam".to_owned());
         expected.extend(TEMPLATED.iter().map(|template| template.file.to_owned()));
         let mut actual: Vec<String> = std::fs::read_dir(TEMPLATES)
             .unwrap()

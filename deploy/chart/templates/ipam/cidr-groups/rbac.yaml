@@ -1,0 +1,24 @@
+{{- $settings := include "culvert.settings" . | fromJson }}
+{{- $suffix := $settings.suffix }}
+{{- if $settings.ipam.cidrGroups }}
+# Generated from deploy/ipam/cidr-groups/rbac.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
+# SPDX-License-Identifier: Apache-2.0
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: istiod-cidr-groups{{ $suffix }}
+  labels: {app: istiod}
+rules:
+- apiGroups: [cilium.io]
+  resources: [ciliumcidrgroups]
+  verbs: [list, watch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: istiod-cidr-groups{{ $suffix }}
+  labels: {app: istiod}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: istiod-cidr-groups{{ $suffix }}}
+subjects:
+- {kind: ServiceAccount, name: istiod{{ $suffix }}, namespace: istio-system}
+{{- end }}

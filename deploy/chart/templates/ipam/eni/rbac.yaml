@@ -1,0 +1,26 @@
+{{- $settings := include "culvert.settings" . | fromJson }}
+{{- $suffix := $settings.suffix }}
+{{- if $settings.ipam.eni }}
+# Generated from deploy/ipam/eni/rbac.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
+# SPDX-License-Identifier: Apache-2.0
+# The operator's additional rights in the mode eni.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: ipam-eni
+  labels: {app: ipam-operator}
+rules:
+# Pending pods raise the number of addresses that a node gets at once.
+- apiGroups: [""]
+  resources: [pods]
+  verbs: [list, watch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: ipam-eni
+  labels: {app: ipam-operator}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: ipam-eni}
+subjects:
+- {kind: ServiceAccount, name: ipam-operator, namespace: istio-system}
+{{- end }}

@@ -1,0 +1,36 @@
+{{- $settings := include "culvert.settings" . | fromJson }}
+{{- $suffix := $settings.suffix }}
+{{- if $settings.ipam.loadBalancer }}
+# Generated from deploy/ipam/services/load-balancer.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
+# SPDX-License-Identifier: Apache-2.0
+# The operator's rights for LoadBalancer addresses from pools.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: ipam-load-balancer
+  labels: {app: ipam-operator}
+rules:
+- apiGroups: [cilium.io]
+  resources: [ciliumloadbalancerippools]
+  verbs: [list, watch]
+- apiGroups: [""]
+  resources: [services]
+  verbs: [list, watch]
+# Conflicts and counts.
+- apiGroups: [cilium.io]
+  resources: [ciliumloadbalancerippools/status]
+  verbs: [patch]
+# The addresses, and the reason if there are none.
+- apiGroups: [""]
+  resources: [services/status]
+  verbs: [patch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: ipam-load-balancer
+  labels: {app: ipam-operator}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: ipam-load-balancer}
+subjects:
+- {kind: ServiceAccount, name: ipam-operator, namespace: istio-system}
+{{- end }}

@@ -1,0 +1,192 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The values under `ipam`, and the components of `deploy/ipam`.
+
+use super::*;
+
+const OPERATOR: &str = "Deployment istio-system/ipam-operator";
+const AGENT: &str = "DaemonSet istio-system/ipam-agent";
+const L2: &str = "DaemonSet istio-system/ipam-l2";
+
+/// What the values add to the default install, without the annotation that only the chart's CRDs have.
+fn added_by_helm(off: &Objects, values: &str) -> Result<Objects> {
+    let mut chart = helm(&[values])?;
+    for (name, object) in &mut chart {
+        if name.ends_with(".cilium.io") {
+            let annotations = object["metadata"]
+                .as_object_mut()
+                .and_then(|fields| fields.remove("annotations"));
+            assert_eq!(
+                annotations,
+                Some(json!({"helm.sh/resource-policy": "keep"}))
+            );
+        }
+    }
+    chart.retain(|name, object| off.get(name) != Some(object));
+    Ok(chart)
+}
+
+fn variables(objects: &Objects, workload: &str) -> BTreeMap<String, Value> {
+    let all = objects[workload]["spec"]["template"]["spec"]["containers"][0]["env"].as_array();
+    let settings = all.into_iter().flatten().filter_map(|variable| {
+        let name = variable["name"].as_str()?.strip_prefix("CILIUM_")?;
+        Some((name.to_owned(), variable["value"].clone()))
+    });
+    settings.collect()
+}
+
+#[test]
+fn each_part_adds_the_same_objects_with_helm_and_kustomize_and_nothing_when_off() -> Result<()> {
+    let (off, base) = (helm(&[])?, kustomized(Path::new(DEPLOY))?);
+    let text = serde_json::to_string(&off)?.to_lowercase();
+    assert!(!text.contains("ipam") && !text.contains("cilium.io") && !text.contains("cidr_groups"));
+    let with = |components: &[&str]| {
+        let paths = components
+            .iter()
+            .map(|part| format!("../culvert/deploy/ipam/{part}"));
+        overlay(
+            &json!({"resources": ["../culvert/deploy"], "components": paths.collect::<Vec<_>>()})
+                .to_string(),
+        )
+    };
+    for (values, mut overlay) in [
+        ("ipam.enabled=true,ipam.crds=false", with(&[""])?),
+        (
+            "ipam.enabled=true,ipam.crds=false,ipam.mode=eni",
+            with(&["", "eni"])?,
+        ),
+        (
+            "ipam.cidrGroups.enabled=true,ipam.crds=false",
+            with(&["cidr-groups"])?,
+        ),
+        (
+            "ipam.enabled=true,ipam.mode=none,ipam.nodeIPAM.enabled=true,ipam.l2announcements.enabled=true,ipam.cidrGroups.enabled=true",
+            with(&["crds", "services", "node-ipam", "l2", "cidr-groups"])?,
+        ),
+    ] {
+        overlay.retain(|name, object| base.get(name) != Some(object));
+        assert_eq!(
+            changes(&overlay, &added_by_helm(&off, values)?),
+            BTreeMap::new(),
+            "{values}"
+        );
+    }
+    let documented = documented_overlay("# ipam/kustomization.yaml")?;
+    assert_eq!(
+        variables(&documented, OPERATOR)["CLUSTER_POOL_IPV4_CIDR"],
+        "10.244.0.0/16"
+    );
+    Ok(())
+}
+
+#[test]
+fn a_part_that_is_off_has_no_rights_and_no_pods() -> Result<()> {
+    let off = helm(&[])?;
+    let services = "ipam.enabled=true,ipam.crds=false,ipam.mode=none";
+    for (values, expected) in [
+        (
+            "ipam.cidrGroups.enabled=true".to_owned(),
+            "ciliumcidrgroups.cilium.io istiod istiod-cidr-groups",
+        ),
+        (services.to_owned(), "ipam-load-balancer ipam-operator"),
+        (
+            format!("{services},ipam.enableLBIPAM=false,ipam.l2announcements.enabled=true"),
+            "ipam-l2 ipam-l2-own-leases",
+        ),
+        (
+            "ipam.enabled=true,ipam.crds=false,ipam.enableLBIPAM=false".to_owned(),
+            "ipam-agent ipam-agent-own-node ipam-operator ipam-pod-addresses",
+        ),
+    ] {
+        let added = added_by_helm(&off, &values)?;
+        let names: BTreeSet<_> = added
+            .values()
+            .filter_map(|object| object["metadata"]["name"].as_str())
+            .collect();
+        assert_eq!(Vec::from_iter(names).join(" "), expected, "{values}");
+    }
+    Ok(())
+}
+
+#[test]
+fn values_become_the_variables_of_their_own_workload() -> Result<()> {
+    let pool = "ipam.operator.autoCreateCiliumPodIPPools";
+    let chart = helm(&[
+        "revision=culvert,platform=k3s,image.registry=r.example,ipam.cidrGroups.enabled=true",
+        "ipam.enabled=true,ipam.mode=multi-pool,ipam.ipv6.enabled=true,ipam.cni.customConf=true,ipam.MTU=1400",
+        "ipam.autoDirectNodeRoutes=false,ipam.agent.env.CILIUM_IPAM=cluster-pool,ipam.eni.gcInterval=1m",
+        "ipam.l2announcements.enabled=true,ipam.l2announcements.leaseDuration=20s,ipam.devices={eth+,bond0}",
+        &format!(
+            "{pool}.default.ipv4.cidrs={{10.1.0.0/16,10.2.0.0/16}},{pool}.default.ipv4.maskSize=24"
+        ),
+        &format!(
+            "{pool}.mars.ipv6.cidrs={{fd00::/104}},{pool}.mars.ipv6.maskSize=120,{pool}.mars.allowLastIP=true"
+        ),
+    ])?;
+    let pools = "default=ipv4-cidrs:10.1.0.0/16,10.2.0.0/16;ipv4-mask-size:24,mars=ipv6-cidrs:fd00::/104;ipv6-mask-size:120;allow-last-ip:true";
+    assert_eq!(
+        json!([OPERATOR, AGENT, L2].map(|workload| variables(&chart, workload))),
+        json!([
+            {"IPAM": "multi-pool", "ENABLE_IPV6": "true", "ENABLE_L2_ANNOUNCEMENTS": "true", "AUTO_CREATE_CILIUM_POD_IP_POOLS": pools},
+            {
+                "IPAM": "cluster-pool", "ENABLE_IPV6": "true", "MTU": "1400", "AUTO_DIRECT_NODE_ROUTES": "false",
+                "CNI_BIN_DIR": "/host/opt/cni/bin", "PROCFS": "/host/proc", "PROMETHEUS_SERVE_ADDR": "[::]:9962",
+            },
+            {
+                "IPAM": "none", "ENABLE_IPV6": "true", "ENABLE_L2_ANNOUNCEMENTS": "true",
+                "L2_ANNOUNCEMENTS_LEASE_DURATION": "20s", "DEVICES": "eth+,bond0",
+            },
+        ])
+    );
+    let agent = chart[AGENT].to_string();
+    assert!(
+        agent.contains("r.example/culvert/ipam:")
+            && agent.contains("/var/lib/rancher/k3s/data/cni")
+    );
+    let binding = &chart["ClusterRoleBinding /istiod-cidr-groups-culvert"];
+    assert_eq!(binding["subjects"][0]["name"], "istiod-culvert");
+    Ok(())
+}
+
+#[test]
+fn invalid_values_are_rejected_with_the_reason() -> Result<()> {
+    let pool = "ipam.operator.autoCreateCiliumPodIPPools.a.ipv4";
+    for (value, expected) in [
+        ("ipam.mode=azure", "use crd with"),
+        ("ipam.mode=alibabacloud", "or delegated-plugin"),
+        ("ipam.mode=gke", "/ipam/mode"),
+        (
+            "ipam.operator.clusterPoolIPv4PodCIDR=10.0.0.0/8",
+            "clusterPoolIPv4PodCIDR",
+        ),
+        (
+            "ipam.operator.clusterPoolIPv4PodCIDRList={10.0.256.0/24}",
+            "/clusterPoolIPv4PodCIDRList/0",
+        ),
+        (
+            "ipam.operator.clusterPoolIPv4MaskSize=33",
+            "/clusterPoolIPv4MaskSize",
+        ),
+        ("ipam.ipv4.enabled=false", "must be true"),
+        ("ipam.mode=none,ipam.enableLBIPAM=false", "nothing to do"),
+        (
+            "ipam.enabled=false,ipam.l2announcements.enabled=true",
+            "need ipam.enabled=true",
+        ),
+        (
+            "ipam.defaultLBServiceIPAM=nodeipam",
+            "needs ipam.nodeIPAM.enabled",
+        ),
+        (&format!("{pool}.maskSize=24"), "cidrs"),
+        (
+            &format!("{pool}.maskSize=24,{pool}.cidrs={{10.0.0.0/8}}"),
+            "needs ipam.mode=multi-pool",
+        ),
+    ] {
+        let error = helm(&["ipam.enabled=true", value])
+            .err()
+            .context(value.to_owned())?
+            .to_string();
+        ensure!(error.contains(expected), "{value}: {error}");
+    }
+    Ok(())
+}
