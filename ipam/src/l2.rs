@@ -197,6 +197,7 @@ impl Announcer {
             .slices
             .iter()
             .flat_map(|slices| slices.objects().values());
+        let slices = slices.filter(|slice| slice.nodes.contains(&self.node_name));
         let interfaces = self.interfaces.iter().map(|interface| &*interface.name);
         let node = LocalNode {
             name: &self.node_name,
