@@ -9,6 +9,7 @@ pub(crate) mod edges;
 pub(crate) mod explain;
 mod finding;
 pub(crate) mod inject;
+pub(crate) mod ipam;
 pub(crate) mod migrate;
 pub(crate) mod ps;
 pub(crate) mod stat;

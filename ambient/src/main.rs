@@ -122,6 +122,9 @@ enum Command {
     /// Links the clusters of a mesh, and checks the links
     #[command(subcommand)]
     Cluster(commands::cluster::Action),
+    /// Inspects and plans the addresses of pods and LoadBalancer Services
+    #[command(subcommand)]
+    Ipam(commands::ipam::Action),
     /// Reports what a migration from another mesh would change
     #[command(subcommand)]
     Migrate(migrate::Source),
@@ -168,6 +171,7 @@ fn main() -> ExitCode {
         Command::Analyze(arguments) => analyze::run(&arguments),
         Command::Waypoint(action) => waypoint::run(action),
         Command::Cluster(action) => commands::cluster::run(&action),
+        Command::Ipam(action) => commands::ipam::run(&action),
         Command::Workload(action) => workload::run(&action),
         Command::Migrate(source) => migrate::run(&source),
         Command::Inject(arguments) => commands::inject::run(&arguments),

@@ -26,7 +26,7 @@ pub(crate) struct Ztunnels {
     pub(super) ztunnel: Vec<String>,
     /// Only query the ztunnel on this node
     #[arg(long, value_parser = name)]
-    pub(super) node: Option<String>,
+    pub(crate) node: Option<String>,
     /// The namespace of the mesh's components
     #[arg(long, value_parser = name, default_value = "istio-system")]
     pub(crate) system_namespace: String,

@@ -8,7 +8,7 @@ use time::OffsetDateTime;
 use super::{Finding, Level, control_plane, install, linkerd, nodes};
 use crate::client::admin::AdminRequest;
 use crate::client::ztunnels::{CONFIG_DUMP, ISTIOD_ADMIN_PORT, QueryResult, Ztunnels};
-use crate::commands::{QueryArgs, cluster};
+use crate::commands::{QueryArgs, cluster, ipam};
 use crate::output::{Output, pretty_json};
 
 pub(crate) fn run(args: &QueryArgs) -> (String, ExitCode) {
@@ -44,6 +44,7 @@ pub(crate) fn findings(ztunnels: &Ztunnels) -> Vec<Finding> {
         }
         findings.extend(check_mesh_pods(ztunnels));
         findings.extend(cluster::summary(ztunnels));
+        findings.extend(ipam::summary(ztunnels));
     }
     let now = OffsetDateTime::now_utc();
     match ztunnels.query(CONFIG_DUMP) {
