@@ -269,7 +269,7 @@ async fn run_cluster(options: &LabOptions, state: &StateDir, record: &LabRecord)
     }
     for server in &servers {
         if mesh == MeshSource::BuiltIn {
-            server.serve_kubelets(layout).await?;
+            server.serve_kubelets(layout, options.ipam.mode).await?;
         }
         progress("the API server is ready, built-in manifests applied");
     }

@@ -23,7 +23,7 @@ use crate::lab::mirror::{self, Readiness};
 use crate::lab::objects::{self, ObjectStore};
 use crate::lab::{MeshSource, control_plane, kubelet_server, probe, progress};
 use crate::state::{StateDir, write_atomically, write_json};
-use crate::topology::{self, API_SERVER_PORT, Layout, Location, SYSTEM_NAMESPACE};
+use crate::topology::{self, API_SERVER_PORT, IpamMode, Layout, Location, SYSTEM_NAMESPACE};
 
 /// Dual-stack, like the built-in Services.
 const SERVICE_CIDRS: &str = "10.96.0.0/16,fd96::/108";
@@ -82,15 +82,23 @@ impl ApiServer {
     }
 
     /// Starts the kubelet servers, publishes them in the Node status, and maintains the control plane's mirror pod.
-    pub(crate) async fn serve_kubelets(&self, layout: Layout) -> Result<()> {
+    pub(crate) async fn serve_kubelets(
+        &self,
+        layout: Layout,
+        ipam: Option<IpamMode>,
+    ) -> Result<()> {
         let logs = kubelet_server::LogIndex::start(self.state.logs());
         for node in layout.nodes(self.state.cluster()).iter().copied() {
             kubelet_server::start(&self.state, node, logs.clone())
                 .with_context(|| format!("the kubelet of {node}"))?;
+            // The IPAM agents route each family through the node's address of that family.
+            let addresses = node.uplink().both().into_iter();
+            let addresses = addresses.filter(|ip| ip.is_ipv4() || ipam.is_some());
+            let addresses = addresses.map(|ip| json!({"type": "InternalIP", "address": ip}));
             let patch = json!({
                 "apiVersion": "v1", "kind": "Node", "metadata": {"name": node.name()},
                 "status": {
-                    "addresses": node.uplink().both().map(|ip| json!({"type": "InternalIP", "address": ip})),
+                    "addresses": Vec::from_iter(addresses),
                     "daemonEndpoints": {"kubeletEndpoint": {"Port": kubelet_server::PORT}},
                     "conditions": [{"type": "Ready", "status": "True"}],
                 },

@@ -23,7 +23,7 @@ pub const ANNOUNCER: &str = "ipam-l2";
 pub const OPERATOR: &str = "ipam-operator";
 
 const IPV4_CIDR: &str = "10.244.0.0/16";
-const IPV6_CIDR: &str = "fd44::/104";
+const IPV6_CIDR: &str = "fd44::/112";
 /// The host numbers that a node gets in the mode `crd`.
 const LISTED_HOSTS: std::ops::RangeInclusive<u8> = 1..=60;
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum IpamMode {
-    /// The operator gives each node one block of 10.244.0.0/16 and fd44::/104.
+    /// The operator gives each node one block of 10.244.0.0/16 and fd44::/112.
     ClusterPool,
     /// Nodes get blocks on demand; the pool `default` has the same ranges.
     MultiPool,
