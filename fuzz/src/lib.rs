@@ -45,6 +45,7 @@ targets![
     headers,
     local_config,
     manifests,
+    neighbor,
     netlink,
     proxy_header,
     proxy_protocol,

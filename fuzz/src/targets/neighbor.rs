@@ -1,0 +1,13 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Fuzzes the L2 announcer's parser of ARP requests and Neighbor Solicitations with an Ethernet frame.
+
+use ipam_core::neighbor::Solicitation;
+
+pub(crate) fn run(frame: &[u8]) {
+    if let Some(request) = Solicitation::parse(frame) {
+        let reply = request.reply([2, 0, 0, 0, 0, 1]);
+        assert_eq!(Solicitation::parse(&reply), None, "two nodes would loop");
+        let padded = [frame, &[0xff; 18]].concat();
+        assert_eq!(Solicitation::parse(&padded), Some(request));
+    }
+}
