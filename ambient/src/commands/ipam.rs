@@ -21,7 +21,7 @@ use self::inventory::Inventory;
 use crate::client::kubectl::{self, Cluster};
 use crate::client::ztunnels::Ztunnels;
 use crate::commands::check::{Finding, Level};
-use crate::output::{CommandResult, Output, note, pretty_json};
+use crate::output::{CommandResult, Output, escape, note, pretty_json};
 
 /// Per category. One cause can affect every node or pod.
 const MAX_FINDINGS: usize = 20;
@@ -129,6 +129,6 @@ fn category(name: &str, mut problems: Vec<(Level, String)>, healthy: &str) -> Ve
     }
     problems
         .into_iter()
-        .map(|(level, message)| Finding::new(name, level, message))
+        .map(|(level, message)| Finding::new(name, level, escape(&message)))
         .collect()
 }

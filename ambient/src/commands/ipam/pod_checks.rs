@@ -47,7 +47,9 @@ pub(super) fn components(inventory: &Inventory) -> Problems {
                 let warnings = ["cilium", "kubernetes"]
                     .iter()
                     .map(|part| &health[part])
-                    .filter(|part| part["state"] == "Warning");
+                    .filter(|part| part["state"] == "Warning")
+                    // The operator's error is reported with the node.
+                    .filter(|part| !text(&part["msg"]).starts_with("the CiliumNode's status says"));
                 problems.extend(warnings.map(|part| {
                     (
                         Warning,
@@ -102,7 +104,7 @@ pub(super) fn nodes(inventory: &Inventory) -> Problems {
         .filter(|node| node.metadata.annotation(IGNORE_ANNOTATION) != Some("true"))
     {
         let (name, error) = (&node.metadata.name, &node.status.ipam.operator_status.error);
-        if !error.is_empty() {
+        for error in error.lines() {
             // The operator puts the fix after a semicolon, if it knows one.
             let fix = if error.contains("; ") {
                 ""
@@ -167,7 +169,9 @@ fn exhaustion(node: &CiliumNode, usage: &PoolUsage) -> Option<(Level, String)> {
             let message = format!(
                 "node {name}: {pending} pod(s) wait for an {family} address of pool {pool:?}: {fix}"
             );
-            return (*pending > 0 && *available == 0).then_some((Warning, message));
+            let is_explained = !node.status.ipam.operator_status.error.is_empty();
+            return (!is_explained && *pending > 0 && *available == 0)
+                .then_some((Warning, message));
         }
         Mode::Crd => "add addresses to spec.ipam.pool or spec.ipam.ipv6-pool of its CiliumNode",
         Mode::ClusterPool => {

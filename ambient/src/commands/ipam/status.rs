@@ -171,7 +171,7 @@ pub(super) fn table(status: &Value) -> String {
             list.iter().map(text).collect::<Vec<_>>().join(",")
         }
         Value::Array(_) | Value::Null => "-".to_owned(),
-        value => text(value),
+        value => text(value).replace('\n', " | "),
     };
     let tables = TABLES.iter().filter_map(|(list, columns)| {
         let row = |entry: &Value| columns.iter().map(|(_, key)| cell(&entry[key])).collect();
