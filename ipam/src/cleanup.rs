@@ -65,6 +65,7 @@ fn remove(conflist: &Path, socket: &Path) -> anyhow::Result<()> {
         }
     }
     datapath::remove()?;
+    crate::eni::routing::remove()?;
     println!("removed the conflist, the routes, the router addresses and the masquerade rules");
     Ok(())
 }

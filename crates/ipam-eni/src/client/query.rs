@@ -77,12 +77,14 @@ impl Query {
             .with(&format!("Filter.{n}.Value.1"), value)
     }
 
+    /// Escapes `*` as the AWS SDKs do, for servers that encode the form again to verify its signature.
     fn encode(&self) -> String {
         form_urlencoded::Serializer::new(String::new())
             .append_pair("Action", self.action)
             .append_pair("Version", API_VERSION)
             .extend_pairs(&self.parameters)
             .finish()
+            .replace('*', "%2A")
     }
 }
 
