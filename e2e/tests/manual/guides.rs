@@ -13,8 +13,11 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use e2e::handle::{HANG_TIMEOUT, Lab, SharedLab, eventually};
-use e2e::topology::Layout;
+use e2e::handle::{HANG_TIMEOUT, Lab, SharedLab, StartOptions, eventually};
+use e2e::host::environment::Environment;
+use e2e::lab::ipam::IpamOptions;
+use e2e::state::DiskMode;
+use e2e::topology::{IpamMode, Layout};
 use serde_json::{Value, json};
 
 use crate::page::{self, Block};
@@ -39,6 +42,7 @@ const ONE_CLUSTER: [&str; 14] = [
 ];
 const TWO_NETWORKS: &str = "guides/multi-network.md";
 const LINKERD: &str = "guides/migrating-from-linkerd.md";
+const IPAM: &str = "guides/ipam.md";
 /// Guides that another suite runs, with its file.
 const RUN_ELSEWHERE: [(&str, &str); 1] =
     [("guides/migrating-from-istio.md", "e2e/tests/istio/main.rs")];
@@ -60,7 +64,8 @@ fn every_guide_is_run() -> Result<()> {
             ensure!(source.contains(&name), "{suite} does not read docs/{page}");
         } else {
             ensure!(
-                ONE_CLUSTER.contains(&page.as_str()) || page == TWO_NETWORKS || page == LINKERD,
+                ONE_CLUSTER.contains(&page.as_str())
+                    || [TWO_NETWORKS, LINKERD, IPAM].contains(&page.as_str()),
                 "no test runs docs/{page}; add it to {}",
                 file!()
             );
@@ -88,6 +93,27 @@ fn the_commands_for_two_networks_work() -> Result<()> {
 fn the_commands_for_linkerd_work() -> Result<()> {
     static LAB: SharedLab = SharedLab::new("manual-linkerd", E2E).with_linkerd();
     run_page(LAB.lab(), LINKERD, |_| Ok(()))
+}
+
+#[test]
+#[ignore = "starts an API server: `.ci/full ipam` runs it"]
+fn the_commands_for_ipam_work() -> Result<()> {
+    let start = StartOptions {
+        name: format!("manual-ipam-{}", std::process::id()),
+        executable: E2E.into(),
+        bin_dir: program("ipam").with_file_name(""),
+        manifests: None,
+        layout: Layout::OneCluster,
+        keep: false,
+        disks: DiskMode::Shared,
+        api_server: true,
+    };
+    let ipam = IpamOptions {
+        mode: Some(IpamMode::MultiPool),
+        ..IpamOptions::default()
+    };
+    let lab = Lab::start_with_ipam(&Environment::from_process(), &start, &ipam)?;
+    run_page(&lab, IPAM, |_| Ok(()))
 }
 
 /// Runs the `sh` blocks of a page. Calls `inspect` before the last one, while the page's waypoint still runs.
@@ -166,7 +192,7 @@ fn only_an_ellipsis_matches_other_text() {
 #[test]
 fn the_manifests_have_no_findings() -> Result<()> {
     let elsewhere = RUN_ELSEWHERE.map(|(page, _)| page);
-    for page in [&ONE_CLUSTER[..], &[TWO_NETWORKS, LINKERD], &elsewhere].concat() {
+    for page in [&ONE_CLUSTER[..], &[TWO_NETWORKS, LINKERD, IPAM], &elsewhere].concat() {
         let mut manifests = Vec::new();
         for block in page::blocks(page)?.iter().filter(|b| b.language == "yaml") {
             manifests.extend(manifest(&block.text).context(block.location.clone())?);
