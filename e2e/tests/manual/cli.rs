@@ -8,13 +8,14 @@ use anyhow::{Result, ensure};
 use crate::{page, program};
 
 /// The commands whose help is included, with that of their subcommands.
-const COMMANDS: [&str; 6] = [
+const COMMANDS: [&str; 7] = [
     "ambient",
     "e2e",
     "redirect",
     "redirect preflight",
     "redirect cleanup",
     "redirect machine",
+    "ipam cleanup",
 ];
 
 #[test]

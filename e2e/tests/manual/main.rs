@@ -25,7 +25,7 @@ const E2E: &str = env!("CARGO_BIN_EXE_e2e");
 /// The path of a program of this workspace. The first call builds them.
 fn program(name: &str) -> PathBuf {
     static DIRECTORY: LazyLock<PathBuf> = LazyLock::new(|| {
-        let programs = [&BINARIES[..], &["ambient"]].concat();
+        let programs = [&BINARIES[..], &["ambient", "ipam"]].concat();
         build_only(&programs, &Environment::from_process(), Path::new(E2E)).unwrap()
     });
     match name {

@@ -16,7 +16,7 @@ use serde::Deserialize;
 use crate::{REPOSITORY, page};
 
 const CATALOG: &str = "e2e/tests/manual/metrics.yaml";
-const PREFIXES: &str = "citadel_ culvert_ istio_ istiod_ pilot_ process_ redirect_ remote_cluster_ tokio_ workload_manager_";
+const PREFIXES: &str = "cilium_ citadel_ culvert_ istio_ istiod_ pilot_ process_ redirect_ remote_cluster_ tokio_ workload_manager_";
 
 #[derive(Deserialize)]
 struct Catalog {

@@ -2,7 +2,7 @@
 # a metric that has none needs a note.
 
 # String literals that only look like metric names.
-not_metrics: [culvert_require_waypoint, istio_converted_static_strict, istio_version, istiod_lite]
+not_metrics: [culvert_host, culvert_net, culvert_require_waypoint, istio_converted_static_strict, istio_version, istiod_lite]
 
 sections:
 - title: All programs
@@ -184,3 +184,60 @@ sections:
     redirect_uncaptured_pods: [gauge, "", "They have no capture rules, or ztunnel rejected them."]
     redirect_wrong_namespaces_total: [counter, reason, "`host`: it is the node's own. `taken`: it belongs to another running pod. `address`: it lacks the pod's IP. `nameless`: the pod has no IP to check."]
     redirect_ztunnel_dropped_total: [counter, "", "ZDS connections that ended with an error."]
+
+- title: ipam (node agent)
+  programs: [ipam]
+  metrics:
+    cilium_ip_addresses: [gauge, family, "The node's own addresses count too."]
+    cilium_ipam_capacity: [gauge, family cidr, "`cidr` is empty unless the mode is `kubernetes` or `cluster-pool`."]
+    cilium_ipam_events_total: [counter, action family, "`action` is `allocate` or `release`."]
+    cilium_ipam_multipool_allocated_blocks: [gauge, pool family, ""]
+    cilium_ipam_multipool_available_ips: [gauge, pool family, ""]
+    cilium_ipam_multipool_needed_ips: [gauge, pool family, ""]
+    cilium_ipam_multipool_used_ips: [gauge, pool family, ""]
+    culvert_ipam_datapath_errors: [gauge, part, "`part` is `router`, `routes`, `masquerade` or `install`."]
+    culvert_ipam_agent_problems: [gauge, "", ""]
+    culvert_ipam_allocation_failures_total: [counter, "", "The log has each reason."]
+
+- title: ipam (Service addresses)
+  programs: [ipam]
+  metrics:
+    cilium_operator_lbipam_conflicting_pools: [gauge, "", ""]
+    cilium_operator_lbipam_event_processing_time_seconds: [histogram, "", "Unlike Cilium's, it has no labels."]
+    cilium_operator_lbipam_ips_available: [gauge, pool, "0 for a deleted pool."]
+    cilium_operator_lbipam_ips_used: [gauge, pool, ""]
+    cilium_operator_lbipam_services_matching: [gauge, "", ""]
+    cilium_operator_lbipam_services_unsatisfied: [gauge, "", ""]
+    culvert_ipam_l2_addresses: [gauge, "", ""]
+    culvert_ipam_l2_frames_total: [counter, family kind result, "`kind` is `solicited` or `unsolicited`; `result` is `sent` or `failed`."]
+    culvert_ipam_status_write_errors_total: [counter, kind, ""]
+
+- title: ipam (operator in the mode eni)
+  programs: [ipam]
+  metrics:
+    cilium_operator_ec2_api_duration_seconds: [histogram, operation response_code, "`response_code` is `OK`, an HTTP status, or `Failed` without a response."]
+    cilium_operator_ec2_api_rate_limit_duration_seconds: [histogram, operation, ""]
+    cilium_operator_ipam_allocation_duration_seconds: [histogram, type status subnet_id, "`type` is `allocateIP` or `createInterfaceAndAllocateIP`; `status` is `success` or `failed`."]
+    cilium_operator_ipam_available_ips: [gauge, target_node, "0 for a deleted node."]
+    cilium_operator_ipam_available_ips_per_subnet: [gauge, subnet_id availability_zone, ""]
+    cilium_operator_ipam_background_sync_duration_seconds: [histogram, status, ""]
+    cilium_operator_ipam_empty_interface_slots: [gauge, "", ""]
+    cilium_operator_ipam_interface_candidates: [gauge, "", ""]
+    cilium_operator_ipam_interface_creation_ops: [counter, subnet_id, ""]
+    cilium_operator_ipam_ip_allocation_ops: [counter, subnet_id, ""]
+    cilium_operator_ipam_ip_release_ops: [counter, subnet_id, ""]
+    cilium_operator_ipam_needed_ips: [gauge, target_node, ""]
+    cilium_operator_ipam_release_duration_seconds: [histogram, type status subnet_id, "`type` is `releaseIP` or `releaseIPPrefixes`."]
+    cilium_operator_ipam_resync_total: [counter, "", ""]
+    cilium_operator_ipam_used_ips: [gauge, target_node, ""]
+
+- title: ipam (operator)
+  programs: [ipam]
+  metrics:
+    cilium_operator_ipam_multipool_total_blocks: [gauge, pool family, "0 for a deleted pool."]
+    cilium_operator_ipam_nodes: [gauge, category, "`category` is `total`, `in-deficit` or, in the mode `eni`, `at-capacity`."]
+    culvert_ipam_invalid_objects: [gauge, kind, "The agent has it too."]
+    culvert_ipam_node_writes_total: [counter, result, "`result` is `success`, `conflict` or `failure`."]
+    culvert_ipam_operator_refusals: [gauge, reason, "See [the reasons](ipam.md#operator)."]
+    culvert_ipam_pool_blocks: [gauge, pool family state, "`state` is `allocated` or `unallocated`. In the mode `cluster-pool`, that is also the pool's name."]
+    culvert_leader: [gauge, "", ""]

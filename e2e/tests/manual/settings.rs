@@ -7,7 +7,14 @@ use anyhow::{Result, ensure};
 
 use crate::{page, program};
 
-const DAEMONS: [&str; 4] = ["ztunnel", "waypoint", "istiod-lite", "redirect"];
+const DAEMONS: [&str; 6] = [
+    "ztunnel",
+    "waypoint",
+    "istiod-lite",
+    "redirect",
+    "ipam agent",
+    "ipam operator",
+];
 
 /// One line of a help page.
 struct Setting<'a> {
@@ -25,7 +32,11 @@ fn the_settings_reference_is_current() -> Result<()> {
 }
 
 fn section(daemon: &str) -> Result<String> {
-    let output = Command::new(program(daemon)).arg("--help").output()?;
+    let words: Vec<&str> = daemon.split(' ').collect();
+    let output = Command::new(program(words[0]))
+        .args(&words[1..])
+        .arg("--help")
+        .output()?;
     ensure!(output.status.success(), "{daemon} --help: {output:?}");
     let help = String::from_utf8(output.stdout)?;
     let settings: Vec<_> = help.lines().filter_map(parse).collect();
