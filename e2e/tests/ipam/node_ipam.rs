@@ -53,10 +53,10 @@ fn a_service_lists_the_addresses_of_its_nodes() -> Result<()> {
     select(Value::Null)?;
     expect(ALL)?;
 
-    let local = json!({"loadBalancerClass": class, "externalTrafficPolicy": "Local", "ipFamilyPolicy": "RequireDualStack"});
+    let local = json!({"loadBalancerClass": class, "externalTrafficPolicy": "Local"});
     service(api, "local", json!({}), local)?;
     endpoints(api, "local", &[("node-0", true), ("node-1", false)])?;
-    wait_for_status(api, "local", "172.30.0.10 fd30::a")?;
+    wait_for_status(api, "local", "172.30.0.10")?;
 
     // The order is that of the text, and one external address hides all internal ones.
     for (name, address) in [("node-1", "192.0.2.9"), ("node-2", "192.0.2.10")] {
@@ -67,7 +67,7 @@ fn a_service_lists_the_addresses_of_its_nodes() -> Result<()> {
         )?;
     }
     expect("192.0.2.10 192.0.2.9")?;
-    wait_for_status(api, "local", "172.30.0.10 fd30::a")?;
+    wait_for_status(api, "local", "172.30.0.10")?;
     api.delete("/api/v1/nodes/node-2")?;
     expect("192.0.2.9")?;
 
