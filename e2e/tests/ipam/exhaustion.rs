@@ -61,7 +61,7 @@ fn assert_full(lab: &MeshLab, reserved: &[&str]) -> Result<()> {
     let (_, health) = lab.node(Node::A)?.rest("GET", "/v1/healthz")?;
     let status = health["ipam"]["status"].as_str().unwrap();
     assert!(
-        status.contains("IPv4: 14/16 allocated from 10.244."),
+        status.contains("IPv4: 14/14 allocated from 10.244."),
         "{status}"
     );
     Ok(())
