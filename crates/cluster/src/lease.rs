@@ -125,7 +125,7 @@ impl Election {
     }
 
     /// Runs until `stop`, then releases the Lease so that another candidate can take over at once. After each attempt,
-    /// `observe` is told whether the Lease is held.
+    /// `observe` is called with whether the Lease is held.
     pub async fn run(mut self, stop: impl Future<Output = ()>, mut observe: impl FnMut(bool)) {
         let mut stop = pin!(stop);
         let mut log = ElectionLog::default();
@@ -177,7 +177,12 @@ impl Election {
                 "acquireTime": now(), "renewTime": now(), "leaseTransitions": transitions,
             }),
         };
-        self.write(record.as_ref(), &spec).await
+        match self.write(record.as_ref(), &spec).await {
+            // Another candidate was faster. A renewal can also conflict with this replica's own delayed one, so that
+            // conflict is an error, and the next attempt reads who holds the Lease.
+            Err(error) if error.code() == Some(409) && action != LeaseAction::Renew => Ok(false),
+            written => written.map(|()| true),
+        }
     }
 
     async fn release(&self) -> Result<(), RequestError> {
@@ -201,12 +206,7 @@ impl Election {
         }
     }
 
-    /// False on a conflict with another replica.
-    async fn write(
-        &self,
-        record: Option<&LeaseRecord>,
-        spec: &Value,
-    ) -> Result<bool, RequestError> {
+    async fn write(&self, record: Option<&LeaseRecord>, spec: &Value) -> Result<(), RequestError> {
         let mut object = json!({ "metadata": { "name": self.spec.name }, "spec": spec });
         let manager = self.spec.manager;
         let written = match record {
@@ -225,11 +225,7 @@ impl Election {
                 self.send(request).await
             }
         };
-        match written {
-            Ok(_) => Ok(true),
-            Err(error) if error.code() == Some(409) => Ok(false),
-            Err(error) => Err(error),
-        }
+        written.map(drop)
     }
 
     async fn send(
