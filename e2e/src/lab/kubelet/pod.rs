@@ -45,7 +45,7 @@ pub(super) struct PodRunner {
 enum PodNetwork {
     /// The node's own namespace.
     Host,
-    Sandbox(Sandbox, IpPair),
+    Sandbox(Box<Sandbox>, IpPair),
 }
 
 /// Annotation that requests the last octet of the pod's address, from 10 to 249.
@@ -162,7 +162,9 @@ impl PodRunner {
             let attempt =
                 self.shared.runtimes[&self.node].add(&self.name, self.runtime_uid(), requested);
             match attempt.await {
-                Ok((sandbox, addresses)) => return Some(PodNetwork::Sandbox(sandbox, addresses)),
+                Ok((sandbox, addresses)) => {
+                    return Some(PodNetwork::Sandbox(Box::new(sandbox), addresses));
+                }
                 Err(error) => {
                     let reason = Some(format!("{error:#}"));
                     self.report(None, &[], Phase::Pending, reason).await;
