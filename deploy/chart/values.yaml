@@ -122,7 +122,8 @@ ipam:
   ipv4: {enabled: true}
   ipv6: {enabled: false}
   operator:
-    # They must not overlap the networks of nodes and Services. CIDRs may be added later; the mask sizes cannot change.
+    # They must not overlap the nodes' network, nor before Kubernetes 1.33 the Service range. CIDRs may be added later; the mask
+    # sizes cannot change.
     clusterPoolIPv4PodCIDRList: [10.0.0.0/8]
     clusterPoolIPv4MaskSize: 24
     clusterPoolIPv6PodCIDRList: ["fd00::/104"]

@@ -16,6 +16,10 @@ rules:
 - apiGroups: [cilium.io]
   resources: [ciliumnodes/status]
   verbs: [patch]
+# No block may overlap the cluster IPs.
+- apiGroups: [networking.k8s.io]
+  resources: [servicecidrs]
+  verbs: [list, watch]
 # Creates the pools that its settings name.
 - apiGroups: [cilium.io]
   resources: [ciliumpodippools]

@@ -17,6 +17,10 @@
 {{- $hasOperator := or $pods $loadBalancer $nodeIpam }}
 {{- if and (not $enabled) (or $nodeIpam $l2) }}
 {{- fail "ipam.nodeIPAM and ipam.l2announcements need ipam.enabled=true, with ipam.mode=none if the cluster has a pod network" }}
+{{- else if and (not $enabled) (ne $mode "cluster-pool") }}
+{{- fail (printf "ipam.mode=%s needs ipam.enabled=true; to turn address management off, also remove ipam.mode" $mode) }}
+{{- else if and (eq $mode "delegated-plugin") (not (dig "cni" "customConf" false $values)) }}
+{{- fail "ipam.mode=delegated-plugin needs ipam.cni.customConf=true, and a CNI configuration on the nodes that names the IPAM plugin" }}
 {{- else if and $enabled (not (or $hasOperator $l2)) }}
 {{- fail "ipam.mode=none and ipam.enableLBIPAM=false leave nothing to do: set ipam.enabled=false" }}
 {{- else if not (or $ipv4 $ipv6) }}
@@ -73,10 +77,17 @@
 {{- $_ := set $operatorEnv "CILIUM_CLUSTER_POOL_IPV6_CIDR" ($operator.clusterPoolIPv6PodCIDRList | default "fd00::/104") }}
 {{- $_ := set $operatorEnv "CILIUM_CLUSTER_POOL_IPV6_MASK_SIZE" ($operator.clusterPoolIPv6MaskSize | default 120) }}
 {{- end }}
+{{- range $family := list "IPv4" "IPv6" }}
+{{- $prefix := print "CILIUM_CLUSTER_POOL_" (upper $family) }}
+{{- with get $operatorEnv (print $prefix "_CIDR") }}
+{{- include "culvert.ipam.checkMask" (list (printf "ipam.operator.clusterPool%sMaskSize" $family) . (get $operatorEnv (print $prefix "_MASK_SIZE"))) }}
+{{- end }}
+{{- end }}
 {{- $pools := list }}
 {{- range $name, $pool := $operator.autoCreateCiliumPodIPPools }}
 {{- $fields := list }}
 {{- range $family, $spec := pick $pool "ipv4" "ipv6" }}
+{{- include "culvert.ipam.checkMask" (list (printf "ipam.operator.autoCreateCiliumPodIPPools.%s.%s.maskSize" $name $family) $spec.cidrs $spec.maskSize) }}
 {{- $fields = append $fields (printf "%s-cidrs:%s;%s-mask-size:%d" $family (join "," $spec.cidrs) $family (int $spec.maskSize)) }}
 {{- end }}
 {{- if $pool.allowFirstIP }}{{ $fields = append $fields "allow-first-ip:true" }}{{ end }}
@@ -106,6 +117,20 @@
   "agent" ($pods | ternary (include "culvert.ipam.workload" (list $values $values.agent $agentRows $agentEnv) | fromJson) dict)
   "l2" ($l2 | ternary (include "culvert.ipam.workload" (list $values $values.l2announcements $l2Rows (dict "CILIUM_IPAM" "none")) | fromJson) dict)
   | toJson }}
+{{- end }}
+
+{{- /* Fails unless each CIDR can be divided into blocks. The arguments are the mask size's name, the CIDRs and the mask size. */ -}}
+{{- define "culvert.ipam.checkMask" -}}
+{{- $name := index . 0 }}
+{{- $mask := index . 2 | int }}
+{{- range $cidr := index . 1 | include "culvert.ipam.text" | replace " " "," | splitList "," | compact }}
+{{- $length := splitList "/" $cidr | last | int }}
+{{- if lt $mask $length }}
+{{- fail (printf "%s=%d: a /%d block does not fit into %s" $name $mask $mask $cidr) }}
+{{- else if and (contains ":" $cidr) (gt $mask (add $length 16)) }}
+{{- fail (printf "%s=%d: %s allows a mask size of at most %d" $name $mask $cidr (add $length 16)) }}
+{{- end }}
+{{- end }}
 {{- end }}
 
 {{- /* A workload's own values, with all its variables as text in `env`. The arguments are the values under `ipam`, the

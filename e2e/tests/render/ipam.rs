@@ -166,6 +166,23 @@ fn invalid_values_are_rejected_with_the_reason() -> Result<()> {
             "ipam.operator.clusterPoolIPv4MaskSize=33",
             "/clusterPoolIPv4MaskSize",
         ),
+        (
+            "ipam.operator.clusterPoolIPv4PodCIDRList={10.0.0.0/8,11.0.0.0/16},ipam.operator.clusterPoolIPv4MaskSize=8",
+            "a /8 block does not fit into 11.0.0.0/16",
+        ),
+        (
+            "ipam.ipv6.enabled=true,ipam.operator.clusterPoolIPv6MaskSize=121",
+            "at most 120",
+        ),
+        (
+            &format!("ipam.mode=multi-pool,{pool}.maskSize=8,{pool}.cidrs={{10.0.0.0/16}}"),
+            "a.ipv4.maskSize=8: a /8 block does not fit",
+        ),
+        ("ipam.mode=delegated-plugin", "needs ipam.cni.customConf"),
+        (
+            "ipam.enabled=false,ipam.mode=multi-pool",
+            "needs ipam.enabled=true",
+        ),
         ("ipam.ipv4.enabled=false", "must be true"),
         ("ipam.mode=none,ipam.enableLBIPAM=false", "nothing to do"),
         (

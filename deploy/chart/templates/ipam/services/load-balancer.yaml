@@ -16,6 +16,10 @@ rules:
 - apiGroups: [""]
   resources: [services]
   verbs: [list, watch]
+# No Service may get an address of a node.
+- apiGroups: [""]
+  resources: [nodes]
+  verbs: [list, watch]
 # Conflicts and counts.
 - apiGroups: [cilium.io]
   resources: [ciliumloadbalancerippools/status]
