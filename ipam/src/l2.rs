@@ -2,8 +2,8 @@
 //! L2 announcements: one node answers ARP and NDP for the addresses of each Service.
 //!
 //! ```text
-//!  policies, Services, the Node, EndpointSlices, interfaces ─► plan (pure) ─► leases: one election per Service
-//!                                                                 └─────────► responder: answers while the Lease is held
+//!  policies, Services, all Nodes, EndpointSlices, interfaces ─► plan (pure) ─► leases: one election per Service
+//!                                                                  └─────────► responder: answers while the Lease is held
 //! ```
 //! Only the link layer is handled here; kube-proxy forwards the packets. Leases are not released at exit, so an agent
 //! that restarts within the lease duration keeps its addresses, and connections through the node survive.
@@ -15,6 +15,7 @@ mod policy;
 mod responder;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use anyhow::Context as _;
 use cluster::lease::LeaseTimes;
@@ -92,11 +93,11 @@ pub(crate) fn start(
         .context("--enable-l2-announcements needs the capability NET_RAW")?;
     let (policy_sender, policies) = watch::channel(None);
     let (lease_sender, leases) = watch::channel(None);
-    let own_node = Selection::all(&NODES).with_fields(format!("metadata.name={node_name}"));
     let announcer = Announcer {
         policies,
         services: api.watch(Selection::all(&SERVICES)),
-        nodes: api.watch(own_node.metadata_only()),
+        nodes: api.watch(Selection::all(&NODES)),
+        refused: BTreeSet::new(),
         slices: None,
         interfaces: Vec::new(),
         elections: Elections::new(api, &config.namespace, node_name, config.times),
@@ -121,6 +122,8 @@ struct Announcer {
     policies: watch::Receiver<Option<Vec<Policy>>>,
     services: Store<Service>,
     nodes: Store<Node>,
+    /// What the last plan refused, so that it is logged once.
+    refused: BTreeSet<(Key, IpAddr)>,
     /// Watched from the first time that a Service needs them, because they change often.
     slices: Option<Store<ReadyEndpoints>>,
     interfaces: Vec<Interface>,
@@ -170,7 +173,11 @@ impl Announcer {
     }
 
     fn reconcile(&mut self) {
-        let plan = self.plan();
+        let mut plan = self.plan();
+        for (service, address) in plan.refused.difference(&self.refused) {
+            tracing::warn!(%service, %address, "not announcing an address that is a Node's");
+        }
+        self.refused = std::mem::take(&mut plan.refused);
         if plan.needs_endpoints && self.slices.is_none() {
             self.slices = Some(self.api.watch(Selection::all(&ENDPOINT_SLICES)));
         }
@@ -207,6 +214,12 @@ impl Announcer {
         };
         let policies = self.policies.borrow();
         let policies = policies.as_deref().unwrap_or_default();
-        Plan::new(policies, self.services.objects().values(), &node)
+        let of_nodes = self
+            .nodes
+            .objects()
+            .values()
+            .flat_map(Node::addresses)
+            .collect();
+        Plan::new(policies, self.services.objects().values(), &node, &of_nodes)
     }
 }

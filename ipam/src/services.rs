@@ -4,6 +4,7 @@
 mod load_balancer;
 mod node_ipam;
 
+use ipam_core::Mode;
 use ipam_core::load_balancer::{self as pools, L2_CLASS};
 use ops::env_vars::{Reader, Syntax, Variable, variable};
 use ops::metrics::Metrics;
@@ -17,6 +18,8 @@ const DEFAULT_IPAM: &str = "CILIUM_DEFAULT_LB_SERVICE_IPAM";
 #[derive(Debug, Clone)]
 pub(crate) struct Config {
     load_balancer: Option<pools::Config>,
+    /// Whether the nodes' pod blocks are in CiliumNodes.
+    has_cilium_nodes: bool,
     /// The values of `loadBalancerClass` that Node IPAM manages.
     node_classes: Option<Vec<Option<String>>>,
 }
@@ -55,6 +58,7 @@ impl Config {
                 Some(load_balancer),
                 None,
             ),
+            has_cilium_nodes: common.mode != Mode::None,
             node_classes: reader.select_by_bool(
                 "CILIUM_ENABLE_NODE_IPAM",
                 Some(node_classes),
@@ -71,8 +75,8 @@ impl Config {
 /// Runs the enabled controllers. Returns only if there is none.
 pub(crate) async fn run(config: Config, api: Api, metrics: Metrics) -> anyhow::Result<()> {
     let from_pools = async {
-        if let Some(config) = config.load_balancer {
-            load_balancer::run(config, &api, &metrics).await;
+        if let Some(settings) = config.load_balancer {
+            load_balancer::run(settings, config.has_cilium_nodes, &api, &metrics).await;
         }
     };
     let from_nodes = async {

@@ -10,6 +10,7 @@
 //! once it has left the Service's status.
 
 mod assignment;
+mod node_ranges;
 mod pool;
 mod request;
 #[cfg(test)]
@@ -19,8 +20,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use self::assignment::{Applicant, Assignment, Holders, Unsatisfied};
+pub use self::node_ranges::NodeRanges;
 pub use self::pool::{
-    CiliumLoadBalancerIPPool, INVALID_POOL, POOL_CONFLICT, PoolBlock, PoolReport, PoolSpec,
+    CiliumLoadBalancerIPPool, INVALID_POOL, NODE_OVERLAP, POOL_CONFLICT, PoolBlock, PoolReport,
+    PoolSpec,
 };
 use self::request::{Request, Sharing};
 use crate::PerFamily;
@@ -56,6 +59,7 @@ pub struct Allocator {
     config: Config,
     /// By the Service's uid.
     grants: BTreeMap<String, Grant>,
+    nodes: NodeRanges,
 }
 
 /// What earlier passes decided for a Service.
@@ -73,7 +77,13 @@ impl Allocator {
         Self {
             config,
             grants: BTreeMap::new(),
+            nodes: NodeRanges::default(),
         }
+    }
+
+    /// Sets the addresses that later plans neither give nor leave to a Service. Returns whether they have changed.
+    pub fn set_nodes(&mut self, nodes: NodeRanges) -> bool {
+        std::mem::replace(&mut self.nodes, nodes) != self.nodes
     }
 
     /// Plans the writes for all pools and all Services. Versions must not go back between calls. `now` is in RFC 3339.
@@ -85,7 +95,7 @@ impl Allocator {
         services: impl Iterator<Item = &'a Service>,
         now: &str,
     ) -> Plan<'a> {
-        let pools = pool::parse_all(pools);
+        let pools = pool::parse_all(pools, &self.nodes);
         let (mut managed, others): (Vec<&Service>, Vec<&Service>) = services.partition(|service| {
             !pools.is_empty()
                 && service.is_load_balancer()
@@ -121,6 +131,7 @@ impl Allocator {
             pools: &pools,
             applicants: &applicants,
             families: &self.config.families,
+            nodes: &self.nodes,
             holders,
             addresses: vec![Vec::new(); applicants.len()],
         };

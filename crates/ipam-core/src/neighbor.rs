@@ -80,7 +80,7 @@ impl Solicitation {
     }
 }
 
-/// The frames that tell all neighbors that `address` is now at `mac`. Devices differ in whether they accept a gratuitous
+/// The frames that announce to all neighbors that `address` is now at `mac`. Devices differ in whether they accept a gratuitous
 /// ARP request or reply, so there is one of each.
 pub fn unsolicited(address: IpAddr, mac: Mac) -> Vec<Vec<u8>> {
     match address {

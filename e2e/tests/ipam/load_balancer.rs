@@ -216,3 +216,25 @@ fn pools_give_addresses_and_report_conflicts_exhaustion_and_errors() -> Result<(
     }
     Ok(())
 }
+
+#[test]
+fn the_address_of_a_node_is_skipped() -> Result<()> {
+    let cluster = TestCluster::start(1)?;
+    let api = &cluster.api;
+    let _operator = cluster.operator(&["--ipam=none"])?;
+    pool(
+        api,
+        "main",
+        json!({"blocks": [{"start": "172.30.0.10", "stop": "172.30.0.11"}]}),
+    )?;
+    service(api, "any", json!({}), json!({}))?;
+    service(api, "same", json!({IPS: "172.30.0.10"}), json!({}))?;
+    wait_for_status(api, "any", "172.30.0.11 satisfied")?;
+    wait_for_status(api, "same", "node_address")?;
+    wait_for_condition(
+        api,
+        &format!("{POOLS}/main"),
+        "culvert.io/NodeOverlap",
+        "True node_address",
+    )
+}

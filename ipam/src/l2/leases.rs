@@ -102,7 +102,7 @@ async fn notify_changes(leadership: Leadership, changed: Arc<Notify>) {
     }
 }
 
-/// Deletes the Leases that no Service needs and that nobody has renewed for a whole interval.
+/// Deletes the Leases that no Service needs and that no node has renewed for a whole interval.
 pub(super) async fn collect(
     api: Api,
     namespace: String,

@@ -10,6 +10,7 @@ use ipam_core::load_balancer::L2_CLASS;
 use ipam_core::service::{EndpointNodes, Service};
 
 use super::policy::Policy;
+use crate::api::Key;
 
 pub(super) const LEASE_PREFIX: &str = "cilium-l2announce-";
 
@@ -36,6 +37,8 @@ pub(super) struct Plan {
     pub(super) announcements: BTreeMap<String, BTreeSet<Announcement>>,
     /// Whether an announced Service has `externalTrafficPolicy: Local`.
     pub(super) needs_endpoints: bool,
+    /// The selected addresses that are a Node's, with their Services. An answer would divert that node's traffic.
+    pub(super) refused: BTreeSet<(Key, IpAddr)>,
 }
 
 /// An address of a Service that a policy selects.
@@ -51,6 +54,7 @@ impl Plan {
         policies: &[Policy],
         services: impl Iterator<Item = &'a Service>,
         node: &LocalNode<'_>,
+        node_addresses: &BTreeSet<IpAddr>,
     ) -> Self {
         let mut selected: Vec<_> = services
             .flat_map(|service| select(policies, service))
@@ -75,6 +79,10 @@ impl Plan {
         } in selected
         {
             let owner @ (namespace, name) = (&service.metadata.namespace, &service.metadata.name);
+            if node_addresses.contains(&address) {
+                plan.refused.insert((Key::new(namespace, name), address));
+                continue;
+            }
             if *address_owners.entry(address).or_insert(owner) != owner {
                 continue;
             }
@@ -172,7 +180,8 @@ mod tests {
             interfaces: vec!["eth0", "eth1"],
             endpoints: [&ready].into_iter().collect(),
         };
-        let plan = Plan::new(&[policy], services.iter(), &node);
+        let of_nodes = ["10.0.0.9", "fd00::9"].map(|ip| ip.parse().unwrap());
+        let plan = Plan::new(&[policy], services.iter(), &node, &of_nodes.into());
         let describe = |lease: &String| {
             let announcements = plan.announcements.get(lease).into_iter().flatten();
             let announcements = announcements.map(|it| format!(" {}@{}", it.address, it.interface));
@@ -222,6 +231,17 @@ mod tests {
         ] {
             assert_eq!(plan(policy, &services).join(","), expected);
         }
+    }
+
+    #[test]
+    fn the_address_of_a_node_is_never_announced() {
+        let external = json!({"externalIPs": ["fd00::9", "::ffff:10.0.0.9"]});
+        let services = [
+            service("n/a", "10.0.0.9", json!({})),
+            service("n/b", "10.0.0.1", external),
+        ];
+        let policy = json!({"loadBalancerIPs": true, "externalIPs": true, "interfaces": ["eth0"]});
+        assert_eq!(plan(policy, &services), ["n-b 10.0.0.1@eth0"]);
     }
 
     #[test]

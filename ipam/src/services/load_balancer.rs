@@ -1,20 +1,21 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The LB IPAM controller: watches pools and Services, and writes what the allocator plans.
+//! The LB IPAM controller: watches pools, Services and nodes, and writes what the allocator plans.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
 
 use ipam_core::load_balancer::{
-    Allocator, CiliumLoadBalancerIPPool, Config, INVALID_POOL, POOL_CONFLICT, Plan, PoolReport,
-    REQUEST_SATISFIED,
+    Allocator, CiliumLoadBalancerIPPool, Config, INVALID_POOL, NODE_OVERLAP, NodeRanges,
+    POOL_CONFLICT, Plan, PoolReport, REQUEST_SATISFIED,
 };
+use ipam_core::resource::{CiliumNode, Node};
 use ipam_core::service::{Condition, Service, ServiceStatus};
 use ops::metrics::Metrics;
 use serde_json::json;
 use tracing::{info, warn};
 
-use crate::api::{Api, LOAD_BALANCER_IP_POOLS, SERVICES, Selection, Store};
-use crate::status::{StatusWriter, now};
+use crate::api::{Api, CILIUM_NODES, LOAD_BALANCER_IP_POOLS, NODES, SERVICES, Selection, Store};
+use crate::status::{MIN_PASS_INTERVAL, StatusWriter, now};
 
 const CONFLICTING: &str = "cilium_operator_lbipam_conflicting_pools";
 const AVAILABLE: &str = "cilium_operator_lbipam_ips_available";
@@ -23,7 +24,7 @@ const MATCHING: &str = "cilium_operator_lbipam_services_matching";
 const UNSATISFIED: &str = "cilium_operator_lbipam_services_unsatisfied";
 const PASS_TIME: &str = "cilium_operator_lbipam_event_processing_time_seconds";
 
-pub(super) async fn run(config: Config, api: &Api, metrics: &Metrics) {
+pub(super) async fn run(config: Config, has_cilium_nodes: bool, api: &Api, metrics: &Metrics) {
     for (name, help) in [
         (
             CONFLICTING,
@@ -48,7 +49,13 @@ pub(super) async fn run(config: Config, api: &Api, metrics: &Metrics) {
     let mut allocator = Allocator::new(config);
     let mut writer = StatusWriter::new(api);
     let mut exported = BTreeSet::new();
+    let mut nodes = None;
     loop {
+        // Only from the first pool on, because nodes change often.
+        if nodes.is_none() && !pools.objects().is_empty() {
+            let listed = nodes.insert(Nodes::list(api, has_cilium_nodes).await);
+            allocator.set_nodes(listed.ranges());
+        }
         let started = Instant::now();
         let plan = allocator.plan(
             pools.objects().values(),
@@ -70,10 +77,61 @@ pub(super) async fn run(config: Config, api: &Api, metrics: &Metrics) {
             );
         }
         writer.flush().await;
+        let nodes_changed = async {
+            match &mut nodes {
+                Some(nodes) => nodes.follow(&mut allocator).await,
+                None => std::future::pending().await,
+            }
+        };
         tokio::select! {
+            () = nodes_changed => {}
             _ = pools.changed() => {}
             _ = services.changed() => {}
             () = writer.retry() => {}
+        }
+    }
+}
+
+/// The objects that list the nodes' addresses and pod blocks.
+struct Nodes {
+    nodes: Store<Node>,
+    cilium_nodes: Option<Store<CiliumNode>>,
+}
+
+impl Nodes {
+    async fn list(api: &Api, has_cilium_nodes: bool) -> Self {
+        let mut nodes = api.watch(Selection::all(&NODES));
+        let mut cilium_nodes = has_cilium_nodes.then(|| api.watch(Selection::all(&CILIUM_NODES)));
+        nodes.listed().await;
+        if let Some(cilium_nodes) = &mut cilium_nodes {
+            cilium_nodes.listed().await;
+        }
+        Self {
+            nodes,
+            cilium_nodes,
+        }
+    }
+
+    fn ranges(&self) -> NodeRanges {
+        let cilium_nodes = self
+            .cilium_nodes
+            .iter()
+            .flat_map(|store| store.objects().values());
+        NodeRanges::new(self.nodes.objects().values(), cilium_nodes)
+    }
+
+    /// Waits for a change of the ranges, and passes it to the allocator. Cancel-safe.
+    async fn follow(&mut self, allocator: &mut Allocator) {
+        loop {
+            let cilium_nodes = self.cilium_nodes.as_mut();
+            tokio::select! {
+                _ = self.nodes.changed() => {}
+                Some(_) = async { Some(cilium_nodes?.changed().await) } => {}
+            }
+            if allocator.set_nodes(self.ranges()) {
+                return;
+            }
+            tokio::time::sleep(MIN_PASS_INTERVAL).await;
         }
     }
 }
@@ -126,13 +184,16 @@ fn log_service(service: &Service, status: &ServiceStatus) {
 }
 
 fn log_pool(report: &PoolReport<'_>) {
-    for kind in [POOL_CONFLICT, INVALID_POOL] {
+    for kind in [POOL_CONFLICT, INVALID_POOL, NODE_OVERLAP] {
         if let Some(condition) = Condition::find(&report.status.conditions, kind)
             && condition.status == "True"
             && !report.pool.status.conditions.contains(condition)
         {
             let (pool, error) = (&report.pool.metadata.name, &condition.message);
-            warn!(pool, error, "pool gives no new addresses");
+            match kind {
+                NODE_OVERLAP => warn!(pool, error, "pool has addresses that are skipped"),
+                _ => warn!(pool, error, "pool gives no new addresses"),
+            }
         }
     }
 }

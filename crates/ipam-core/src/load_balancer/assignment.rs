@@ -4,24 +4,29 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use super::node_ranges::{NodeRange, NodeRanges};
 use super::pool::Pool;
 use super::request::{Request, Sharing};
 use crate::service::Service;
 use crate::{Family, PerFamily};
 
-/// Why a Service lacks an address. The messages of Cilium's cases are Cilium's.
+/// Why a Service lacks an address. The messages of Cilium's cases start with Cilium's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Unsatisfied {
-    #[error("There are no enabled CiliumLoadBalancerIPPools that match this service")]
-    NoPool,
+    #[error(
+        "There are no enabled CiliumLoadBalancerIPPools that match this service and have an {0} block"
+    )]
+    NoPool(Family),
     #[error("{0} is disabled in the operator; start it with --enable-{name}", name = .0.as_str())]
     FamilyDisabled(Family),
     #[error("No pool exists with a CIDR containing '{0}'")]
     NoPoolFor(IpAddr),
     #[error(
-        "All enabled CiliumLoadBalancerIPPools that match this service ran out of allocatable IPs"
+        "All enabled CiliumLoadBalancerIPPools that match this service ran out of allocatable IPs for {0}{1}"
     )]
-    OutOfAddresses,
+    OutOfAddresses(Family, String),
+    #[error("The IP '{0}' conflicts with {1}; request another address")]
+    OfNode(IpAddr, NodeRange),
     #[error("The pool with the CIDR containing '{0}', doesn't select this service")]
     SelectorMismatch(IpAddr),
     #[error("The IP '{0}' is already allocated to another service")]
@@ -37,8 +42,9 @@ pub(super) enum Unsatisfied {
 impl Unsatisfied {
     pub(super) fn reason(&self) -> &'static str {
         match self {
-            Self::NoPool | Self::FamilyDisabled(_) | Self::NoPoolFor(_) => "no_pool",
-            Self::OutOfAddresses => "out_of_ips",
+            Self::NoPool(_) | Self::FamilyDisabled(_) | Self::NoPoolFor(_) => "no_pool",
+            Self::OutOfAddresses(..) => "out_of_ips",
+            Self::OfNode(..) => "node_address",
             Self::SelectorMismatch(_) => "pool_selector_mismatch",
             Self::Allocated(_) | Self::Reserved(_) => "already_allocated",
             Self::Incompatible(..) => "already_allocated_incompatible_service",
@@ -66,6 +72,7 @@ pub(super) struct Assignment<'a> {
     pub(super) pools: &'a [Pool<'a>],
     pub(super) applicants: &'a [Applicant<'a>],
     pub(super) families: &'a PerFamily<bool>,
+    pub(super) nodes: &'a NodeRanges,
     /// Includes addresses that this pass revokes: they are free only once the API server has confirmed that.
     pub(super) holders: Holders,
     /// The addresses that each applicant has after this pass.
@@ -97,7 +104,9 @@ impl Assignment<'_> {
                 && pool.range_of(address).is_some()
                 && pool.selects(&applicant.labels)
         };
-        applicant.request.allows(address) && self.pools.iter().any(is_source)
+        applicant.request.allows(address)
+            && self.nodes.containing(address).is_none()
+            && self.pools.iter().any(is_source)
     }
 
     /// Why the applicant cannot join these holders of an address.
@@ -148,6 +157,9 @@ impl Assignment<'_> {
     }
 
     fn check_requested(&self, index: usize, address: IpAddr) -> Result<(), Unsatisfied> {
+        if let Some(range) = self.nodes.containing(address) {
+            return Err(Unsatisfied::OfNode(address, range.clone()));
+        }
         let applicant = &self.applicants[index];
         let mut enabled = self.pools.iter().filter(|pool| pool.is_enabled());
         let (pool, range) = enabled
@@ -171,21 +183,28 @@ impl Assignment<'_> {
             return Err(Unsatisfied::FamilyDisabled(family));
         }
         let applicant = &self.applicants[index];
-        let ranges = || {
+        let matching = || {
             let enabled = self.pools.iter().filter(|pool| pool.is_enabled());
-            let matching = enabled.filter(|pool| pool.selects(&applicant.labels));
-            let ranges = matching.flat_map(|pool| &pool.ranges);
+            enabled.filter(|pool| pool.selects(&applicant.labels))
+        };
+        let ranges = || {
+            let ranges = matching().flat_map(|pool| &pool.ranges);
             ranges.filter(|range| range.family() == family)
         };
-        ranges().next().ok_or(Unsatisfied::NoPool)?;
+        ranges().next().ok_or(Unsatisfied::NoPool(family))?;
         if !applicant.sharing.key.is_empty() {
-            let mut held = ranges().flat_map(|range| self.holders.range(range.usable.clone()));
+            let parts = ranges().flat_map(|range| &range.assignable);
+            let mut held = parts.flat_map(|part| self.holders.range(part.clone()));
             let shared = held.find(|(_, holders)| self.conflict(index, Some(holders)).is_none());
             if let Some((address, _)) = shared {
                 return Ok(*address);
             }
         }
         let free = ranges().find_map(|range| range.next_free(&self.holders));
-        free.ok_or(Unsatisfied::OutOfAddresses)
+        free.ok_or_else(|| {
+            let overlap = matching().find_map(|pool| pool.node_overlap.as_ref());
+            let note = overlap.map(|overlap| format!(": {overlap}"));
+            Unsatisfied::OutOfAddresses(family, note.unwrap_or_default())
+        })
     }
 }

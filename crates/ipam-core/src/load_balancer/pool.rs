@@ -9,6 +9,7 @@ use std::ops::RangeInclusive;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use super::node_ranges::NodeRanges;
 use crate::resource::{LabelSelector, Metadata};
 use crate::service::{Condition, ConditionStatus, parse_address};
 use crate::{Checked, Family, from_number, to_number};
@@ -17,6 +18,8 @@ use crate::{Checked, Family, from_number, to_number};
 pub const POOL_CONFLICT: &str = "cilium.io/PoolConflict";
 /// The type of the condition that a pool has while its spec is invalid.
 pub const INVALID_POOL: &str = "culvert.io/InvalidPool";
+/// The type of the condition that a pool has while it contains addresses of nodes or of their pods.
+pub const NODE_OVERLAP: &str = "culvert.io/NodeOverlap";
 
 /// A pool of addresses for LoadBalancer Services.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
@@ -52,10 +55,12 @@ pub(super) struct Range {
     pub(super) all: RangeInclusive<IpAddr>,
     /// Without the first and last address, if these are reserved.
     pub(super) usable: RangeInclusive<IpAddr>,
+    /// The parts of `usable` that belong to no node.
+    pub(super) assignable: Vec<RangeInclusive<IpAddr>>,
 }
 
 impl Range {
-    fn parse(block: &PoolBlock, spec: &PoolSpec) -> Result<Self, String> {
+    fn parse(block: &PoolBlock, spec: &PoolSpec, nodes: &NodeRanges) -> Result<Self, String> {
         let address = |field, text: &str| {
             parse_address(text).ok_or_else(|| format!("{field} {text:?} is not an IP address"))
         };
@@ -81,9 +86,11 @@ impl Range {
         let has_reserved =
             spec.allow_first_last_ips == "No" && !block.cidr.is_empty() && high - low > 1;
         let margin = u128::from(has_reserved);
+        let usable = from_number(family, low + margin)..=from_number(family, high - margin);
         Ok(Self {
             all: first..=last,
-            usable: from_number(family, low + margin)..=from_number(family, high - margin),
+            assignable: nodes.subtract_from(&usable),
+            usable,
         })
     }
 
@@ -98,16 +105,18 @@ impl Range {
     /// The lowest address of the smallest gap between the addresses in `taken`, which keeps large gaps whole.
     pub(super) fn next_free<T>(&self, taken: &BTreeMap<IpAddr, T>) -> Option<IpAddr> {
         let mut gaps = Vec::new();
-        let mut next = Some(to_number(*self.usable.start()));
-        for (address, _) in taken.range(self.usable.clone()) {
-            let number = to_number(*address);
-            let gap = next.filter(|next| *next < number);
-            gaps.extend(gap.map(|first| (number - 1 - first, first)));
-            next = number.checked_add(1);
+        for part in &self.assignable {
+            let mut next = Some(to_number(*part.start()));
+            for (address, _) in taken.range(part.clone()) {
+                let number = to_number(*address);
+                let gap = next.filter(|next| *next < number);
+                gaps.extend(gap.map(|first| (number - 1 - first, first)));
+                next = number.checked_add(1);
+            }
+            let last = to_number(*part.end());
+            let gap = next.filter(|next| *next <= last);
+            gaps.extend(gap.map(|first| (last - first, first)));
         }
-        let last = to_number(*self.usable.end());
-        let gap = next.filter(|next| *next <= last);
-        gaps.extend(gap.map(|first| (last - first, first)));
         let (_, first) = gaps.into_iter().min()?;
         Some(from_number(self.family(), first))
     }
@@ -131,6 +140,8 @@ pub(super) struct Pool<'a> {
     pub(super) ranges: Vec<Range>,
     errors: Vec<String>,
     conflict: Option<String>,
+    /// Why some of its addresses are skipped.
+    pub(super) node_overlap: Option<String>,
 }
 
 /// What a pool holds, and the status that it should have.
@@ -140,13 +151,14 @@ pub struct PoolReport<'a> {
     pub status: ConditionStatus,
     pub is_conflicting: bool,
     pub available: u128,
-    /// Reserved addresses included.
+    /// Reserved and skipped addresses included.
     pub used: u128,
 }
 
 /// Parses the pools and marks conflicts. The result is in the order of allocation: oldest first.
 pub(super) fn parse_all<'a>(
     objects: impl Iterator<Item = &'a CiliumLoadBalancerIPPool>,
+    nodes: &NodeRanges,
 ) -> Vec<Pool<'a>> {
     let mut objects: Vec<_> = objects.collect();
     // Creation times are in whole seconds. Within one second, a pool that is already in use stays in use.
@@ -158,7 +170,7 @@ pub(super) fn parse_all<'a>(
     });
     let mut pools: Vec<Pool<'a>> = Vec::new();
     for object in objects {
-        let mut pool = Pool::parse(object);
+        let mut pool = Pool::parse(object, nodes);
         pool.conflict = pool.find_conflict(&pools);
         pools.push(pool);
     }
@@ -166,11 +178,11 @@ pub(super) fn parse_all<'a>(
 }
 
 impl<'a> Pool<'a> {
-    fn parse(object: &'a CiliumLoadBalancerIPPool) -> Self {
+    fn parse(object: &'a CiliumLoadBalancerIPPool, nodes: &NodeRanges) -> Self {
         let spec = &object.spec.value;
         let (mut ranges, mut errors) = (Vec::new(), object.spec.errors.clone());
         for (index, block) in spec.blocks.iter().enumerate() {
-            match Range::parse(block, spec) {
+            match Range::parse(block, spec, nodes) {
                 Ok(range) => ranges.push(range),
                 Err(error) => errors.push(format!("spec.blocks[{index}]: {error}")),
             }
@@ -181,8 +193,15 @@ impl<'a> Pool<'a> {
         if !matches!(&*spec.allow_first_last_ips, "" | "Yes" | "No") {
             errors.push("spec.allowFirstLastIPs: must be Yes or No".into());
         }
+        let node_overlap = ranges.iter().find_map(|range| {
+            let other = nodes.overlapping(&range.usable).first()?;
+            Some(format!(
+                "range '{range}' overlaps {other}; addresses of nodes and pods are skipped, so use a range without them"
+            ))
+        });
         Self {
             object,
+            node_overlap,
             ranges,
             errors,
             conflict: None,
@@ -226,9 +245,11 @@ impl<'a> Pool<'a> {
     pub(super) fn report<T>(&self, taken: &BTreeMap<IpAddr, T>, now: &str) -> PoolReport<'a> {
         let (mut total, mut available) = (0_u128, 0_u128);
         for range in &self.ranges {
-            let in_use = taken.range(range.usable.clone()).count() as u128;
             total = total.saturating_add(size(&range.all));
-            available = available.saturating_add(size(&range.usable) - in_use);
+            for part in &range.assignable {
+                let in_use = taken.range(part.clone()).count() as u128;
+                available = available.saturating_add(size(part) - in_use);
+            }
         }
         let used = total - available;
         let count =
@@ -248,6 +269,15 @@ impl<'a> Pool<'a> {
         } else {
             let message = self.errors.join("; ");
             wanted.push(Condition::new(INVALID_POOL, "True", "invalid", &message));
+        }
+        match &self.node_overlap {
+            Some(message) => wanted.push(Condition::new(
+                NODE_OVERLAP,
+                "True",
+                "node_address",
+                message,
+            )),
+            None => status.conditions.retain(|old| old.kind != NODE_OVERLAP),
         }
         for condition in wanted {
             condition.set(&mut status.conditions, &self.object.metadata, now);

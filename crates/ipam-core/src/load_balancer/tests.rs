@@ -427,3 +427,63 @@ fn the_address_of_a_lost_write_that_became_obsolete_is_freed() {
     cluster.settle(&mut allocator);
     cluster.expect(&[("a", "no_pool"), ("b", "10.0.0.1 satisfied")]);
 }
+
+#[test]
+fn no_service_gets_or_keeps_an_address_of_a_node_or_of_its_pods() {
+    let (mut cluster, mut allocator) = with_pool(&["10.0.0.0/28"]);
+    for name in ["a", "b"] {
+        cluster.service(name, json!({KEY: "k"}), json!({}));
+    }
+    cluster.settle(&mut allocator);
+    cluster.expect(&[("a", "10.0.0.0 sat"), ("b", "10.0.0.0 sat")]);
+
+    let addresses =
+        ["10.0.0.0", "::ffff:10.0.0.2", "10.0.0.9", "x"].map(|ip| json!({"address": ip}));
+    let node = json!({
+        "metadata": {"name": "x"}, "spec": {"podCIDRs": ["10.0.0.4/31"]}, "status": {"addresses": addresses},
+    });
+    let pools = json!({"allocated": [{"pool": "p", "cidrs": ["10.0.0.8/29"]}]});
+    let ipam = json!({"podCIDRs": ["10.0.0.6/31"], "pool": {"10.0.0.3": {}}, "pools": pools});
+    let cilium_node = json!({"metadata": {"name": "y"}, "spec": {"ipam": ipam}});
+    let (node, cilium_node) = (from_value(node).unwrap(), from_value(cilium_node).unwrap());
+    assert!(allocator.set_nodes(NodeRanges::new([&node], [&cilium_node])));
+    cluster.plain("c");
+    cluster.service("d", json!({IPS: "10.0.0.2"}), json!({}));
+    cluster.service("e", json!({IPS: "10.0.0.15"}), json!({}));
+    cluster.settle(&mut allocator);
+    cluster.expect(&[
+        ("a", "10.0.0.1 sat"),
+        ("b", "10.0.0.1 sat"),
+        ("c", "out_of_ips"),
+        ("d", "node_address The IP '10.0.0.2' conflicts with the address 10.0.0.2 of node \"x\""),
+        ("e", "node_address The IP '10.0.0.15' conflicts with the pod block 10.0.0.8/29 of node \"y\""),
+    ]);
+    let overlap = cluster.message("p", NODE_OVERLAP).unwrap();
+    assert!(overlap.contains("overlaps the address 10.0.0.0 of node \"x\""));
+    assert!(cluster.state("c").ends_with(overlap));
+    assert_eq!(cluster.counts("p"), ["16", "0", "16"]);
+
+    allocator.set_nodes(NodeRanges::default());
+    cluster.settle(&mut allocator);
+    cluster.expect(&[("d", "10.0.0.2 sat")]);
+    assert_eq!(cluster.message("p", NODE_OVERLAP), None);
+}
+
+#[test]
+fn a_dual_stack_service_is_told_which_family_it_lacks() {
+    let (mut cluster, mut allocator) = with_pool(&["10.0.0.0/24"]);
+    for name in ["a", "b"] {
+        cluster.service(
+            name,
+            json!({}),
+            json!({"ipFamilyPolicy": "PreferDualStack"}),
+        );
+    }
+    cluster.settle(&mut allocator);
+    cluster.expect(&[("a", "10.0.0.0 no_pool")]);
+    assert!(cluster.state("a").ends_with("and have an IPv6 block"));
+    cluster.pool("q", blocks(&["fd00::/128"]));
+    cluster.settle(&mut allocator);
+    cluster.expect(&[("a", "10.0.0.0 fd00:: sat"), ("b", "10.0.0.1 out_of_ips")]);
+    assert!(cluster.state("b").ends_with("allocatable IPs for IPv6"));
+}

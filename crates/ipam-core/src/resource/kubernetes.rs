@@ -88,6 +88,14 @@ pub struct Node {
     pub status: NodeStatus,
 }
 
+impl Node {
+    /// The addresses in its status.
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let addresses = self.status.addresses.iter().filter_map(NodeAddress::ip);
+        addresses.map(|ip| ip.to_canonical())
+    }
+}
+
 /// A Node's `spec`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -195,6 +203,22 @@ pub struct PodIp {
     /// The address.
     #[serde(skip_serializing_if = "is_default")]
     pub ip: String,
+}
+
+/// A ServiceCIDR: ranges from which Services get their cluster IPs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct ServiceCidr {
+    /// Its `spec`.
+    pub spec: ServiceCidrSpec,
+}
+
+/// A ServiceCIDR's `spec`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct ServiceCidrSpec {
+    /// At most one range per family.
+    pub cidrs: Vec<IpNet>,
 }
 
 /// A Namespace.
