@@ -29,6 +29,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use serde_json::{Value, json};
 
 pub use self::config::{Config, Source, parse_pools};
@@ -37,7 +38,7 @@ pub use self::observed::{ObservedNode, ObservedPool};
 pub use self::pools::PoolBlocks;
 use self::pools::{HeldBlock, Pools};
 pub use self::refusal::{Reason, Refusal, Report, Subject};
-use crate::resource::Node;
+use crate::resource::{DRAINING_ANNOTATION, Node};
 use crate::{Family, Mode};
 
 /// On a CiliumNode: the last operator that changed it in order to invalidate an earlier operator's patches.
@@ -45,7 +46,7 @@ const INSTANCE_ANNOTATION: &str = "culvert.io/ipam-operator";
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(15);
 /// How many errors a node's status shows.
-const MAX_STATUS_ERRORS: usize = 4;
+const MAX_STATUS_ERRORS: usize = 16;
 
 /// A JSON merge patch of a CiliumNode.
 #[derive(Clone, Debug, PartialEq)]
@@ -182,10 +183,15 @@ impl Operator {
         self.nodes.keys().for_each(|name| self.queue.push(name));
     }
 
+    /// Applies the ranges of cluster IPs, which no new block overlaps.
+    pub fn set_service_ranges(&mut self, ranges: Vec<IpNet>) {
+        self.pools.set_service_ranges(ranges);
+        self.nodes.keys().for_each(|name| self.queue.push(name));
+    }
+
     /// Applies the current state of a Node.
     pub fn set_node(&mut self, name: &str, node: Option<&Node>) {
-        let addresses = node.into_iter().flat_map(|node| &node.status.addresses);
-        let after: Vec<IpAddr> = addresses.filter_map(|address| address.ip()).collect();
+        let after: Vec<IpAddr> = node.into_iter().flat_map(Node::addresses).collect();
         let before = self.addresses.remove(name).unwrap_or_default();
         if before != after {
             self.pools.set_node_addresses(name, &before, &after);
@@ -315,8 +321,9 @@ impl Operator {
             held.extend(blocks.map(|(cidr, pool)| (cidr, pool.to_owned())));
             self.pools.set_held(name, &mut state.held, held);
             state.errors = decision.errors.iter().map(|error| error.reason).collect();
-            state.write =
-                spec_write(node, &decision.node).or_else(|| status_write(node, &decision.errors));
+            state.write = spec_write(node, &decision.node)
+                .or_else(|| draining_write(node, decision.draining.as_deref()?))
+                .or_else(|| status_write(node, &decision.errors));
             let subject = || Subject::Node {
                 name: name.to_owned(),
                 uid: node.metadata.uid.clone(),
@@ -402,6 +409,15 @@ fn spec_write(node: &ObservedNode, desired: &ObservedNode) -> Option<Write> {
         ipam["pools"]["allocated"] = json!(desired.pools.allocated);
     }
     (!ipam.is_null()).then(|| write(node, Target::Spec, json!({"spec": {"ipam": ipam}})))
+}
+
+fn draining_write(node: &ObservedNode, blocks: &[IpNet]) -> Option<Write> {
+    let list = Vec::from_iter(blocks.iter().map(IpNet::to_string)).join(",");
+    let value = Some(&*list).filter(|list| !list.is_empty());
+    (value != node.metadata.annotation(DRAINING_ANNOTATION)).then(|| {
+        let patch = json!({"metadata": {"annotations": {DRAINING_ANNOTATION: value}}});
+        write(node, Target::Metadata, patch)
+    })
 }
 
 fn status_write(node: &ObservedNode, errors: &[Refusal]) -> Option<Write> {

@@ -24,6 +24,8 @@ pub use selector::{LabelSelector, Requirement, SelectorError, is_subdomain};
 pub const DEFAULT_POOL: &str = "default";
 /// On a CiliumNode: the mode of the Culvert agent that runs on the node. Cilium's own agent does not set it.
 pub const MODE_ANNOTATION: &str = "culvert.io/ipam-mode";
+/// On a CiliumNode: the blocks, separated by commas, that the node keeps but must not assign new addresses from.
+pub const DRAINING_ANNOTATION: &str = "culvert.io/ipam-draining-blocks";
 /// On a CiliumNode: `true` makes the operator skip it.
 pub const IGNORE_ANNOTATION: &str = "ipam.cilium.io/ignore";
 /// On a CiliumPodIPPool: `true` keeps the source addresses of its pods.

@@ -17,6 +17,12 @@ pub const ENDPOINT_SLICES: Resource = resource(
     "EndpointSlice",
     "endpointslices",
 );
+pub const SERVICE_CIDRS: Resource = resource(
+    "networking.k8s.io",
+    &["v1", "v1beta1"],
+    "ServiceCIDR",
+    "servicecidrs",
+);
 pub const LEASES: Resource = resource("coordination.k8s.io", &["v1"], "Lease", "leases");
 pub const CILIUM_NODES: Resource = resource("cilium.io", &["v2"], "CiliumNode", "ciliumnodes");
 pub const POD_IP_POOLS: Resource = resource(

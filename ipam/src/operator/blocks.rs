@@ -10,14 +10,15 @@ use ipam_core::cluster::{
     self as core, Failure, ObservedNode, ObservedPool, Operator, Report, Source, Subject, Target,
     Write,
 };
-use ipam_core::resource::{CiliumPodIPPool, Node};
+use ipam_core::resource::{CiliumPodIPPool, Node, ServiceCidr};
+use ipnet::IpNet;
 use serde_json::json;
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::{info, warn};
 
 use super::gauges::Gauges;
 use super::settings::Settings;
-use crate::api::{Api, CILIUM_NODES, Key, NODES, POD_IP_POOLS, Selection, Store};
+use crate::api::{Api, CILIUM_NODES, Key, NODES, POD_IP_POOLS, SERVICE_CIDRS, Selection, Store};
 use crate::daemon::Context;
 
 const METRICS_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,6 +32,8 @@ pub(super) async fn run(settings: Settings, api: &Api, context: &Context) -> any
     let mut gauges = Gauges::new(context.metrics.clone(), context.common.mode);
     let mut cilium_nodes: Store<ObservedNode> = api.watch(Selection::all(&CILIUM_NODES));
     let mut nodes: Store<Node> = api.watch(Selection::all(&NODES));
+    let mut service_cidrs: Store<ServiceCidr> =
+        api.watch(Selection::all(&SERVICE_CIDRS).optional());
     let mut pools: Option<Store<ObservedPool>> = None;
     let mut creations = Box::pin(create_pools(settings.pools, api).fuse());
     if let Source::MultiPool { .. } = settings.source {
@@ -42,6 +45,7 @@ pub(super) async fn run(settings: Settings, api: &Api, context: &Context) -> any
             .await;
     }
     nodes.listed().await;
+    service_cidrs.listed().await;
     cilium_nodes.listed().await;
 
     let config = core::Config {
@@ -50,6 +54,7 @@ pub(super) async fn run(settings: Settings, api: &Api, context: &Context) -> any
         instance: format!("{:016x}", rand::random::<u64>()),
     };
     let mut operator = Operator::new(config, cilium_nodes.objects().values());
+    operator.set_service_ranges(service_ranges(&service_cidrs));
     for (key, node) in nodes.objects() {
         operator.set_node(&key.name, Some(node));
     }
@@ -87,6 +92,7 @@ pub(super) async fn run(settings: Settings, api: &Api, context: &Context) -> any
                 keys.iter().for_each(|key| operator.set_cilium_node(&key.name, cilium_nodes.get(key)));
             }
             keys = nodes.changed() => keys.iter().for_each(|key| operator.set_node(&key.name, nodes.get(key))),
+            _ = service_cidrs.changed() => operator.set_service_ranges(service_ranges(&service_cidrs)),
             Some((keys, pools)) = async { let pools = pools.as_mut()?; Some((pools.changed().await, &*pools)) } => {
                 keys.iter().for_each(|key| operator.set_pool(&key.name, pools.get(key)));
             }
@@ -106,6 +112,14 @@ pub(super) async fn run(settings: Settings, api: &Api, context: &Context) -> any
         }
         is_measured = false;
     }
+}
+
+fn service_ranges(objects: &Store<ServiceCidr>) -> Vec<IpNet> {
+    let objects = objects.objects().values();
+    objects
+        .flat_map(|object| &object.spec.cidrs)
+        .map(IpNet::trunc)
+        .collect()
 }
 
 async fn send(api: &Api, write: Write) -> Result<(), (Write, Failure)> {

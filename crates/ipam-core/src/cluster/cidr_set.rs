@@ -7,7 +7,7 @@ use ipnet::IpNet;
 
 use super::claims::Claims;
 use crate::resource::ReservedRange;
-use crate::{Family, from_number, to_number};
+use crate::{Family, from_number, overlap, to_number};
 
 /// It has no bitmap: a block is free if no claim overlaps it, whichever pool that claim came from.
 #[derive(Debug)]
@@ -15,6 +15,8 @@ pub(super) struct CidrSet {
     pub(super) cidr: IpNet,
     pub(super) mask: u8,
     reserved: Vec<ReservedRange>,
+    /// The ranges of cluster IPs.
+    skipped: Vec<IpNet>,
     /// The index of the next candidate, so that a released block is not reused at once.
     cursor: u128,
     /// Saves a search until [`CidrSet::on_release`].
@@ -28,6 +30,7 @@ impl CidrSet {
             cidr: cidr.trunc(),
             mask,
             reserved,
+            skipped: Vec::new(),
             cursor: 0,
             is_full: false,
         }
@@ -54,11 +57,17 @@ impl CidrSet {
             .any(|range| (range.start..=range.end).contains(&ip))
     }
 
+    /// Gives no block that overlaps one of `ranges`.
+    pub(super) fn skip(&mut self, ranges: &[IpNet]) {
+        self.skipped = ranges.to_vec();
+        self.is_full = false;
+    }
+
     pub(super) fn on_release(&mut self) {
         self.is_full = false;
     }
 
-    /// The next block that overlaps no claim and no reserved range. The caller must claim it.
+    /// The next block that overlaps no claim and no reserved or skipped range. The caller must claim it.
     pub(super) fn next_free(&mut self, claims: &Claims) -> Option<IpNet> {
         if self.is_full {
             return None;
@@ -83,8 +92,10 @@ impl CidrSet {
             let reserved =
                 reserved.find(|range| range.start <= block.broadcast() && start <= range.end);
             let claimed = || {
+                let skipped = self.skipped.iter().copied();
                 claims
                     .overlapping(block)
+                    .chain(skipped.filter(|range| overlap(*range, block)))
                     .next()
                     .map(|cidr| cidr.broadcast())
             };

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 
 use super::config::{Config, Source};
 use super::observed::ObservedNode;
-use super::pools::{Pools, mask_refusal};
+use super::pools::{Pool, Pools, mask_refusal};
 use super::refusal::{Reason, Refusal};
 use crate::resource::{Block, MODE_ANNOTATION, PoolAllocation, PoolRequest};
 use crate::{Family, Mode, PerFamily};
@@ -33,6 +33,8 @@ pub(super) struct Decision {
     pub(super) errors: Vec<Refusal>,
     /// Errors that the change corrects.
     pub(super) corrected: Vec<Refusal>,
+    /// The blocks from which the agent must assign no new addresses. `None` if the blocks were not checked.
+    pub(super) draining: Option<Vec<IpNet>>,
 }
 
 /// Whether an operator with any pools could add a block to this version of the node.
@@ -71,6 +73,7 @@ pub(super) fn decide(
         node: node.clone(),
         errors: Vec::new(),
         corrected: Vec::new(),
+        draining: None,
     };
     if let Some(invalid) = &node.invalid {
         decision
@@ -176,6 +179,11 @@ impl Decision {
         for cidr in self.node.pod_cidrs.iter().map(IpNet::trunc) {
             let family = Family::of(cidr.addr());
             let flag = family.as_str();
+            self.errors.extend(pools.service_range(cidr).map(|range| {
+                Reason::ServiceOverlap.because(format!(
+                    "block {cidr} overlaps the Service range {range}; drain the node and delete its CiliumNode"
+                ))
+            }));
             self.errors.push(match pools.get(pool).and_then(|pool| pool.mask_for(cidr)) {
                 Some(mask) if mask == cidr.prefix_len() => continue,
                 Some(mask) => mask_refusal(pool, family, cidr.prefix_len(), mask),
@@ -242,11 +250,17 @@ impl Decision {
         history
             .removed
             .retain(|&cidr| pools.claims().overlapping(cidr).next().is_some());
+        let draining = self.draining.insert(Vec::new());
         for entry in &mut self.node.pools.allocated {
             entry.cidrs.retain(|&listed| {
                 let cidr = listed.trunc();
                 let Some((_, owner)) = pools.claims().conflict(cidr, &name) else {
-                    self.errors.extend(check_block(cidr, &entry.pool, pools));
+                    if let Some(refusal) = check_block(cidr, &entry.pool, pools) {
+                        if matches!(refusal.reason, Reason::RemovedCidr | Reason::ServiceOverlap) {
+                            draining.push(cidr);
+                        }
+                        self.errors.push(refusal);
+                    }
                     return true;
                 };
                 let refusal = Reason::BlockConflict.because(format!(
@@ -343,6 +357,14 @@ impl Decision {
 
 /// What is wrong with a block that the node keeps in any case.
 fn check_block(cidr: IpNet, name: &str, pools: &Pools) -> Option<Refusal> {
+    if let Some(range) = pools.service_range(cidr) {
+        return Some(Reason::ServiceOverlap.because(format!(
+            "block {cidr} of pool {name:?} overlaps the Service range {range}; delete this node's pods that use it"
+        )));
+    }
+    if let Some(refusal) = pools.get(name).and_then(Pool::unusable) {
+        return Some(refusal.clone());
+    }
     let cause = match pools.get(name).map(|pool| pool.mask_for(cidr)) {
         Some(Some(mask)) if mask == cidr.prefix_len() => return None,
         Some(Some(mask)) => {

@@ -13,8 +13,8 @@ use super::cidr_set::CidrSet;
 use super::claims::Claims;
 use super::observed::ObservedPool;
 use super::refusal::{Reason, Refusal, Report, Subject};
-use crate::Family;
 use crate::resource::{CiliumPodIPPool, Metadata, PodPoolSpec};
+use crate::{Family, overlap};
 
 /// A block of a node, and the name of its pool.
 pub(super) type HeldBlock = (IpNet, String);
@@ -36,6 +36,11 @@ impl Pool {
         self.errors
             .iter()
             .chain(self.sets.iter().filter_map(|(_, refusal)| refusal.as_ref()))
+    }
+
+    /// What is wrong with a pool that has no valid form, so that its CIDRs are unknown.
+    pub(super) fn unusable(&self) -> Option<&Refusal> {
+        self.errors.last().filter(|_| self.sets.is_empty())
     }
 
     /// The size of the pool's blocks, if `block` lies within one of its CIDRs.
@@ -69,6 +74,8 @@ pub(super) struct Pools {
     claims_by_pool: BTreeMap<String, Claims>,
     /// Each address of a Node, with the Node's name.
     node_addresses: BTreeSet<(IpAddr, String)>,
+    /// The ranges of cluster IPs.
+    service_ranges: Vec<IpNet>,
     /// Whether an input of [`Pools::check`] has changed.
     is_stale: bool,
 }
@@ -97,19 +104,32 @@ impl Pools {
         };
         let mut errors = observed.spec.errors.clone();
         match object.validate() {
-            Ok(()) => {
-                pool.sets = sets(&object.spec, &pool.sets);
+            Ok(()) if errors.is_empty() => {
+                pool.sets = sets(&object.spec, &pool.sets, &self.service_ranges);
                 pool.spec = object.spec;
             }
             Err(error) if errors.is_empty() || object.spec != PodPoolSpec::default() => {
                 errors.push(error.to_string())
             }
-            Err(_) => {}
+            _ => {}
         }
         let refusal =
             |error| Reason::InvalidObject.because(format!("pool {name:?} is invalid: {error}"));
         pool.errors = errors.iter().map(refusal).collect();
         self.pools.insert(name.to_owned(), pool);
+    }
+
+    pub(super) fn set_service_ranges(&mut self, ranges: Vec<IpNet>) {
+        self.is_stale = true;
+        let sets = self.pools.values_mut().flat_map(|pool| &mut pool.sets);
+        sets.for_each(|(set, _)| set.skip(&ranges));
+        self.service_ranges = ranges;
+    }
+
+    /// The range of cluster IPs that a block overlaps.
+    pub(super) fn service_range(&self, block: IpNet) -> Option<IpNet> {
+        let mut ranges = self.service_ranges.iter().copied();
+        ranges.find(|range| overlap(*range, block))
     }
 
     pub(super) fn set_node_addresses(&mut self, node: &str, before: &[IpAddr], after: &[IpAddr]) {
@@ -221,8 +241,9 @@ impl Pools {
             let claims = self.claims_by_pool.get(name).unwrap_or(&no_claims);
             for (index, (set, _)) in pool.sets.iter().enumerate() {
                 let is_unused = claims.within(set.cidr).next().is_none();
-                let refusal =
-                    changed_mask(name, pool, set, claims).or_else(|| self.node_overlap(name, set));
+                let refusal = changed_mask(name, pool, set, claims)
+                    .or_else(|| self.node_overlap(name, set))
+                    .or_else(|| self.service_overlap(name, set));
                 ranked.push((
                     is_unused,
                     pool.metadata.creation_timestamp.clone(),
@@ -290,6 +311,17 @@ impl Pools {
         )))
     }
 
+    /// A CIDR that has blocks outside the Service range is not refused: Cilium's default, 10.0.0.0/8, contains the usual one.
+    fn service_overlap(&self, name: &str, set: &CidrSet) -> Option<Refusal> {
+        let range = self.service_range(set.cidr)?;
+        (range.contains(&set.cidr) || set.blocks() == 1).then(|| {
+            Reason::ServiceOverlap.because(format!(
+                "CIDR {} of pool {name:?} overlaps the Service range {range}; use a CIDR outside it",
+                set.cidr
+            ))
+        })
+    }
+
     pub(super) fn refusals(&self) -> impl Iterator<Item = Reason> {
         self.pools
             .values()
@@ -324,6 +356,7 @@ impl Pools {
 fn sets(
     spec: &PodPoolSpec,
     earlier: &[(CidrSet, Option<Refusal>)],
+    service_ranges: &[IpNet],
 ) -> Vec<(CidrSet, Option<Refusal>)> {
     let mut sets = Vec::new();
     for ranges in spec.ipv4.iter().chain(&spec.ipv6) {
@@ -332,6 +365,7 @@ fn sets(
             let reserved = settings.flat_map(|entry| entry.reserved_ranges.iter().copied());
             let mut set = CidrSet::new(cidr, ranges.mask_size, reserved.collect());
             earlier.iter().for_each(|(earlier, _)| set.resume(earlier));
+            set.skip(service_ranges);
             sets.push((set, None));
         }
     }
@@ -359,6 +393,6 @@ fn changed_mask(name: &str, pool: &Pool, set: &CidrSet, claims: &Claims) -> Opti
 pub(super) fn mask_refusal(pool: &str, family: Family, in_use: u8, mask: u8) -> Refusal {
     Reason::ChangedMask.because(format!(
         "cannot change {family} mask size in existing pool {pool:?} to {mask}: a /{in_use} block is in use; \
-         set it back to {in_use}"
+         set it back to {in_use} (for a CiliumPodIPPool, delete it and create it again)"
     ))
 }

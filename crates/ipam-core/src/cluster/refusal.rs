@@ -20,6 +20,8 @@ pub enum Reason {
     PoolOverlap,
     /// A CIDR contains the address of a node.
     NodeOverlap,
+    /// A CIDR or a block overlaps the range of cluster IPs.
+    ServiceOverlap,
     /// The node uses another mode.
     ModeSwitch,
     /// A precondition of the migration to multi-pool does not hold.
@@ -28,7 +30,7 @@ pub enum Reason {
 
 impl Reason {
     /// All reasons.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Exhausted,
         Self::MissingPool,
         Self::InvalidObject,
@@ -37,6 +39,7 @@ impl Reason {
         Self::ChangedMask,
         Self::PoolOverlap,
         Self::NodeOverlap,
+        Self::ServiceOverlap,
         Self::ModeSwitch,
         Self::Migration,
     ];

@@ -8,6 +8,7 @@ use serde_json::json;
 use super::decision::MAX_BLOCKS_PER_NODE;
 use super::simulation::{Fate, Kind, World, cluster_pool, migration, multi_pool};
 use super::{Failure, Reason, Source, Target};
+use crate::resource::{DRAINING_ANNOTATION, OperatorStatus};
 
 fn ipv4_pool(cidrs: &[&str], mask: u8) -> Source {
     cluster_pool(&json!({"ipv4": {"cidrs": cidrs, "maskSize": mask}}))
@@ -42,6 +43,14 @@ fn assert_node(world: &mut World, name: &str, blocks: &[&str], error: &str) {
         actual.contains(error) && actual.is_empty() == error.is_empty(),
         "{actual:?}"
     );
+}
+
+fn draining(world: &World, name: &str) -> String {
+    let metadata = world.node(name).unwrap().metadata;
+    metadata
+        .annotation(DRAINING_ANNOTATION)
+        .unwrap_or_default()
+        .to_owned()
 }
 
 fn reported(world: &mut World) -> Vec<Reason> {
@@ -342,13 +351,22 @@ fn an_invalid_pool_keeps_its_last_valid_form_and_an_unknown_field_is_reported() 
         "default",
         &json!({"spec": {"allowFirstIp": true}}),
     );
-    assert_node(&mut world, "c", &["10.0.0.32/28"], "");
+    let error = "spec.allowFirstIp: unknown field";
+    assert_node(&mut world, "c", &[], error);
     assert!(
         world.operator.take_reports()[0]
             .refusal
             .message
-            .contains("spec.allowFirstIp: unknown field")
+            .contains(error)
     );
+    assert_node(&mut world, "a", &["10.0.0.0/28"], error);
+    assert_eq!(draining(&world, "a"), "");
+    world.patch(
+        Kind::Pool,
+        "default",
+        &json!({"spec": {"allowFirstIp": null}}),
+    );
+    assert_node(&mut world, "c", &["10.0.0.32/28"], "");
 }
 
 #[test]
@@ -392,4 +410,64 @@ fn the_migration_needs_its_flag_and_a_matching_pool_and_is_one_way() {
         &block,
         "from IPAM mode multi-pool to cluster-pool",
     );
+}
+
+#[test]
+fn a_block_drains_for_as_long_as_its_pool_lacks_its_cidr() {
+    let mut world = with_default_pool();
+    world.set_pool("default", &["10.1.0.0/26"], 28);
+    world.request("a", "default", 15);
+    let both = ["10.0.0.0/28", "10.1.0.0/28"];
+    assert_node(&mut world, "a", &both, "not part of the requested pool");
+    assert_eq!(draining(&world, "a"), both[0]);
+    world.delete(Kind::Pool, "default");
+    assert_node(&mut world, "a", &both, "deleted pool");
+    assert_eq!(draining(&world, "a"), both.join(","));
+    world.set_pool("default", &["10.0.0.0/15"], 28);
+    assert_node(&mut world, "a", &both, "");
+    assert_eq!(draining(&world, "a"), "");
+}
+
+#[test]
+fn no_new_block_overlaps_the_service_range() {
+    let services = || vec!["10.0.0.0/27".parse().unwrap()];
+    let mut world = with_nodes(ipv4_pool(&["10.0.0.0/26"], 28), &["a"]);
+    world.operator.set_service_ranges(services());
+    world.set_ipam("b", &json!({}));
+    let error = "overlaps the Service range 10.0.0.0/27";
+    assert_node(&mut world, "a", &["10.0.0.0/28"], error);
+    assert_node(&mut world, "b", &["10.0.0.32/28"], "");
+
+    let mut world = with_default_pool();
+    world.operator.set_service_ranges(services());
+    world.set_pool("default", &["10.0.0.0/25"], 28);
+    world.request("a", "default", 15);
+    assert_node(&mut world, "a", &["10.0.0.0/28", "10.0.0.32/28"], error);
+    assert_eq!(draining(&world, "a"), "10.0.0.0/28");
+
+    let mut world = World::new(multi_pool());
+    world.operator.set_service_ranges(services());
+    world.set_pool("default", &["10.0.0.16/28"], 29);
+    world.request("a", "default", 1);
+    assert_node(&mut world, "a", &[], error);
+    assert_eq!(reported(&mut world), [Reason::ServiceOverlap]);
+    world.operator.set_service_ranges(Vec::new());
+    assert_node(&mut world, "a", &["10.0.0.16/29"], "");
+}
+
+#[test]
+fn the_errors_of_one_pool_can_be_told_from_the_others() {
+    let mut world = with_default_pool();
+    world.set_pool("mars", &["10.0.0.0/24"], 28);
+    let request = |pool| json!({"pool": pool, "needed": {"ipv4-addrs": 1}});
+    let requested = ["default", "mars", "venus"].map(request);
+    world.set_ipam("a", &json!({"pools": {"requested": requested}}));
+    world.settle();
+    let status = OperatorStatus {
+        error: world.node("a").unwrap().error,
+    };
+    let errors = |pool: &str| Vec::from_iter(status.errors_of(pool).map(str::to_owned));
+    assert!(errors("default").is_empty());
+    assert!(matches!(&errors("mars")[..], [only] if only.contains("overlaps")));
+    assert!(matches!(&errors("venus")[..], [only] if only.contains("non-existing pool")));
 }

@@ -1,12 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
 //! CiliumNode, through which a node's agent and the operator exchange demand and capacity.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use super::DRAINING_ANNOTATION;
 use super::block::Block;
 use super::eni::{EniSpec, EniStatus};
 use super::fields::is_default;
@@ -26,6 +27,15 @@ pub struct CiliumNode {
     /// Its `status`.
     #[serde(skip_serializing_if = "is_default")]
     pub status: CiliumNodeStatus,
+}
+
+impl CiliumNode {
+    /// The blocks in [`DRAINING_ANNOTATION`].
+    pub fn draining_blocks(&self) -> BTreeSet<IpNet> {
+        let listed = self.metadata.annotation(DRAINING_ANNOTATION);
+        let items = listed.unwrap_or_default().split(',');
+        items.filter_map(|item| item.parse().ok()).collect()
+    }
 }
 
 /// A CiliumNode's `spec`.
@@ -237,4 +247,16 @@ pub struct OperatorStatus {
     /// Empty after a success.
     #[serde(skip_serializing_if = "is_default")]
     pub error: String,
+}
+
+impl OperatorStatus {
+    /// The lines of the error that concern `pool` or the whole node. A line concerns the first pool that it names.
+    pub fn errors_of<'a>(&'a self, pool: &'a str) -> impl Iterator<Item = &'a str> {
+        self.error.lines().filter(move |line| {
+            let named = line
+                .split_once("pool \"")
+                .and_then(|(_, rest)| rest.split_once('"'));
+            named.is_none_or(|(name, _)| name == pool)
+        })
+    }
 }
