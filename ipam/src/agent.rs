@@ -175,7 +175,11 @@ async fn serve(mut config: Config, context: Context) -> anyhow::Result<()> {
         server::bind(socket).with_context(|| format!("listening on {}", socket.display()))?;
     task::spawn(
         "CNI installer",
-        install::run(config.install, socket.clone()),
+        install::run(
+            config.install,
+            socket.clone(),
+            state.problems.datapath.clone(),
+        ),
     );
     announce_ready(&ready);
     let error = task::spawn("API server", server::serve(listener, service)).await?;
@@ -256,6 +260,7 @@ async fn start_datapath(
                 node_name.clone(),
                 *mode,
                 local.clone(),
+                shared.problems.datapath.clone(),
             )
             .await;
             drop(attempted.take());
@@ -288,7 +293,7 @@ fn datapath_inputs(state: &State, pools: Option<&PoolLookup>) -> datapath::Local
         .map(ipam_eni::node::vpc_cidrs)
         .unwrap_or_default();
     state.read(|allocator| {
-        // Until the pools are listed, the allocations tell.
+        // Until the pools are listed, use the values stored with the allocations.
         let journaled = |pool: &str| {
             allocator
                 .allocations()

@@ -16,12 +16,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ipam_core::resource::CiliumNode;
 use ipam_core::{Family, Mode, PerFamily};
 use ipnet::IpNet;
 use ops::env_vars::{Reader, Syntax, Variable, variable};
+use parking_lot::Mutex;
 use rtnetlink::Handle;
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -151,12 +153,13 @@ pub struct Datapath {
 
 impl Datapath {
     /// Configures the node once, without waiting for the API server. Failures are reported, and [`Self::run`] retries.
-    pub async fn start(
+    pub(crate) async fn start(
         options: Options,
         api: Option<&Api>,
         node_name: String,
         mode: Mode,
         local: watch::Receiver<Local>,
+        errors: ErrorLog,
     ) -> io::Result<Self> {
         metrics::describe_gauge!(
             ERRORS,
@@ -174,7 +177,7 @@ impl Datapath {
             local,
             peers: nodes.is_none().then(Peers::default),
             nodes,
-            errors: ErrorLog::default(),
+            errors,
         };
         datapath.reconcile().await;
         Ok(datapath)
@@ -254,15 +257,16 @@ async fn changed_peers(nodes: Option<&mut Store<CiliumNode>>, own_name: &str) ->
 
 const ERRORS: &str = "culvert_ipam_datapath_errors";
 
-/// The current errors of each part. Each is logged once, and counted in a gauge while it lasts.
-#[derive(Default)]
-pub(crate) struct ErrorLog(BTreeMap<&'static str, BTreeSet<String>>);
+/// The current errors of each part. Each is logged once, and counted in a gauge while it lasts. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ErrorLog(Arc<Mutex<BTreeMap<&'static str, BTreeSet<String>>>>);
 
 impl ErrorLog {
-    pub(crate) fn report(&mut self, part: &'static str, errors: impl IntoIterator<Item = String>) {
+    pub(crate) fn report(&self, part: &'static str, errors: impl IntoIterator<Item = String>) {
         let errors: BTreeSet<_> = errors.into_iter().collect();
         metrics::gauge!(ERRORS, "part" => part).set(errors.len() as f64);
-        let previous = self.0.entry(part).or_default();
+        let mut parts = self.0.lock();
+        let previous = parts.entry(part).or_default();
         for error in errors.difference(previous) {
             warn!(part, error, "failed to configure the node, retrying");
         }
@@ -270,6 +274,18 @@ impl ErrorLog {
             info!(part, "the node is configured");
         }
         *previous = errors;
+    }
+
+    /// One message for each part that has errors.
+    pub(crate) fn messages(&self) -> Vec<String> {
+        let message = |(part, errors): (&&str, &BTreeSet<String>)| {
+            let first = errors.first()?;
+            Some(match errors.len() - 1 {
+                0 => format!("failed to configure the node ({part}): {first}"),
+                more => format!("failed to configure the node ({part}): {first}, and {more} more"),
+            })
+        };
+        self.0.lock().iter().filter_map(message).collect()
     }
 }
 

@@ -2,9 +2,10 @@
 
 //! The addresses that a node owns in each mode, the checks before they are used, and the node's own addresses.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use ipam_core::node::{Allocator, BlockState, Capacity, Error, Journal};
+use ipam_core::node::{Allocator, BlockState, Capacity, Error, Journal, NodeBlock};
 use ipam_core::resource::{CiliumNode, Node, PoolAllocation};
 use ipam_core::{Family, Mode};
 use ipnet::IpNet;
@@ -108,7 +109,11 @@ pub(super) fn apply(
     networks: &NodeNetworks,
 ) -> Result<Vec<PoolAllocation>, Error> {
     let settings = &state.settings;
-    let (mut refused, mut problem) = (Vec::new(), None);
+    let (mut refused, mut problem, mut reasons) = (Vec::new(), None, BTreeMap::new());
+    let draining = match (settings.mode, &*state.cilium_node.lock()) {
+        (Mode::MultiPool, Some(node)) => node.draining_blocks(),
+        _ => BTreeSet::new(),
+    };
     // In the other modes, pod addresses may be from the node's own subnet.
     let must_be_disjoint = settings.has_one_range() || settings.mode == Mode::MultiPool;
     for entry in listed.iter_mut().filter(|_| must_be_disjoint) {
@@ -118,6 +123,7 @@ pub(super) fn apply(
             .collect::<Vec<_>>();
         if let Some(cidr) = overlapping.first() {
             problem = networks.overlap(*cidr);
+            reasons.extend(problem.clone().map(|reason| (entry.pool.clone(), reason)));
             refused.push(PoolAllocation {
                 cidrs: overlapping,
                 ..entry.clone()
@@ -134,12 +140,42 @@ pub(super) fn apply(
         for ip in networks.addresses().filter(|_| !must_be_disjoint) {
             allocator.exclude(ip, "node-ip");
         }
-        let warnings = allocator.set_capacity(Capacity::from_pools(&listed), journal)?;
+        let capacity = Capacity::from_pools(&listed).draining(&draining);
+        let warnings = allocator.set_capacity(capacity, journal)?;
         release_lost_reservations(state, allocator, journal).map(|()| warnings)
     })?;
     warnings.iter().for_each(|warning| warn!("{warning}"));
     state.problems.set(Problem::Capacity, problem);
+    *state.refused_blocks.lock() = reasons;
     Ok(refused)
+}
+
+/// What may explain that the node has no free address in `pool`.
+pub(super) fn causes(state: &State, pool: &str) -> Vec<String> {
+    if state.settings.mode != Mode::MultiPool {
+        let problems = [Problem::Capacity, Problem::Operator].into_iter();
+        return problems
+            .filter_map(|problem| state.problems.get(problem))
+            .collect();
+    }
+    let refused = state.refused_blocks.lock().get(pool).cloned();
+    let node = state.cilium_node.lock().clone();
+    let errors = node
+        .iter()
+        .flat_map(|node| node.status.ipam.operator_status.errors_of(pool));
+    let errors = errors.map(|error| format!("the CiliumNode's status says: {error}"));
+    refused.into_iter().chain(errors).collect()
+}
+
+/// Whether one of the node's own addresses keeps a block from draining.
+pub(super) fn has_draining_reservation(state: &State) -> bool {
+    let reserved = state.reserved.lock().clone();
+    state.read(|allocator| {
+        let mut draining = allocator
+            .blocks()
+            .filter(|entry| entry.state == BlockState::Draining);
+        draining.any(|entry| reserved.values().any(|ip| entry.block.cidr.contains(ip)))
+    })
 }
 
 /// Why the node cannot move to new pod CIDRs yet, if pods still have addresses from others.
@@ -156,21 +192,32 @@ fn changed_range(allocator: &Allocator, listed: &[PoolAllocation]) -> Option<Str
     })
 }
 
-/// Gives up the node's own addresses once their block is lost and no pod has the router as its gateway.
+/// Gives up the node's own addresses once their block is lost, or drains and has a replacement, and no pod has the router as its gateway.
 fn release_lost_reservations(
     state: &State,
     allocator: &mut Allocator,
     journal: &mut dyn Journal,
 ) -> Result<(), Error> {
-    let is_open = |ip| {
-        allocator
+    let is_replaced = |old: &NodeBlock| {
+        let mut open = allocator
             .blocks()
-            .any(|entry| entry.state == BlockState::Open && entry.block.cidr.contains(&ip))
+            .filter(|entry| entry.state == BlockState::Open);
+        open.any(|entry| entry.pool == old.pool && entry.block.family() == old.block.family())
+    };
+    let is_usable = |ip| {
+        let mut blocks = allocator
+            .blocks()
+            .filter(|entry| entry.block.cidr.contains(&ip));
+        blocks.any(|entry| match entry.state {
+            BlockState::Open => true,
+            BlockState::Draining => !is_replaced(entry),
+            BlockState::Closed | BlockState::Removed => false,
+        })
     };
     if allocator
         .allocations()
         .all(|allocation| allocation.reserved)
-        && !allocator.allocations().all(|own| is_open(own.ip))
+        && !allocator.allocations().all(|own| is_usable(own.ip))
     {
         state.reserved.lock().clear();
         for owner in [ROUTER, HEALTH, INGRESS] {

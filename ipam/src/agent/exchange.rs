@@ -268,7 +268,10 @@ impl Exchange {
     }
 
     async fn apply(&mut self, listed: Vec<PoolAllocation>) -> anyhow::Result<()> {
-        if self.applied.as_ref() == Some(&listed) {
+        // The node's own addresses can leave a draining block as soon as its last pod has ended.
+        if self.applied.as_ref() == Some(&listed)
+            && !capacity::has_draining_reservation(&self.state)
+        {
             return Ok(());
         }
         self.applied = None;
@@ -294,7 +297,12 @@ impl Exchange {
         let error = &object.status.ipam.operator_status.error;
         self.state.problems.set(
             Problem::Operator,
-            (!error.is_empty()).then(|| format!("the CiliumNode's status says: {error}")),
+            (!error.is_empty()).then(|| {
+                format!(
+                    "the CiliumNode's status says: {}",
+                    error.replace('\n', "; ")
+                )
+            }),
         );
         if let Some(stage) = object.metadata.annotation(RECLAIM_ANNOTATION) {
             self.apply(Vec::new()).await?;
@@ -308,6 +316,12 @@ impl Exchange {
         }
         let listed = capacity::listed(&self.state.settings, self.node(), object);
         let previous = self.state.cilium_node.lock().replace(Arc::clone(object));
+        if previous
+            .as_ref()
+            .is_none_or(|previous| previous.draining_blocks() != object.draining_blocks())
+        {
+            self.applied = None;
+        }
         if previous.is_none_or(|previous| previous.status.eni != object.status.eni) {
             self.state.notify();
         }

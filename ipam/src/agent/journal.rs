@@ -3,7 +3,7 @@
 //! The allocator's state on disk: an append-only journal with compaction.
 //!
 //! Each line is `<xxh64 in hex> <JSON>`. The first is the [`Header`], and each other one is a change. A change is
-//! written before it takes effect, so a crash can only cut off a last line that no client was told about. Nothing is
+//! written before it takes effect, so a crash can only cut off a last line whose response was not sent. Nothing is
 //! synced: the page cache survives the agent, and no pod survives the kernel.
 
 use std::collections::BTreeMap;

@@ -87,7 +87,10 @@ impl PoolLookup {
         let mut pools = self.api.watch::<CheckedPool>(Selection::all(&POD_IP_POOLS));
         loop {
             tokio::select! {
-                keys = pods.changed() => copy(&pods, keys, &mut self.cache.lock().pods),
+                keys = pods.changed() => {
+                    keys.iter().filter(|key| pods.get(key).is_none()).for_each(|key| self.end_demand(key));
+                    copy(&pods, keys, &mut self.cache.lock().pods);
+                }
                 keys = namespaces.changed() => copy(&namespaces, keys, &mut self.cache.lock().namespaces),
                 _ = pools.changed() => {
                     let mut all = Pools::default();
@@ -96,6 +99,16 @@ impl PoolLookup {
                     self.state.notify();
                 }
             }
+        }
+    }
+
+    /// A deleted pod no longer waits for an address.
+    fn end_demand(&self, pod: &Key) {
+        if self
+            .state
+            .change(|allocator, _| allocator.forget_waiting(&pod.to_string()))
+        {
+            self.state.notify();
         }
     }
 

@@ -1,15 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
 
-//! The operations of the REST API, the expiry of unconfirmed addresses, and deferred deletions.
+//! The operations of the REST API on attachments, and the steps that all operations share.
+
+mod addresses;
+mod error;
+mod maintenance;
 
 use std::collections::BTreeSet;
-use std::fmt::Display;
-use std::net::IpAddr;
 use std::os::fd::{AsFd, OwnedFd};
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fs, io};
 
 use anyhow::Context;
 use http::StatusCode;
@@ -20,52 +20,17 @@ use nix::time::{ClockId, clock_gettime};
 use tokio::sync::{Mutex, MutexGuard};
 use tracing::{debug, info, warn};
 
+pub(super) use self::error::ApiError;
+use self::error::refuse;
+pub(super) use self::maintenance::deferred_deletions;
 use super::eni_routing::EniRouting;
 use super::pool_lookup::PoolLookup;
-use super::state::{Problem, State};
-use super::{metrics, recovery};
+use super::state::State;
+use super::{capacity, metrics};
 use crate::datapath;
-use crate::rest::{
-    self, AddressDetails, AttachedAddress, AttachmentKey, FamilyAddressing, NodeAddressing,
-};
+use crate::rest::{self, AddressDetails, AttachedAddress, AttachmentKey};
 
-/// How often timers and deferred deletions are checked.
-const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_OWNER_BYTES: usize = 512;
-
-/// A failed request.
-#[derive(Debug, thiserror::Error)]
-#[error("{message}")]
-pub(super) struct ApiError {
-    pub(super) status: StatusCode,
-    pub(super) message: String,
-}
-
-impl ApiError {
-    pub(super) fn new(status: StatusCode, message: impl Display) -> Self {
-        Self {
-            status,
-            message: format!("{message:#}"),
-        }
-    }
-
-    fn invalid(message: impl Display) -> Self {
-        Self::new(StatusCode::BAD_REQUEST, message)
-    }
-
-    fn internal(message: impl Display) -> Self {
-        Self::new(StatusCode::INTERNAL_SERVER_ERROR, message)
-    }
-}
-
-impl From<Error> for ApiError {
-    fn from(error: Error) -> Self {
-        match error {
-            Error::UnknownAttachment(_) => Self::new(StatusCode::NOT_FOUND, error),
-            _ => Self::internal(error),
-        }
-    }
-}
 
 /// The socket of a request.
 pub(super) struct Caller(pub(super) OwnedFd);
@@ -111,31 +76,6 @@ impl Service {
 
     pub(super) fn health(&self) -> rest::Health {
         self.state.health()
-    }
-
-    pub(super) fn config(&self) -> rest::Config {
-        let ipam_mode = self.state.settings.mode.to_string();
-        rest::Config {
-            status: rest::ConfigStatus {
-                ipam_mode,
-                addressing: self.addressing(),
-            },
-        }
-    }
-
-    fn addressing(&self) -> NodeAddressing {
-        let [ipv4, ipv6] = Family::ALL.map(|family| {
-            let ip = self.state.router(family)?;
-            let alloc_range = self
-                .state
-                .read(|allocator| allocator.get(ip).map(|router| router.block));
-            Some(FamilyAddressing {
-                enabled: true,
-                ip,
-                alloc_range,
-            })
-        });
-        NodeAddressing { ipv4, ipv6 }
     }
 
     pub(super) async fn add(
@@ -222,6 +162,8 @@ impl Service {
                 "Operation not supported: with --ipam delegated-plugin, another plugin assigns the addresses",
             ));
         }
+        // The pool that has no address. The router's is the default pool.
+        let mut failed_pool = self.state.settings.default_pool.clone();
         let result = self.state.change(|allocator, journal| {
             // Until the node has its router address, a pod could take the last free address.
             if let Some(family) = self
@@ -235,7 +177,14 @@ impl Service {
             let before = allocator.allocations().len();
             let allocations = allocator
                 .allocate(request, now(), journal)
-                .map_err(|error| error.to_string())?;
+                .map_err(|error| {
+                    if let Error::Exhausted { pool, .. } | Error::PoolUnavailable { pool, .. } =
+                        &error
+                    {
+                        failed_pool.clone_from(pool);
+                    }
+                    error.to_string()
+                })?;
             if allocator.allocations().len() > before {
                 record("allocate", &allocations);
             }
@@ -244,9 +193,7 @@ impl Service {
         result.map_err(|error| {
             // The demand has grown.
             self.state.notify();
-            let causes = [Problem::Capacity, Problem::Operator]
-                .into_iter()
-                .filter_map(|problem| self.state.problems.get(problem));
+            let causes = capacity::causes(&self.state, &failed_pool).into_iter();
             refuse(
                 &owner,
                 causes.fold(error, |text, cause| format!("{text}; {cause}")),
@@ -358,125 +305,6 @@ impl Service {
             .change(release)
             .inspect(|released| record("release", released))
     }
-
-    pub(super) async fn allocate(
-        &self,
-        family: Option<Family>,
-        owner: &str,
-        pool: &str,
-        expires: bool,
-    ) -> Result<rest::IpamResponse, ApiError> {
-        check_length(owner, "")?;
-        let mut request = Request {
-            owner: owner.into(),
-            expires,
-            ..Request::default()
-        };
-        self.choose_pools(&mut request, family, pool).await?;
-        let mut response = rest::IpamResponse {
-            host_addressing: self.addressing(),
-            ..Default::default()
-        };
-        for allocation in self.allocate_next(request)? {
-            let pair = &mut response.address;
-            let (ip, pool, details) = match allocation.family() {
-                Family::Ipv4 => (&mut pair.ipv4, &mut pair.ipv4_pool_name, &mut response.ipv4),
-                Family::Ipv6 => (&mut pair.ipv6, &mut pair.ipv6_pool_name, &mut response.ipv6),
-            };
-            (*ip, *details) = (Some(allocation.ip), Some(self.describe(&allocation)));
-            *pool = allocation.pool;
-        }
-        Ok(response)
-    }
-
-    pub(super) fn allocate_ip(&self, ip: IpAddr, owner: &str, pool: &str) -> Result<(), ApiError> {
-        check_length(owner, "")?;
-        let allocation = self
-            .state
-            .change(|allocator, journal| allocator.allocate_ip(ip, owner, pool, journal))?;
-        record("allocate", &[allocation]);
-        Ok(())
-    }
-
-    pub(super) fn release_ip(&self, ip: IpAddr, pool: &str) -> Result<(), ApiError> {
-        let released = self
-            .state
-            .change(|allocator, journal| match allocator.get(ip) {
-                Some(held) if recovery::is_recovered(held) => Err(ApiError::internal(format!(
-                    "IP is in use by endpoint {}",
-                    held.owner
-                ))),
-                Some(held) if !pool.is_empty() && held.pool != pool => Err(ApiError::internal(
-                    format!("IP {ip} is from pool {:?}, not {pool:?}", held.pool),
-                )),
-                _ => Ok(allocator.release(ip, journal)?),
-            })?;
-        record("release", released.as_slice());
-        Ok(())
-    }
-
-    /// Releases expired addresses and applies deferred deletions. Never returns.
-    pub(super) async fn maintain(self: Arc<Self>) {
-        loop {
-            let result = self.apply_all_deferred().await.and(self.expire().await);
-            self.state.problems.report(
-                Problem::Release,
-                result.context("failed to release addresses, retrying"),
-            );
-            tokio::time::sleep(MAINTENANCE_INTERVAL).await;
-        }
-    }
-
-    async fn expire(&self) -> anyhow::Result<()> {
-        let (_turn, now) = (self.order.lock().await, now());
-        if self
-            .state
-            .read(Allocator::next_deadline)
-            .is_none_or(|deadline| deadline > now)
-        {
-            return Ok(());
-        }
-        remove_interfaces(self.state.read(|allocator| keys(allocator.expired(now)))).await?;
-        for Allocation { ip, owner, .. } in
-            self.release(|allocator, journal| allocator.expire(now, journal))?
-        {
-            warn!(%ip, owner, "Released IP after expiration");
-        }
-        // The demand may have shrunk.
-        self.state.notify();
-        Ok(())
-    }
-
-    pub(super) async fn apply_all_deferred(&self) -> anyhow::Result<()> {
-        for key in deferred_deletions(&self.state.settings.socket)
-            .context("reading the deferred deletions")?
-        {
-            let _turn = self.order.lock().await;
-            self.apply_deferred(&key)?;
-        }
-        Ok(())
-    }
-
-    /// Applies the deferred deletion of an attachment, if there is one. The caller must have its turn.
-    fn apply_deferred(&self, key: &AttachmentKey) -> anyhow::Result<()> {
-        let path = rest::deferred_deletions(&self.state.settings.socket).join(key.to_string());
-        if path.try_exists()? {
-            self.release(|allocator, journal| allocator.detach(&attachment(key), journal))?;
-            fs::remove_file(&path).with_context(|| format!("removing {}", path.display()))?;
-        }
-        Ok(())
-    }
-}
-
-/// The attachments whose DEL did not reach the agent.
-pub(super) fn deferred_deletions(socket: &Path) -> io::Result<Vec<AttachmentKey>> {
-    match fs::read_dir(rest::deferred_deletions(socket)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        entries => Ok(entries?
-            .flatten()
-            .filter_map(|entry| AttachmentKey::parse(entry.file_name().to_str()?))
-            .collect()),
-    }
 }
 
 /// Removes the pods' interfaces, which must not keep an address that is released.
@@ -518,13 +346,6 @@ fn keys(allocations: Vec<&Allocation>) -> BTreeSet<AttachmentKey> {
             },
         )
         .collect()
-}
-
-fn refuse(owner: &str, reason: impl Display) -> ApiError {
-    let error = ApiError::new(StatusCode::BAD_GATEWAY, reason);
-    warn!(owner, %error, "failed to allocate an address");
-    metrics::count_failure();
-    error
 }
 
 fn check_length(owner: &str, pod_uid: &str) -> Result<(), ApiError> {

@@ -16,6 +16,7 @@ use tracing::{info, warn};
 
 use super::config::{ROUTER, Settings};
 use super::journal::{Header, JournalFile};
+use crate::datapath::ErrorLog;
 use crate::rest::{ComponentStatus, Health, IpamStatus};
 
 /// A kind of problem. Each has at most one current message.
@@ -38,11 +39,15 @@ pub(super) enum Problem {
 
 /// The current problems. Each is logged when it appears.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Problems(Arc<Mutex<BTreeMap<Problem, String>>>);
+pub(super) struct Problems {
+    messages: Arc<Mutex<BTreeMap<Problem, String>>>,
+    /// What the datapath and the CNI installer fail to install.
+    pub(super) datapath: ErrorLog,
+}
 
 impl Problems {
     pub(super) fn set(&self, problem: Problem, message: Option<String>) {
-        let mut problems = self.0.lock();
+        let mut problems = self.messages.lock();
         let previous = problems.remove(&problem);
         match (&message, &previous) {
             _ if message == previous => {}
@@ -63,20 +68,20 @@ impl Problems {
     }
 
     pub(super) fn get(&self, problem: Problem) -> Option<String> {
-        self.0.lock().get(&problem).cloned()
+        self.messages.lock().get(&problem).cloned()
     }
 
     pub(super) fn count(&self) -> usize {
-        self.0.lock().len()
+        self.messages.lock().len() + self.datapath.messages().len()
     }
 
     /// The health report, without allocations.
     pub(super) fn health(&self) -> Health {
-        let problems = self.0.lock();
+        let mut problems = Vec::from_iter(self.messages.lock().clone());
+        let of_datapath = self.datapath.messages().into_iter();
+        problems.extend(of_datapath.map(|message| (Problem::Datapath, message)));
         let status = |is_selected: fn(Problem) -> bool| {
-            let messages = problems
-                .iter()
-                .filter(|(problem, _)| is_selected(**problem));
+            let messages = problems.iter().filter(|(problem, _)| is_selected(*problem));
             let msg = messages
                 .map(|(_, message)| message.as_str())
                 .collect::<Vec<_>>()
@@ -105,6 +110,8 @@ pub(super) struct State {
     pub(super) reserved: Mutex<Reserved>,
     /// The version that the capacity is from.
     pub(super) cilium_node: Mutex<Option<Arc<CiliumNode>>>,
+    /// By pool: why one of its listed blocks is not used.
+    pub(super) refused_blocks: Mutex<BTreeMap<String, String>>,
     /// The pods with recovered addresses, and whether each has had an ADD since.
     pub(super) recovered_pods: Mutex<BTreeMap<String, bool>>,
     /// The journal is absent during restore, so that a refused or interrupted start leaves the file as it was.
@@ -134,6 +141,7 @@ impl State {
             problems,
             reserved: Mutex::default(),
             cilium_node: Mutex::default(),
+            refused_blocks: Mutex::default(),
             recovered_pods: Mutex::default(),
             allocator: Mutex::new((allocator, None)),
             changes: watch::Sender::new(()),
@@ -226,5 +234,25 @@ impl State {
             ipam,
             ..self.problems.health()
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn datapath_errors_are_problems_while_they_last() {
+        let problems = Problems::default();
+        let log = problems.datapath.clone();
+        log.report("routes", ["a".to_owned(), "b".to_owned()]);
+        let ComponentStatus { state, msg } = problems.health().cilium;
+        assert_eq!((&*state, problems.count()), ("Warning", 1));
+        assert_eq!(msg, "failed to configure the node (routes): a, and 1 more");
+        log.report("routes", []);
+        assert_eq!(
+            (&*problems.health().cilium.state, problems.count()),
+            ("Ok", 0)
+        );
     }
 }

@@ -217,8 +217,7 @@ fn complete(mut list: Value, socket: &Path, mtu: Option<u32>, current: &Value) -
 }
 
 /// Keeps the plugin installed. Never returns.
-pub async fn run(options: Options, socket: PathBuf) {
-    let mut errors = ErrorLog::default();
+pub(crate) async fn run(options: Options, socket: PathBuf, errors: ErrorLog) {
     loop {
         let (options, socket) = (options.clone(), socket.clone());
         let result = tokio::task::spawn_blocking(move || options.reconcile(&socket)).await;

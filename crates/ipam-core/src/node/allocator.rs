@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
-use super::blocks::{BlockState, Capacity, NodeBlock};
+use super::blocks::{BlockState, Capacity, NodeBlock, Slot};
 use super::demand::Demand;
 use super::error::Error;
 use super::record::{Allocation, Attachment, Expiry, Journal, Record};
@@ -239,7 +239,7 @@ impl Allocator {
         let mode = self.config.mode;
         match self.state.blocks.next(pool, family) {
             Some((ip, block)) => Ok(Allocation::new(ip, pool, block, owner)),
-            None if self.state.blocks.has_open(pool, family)
+            None if self.state.blocks.of_pool(pool, family).any(Slot::is_open)
                 || mode != Mode::MultiPool && pool == self.config.default_pool =>
             {
                 Err(Error::Exhausted {
@@ -255,12 +255,18 @@ impl Allocator {
         }
     }
 
-    fn specific(&self, ip: IpAddr, owner: &str, pool: &str) -> Result<Allocation, Error> {
+    fn specific(
+        &self,
+        ip: IpAddr,
+        owner: &str,
+        pool: &str,
+        is_usable: fn(&Slot) -> bool,
+    ) -> Result<Allocation, Error> {
         let pool = self.pool_name(pool, Family::of(ip))?;
         self.check_unowned(ip)?;
         match self.state.blocks.containing(ip) {
             Some(slot)
-                if slot.is_open()
+                if is_usable(slot)
                     && slot.entry.pool == pool
                     && slot.free.contains(to_number(ip)) =>
             {
@@ -292,7 +298,7 @@ impl Allocator {
         pool: &str,
         journal: &mut dyn Journal,
     ) -> Result<Allocation, Error> {
-        let allocation = self.specific(ip, owner, pool)?;
+        let allocation = self.specific(ip, owner, pool, Slot::is_open)?;
         self.commit(Record::Allocated(vec![allocation.clone()]), journal)
             .map(|()| allocation)
     }
@@ -337,7 +343,7 @@ impl Allocator {
         let pool = self.pool_name("", family)?;
         let preferred = preferred
             .filter(|&ip| Family::of(ip) == family)
-            .and_then(|ip| self.specific(ip, owner, "").ok());
+            .and_then(|ip| self.specific(ip, owner, "", Slot::is_owned).ok());
         let next = preferred.map_or_else(|| self.next(&pool, family, owner), Ok);
         let allocation =
             next.inspect_err(|_| self.demand.add_pending(&pool, family, owner, None))?;
@@ -488,6 +494,11 @@ impl Allocator {
         self.remove(owned(self.expired(now)), journal)
     }
 
+    /// Forgets the failed allocations of an owner that no longer exists. Returns whether there were any.
+    pub fn forget_waiting(&mut self, owner: &str) -> bool {
+        self.demand.remove_owner(owner)
+    }
+
     /// When [`Allocator::expire`] next has work.
     pub fn next_deadline(&self) -> Option<Duration> {
         self.state
@@ -499,27 +510,33 @@ impl Allocator {
             .min()
     }
 
-    /// Closes the unused blocks that exceed the demand, and returns them. [`Allocator::allocated`] then omits them.
+    /// Closes the unused blocks that drain or exceed the demand, and returns them. [`Allocator::allocated`] then omits them.
     /// They stay closed for as long as they are listed, because a write whose outcome is unknown may still remove them.
     pub fn release_free_blocks(&mut self, journal: &mut dyn Journal) -> Result<Vec<IpNet>, Error> {
         let excess = self.demand.excess_blocks(&self.state);
-        self.change_blocks(&excess, BlockState::Open, BlockState::Closed, journal)
-            .map(|()| excess)
+        self.change_blocks(
+            &excess,
+            &[BlockState::Open, BlockState::Draining],
+            BlockState::Closed,
+            journal,
+        )
+        .map(|()| excess)
     }
 
     /// Uses closed blocks again. The caller must know that the node keeps them.
     pub fn reopen(&mut self, cidrs: &[IpNet], journal: &mut dyn Journal) -> Result<(), Error> {
-        self.change_blocks(cidrs, BlockState::Closed, BlockState::Open, journal)
+        self.change_blocks(cidrs, &[BlockState::Closed], BlockState::Open, journal)
     }
 
     fn change_blocks(
         &mut self,
         cidrs: &[IpNet],
-        from: BlockState,
+        from: &[BlockState],
         to: BlockState,
         journal: &mut dyn Journal,
     ) -> Result<(), Error> {
-        let affected = |entry: &NodeBlock| entry.state == from && cidrs.contains(&entry.block.cidr);
+        let affected =
+            |entry: &NodeBlock| from.contains(&entry.state) && cidrs.contains(&entry.block.cidr);
         if !self.blocks().any(affected) {
             return Ok(());
         }

@@ -48,6 +48,19 @@ impl Capacity {
                 .collect(),
         )
     }
+
+    /// The same blocks, of which those in `cidrs` are [`BlockState::Draining`].
+    #[must_use]
+    pub fn draining(mut self, cidrs: &BTreeSet<IpNet>) -> Self {
+        for entry in self
+            .0
+            .iter_mut()
+            .filter(|entry| cidrs.contains(&entry.block.cidr))
+        {
+            entry.state = BlockState::Draining;
+        }
+        self
+    }
 }
 
 /// Whether a block's addresses may be assigned.
@@ -63,6 +76,8 @@ impl Capacity {
 pub enum BlockState {
     /// Listed, and used for new addresses.
     Open,
+    /// Like `Open`, but without new addresses, for as long as the operator says so. It is offered back once it is unused.
+    Draining,
     /// Listed, but another node may get it or have it. It is given up once it is unused.
     Closed,
     /// No longer listed. Its addresses stay with their owners.
@@ -108,9 +123,14 @@ impl Slot {
         self.entry.state == BlockState::Open
     }
 
+    /// Whether the block is certainly the node's.
+    pub(super) fn is_owned(&self) -> bool {
+        matches!(self.entry.state, BlockState::Open | BlockState::Draining)
+    }
+
     /// Whether the node wants to keep the block.
     pub(super) fn is_kept(&self) -> bool {
-        self.is_open() || self.used > 0
+        self.is_owned() || self.used > 0
     }
 }
 
@@ -155,10 +175,9 @@ impl Blocks {
         ))
     }
 
-    pub(super) fn has_open(&self, pool: &str, family: Family) -> bool {
-        self.slots.iter().any(|slot| {
-            slot.is_open() && slot.entry.pool == pool && slot.entry.block.family() == family
-        })
+    pub(super) fn of_pool(&self, pool: &str, family: Family) -> impl Iterator<Item = &Slot> {
+        let slots = self.slots.iter();
+        slots.filter(move |slot| slot.entry.pool == pool && slot.entry.block.family() == family)
     }
 
     /// Changes the slot that contains an address, if there is one.
@@ -226,7 +245,7 @@ impl Blocks {
                 Some(BlockState::Closed) if mode.has_demand() => BlockState::Closed,
                 // The agent itself lists it again, so the operator may have assigned it to another node meanwhile.
                 Some(BlockState::Removed) if mode == Mode::MultiPool => BlockState::Closed,
-                _ => BlockState::Open,
+                _ => entry.state,
             };
             entries.push(entry);
         }

@@ -103,6 +103,12 @@ impl Demand {
         self.pending.remove(&(pool.into(), family, owner.into()));
     }
 
+    pub(super) fn remove_owner(&mut self, owner: &str) -> bool {
+        let before = self.pending.len();
+        self.pending.retain(|(_, _, other), _| other != owner);
+        self.pending.len() < before
+    }
+
     pub(super) fn expire(&mut self, now: Duration) {
         self.pending
             .retain(|_, until| until.is_none_or(|until| until > now));
@@ -178,7 +184,7 @@ impl Demand {
         usage.collect()
     }
 
-    /// The unused blocks, last first, without which the demand is still met. The operator does not replace them.
+    /// The unused blocks, last first, that drain or without which the demand is still met. The operator does not replace them.
     pub(super) fn excess_blocks(&self, state: &State) -> Vec<IpNet> {
         let mut excess = Vec::new();
         if !self.mode.has_demand() {
@@ -190,8 +196,12 @@ impl Demand {
             .slots()
             .iter()
             .rev()
-            .filter(|slot| slot.is_open() && slot.used == 0)
+            .filter(|slot| slot.is_owned() && slot.used == 0)
         {
+            if !slot.is_open() {
+                excess.push(slot.entry.block.cidr);
+                continue;
+            }
             let (pool, family) = (slot.entry.pool.as_str(), slot.entry.block.family());
             let tally = tallies.entry((pool, family)).or_default();
             let remaining = tally.available.saturating_sub(slot.free.len());

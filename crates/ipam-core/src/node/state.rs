@@ -106,7 +106,7 @@ impl State {
     }
 }
 
-/// SplitMix64. Its output is not secret: it only spreads first addresses and tells timers apart.
+/// SplitMix64. Its output is not secret: it only spreads first addresses and identifies timers.
 #[derive(Debug)]
 pub(super) struct Random(pub(super) u64);
 

@@ -137,3 +137,51 @@ fn overlapping_blocks_are_reported_and_ignored() {
     );
     assert_eq!((warnings.len(), node.allocator.usage()[0].capacity), (2, 2));
 }
+
+#[test]
+fn a_draining_block_gives_no_new_address_and_is_replaced_and_released() {
+    let [old, new] = ["10.0.0.0/27", "10.1.0.0/27"];
+    let list = |node: &mut Node, blocks: &[&str]| {
+        let draining = cidrs(&[old]).into_iter().collect();
+        let capacity = Capacity::from_cidrs("default", &cidrs(blocks)).draining(&draining);
+        node.allocator
+            .set_capacity(capacity, &mut node.disk)
+            .unwrap();
+    };
+    let mut node = Node::with(Config::new(Mode::MultiPool), &[old]);
+    let address = node.add(0).unwrap();
+    list(&mut node, &[old]);
+    node.restart();
+    assert_eq!(node.allocator.waiting_for(), None);
+    assert_eq!(requested(&node), ["default 45 0"]);
+    assert_eq!(node.add(0).unwrap(), address);
+    assert_refused(node.add(1), "unable to allocate from pool \"default\"");
+
+    // The CIDR is restored, and removed again.
+    node.list(&[old]);
+    node.add(1).unwrap();
+    node.delete(1);
+    list(&mut node, &[old, new]);
+    assert!(cidrs(&[new])[0].contains(&node.add(2).unwrap()));
+    assert_eq!(release(&mut node), []);
+    node.delete(0);
+    // It is listed until it is closed in the journal, and then stays closed even if its CIDR is restored.
+    assert_eq!(node.allocator.allocated()[0].cidrs, cidrs(&[old, new]));
+    assert_eq!(release(&mut node), cidrs(&[old]));
+    node.restart();
+    node.list(&[old, new]);
+    assert_eq!(node.allocator.allocated()[0].cidrs, cidrs(&[new]));
+}
+
+#[test]
+fn the_demand_of_a_waiting_pod_ends_with_the_pod_and_not_with_a_del() {
+    let mut node = Node::new(dual_stack(Mode::MultiPool));
+    for pod in [0, 1] {
+        assert_refused(node.allocate(node.request(pod, "mars")), "unable");
+        node.delete(pod);
+    }
+    assert_eq!(requested(&node), ["default 8 8", "mars 2 2"]);
+    assert!(node.allocator.forget_waiting("shop/pod-0"));
+    assert!(!node.allocator.forget_waiting("shop/pod-0"));
+    assert_eq!(requested(&node), ["default 8 8", "mars 1 1"]);
+}

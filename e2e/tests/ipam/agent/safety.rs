@@ -63,7 +63,7 @@ fn a_block_whose_release_may_have_been_written_is_never_used_again() -> Result<(
         ensure!(ips.len() == 10, "{ips:?}");
         Ok(())
     })?;
-    // The agent cannot tell a refused write from one whose response was lost.
+    // The agent cannot distinguish a refused write from one whose response was lost.
     cluster.api.apply(KEEP_BLOCKS)?;
     wait("no block can be removed", || {
         let removal =
@@ -273,4 +273,41 @@ fn a_deleted_cilium_node_returns_with_its_range_which_waits_for_the_operator() -
             .all(|ip| ip.starts_with("10.5.8."))
     );
     Ok(())
+}
+
+#[test]
+fn a_node_moves_from_a_removed_cidr_to_a_block_outside_the_service_range() -> Result<()> {
+    let cluster = TestCluster::start(1)?;
+    let node = &cluster.nodes[0];
+    let set_cidr = |cidr: &str| {
+        cluster.api.put(&json!({
+            "apiVersion": "cilium.io/v2alpha1", "kind": "CiliumPodIPPool", "metadata": {"name": "default"},
+            "spec": {"ipv4": {"cidrs": [cidr], "maskSize": 27}},
+        }))
+    };
+    set_cidr("10.30.0.0/16")?;
+    let _operator = cluster.operator(&["--ipam=multi-pool"])?;
+    let agent = cluster.agent(0, &["--ipam=multi-pool", FAST_UPDATES])?;
+    agent.wait_ready()?;
+    for name in ["old", "new"] {
+        cluster.api.pod("shop", name, NODE, &json!({}))?;
+    }
+    let old = node.add("shop", "old")?;
+
+    // The Service range is 10.96.0.0/16.
+    set_cidr("10.96.0.0/15")?;
+    let blocks = "/spec/ipam/pools/allocated/0/cidrs";
+    wait_for_field(&cluster, blocks, &json!(["10.30.0.0/27", "10.97.0.0/27"]))?;
+    let new = wait("the replacement is used", || node.add("shop", "new"))?;
+    assert!(
+        "10.97.0.0/27"
+            .parse::<IpNet>()?
+            .contains(&new.addresses()[0])
+    );
+
+    // The router address leaves the block too.
+    node.del(&old)?;
+    node.del(&new)?;
+    wait_for_field(&cluster, blocks, &json!(["10.97.0.0/27"]))?;
+    wait_for_field(&cluster, "/status/ipam/operator-status/error", &Value::Null)
 }

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use super::Allocator;
+use crate::node::blocks::Slot;
 use crate::node::demand::PoolUsage;
 use crate::resource::{AddressUse, Block, Needed, PoolAllocation, PoolRequest};
 use crate::{Family, Mode, PerFamily};
@@ -36,7 +37,7 @@ impl Allocator {
             .collect()
     }
 
-    /// The value for `spec.ipam.pools.allocated`: the blocks that are open or in use, in the listed order.
+    /// The value for `spec.ipam.pools.allocated`: the blocks that are open, draining or in use, in the listed order.
     pub fn allocated(&self) -> Vec<PoolAllocation> {
         let mut pools: Vec<PoolAllocation> = Vec::new();
         for slot in self
@@ -95,7 +96,7 @@ impl Allocator {
             .find_map(|pool| {
                 let family = self
                     .families()
-                    .find(|&family| !self.state.blocks.has_open(pool, family))?;
+                    .find(|&family| !self.state.blocks.of_pool(pool, family).any(Slot::is_owned))?;
                 Some(format!("{family} addresses of pool {pool:?}"))
             })
     }
