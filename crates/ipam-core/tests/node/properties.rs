@@ -151,18 +151,19 @@ fn apply(
 struct Member {
     node: Node,
     stored: Version,
-    seen: u64,
+    seen: Version,
     /// Versions that the watch has yet to deliver.
     events: VecDeque<Version>,
     /// Writes that the API server has yet to process. They outlive a crash, and their responses are lost.
     writes: VecDeque<Version>,
 }
 
-#[derive(Clone, Default)]
+#[derive(Clone, Default, PartialEq)]
 struct Version {
     number: u64,
     needed: u64,
     blocks: Vec<IpNet>,
+    draining: BTreeSet<IpNet>,
 }
 
 #[derive(Clone, Debug)]
@@ -172,6 +173,8 @@ enum Step {
     Send,
     Process,
     Operate,
+    /// The operator marks this many of the listed blocks as draining, and no others.
+    Drain(usize),
     Deliver,
     Restart,
 }
@@ -185,14 +188,14 @@ impl Member {
         Self {
             node: Node::new(config),
             stored: Version::default(),
-            seen: 0,
+            seen: Version::default(),
             events: VecDeque::new(),
             writes: VecDeque::new(),
         }
     }
 
     fn store(&mut self, version: Version) {
-        if (version.needed, &version.blocks) != (self.stored.needed, &self.stored.blocks) {
+        if version != self.stored {
             self.stored = Version {
                 number: self.stored.number + 1,
                 ..version
@@ -204,7 +207,12 @@ impl Member {
     fn step(&mut self, step: &Step, other: &Self) {
         let node = &mut self.node;
         match *step {
-            Step::Add(pod) => _ = node.add(pod),
+            Step::Add(pod) => {
+                let is_new = node.allocator.attachment(&attachment(pod)).is_empty();
+                if let (true, Ok(ip)) = (is_new, node.add(pod)) {
+                    assert!(!self.seen.draining.iter().any(|block| block.contains(&ip)));
+                }
+            }
             Step::Delete(pod) => node.delete(pod),
             Step::Send => {
                 node.allocator.release_free_blocks(&mut node.disk).unwrap();
@@ -215,9 +223,9 @@ impl Member {
                     .flat_map(|pool| pool.cidrs)
                     .collect();
                 self.writes.push_back(Version {
-                    number: self.seen,
                     needed: node.allocator.requested()[0].needed.ipv4_addrs,
                     blocks,
+                    ..self.seen.clone()
                 });
             }
             Step::Process => {
@@ -238,15 +246,20 @@ impl Member {
                 }
                 self.store(version);
             }
+            Step::Drain(count) => self.store(Version {
+                draining: self.stored.blocks.iter().copied().take(count).collect(),
+                ..self.stored.clone()
+            }),
             Step::Deliver => {
                 if let Some(version) = self.events.pop_front() {
-                    self.seen = version.number;
                     node.allocator
                         .set_capacity(
-                            Capacity::from_cidrs("default", &version.blocks),
+                            Capacity::from_cidrs("default", &version.blocks)
+                                .draining(&version.draining),
                             &mut node.disk,
                         )
                         .unwrap();
+                    self.seen = version;
                 }
             }
             Step::Restart => node.restart(),
@@ -261,6 +274,7 @@ fn step() -> impl Strategy<Value = (bool, Step)> {
         3 => Just(Step::Send),
         2 => Just(Step::Process),
         3 => Just(Step::Operate),
+        1 => (0..3usize).prop_map(Step::Drain),
         4 => Just(Step::Deliver),
         1 => Just(Step::Restart),
     ];
@@ -313,6 +327,7 @@ proptest! {
         }
         (0..4).for_each(|pod| a.node.delete(pod));
         a.node.advance(300);
+        a.step(&Step::Drain(0), &b);
         for _ in 0..3 {
             for step in [Step::Process, Step::Operate] {
                 a.step(&step, &b);
