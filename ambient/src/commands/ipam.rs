@@ -1,13 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
 //! `ambient ipam`, and the part of `ambient check` about address management.
 //!
-//! [`inventory`] reads the cluster and the agents. The rest is pure: [`status`] formats what was read, [`pod_checks`]
-//! and [`object_checks`] look for faults in it, and [`plan`] needs no cluster.
+//! [`inventory`] reads the cluster and the agents. The rest is pure: [`status`] formats what was read, [`pod_checks`],
+//! [`object_checks`] and [`service_checks`] look for faults in it, and [`plan`] needs no cluster.
 
 mod inventory;
 mod object_checks;
 mod plan;
 mod pod_checks;
+mod service_checks;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -111,7 +112,7 @@ fn findings(inventory: &Inventory) -> Vec<Finding> {
     }
     findings.extend(category(
         "ipam service addresses",
-        object_checks::services(inventory),
+        service_checks::all(inventory),
         "no pool or Service reports a problem",
     ));
     findings
@@ -129,6 +130,13 @@ fn category(name: &str, mut problems: Vec<(Level, String)>, healthy: &str) -> Ve
     }
     problems
         .into_iter()
-        .map(|(level, message)| Finding::new(name, level, escape(&message)))
+        .map(|(level, message)| Finding::new(name, level, one_line(&message)))
         .collect()
+}
+
+/// Joins the lines of a message, without those that only point at a column.
+fn one_line(message: &str) -> String {
+    let lines = message.lines().map(str::trim);
+    let lines = lines.filter(|line| line.chars().any(|c| c != '^'));
+    escape(&lines.collect::<Vec<_>>().join(" "))
 }

@@ -152,7 +152,7 @@ fn status_and_check_show_owners_and_faults() -> Result<()> {
             "FAIL  pool \"wide\": 10.30.0.0/16 overlaps 10.30.0.0/27 of pool \"tiny\"",
             "warn  Pod shop/misspelt: the annotation ipam.cilium.io/ipam-pool has no effect",
             "FAIL  CiliumLoadBalancerIPPool twin: Pool conflicts",
-            "ran out of allocatable IPs; add a block to a pool that selects it",
+            "ran out of allocatable IPs for IPv4; add a block to a pool that selects it",
         ],
     )?;
     println!("{report}\n{}", ambient(&lab, "ipam status")?.1);

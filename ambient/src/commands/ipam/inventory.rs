@@ -1,13 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Reads the objects of address management and the agents' allocations. What cannot be read hides nothing else.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use ipam_core::node::PoolUsage;
 use ipam_core::resource::{
-    CiliumNode, CiliumPodIPPool, DEFAULT_POOL, MODE_ANNOTATION, Metadata, Namespace, Pod,
+    CiliumNode, CiliumPodIPPool, DEFAULT_POOL, MODE_ANNOTATION, Metadata, Namespace, Node, Pod,
     PoolFamily, unknown_fields,
 };
+use ipam_core::selection::Pools;
 use ipam_core::service::Service;
 use ipam_core::{Family, Mode};
 use ipnet::IpNet;
@@ -22,7 +24,8 @@ use crate::json::{items, text};
 
 pub(super) const AGENT: &str = "ipam-agent";
 pub(super) const OPERATOR: &str = "ipam-operator";
-const APPS: [&str; 3] = [AGENT, OPERATOR, "ipam-l2"];
+pub(super) const ANNOUNCER: &str = "ipam-l2";
+const APPS: [&str; 3] = [AGENT, OPERATOR, ANNOUNCER];
 const AGENT_ADMIN_PORT: u16 = 9879;
 /// The name under which the operator's `--cluster-pool-*` CIDRs are listed. No CiliumPodIPPool can have it.
 pub(super) const CLUSTER_POOL: &str = "(cluster-pool)";
@@ -110,6 +113,13 @@ pub(super) struct Inventory {
     pub(super) load_balancer_pools: Vec<Value>,
     pub(super) l2_policies: Vec<Value>,
     pub(super) services: Vec<Service>,
+    /// The Services' cluster IPs.
+    pub(super) cluster_ips: BTreeSet<IpAddr>,
+    /// The CIDRs of the ServiceCIDRs, which older clusters do not have.
+    pub(super) service_ranges: Vec<IpNet>,
+    pub(super) kubernetes_nodes: Vec<Node>,
+    /// The names of the Leases that have a holder.
+    pub(super) held_leases: BTreeSet<String>,
     pub(super) pods: Vec<Pod>,
     pub(super) namespaces: Vec<Namespace>,
     /// The kinds that could not be listed.
@@ -119,6 +129,8 @@ pub(super) struct Inventory {
 }
 
 const NODES: &str = "ciliumnodes.cilium.io";
+pub(super) const LB_POOLS: &str = "ciliumloadbalancerippools.cilium.io";
+pub(super) const LEASES: &str = "leases.coordination.k8s.io";
 pub(super) const POD_POOLS: &str = "ciliumpodippools.cilium.io";
 
 impl Inventory {
@@ -140,8 +152,9 @@ impl Inventory {
             &[
                 NODES,
                 POD_POOLS,
-                "ciliumloadbalancerippools.cilium.io",
+                LB_POOLS,
                 "services",
+                "servicecidrs.networking.k8s.io",
             ],
         );
         inventory.add_cluster_pool();
@@ -163,6 +176,9 @@ impl Inventory {
                 &kinds[..1]
             },
         );
+        if !self.l2_policies.is_empty() {
+            self.list(cluster, &["nodes", LEASES]);
+        }
     }
 
     fn list(&mut self, cluster: &Cluster, kinds: &[&'static str]) {
@@ -193,7 +209,19 @@ impl Inventory {
             }),
             "CiliumLoadBalancerIPPool" => return self.load_balancer_pools.push(object),
             "CiliumL2AnnouncementPolicy" => return self.l2_policies.push(object),
-            "Service" => from_value(object).map(|service| self.services.push(service)),
+            "Service" => {
+                let addresses = items(&object["spec"], "clusterIPs").into_iter();
+                self.cluster_ips
+                    .extend(addresses.filter_map(|ip| text(ip).parse::<IpAddr>().ok()));
+                from_value(object).map(|service| self.services.push(service))
+            }
+            "Node" => from_value(object).map(|node| self.kubernetes_nodes.push(node)),
+            "ServiceCIDR" => from_value(object["spec"]["cidrs"].clone())
+                .map(|cidrs: Vec<IpNet>| self.service_ranges.extend(cidrs)),
+            "Lease" if !text(&object["spec"]["holderIdentity"]).is_empty() => {
+                self.held_leases.insert(text(&object["metadata"]["name"]));
+                Ok(())
+            }
             "Pod" => from_value(object).map(|pod| self.pods.push(pod)),
             "Namespace" => from_value(object).map(|namespace| self.namespaces.push(namespace)),
             _ => Ok(()),
@@ -256,6 +284,35 @@ impl Inventory {
             .iter()
             .map(|pool| &pool.object)
             .find(|pool| pool.metadata.name == name)
+    }
+
+    /// The pools that can select pods.
+    pub(super) fn selectable_pools(&self) -> Pools {
+        let mut pools = Pools::default();
+        for pool in self
+            .pod_pools
+            .iter()
+            .filter(|pool| pool.unknown_fields.is_empty())
+        {
+            pools.insert(pool.object.clone());
+        }
+        pools
+    }
+
+    pub(super) fn namespace_of(&self, pod: &Pod) -> Option<&Namespace> {
+        self.namespaces
+            .iter()
+            .find(|namespace| namespace.metadata.name == pod.metadata.namespace)
+    }
+
+    /// The pods that wait for an address.
+    pub(super) fn waiting_pods(&self) -> impl Iterator<Item = &Pod> {
+        self.pods.iter().filter(|pod| {
+            pod.status.phase == "Pending"
+                && pod.status.pod_ips.is_empty()
+                && !pod.spec.host_network
+                && pod.metadata.deletion_timestamp.is_none()
+        })
     }
 
     pub(super) fn is_listed(&self, kind: &str) -> bool {

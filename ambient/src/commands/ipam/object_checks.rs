@@ -1,22 +1,19 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Checks what pods, namespaces and Services ask for, and the pools and policies of Services. No I/O.
+//! Checks annotations, and what pods and namespaces ask for. No I/O.
 
 use std::collections::BTreeMap;
 
-use ipam_core::load_balancer::{INVALID_POOL, POOL_CONFLICT, REQUEST_SATISFIED};
 use ipam_core::resource::{DEFAULT_POOL, Metadata, Pod, SKIP_MASQUERADE_ANNOTATION};
 use ipam_core::selection::{
     IPV4_POOL_ANNOTATION, IPV6_POOL_ANNOTATION, POOL_ANNOTATION, Pools, REQUIRE_MATCH_ANNOTATION,
     SelectionError, annotated_pool,
 };
-use ipam_core::service::Condition;
-use ipam_core::{Family, Mode, node_ipam};
+use ipam_core::{Family, Mode};
 
-use super::inventory::{Inventory, POD_POOLS, condition, full_name, mode};
+use super::inventory::{Inventory, POD_POOLS, full_name, mode};
 use super::pod_checks::Problems;
 use crate::commands::check::Level::{Failure, Warning};
 use crate::commands::finding::object_name;
-use crate::json::{items, text};
 
 const SELECTION_ANNOTATIONS: [&str; 4] = [
     POOL_ANNOTATION,
@@ -24,50 +21,68 @@ const SELECTION_ANNOTATIONS: [&str; 4] = [
     IPV6_POOL_ANNOTATION,
     REQUIRE_MATCH_ANNOTATION,
 ];
-const SERVICE_ANNOTATIONS: [&str; 4] = [
-    "lbipam.cilium.io/ips",
-    "lbipam.cilium.io/sharing-key",
-    "lbipam.cilium.io/sharing-cross-namespace",
-    node_ipam::MATCH_NODE_LABELS,
-];
 
-/// Reports the annotations in the domains of address management that this kind does not have.
-fn annotations(kind: &str, object: &Metadata, known: &[&str]) -> Problems {
+/// Whether two keys differ by at most two inserted, removed or replaced characters, ignoring case.
+fn is_similar(a: &str, b: &str) -> bool {
+    fn within(a: &[u8], b: &[u8], edits: u8) -> bool {
+        match (a, b) {
+            ([x, a @ ..], [y, b @ ..]) if x.eq_ignore_ascii_case(y) => within(a, b, edits),
+            ([_, rest_a @ ..], [_, rest_b @ ..]) => {
+                edits > 0
+                    && [(rest_a, b), (a, rest_b), (rest_a, rest_b)]
+                        .into_iter()
+                        .any(|(a, b)| within(a, b, edits - 1))
+            }
+            _ => a.len() + b.len() <= usize::from(edits),
+        }
+    }
+    within(a.as_bytes(), b.as_bytes(), 2)
+}
+
+/// Reports the annotations and labels that were meant as one of the `known` annotations, but have no effect.
+pub(super) fn annotations(kind: &str, object: &Metadata, known: &[&str]) -> Problems {
     let name = object_name(kind, &object.namespace, &object.name);
-    let problem = |(key, value): (&String, &String)| {
-        let domain = key.split_once('/')?.0;
+    let similar = |key: &str| known.iter().find(|known| is_similar(known, key));
+    let annotations = object.annotations.iter().filter_map(|(key, value)| {
+        let (domain, last) = key.split_once('/').unwrap_or_default();
+        let has_known_name = known
+            .iter()
+            .any(|known| known.rsplit('/').next() == Some(last));
+        let is_ours = similar(key).is_some()
+            || domain.contains("cilium") && (domain.contains("ipam") || has_known_name);
         let is_switch =
             [REQUIRE_MATCH_ANNOTATION, SKIP_MASQUERADE_ANNOTATION].contains(&key.as_str());
-        let fix = if !known.contains(&key.as_str())
-            && domain.contains("cilium")
-            && domain.contains("ipam")
-        {
+        let fix = if is_ours && !known.contains(&key.as_str()) {
             format!("use one of {}", known.join(", "))
         } else if is_switch && !["true", "false"].contains(&value.as_str()) {
             format!("use \"true\" instead of {value:?}")
         } else {
             return None;
         };
-        Some((
-            Warning,
-            format!("{name}: the annotation {key} has no effect: {fix}"),
-        ))
-    };
-    object.annotations.iter().filter_map(problem).collect()
+        Some(format!("the annotation {key} has no effect: {fix}"))
+    });
+    let labels = object.labels.keys().filter_map(|key| {
+        let meant = known
+            .iter()
+            .find(|known| **known == key.as_str())
+            .or_else(|| similar(key))?;
+        let is_missing = !object.annotations.contains_key(*meant);
+        is_missing.then(|| format!("the label {key} has no effect: set the annotation {meant}"))
+    });
+    annotations
+        .chain(labels)
+        .map(|message| (Warning, format!("{name}: {message}")))
+        .collect()
 }
 
 pub(super) fn pods(inventory: &Inventory) -> Problems {
     let mut problems = Vec::new();
-    let mut pools = Pools::default();
     for pool in &inventory.pod_pools {
         problems.extend(annotations(
             "CiliumPodIPPool",
             &pool.object.metadata,
             &[SKIP_MASQUERADE_ANNOTATION],
         ));
-        if pool.unknown_fields.is_empty() {
-            pools.insert(pool.object.clone());
-        }
     }
     let pods = inventory
         .pods
@@ -102,18 +117,20 @@ pub(super) fn pods(inventory: &Inventory) -> Problems {
             ));
         }
     }
+    let pools = inventory.selectable_pools();
+    for pod in inventory
+        .waiting_pods()
+        .filter(|_| inventory.is_listed(POD_POOLS))
+    {
+        let name = full_name(&pod.metadata);
+        problems.extend(
+            selection(inventory, &pools, pod)
+                .map(|cause| (Failure, format!("Pod {name} gets no address: {cause}"))),
+        );
+    }
     let mut owners = BTreeMap::new();
     for pod in pods {
         let name = full_name(&pod.metadata);
-        if pod.status.phase == "Pending"
-            && pod.status.pod_ips.is_empty()
-            && inventory.is_listed(POD_POOLS)
-        {
-            problems.extend(
-                selection(inventory, &pools, pod)
-                    .map(|cause| (Failure, format!("Pod {name} gets no address: {cause}"))),
-            );
-        }
         for address in pod
             .status
             .pod_ips
@@ -139,10 +156,7 @@ fn selection(inventory: &Inventory, pools: &Pools, pod: &Pod) -> Option<String> 
     let node = inventory.nodes.iter().find(|node| {
         node.metadata.name == pod.spec.node_name && mode(node) == Some(Mode::MultiPool)
     })?;
-    let namespace = inventory
-        .namespaces
-        .iter()
-        .find(|namespace| namespace.metadata.name == pod.metadata.namespace);
+    let namespace = inventory.namespace_of(pod);
     // A node has one router address for each enabled family.
     let routers = node
         .spec
@@ -170,91 +184,4 @@ fn selection(inventory: &Inventory, pools: &Pools, pod: &Pod) -> Option<String> 
         };
         Some(format!("{error}; {fix}"))
     })
-}
-
-pub(super) fn services(inventory: &Inventory) -> Problems {
-    let mut problems = Vec::new();
-    for pool in &inventory.load_balancer_pools {
-        let name = format!(
-            "CiliumLoadBalancerIPPool {}",
-            text(&pool["metadata"]["name"])
-        );
-        let faults = [
-            (INVALID_POOL, "correct the pool"),
-            (
-                POOL_CONFLICT,
-                "change its blocks so that they overlap nothing",
-            ),
-        ];
-        let fault = faults
-            .iter()
-            .map(|(kind, fix)| (condition(pool, kind), fix))
-            .find(|(found, _)| found["status"] == "True");
-        if let Some((found, fix)) = fault {
-            problems.push((
-                Failure,
-                format!("{name}: {}; {fix}", text(&found["message"])),
-            ));
-        } else if condition(pool, "cilium.io/IPsAvailable")["message"] == "0"
-            && pool["spec"]["disabled"] != true
-        {
-            problems.push((Warning, format!("{name} has no free address: add a block")));
-        }
-    }
-    for policy in &inventory.l2_policies {
-        let name = text(&policy["metadata"]["name"]);
-        let faults = items(&policy["status"], "conditions")
-            .into_iter()
-            .filter(|found| found["status"] == "True");
-        problems.extend(faults.map(|found| {
-            (
-                Failure,
-                format!(
-                    "CiliumL2AnnouncementPolicy {name}: {}; correct the policy",
-                    text(&found["message"])
-                ),
-            )
-        }));
-    }
-    for service in &inventory.services {
-        problems.extend(annotations(
-            "Service",
-            &service.metadata,
-            &SERVICE_ANNOTATIONS,
-        ));
-        let name = full_name(&service.metadata);
-        let conditions = &service.status.conditions;
-        let has =
-            |kind, status| Condition::find(conditions, kind).filter(|found| found.status == status);
-        if let Some(Condition {
-            reason, message, ..
-        }) = has(REQUEST_SATISFIED, "False").or(has(node_ipam::FAILED, "True"))
-        {
-            let fix = match reason.as_str() {
-                "no_pool" | "pool_selector_mismatch" => {
-                    "create or enable a CiliumLoadBalancerIPPool that selects it"
-                }
-                "out_of_ips" => "add a block to a pool that selects it",
-                "already_allocated" | "already_allocated_incompatible_service" => {
-                    "request another address, or give both Services one sharing key and different ports"
-                }
-                "no_nodes" => "check the nodes' labels and the Service's endpoints",
-                _ => "correct its annotations",
-            };
-            problems.push((
-                Failure,
-                format!("Service {name} lacks an address: {message}; {fix}"),
-            ));
-        } else if service.is_load_balancer()
-            && service.spec.load_balancer_class.is_none()
-            && service.status.load_balancer.ingress.is_empty()
-            && inventory.load_balancer_pools.is_empty()
-        {
-            problems.push((
-                Warning,
-                format!("Service {name} has no address: create a CiliumLoadBalancerIPPool"),
-            ));
-        }
-    }
-    problems
 }

@@ -5,12 +5,14 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipam_core::node::PoolUsage;
-use ipam_core::resource::{CiliumNode, IGNORE_ANNOTATION};
+use ipam_core::resource::{CiliumNode, CiliumPodIPPool, DEFAULT_POOL, IGNORE_ANNOTATION, Metadata};
+use ipam_core::selection::Pools;
 use ipam_core::{Family, Mode, overlap};
 use ipnet::IpNet;
 
 use super::inventory::{
-    AGENT, CLUSTER_POOL, Component, Inventory, OPERATOR, POD_POOLS, PodPool, blocks, mode,
+    AGENT, CLUSTER_POOL, Component, Inventory, OPERATOR, POD_POOLS, PodPool, blocks, full_name,
+    mode,
 };
 use crate::commands::check::Level::{self, Failure, Warning};
 use crate::json::{items, text};
@@ -19,6 +21,15 @@ use crate::json::{items, text};
 const LOW_PERCENT: u128 = 10;
 
 pub(super) type Problems = Vec<(Level, String)>;
+
+/// Appends a fix, unless the message has one. The operator puts its own after a semicolon.
+pub(super) fn with_fix(message: &str, fix: &str) -> String {
+    if message.contains("; ") {
+        message.to_owned()
+    } else {
+        format!("{message}; {fix}")
+    }
+}
 
 pub(super) fn components(inventory: &Inventory) -> Problems {
     let mut problems = Vec::new();
@@ -44,18 +55,27 @@ pub(super) fn components(inventory: &Inventory) -> Problems {
                 format!("the agent on node {node} can't be queried: {error}"),
             )),
             Ok(health) => {
-                let warnings = ["cilium", "kubernetes"]
+                // The operator's error is reported with the node.
+                let object = inventory
+                    .nodes
                     .iter()
-                    .map(|part| &health[part])
-                    .filter(|part| part["state"] == "Warning")
-                    // The operator's error is reported with the node.
-                    .filter(|part| !text(&part["msg"]).starts_with("the CiliumNode's status says"));
-                problems.extend(warnings.map(|part| {
-                    (
-                        Warning,
-                        format!("the agent on node {node} reports: {}", text(&part["msg"])),
-                    )
-                }));
+                    .find(|object| object.metadata.name == *node);
+                let error = object.map_or("", |object| &object.status.ipam.operator_status.error);
+                let repeated = format!("the CiliumNode's status says: {error}");
+                for part in ["cilium", "kubernetes"].map(|part| &health[part]) {
+                    let message = text(&part["msg"]).replace(&repeated, "");
+                    let message = message.trim_matches([';', ' ']);
+                    if part["state"] == "Warning" && !message.is_empty() {
+                        let fix = match message.contains("failed to configure the node") {
+                            true => "; correct that on the node, and the agent retries",
+                            false => "",
+                        };
+                        problems.push((
+                            Warning,
+                            format!("the agent on node {node} reports: {message}{fix}"),
+                        ));
+                    }
+                }
             }
         }
     }
@@ -98,34 +118,46 @@ fn refused_mode(inventory: &Inventory, pod: &Component) -> Option<String> {
 
 pub(super) fn nodes(inventory: &Inventory) -> Problems {
     let mut problems = Vec::new();
+    let pools = inventory.selectable_pools();
     for node in inventory
         .nodes
         .iter()
         .filter(|node| node.metadata.annotation(IGNORE_ANNOTATION) != Some("true"))
     {
         let (name, error) = (&node.metadata.name, &node.status.ipam.operator_status.error);
-        for error in error.lines() {
-            // The operator puts the fix after a semicolon, if it knows one.
-            let fix = if error.contains("; ") {
-                ""
-            } else {
-                "; see the operator's log"
-            };
-            problems.push((Failure, format!("node {name}: {error}{fix}")));
-        }
-        problems.extend(
-            inventory
-                .usage(name)
-                .iter()
-                .filter_map(|usage| exhaustion(node, usage)),
-        );
+        let usage = inventory.usage(name);
+        let errors = error
+            .lines()
+            .map(|error| match error.contains(" is invalid: ") {
+                true => with_fix(error, "correct that field"),
+                false => with_fix(error, "see the operator's log"),
+            });
+        let mut found: Problems = errors
+            .map(|error| (Failure, format!("node {name}: {error}")))
+            .collect();
+        found.extend(usage.iter().filter_map(|usage| exhaustion(node, usage)));
         if matches!(mode(node), Some(Mode::ClusterPool | Mode::MultiPool)) {
-            problems.extend(
-                blocks(node)
-                    .into_iter()
-                    .filter_map(|(pool, block)| orphan(inventory, name, pool, block)),
+            let unreported = blocks(node)
+                .into_iter()
+                .filter(|(_, block)| !error.contains(&format!(" {block} ")));
+            found.extend(
+                unreported.filter_map(|(pool, block)| orphan(inventory, name, pool, block)),
             );
         }
+        for pool in abandoned_pools(inventory, &pools, node, &usage) {
+            // The first pool that a message names is its subject.
+            let quoted = format!("{pool}\"");
+            let before = found.len();
+            found.retain(|(_, message)| {
+                !message
+                    .split_once("pool \"")
+                    .is_some_and(|(_, rest)| rest.starts_with(&quoted))
+            });
+            if found.len() < before {
+                found.push((Warning, format!("node {name} still requests or holds pool {pool:?}, which none of its pods needs: wait up to 5 minutes")));
+            }
+        }
+        problems.extend(found);
     }
     // CIDRs nest, so in this order a block overlaps an earlier one only if the one that reaches furthest contains it.
     let mut assigned: Vec<_> = inventory
@@ -150,6 +182,40 @@ pub(super) fn nodes(inventory: &Inventory) -> Problems {
         }
     }
     problems
+}
+
+/// The pools that no pod of a node uses or waits for. The agent counts a failed allocation for 5 minutes, also if its pod
+/// is deleted.
+fn abandoned_pools<'a>(
+    inventory: &Inventory,
+    pools: &Pools,
+    node: &CiliumNode,
+    usage: &'a [PoolUsage],
+) -> BTreeSet<&'a str> {
+    if mode(node) != Some(Mode::MultiPool) || !inventory.is_listed("pods") {
+        return BTreeSet::new();
+    }
+    let mut names: BTreeSet<_> = usage.iter().map(|usage| usage.pool.as_str()).collect();
+    for usage in usage {
+        let is_pre_allocated = usage.needed > 0 && usage.pending == 0;
+        if usage.used > 0 || is_pre_allocated {
+            names.remove(usage.pool.as_str());
+        }
+    }
+    for pod in inventory
+        .waiting_pods()
+        .filter(|pod| pod.spec.node_name == node.metadata.name)
+    {
+        let (owner, namespace) = (full_name(&pod.metadata), inventory.namespace_of(pod));
+        for family in Family::ALL {
+            match pools.select(&owner, family, Some(pod), namespace, DEFAULT_POOL) {
+                Ok(choice) if choice.name != DEFAULT_POOL => _ = names.remove(choice.name.as_str()),
+                // The node's default pool is not known.
+                _ => names.clear(),
+            }
+        }
+    }
+    names
 }
 
 fn exhaustion(node: &CiliumNode, usage: &PoolUsage) -> Option<(Level, String)> {
@@ -204,107 +270,189 @@ fn orphan(inventory: &Inventory, node: &str, pool: &str, block: IpNet) -> Option
             if ranges.mask_size == block.prefix_len() {
                 return None;
             }
-            (
-                format!("now has the mask size {}", ranges.mask_size),
-                "restore the mask size",
-            )
+            let fix = match pool {
+                CLUSTER_POOL => "restore the operator's mask size",
+                _ => "delete the pool and create it with the block's mask size",
+            };
+            (format!("now has the mask size {}", ranges.mask_size), fix)
         }
         Some(_) => (
             "no longer contains it".to_owned(),
             "add the removed CIDR again",
         ),
     };
+    let release = match pool {
+        CLUSTER_POOL => "drain the node and delete its CiliumNode",
+        _ => "drain the node",
+    };
     Some((
         Warning,
-        format!(
-            "node {node} has block {block}, but pool {pool:?} {cause}: {fix}, or drain the node"
-        ),
+        format!("node {node} has block {block}, but pool {pool:?} {cause}: {fix}, or {release}"),
     ))
 }
 
 pub(super) fn pools(inventory: &Inventory) -> Problems {
     let mut problems = Vec::new();
-    // CiliumPodIPPools and the cluster pool are not used at the same time: a migration gives both the same CIDRs.
-    let is_cluster_pool = |pool: &PodPool| pool.object.metadata.name == CLUSTER_POOL;
-    let has_cluster_pool = inventory.pod_pools.iter().any(is_cluster_pool);
-    let pools: Vec<_> = inventory
+    for pool in inventory
         .pod_pools
         .iter()
-        .filter(|pool| is_cluster_pool(pool) == has_cluster_pool)
-        .collect();
-    let addresses = inventory
-        .nodes
-        .iter()
-        .flat_map(|node| &node.spec.addresses)
-        .filter(|address| address.kind != "CiliumInternalIP");
-    let addresses: BTreeSet<IpAddr> = addresses
-        .filter_map(|address| address.ip.parse().ok())
-        .collect();
-    for (
-        index,
-        PodPool {
-            object,
-            unknown_fields,
-        },
-    ) in pools.iter().enumerate()
+        .filter(|pool| is_active(inventory, &pool.object))
     {
-        let (name, spec) = (&object.metadata.name, &object.spec);
-        let mut report =
-            |level, message: String| problems.push((level, format!("pool {name:?}: {message}")));
-        if let Err(error) = object.validate() {
-            report(Failure, format!("{error}; correct that field"));
-            continue;
-        }
-        for field in unknown_fields {
-            report(
-                Failure,
-                format!("{field} is not a known field: correct its spelling, or remove it"),
-            );
-        }
-        for (field, selector) in [
-            ("podSelector", &spec.pod_selector),
-            ("namespaceSelector", &spec.namespace_selector),
-        ] {
-            if let Some(Err(error)) = selector.as_ref().map(|selector| selector.validate()) {
-                report(
-                    Failure,
-                    format!("spec.{field} selects nothing: {error}; correct that field"),
-                );
-            }
-        }
-        for cidr in spec.cidrs() {
-            for other in pools[..index].iter().map(|pool| &pool.object) {
-                if let Some(shared) = other.spec.cidrs().find(|&shared| overlap(shared, cidr)) {
-                    let other = &other.metadata.name;
-                    report(
-                        Failure,
-                        format!(
-                            "{cidr} overlaps {shared} of pool {other:?}: give the newer pool another CIDR"
-                        ),
-                    );
-                }
-            }
-            if let Some(address) = addresses.range(cidr.network()..=cidr.broadcast()).next() {
-                report(
-                    Failure,
-                    format!(
-                        "{cidr} contains the node address {address}: use a CIDR outside the nodes' network"
-                    ),
-                );
-            }
-        }
+        let (name, spec) = (&pool.object.metadata.name, &pool.object.spec);
+        let (state, faults) = pool_state(inventory, pool);
+        problems.extend(
+            faults
+                .iter()
+                .map(|fault| (Failure, format!("pool {name:?}: {fault}"))),
+        );
         for family in Family::ALL {
             let Some(ranges) = spec.family(family) else {
                 continue;
             };
             let (used, total) = (inventory.used_blocks(name, ranges), ranges.block_count());
-            if is_low(total.saturating_sub(used), total) {
-                report(
-                    Warning,
-                    format!("{used} of its {total} {family} blocks are assigned: append a CIDR"),
-                );
+            if state == "ready" && is_low(total.saturating_sub(used), total) {
+                problems.push((Warning, format!("pool {name:?}: {used} of its {total} {family} blocks are assigned: append a CIDR")));
             }
         }
     }
     problems
+}
+
+/// CiliumPodIPPools and the cluster pool are not used at the same time: a migration gives both the same CIDRs.
+fn is_active(inventory: &Inventory, pool: &CiliumPodIPPool) -> bool {
+    pool.metadata.name == CLUSTER_POOL || inventory.pod_pool(CLUSTER_POOL).is_none()
+}
+
+/// A pool's state as `ambient ipam status` shows it, and the causes.
+pub(super) fn pool_state(inventory: &Inventory, pool: &PodPool) -> (&'static str, Vec<String>) {
+    let faults = invalid_fields(pool);
+    if !faults.is_empty() {
+        return ("invalid", faults);
+    }
+    if !is_active(inventory, &pool.object) {
+        return ("inactive", faults);
+    }
+    let faults = overlaps(inventory, &pool.object);
+    (
+        if faults.is_empty() {
+            "ready"
+        } else {
+            "conflicting"
+        },
+        faults,
+    )
+}
+
+fn invalid_fields(
+    PodPool {
+        object,
+        unknown_fields,
+    }: &PodPool,
+) -> Vec<String> {
+    let unknown = unknown_fields
+        .iter()
+        .map(|field| format!("{field} is not a known field: correct its spelling, or remove it"));
+    let mut faults: Vec<_> = unknown.collect();
+    if let Err(error) = object.validate() {
+        let is_immutable =
+            error.field.ends_with("maskSize") && object.metadata.name != CLUSTER_POOL;
+        let fix = match is_immutable {
+            true => "change the CIDR, or delete the pool and create it with another mask size",
+            false => "correct that field",
+        };
+        faults.push(format!("{error}; {fix}"));
+    }
+    for (field, selector) in [
+        ("podSelector", &object.spec.pod_selector),
+        ("namespaceSelector", &object.spec.namespace_selector),
+    ] {
+        if let Some(Err(error)) = selector.as_ref().map(|selector| selector.validate()) {
+            faults.push(format!(
+                "spec.{field} selects nothing: {error}; correct that field"
+            ));
+        }
+    }
+    faults
+}
+
+fn overlaps(inventory: &Inventory, pool: &CiliumPodIPPool) -> Vec<String> {
+    let mut faults = Vec::new();
+    let addresses = inventory
+        .nodes
+        .iter()
+        .flat_map(|node| &node.spec.addresses)
+        .filter(|address| address.kind != "CiliumInternalIP");
+    let nodes: BTreeSet<IpAddr> = addresses
+        .filter_map(|address| address.ip.parse().ok())
+        .collect();
+    let settings = pool
+        .spec
+        .ipv4
+        .iter()
+        .chain(&pool.spec.ipv6)
+        .flat_map(|ranges| &ranges.pool);
+    let reserved: Vec<_> = settings.flat_map(|entry| &entry.reserved_ranges).collect();
+    let is_assignable = |ip: &&IpAddr| {
+        !reserved
+            .iter()
+            .any(|range| (range.start..=range.end).contains(*ip))
+    };
+    for cidr in pool.spec.cidrs() {
+        // As in the operator, a CIDR in use goes first, and then that of the older pool.
+        let rank = |pool: &CiliumPodIPPool, cidr: IpNet| {
+            let Metadata {
+                name,
+                creation_timestamp,
+                ..
+            } = pool.metadata.clone();
+            let is_used = inventory
+                .nodes
+                .iter()
+                .flat_map(blocks)
+                .any(|(owner, block)| owner == name && cidr.contains(&block));
+            (!is_used, creation_timestamp, name)
+        };
+        for other in inventory
+            .pod_pools
+            .iter()
+            .map(|other| &other.object)
+            .filter(|other| is_active(inventory, other))
+        {
+            let name = &other.metadata.name;
+            let wins = |shared: &IpNet| {
+                *name != pool.metadata.name
+                    && overlap(*shared, cidr)
+                    && rank(other, *shared) < rank(pool, cidr)
+            };
+            if let Some(shared) = other.spec.cidrs().find(wins) {
+                faults.push(format!(
+                    "{cidr} overlaps {shared} of pool {name:?}: replace it with a free CIDR"
+                ));
+            }
+        }
+        let first = |addresses: &BTreeSet<IpAddr>| {
+            addresses
+                .range(cidr.network()..=cidr.broadcast())
+                .find(is_assignable)
+                .copied()
+        };
+        if let Some(address) = first(&nodes) {
+            faults.push(format!(
+                "{cidr} contains the node address {address}: use a CIDR outside the nodes' network"
+            ));
+        }
+        // The operator skips the Service ranges that it knows, so a larger CIDR is usable.
+        let conflict = match &inventory.service_ranges[..] {
+            [] => first(&inventory.cluster_ips)
+                .map(|address| format!("contains the Service address {address}")),
+            ranges => ranges
+                .iter()
+                .find(|range| range.contains(&cidr))
+                .map(|range| format!("is within the Service range {range}")),
+        };
+        faults.extend(conflict.map(|conflict| {
+            format!("{cidr} {conflict}: use a CIDR outside the Services' network")
+        }));
+    }
+    faults
 }

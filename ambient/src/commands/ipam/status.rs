@@ -5,18 +5,21 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipam_core::Family;
-use ipam_core::load_balancer::{INVALID_POOL, POOL_CONFLICT};
+use ipam_core::load_balancer::{INVALID_POOL, NODE_OVERLAP, POOL_CONFLICT};
 use ipam_core::resource::DEFAULT_POOL;
+use ipam_core::service::Service;
+use ipnet::IpNet;
 use serde_json::{Value, json};
 
 use super::inventory::{Inventory, blocks, condition, full_name, mode};
+use super::pod_checks::pool_state;
 use crate::json::{items, text};
 use crate::table;
 
 /// The key of each list, and the heading and key of each column.
 #[rustfmt::skip]
 const TABLES: [(&str, &[(&str, &str)]); 5] = [
-    ("podPools", &[("POD POOL", "name"), ("CIDRS", "cidrs"), ("MASK", "maskSize"), ("BLOCKS", "blocks"), ("ASSIGNED", "assignedBlocks")]),
+    ("podPools", &[("POD POOL", "name"), ("CIDRS", "cidrs"), ("MASK", "maskSize"), ("BLOCKS", "blocks"), ("ASSIGNED", "assignedBlocks"), ("STATE", "state")]),
     ("loadBalancerPools", &[("LOAD BALANCER POOL", "name"), ("RANGES", "ranges"), ("USED", "used"), ("AVAILABLE", "available"), ("STATE", "state")]),
     ("nodes", &[("NODE", "name"), ("MODE", "mode"), ("BLOCKS", "blocks"), ("USED", "used"), ("AVAILABLE", "available"), ("ERROR", "error")]),
     ("addresses", &[("ADDRESS", "address"), ("NODE", "node"), ("POOL", "pool"), ("OWNER", "owner")]),
@@ -47,7 +50,7 @@ pub(super) fn json(inventory: &Inventory, node: Option<&str>) -> Value {
     let service_addresses = service_addresses.collect::<BTreeSet<_>>().into_iter();
     json!({
         "podPools": pod_pools(inventory),
-        "loadBalancerPools": inventory.load_balancer_pools.iter().map(load_balancer_pool).collect::<Value>(),
+        "loadBalancerPools": inventory.load_balancer_pools.iter().map(|pool| load_balancer_pool(inventory, pool)).collect::<Value>(),
         "nodes": names.iter().map(|name| node_row(inventory, name)).collect::<Value>(),
         "addresses": addresses(inventory),
         "serviceAddresses": service_addresses.map(|(ip, service)| json!({"address": ip, "service": service})).collect::<Value>(),
@@ -57,21 +60,22 @@ pub(super) fn json(inventory: &Inventory, node: Option<&str>) -> Value {
 
 fn pod_pools(inventory: &Inventory) -> Vec<Value> {
     let mut rows = Vec::new();
-    for pool in inventory.pod_pools.iter().map(|pool| &pool.object) {
+    for pool in &inventory.pod_pools {
+        let (state, pool) = (pool_state(inventory, pool).0, &pool.object);
         for ranges in Family::ALL
             .into_iter()
             .filter_map(|family| pool.spec.family(family))
         {
             rows.push(json!({
                 "name": pool.metadata.name, "cidrs": ranges.cidrs, "maskSize": ranges.mask_size,
-                "blocks": ranges.block_count(), "assignedBlocks": inventory.used_blocks(&pool.metadata.name, ranges),
+                "blocks": ranges.block_count(), "assignedBlocks": inventory.used_blocks(&pool.metadata.name, ranges), "state": state,
             }));
         }
     }
     rows
 }
 
-fn load_balancer_pool(pool: &Value) -> Value {
+fn load_balancer_pool(inventory: &Inventory, pool: &Value) -> Value {
     let range = |block: &Value| {
         ["cidr", "start", "stop"]
             .iter()
@@ -80,11 +84,24 @@ fn load_balancer_pool(pool: &Value) -> Value {
             .join("-")
     };
     // The count of an IPv6 range can exceed 64 bits.
-    let count = |kind| {
-        text(&condition(pool, kind)["message"])
-            .parse::<Value>()
-            .unwrap_or_default()
-    };
+    let available = text(&condition(pool, "cilium.io/IPsAvailable")["message"])
+        .parse::<Value>()
+        .unwrap_or_default();
+    // The condition IPsUsed also counts reserved addresses, and those of nodes.
+    let bounds = items(&pool["spec"], "blocks")
+        .into_iter()
+        .filter_map(|block| {
+            let address = |key: &str| text(&block[key]).parse::<IpAddr>().ok();
+            match text(&block["cidr"]).parse::<IpNet>() {
+                Ok(cidr) => Some(cidr.network()..=cidr.broadcast()),
+                Err(_) => Some(address("start")?..=address("stop").or(address("start"))?),
+            }
+        });
+    let bounds: Vec<_> = bounds.collect();
+    let addresses = inventory.services.iter().flat_map(Service::ingress_ips);
+    let used: BTreeSet<_> = addresses
+        .filter(|address| bounds.iter().any(|range| range.contains(address)))
+        .collect();
     let states = [
         ("invalid", condition(pool, INVALID_POOL)["status"] == "True"),
         (
@@ -92,13 +109,17 @@ fn load_balancer_pool(pool: &Value) -> Value {
             condition(pool, POOL_CONFLICT)["status"] == "True",
         ),
         ("disabled", pool["spec"]["disabled"] == true),
+        (
+            "overlaps nodes",
+            condition(pool, NODE_OVERLAP)["status"] == "True",
+        ),
         ("pending", condition(pool, POOL_CONFLICT).is_null()),
     ];
     json!({
         "name": pool["metadata"]["name"],
         "ranges": items(&pool["spec"], "blocks").into_iter().map(range).collect::<Value>(),
-        "used": count("cilium.io/IPsUsed"),
-        "available": count("cilium.io/IPsAvailable"),
+        "used": inventory.is_listed("services").then_some(used.len()),
+        "available": available,
         "state": states.iter().find(|(_, holds)| *holds).map_or("ready", |(state, _)| state),
     })
 }
