@@ -61,7 +61,7 @@ pub(super) fn components(inventory: &Inventory) -> Problems {
                     .iter()
                     .find(|object| object.metadata.name == *node);
                 let error = object.map_or("", |object| &object.status.ipam.operator_status.error);
-                let repeated = format!("the CiliumNode's status says: {error}");
+                let repeated = format!("the CiliumNode's status says: {error}").replace('\n', "; ");
                 for part in ["cilium", "kubernetes"].map(|part| &health[part]) {
                     let message = text(&part["msg"]).replace(&repeated, "");
                     let message = message.trim_matches([';', ' ']);

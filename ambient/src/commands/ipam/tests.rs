@@ -244,7 +244,7 @@ fn each_fault_is_reported_with_its_fix() {
         (&[("health kubernetes", json!({"state": "Warning", "msg": "M"}))], "warn  the agent on node a reports: M"),
         (&[("a status ipam operator-status error", json!("pool empty; add a CIDR\nM"))], "FAIL  node a: pool empty; add a CIDR\n  FAIL  node a: M; see the operator's log\n"),
         (&[("health cilium", json!({"state": "Warning", "msg": "error:\n    eth[0\n       ^\nb\u{1b}"}))], "reports: error: eth[0 b\\u001b\n"),
-        (&[("a status ipam operator-status error", json!("E")), ("health cilium", json!({"state": "Warning", "msg": "the CiliumNode's status says: E; M"}))], "warn  the agent on node a reports: M\n"),
+        (&[("a status ipam operator-status error", json!("E\nF")), ("health cilium", json!({"state": "Warning", "msg": "the CiliumNode's status says: E; F; M"}))], "warn  the agent on node a reports: M\n"),
         (&[cluster_pool(), ("health ipam pools 0 available", json!(0))], "FAIL  node a uses 2 of its 254 IPv4 addresses: lower"),
         (&[cluster_pool(), ("health ipam pools 0 available", json!(25))], "warn  node a uses"),
         (&[("health ipam pools 0 available", json!(0)), ("health ipam pools 0 pending", json!(3))], "warn  node a: 3 pod(s) wait"),
