@@ -79,6 +79,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
 /// Those of `ztunnel` apply the node agent's capture rules.
 const ALLOWED_IN_TESTS: &[(&str, &str)] = &[
     ("model", "cluster"),
+    ("model", "identity"),
     ("model", "l7-rules"),
     ("model", "mesh"),
     ("waypoint", "kinds"),
