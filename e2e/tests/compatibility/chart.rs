@@ -14,8 +14,14 @@ fn chart_values_keep_their_names_and_defaults() {
     let mut names = Names::default();
     add_defaults(&mut names, ".Values", &values[0]);
     add_types(&mut names, ".Values", &schema, &schema);
-    for template in std::fs::read_dir(chart.join("templates")).unwrap() {
-        let text = read(template.unwrap().path());
+    let mut paths = vec![chart.join("templates")];
+    while let Some(path) = paths.pop() {
+        if path.is_dir() {
+            let entries = std::fs::read_dir(path).unwrap();
+            paths.extend(entries.map(|entry| entry.unwrap().path()));
+            continue;
+        }
+        let text = read(path);
         let tokens = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '.');
         for value in tokens.filter(|token| token.starts_with(".Values.")) {
             names.add(value, "used");
