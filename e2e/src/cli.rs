@@ -251,19 +251,20 @@ fn start(environment: &Environment, name: &str, up: &UpArgs) -> Result<ExitCode>
     // Fail before building anything if the lab is already running.
     drop(StateDir::for_lab(&environment.state_root()?, name)?.lock()?);
     let executable = std::env::current_exe().context("cannot find the current executable")?;
-    let bin_dir = match &up.bin_dir {
+    let build = |programs: &[&str]| match &up.bin_dir {
         Some(dir) => dir
             .canonicalize()
-            .with_context(|| format!("--bin-dir {}", dir.display()))?,
+            .with_context(|| format!("--bin-dir {}", dir.display())),
         None => {
-            let mut programs = binaries::BINARIES.to_vec();
-            // For the dashboard, and to link clusters.
-            programs.extend((!up.once).then_some("ambient"));
-            programs.extend(up.ipam.mode.iter().flat_map(|_| binaries::IPAM_BINARIES));
             let features = up.wasm.then_some(binaries::WASM);
-            binaries::build_with_features(&programs, features.as_slice(), environment, &executable)?
+            binaries::build_with_features(programs, features.as_slice(), environment, &executable)
         }
     };
+    let mut programs = binaries::BINARIES.to_vec();
+    // To link clusters.
+    programs.extend((up.layout != Layout::OneCluster).then_some("ambient"));
+    programs.extend(up.ipam.mode.iter().flat_map(|_| binaries::IPAM_BINARIES));
+    let bin_dir = build(&programs)?;
     let manifests = up
         .manifests
         .as_ref()
@@ -272,7 +273,7 @@ fn start(environment: &Environment, name: &str, up: &UpArgs) -> Result<ExitCode>
         .context("--manifests")?;
     let options = StartOptions {
         name: name.into(),
-        executable,
+        executable: executable.clone(),
         bin_dir,
         manifests,
         layout: up.layout,
@@ -319,7 +320,8 @@ fn start(environment: &Environment, name: &str, up: &UpArgs) -> Result<ExitCode>
             ExitCode::FAILURE
         });
     }
-    let dashboard = Dashboard::start(environment, &options.bin_dir, name);
+    // Built only now, so that the tour does not wait for it.
+    let dashboard = build(&["ambient"]).and_then(|dir| Dashboard::start(environment, &dir, name));
     match &dashboard {
         Ok(dashboard) => eprintln!("\n{}", dashboard.announcement.trim_end()),
         Err(error) => eprintln!("\nThere is no dashboard: {error:#}"),
