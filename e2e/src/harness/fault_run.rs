@@ -181,7 +181,8 @@ fn panics(lab: &LabHandle, before: &BTreeMap<String, u64>) -> Result<Vec<String>
         let skip = before.get(&stem).copied().unwrap_or_default();
         let new = text.get(usize::try_from(skip)?..).unwrap_or_default();
         for line in String::from_utf8_lossy(new).lines() {
-            if line.contains("panicked") {
+            // The API server logs "panicked: false" for a request that was cancelled.
+            if line.contains("panicked") && !line.contains("panicked: false") {
                 found.push(format!("{stem}: {line}"));
             }
         }
