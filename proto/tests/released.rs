@@ -1,24 +1,24 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The schemas still have every message, field, enum value and method of the released version, with the same number and
+//! The schemas still have every message, field, enum value and method of the released versions, with the same number and
 //! type. `golden.rs` checks the encoding of selected messages; this checks that nothing was left out.
 //!
-//! `BLESS=DIR` adds the declarations of the checkout in `DIR` to `released.txt`. It never removes a line.
+//! `BLESS=DIR` adds the new declarations of the checkout in `DIR` to the newest release's file. It never removes a line.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 const PACKAGE: &str = env!("CARGO_MANIFEST_DIR");
 
+/// The declarations that each release added, oldest first.
+const RELEASES: [&str; 2] = ["tests/released.txt", "tests/released.10a18da7.txt"];
+
 #[test]
 fn released_declarations_are_unchanged() {
-    let golden = Path::new(PACKAGE).join("tests/released.txt");
-    let text = std::fs::read_to_string(&golden).unwrap();
-    let mut released: BTreeSet<String> = text.lines().map(str::to_owned).collect();
     if let Some((_, checkout)) = std::env::vars_os().find(|(name, _)| name == "BLESS") {
-        released.extend(declarations_below(&PathBuf::from(checkout).join("proto")));
-        let lines = released.iter().flat_map(|line| [line, "\n"]);
-        std::fs::write(&golden, lines.collect::<String>()).unwrap();
+        record(&PathBuf::from(checkout).join("proto"));
     }
+
+    let released = read(&RELEASES);
     let current = declarations_below(Path::new(PACKAGE));
     let missing: Vec<_> = released.difference(&current).collect();
     assert!(missing.is_empty(), "removed or changed: {missing:#?}");
@@ -34,6 +34,16 @@ fn released_type_urls_are_unchanged() {
         ),
         (proto::WAYPOINT_SERVICE_TYPE_URL, "culvert.waypoint.Service"),
         (proto::WAYPOINT_TYPE_URL, "culvert.waypoint.Waypoint"),
+        (proto::GATEWAY_TYPE_URL, "culvert.waypoint.Gateway"),
+        (
+            proto::GATEWAY_ROUTE_TYPE_URL,
+            "culvert.waypoint.GatewayRoute",
+        ),
+        (
+            proto::GATEWAY_SECRET_TYPE_URL,
+            "culvert.waypoint.GatewaySecret",
+        ),
+        (proto::PLUGIN_TYPE_URL, "culvert.waypoint.Plugin"),
         (
             proto::CONNECTION_LOGS_TYPE_URL,
             "culvert.telemetry.ConnectionLogs",
@@ -41,6 +51,24 @@ fn released_type_urls_are_unchanged() {
     ] {
         assert_eq!(url, format!("type.googleapis.com/{message}"));
     }
+}
+
+fn read(files: &[&str]) -> BTreeSet<String> {
+    let mut declarations = BTreeSet::new();
+    for file in files {
+        let text = std::fs::read_to_string(Path::new(PACKAGE).join(file)).expect("a golden file");
+        declarations.extend(text.lines().map(str::to_owned));
+    }
+    declarations
+}
+
+fn record(schemas: &Path) {
+    let (newest, earlier) = RELEASES.split_last().expect("a release");
+    let mut added = read(&[newest]);
+    added.extend(&declarations_below(schemas) - &read(earlier));
+
+    let text: String = added.iter().flat_map(|line| [line, "\n"]).collect();
+    std::fs::write(Path::new(PACKAGE).join(newest), text).expect("a writable golden file");
 }
 
 fn declarations_below(directory: &Path) -> BTreeSet<String> {

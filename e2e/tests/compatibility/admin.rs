@@ -34,6 +34,8 @@ fn pages_keep_their_json_keys() {
         let connection = lab.hold("shop/client", lab.v4("shop/web-a", 9000)?)?;
         for route in [
             "istiod-lite 8080 GET /debug/ca",
+            "istiod-lite 8080 GET /debug/cluster_probe",
+            "istiod-lite 8080 GET /debug/clusterz",
             "istiod-lite 8080 GET /debug/config_dump",
             "istiod-lite 8080 GET /debug/connections",
             "istiod-lite 8080 GET /debug/problems",

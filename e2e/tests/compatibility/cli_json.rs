@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::Result;
 use serde_json::Value;
 
-use crate::golden::Names;
+use crate::golden::{self, Names};
 use crate::lab::{self, WAYPOINT, port_forward};
 use crate::programs;
 
@@ -68,6 +68,36 @@ fn ambient_keeps_its_json_keys_exit_codes_and_aliases() {
     });
 }
 
+#[test]
+fn ambient_cluster_keeps_its_json_keys_and_exit_codes() {
+    lab::check("cluster-json", |names| {
+        for subject in ["cluster check", "cluster list"] {
+            let line = format!("{subject} --istiod 127.0.0.1:8080 -o json");
+            add_output(names, subject, lab::ambient_in("istiod-lite", &line))?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn commands_that_read_files_keep_their_json_keys_and_exit_codes() -> Result<()> {
+    let manifests = tempfile::NamedTempFile::new()?;
+    std::fs::write(&manifests, include_str!("findings.yaml"))?;
+
+    let mut names = Names::default();
+    for subject in ["analyze", "migrate istio", "migrate linkerd"] {
+        let mut command = programs::command(&format!("ambient {subject} -o json -f"));
+        command.arg(manifests.path());
+        add_output(&mut names, subject, command)?;
+    }
+    let plan =
+        "ambient ipam plan 10.0.0.0/16 --mask-size 24 --nodes 400 --pods-per-node 110 -o json";
+    add_output(&mut names, "ipam plan", programs::command(plan))?;
+
+    golden::check("offline-json", &names);
+    Ok(())
+}
+
 fn ambient(arguments: &str) -> Result<Command> {
     let ztunnel = port_forward("node-a", 15000)?;
     let line = format!("ambient {arguments} --ztunnel {ztunnel}");
@@ -104,7 +134,7 @@ fn e2e_and_preflight_keep_their_json_keys_and_exit_codes() {
     });
 }
 
-fn add_output(names: &mut Names, subject: &str, mut command: Command) -> Result<()> {
+pub(crate) fn add_output(names: &mut Names, subject: &str, mut command: Command) -> Result<()> {
     let output = command.output()?;
     let document: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
     names.add_json(subject, &document);

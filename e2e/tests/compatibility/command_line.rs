@@ -10,8 +10,11 @@ fn commands_and_flags_keep_their_names_values_and_defaults() {
     for command in [
         "ambient",
         "e2e",
+        "ipam",
         "istiod-lite",
         "redirect",
+        "redirect cleanup",
+        "redirect machine",
         "redirect preflight",
     ] {
         add_command(&mut names, command);

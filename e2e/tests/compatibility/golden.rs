@@ -1,5 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Golden files: reads, compares and records them. Each line is `SUBJECT: NAME NAME ...`; `#` starts a comment line.
+//!
+//! Each release has a directory with the names that it added. A test requires the names of all releases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -12,6 +14,9 @@ use serde_json::Value;
 
 /// Only guards against a hang.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The directory of each release's golden files, oldest first.
+const RELEASES: [&str; 2] = ["golden", "golden/10a18da7"];
 
 /// JSON keys whose values are enumerations.
 const ENUMERATED_KEYS: [&str; 12] = [
@@ -34,12 +39,21 @@ const ENUMERATED_KEYS: [&str; 12] = [
 pub(crate) struct Names(BTreeMap<String, BTreeSet<String>>);
 
 impl Names {
+    /// The names of all releases.
     pub(crate) fn read(file: &str) -> Self {
+        let names = Self::read_releases(file, &RELEASES);
+        assert!(!names.0.is_empty(), "no release has {file}.txt");
+        names
+    }
+
+    fn read_releases(file: &str, releases: &[&str]) -> Self {
         let mut names = Self::default();
-        let text = std::fs::read_to_string(path(file)).unwrap();
-        for line in text.lines().filter(|line| !line.starts_with('#')) {
-            let (subject, list) = line.split_once(": ").expect("SUBJECT: NAME ...");
-            list.split(' ').for_each(|name| names.add(subject, name));
+        for release in releases {
+            let text = read_if_present(&path(release, file));
+            for line in text.lines().filter(|line| !line.starts_with('#')) {
+                let (subject, list) = line.split_once(": ").expect("SUBJECT: NAME ...");
+                list.split(' ').for_each(|name| names.add(subject, name));
+            }
         }
         names
     }
@@ -49,7 +63,7 @@ impl Names {
         names.insert(escape(name));
     }
 
-    /// Adds the keys of every object in a document, under `ORIGIN .path.to[].object`.
+    /// Adds the keys of every object in a document, and the types of their values, under `ORIGIN .path.to[].object`.
     pub(crate) fn add_json(&mut self, origin: &str, document: &Value) {
         self.add_keys(origin, "", document);
     }
@@ -67,6 +81,10 @@ impl Names {
                     // Other keys are data: names of objects, UIDs, ports.
                     let key = if is_identifier(key) { key } else { "*" };
                     self.add(subject.trim_end(), key);
+                    if let Some(kind) = json_type(value) {
+                        self.add(subject.trim_end(), &format!("{key}:{kind}"));
+                    }
+
                     let variant = value.as_str().filter(|text| is_variant(text));
                     if let Some(variant) = variant.filter(|_| ENUMERATED_KEYS.contains(&key)) {
                         self.add(subject.trim_end(), &format!("{key}={variant}"));
@@ -90,31 +108,42 @@ impl Names {
     pub(crate) fn report_missing(&self, file: &str) -> Result<()> {
         ensure!(
             self.0.is_empty(),
-            "released names in golden/{file}.txt no longer exist:\n{self}"
+            "released names in {file}.txt no longer exist:\n{self}"
         );
         Ok(())
     }
 
-    fn require_all(&self, file: &str) -> Result<()> {
-        let mut missing = Self::default();
+    /// The names that `other` lacks.
+    fn without(&self, other: &Self) -> Self {
+        let mut rest = Self::default();
         let none = BTreeSet::new();
-        for (subject, released) in Self::read(file).lines() {
-            let current = self.0.get(subject).unwrap_or(&none);
-            missing.extend(subject, released.difference(current));
+        for (subject, names) in self.lines() {
+            let known = other.0.get(subject).unwrap_or(&none);
+            rest.extend(subject, names.difference(known));
         }
-        missing.report_missing(file)
+        rest
     }
 
-    /// Merges these names into the file, keeping its existing names and comments.
+    fn require_all(&self, file: &str) -> Result<()> {
+        Self::read(file).without(self).report_missing(file)
+    }
+
+    /// Adds the names that no release has yet to the newest release's file, keeping its names and comments.
     fn record(&self, file: &str) {
-        let mut all = Self::read(file);
-        for (subject, names) in self.lines() {
-            all.extend(subject, names.iter());
+        let (newest, earlier) = RELEASES.split_last().unwrap();
+        let mut added = self.without(&Self::read_releases(file, earlier));
+        for (subject, names) in Self::read_releases(file, &[newest]).lines() {
+            added.extend(subject, names.iter());
         }
-        let old = std::fs::read_to_string(path(file)).unwrap();
-        let comments = old.split_inclusive('\n');
-        let comments: String = comments.filter(|line| line.starts_with('#')).collect();
-        std::fs::write(path(file), format!("{comments}{all}")).unwrap();
+        if added.0.is_empty() {
+            return;
+        }
+
+        let path = path(newest, file);
+        let old = read_if_present(&path);
+        let lines = old.split_inclusive('\n');
+        let comments: String = lines.filter(|line| line.starts_with('#')).collect();
+        std::fs::write(path, format!("{comments}{added}")).unwrap();
     }
 }
 
@@ -161,9 +190,27 @@ fn released_checkout() -> Option<PathBuf> {
     variable.map(|(_, directory)| directory.into())
 }
 
-fn path(file: &str) -> String {
+fn path(release: &str, file: &str) -> String {
     let package = env!("CARGO_MANIFEST_DIR");
-    format!("{package}/tests/compatibility/golden/{file}.txt")
+    format!("{package}/tests/compatibility/{release}/{file}.txt")
+}
+
+/// A release has no file for a kind of name to which it added nothing.
+fn read_if_present(path: &str) -> String {
+    match std::fs::read_to_string(path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
+        result => result.unwrap(),
+    }
+}
+
+/// `None` for null, and for objects and arrays, whose type shows in the subjects of their members.
+fn json_type(value: &Value) -> Option<&'static str> {
+    match value {
+        Value::Bool(_) => Some("bool"),
+        Value::Number(_) => Some("number"),
+        Value::String(_) => Some("string"),
+        Value::Null | Value::Array(_) | Value::Object(_) => None,
+    }
 }
 
 /// Escapes a name for a golden file.

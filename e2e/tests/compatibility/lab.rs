@@ -6,6 +6,7 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
+use std::process::Command;
 use std::sync::OnceLock;
 
 use anyhow::{Context as _, Result, ensure};
@@ -14,6 +15,7 @@ use e2e::handle::{Lab, SharedLab, eventually};
 use e2e::topology::Node;
 
 use crate::golden::{self, Names, TIMEOUT};
+use crate::programs;
 
 static SHARED: SharedLab =
     SharedLab::with_manifest("compatibility", env!("CARGO_BIN_EXE_e2e"), manifests);
@@ -118,6 +120,14 @@ pub(crate) fn send_traffic() -> Result<()> {
     let query = ["resolve", "large.lab.example", "TXT"];
     lab.exec_command("shop/client", &query).output()?;
     Ok(())
+}
+
+/// Runs `ambient ARGUMENTS` in a pod, a node or the control plane, where it reaches the loopback ports.
+pub(crate) fn ambient_in(location: &str, arguments: &str) -> Command {
+    let mut command = lab().command(&["exec", location, "--"]);
+    command.arg(programs::path("ambient"));
+    command.args(arguments.split(' '));
+    command
 }
 
 /// Forwards a local address to a loopback port of a pod, a node or the control plane, like `kubectl port-forward`.

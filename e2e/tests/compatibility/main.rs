@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Compatibility with the released version: every name that it exposed still exists. See `README.md`.
+//! Compatibility with the released versions: every name that they exposed still exists. See `README.md`.
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
@@ -10,7 +10,9 @@ mod cli_json;
 mod cni;
 mod command_line;
 mod golden;
+mod ipam;
 mod lab;
 mod metrics;
 mod programs;
 mod source;
+mod traffic_views;

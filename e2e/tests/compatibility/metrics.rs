@@ -4,6 +4,7 @@
 use e2e::handle::metrics::Metrics;
 
 use crate::admin::DAEMONS;
+use crate::golden::Names;
 use crate::{cni, lab};
 
 const ENUMERATED_LABELS: [&str; 15] = [
@@ -36,28 +37,33 @@ fn scraped_metrics_keep_their_types_and_labels() {
                 _ => 15014,
             };
             let page = lab::request(location, port, "GET /metrics")?.body;
-            let types = page.lines().filter_map(|line| line.strip_prefix("# TYPE "));
-            for (family, kind) in types.filter_map(|line| line.split_once(' ')) {
-                names.add(&format!("{daemon} {family}"), &format!("({kind})"));
-            }
-            for sample in Metrics::parse(&page).samples() {
-                // The labels of a histogram are listed once, with its count.
-                if sample.name.ends_with("_sum") {
-                    continue;
-                }
-                let subject = format!("{daemon} {}", sample.name);
-                names.add(&subject, "(sample)");
-                for (label, value) in &sample.labels {
-                    if label != "le" && sample.labels.contains_key("le") {
-                        continue;
-                    }
-                    match ENUMERATED_LABELS.contains(&label.as_str()) {
-                        true => names.add(&subject, &format!("{label}={value}")),
-                        false => names.add(&subject, label),
-                    }
-                }
-            }
+            add_page(names, daemon, &page);
         }
         Ok(())
     });
+}
+
+/// Adds the types, samples and labels of a daemon's metrics page.
+pub(crate) fn add_page(names: &mut Names, daemon: &str, page: &str) {
+    let types = page.lines().filter_map(|line| line.strip_prefix("# TYPE "));
+    for (family, kind) in types.filter_map(|line| line.split_once(' ')) {
+        names.add(&format!("{daemon} {family}"), &format!("({kind})"));
+    }
+    for sample in Metrics::parse(page).samples() {
+        // The labels of a histogram are listed once, with its count.
+        if sample.name.ends_with("_sum") {
+            continue;
+        }
+        let subject = format!("{daemon} {}", sample.name);
+        names.add(&subject, "(sample)");
+        for (label, value) in &sample.labels {
+            if label != "le" && sample.labels.contains_key("le") {
+                continue;
+            }
+            match ENUMERATED_LABELS.contains(&label.as_str()) {
+                true => names.add(&subject, &format!("{label}={value}")),
+                false => names.add(&subject, label),
+            }
+        }
+    }
 }

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::LazyLock;
 
-use e2e::host::binaries::{BINARIES, build_only};
+use e2e::host::binaries::{BINARIES, IPAM_BINARIES, build_only};
 use e2e::host::environment::Environment;
 
 static DIRECTORY: LazyLock<PathBuf> = LazyLock::new(|| {
-    let programs = [&BINARIES[..], &["ambient"]].concat();
+    let programs = [&BINARIES[..], &IPAM_BINARIES, &["ambient"]].concat();
     let executable = Path::new(env!("CARGO_BIN_EXE_e2e"));
     build_only(&programs, &Environment::from_process(), executable).unwrap()
 });

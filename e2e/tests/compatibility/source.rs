@@ -3,7 +3,7 @@
 //! may move.
 //!
 //! A short name such as `timeout` occurs in many files. So the names on one line of a `rare-*` file must occur
-//! together: in one file, or in one serialized type.
+//! together: in one file, or in one serialized type or JSON object literal.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -11,12 +11,15 @@ use std::sync::LazyLock;
 
 use crate::golden::{self, Names, is_identifier};
 
-const METRIC_PREFIXES: [&str; 7] = [
+const METRIC_PREFIXES: [&str; 10] = [
+    "cilium_",
     "citadel_",
     "culvert_",
     "istio_",
+    "istiod_",
     "pilot_",
     "redirect_",
+    "remote_cluster_",
     "tokio_",
     "workload_manager_",
 ];
@@ -68,7 +71,8 @@ fn variables_of_the_lab_keep_their_names() {
 #[test]
 fn rare_json_keys_keep_their_names() {
     let files = PRODUCT.iter().chain(LAB.iter());
-    check_groups("rare-json", files.flat_map(|code| serialized_types(code)));
+    let objects = files.flat_map(|code| [serialized_types(code), object_literals(code)].concat());
+    check_groups("rare-json", objects);
 }
 
 #[test]
@@ -134,6 +138,34 @@ fn product_code(text: &str) -> String {
 fn literals(code: &str) -> BTreeSet<String> {
     let quoted = code.lines().flat_map(|line| line.split('"').skip(1));
     quoted.map(golden::escape).collect()
+}
+
+/// For each pair of braces, the string literals directly inside it that a colon follows: the keys in `json!`.
+fn object_literals(code: &str) -> Vec<BTreeSet<String>> {
+    let mut closed = Vec::new();
+    let mut open: Vec<BTreeSet<String>> = Vec::new();
+
+    for line in code.lines() {
+        // Outside and inside of quotes, alternately.
+        let line = line.replace("\\\"", "").replace("'\"'", "");
+        let parts: Vec<&str> = line.split('"').collect();
+        for (index, outside) in parts.iter().enumerate().step_by(2) {
+            if index > 0
+                && outside.starts_with(':')
+                && let Some(keys) = open.last_mut()
+            {
+                keys.insert(golden::escape(parts[index - 1]));
+            }
+            for brace in outside.matches(['{', '}']) {
+                if brace == "{" {
+                    open.push(BTreeSet::new());
+                } else {
+                    closed.extend(open.pop().filter(|keys| !keys.is_empty()));
+                }
+            }
+        }
+    }
+    closed
 }
 
 /// For each type that derives `Serialize`, its keys or variants as serde writes them. Relies on rustfmt's layout.

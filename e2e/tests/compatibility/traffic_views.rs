@@ -1,0 +1,134 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The commands that show live traffic: JSON keys of `ambient stat`, `edges`, `tap` and `top`, and of the dashboard's API.
+
+use std::io::{BufRead as _, BufReader};
+use std::net::TcpStream;
+use std::process::{Command, Output, Stdio};
+
+use anyhow::{Context as _, Result};
+use serde_json::{Deserializer, Value};
+
+use crate::golden::Names;
+use crate::lab::{self, WAYPOINT};
+
+/// A proxy's admin port listens on loopback, so `ambient` runs beside the proxy.
+struct Proxy {
+    location: &'static str,
+    flag: &'static str,
+}
+
+const PROXIES: [Proxy; 2] = [
+    Proxy {
+        location: "node-a",
+        flag: "--ztunnel",
+    },
+    Proxy {
+        location: WAYPOINT,
+        flag: "--waypoint",
+    },
+];
+
+/// Each runs for a short time. One that sees too little traffic in that time is repeated.
+const VIEWS: [&str; 7] = [
+    "edges --window 2s",
+    "stat namespaces --window 2s",
+    "stat routes --window 2s",
+    "stat services --window 2s",
+    "stat workloads --window 2s",
+    "tap --headers --duration 2s",
+    "top --duration 2s",
+];
+
+const DASHBOARD_PAGES: [&str; 5] = [
+    "/api/check",
+    "/api/denials",
+    "/api/explain?source=shop/stranger&destination=vault.shop:80",
+    "/api/graph",
+    "/api/workload?namespace=shop&name=web-a",
+];
+
+#[test]
+fn traffic_views_keep_their_json_keys_and_exit_codes() {
+    lab::check("traffic-json", |names| {
+        let mut subjects = Vec::new();
+        let mut commands = Vec::new();
+        for Proxy { location, flag } in PROXIES {
+            for view in VIEWS {
+                let name = view.split(" --").next().unwrap();
+                subjects.push(format!("{name} {flag}"));
+                let line = format!("{view} {flag} 127.0.0.1:15000 -o json");
+                commands.push(lab::ambient_in(location, &line));
+            }
+        }
+
+        for (subject, output) in subjects.iter().zip(run_under_traffic(commands)?) {
+            // `tap` and `top` print one document per line.
+            for document in Deserializer::from_slice(&output.stdout).into_iter::<Value>() {
+                names.add_json(subject, &without_header_names(document?));
+            }
+            let code = output.status.code().context("ambient was killed")?;
+            names.add(subject, &format!("(exit={code})"));
+        }
+        Ok(())
+    });
+}
+
+/// Runs the commands side by side, and sends traffic until all have ended.
+fn run_under_traffic(commands: Vec<Command>) -> Result<Vec<Output>> {
+    std::thread::scope(|scope| {
+        let start = |mut command: Command| scope.spawn(move || command.output());
+        let running: Vec<_> = commands.into_iter().map(start).collect();
+        while !running.iter().all(|thread| thread.is_finished()) {
+            lab::send_traffic()?;
+        }
+
+        let outputs = running.into_iter().map(|thread| thread.join().unwrap());
+        Ok(outputs.collect::<Result<_, _>>()?)
+    })
+}
+
+/// The names of a tapped request's headers are data.
+fn without_header_names(mut event: Value) -> Value {
+    for key in ["requestHeaders", "responseHeaders"] {
+        if let Some(headers) = event.get_mut(key).and_then(Value::as_object_mut) {
+            headers.clear();
+        }
+    }
+    event
+}
+
+#[test]
+fn the_dashboard_keeps_its_routes_and_json_keys() -> Result<()> {
+    let line = "dashboard --no-open --until-stdin-closes --port 15050 --ztunnel 127.0.0.1:15000";
+    let mut command = lab::ambient_in("node-a", line);
+    let mut dashboard = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()?;
+
+    // It prints its address once it listens.
+    let mut output = BufReader::new(dashboard.stdout.take().context("its output")?);
+    output.read_line(&mut String::new())?;
+
+    lab::check("dashboard-json", |names| {
+        lab::send_traffic()?;
+        DASHBOARD_PAGES
+            .iter()
+            .try_for_each(|page| add_dashboard_page(names, page))
+    });
+
+    drop(dashboard.stdin.take());
+    dashboard.wait()?;
+    Ok(())
+}
+
+fn add_dashboard_page(names: &mut Names, page: &str) -> Result<()> {
+    let stream = TcpStream::connect(lab::port_forward("node-a", 15050)?)?;
+    let request = format!("GET {page} HTTP/1.0\r\nhost: localhost\r\n\r\n");
+    let response = lab::exchange(stream, &request)?;
+
+    let path = page.split('?').next().unwrap();
+    names.add(path, &format!("(status={})", response.status));
+    names.add_json(path, &serde_json::from_str(&response.body)?);
+    Ok(())
+}
