@@ -2,12 +2,11 @@
 //! Upgrades a running lab from the released binaries to the current ones, one component at a time, under L4 and L7
 //! traffic.
 //!
-//! `.ci/full upgrade` builds the release and sets `RELEASED_BIN_DIR`. The lab starts every binary through a symbolic
-//! link; a step switches one link and replaces one process.
+//! `.ci/full upgrade` builds each release, and runs these tests with its `RELEASED_COMMIT` and `RELEASED_BIN_DIR`. The lab
+//! starts every binary through a symbolic link; a step switches one link and replaces one process.
 //!
-//! No new connection and no request may fail. Established L4 connections must last through all steps. They cannot move
-//! from or to a released ztunnel, so the replaced process keeps proxying them until they end. Only a replaced waypoint
-//! closes connections, and only between two requests.
+//! No new connection and no request may fail. Established L4 connections must last through all steps: see [`Handover`].
+//! Only a replaced waypoint closes connections, and only between two requests.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,7 +14,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use e2e::handle::waypoints::Waypoint;
 use e2e::handle::{
     HANG_TIMEOUT, Lab, LabHandle, LabProcess, STRICT_POLICY, StartOptions, eventually,
@@ -91,6 +90,25 @@ const PROFILE: LoadProfile = LoadProfile {
     connection_rate: 10,
     ..LoadProfile::DEFAULT
 };
+
+/// What becomes of open connections when a released ztunnel is replaced, or replaces the current one.
+#[derive(Debug, Clone, Copy)]
+enum Handover {
+    /// The replaced process keeps proxying them until they end.
+    Drain,
+    /// They move to the new process, and the replaced one exits.
+    Move,
+}
+
+impl Handover {
+    fn of_release(commit: &str) -> Result<Self> {
+        match commit {
+            "1f04134" => Ok(Self::Drain),
+            "10a18da7" => Ok(Self::Move),
+            _ => bail!("RELEASED_COMMIT is {commit:?}; the releases are 1f04134 and 10a18da7"),
+        }
+    }
+}
 
 #[derive(Debug, Clone, Copy)]
 enum Step {
@@ -218,20 +236,24 @@ fn run_steps(lab: &LabHandle, programs: &Binaries, source: Source) -> Result<()>
 /// The two sets of binaries, and the links through which the lab starts them.
 struct Binaries {
     released: PathBuf,
+    handover: Handover,
     current: PathBuf,
     links: TempDir,
 }
 
 impl Binaries {
     /// Points every link at the released binary.
-    #[expect(clippy::disallowed_methods, reason = "this test's only setting")]
+    #[expect(clippy::disallowed_methods, reason = "this test's only settings")]
     fn released() -> Result<Self> {
         let released = std::env::var_os("RELEASED_BIN_DIR").context(
             "RELEASED_BIN_DIR is not set: it names the directory of the released binaries; \
              `.ci/full upgrade` builds them and runs this test",
         )?;
+        let commit = std::env::var("RELEASED_COMMIT").unwrap_or_default();
+
         let programs = Self {
             released: std::path::absolute(released)?,
+            handover: Handover::of_release(&commit)?,
             current: binaries::build(&Environment::from_process(), Path::new(E2E))?,
             links: tempfile::tempdir()?,
         };
@@ -367,27 +389,24 @@ impl<'a> Mesh<'a> {
             }
             Step::Ztunnel(node) => {
                 let program = self.programs.switch("ztunnel")?;
-                with_open_connection(lab, || {
-                    replace_and_drain(lab, node, RELEASED_DRAINS)?;
-                    eventually("the drain is counted", HANG_TIMEOUT, || {
-                        let metrics = lab.metrics(node)?;
-                        let unsupported = metrics.sum(DRAINED, &[("reason", "unsupported")]);
-                        let counts = HandoverCounts::read(lab, node)?;
-                        ensure!(unsupported > 0.0 && counts.moved == 0, "{counts:?}");
-                        Ok(())
-                    })
-                })?;
+                match self.programs.handover {
+                    Handover::Drain => with_open_connection(lab, || drain_release(lab, node))?,
+                    Handover::Move => replace_and_move(lab, node)?,
+                }
                 (proxy_of(node).to_owned(), program)
             }
             Step::ZtunnelRollback(node) => {
                 let program = self.programs.link("ztunnel", &self.programs.released)?;
-                with_open_connection(lab, || replace_and_drain(lab, node, CURRENT_DRAINS))?;
+                match self.programs.handover {
+                    Handover::Drain => {
+                        with_open_connection(lab, || replace_and_drain(lab, node, CURRENT_DRAINS))?;
+                    }
+                    Handover::Move => replace_and_move(lab, node)?,
+                }
                 (proxy_of(node).to_owned(), program)
             }
             Step::ZtunnelRestart(node) => {
-                with_open_connection(lab, || replace_ztunnel(lab, node))?;
-                let counts = HandoverCounts::read(lab, node)?;
-                ensure!(counts.moved > 0 && counts.drained == 0, "{counts:?}");
+                replace_and_move(lab, node)?;
                 let program = self.programs.current.join("ztunnel");
                 (proxy_of(node).to_owned(), program)
             }
@@ -492,6 +511,29 @@ fn with_open_connection(lab: &LabHandle, step: impl FnOnce() -> Result<()>) -> R
     let connection = lab.hold("shop/client", lab.v4("shop/web-b", 9000)?)?;
     step()?;
     succeeded(connection.close()?)
+}
+
+/// Replaces a ztunnel. A connection that was opened through the old process must work after that has exited, and the new
+/// one must have received all connections.
+fn replace_and_move(lab: &LabHandle, node: Node) -> Result<()> {
+    with_open_connection(lab, || replace_ztunnel(lab, node))?;
+
+    let counts = HandoverCounts::read(lab, node)?;
+    ensure!(counts.moved > 0 && counts.drained == 0, "{counts:?}");
+    Ok(())
+}
+
+/// Replaces a released ztunnel that cannot pass its connections on. The new one must count them.
+fn drain_release(lab: &LabHandle, node: Node) -> Result<()> {
+    replace_and_drain(lab, node, RELEASED_DRAINS)?;
+
+    eventually("the drain is counted", HANG_TIMEOUT, || {
+        let metrics = lab.metrics(node)?;
+        let unsupported = metrics.sum(DRAINED, &[("reason", "unsupported")]);
+        let counts = HandoverCounts::read(lab, node)?;
+        ensure!(unsupported > 0.0 && counts.moved == 0, "{counts:?}");
+        Ok(())
+    })
 }
 
 /// Starts a new ztunnel, and waits until the old one has logged `message` and the new one lists it as draining.
