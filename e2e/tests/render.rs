@@ -2,7 +2,6 @@
 //! Renders `deploy/chart` with Helm and `deploy` with kustomize. Both must produce the same objects, each value must
 //! change only its own fields, and invalid values must be rejected.
 
-#[path = "render/ipam.rs"]
 mod ipam;
 
 use std::collections::{BTreeMap, BTreeSet};

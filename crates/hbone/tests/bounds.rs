@@ -17,6 +17,9 @@ use futures_util::future::join_all;
 use hbone::{Config, RelayEnd};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
+/// The engine under test.
+const ENGINE: hbone::Engine = hbone::Engine::Native;
+
 /// The window budget and descriptors are process-wide, so run one test at a time, until its last task has ended.
 fn run_exclusive(test: impl Future<Output = ()>) {
     static TEST_LOCK: parking_lot::Mutex<()> = parking_lot::Mutex::new(());

@@ -18,6 +18,9 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::TcpStream;
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
+/// The engine under test.
+const ENGINE: hbone::Engine = hbone::Engine::Native;
+
 /// Both cipher suites, and records that we never produce: short ones that split frame headers, and padded ones.
 const TLS_VARIANTS: [&str; 2] = [
     "-ciphersuites TLS_AES_256_GCM_SHA384 -groups X25519 -max_send_frag 517",

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use e2e::handle::{HANG_TIMEOUT, eventually, every_attempt};
 use e2e::harness::ingress::Ingress;
 
-use crate::{get_until, lab, pod, pods, responses_from, wait_for_proxies};
+use crate::applications::{get_until, lab, pod, pods, responses_from, wait_for_proxies};
 
 const WAYPOINT: &str = "
 apiVersion: gateway.networking.k8s.io/v1

@@ -3,7 +3,7 @@
 
 use anyhow::{Result, ensure};
 
-use crate::{get_until, lab, pod, pods};
+use crate::applications::{get_until, lab, pod, pods};
 
 fn manifest(name: &str) -> String {
     format!("{}/quickstart/{name}.yaml", env!("CARGO_MANIFEST_DIR"))

@@ -4,7 +4,7 @@
 use anyhow::{Result, ensure};
 use e2e::handle::{HANG_TIMEOUT, eventually};
 
-use crate::{get_until, lab, pods, responses_from};
+use crate::applications::{get_until, lab, pods, responses_from};
 
 fn workload(kind: &str, namespace: &str, spec: &str, version: u8) -> String {
     format!(

@@ -3,8 +3,8 @@
 
 use serde_json::{Map, Value};
 
-use crate::golden::{Names, is_identifier};
-use crate::lab;
+use crate::compatibility::golden::{Names, is_identifier};
+use crate::compatibility::lab;
 
 #[test]
 fn access_logs_keep_their_field_names() {

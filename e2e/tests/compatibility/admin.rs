@@ -4,8 +4,8 @@
 use anyhow::Result;
 use serde_json::Value;
 
-use crate::golden::Names;
-use crate::lab::{self, WAYPOINT};
+use crate::compatibility::golden::Names;
+use crate::compatibility::lab::{self, WAYPOINT};
 
 /// Each daemon, and where an instance of it runs.
 pub(crate) const DAEMONS: [(&str, &str); 4] = [

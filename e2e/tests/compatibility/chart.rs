@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use crate::golden::{self, Names};
+use crate::compatibility::golden::{self, Names};
 
 #[test]
 fn chart_values_keep_their_names_and_defaults() {

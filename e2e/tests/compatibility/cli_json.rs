@@ -6,9 +6,9 @@ use std::process::Command;
 use anyhow::Result;
 use serde_json::Value;
 
-use crate::golden::{self, Names};
-use crate::lab::{self, WAYPOINT, port_forward};
-use crate::programs;
+use crate::compatibility::golden::{self, Names};
+use crate::compatibility::lab::{self, WAYPOINT, port_forward};
+use crate::compatibility::programs;
 
 /// Help pages do not list aliases.
 const PS_ALIASES: [(&str, &[&str]); 5] = [

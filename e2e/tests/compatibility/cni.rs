@@ -11,7 +11,7 @@ use anyhow::Result;
 use e2e::topology::Node;
 use serde_json::{Value, json};
 
-use crate::{golden, lab, programs};
+use crate::compatibility::{golden, lab, programs};
 
 const PLUGIN_SOCKET: &str = "pluginevent.sock";
 

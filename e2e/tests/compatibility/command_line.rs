@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Commands, flags, environment variables and exit codes. Only the structure of a help page is read, not its prose.
 
-use crate::golden::{self, Names};
-use crate::programs;
+use crate::compatibility::golden::{self, Names};
+use crate::compatibility::programs;
 
 #[test]
 fn commands_and_flags_keep_their_names_values_and_defaults() {

@@ -16,9 +16,9 @@ use e2e::handle::eventually;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::golden::{self, Names, TIMEOUT};
-use crate::lab::{Response, exchange, http_request};
-use crate::{metrics, programs};
+use crate::compatibility::golden::{self, Names, TIMEOUT};
+use crate::compatibility::lab::{Response, exchange, http_request};
+use crate::compatibility::{metrics, programs};
 
 #[test]
 fn the_agent_keeps_its_rest_api() -> Result<()> {

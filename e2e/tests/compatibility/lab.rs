@@ -14,8 +14,8 @@ use e2e::handle::waypoints::Waypoint;
 use e2e::handle::{Lab, SharedLab, eventually};
 use e2e::topology::Node;
 
-use crate::golden::{self, Names, TIMEOUT};
-use crate::programs;
+use crate::compatibility::golden::{self, Names, TIMEOUT};
+use crate::compatibility::programs;
 
 static SHARED: SharedLab =
     SharedLab::with_manifest("compatibility", env!("CARGO_BIN_EXE_e2e"), manifests);

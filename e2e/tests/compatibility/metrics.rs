@@ -3,9 +3,9 @@
 
 use e2e::handle::metrics::Metrics;
 
-use crate::admin::DAEMONS;
-use crate::golden::Names;
-use crate::{cni, lab};
+use crate::compatibility::admin::DAEMONS;
+use crate::compatibility::golden::Names;
+use crate::compatibility::{cni, lab};
 
 const ENUMERATED_LABELS: [&str; 15] = [
     "component",

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::LazyLock;
 
-use crate::golden::{self, Names, is_identifier};
+use crate::compatibility::golden::{self, Names, is_identifier};
 
 const METRIC_PREFIXES: [&str; 10] = [
     "cilium_",

@@ -8,8 +8,8 @@ use std::process::{Command, Output, Stdio};
 use anyhow::{Context as _, Result};
 use serde_json::{Deserializer, Value};
 
-use crate::golden::Names;
-use crate::lab::{self, WAYPOINT};
+use crate::compatibility::golden::Names;
+use crate::compatibility::lab::{self, WAYPOINT};
 
 /// A proxy's admin port listens on loopback, so `ambient` runs beside the proxy.
 struct Proxy {

@@ -3,7 +3,7 @@
 
 use e2e::workloads::dns::zone::UNKNOWN_OPTION;
 
-use crate::fixture::{lab, query, query_ok, response_bytes, upstream_queries};
+use crate::dns::fixture::{lab, query, query_ok, response_bytes, upstream_queries};
 
 #[test]
 fn captured_and_uncaptured_pods_get_identical_responses() {

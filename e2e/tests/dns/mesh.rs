@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use e2e::topology::Node;
 use e2e::workloads::traffic::Outcome;
 
-use crate::fixture::{addresses, lab, query, query_ok, upstream_queries};
+use crate::dns::fixture::{addresses, lab, query, query_ok, upstream_queries};
 
 #[test]
 fn a_service_resolves_by_all_its_kubernetes_names() {

@@ -5,7 +5,7 @@ use anyhow::ensure;
 use e2e::handle::{HANG_TIMEOUT, eventually, every_attempt};
 use e2e::workloads::traffic::Outcome;
 
-use crate::fixture::{
+use crate::dns::fixture::{
     UNCAPTURED, addresses, lab, lab_exclusive, pod, query, query_ok, upstream_queries,
 };
 

@@ -16,7 +16,7 @@ use e2e::host::environment::Environment;
 use e2e::state::DiskMode;
 use e2e::topology::{Layout, Node};
 
-use crate::{E2E, required_dir};
+use crate::istio::{E2E, required_dir};
 
 const UPGRADES: usize = 10;
 const PROFILE: LoadProfile = LoadProfile {

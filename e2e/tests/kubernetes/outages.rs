@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use e2e::handle::HANG_TIMEOUT;
 
-use super::clock;
 use super::conditions::wait_for_condition;
 use super::fixture::{
     Fixture, Replica, cluster_with, deny, pod, policy, replica_with, wait_for_leader,
     wait_for_renewal, workload,
 };
+use crate::lifetimes::clock;
 
 #[tokio::test]
 async fn an_api_server_outage_removes_no_resources() -> Result<()> {

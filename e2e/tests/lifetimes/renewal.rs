@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use e2e::handle::{HANG_TIMEOUT, SharedLab, eventually};
 use e2e::topology::Node;
 
-use crate::fixture::mesh_with;
+use crate::lifetimes::fixture::mesh_with;
 
 static SHARED: SharedLab = SharedLab::with_manifest("renewal", env!("CARGO_BIN_EXE_e2e"), || {
     mesh_with("    - {name: SECRET_TTL, value: 4s}\n")

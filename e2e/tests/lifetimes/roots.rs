@@ -10,8 +10,10 @@ use e2e::topology::Node;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use crate::clock;
-use crate::fixture::{assert_long_lived_survived, clock_variables, finish_run, lock_lab};
+use crate::lifetimes::clock;
+use crate::lifetimes::fixture::{
+    assert_long_lived_survived, clock_variables, finish_run, lock_lab,
+};
 
 /// A waypoint that the test suspends, so that it keeps a certificate with only the old root.
 const STRAGGLER: Waypoint = Waypoint {

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 
-use crate::{page, program};
+use crate::manual::{page, program};
 
 /// The commands whose help is included, with that of their subcommands.
 const COMMANDS: [&str; 7] = [

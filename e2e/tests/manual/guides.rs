@@ -20,8 +20,8 @@ use e2e::state::DiskMode;
 use e2e::topology::{IpamMode, Layout};
 use serde_json::{Value, json};
 
-use crate::page::{self, Block};
-use crate::{E2E, REPOSITORY, metrics, program};
+use crate::manual::page::{self, Block};
+use crate::manual::{E2E, REPOSITORY, metrics, program};
 
 /// These share a lab, in this order. Each cleans up in its last block, except that the last page leaves its CA.
 const ONE_CLUSTER: [&str; 14] = [
@@ -45,7 +45,7 @@ const LINKERD: &str = "guides/migrating-from-linkerd.md";
 const IPAM: &str = "guides/ipam.md";
 /// Guides that another suite runs, with its file.
 const RUN_ELSEWHERE: [(&str, &str); 1] =
-    [("guides/migrating-from-istio.md", "e2e/tests/istio/main.rs")];
+    [("guides/migrating-from-istio.md", "e2e/tests/istio/mod.rs")];
 
 /// Makes `e2e` and `ambient --lab` address the test's lab. With an alias, `$!` is the ID of the `e2e` process.
 const PRELUDE: &str = r#"shopt -s expand_aliases

@@ -13,7 +13,7 @@ use e2e::handle::Lab;
 use e2e::handle::metrics::Metrics;
 use serde::Deserialize;
 
-use crate::{REPOSITORY, page};
+use crate::manual::{REPOSITORY, page};
 
 const CATALOG: &str = "e2e/tests/manual/metrics.yaml";
 const PREFIXES: &str = "cilium_ citadel_ culvert_ istio_ istiod_ pilot_ process_ redirect_ remote_cluster_ tokio_ workload_manager_";

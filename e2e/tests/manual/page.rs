@@ -18,7 +18,7 @@ pub(crate) struct Block {
 }
 
 pub(crate) fn path(page: &str) -> PathBuf {
-    Path::new(crate::REPOSITORY).join("docs").join(page)
+    Path::new(crate::manual::REPOSITORY).join("docs").join(page)
 }
 
 fn read(page: &str) -> Result<String> {

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 
-use crate::{page, program};
+use crate::manual::{page, program};
 
 const DAEMONS: [&str; 6] = [
     "ztunnel",

@@ -11,7 +11,7 @@ use rcgen::{
     CertificateRevocationListParams, Issuer, KeyIdMethod, KeyPair, RevokedCertParams, SerialNumber,
 };
 
-use crate::fixture::{ClientPod, Fixture, lock_lab};
+use crate::trust::fixture::{ClientPod, Fixture, lock_lab};
 
 const WEB: &str = "spiffe://cluster.local/ns/shop/sa/web";
 

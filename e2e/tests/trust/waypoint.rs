@@ -9,8 +9,8 @@ use e2e::handle::waypoints::Waypoint;
 use e2e::handle::{HANG_TIMEOUT, eventually};
 use e2e::topology::Node;
 
-use crate::fixture::lock_lab;
-use crate::revocation::make_crl;
+use crate::trust::fixture::lock_lab;
+use crate::trust::revocation::make_crl;
 
 const WAYPOINT: Waypoint = Waypoint {
     namespace: "shop",

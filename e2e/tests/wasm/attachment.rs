@@ -7,8 +7,8 @@ use jsonwebtoken::jwk::{Jwk, JwkSet};
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use serde_json::json;
 
-use crate::client::Message;
-use crate::fixture::{HTTP2, Target, fixture, marked_by, wait_for_loaded};
+use crate::wasm::client::Message;
+use crate::wasm::fixture::{HTTP2, Target, fixture, marked_by, wait_for_loaded};
 
 const ISSUER: &str = "https://issuer.example";
 

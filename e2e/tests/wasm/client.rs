@@ -14,8 +14,8 @@ use serde::Deserialize;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::host::{Host, body};
-use crate::server::is_test_header;
+use crate::wasm::host::{Host, body};
+use crate::wasm::server::is_test_header;
 
 /// Longer bodies are described by their length and hash.
 const MAX_SHOWN_BODY: usize = 200;
@@ -153,7 +153,7 @@ fn describe_body(data: &[u8]) -> String {
         ..=MAX_SHOWN_BODY => String::from_utf8_lossy(data).into_owned(),
         length => format!(
             "{length} bytes, sha256 {}",
-            &crate::modules::sha256(data)[..8]
+            &crate::wasm::modules::sha256(data)[..8]
         ),
     }
 }

@@ -10,9 +10,9 @@ use e2e::handle::{HANG_TIMEOUT, eventually};
 use e2e::host::environment::Environment;
 use serde_json::{Value, json};
 
-use crate::client::Message;
-use crate::fixture::{HTTP1, HTTP2, TCP, fixture, port_for};
-use crate::server::{HTTP1_PORT, HTTP2_PORT};
+use crate::wasm::client::Message;
+use crate::wasm::fixture::{HTTP1, HTTP2, TCP, fixture, port_for};
+use crate::wasm::server::{HTTP1_PORT, HTTP2_PORT};
 
 /// The same as the waypoint's `WASM_MAX_BUFFER_BYTES`.
 const BUFFER_LIMIT: u32 = 1 << 20;

@@ -5,10 +5,10 @@ use anyhow::{Result, ensure};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::client::Message;
-use crate::envoy::Envoy;
-use crate::fixture::Target;
-use crate::modules;
+use crate::wasm::client::Message;
+use crate::wasm::envoy::Envoy;
+use crate::wasm::fixture::Target;
+use crate::wasm::modules;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]

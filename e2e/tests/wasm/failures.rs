@@ -4,8 +4,8 @@
 use anyhow::{Result, ensure};
 use serde_json::json;
 
-use crate::client::Message;
-use crate::fixture::{Target, WAYPOINT, fixture, wait_for_loaded};
+use crate::wasm::client::Message;
+use crate::wasm::fixture::{Target, WAYPOINT, fixture, wait_for_loaded};
 
 const WITHOUT_PLUGIN: &str = "200 [x-server: 1]";
 

@@ -14,9 +14,9 @@ use e2e::handle::{Lab, SharedLab, eventually, every_attempt};
 use e2e::topology::Node;
 use serde_json::{Value, json};
 
-use crate::client::Message;
-use crate::host::Host;
-use crate::{modules, registry, server};
+use crate::wasm::client::Message;
+use crate::wasm::host::Host;
+use crate::wasm::{modules, registry, server};
 
 /// Guards against a hang while a debug build compiles a module.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(600);

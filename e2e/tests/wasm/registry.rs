@@ -11,8 +11,8 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use serde_json::{Value, json};
 
-use crate::host::{Body, Host};
-use crate::modules::{minimal, sha256};
+use crate::wasm::host::{Body, Host};
+use crate::wasm::modules::{minimal, sha256};
 
 pub(crate) const PORT: u16 = 5000;
 pub(crate) const PASSWORD: &str = "correct-password";

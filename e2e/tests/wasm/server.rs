@@ -8,7 +8,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Frame, Incoming};
 use tokio::sync::Barrier;
 
-use crate::host::{Body, Host, body};
+use crate::wasm::host::{Body, Host, body};
 
 pub(crate) const HTTP1_PORT: u16 = 7000;
 pub(crate) const HTTP2_PORT: u16 = 7001;

@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Result, ensure};
 use serde_json::json;
 
-use crate::client::Message;
-use crate::fixture::{Target, WAYPOINT, fixture, marked_by, wait_for_loaded};
-use crate::modules::{minimal, sha256};
-use crate::registry::{self, PASSWORD, pull_secret};
-use crate::server::HOLD;
+use crate::wasm::client::Message;
+use crate::wasm::fixture::{Target, WAYPOINT, fixture, marked_by, wait_for_loaded};
+use crate::wasm::modules::{minimal, sha256};
+use crate::wasm::registry::{self, PASSWORD, pull_secret};
+use crate::wasm::server::HOLD;
 
 fn file_url(name: &str) -> String {
     format!("http://{}/files/{name}", fixture().registry_address)

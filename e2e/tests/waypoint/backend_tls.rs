@@ -11,8 +11,8 @@ use e2e::workloads::traffic::Outcome;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use serde_json::Value;
 
-use crate::fixture::{lab, wait_for_sync, waypoint_entry};
-use crate::routes::{http_get, responding_pod};
+use crate::waypoint::fixture::{lab, wait_for_sync, waypoint_entry};
+use crate::waypoint::routes::{http_get, responding_pod};
 
 /// The first SAN of the pod's certificate.
 const SERVER: &str = "abc.example.com";

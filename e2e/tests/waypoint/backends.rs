@@ -6,8 +6,8 @@ use std::sync::OnceLock;
 
 use e2e::handle::{HANG_TIMEOUT, eventually};
 
-use crate::fixture::{SERVER_ID, lab, waypoint_entry};
-use crate::routes::{http_get, responding_pod, setup_routes};
+use crate::waypoint::fixture::{SERVER_ID, lab, waypoint_entry};
+use crate::waypoint::routes::{http_get, responding_pod, setup_routes};
 
 /// Service ports differ from target ports, so that confusing the two fails the request.
 const MANIFEST: &str = r#"

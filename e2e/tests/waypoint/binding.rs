@@ -16,7 +16,9 @@ use anyhow::{Context as _, Result, ensure};
 use e2e::handle::{HANG_TIMEOUT, TunnelSpec, eventually, every_attempt};
 use e2e::workloads::traffic::Report;
 
-use crate::fixture::{CLIENT_ID, lab, wait_for_known, wait_for_sync_of, waypoint_entry_of};
+use crate::waypoint::fixture::{
+    CLIENT_ID, lab, wait_for_known, wait_for_sync_of, waypoint_entry_of,
+};
 use objects::{ALL, SVC, WL};
 
 /// The kind of client.

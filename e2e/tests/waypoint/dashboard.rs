@@ -13,7 +13,9 @@ use e2e::host::binaries;
 use e2e::host::environment::Environment;
 use serde_json::{Value, json};
 
-use crate::fixture::{CLIENT_ID, SERVER_ID, WAYPOINT_ID, lab, traffic_ok, wait_for_known};
+use crate::waypoint::fixture::{
+    CLIENT_ID, SERVER_ID, WAYPOINT_ID, lab, traffic_ok, wait_for_known,
+};
 
 const SERVICE: &str = "10.96.0.171:80";
 

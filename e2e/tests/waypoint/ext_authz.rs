@@ -9,8 +9,8 @@ use e2e::handle::{HANG_TIMEOUT, eventually, every_attempt};
 use e2e::topology::Node;
 use e2e::workloads::traffic::{Outcome, Report};
 
-use crate::fixture::{MESH_CONFIG, lab, wait_for_removal, wait_for_sync, waypoint_entry};
-use crate::routes::{http_get, responding_pod, setup_routes};
+use crate::waypoint::fixture::{MESH_CONFIG, lab, wait_for_removal, wait_for_sync, waypoint_entry};
+use crate::waypoint::routes::{http_get, responding_pod, setup_routes};
 
 /// The provider responds with 403 to paths under `/status/403`, and with 200 otherwise.
 const MANIFEST: &str = r#"

@@ -9,8 +9,8 @@ use e2e::handle::metrics::Sample;
 use e2e::handle::{HANG_TIMEOUT, eventually};
 use e2e::topology::Node;
 
-use crate::fixture::{CLIENT_ID, WAYPOINT_ID, lab, traffic_ok, waypoint_metrics};
-use crate::routes::setup_routes;
+use crate::waypoint::fixture::{CLIENT_ID, WAYPOINT_ID, lab, traffic_ok, waypoint_metrics};
+use crate::waypoint::routes::setup_routes;
 
 /// The labels that identify the ends of an edge.
 const EDGE_LABELS: [&str; 16] = [

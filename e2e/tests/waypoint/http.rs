@@ -4,7 +4,7 @@
 use e2e::topology::Node;
 use serde_json::Value;
 
-use crate::fixture::{
+use crate::waypoint::fixture::{
     CLIENT_ID, SERVER_ID, WAYPOINT_ID, lab, traffic_ok, waypoint_entry, waypoint_metrics,
 };
 

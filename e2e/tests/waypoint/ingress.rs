@@ -12,7 +12,7 @@ use e2e::harness::ingress::{Ingress, ServerCertificate, received_headers};
 use e2e::topology::Node;
 use e2e::workloads::traffic::{Outcome, Report};
 
-use crate::fixture::{
+use crate::waypoint::fixture::{
     MESH_CONFIG, WAYPOINT_ID, lab, traffic_ok, wait_for_sync, waypoint_entry, waypoint_entry_of,
 };
 

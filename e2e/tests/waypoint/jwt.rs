@@ -11,8 +11,8 @@ use jsonwebtoken::jwk::{Jwk, JwkSet};
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use serde_json::json;
 
-use crate::fixture::{lab, wait_for_sync, waypoint_entry};
-use crate::routes::{http_get, responding_pod, setup_routes};
+use crate::waypoint::fixture::{lab, wait_for_sync, waypoint_entry};
+use crate::waypoint::routes::{http_get, responding_pod, setup_routes};
 
 const ISSUER: &str = "https://issuer.example";
 const KEY_ID: &str = "first";

@@ -9,8 +9,8 @@ use anyhow::ensure;
 use e2e::handle::every_attempt;
 use e2e::workloads::traffic::Outcome;
 
-use crate::fixture::{lab, wait_for_known, wait_for_removal, waypoint_entry};
-use crate::routes::{http_get, responding_pod};
+use crate::waypoint::fixture::{lab, wait_for_known, wait_for_removal, waypoint_entry};
+use crate::waypoint::routes::{http_get, responding_pod};
 
 /// Name, node and labels of a pod in the waypoint's zone, one in the other zone, and one that a test deletes.
 const PODS: [(&str, &str, &str); 3] = [

@@ -10,7 +10,7 @@ use e2e::topology::Node;
 use e2e::workloads::traffic::{Outcome, Report};
 use serde_json::Value;
 
-use crate::fixture::{CLIENT_ID, WAYPOINT_ID, lab, traffic_ok, wait_for_sync};
+use crate::waypoint::fixture::{CLIENT_ID, WAYPOINT_ID, lab, traffic_ok, wait_for_sync};
 
 const MANIFEST: &str = r#"
 apiVersion: v1

@@ -8,7 +8,7 @@ use e2e::handle::every_attempt;
 use e2e::workloads::traffic::{Outcome, Report};
 use serde_json::Value;
 
-use crate::fixture::{
+use crate::waypoint::fixture::{
     CLIENT_ID, lab, traffic_ok, wait_for_sync, waypoint_dump, waypoint_entry, waypoint_metrics,
 };
 

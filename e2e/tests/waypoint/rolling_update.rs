@@ -12,7 +12,9 @@ use e2e::handle::{HANG_TIMEOUT, access_log, eventually};
 use e2e::topology::Node;
 use e2e::workloads::traffic::{Outcome, Report};
 
-use crate::fixture::{lab, traffic_ok, wait_for_known, wait_for_removal, wait_for_sync_of};
+use crate::waypoint::fixture::{
+    lab, traffic_ok, wait_for_known, wait_for_removal, wait_for_sync_of,
+};
 
 const WAYPOINT: Waypoint = Waypoint {
     namespace: "roll",

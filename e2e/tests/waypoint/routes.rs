@@ -8,7 +8,7 @@ use e2e::handle::{HANG_TIMEOUT, eventually};
 use e2e::topology::Node;
 use e2e::workloads::traffic::{Outcome, Report};
 
-use crate::fixture::{
+use crate::waypoint::fixture::{
     CLIENT_ID, lab, traffic_ok, wait_for_known, waypoint_entry, waypoint_metrics,
 };
 

@@ -13,7 +13,9 @@ use e2e::host::environment::Environment;
 use e2e::topology::Node;
 use serde_json::{Value, json};
 
-use crate::fixture::{CLIENT_ID, SERVER_ID, lab, traffic_ok, wait_for_known, waypoint_metrics};
+use crate::waypoint::fixture::{
+    CLIENT_ID, SERVER_ID, lab, traffic_ok, wait_for_known, waypoint_metrics,
+};
 
 const MANIFEST: &str = r#"
 apiVersion: v1

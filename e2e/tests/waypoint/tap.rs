@@ -16,7 +16,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
-use crate::fixture::{CLIENT_ID, SERVER_ID, lab, traffic_ok, wait_for_known};
+use crate::waypoint::fixture::{CLIENT_ID, SERVER_ID, lab, traffic_ok, wait_for_known};
 
 const E2E: &str = env!("CARGO_BIN_EXE_e2e");
 const TAPPED: &str = "10.96.0.151:80";

@@ -5,7 +5,7 @@ use e2e::handle::HANG_TIMEOUT;
 use e2e::topology::Node;
 use e2e::workloads::traffic::Outcome;
 
-use crate::fixture::{
+use crate::waypoint::fixture::{
     CLIENT_ID, SERVER_ID, WAYPOINT_ID, lab, outbound_entry, traffic_ok, tunnel_via_waypoint,
     wait_for_sync, waypoint_dump, waypoint_entry, waypoint_metrics,
 };

@@ -6,8 +6,8 @@ use std::sync::OnceLock;
 use e2e::handle::every_attempt;
 use e2e::workloads::traffic::{Outcome, Report};
 
-use crate::fixture::{lab, wait_for_sync, waypoint_entry};
-use crate::routes::{http_get, responding_pod, setup_routes};
+use crate::waypoint::fixture::{lab, wait_for_sync, waypoint_entry};
+use crate::waypoint::routes::{http_get, responding_pod, setup_routes};
 
 /// One service for both pods of the route tests, with a subset for each, and one service with a WasmPlugin.
 const MANIFEST: &str = r#"

@@ -6,7 +6,7 @@
     unreachable_pub,
     reason = "shared with the tests, which use all of it"
 )]
-#[path = "../../tests/support/mod.rs"]
+#[path = "../../tests/istiod_lite/support/mod.rs"]
 mod support;
 
 #[allow(
@@ -14,7 +14,7 @@ mod support;
     unreachable_pub,
     reason = "shared with the tests, which use all of it"
 )]
-#[path = "../../tests/support/remote_cluster.rs"]
+#[path = "../../tests/istiod_lite/control_plane/remote_cluster.rs"]
 mod remote_cluster;
 
 mod remote_clusters;

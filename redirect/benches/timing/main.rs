@@ -6,9 +6,9 @@
 )]
 
 #[allow(dead_code, reason = "shared with the tests, which use all of it")]
-#[path = "../../tests/lab/mod.rs"]
+#[path = "../../tests/redirect/lab/mod.rs"]
 mod lab;
-#[path = "../../tests/support/mod.rs"]
+#[path = "../../tests/redirect/support/mod.rs"]
 mod support;
 
 use std::os::unix::net::UnixListener;

@@ -9,6 +9,9 @@ use std::time::{Duration, Instant};
 use common::backpressure::{hundred_stalled_streams, slow_reader, stall_after_growth};
 use common::{Mesh, assert_echo, echo, soon};
 
+/// The engine under test.
+const ENGINE: hbone::Engine = hbone::Engine::Native;
+
 #[tokio::test]
 async fn buffering_stays_bounded_with_a_reader_at_125_kb_per_second() {
     let peak = slow_reader(200, Duration::from_millis(100)).await;

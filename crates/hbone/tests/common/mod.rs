@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use hbone::wire::{Authority, Baggage, ConnectRequest, MalformedRequest};
 use hbone::{
-    BoxFuture, Config, Dial, Engine, Handler, Incoming, Meter, OpenError, Pool, PoolKey,
-    RelayOutcome, ServeError, Server, StopToken, Stream, TunnelInfo,
+    BoxFuture, Config, Dial, Handler, Incoming, Meter, OpenError, Pool, PoolKey, RelayOutcome,
+    ServeError, Server, StopToken, Stream, TunnelInfo,
 };
 use http::StatusCode;
 use identity::testing::TestCa;
@@ -36,15 +36,10 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 /// Used for every tunnel timeout that is not under test, so that none fires before [`soon`] does.
 const LONG_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The configuration under test. The name of the test binary selects the engine.
+/// The configuration under test. The module that includes this file selects the engine.
 pub fn config() -> Config {
-    let engine = if env!("CARGO_CRATE_NAME") == "h2" {
-        Engine::H2
-    } else {
-        Engine::Native
-    };
     Config {
-        engine,
+        engine: super::ENGINE,
         certificate_timeout: LONG_TIMEOUT,
         connect_timeout: LONG_TIMEOUT,
         handshake_timeout: LONG_TIMEOUT,
