@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-# Generated from deploy/chart: `BLESS=1 cargo test -p e2e --test render` writes this file.
+# Generated from deploy/chart: `BLESS=1 scripts/test -p e2e --test render` writes this file.
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy

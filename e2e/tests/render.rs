@@ -461,7 +461,7 @@ fn kustomize_and_helm_render_the_same_side_by_side_install() -> Result<()> {
             .lines()
             .filter(|line| !line.trim_start().starts_with('#'));
         let header = "# SPDX-License-Identifier: Apache-2.0\n\
-                      # Generated from deploy/chart: `BLESS=1 cargo test -p e2e --test render` writes this file.\n";
+                      # Generated from deploy/chart: `BLESS=1 scripts/test -p e2e --test render` writes this file.\n";
         std::fs::write(
             all_nodes.join("renamed.yaml"),
             format!("{header}{}\n", lines.collect::<Vec<_>>().join("\n")),
@@ -475,7 +475,7 @@ fn kustomize_and_helm_render_the_same_side_by_side_install() -> Result<()> {
         assert_eq!(
             changed,
             BTreeMap::new(),
-            "BLESS=1 cargo test -p e2e --test render"
+            "BLESS=1 scripts/test -p e2e --test render"
         );
     }
     Ok(())

@@ -439,7 +439,7 @@ fn the_proxy_header_is_not_counted_in_the_connections_bytes() {
     assert_eq!(inbound.number("bytes_recv"), Some(sent), "{inbound}");
 }
 
-// Envoy as such a pod: `ENVOY=/path/to/envoy cargo test -p e2e --test tunnels -- --ignored`
+// Envoy as such a pod: `ENVOY=/path/to/envoy scripts/test -p e2e --test tunnels -- --ignored`
 
 fn envoy() -> Option<PathBuf> {
     Environment::from_process().envoy()
