@@ -4,6 +4,7 @@
 //! Commands that enter namespaces do so before any thread starts; the others may use a runtime.
 
 mod args;
+mod benchmarks;
 mod capture;
 mod dashboard;
 mod kubectl;
@@ -15,13 +16,12 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use clap::{CommandFactory as _, Parser as _};
+use clap::{CommandFactory as _, FromArgMatches as _};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use self::args::{Cli, CliCommand, UpArgs};
 use self::dashboard::Dashboard;
-use crate::bench::data_path::{load, relay};
 use crate::control_plane::conformance;
 use crate::handle::{Lab, LabHandle, LabVariant, StartOptions, status};
 use crate::host::binaries;
@@ -40,8 +40,18 @@ use crate::{lab, tour};
 
 /// Parses the command line and runs the command.
 pub fn main() -> ExitCode {
-    let cli = Cli::parse();
-    match run(cli) {
+    let delegated = benchmarks::delegate(&Environment::from_process());
+    exit_code(delegated.and_then(|()| run(&command().get_matches(), command)))
+}
+
+/// The command line of `e2e`, in which `bench` has no subcommands. `e2e-bench` adds them.
+pub fn command() -> clap::Command {
+    Cli::command()
+}
+
+/// The exit code for the result of a command. An error is printed.
+pub fn exit_code(result: Result<ExitCode>) -> ExitCode {
+    match result {
         Ok(code) => code,
         Err(error) => {
             let lines: Vec<_> = format!("{error:#}").lines().map(printable).collect();
@@ -51,7 +61,9 @@ pub fn main() -> ExitCode {
     }
 }
 
-fn run(cli: Cli) -> Result<ExitCode> {
+/// Runs any command but `bench`. `command` returns the command line that produced `matches`.
+pub fn run(matches: &clap::ArgMatches, command: fn() -> clap::Command) -> Result<ExitCode> {
+    let cli = Cli::from_arg_matches(matches)?;
     let environment = Environment::from_process();
     let name = cli.lab;
     match cli.command {
@@ -147,10 +159,7 @@ fn run(cli: Cli) -> Result<ExitCode> {
         CliCommand::Traffic(args) => {
             print_report(runtime()?.block_on(local(async { run_client(&args).await })))
         }
-        CliCommand::Bench(bench) => match bench.run(&environment)? {
-            true => Ok(ExitCode::SUCCESS),
-            false => Ok(ExitCode::FAILURE),
-        },
+        CliCommand::Bench => bail!("only {} runs benchmarks", binaries::BENCHMARKS),
         CliCommand::Peer(peer) => print_peer_report(&runtime()?.block_on(cert_probe::dial(&peer))?),
         CliCommand::Certificate(request) => {
             print_peer_report(&runtime()?.block_on(cert_probe::request(&request))?)
@@ -168,7 +177,7 @@ fn run(cli: Cli) -> Result<ExitCode> {
         }
         CliCommand::Completion { shell } => {
             let mut script = Vec::new();
-            clap_complete::generate(shell, &mut Cli::command(), "e2e", &mut script);
+            clap_complete::generate(shell, &mut command(), "e2e", &mut script);
             std::io::stdout().write_all(&script).context("output")?;
             Ok(ExitCode::SUCCESS)
         }
@@ -186,22 +195,6 @@ fn run(cli: Cli) -> Result<ExitCode> {
         CliCommand::ServeDns { state } => runtime()?
             .block_on(local(crate::workloads::dns::server::serve(state)))
             .map(|()| ExitCode::SUCCESS),
-        CliCommand::BenchServe => {
-            raise_file_limit();
-            runtime()?
-                .block_on(local(load::serve()))
-                .map(|()| ExitCode::SUCCESS)
-        }
-        CliCommand::BenchRelay => {
-            raise_file_limit();
-            relay::run().map(|()| ExitCode::SUCCESS)
-        }
-        CliCommand::BenchLoad(load) => {
-            raise_file_limit();
-            runtime()?
-                .block_on(local(load::run(&load)))
-                .map(|()| ExitCode::SUCCESS)
-        }
         CliCommand::EnterLab(options) => enter_lab(&options),
         CliCommand::RunLab(options) => lab::run(&options).map(|()| ExitCode::SUCCESS),
         CliCommand::Native(native) => {
@@ -236,14 +229,16 @@ fn run(cli: Cli) -> Result<ExitCode> {
     }
 }
 
-fn runtime() -> Result<tokio::runtime::Runtime> {
+/// A single-threaded runtime.
+pub fn runtime() -> Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .context("cannot start a runtime")
 }
 
-async fn local<T>(future: impl Future<Output = T>) -> T {
+/// Lets `future` spawn tasks that are not `Send`.
+pub async fn local<T>(future: impl Future<Output = T>) -> T {
     tokio::task::LocalSet::new().run_until(future).await
 }
 
@@ -450,7 +445,7 @@ fn down(environment: &Environment, name: &str) -> Result<ExitCode> {
 }
 
 /// Raises the soft limit on open files to the hard limit, for thousands of concurrent connections.
-fn raise_file_limit() {
+pub fn raise_file_limit() {
     use rustix::process::{Resource, getrlimit, setrlimit};
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;

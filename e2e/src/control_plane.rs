@@ -134,18 +134,18 @@ impl ControlPlane {
     }
 
     /// Signs a token for the node proxy's pod on another node. Needs a directory source.
-    pub(crate) fn token_for_node(&self, node: usize) -> Result<String> {
+    pub fn token_for_node(&self, node: usize) -> Result<String> {
         let issuer = self.issuer.as_ref();
         node_proxy_token(issuer.context("only the API server issues tokens")?, node)
     }
 
     /// `VmRSS` or `VmHWM`.
-    pub(crate) fn memory_kib(&self, field: &str) -> Result<u64> {
+    pub fn memory_kib(&self, field: &str) -> Result<u64> {
         memory_kib(&self.process, field)
     }
 
     /// The CPU time used so far, in seconds.
-    pub(crate) fn cpu_seconds(&self) -> Result<f64> {
+    pub fn cpu_seconds(&self) -> Result<f64> {
         let id = self.process.id().context("the process has exited")?;
         crate::host::cpu_time::cpu_seconds(id)
     }
@@ -204,7 +204,7 @@ fn node_proxy_token(issuer: &TokenIssuer, node: usize) -> Result<String> {
 }
 
 /// Reads a memory field of a process, in KiB (proc_pid_status(5)).
-pub(crate) fn memory_kib(process: &Child, field: &str) -> Result<u64> {
+pub fn memory_kib(process: &Child, field: &str) -> Result<u64> {
     let id = process.id().context("the process has exited")?;
     let status = std::fs::read_to_string(format!("/proc/{id}/status"))?;
     let line = status

@@ -2,10 +2,10 @@
 //! What the lab needs from the machine that it runs on: environment variables, binaries, ports and process state.
 
 pub mod binaries;
-pub(crate) mod cpu_time;
+pub mod cpu_time;
 pub mod environment;
 pub mod loopback;
-pub(crate) mod stdin_watch;
+pub mod stdin_watch;
 pub mod tools;
 
 use std::time::Duration;

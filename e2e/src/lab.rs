@@ -22,7 +22,7 @@ mod objects;
 mod probe;
 mod resolver;
 mod sandbox;
-pub(crate) mod services;
+pub mod services;
 mod variables;
 mod volumes;
 

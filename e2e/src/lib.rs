@@ -4,10 +4,11 @@
 //! It simulates the rest of a cluster: the container runtime, the primary CNI plugin, the kubelets and the service
 //! account token issuer. The mesh binaries are the real ones, and run with the capabilities that a cluster grants them.
 //!
+//! Two more crates of this package use the lab: the test suites in `tests/`, and the benchmarks in `bench/src/`.
+//!
 //! From the outside in:
 //! - [`cli`]: the `e2e` command
 //! - [`tour`]: the checks that `e2e up` runs
-//! - [`bench`](mod@bench): repeatable benchmarks
 //! - [`harness`]: tools that several test suites share
 //! - [`handle`]: starts, controls and observes a lab; the API for the tour and the tests
 //! - [`lab`]: the lab process: daemons, kubelets, container runtime
@@ -20,7 +21,6 @@
 //! - [`state`], [`topology`]: the state directory; nodes and addresses
 //! - [`host`], [`output`]: environment variables, binaries and ports; tables for the terminal
 
-pub mod bench;
 pub mod cli;
 pub mod control_plane;
 pub mod handle;

@@ -9,9 +9,22 @@ use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
 use std::time::Duration;
 
-use e2e::bench::data_path::load::{BULK_PORT, LoadResult};
+use serde::Deserialize;
 
 use self::scenarios::with_link;
+
+/// The program with the load generator, which is next to `e2e`.
+const BENCH: &str = concat!(env!("CARGO_BIN_EXE_e2e"), "-bench");
+
+/// The port on which `bench-serve` receives bulk data.
+const BULK_PORT: u16 = 7501;
+
+/// The output of `bench-load`.
+#[derive(Deserialize)]
+struct LoadResult {
+    units: u64,
+    seconds: f64,
+}
 
 #[test]
 fn short_delay() {
@@ -78,7 +91,7 @@ fn bulk_throughput_is_close_to_plain_tcp() {
         ("outside/legacy", "outside/far"),
     );
     let servers = [meshed.1, plain.1].map(|pod| {
-        let mut server = lab.exec_command(pod, &["bench-serve"]);
+        let mut server = lab.command(&["exec", pod, "--", BENCH, "bench-serve"]);
         let mut server = server
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -99,7 +112,8 @@ fn bulk_throughput_is_close_to_plain_tcp() {
             "--seconds",
             seconds,
         ];
-        let result: LoadResult = lab.exec_json(from, &load).unwrap();
+        let command = [&["exec", from, "--", BENCH], &load[..]].concat();
+        let result: LoadResult = serde_json::from_str(&lab.run_ok(&command).unwrap()).unwrap();
         result.units as f64 / result.seconds
     };
     // A new stream loses about ten round trips while its window grows, so a high-latency link needs a longer run.

@@ -7,8 +7,6 @@ use clap::{Args, Parser, Subcommand};
 
 use super::objects::{ApplyArgs, DeleteArgs, LabelArgs};
 use super::pods::{ExecArgs, LogsArgs};
-use crate::bench::Bench;
-use crate::bench::data_path::load::LoadArgs;
 use crate::control_plane::conformance;
 use crate::isolation::launch::Launch;
 use crate::lab::LabOptions;
@@ -141,8 +139,7 @@ pub(super) enum CliCommand {
     /// Connect to a pod's HBONE port with a mesh certificate and report the certificate that it presents
     Peer(cert_probe::PeerArgs),
     /// Run a benchmark and check its limits (needs `dist` or `release` binaries: see docs/performance.md)
-    #[command(subcommand)]
-    Bench(Bench),
+    Bench,
     /// Request a certificate from the control plane with a given token and report the response
     Certificate(cert_probe::CertificateArgs),
     /// Check that a CA, Culvert's or another, rejects the requests that it must; exit status 0 if it does
@@ -171,15 +168,6 @@ pub(super) enum CliCommand {
         /// The lab's state directory
         state: PathBuf,
     },
-    /// Serve `bench-load` until standard input closes; run it in a pod
-    #[command(hide = true)]
-    BenchServe,
-    /// Relay a pod's connections without TLS until standard input closes; run it in the pods at both ends
-    #[command(hide = true)]
-    BenchRelay,
-    /// Run one benchmark workload and report the result as JSON; run it in a pod
-    #[command(hide = true)]
-    BenchLoad(LoadArgs),
     /// Terminate and originate HBONE tunnels without ztunnel; run it in a pod
     #[command(hide = true, subcommand)]
     Native(native::Native),
@@ -211,7 +199,7 @@ pub(super) struct UpArgs {
     /// Build the waypoint with the Wasm engine, which takes some minutes; prebuilt binaries are used as they are
     #[arg(long)]
     pub(super) wasm: bool,
-    /// Cluster layout; with two clusters, no checks run here (see `cargo test -p e2e --test networks`)
+    /// Cluster layout; with two clusters, no checks run here (see `scripts/test -p e2e --test networks`)
     #[arg(
         long,
         value_enum,

@@ -128,7 +128,7 @@ impl XdsClient {
     }
 
     /// Waits for the next Address push and returns its number of resources.
-    pub(crate) async fn next_push(mut self) -> Result<(Self, usize)> {
+    pub async fn next_push(mut self) -> Result<(Self, usize)> {
         let response = self.next_addresses().await?;
         Ok((self, response.resources.len()))
     }

@@ -31,7 +31,7 @@ impl LabHandle {
     }
 
     /// The process with this pid in the lab's pid namespace. `name` is for errors.
-    pub(crate) fn process_with_pid(&self, name: &str, inner_pid: u32) -> Result<LabProcess> {
+    pub fn process_with_pid(&self, name: &str, inner_pid: u32) -> Result<LabProcess> {
         let pid = host_pid(&self.state().read_record()?, inner_pid)
             .with_context(|| format!("process {inner_pid} of {name}"))?;
         let started = process_start_time(pid).with_context(|| format!("{name} has just exited"))?;
@@ -126,7 +126,7 @@ impl LabProcess {
     }
 
     /// CPU time used so far, user and system, in seconds.
-    pub(crate) fn cpu_seconds(&self) -> Result<f64> {
+    pub fn cpu_seconds(&self) -> Result<f64> {
         cpu_seconds(self.pid)
     }
 
@@ -136,7 +136,7 @@ impl LabProcess {
     }
 
     /// All resident memory (`VmRSS`), in bytes.
-    pub(crate) fn resident_memory(&self) -> Result<u64> {
+    pub fn resident_memory(&self) -> Result<u64> {
         memory_field(self.pid, "VmRSS")
     }
 

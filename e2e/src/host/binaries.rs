@@ -24,6 +24,9 @@ pub const BINARIES: [&str; 5] = [
 /// The binaries for address management, which only a lab with `--ipam` needs.
 pub const IPAM_BINARIES: [&str; 2] = ["ipam", "ipam-cni"];
 
+/// The program that runs `e2e bench`.
+pub const BENCHMARKS: &str = "e2e-bench";
+
 /// The Cargo feature that lets the waypoint run Wasm plugins. Tests always enable it.
 pub const WASM: &str = "wasm";
 
@@ -56,6 +59,16 @@ pub fn build_with_features(
         let absolute = dir.canonicalize();
         return absolute.with_context(|| format!("E2E_BIN_DIR={}", dir.display()));
     }
+    build_next_to(binaries, features, environment, executable)
+}
+
+/// Returns the directory of `executable`. If that is Cargo's target directory, builds the binaries there first.
+pub(crate) fn build_next_to(
+    binaries: &[&str],
+    features: &[&str],
+    environment: &Environment,
+    executable: &Path,
+) -> Result<PathBuf> {
     let dir = executable
         .parent()
         .context("the executable has no parent directory")?;

@@ -63,6 +63,11 @@ impl Environment {
         )
     }
 
+    /// Whether `cargo run` or `cargo test` started this process.
+    pub(crate) fn is_run_by_cargo(&self) -> bool {
+        self.value("CARGO").is_some()
+    }
+
     /// `E2E_BIN_DIR`: a directory with prebuilt mesh binaries. It is the default of `--bin-dir`.
     pub fn bin_dir(&self) -> Option<PathBuf> {
         self.value("E2E_BIN_DIR").map(PathBuf::from)

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 /// Completes when standard input reaches EOF.
 ///
 /// Reads on a dedicated thread, because a runtime would wait for the blocking read when it shuts down.
-pub(crate) fn stdin_closed() -> impl Future<Output = ()> {
+pub fn stdin_closed() -> impl Future<Output = ()> {
     let (sender, receiver) = oneshot::channel::<()>();
     std::thread::spawn(move || {
         let mut scratch = [0; 64];

@@ -11,7 +11,7 @@
 
 mod endpoints;
 mod load_balancer;
-pub(crate) mod nat;
+pub mod nat;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;

@@ -26,8 +26,8 @@ const METRIC_PREFIXES: [&str; 10] = [
 
 /// The code of the mesh and of `ambient`, one text per file.
 static PRODUCT: LazyLock<Vec<String>> = LazyLock::new(|| read(&golden::checkout()));
-/// The code of the `e2e` binary. It is kept apart because it repeats many names of the mesh.
-static LAB: LazyLock<Vec<String>> = LazyLock::new(|| read(&golden::checkout().join("e2e/src")));
+/// The code of the lab and of the benchmarks. It is kept apart because it repeats many names of the mesh.
+static LAB: LazyLock<Vec<String>> = LazyLock::new(|| read(&golden::checkout().join("e2e")));
 
 #[test]
 fn annotations_and_labels_keep_their_names() {

@@ -132,7 +132,7 @@ fn masquerade(pods: IpPair, node: IpPair) -> impl Iterator<Item = Vec<u8>> {
 
 /// Redirects the outbound IPv4 TCP connections of the calling thread's pod as the node agent's rules do, except those
 /// with ztunnel's mark and those to the loopback network.
-pub(crate) fn capture_outbound() -> Result<()> {
+pub fn capture_outbound() -> Result<()> {
     let localhost = Ipv4Addr::LOCALHOST;
     let expressions = [
         meta(META_FAMILY, EQUAL, &[family(localhost.into())]),
