@@ -340,6 +340,25 @@ fn test_features_stay_out_of_shipped_binaries() {
     }
 }
 
+/// An SBOM or an advisory scan reads a program's dependencies, and `workspace-hack` would add every library to them.
+#[test]
+fn only_the_lab_ships_with_workspace_hack() {
+    let mut dependents = packages();
+    dependents.retain(|package| package.normal.contains("workspace-hack"));
+
+    let names: Vec<_> = dependents.iter().map(|package| &package.name).collect();
+    assert_eq!(names, ["e2e"]);
+}
+
+#[test]
+fn ztunnel_does_not_depend_on_a_kubernetes_client() {
+    let mut libraries = resolved_features(&["--package=ztunnel"], "normal");
+    assert!(libraries.iter().any(|line| line.starts_with("tokio v")));
+
+    libraries.retain(|line| line.starts_with("kube") || line.starts_with("k8s-openapi"));
+    assert!(libraries.is_empty(), "{libraries:#?}");
+}
+
 /// The README's first command builds programs with the features of the whole workspace.
 #[test]
 fn only_the_wasm_feature_compiles_the_engine_and_the_fetcher() {
