@@ -11,6 +11,8 @@ mod capacity;
 mod config;
 mod eni_routing;
 mod exchange;
+#[cfg(test)]
+mod format_v2;
 mod host;
 mod journal;
 mod metrics;

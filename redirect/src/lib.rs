@@ -26,3 +26,5 @@ pub mod zds;
 
 #[cfg(test)]
 mod format_v1;
+#[cfg(test)]
+mod format_v2;

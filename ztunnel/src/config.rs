@@ -333,4 +333,6 @@ impl program::Config for Config {
 }
 
 #[cfg(test)]
+mod format_v2;
+#[cfg(test)]
 mod tests;

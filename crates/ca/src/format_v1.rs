@@ -27,7 +27,7 @@ fn text(name: &str) -> String {
 }
 
 /// 2027-01-15, when every certificate of the fixtures is valid.
-fn now() -> SystemTime {
+pub(super) fn now() -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000)
 }
 
@@ -44,12 +44,12 @@ fn secret(name: &str) -> (CaMaterial, BTreeMap<String, String>) {
     )
 }
 
-fn open(material: &CaMaterial) -> Ca {
+pub(super) fn open(material: &CaMaterial) -> Ca {
     Ca::load(material, CertLifetimes::default()).unwrap()
 }
 
 /// The CA issues a certificate that a proxy accepts, followed by `chain`: the intermediates, then the root bundle.
-fn assert_signs(ca: &Ca, chain: &[&str]) {
+pub(super) fn assert_signs(ca: &Ca, chain: &[&str]) {
     let identity: SpiffeId = "spiffe://cluster.local/ns/shop/sa/web".parse().unwrap();
     let key = KeyPair::generate().unwrap();
     let request = CertificateParams::default().serialize_request(&key);

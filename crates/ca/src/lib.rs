@@ -12,6 +12,8 @@
 pub mod authenticate;
 #[cfg(test)]
 mod format_v1;
+#[cfg(test)]
+mod format_v2;
 mod reload;
 mod rotation;
 pub mod signing;

@@ -17,7 +17,7 @@ fn fixture(name: &str) -> PathBuf {
 }
 
 /// Loads a manifest directory, keyed by `Kind/namespace/name`. Panics if it has problems.
-async fn objects_in(directory: &Path) -> BTreeMap<String, Object> {
+pub(super) async fn objects_in(directory: &Path) -> BTreeMap<String, Object> {
     let batch = Directory::open(directory).unwrap().next().await;
     assert!(batch.problems.is_empty(), "{:#?}", batch.problems);
     let entry = |event| match event {
@@ -30,7 +30,7 @@ async fn objects_in(directory: &Path) -> BTreeMap<String, Object> {
     batch.events.iter().map(entry).collect()
 }
 
-fn files_under(directory: &Path) -> Vec<PathBuf> {
+pub(super) fn files_under(directory: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).unwrap();
     let paths = entries.map(|entry| entry.unwrap().path());
     paths
@@ -41,12 +41,12 @@ fn files_under(directory: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-fn json_in(file: &Path) -> Value {
+pub(super) fn json_in(file: &Path) -> Value {
     serde_json::from_slice(&fs::read(file).unwrap()).unwrap()
 }
 
 /// Asserts that every value of `stored` is at the same path in `read`, which may have more fields.
-fn assert_kept(stored: &Value, read: &Value, path: &str) {
+pub(super) fn assert_kept(stored: &Value, read: &Value, path: &str) {
     match (stored, read) {
         (Value::Object(fields), Value::Object(_)) => {
             for (name, value) in fields {
@@ -65,7 +65,7 @@ fn assert_kept(stored: &Value, read: &Value, path: &str) {
 }
 
 /// Unknown fields and enum values are kept as written, so they survive a round trip. Only `Debug` shows them.
-fn has_unknown_parts(object: &Object) -> bool {
+pub(super) fn has_unknown_parts(object: &Object) -> bool {
     let text = format!("{object:?}");
     text.contains("unknown_fields: {\"") || text.contains("Unknown(")
 }

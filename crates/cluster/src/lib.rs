@@ -20,6 +20,8 @@ mod client;
 mod directory;
 #[cfg(test)]
 mod format_v1;
+#[cfg(test)]
+mod format_v2;
 #[doc(hidden)]
 pub mod fuzzing;
 pub mod lease;

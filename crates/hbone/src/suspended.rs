@@ -328,3 +328,6 @@ impl std::fmt::Debug for Attachment {
         f.debug_struct("Attachment").finish_non_exhaustive()
     }
 }
+
+#[cfg(test)]
+mod format_v2;

@@ -77,3 +77,6 @@ impl CertificateDirectory {
         fs::rename(&partial, self.0.join(name))
     }
 }
+
+#[cfg(test)]
+mod format_v2;

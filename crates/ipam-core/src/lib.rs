@@ -4,6 +4,8 @@
 mod checked;
 pub mod cluster;
 mod family;
+#[cfg(test)]
+mod format_v2;
 pub mod load_balancer;
 mod mode;
 pub mod neighbor;

@@ -175,4 +175,6 @@ impl RemoteSecrets {
 }
 
 #[cfg(test)]
+mod format_v2;
+#[cfg(test)]
 mod tests;

@@ -185,6 +185,9 @@ impl Peers {
 }
 
 #[cfg(test)]
+mod format_v2;
+
+#[cfg(test)]
 mod tests {
     use model::index::{LoadReport, LoadState};
 

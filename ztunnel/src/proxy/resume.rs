@@ -360,3 +360,6 @@ pub fn fuzz_batch(bytes: &[u8], sockets: usize) -> Option<usize> {
     assert_eq!(tunnel_sockets + 2 * batch.relays.len(), sockets);
     Some(batch.connections)
 }
+
+#[cfg(test)]
+mod format_v2;

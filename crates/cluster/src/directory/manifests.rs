@@ -12,6 +12,8 @@
 //! published as a placeholder.
 
 mod file;
+#[cfg(test)]
+mod format_v2;
 mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};

@@ -252,4 +252,6 @@ fn endpoint_hash(endpoint: &Endpoint) -> u64 {
 }
 
 #[cfg(test)]
+mod format_v2;
+#[cfg(test)]
 mod tests;

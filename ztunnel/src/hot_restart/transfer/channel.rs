@@ -189,3 +189,6 @@ fn read_state(file: &File) -> io::Result<Bytes> {
 fn io_error(operation: &'static str) -> impl Fn(io::Error) -> HandoverError {
     move |cause| HandoverError::Io { operation, cause }
 }
+
+#[cfg(test)]
+mod format_v2;
