@@ -25,6 +25,27 @@ stage() { # name, command...
   echo "=== $name: ok, $((SECONDS - start)) s; $SECONDS s so far"
 }
 
+# Starts a function that runs stages. Its output is held back until `wait_for_background`.
+start_in_background() { # function
+  background_log=$(mktemp)
+  # In a process group of its own, so that a failure of another stage can stop all of it.
+  set -m
+  "$1" >"$background_log" 2>&1 </dev/null &
+  background=$!
+  set +m
+  trap 'kill -- "-$background" 2>/dev/null || true; rm -f "$background_log"' EXIT
+}
+
+# Ends the script if one of the stages in the background failed.
+wait_for_background() {
+  local status=0
+  wait "$background" || status=$?
+  trap - EXIT
+  cat "$background_log"
+  rm "$background_log"
+  [ "$status" = 0 ] || exit 1
+}
+
 print_times() {
   printf '\n=== stages\n'
   printf '%s\n' "${times[@]}"
