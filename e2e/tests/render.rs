@@ -6,10 +6,12 @@ mod ipam;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use e2e::harness::clients::Client::{Helm, Kubectl};
-use e2e::manifests::deploy;
+use e2e::manifests::{deploy, documents};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy");
@@ -39,10 +41,37 @@ fn by_name(objects: Vec<Value>) -> Result<Objects> {
 
 /// Renders the chart. Each value is in `--set` syntax.
 fn helm(values: &[&str]) -> Result<Objects> {
+    // Most tests compare with the default values.
+    static DEFAULTS: LazyLock<Result<Objects>> = LazyLock::new(|| helm_template(&[]));
+    if !values.is_empty() {
+        return helm_template(values);
+    }
+    DEFAULTS
+        .as_ref()
+        .cloned()
+        .map_err(|error| anyhow!("{error:#}"))
+}
+
+fn helm_template(values: &[&str]) -> Result<Objects> {
     let home = tempfile::tempdir()?;
     let mut arguments = vec!["template", "culvert", CHART, "--namespace", "istio-system"];
     arguments.extend(values.iter().flat_map(|value| ["--set", value]));
-    by_name(Helm.objects(home.path(), &arguments)?)
+    by_name(parse_cached(&Helm.run(home.path(), &arguments)?)?)
+}
+
+/// Parses each distinct document once. Parsing takes longer than rendering, and most values change only one document.
+fn parse_cached(manifest: &str) -> Result<Vec<Value>> {
+    static PARSED: Mutex<BTreeMap<String, Vec<Value>>> = Mutex::new(BTreeMap::new());
+
+    let mut parsed = PARSED.lock();
+    let mut objects = Vec::new();
+    for text in manifest.split_inclusive("\n---\n") {
+        if !parsed.contains_key(text) {
+            parsed.insert(text.to_owned(), documents(text)?);
+        }
+        objects.extend_from_slice(&parsed[text]);
+    }
+    Ok(objects)
 }
 
 fn kustomized(dir: &Path) -> Result<Objects> {
@@ -570,7 +599,7 @@ fn crds_can_be_omitted_and_mesh_config_can_be_set() -> Result<()> {
         ["ConfigMap istio-system/istio "]
     );
     let mesh = with["ConfigMap istio-system/istio"]["data"]["mesh"].as_str();
-    let mesh = e2e::manifests::documents(mesh.context("no mesh")?)?;
+    let mesh = documents(mesh.context("no mesh")?)?;
     assert_eq!(
         mesh,
         [json!({
@@ -751,7 +780,7 @@ fn linkerd_support_adds_the_same_objects_with_helm_and_kustomize_and_nothing_whe
 
     // Each of Linkerd's names leads to a headless Service with only the port that sidecars dial.
     let takeover = std::fs::read_to_string(format!("{DEPLOY}/linkerd/takeover.yaml"))?;
-    let takeover = by_name(e2e::manifests::documents(&takeover)?)?;
+    let takeover = by_name(documents(&takeover)?)?;
     for (name, port) in [
         ("identity-headless", 8080),
         ("dst-headless", 8086),
