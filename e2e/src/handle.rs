@@ -36,6 +36,7 @@ use crate::host::environment::Environment;
 use crate::lab::LabEvent;
 use crate::lab::container::BinaryPaths;
 use crate::lab::ipam::IpamOptions;
+use crate::logs;
 use crate::state::{DiskMode, StateDir};
 use crate::topology::{Layout, Node};
 
@@ -198,6 +199,7 @@ impl Lab {
                 Ok(LabEvent::Ready) => {
                     let state = lab.handle.state.clone();
                     lab.handle.state = state.seen_from_host(&lab.handle.state.read_record()?);
+                    logs::print_on_failure(lab.handle.state.logs());
                     return Ok(lab);
                 }
                 Ok(LabEvent::Failed { error }) => bail!("{error}"),
@@ -290,7 +292,8 @@ pub fn ztunnels_with(variables: &[(&str, &str)]) -> String {
     pods.join("\n---\n")
 }
 
-/// Retries `attempt` until it succeeds. After `timeout`, returns its last error.
+/// Retries `attempt` until it succeeds. After `timeout`, returns its last error, and prints the logs of the
+/// lab that this thread uses.
 pub fn eventually<T>(
     expected: &str,
     timeout: Duration,
@@ -301,6 +304,7 @@ pub fn eventually<T>(
         match attempt() {
             Ok(value) => return Ok(value),
             Err(error) if Instant::now() >= deadline => {
+                logs::print_lab_logs();
                 return Err(error)
                     .with_context(|| format!("timed out after {timeout:?}, expected: {expected}"));
             }
@@ -399,7 +403,10 @@ impl SharedLab {
             .lab
             .get_or_init(|| self.start().map_err(|error| format!("{error:#}")));
         match started {
-            Ok(lab) => lab,
+            Ok(lab) => {
+                logs::print_on_failure(lab.state().logs());
+                lab
+            }
             Err(reason) => panic!("the lab of these tests could not be started: {reason}"),
         }
     }
@@ -432,8 +439,19 @@ impl SharedLab {
             disks: self.disks,
             api_server: self.api_server,
         };
-        let lab = Lab::start_with(&environment, &options, self.variant, |_progress| {})?;
+        let lab = Lab::start_with(&environment, &options, self.variant, |_progress| {});
+        let lab = lab.inspect_err(|_| print_logs_of_failed_start(&environment, &options.name))?;
         lab.wait_for_ready_pods()?;
         Ok(lab)
+    }
+}
+
+/// A lab that fails to start leaves its files behind.
+fn print_logs_of_failed_start(environment: &Environment, name: &str) {
+    let state = environment
+        .state_root()
+        .and_then(|root| StateDir::for_lab(&root, name));
+    if let Ok(state) = state {
+        eprint!("{}", logs::excerpts(&state.logs()));
     }
 }

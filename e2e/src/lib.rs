@@ -18,6 +18,7 @@
 //! - `isolation`: namespaces and capabilities of the lab's processes
 //! - [`manifests`]: the lab's objects, and those of `deploy/base`
 //! - [`kubernetes`]: a real API server without nodes, and service account tokens
+//! - [`logs`]: log excerpts for a failing test
 //! - [`state`], [`topology`]: the state directory; nodes and addresses
 //! - [`host`], [`output`]: environment variables, binaries and ports; tables for the terminal
 
@@ -29,6 +30,7 @@ pub mod host;
 mod isolation;
 pub mod kubernetes;
 pub mod lab;
+pub mod logs;
 pub mod manifests;
 pub mod network;
 pub mod output;

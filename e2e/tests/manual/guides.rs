@@ -16,6 +16,7 @@ use anyhow::{Context as _, Result, ensure};
 use e2e::handle::{HANG_TIMEOUT, Lab, SharedLab, StartOptions, eventually};
 use e2e::host::environment::Environment;
 use e2e::lab::ipam::IpamOptions;
+use e2e::logs;
 use e2e::state::DiskMode;
 use e2e::topology::{IpamMode, Layout};
 use serde_json::{Value, json};
@@ -46,6 +47,9 @@ const IPAM: &str = "guides/ipam.md";
 /// Guides that another suite runs, with its file.
 const RUN_ELSEWHERE: [(&str, &str); 1] =
     [("guides/migrating-from-istio.md", "e2e/tests/istio/mod.rs")];
+
+/// The exit status of `timeout` when it has ended its command.
+const TIMED_OUT: i32 = 124;
 
 /// Makes `e2e` and `ambient --lab` address the test's lab. With an alias, `$!` is the ID of the `e2e` process.
 const PRELUDE: &str = r#"shopt -s expand_aliases
@@ -140,6 +144,14 @@ fn run_page(lab: &Lab, page: &str, inspect: fn(&Lab) -> Result<()>) -> Result<()
                 Ok(())
             }),
         };
+        if result.is_err() {
+            // A page writes the logs of the programs that it starts itself, such as a machine's ztunnel.
+            eprint!(
+                "{}{}",
+                logs::excerpts(&lab.state().logs()),
+                logs::excerpts(directory)
+            );
+        }
         result.with_context(|| format!("{}:\n{}", block.location, block.text))?;
     }
     Ok(())
@@ -154,6 +166,10 @@ fn run_script(lab: &Lab, directory: &Path, script: &str) -> Result<String> {
         .envs([("E2E", E2E), ("LAB", lab.name())])
         .env("AMBIENT", program("ambient"))
         .output()?;
+    ensure!(
+        output.status.code() != Some(TIMED_OUT),
+        "a command hung; those before it printed {output:?}"
+    );
     ensure!(output.status.success(), "{output:?}");
     Ok(String::from_utf8_lossy(&output.stdout).replace('\r', ""))
 }
