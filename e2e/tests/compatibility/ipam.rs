@@ -7,7 +7,7 @@ use std::io::{Seek as _, Write as _};
 use std::net::TcpStream;
 use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
@@ -18,7 +18,7 @@ use tempfile::TempDir;
 
 use crate::compatibility::golden::{self, Names, TIMEOUT};
 use crate::compatibility::lab::{Response, exchange, http_request};
-use crate::compatibility::{metrics, programs};
+use crate::compatibility::{cli_json, metrics, programs};
 
 #[test]
 fn the_agent_keeps_its_rest_api() -> Result<()> {
@@ -111,6 +111,27 @@ fn the_plugin_keeps_its_configuration_and_results() -> Result<()> {
     }
 
     golden::check("ipam-cni", &names);
+    Ok(())
+}
+
+#[test]
+fn ambient_ipam_status_keeps_its_json_keys() -> Result<()> {
+    let agent = Agent::start()?;
+    let package = Path::new(env!("CARGO_MANIFEST_DIR"));
+
+    let mut command = programs::command("PATH=/usr/bin:/bin ambient ipam status -o json");
+    command.env("KUBECTL", package.join("tests/compatibility/kubectl"));
+    command.env(
+        "OBJECTS",
+        package.join("../crates/ipam-core/tests/fixtures/v2"),
+    );
+
+    let mut names = Names::default();
+    agent
+        .node
+        .enter(|| cli_json::add_output(&mut names, "ipam status", command))??;
+
+    golden::check("ipam-status", &names);
     Ok(())
 }
 

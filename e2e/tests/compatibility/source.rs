@@ -101,8 +101,17 @@ fn check_groups(file: &str, groups: impl Iterator<Item = BTreeSet<String>>) {
 
 /// The Rust files below `directory`, without tests and comments.
 fn read(directory: &Path) -> Vec<String> {
-    const SKIPPED: [&str; 8] = [
-        "benches", "e2e", "examples", "fuzz", "fuzzing", "target", "testing", "tests",
+    const SKIPPED: [&str; 10] = [
+        "benches",
+        "e2e",
+        "examples",
+        "format_v1",
+        "format_v2",
+        "fuzz",
+        "fuzzing",
+        "target",
+        "testing",
+        "tests",
     ];
     let mut files = Vec::new();
     for entry in std::fs::read_dir(directory).unwrap() {
