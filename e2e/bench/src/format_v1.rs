@@ -7,7 +7,7 @@ use super::data_path::results::Results;
 use super::instructions::InstructionCounts;
 
 /// Asserts that every value of `stored` is at the same path in `read`, which may have more fields.
-fn assert_kept(stored: &Value, read: &Value, path: &str) {
+pub(super) fn assert_kept(stored: &Value, read: &Value, path: &str) {
     match (stored, read) {
         (Value::Object(fields), Value::Object(_)) => {
             for (name, value) in fields {

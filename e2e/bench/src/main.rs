@@ -17,6 +17,8 @@ mod envoy;
 mod files;
 #[cfg(test)]
 mod format_v1;
+#[cfg(test)]
+mod format_v2;
 
 use std::process::ExitCode;
 

@@ -13,6 +13,7 @@ mod crds;
 mod deploy;
 mod fixture;
 mod format_v1;
+mod format_v2;
 mod helm;
 mod ingress;
 mod kind_suite;
