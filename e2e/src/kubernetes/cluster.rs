@@ -16,6 +16,7 @@ use super::fault_proxy::FaultProxy;
 use super::pool::{self, Baseline, PooledServer};
 use super::server::{AUDIT_LOG, ISSUER, Server, ServerOptions};
 use crate::host::environment::Environment;
+use crate::logs;
 
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -224,21 +225,6 @@ impl Cluster {
         self.server.pid()
     }
 
-    /// Gives the API server three times the CPU share of other processes, if this process may. It aborts a write after
-    /// 34 s, and compiling or evaluating admission policies takes that long on an overloaded machine.
-    pub fn raise_priority(&self) {
-        let tasks = self
-            .pid()
-            .and_then(|pid| std::fs::read_dir(format!("/proc/{pid}/task")).ok());
-        // The priority is per thread, and new threads inherit it.
-        for task in tasks.into_iter().flatten().flatten() {
-            let id = task.file_name().to_string_lossy().parse().ok();
-            if let Some(thread) = id.and_then(rustix::process::Pid::from_raw) {
-                let _needs_root = rustix::process::setpriority_process(Some(thread), -5);
-            }
-        }
-    }
-
     /// A directory for the test's own files.
     pub fn dir(&self) -> &Path {
         self.dir.path()
@@ -296,6 +282,16 @@ impl Cluster {
 async fn launch(dir: &Path, options: ServerOptions) -> Result<Server> {
     let bin_dir = crate::host::tools::servers(&Environment::from_process())?;
     Server::start(&bin_dir, dir, options).await
+}
+
+/// The test harness shows the logs only if the test has failed. Only tests use the pool.
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        if self.server.baseline.is_some() {
+            eprint!("{}", logs::excerpts(&self.server.options.log_dir));
+            eprint!("{}", logs::excerpts(self.dir.path()));
+        }
+    }
 }
 
 impl std::ops::Deref for Cluster {

@@ -14,6 +14,12 @@ use crate::host::loopback::{free_port, get, post};
 
 /// Startup takes a few seconds, but 30 s on two busy CPUs.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
+/// The nice value of etcd and the API server: nine times the CPU share of another process.
+///
+/// The API server aborts a write after 34 s, and no setting changes that. Writing an admission policy of `deploy/base`
+/// takes up to 0.6 s of CPU time, which an equal share does not provide in time while several labs are under load.
+const SERVER_PRIORITY: i32 = -10;
+
 /// The token issuer, and the audience of tokens for the API server itself.
 pub(super) const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 
@@ -100,7 +106,7 @@ impl Server {
             // Nothing here outlives the test.
             .env("ETCD_UNSAFE_NO_FSYNC", "true");
         let log = log_path(&options, "etcd");
-        let mut store = spawn(store, &log)?;
+        let mut store = spawn_with_priority(store, &log)?;
         let deadline = Instant::now() + READY_TIMEOUT;
         while !get(etcd, "/health")
             .await
@@ -286,11 +292,25 @@ fn spawn_api_server(
             // This plugin requires the `default` service account, which nothing creates here.
             "--disable-admission-plugins=ServiceAccount",
         ]);
-    spawn(api, &log_path(options, API_SERVER))
+    spawn_with_priority(api, &log_path(options, API_SERVER))
 }
 
 fn log_path(options: &ServerOptions, binary: &str) -> PathBuf {
     options.log_dir.join(format!("{binary}.log"))
+}
+
+/// Like [`spawn`], at [`SERVER_PRIORITY`] if this process may raise priorities.
+fn spawn_with_priority(command: Command, log: &Path) -> Result<Process> {
+    // The priority is per thread. The child and all its threads inherit that of the thread that starts it.
+    std::thread::scope(|scope| {
+        let spawner = scope.spawn(|| {
+            let _needs_root = rustix::process::setpriority_process(None, SERVER_PRIORITY);
+            spawn(command, log)
+        });
+        spawner
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
 }
 
 fn spawn(mut command: Command, log: &Path) -> Result<Process> {

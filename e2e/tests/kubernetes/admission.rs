@@ -112,7 +112,6 @@ pub(super) async fn cluster_with_crds() -> Result<Cluster> {
 
 /// Installs the admission policies, and waits until the server enforces each.
 async fn install_policies(cluster: &Cluster) -> Result<()> {
-    cluster.raise_priority();
     let files = deploy::files()?.into_iter();
     let policies = files.filter(|(name, _)| name == "admission.yaml");
     for policy in policies.flat_map(|(_, objects)| objects) {

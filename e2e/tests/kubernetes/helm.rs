@@ -14,7 +14,6 @@ const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/chart");
 
 /// Runs Helm against the cluster and returns its output.
 fn helm(cluster: &Cluster, arguments: &[&str]) -> Result<String> {
-    cluster.raise_priority();
     let kubeconfig = cluster.kubeconfig();
     let kubeconfig = kubeconfig.to_str().context("the path is not UTF-8")?;
     let target = ["--namespace", "istio-system", "--kubeconfig", kubeconfig];
