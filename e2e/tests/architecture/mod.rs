@@ -376,6 +376,28 @@ fn only_the_wasm_feature_compiles_the_engine_and_the_fetcher() {
     }
 }
 
+/// Cargo does not discover the lab's suites, so one that is not declared would never run.
+#[test]
+fn every_lab_suite_belongs_to_a_test_program() {
+    let modules = include_str!("../main.rs");
+    let manifest = include_str!("../../Cargo.toml");
+
+    for entry in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests")).unwrap() {
+        let path = entry.unwrap().path();
+        let name = path.file_stem().unwrap().to_str().unwrap();
+        if ["fixtures", "main"].contains(&name) {
+            continue;
+        }
+
+        let is_module = modules.contains(&format!("\nmod {name};\n"));
+        let is_program = manifest.contains(&format!("[[test]]\nname = \"{name}\"\n"));
+        assert!(
+            is_module || is_program,
+            "add `mod {name};` to e2e/tests/main.rs"
+        );
+    }
+}
+
 #[test]
 fn only_capture_contains_unsafe_code() {
     let mut found = Vec::new();
