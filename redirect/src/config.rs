@@ -13,7 +13,7 @@ use ops::env_vars::{ConfigError, Reader, parse_duration};
 use ops::logging::LogConfig;
 
 pub use self::variables::COMMAND_LINE;
-use crate::agent::enroll::{EnrolmentSettings, LinkerdAnnotations, Selector};
+use crate::agent::enroll::{EnablementSelector, EnrolmentSettings, LinkerdAnnotations};
 use crate::cni::install;
 use crate::cni::install::conflist;
 use crate::cni::install::conflist::{DesiredConfig, InstallMode};
@@ -202,30 +202,8 @@ fn parse_seconds(text: &str) -> Result<Duration, String> {
         .or_else(|_| parse_duration(text))
 }
 
-fn parse_selectors(yaml: &str) -> Result<Vec<Selector>, String> {
-    let selectors: Vec<Selector> =
-        serde_saphyr::from_str(yaml).map_err(|cause| cause.to_string())?;
-    for (index, selector) in selectors.iter().enumerate() {
-        for requirement in selector
-            .pod_selector
-            .match_expressions
-            .iter()
-            .chain(&selector.namespace_selector.match_expressions)
-        {
-            use crate::agent::enroll::Operator;
-            let needs_values = matches!(requirement.operator, Operator::In | Operator::NotIn);
-            if needs_values == requirement.values.is_empty() {
-                let key = &requirement.key;
-                return Err(format!(
-                    "entry {}: key {key}: {:?} with {} values",
-                    index + 1,
-                    requirement.operator,
-                    requirement.values.len()
-                ));
-            }
-        }
-    }
-    Ok(selectors)
+fn parse_selectors(yaml: &str) -> Result<Vec<EnablementSelector>, String> {
+    serde_saphyr::from_str(yaml).map_err(|cause| cause.to_string())
 }
 
 #[cfg(test)]
@@ -348,6 +326,6 @@ mod tests {
         let error = config(&["--enablement-selector", yaml])
             .unwrap_err()
             .to_string();
-        assert!(error.contains("key mesh"), "{error}");
+        assert!(error.contains("requirement for \"mesh\""), "{error}");
     }
 }

@@ -1,8 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Node IPAM: a LoadBalancer Service is given the addresses of the nodes.
 
+use kinds::labels::{Selector, SelectorError};
+
 use crate::Family;
-use crate::resource::{LabelSelector, Node, SelectorError};
+use crate::resource::Node;
 use crate::service::{
     Condition, EndpointNodes, LoadBalancerStatus, Service, ServiceStatus, parse_address,
 };
@@ -54,7 +56,7 @@ fn ingress<'a>(
 ) -> Result<LoadBalancerStatus, SelectorError> {
     let selector = match service.metadata.annotations.get(MATCH_NODE_LABELS) {
         Some(text) => text.parse()?,
-        None => LabelSelector::default(),
+        None => Selector::default(),
     };
     let selected = nodes.filter(|node| {
         is_eligible(node)

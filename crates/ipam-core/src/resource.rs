@@ -10,7 +10,6 @@ mod eni;
 mod fields;
 mod kubernetes;
 mod pod_pool;
-mod selector;
 
 pub use block::Block;
 pub use cilium_node::*;
@@ -18,7 +17,6 @@ pub use eni::*;
 pub use fields::{is_default, unknown_fields};
 pub use kubernetes::*;
 pub use pod_pool::*;
-pub use selector::{LabelSelector, Requirement, SelectorError, is_subdomain};
 
 /// The pool of pods that name none, unless the agent has another default.
 pub const DEFAULT_POOL: &str = "default";
@@ -30,3 +28,8 @@ pub const DRAINING_ANNOTATION: &str = "culvert.io/ipam-draining-blocks";
 pub const IGNORE_ANNOTATION: &str = "ipam.cilium.io/ignore";
 /// On a CiliumPodIPPool: `true` keeps the source addresses of its pods.
 pub const SKIP_MASQUERADE_ANNOTATION: &str = "ipam.cilium.io/skip-masquerade";
+
+/// Whether the text is a DNS subdomain (RFC 1123), as the names of most objects must be.
+pub fn is_subdomain(text: &str) -> bool {
+    kinds::check_subdomain(text).is_ok()
+}

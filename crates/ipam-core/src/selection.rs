@@ -4,10 +4,12 @@
 
 use std::collections::BTreeMap;
 
+use kinds::LabelSelector;
+use kinds::labels::Selector;
+
 use crate::Family;
 use crate::resource::{
-    CiliumPodIPPool, LabelSelector, Metadata, Namespace, Pod, SKIP_MASQUERADE_ANNOTATION,
-    is_subdomain,
+    CiliumPodIPPool, Metadata, Namespace, Pod, SKIP_MASQUERADE_ANNOTATION, is_subdomain,
 };
 
 /// On a pod or namespace: the pool of both families.
@@ -80,16 +82,7 @@ pub struct Pools(BTreeMap<String, CiliumPodIPPool>);
 
 impl Pools {
     /// Adds or replaces a pool. If one of its selectors is invalid, only annotations select it.
-    pub fn insert(&mut self, mut pool: CiliumPodIPPool) {
-        let spec = &mut pool.spec;
-        if spec
-            .pod_selector
-            .iter()
-            .chain(&spec.namespace_selector)
-            .any(|selector| selector.validate().is_err())
-        {
-            (spec.pod_selector, spec.namespace_selector) = (None, None);
-        }
+    pub fn insert(&mut self, pool: CiliumPodIPPool) {
         self.0.insert(pool.metadata.name.clone(), pool);
     }
 
@@ -148,7 +141,8 @@ impl Pools {
         labels.insert("io.kubernetes.pod.namespace".into(), namespace_name.into());
         labels.insert("io.kubernetes.pod.name".into(), pod_name.into());
         let matches = |selector: &Option<LabelSelector>, labels| {
-            selector.as_ref().is_none_or(|set| set.matches(labels))
+            let selector = selector.as_ref().map(Selector::parse);
+            selector.is_none_or(|parsed| parsed.is_ok_and(|selector| selector.matches(labels)))
         };
         let matching = self.0.iter().filter(|(_, CiliumPodIPPool { spec, .. })| {
             spec.family(family).is_some()

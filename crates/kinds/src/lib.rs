@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `kubernetes`, `secret`, `gateway_api`, `istio`, `cilium` | the API types, all exported from the crate root |
 //! | [`linkerd`] | Linkerd's API types and annotations |
+//! | [`labels`] | label selectors: validation and matching |
 //! | `open_enum`, `defect` | how those types keep unknown values, and record what was dropped |
 //! | `object`, `packed` | the table of kinds, keys, and an object of any kind, typed or compact |
 //! | `event`, [`problem`], `status_patch` | what a source publishes, and what a controller writes back |
@@ -24,6 +25,7 @@ mod event;
 mod gateway_api;
 mod istio;
 mod kubernetes;
+pub mod labels;
 pub mod linkerd;
 mod object;
 mod open_enum;

@@ -4,6 +4,7 @@
 //! An invalid authorization or authentication admits no client. An invalid Server denies everything that it may select.
 
 use kinds::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use kinds::labels::Selector;
 use kinds::linkerd as api;
 use kinds::{Kind, Object, ParentReference};
 
@@ -13,7 +14,7 @@ use crate::inbound::{
     Rules,
 };
 use crate::problem::{Problem, Problems};
-use crate::selector::{Labels, Selector};
+use crate::selector::{self, Labels};
 use crate::settings::{DefaultPolicy, Settings};
 
 const POLICY: &str = Reference::POLICY_GROUP;
@@ -207,7 +208,7 @@ fn server(
             "spec.externalWorkloadSelector",
         ),
     ]
-    .map(|(selector, at)| Some(Selector::parse(selector.as_ref()?, at, problems)));
+    .map(|(selector, at)| Some(selector::parse(selector.as_ref()?, at, problems)));
     if pods.is_some() == external_workloads.is_some() {
         problems.add(
             "spec",
@@ -364,7 +365,7 @@ fn server_authorization(
         problems.add("spec.server", "must have exactly one of name and selector");
     }
     let selector =
-        selector.map(|selector| Selector::parse(selector, "spec.server.selector", problems));
+        selector.map(|selector| selector::parse(selector, "spec.server.selector", problems));
     ServerAuthorization {
         server: name.clone(),
         selector: selector.unwrap_or_default(),

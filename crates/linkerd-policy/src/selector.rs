@@ -1,64 +1,29 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Label selectors.
+//! The label selectors of Linkerd's policy resources.
 
 use std::collections::BTreeMap;
 
 use kinds::LabelSelector;
+use kinds::labels::{Requirement, Selector};
 
 use crate::problem::Problems;
 
 /// The labels of an object.
 pub(crate) type Labels = BTreeMap<String, String>;
 
-/// A validated label selector. The default selects everything.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Selector(Vec<Requirement>);
+/// Reports invalid expressions and omits them. The result then selects everything that may have been meant, so the caller
+/// may use it only to deny.
+pub(crate) fn parse(selector: &LabelSelector, at: &str, problems: &mut Problems) -> Selector {
+    let labels = selector.match_labels.iter().flatten();
+    let labels = labels.map(|(key, value)| Requirement::equals(key, value));
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Requirement {
-    key: String,
-    /// `None` for any value.
-    values: Option<Vec<String>>,
-    negated: bool,
-}
+    let expressions = selector.match_expressions.iter().flatten().enumerate();
+    let expressions = expressions.filter_map(|(index, expression)| {
+        let field = format!("{at}.matchExpressions[{index}]");
+        Requirement::from_expression(expression)
+            .map_err(|error| problems.add(field, error.to_string()))
+            .ok()
+    });
 
-impl Selector {
-    /// Reports and omits invalid expressions, so the result may select more than was meant.
-    pub(crate) fn parse(selector: &LabelSelector, at: &str, problems: &mut Problems) -> Self {
-        let labels = selector.match_labels.iter().flatten();
-        let labels = labels.map(|(key, value)| Requirement {
-            key: key.clone(),
-            values: Some(vec![value.clone()]),
-            negated: false,
-        });
-        let mut requirements: Vec<_> = labels.collect();
-        for (index, expression) in selector.match_expressions.iter().flatten().enumerate() {
-            let operator = expression.operator.as_str();
-            let values = match (operator, expression.values.as_deref()) {
-                ("In" | "NotIn", Some(values)) => Some(values.to_vec()),
-                ("Exists" | "DoesNotExist", None | Some([])) => None,
-                _ => {
-                    let reason =
-                        "must be In or NotIn with values, or Exists or DoesNotExist without";
-                    problems.add(format!("{at}.matchExpressions[{index}]"), reason);
-                    continue;
-                }
-            };
-            requirements.push(Requirement {
-                key: expression.key.clone(),
-                values,
-                negated: matches!(operator, "NotIn" | "DoesNotExist"),
-            });
-        }
-        Self(requirements)
-    }
-
-    pub(crate) fn matches(&self, labels: &Labels) -> bool {
-        self.0.iter().all(|requirement| {
-            let values = requirement.values.as_ref();
-            let value = labels.get(&requirement.key);
-            value.is_some_and(|value| values.is_none_or(|values| values.contains(value)))
-                != requirement.negated
-        })
-    }
+    labels.chain(expressions).collect()
 }

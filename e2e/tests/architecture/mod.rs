@@ -35,7 +35,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
         "ipam-core ipam-eni cni-plugin nftables cluster kinds capture ops",
     ),
     ("ipam-eni", "ipam-core"),
-    ("ipam-core", ""),
+    ("ipam-core", "kinds"),
     (
         "ambient",
         "ipam-core linkerd-inject linkerd-policy multicluster model cluster kinds ops",

@@ -5,7 +5,9 @@
 use std::collections::BTreeMap;
 
 use cluster::RequestError;
-use ipam_core::resource::{LabelSelector, Metadata, Node, unknown_fields};
+use ipam_core::resource::{Metadata, Node, unknown_fields};
+use kinds::LabelSelector;
+use kinds::labels::Selector;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tracing::{info, warn};
@@ -91,9 +93,8 @@ fn defaults_for(object: &Value, node: &Node) -> Result<BTreeMap<String, String>,
     let Some(selector) = config.spec.node_selector else {
         return Ok(BTreeMap::new());
     };
-    selector
-        .validate()
-        .map_err(|error| format!("spec.nodeSelector: {error}"))?;
+    let selector =
+        Selector::parse(&selector).map_err(|error| format!("spec.nodeSelector: {error}"))?;
     Ok(if selector.matches(&node.metadata.labels) {
         config.spec.defaults
     } else {

@@ -94,7 +94,7 @@ impl Plan {
             plan.needs_endpoints |= service.is_local();
             let is_candidate = node
                 .labels
-                .is_some_and(|labels| policy.spec.node_selector.matches(labels))
+                .is_some_and(|labels| policy.nodes.matches(labels))
                 && node.endpoints.can_serve(service, node.name);
             for interface in node
                 .interfaces
@@ -130,7 +130,7 @@ fn select<'a>(policies: &'a [Policy], service: &'a Service) -> Vec<Selected<'a>>
     let labels = service.selector_labels();
     for policy in policies
         .iter()
-        .filter(|policy| policy.spec.service_selector.matches(&labels))
+        .filter(|policy| policy.services.matches(&labels))
     {
         let assigned = service
             .ingress_ips()

@@ -4,8 +4,10 @@
 use std::collections::BTreeMap;
 
 use ipam_core::Checked;
-use ipam_core::resource::{LabelSelector, Metadata};
+use ipam_core::resource::Metadata;
 use ipam_core::service::{Condition, ConditionStatus};
+use kinds::LabelSelector;
+use kinds::labels::Selector;
 use regex::bytes::{Regex, RegexBuilder};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -32,8 +34,8 @@ struct CiliumL2AnnouncementPolicy {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct PolicySpec {
-    pub(super) service_selector: LabelSelector,
-    pub(super) node_selector: LabelSelector,
+    service_selector: LabelSelector,
+    node_selector: LabelSelector,
     interfaces: Vec<String>,
     #[serde(rename = "externalIPs")]
     pub(super) external_ips: bool,
@@ -45,6 +47,8 @@ pub(super) struct PolicySpec {
 #[derive(Debug, Clone)]
 pub(super) struct Policy {
     pub(super) spec: PolicySpec,
+    pub(super) services: Selector,
+    pub(super) nodes: Selector,
     interfaces: Vec<Regex>,
 }
 
@@ -58,15 +62,17 @@ impl Policy {
         if !checked.errors.is_empty() {
             errors.insert(INVALID_POLICY, checked.errors.join("; "));
         }
-        if let Err(error) = spec.service_selector.validate() {
+
+        let services = Selector::parse(&spec.service_selector).inspect_err(|error| {
             errors.insert(
                 BAD_SERVICE_SELECTOR,
                 format!("spec.serviceSelector: {error}"),
             );
-        }
-        if let Err(error) = spec.node_selector.validate() {
+        });
+        let nodes = Selector::parse(&spec.node_selector).inspect_err(|error| {
             errors.insert(BAD_NODE_SELECTOR, format!("spec.nodeSelector: {error}"));
-        }
+        });
+
         let mut interfaces = Vec::new();
         for (index, text) in spec.interfaces.iter().enumerate() {
             match RegexBuilder::new(text)
@@ -83,10 +89,15 @@ impl Policy {
                 }
             }
         }
-        if errors.is_empty() {
-            Ok(Self { spec, interfaces })
-        } else {
-            Err(errors)
+
+        match (services, nodes) {
+            (Ok(services), Ok(nodes)) if errors.is_empty() => Ok(Self {
+                spec,
+                services,
+                nodes,
+                interfaces,
+            }),
+            _ => Err(errors),
         }
     }
 

@@ -263,6 +263,18 @@ pathNormalization: {normalization: SOME}";
 }
 
 #[tokio::test]
+async fn an_invalid_discovery_selector_selects_no_namespace_at_startup() {
+    for selectors in [
+        "[{matchExpressions: [{key: mesh, operator: NotIn, values: []}]}]",
+        "[{matchLabels: mesh}]",
+    ] {
+        let mesh = format!("discoverySelectors: {selectors}");
+        let fixture = Fixture::start(&[SHOP, &config_map("istio", &mesh)]).await;
+        assert!(!fixture.index.discovers("shop"), "{selectors}");
+    }
+}
+
+#[tokio::test]
 async fn a_namespace_enters_and_leaves_the_mesh_with_its_labels_and_with_the_selectors() {
     let selecting = |mesh| format!("discoverySelectors: [{{matchLabels: {{mesh: {mesh}}}}}]");
     let all = Fixture::start(&[SHOP]).await.resources;

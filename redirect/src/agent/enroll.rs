@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use cluster::kinds::labels::{Requirement, Selector};
 use cluster::kinds::linkerd::annotations::{INJECT, requests_mesh};
 use serde::Deserialize;
 
@@ -63,7 +64,7 @@ pub(crate) enum ExclusionReason {
 /// Which pods are in the mesh.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct EnrolmentSettings {
-    pub selectors: Vec<Selector>,
+    pub selectors: Vec<EnablementSelector>,
     pub excluded_namespaces: Vec<String>,
     pub linkerd: LinkerdAnnotations,
 }
@@ -78,24 +79,18 @@ pub(crate) enum LinkerdAnnotations {
 
 impl Default for EnrolmentSettings {
     fn default() -> Self {
-        let mode = |operator, values: &[&str]| Requirement {
-            key: MODE_LABEL.into(),
-            operator,
-            values: values.iter().map(|&value| value.to_owned()).collect(),
-        };
-        let ambient = |requirement| LabelSelector {
-            match_labels: Labels::new(),
-            match_expressions: vec![requirement],
-        };
+        let ambient = Selector::from_iter([Requirement::equals(MODE_LABEL, "ambient")]);
+        let not_opted_out = Selector::from_iter([Requirement::differs(MODE_LABEL, "none")]);
+
         Self {
             selectors: vec![
-                Selector {
-                    pod_selector: ambient(mode(Operator::In, &["ambient"])),
-                    namespace_selector: LabelSelector::default(),
+                EnablementSelector {
+                    pod_selector: ambient.clone(),
+                    namespace_selector: Selector::default(),
                 },
-                Selector {
-                    pod_selector: ambient(mode(Operator::NotIn, &["none"])),
-                    namespace_selector: ambient(mode(Operator::In, &["ambient"])),
+                EnablementSelector {
+                    pod_selector: not_opted_out,
+                    namespace_selector: ambient,
                 },
             ],
             excluded_namespaces: vec!["kube-system".into()],
@@ -107,33 +102,9 @@ impl Default for EnrolmentSettings {
 /// Both parts must match; an empty part matches everything.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct Selector {
-    pub pod_selector: LabelSelector,
-    pub namespace_selector: LabelSelector,
-}
-
-/// A Kubernetes label selector: all of it must match.
-#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub(crate) struct LabelSelector {
-    pub match_labels: Labels,
-    pub match_expressions: Vec<Requirement>,
-}
-
-#[derive(Debug, Clone, PartialEq, Deserialize)]
-pub(crate) struct Requirement {
-    pub key: String,
-    pub operator: Operator,
-    #[serde(default)]
-    pub values: Vec<String>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-pub(crate) enum Operator {
-    In,
-    NotIn,
-    Exists,
-    DoesNotExist,
+pub(crate) struct EnablementSelector {
+    pub pod_selector: Selector,
+    pub namespace_selector: Selector,
 }
 
 /// Hard exclusions first: no label overrides them.
@@ -179,32 +150,6 @@ fn is_injected(input: EnrolmentInput<'_>) -> bool {
         .get(MODE_LABEL)
         .is_none_or(|mode| mode != "none")
         && requests_mesh(own, input.namespace_inject)
-}
-
-impl LabelSelector {
-    pub(crate) fn matches(&self, labels: &Labels) -> bool {
-        self.match_labels
-            .iter()
-            .all(|(key, value)| labels.get(key) == Some(value))
-            && self
-                .match_expressions
-                .iter()
-                .all(|requirement| requirement.matches(labels))
-    }
-}
-
-impl Requirement {
-    fn matches(&self, labels: &Labels) -> bool {
-        let value = labels.get(&self.key);
-        let listed = value.is_some_and(|value| self.values.contains(value));
-        match self.operator {
-            Operator::In => listed,
-            // As in Kubernetes, an absent label is in no list.
-            Operator::NotIn => !listed,
-            Operator::Exists => value.is_some(),
-            Operator::DoesNotExist => value.is_none(),
-        }
-    }
 }
 
 #[cfg(test)]
@@ -377,7 +322,7 @@ mod tests {
 
     #[test]
     fn configured_selectors_replace_the_label() {
-        let selector: Selector = serde_json::from_str(
+        let selector: EnablementSelector = serde_json::from_str(
             r#"{"podSelector": {"matchLabels": {"mesh": "yes"}, "matchExpressions": [
                 {"key": "legacy", "operator": "DoesNotExist"}, {"key": "app", "operator": "Exists"}]}}"#,
         )

@@ -4,14 +4,20 @@
 //! node.
 //!
 //! The decision depends on whether the agent's DaemonSet still exists, in a namespace that is not being deleted, and
-//! selects the node. [`ExitAction::from_response`] and [`selects`] are pure.
+//! selects the node. [`ExitAction::from_response`] and [`selects`] do no I/O.
 
 use std::time::Duration;
 
+use cluster::k8s_openapi::api::core::v1::{NodeSelector, NodeSelectorRequirement};
+use cluster::kinds::LabelSelectorRequirement;
+use cluster::kinds::labels::Requirement;
 use cluster::{Client, RequestError};
 use http::Request;
+use serde::Deserialize as _;
 use serde_json::Value;
 use tracing::warn;
+
+use super::enroll::Labels;
 
 /// Node annotation. `true` means that an agent of another DaemonSet takes over.
 const HANDOVER_ANNOTATION: &str = "culvert.io/agent-handover";
@@ -72,49 +78,63 @@ impl ExitAction {
     }
 }
 
-/// Whether a DaemonSet's node selector and required node affinity match a node. Unknown operators count as a match.
+/// Whether a DaemonSet's node selector and required node affinity match a node. What cannot be evaluated counts as a
+/// match, so that the plugin stays and no pod starts uncaptured.
 fn selects(daemon_set: &Value, node: &Value) -> bool {
     let pod = &daemon_set["spec"]["template"]["spec"];
-    let labels = &node["metadata"]["labels"];
-    let selector = pod["nodeSelector"].as_object();
-    let mut selector = selector.into_iter().flatten();
-    if !selector.all(|(key, value)| labels[key] == *value) {
+    let labels = Labels::deserialize(&node["metadata"]["labels"]).unwrap_or_default();
+    let required_labels = Labels::deserialize(&pod["nodeSelector"]).unwrap_or_default();
+    let mut required_labels = required_labels.iter();
+    if !required_labels.all(|(key, value)| labels.get(key) == Some(value)) {
         return false;
     }
-    let required =
+
+    let affinity =
         &pod["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
-    let Some(terms) = required["nodeSelectorTerms"].as_array() else {
+    let Ok(affinity) = NodeSelector::deserialize(affinity) else {
         return true;
     };
-    let all_match = |requirements: &Value, label: &dyn Fn(&str) -> Option<String>| {
-        let mut requirements = requirements.as_array().into_iter().flatten();
-        requirements.all(|requirement| matches_requirement(requirement, label))
-    };
-    let label = |key: &str| labels[key].as_str().map(str::to_owned);
-    let field = |key: &str| match key {
-        "metadata.name" => node["metadata"]["name"].as_str().map(str::to_owned),
-        _ => None,
-    };
-    terms.iter().any(|term| {
-        all_match(&term["matchExpressions"], &label) && all_match(&term["matchFields"], &field)
+    let name = node["metadata"]["name"].as_str().unwrap_or_default();
+    let fields = Labels::from([("metadata.name".to_owned(), name.to_owned())]);
+
+    affinity.node_selector_terms.into_iter().any(|term| {
+        let mut on_labels = term.match_expressions.into_iter().flatten();
+        let mut on_fields = term.match_fields.into_iter().flatten();
+        on_labels.all(|requirement| is_met(requirement, &labels))
+            && on_fields.all(|requirement| is_met(requirement, &fields))
     })
 }
 
-/// Evaluates one node selector requirement.
-fn matches_requirement(requirement: &Value, label: &dyn Fn(&str) -> Option<String>) -> bool {
-    let actual = label(requirement["key"].as_str().unwrap_or_default());
-    let values = requirement["values"].as_array();
-    let mut values = values.into_iter().flatten().filter_map(Value::as_str);
-    let number = |text: &str| text.parse::<i64>().ok();
-    let compared = |bound: Option<&str>| Some((number(actual.as_deref()?)?, number(bound?)?));
-    match requirement["operator"].as_str() {
-        Some("In") => actual.is_some_and(|actual| values.any(|value| value == actual)),
-        Some("NotIn") => actual.is_none_or(|actual| values.all(|value| value != actual)),
-        Some("Exists") => actual.is_some(),
-        Some("DoesNotExist") => actual.is_none(),
-        Some("Gt") => compared(values.next()).is_some_and(|(actual, bound)| actual > bound),
-        Some("Lt") => compared(values.next()).is_some_and(|(actual, bound)| actual < bound),
-        _ => true,
+/// A node selector has the operators of a label selector, and `Gt` and `Lt`.
+fn is_met(requirement: NodeSelectorRequirement, labels: &Labels) -> bool {
+    let number = |text: Option<&String>| text?.parse::<i64>().ok();
+    let actual = number(labels.get(&requirement.key));
+    let bound = number(requirement.values.iter().flatten().next());
+    match requirement.operator.as_str() {
+        "Gt" => {
+            return actual
+                .zip(bound)
+                .is_some_and(|(actual, bound)| actual > bound);
+        }
+        "Lt" => {
+            return actual
+                .zip(bound)
+                .is_some_and(|(actual, bound)| actual < bound);
+        }
+        _ => {}
+    }
+
+    let expression = LabelSelectorRequirement {
+        key: requirement.key,
+        operator: requirement.operator,
+        values: requirement.values,
+    };
+    match Requirement::from_expression(&expression) {
+        Ok(requirement) => requirement.matches(labels),
+        Err(error) => {
+            warn!(%error, "ignoring an invalid node affinity of the agent's DaemonSet");
+            true
+        }
     }
 }
 

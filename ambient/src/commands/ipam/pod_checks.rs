@@ -366,7 +366,7 @@ fn invalid_fields(
         ("podSelector", &object.spec.pod_selector),
         ("namespaceSelector", &object.spec.namespace_selector),
     ] {
-        if let Some(Err(error)) = selector.as_ref().map(|selector| selector.validate()) {
+        if let Some(Err(error)) = selector.as_ref().map(kinds::labels::Selector::parse) {
             faults.push(format!(
                 "spec.{field} selects nothing: {error}; correct that field"
             ));

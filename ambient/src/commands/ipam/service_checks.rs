@@ -7,8 +7,9 @@ use ipam_core::load_balancer::{
     INVALID_POOL, L2_CLASS, NODE_OVERLAP, POOL_CONFLICT, REQUEST_SATISFIED,
 };
 use ipam_core::node_ipam;
-use ipam_core::resource::{LabelSelector, Metadata, Node};
+use ipam_core::resource::{Metadata, Node};
 use ipam_core::service::{Condition, Service};
+use kinds::labels::Selector;
 use serde_json::{Value, from_value};
 
 use super::inventory::{ANNOUNCER, Inventory, LB_POOLS, LEASES, OPERATOR, condition, full_name};
@@ -159,8 +160,15 @@ fn l2_policy(inventory: &Inventory, policy: &Value) -> Option<(Level, String)> {
         ));
     }
     let spec = &policy["spec"];
-    let [nodes, services] = ["nodeSelector", "serviceSelector"]
-        .map(|key| from_value::<LabelSelector>(spec[key].clone()).unwrap_or_default());
+    let selector = |key: &str| {
+        from_value::<Option<Selector>>(spec[key].clone())
+            .map(Option::unwrap_or_default)
+            .map_err(|error| (Failure, format!("spec.{key}: {error}; correct the policy")))
+    };
+    let (nodes, services) = match (selector("nodeSelector"), selector("serviceSelector")) {
+        (Ok(nodes), Ok(services)) => (nodes, services),
+        (Err(failure), _) | (_, Err(failure)) => return Some(failure),
+    };
     let [assigned, external] = ["loadBalancerIPs", "externalIPs"].map(|key| spec[key] == true);
     let announcers = inventory.components.iter().filter(|pod| pod.is(ANNOUNCER));
     let announcers: BTreeSet<_> = announcers.map(|pod| pod.node()).collect();

@@ -7,10 +7,12 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use ipnet::IpNet;
+use kinds::LabelSelector;
+use kinds::labels::{Selector, SelectorError};
 use serde::{Deserialize, Serialize};
 
 use super::node_ranges::NodeRanges;
-use crate::resource::{LabelSelector, Metadata};
+use crate::resource::Metadata;
 use crate::service::{Condition, ConditionStatus, parse_address};
 use crate::{Checked, Family, from_number, to_number};
 
@@ -136,6 +138,7 @@ fn size(range: &RangeInclusive<IpAddr>) -> u128 {
 #[derive(Debug)]
 pub(super) struct Pool<'a> {
     object: &'a CiliumLoadBalancerIPPool,
+    selector: Result<Selector, SelectorError>,
     /// The valid blocks.
     pub(super) ranges: Vec<Range>,
     errors: Vec<String>,
@@ -187,7 +190,9 @@ impl<'a> Pool<'a> {
                 Err(error) => errors.push(format!("spec.blocks[{index}]: {error}")),
             }
         }
-        if let Some(Err(error)) = spec.service_selector.as_ref().map(LabelSelector::validate) {
+        let selector = spec.service_selector.as_ref();
+        let selector = selector.map_or(Ok(Selector::default()), Selector::parse);
+        if let Err(error) = &selector {
             errors.push(format!("spec.serviceSelector: {error}"));
         }
         if !matches!(&*spec.allow_first_last_ips, "" | "Yes" | "No") {
@@ -201,6 +206,7 @@ impl<'a> Pool<'a> {
         });
         Self {
             object,
+            selector,
             node_overlap,
             ranges,
             errors,
@@ -233,8 +239,8 @@ impl<'a> Pool<'a> {
     }
 
     pub(super) fn selects(&self, labels: &BTreeMap<String, String>) -> bool {
-        let selector = self.object.spec.value.service_selector.as_ref();
-        selector.is_none_or(|selector| selector.matches(labels))
+        let selector = self.selector.as_ref();
+        selector.is_ok_and(|selector| selector.matches(labels))
     }
 
     pub(super) fn range_of(&self, address: IpAddr) -> Option<&Range> {

@@ -4,15 +4,15 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use kinds::LabelSelector;
 use serde::{Deserialize, Serialize};
 
 use super::fields::is_default;
 use super::kubernetes::Metadata;
-use super::selector::LabelSelector;
 use crate::{Family, overlap};
 
 /// A named pool of pod addresses, from which nodes get blocks.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CiliumPodIPPool {
     /// Its metadata.
@@ -24,7 +24,7 @@ pub struct CiliumPodIPPool {
 }
 
 /// A CiliumPodIPPool's `spec`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct PodPoolSpec {
     /// The IPv4 ranges.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use cluster::{Connection, Documents, Object};
 use kinds::Pod;
+use kinds::labels::Selector;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -83,9 +84,13 @@ pub(crate) fn pods<'o>(
     workload: &'o Value,
     objects: &'o [Object],
 ) -> impl Iterator<Item = &'o Pod> {
-    let selected = objects.iter().filter(|object| {
+    let selector = Selector::deserialize(&workload["spec"]["selector"])
+        .inspect_err(|error| eprintln!("{}: spec.selector: {error}", name(workload)))
+        .ok();
+
+    let selected = objects.iter().filter(move |object| {
         workload["metadata"]["namespace"] == object.namespace()
-            && selects(&workload["spec"]["selector"], object.labels())
+            && (selector.as_ref()).is_some_and(|selector| selector.matches(object.labels()))
     });
     selected.filter_map(|object| match object {
         Object::Pod(pod) if pod.metadata.deletion_timestamp.is_none() => Some(&**pod),
@@ -127,28 +132,6 @@ pub(super) fn status(workload: &Value, objects: &[Object]) -> WorkloadStatus {
 fn has_all(selector: &Value, labels: &BTreeMap<String, String>) -> bool {
     let mut selector = selector.as_object().into_iter().flatten();
     selector.all(|(name, value)| labels.get(name).is_some_and(|actual| value == actual))
-}
-
-fn selects(selector: &Value, labels: &BTreeMap<String, String>) -> bool {
-    let matches_expression = |expression: &Value| {
-        let actual = expression["key"].as_str().and_then(|name| labels.get(name));
-        let mut values = expression["values"].as_array().into_iter().flatten();
-        let is_listed = actual.is_some_and(|actual| values.any(|value| value == actual));
-        match expression["operator"].as_str() {
-            Some("In") => is_listed,
-            Some("NotIn") => !is_listed,
-            Some("Exists") => actual.is_some(),
-            Some("DoesNotExist") => actual.is_none(),
-            _ => false,
-        }
-    };
-    let mut expressions = selector["matchExpressions"]
-        .as_array()
-        .into_iter()
-        .flatten();
-    selector.is_object()
-        && has_all(&selector["matchLabels"], labels)
-        && expressions.all(matches_expression)
 }
 
 #[cfg(test)]

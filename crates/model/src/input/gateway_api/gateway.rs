@@ -3,13 +3,14 @@
 
 use std::net::IpAddr;
 
+use kinds::labels::Selector;
 use proto::workload::ApplicationTunnel;
 use proto::workload::application_tunnel::Protocol;
 
 use crate::input::gateway_api::network_gateway;
 use crate::input::gateway_api::network_gateway::NetworkGateway;
 use crate::input::istio::endpoint::is_hostname;
-use crate::object::{Labels, Parsed, Problem, annotation, label, selects};
+use crate::object::{Labels, Parsed, Problem, annotation, label};
 use crate::wellknown;
 
 /// A Gateway. Objects may use it as their waypoint regardless of its class.
@@ -84,7 +85,9 @@ pub(crate) enum AllowedNamespaces {
     Same,
     All,
     /// Those with matching labels.
-    Selected(kinds::LabelSelector),
+    Selected(Selector),
+    /// None, because the selector is invalid.
+    InvalidSelector,
 }
 
 /// The defaults that a GatewayClass sets for its Gateways.
@@ -113,7 +116,7 @@ pub(crate) fn parse(gateway: &kinds::Gateway) -> Parsed<Gateway> {
             .and_then(|text| parse_waypoint_for(text, &mut problems)),
         binding: annotation(meta, wellknown::INBOUND_BINDING)
             .and_then(|text| parse_binding(text, &mut problems)),
-        listeners: gateway.spec.listeners.iter().map(listener).collect(),
+        listeners: listeners(&gateway.spec.listeners, &mut problems),
         network_gateway: network_gateway::parse(gateway, &mut problems),
         explain_policies: annotation(meta, wellknown::EXPLAIN_POLICIES) == Some("true"),
         trusted_gateways: annotation(meta, wellknown::TRUSTED_GATEWAYS)
@@ -213,34 +216,60 @@ fn parse_binding(text: &str, problems: &mut Vec<Problem>) -> Option<ApplicationT
     None
 }
 
-fn listener(listener: &kinds::Listener) -> Listener {
-    let rule = listener
-        .allowed_routes
-        .as_ref()
-        .and_then(|routes| routes.namespaces.as_ref());
-    let allowed_namespaces = match rule.and_then(|rule| rule.from.as_deref()) {
-        Some("All") => AllowedNamespaces::All,
-        // A missing selector allows only the Gateway's own namespace.
-        Some("Selector") => match rule.and_then(|rule| rule.selector.clone()) {
-            Some(selector) => AllowedNamespaces::Selected(selector),
-            None => AllowedNamespaces::Same,
-        },
-        _ => AllowedNamespaces::Same,
-    };
-    Listener {
-        protocol: listener.protocol.clone(),
-        port: listener.port,
-        allowed_namespaces,
-    }
+fn listeners(specs: &[kinds::Listener], problems: &mut Vec<Problem>) -> Vec<Listener> {
+    let listeners = specs.iter().enumerate().map(|(position, spec)| {
+        let at = format!("spec.listeners[{position}]");
+        Listener {
+            protocol: spec.protocol.clone(),
+            port: spec.port,
+            allowed_namespaces: AllowedNamespaces::of_listener(spec, &at, problems),
+        }
+    });
+    listeners.collect()
 }
 
 impl AllowedNamespaces {
+    /// Parses the `namespaces` field at `at`. `None` unless it says `Same`, `All`, or `Selector` with a selector.
+    pub(crate) fn parse(
+        spec: &kinds::RouteNamespaces,
+        at: &str,
+        problems: &mut Vec<Problem>,
+    ) -> Option<Self> {
+        match spec.from.as_deref()? {
+            "Same" => Some(Self::Same),
+            "All" => Some(Self::All),
+            "Selector" => match Selector::parse(spec.selector.as_ref()?) {
+                Ok(selector) => Some(Self::Selected(selector)),
+                Err(error) => {
+                    let reason = format!("{error}; no namespace is selected");
+                    problems.push(Problem::new(format!("{at}.selector"), reason));
+                    Some(Self::InvalidSelector)
+                }
+            },
+            _ => None,
+        }
+    }
+
+    /// The namespaces whose routes may attach to the listener at `at`. By default only the Gateway's own.
+    pub(crate) fn of_listener(
+        listener: &kinds::Listener,
+        at: &str,
+        problems: &mut Vec<Problem>,
+    ) -> Self {
+        let at = format!("{at}.allowedRoutes.namespaces");
+        let routes = listener.allowed_routes.as_ref();
+        routes
+            .and_then(|routes| Self::parse(routes.namespaces.as_ref()?, &at, problems))
+            .unwrap_or(Self::Same)
+    }
+
     /// Whether objects in a namespace with these labels may attach.
     pub(crate) fn allows(&self, same_namespace: SameNamespace, labels: &Labels) -> bool {
         match self {
             Self::Same => same_namespace == SameNamespace::Yes,
             Self::All => true,
-            Self::Selected(selector) => selector_matches(selector, labels),
+            Self::Selected(selector) => selector.matches(labels),
+            Self::InvalidSelector => false,
         }
     }
 }
@@ -254,29 +283,37 @@ pub(crate) enum SameNamespace {
     No,
 }
 
-/// Whether a label selector matches `labels`. An unknown operator matches nothing.
+/// Whether a label selector matches `labels`. An invalid one matches nothing.
 pub(crate) fn selector_matches(selector: &kinds::LabelSelector, labels: &Labels) -> bool {
-    let by_labels = selector
-        .match_labels
-        .as_ref()
-        .is_none_or(|required| selects(required, labels));
-    by_labels
-        && selector
-            .match_expressions
-            .iter()
-            .flatten()
-            .all(|requirement| {
-                let value = labels.get(&requirement.key);
-                let listed = || {
-                    let values = requirement.values.as_deref().unwrap_or_default();
-                    value.is_some_and(|value| values.contains(value))
-                };
-                match requirement.operator.as_str() {
-                    "In" => listed(),
-                    "NotIn" => !listed(),
-                    "Exists" => value.is_some(),
-                    "DoesNotExist" => value.is_none(),
-                    _ => false,
-                }
-            })
+    Selector::parse(selector).is_ok_and(|selector| selector.matches(labels))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    /// A Gateway whose selector would match every namespace, if it were valid.
+    fn with_invalid_selector() -> Parsed<Gateway> {
+        let selector =
+            json!({"matchExpressions": [{"key": "a", "operator": "NotIn", "values": []}]});
+        let routes = json!({"namespaces": {"from": "Selector", "selector": selector}});
+        let gateway = json!({"metadata": {}, "spec": {"listeners": [{"allowedRoutes": routes}]}});
+        parse(&from_value(gateway).unwrap())
+    }
+
+    #[test]
+    fn an_invalid_namespace_selector_allows_no_namespace() {
+        let allowed = &with_invalid_selector().value.listeners[0].allowed_namespaces;
+        assert!(!allowed.allows(SameNamespace::Yes, &Labels::new()));
+    }
+
+    #[test]
+    fn an_invalid_namespace_selector_is_reported() {
+        assert_eq!(
+            with_invalid_selector().problems[0].field,
+            "spec.listeners[0].allowedRoutes.namespaces.selector"
+        );
+    }
 }

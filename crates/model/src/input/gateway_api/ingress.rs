@@ -105,9 +105,10 @@ pub(crate) fn parse(gateway: &kinds::Gateway) -> Ingress {
         class: spec.gateway_class_name.clone(),
         service_account: names::service_account(gateway),
         listeners: listener::parse_all(&spec.listeners, namespace, &mut problems),
-        set_namespaces: listener::allowed_namespaces(
-            allowed.and_then(|allowed| allowed.namespaces.as_ref()),
-        ),
+        set_namespaces: allowed.and_then(|allowed| {
+            let at = "spec.allowedListeners.namespaces";
+            AllowedNamespaces::parse(allowed.namespaces.as_ref()?, at, &mut problems)
+        }),
         default_validation,
         port_validation,
         backend_certificate: backend.map(|reference| {

@@ -116,12 +116,17 @@ pub(crate) fn parse_all(
             let field = format!("{at}.tls.options[{option}]");
             problems.push(Problem::new(field, "is not supported, and has no effect"));
         }
-        listeners.push(parse(spec, namespace, &at));
+        listeners.push(parse(spec, namespace, &at, problems));
     }
     listeners
 }
 
-fn parse(spec: &kinds::Listener, namespace: &str, at: &str) -> Listener {
+fn parse(
+    spec: &kinds::Listener,
+    namespace: &str,
+    at: &str,
+    problems: &mut Vec<Problem>,
+) -> Listener {
     let protocol = protocol(spec, at);
     let allowed = spec.allowed_routes.clone().unwrap_or_default();
     let (kinds, invalid_kinds) = route_kinds(protocol.as_ref().ok().copied(), &allowed.kinds);
@@ -136,23 +141,10 @@ fn parse(spec: &kinds::Listener, namespace: &str, at: &str) -> Listener {
         port: u16::try_from(spec.port).unwrap_or_default(),
         hostname: hostname.to_ascii_lowercase(),
         protocol: protocol.and_then(|protocol| check(spec, protocol, at).map(|()| protocol)),
-        namespaces: allowed_namespaces(allowed.namespaces.as_ref())
-            .unwrap_or(AllowedNamespaces::Same),
+        namespaces: AllowedNamespaces::of_listener(spec, at, problems),
         kinds,
         invalid_kinds,
         certificates: certificates.collect(),
-    }
-}
-
-/// Parses a `namespaces` field. `None` unless it says `Same`, `All`, or `Selector` with a selector.
-pub(crate) fn allowed_namespaces(
-    spec: Option<&kinds::RouteNamespaces>,
-) -> Option<AllowedNamespaces> {
-    match spec?.from.as_deref()? {
-        "Same" => Some(AllowedNamespaces::Same),
-        "All" => Some(AllowedNamespaces::All),
-        "Selector" => spec?.selector.clone().map(AllowedNamespaces::Selected),
-        _ => None,
     }
 }
 

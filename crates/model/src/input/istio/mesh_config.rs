@@ -7,6 +7,7 @@ pub(crate) mod service_scope;
 mod settings;
 
 use k8s_openapi::api::core::v1 as core;
+use kinds::labels::Selector;
 use proto::waypoint as wire;
 use proto::waypoint::PathNormalization;
 use serde::Deserialize;
@@ -16,7 +17,6 @@ use self::service_scope::ServiceScope;
 use self::settings::Keys;
 pub use self::settings::Settings;
 pub(crate) use self::settings::{Encoding, SourceBehindWaypoint, field};
-use crate::input::gateway_api::gateway::selector_matches;
 use crate::object::{Labels, Problem};
 use crate::wellknown;
 
@@ -64,7 +64,7 @@ pub(crate) struct VisibilityRules {
 #[derive(Debug, Clone, PartialEq)]
 struct VisibilityPolicy {
     /// All must match the namespace. `None` is a rule of an unknown kind, which never matches.
-    rules: Vec<Option<kinds::LabelSelector>>,
+    rules: Vec<Option<Selector>>,
     visibility: Visibility,
 }
 
@@ -75,9 +75,9 @@ impl MeshConfig {
             return Visibility::Public;
         };
         let matched = rules.policies.iter().find(|policy| {
-            let matches = |rule: &Option<kinds::LabelSelector>| {
+            let matches = |rule: &Option<Selector>| {
                 rule.as_ref()
-                    .is_some_and(|selector| selector_matches(selector, namespace_labels))
+                    .is_some_and(|selector| selector.matches(namespace_labels))
             };
             policy.rules.iter().all(matches)
         });
@@ -145,8 +145,9 @@ pub(crate) fn parse(config: &core::ConfigMap) -> Result<MeshConfig, Problem> {
     let normalization = path_normalization(normalization.as_deref())
         .map_err(|reason| problem(".pathNormalization.normalization", reason))?;
     let discovery_selectors = raw.discovery_selectors.unwrap_or_default();
-    if let Some(reason) = discovery_selectors.iter().find_map(selector_error) {
-        return Err(problem(".discoverySelectors", reason));
+    for selector in &discovery_selectors {
+        Selector::parse(selector)
+            .map_err(|error| problem(".discoverySelectors", error.to_string()))?;
     }
     let service_scope = raw
         .service_scope_configs
@@ -192,13 +193,15 @@ pub fn parse_startup_keys(config: &core::ConfigMap) -> Option<MeshConfig> {
         .ok()?
         .unwrap_or_default();
     let selectors = keys.remove("discoverySelectors").unwrap_or_default();
-    let selectors: Vec<kinds::LabelSelector> =
-        serde_json::from_value(selectors).unwrap_or_default();
-    let is_valid = selectors
-        .iter()
-        .all(|selector| selector_error(selector).is_none());
+    // An invalid selector stays in the list, where it matches nothing: an empty list would select every namespace.
+    let selectors = serde_json::from_value(selectors).unwrap_or_else(|_| {
+        Some(vec![kinds::LabelSelector {
+            match_labels: None,
+            match_expressions: Some(vec![kinds::LabelSelectorRequirement::default()]),
+        }])
+    });
     Some(MeshConfig {
-        discovery_selectors: if is_valid { selectors } else { Vec::new() },
+        discovery_selectors: selectors.unwrap_or_default(),
         settings: settings::parse(keys, Keys::new()),
         ..MeshConfig::default()
     })
@@ -285,14 +288,11 @@ fn parse_visibility_rules(raw: RawVisibility) -> Result<VisibilityRules, (String
             .map_err(|reason| (path(".visibility".to_owned()), reason))?;
         let mut rules = Vec::with_capacity(policy.matching_rules.len());
         for (rule_index, rule) in policy.matching_rules.into_iter().enumerate() {
-            let selector = rule.namespace_selector;
-            if let Some(reason) = selector.as_ref().and_then(selector_error) {
-                return Err((
-                    path(format!(".matchingRules[{rule_index}].namespaceSelector")),
-                    reason,
-                ));
-            }
-            rules.push(selector);
+            let selector = rule.namespace_selector.as_ref().map(Selector::parse);
+            rules.push(selector.transpose().map_err(|error| {
+                let field = format!(".matchingRules[{rule_index}].namespaceSelector");
+                (path(field), error.to_string())
+            })?);
         }
         policies.push(VisibilityPolicy { rules, visibility });
     }
@@ -306,25 +306,6 @@ fn parse_visibility(text: Option<&str>) -> Result<Visibility, String> {
         Some("NONE") => Ok(Visibility::None),
         Some(other) => Err(format!("{other:?} is not one of PUBLIC, NAMESPACE, NONE")),
     }
-}
-
-/// Returns why a label selector is invalid.
-fn selector_error(selector: &kinds::LabelSelector) -> Option<String> {
-    selector
-        .match_expressions
-        .iter()
-        .flatten()
-        .find_map(|requirement| {
-            let values = requirement.values.as_deref().unwrap_or_default();
-            match (requirement.operator.as_str(), values.is_empty()) {
-                ("In" | "NotIn", false) | ("Exists" | "DoesNotExist", true) => None,
-                ("In" | "NotIn", true) => Some(format!("{} lists no values", requirement.operator)),
-                ("Exists" | "DoesNotExist", false) => {
-                    Some(format!("{} takes no values", requirement.operator))
-                }
-                (other, _) => Some(format!("{other:?} is not a valid operator")),
-            }
-        })
 }
 
 fn first_line(text: &str) -> String {

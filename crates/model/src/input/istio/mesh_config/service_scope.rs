@@ -1,11 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 //! MeshConfig's `serviceScopeConfigs`: which Services are global.
 
-use kinds::LabelSelector;
+use kinds::labels::{Requirement, Selector};
 use serde::Deserialize;
 
-use super::selector_error;
-use crate::input::gateway_api::gateway::selector_matches;
 use crate::object::Labels;
 use crate::wellknown;
 
@@ -15,10 +13,10 @@ use crate::wellknown;
 pub struct ServiceScope(Vec<Rule>);
 
 /// An entry with the scope `GLOBAL`. As in Istio, a `LOCAL` entry does not override it.
-#[derive(Debug, Clone, PartialEq, Default)]
+#[derive(Debug, Clone, PartialEq)]
 struct Rule {
-    namespaces: LabelSelector,
-    services: LabelSelector,
+    namespaces: Selector,
+    services: Selector,
 }
 
 #[derive(Deserialize)]
@@ -32,12 +30,10 @@ struct RawRule {
 impl Default for ServiceScope {
     /// The rule of Istio's ambient profile.
     fn default() -> Self {
-        let mut rule = Rule::default();
-        let requirement = serde_json::json!([
-            {"key": wellknown::GLOBAL, "operator": "In", "values": ["true"]},
-        ]);
-        rule.services.match_expressions = serde_json::from_value(requirement).ok();
-        Self(vec![rule])
+        Self(vec![Rule {
+            namespaces: Selector::default(),
+            services: Selector::from_iter([Requirement::equals(wellknown::GLOBAL, "true")]),
+        }])
     }
 }
 
@@ -47,9 +43,9 @@ impl ServiceScope {
     pub(super) fn parse(entries: Vec<serde_json::Value>) -> Result<Self, (String, String)> {
         let mut rules = Vec::new();
         for (position, entry) in entries.into_iter().enumerate() {
-            let at = |field: &'static str| move |reason| (format!("[{position}]{field}"), reason);
-            let raw: RawRule =
-                serde_json::from_value(entry).map_err(|error| at("")(error.to_string()))?;
+            let path = |field: &str| format!("[{position}]{field}");
+            let at = |field| move |error: serde_json::Error| (path(field), error.to_string());
+            let raw: RawRule = serde_json::from_value(entry).map_err(at(""))?;
             let rule = Rule {
                 namespaces: selector(raw.namespace_selector).map_err(at(".namespaceSelector"))?,
                 services: selector(raw.services_selector).map_err(at(".servicesSelector"))?,
@@ -58,7 +54,7 @@ impl ServiceScope {
                 Some("GLOBAL") => rules.push(rule),
                 None | Some("LOCAL") => {}
                 Some(other) => {
-                    return Err(at(".scope")(format!("{other:?} is not LOCAL or GLOBAL")));
+                    return Err((path(".scope"), format!("{other:?} is not LOCAL or GLOBAL")));
                 }
             }
         }
@@ -66,31 +62,20 @@ impl ServiceScope {
     }
 
     pub(crate) fn is_global(&self, namespace: &Labels, service: &Labels) -> bool {
-        self.0.iter().any(|rule| {
-            selector_matches(&rule.namespaces, namespace)
-                && selector_matches(&rule.services, service)
-        })
+        let mut rules = self.0.iter();
+        rules.any(|rule| rule.namespaces.matches(namespace) && rule.services.matches(service))
     }
 
     /// Whether a namespace with the labels `a` may have other global Services than one with the labels `b`.
     pub(crate) fn distinguishes(&self, a: &Labels, b: &Labels) -> bool {
         let mut selectors = self.0.iter().map(|rule| &rule.namespaces);
-        selectors.any(|selector| selector_matches(selector, a) != selector_matches(selector, b))
+        selectors.any(|selector| selector.matches(a) != selector.matches(b))
     }
 }
 
-/// A missing selector matches everything. So would a misspelled one, which is therefore an error.
-fn selector(value: Option<serde_json::Value>) -> Result<LabelSelector, String> {
-    let Some(value) = value else {
-        return Ok(LabelSelector::default());
-    };
-    let mut keys = value.as_object().into_iter().flat_map(|map| map.keys());
-    if let Some(key) = keys.find(|key| !matches!(key.as_str(), "matchLabels" | "matchExpressions"))
-    {
-        return Err(format!("{key:?} is not matchLabels or matchExpressions"));
-    }
-    let selector = serde_json::from_value(value).map_err(|error| error.to_string())?;
-    selector_error(&selector).map_or(Ok(selector), Err)
+/// A missing selector matches everything.
+fn selector(value: Option<serde_json::Value>) -> serde_json::Result<Selector> {
+    value.map_or(Ok(Selector::default()), serde_json::from_value)
 }
 
 #[cfg(test)]
