@@ -184,8 +184,8 @@ async fn serve(mut config: Config, context: Context) -> anyhow::Result<()> {
         ),
     );
     announce_ready(&ready);
-    let error = task::spawn("API server", server::serve(listener, service)).await?;
-    Err(error).context("accepting connections")
+    let served = task::spawn("API server", server::serve(listener, service)).await?;
+    served.context("accepting connections")
 }
 
 fn announce_ready(ready: &ReadyHandle) {

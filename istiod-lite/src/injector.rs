@@ -4,7 +4,6 @@
 //! It uses the control plane's serving certificate, which chains to Linkerd's trust anchors. Those are therefore the
 //! webhook configuration's `caBundle`, and the control plane needs no right on that object.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,11 +14,10 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use cluster::Client;
 use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
-use hyper::body::Incoming;
-use hyper_util::rt::{TokioIo, TokioTimer};
 use linkerd_inject::{CONFIG_MAP, Injector, Outcome, Values};
 use linkerd_policy::Settings;
 use ops::admin::{self, AdminResponse};
+use ops::http_server::{HttpServer, Incoming, OnDisconnect};
 use ops::shutdown::DrainSignal;
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -37,11 +35,17 @@ use crate::serving::{self, ListenerLimits, ServingCertResolver, TlsConnection};
 const MAX_BODY_BYTES: usize = 2 << 20;
 const LIMITS: ListenerLimits = ListenerLimits {
     handshakes: 64,
-    connections: 128,
+    connections: SERVER.max_connections,
+};
+const SERVER: HttpServer = HttpServer {
+    name: "injector",
+    max_connections: 128,
+    max_head_bytes: HttpServer::DEFAULT_MAX_HEAD_BYTES,
+    // Longer than the 90 s after which the API server closes an idle connection, so that it never reuses a closed one.
+    head_timeout: Duration::from_secs(120),
+    on_disconnect: OnDisconnect::Cancel,
 };
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longer than the 90 s after which the API server closes an idle connection, so that it never reuses a closed one.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Well below the 10 s that the API server waits for the webhook.
 const API_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -143,25 +147,8 @@ impl Webhook {
     }
 
     async fn serve(self: Arc<Self>, connection: TlsConnection, drain: DrainSignal) {
-        let service = hyper::service::service_fn(|request| {
-            let webhook = Arc::clone(&self);
-            async move { Ok::<_, Infallible>(webhook.respond(request).await) }
-        });
-        let connection = hyper::server::conn::http1::Builder::new()
-            .timer(TokioTimer::new())
-            .header_read_timeout(IDLE_TIMEOUT)
-            .serve_connection(TokioIo::new(connection), service);
-        tokio::pin!(connection);
-        let result = tokio::select! {
-            result = &mut connection => result,
-            () = drain.requested() => {
-                connection.as_mut().graceful_shutdown();
-                connection.await
-            }
-        };
-        if let Err(error) = result {
-            tracing::debug!(%error, "webhook connection ended");
-        }
+        let respond = |request| self.respond(request);
+        SERVER.serve_connection(connection, drain, respond).await;
     }
 
     async fn respond(&self, request: Request<Incoming>) -> AdminResponse {

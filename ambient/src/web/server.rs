@@ -1,7 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The dashboard's HTTP/1.1 server. Connections, header size and header read time are limited. No body is read.
 
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,20 +9,22 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderValue, Request, Response, StatusCode};
 use http_body_util::Full;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use ops::http_server::{HttpServer, Incoming, OnDisconnect};
 use serde_json::json;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 
 use super::api::Api;
 use super::error::ApiError;
 use super::{assets, guard};
 
-const MAX_CONNECTIONS: usize = 64;
-/// Browsers also send the cookies of all other applications on localhost.
-const MAX_HEAD_SIZE: usize = 64 * 1024;
-/// Also closes idle connections.
-const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(10);
+const SERVER: HttpServer = HttpServer {
+    name: "dashboard",
+    max_connections: 64,
+    // Browsers also send the cookies of all other applications on localhost.
+    max_head_bytes: 64 * 1024,
+    head_timeout: Duration::from_secs(10),
+    on_disconnect: OnDisconnect::Cancel,
+};
 const JSON: &str = "application/json";
 
 const SECURITY_HEADERS: [(&str, &str); 6] = [
@@ -48,27 +49,14 @@ pub(super) fn serve(listener: std::net::TcpListener, api: Arc<Api>) -> io::Resul
     runtime.block_on(async {
         let listener = TcpListener::from_std(listener)?;
         let (_shutdown, drain) = ops::shutdown::channel();
-        let handle = |socket, _| serve_connection(socket, Arc::clone(&api));
-        ops::serve::serve(listener, "dashboard", MAX_CONNECTIONS, drain, handle).await
+        let handler = move |request| respond(Arc::clone(&api), request);
+        SERVER.serve(listener, drain, handler).await
     })
 }
 
-async fn serve_connection(socket: TcpStream, api: Arc<Api>) {
-    let service = service_fn(|request: Request<_>| {
-        let (api, (request, _)) = (Arc::clone(&api), request.into_parts());
-        async move { Ok::<_, Infallible>(respond(&api, &request).await) }
-    });
-    let connection = hyper::server::conn::http1::Builder::new()
-        .timer(TokioTimer::new())
-        .header_read_timeout(HEADER_READ_TIMEOUT)
-        .max_buf_size(MAX_HEAD_SIZE)
-        .serve_connection(TokioIo::new(socket), service);
-    // hyper has answered a malformed request, and a browser may close a connection at any time.
-    _ = connection.await;
-}
-
-async fn respond(api: &Arc<Api>, request: &Parts) -> Response<Full<Bytes>> {
-    let (status, content_type, body) = match content(api, request).await {
+async fn respond(api: Arc<Api>, request: Request<Incoming>) -> Response<Full<Bytes>> {
+    let (request, _) = request.into_parts();
+    let (status, content_type, body) = match content(&api, &request).await {
         Ok((content_type, body)) => (StatusCode::OK, content_type, body),
         Err(ApiError { status, message }) => {
             (status, JSON, json!({"error": message}).to_string().into())

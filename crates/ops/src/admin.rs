@@ -9,7 +9,6 @@ mod body;
 mod compress;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
@@ -20,25 +19,26 @@ use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
-use tokio::sync::{Notify, mpsc};
-use tracing::debug;
+use tokio::sync::mpsc;
 
 use crate::health::Readiness;
+use crate::http_server::{HttpServer, OnDisconnect};
 use crate::metrics::Metrics;
-use crate::serve::serve;
 use crate::shutdown::DrainSignal;
 
-/// The maximum number of concurrent connections per admin server.
-const MAX_CONNECTIONS: usize = 64;
+const SERVER: HttpServer = HttpServer {
+    name: "admin",
+    max_connections: 64,
+    max_head_bytes: 8 * 1024,
+    head_timeout: HEADER_READ_TIMEOUT,
+    on_disconnect: OnDisconnect::Finish,
+};
 /// The maximum request body size in bytes.
 const MAX_BODY_BYTES: usize = 64 * 1024;
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(2);
 const BODY_READ_TIMEOUT: Duration = Duration::from_secs(5);
-const MAX_HEADER_BUFFER: usize = 8 * 1024;
 
 /// A request as passed to a handler.
 #[derive(Debug)]
@@ -217,70 +217,29 @@ impl Routes {
         drain: DrainSignal,
     ) -> io::Result<()> {
         let routes = Arc::new(self);
-        let draining = drain.clone();
-        serve(
-            listener,
-            name,
-            MAX_CONNECTIONS,
-            drain,
-            move |socket, peer| {
-                let routes = Arc::clone(&routes);
-                let draining = draining.clone();
-                async move {
-                    if let Err(error) = routes.serve_connection(socket, draining).await {
-                        debug!(server = name, %peer, %error, "admin connection ended");
-                    }
-                }
-            },
-        )
-        .await
+        let handler = move |request| Arc::clone(&routes).respond(request);
+        HttpServer { name, ..SERVER }
+            .serve(listener, drain, handler)
+            .await
     }
 
     /// Serves one connection over any byte stream.
-    async fn serve_connection<T>(
-        self: Arc<Self>,
-        socket: T,
-        draining: DrainSignal,
-    ) -> hyper::Result<()>
+    async fn serve_connection<T>(self: Arc<Self>, socket: T, drain: DrainSignal)
     where
         T: AsyncRead + AsyncWrite + Unpin,
     {
-        let first_request = Notify::new();
-        let service = service_fn(|request| {
-            first_request.notify_one();
-            let routes = Arc::clone(&self);
-            async move { Ok::<_, Infallible>(routes.respond(request).await) }
-        });
-        let connection = hyper::server::conn::http1::Builder::new()
-            .timer(TokioTimer::new())
-            .half_close(true)
-            .header_read_timeout(HEADER_READ_TIMEOUT)
-            .max_buf_size(MAX_HEADER_BUFFER)
-            .serve_connection(TokioIo::new(socket), service);
-        tokio::pin!(connection);
-        // hyper closes a connection that it has read nothing from, which would fail a probe accepted just before the
-        // drain. `HEADER_READ_TIMEOUT` bounds the wait.
-        let closing = async {
-            first_request.notified().await;
-            draining.requested().await;
-        };
-        tokio::select! {
-            result = &mut connection => result,
-            () = closing => {
-                connection.as_mut().graceful_shutdown();
-                connection.await
-            }
-        }
+        let handler = |request| Arc::clone(&self).respond(request);
+        SERVER.serve_connection(socket, drain, handler).await;
     }
 
     /// Serves one connection over any byte stream, for the fuzz target.
     #[doc(hidden)]
     pub async fn serve_for_fuzzing<T: AsyncRead + AsyncWrite + Unpin>(self, socket: T) {
         let (_shutdown, drain) = crate::shutdown::channel();
-        let _ = Arc::new(self).serve_connection(socket, drain).await;
+        Arc::new(self).serve_connection(socket, drain).await;
     }
 
-    async fn respond(&self, request: Request<Incoming>) -> AdminResponse {
+    async fn respond(self: Arc<Self>, request: Request<Incoming>) -> AdminResponse {
         let Some(handlers) = self.0.get(request.uri().path()) else {
             return text(StatusCode::NOT_FOUND, "not found\n");
         };
@@ -386,7 +345,7 @@ mod tests {
         let mut response = String::new();
         client.read_to_string(&mut response).await.unwrap();
         assert!(response.ends_with("served"), "{response}");
-        server_task.await.unwrap().unwrap();
+        server_task.await.unwrap();
     }
 
     #[tokio::test]

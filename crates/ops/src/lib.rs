@@ -2,7 +2,7 @@
 //! Process infrastructure shared by the mesh daemons.
 //!
 //! - Start and stop: [`program`], [`env_vars`], [`duration`], [`file_watcher`], [`shutdown`]
-//! - Threads and connections: [`workers`], [`task`], [`listen`], [`serve`], [`handshake_limiter`]
+//! - Threads and connections: [`workers`], [`task`], [`listen`], [`serve`], [`http_server`], [`handshake_limiter`]
 //! - Observability: [`logging`], [`metrics`], [`export`], [`health`], [`admin`], [`pprof`]
 //!
 //! Code that is specific to one daemon does not belong here. This crate knows nothing about pods, tunnels or policies.
@@ -14,6 +14,7 @@ pub mod export;
 pub mod file_watcher;
 pub mod handshake_limiter;
 pub mod health;
+pub mod http_server;
 pub mod listen;
 pub mod logging;
 pub mod metrics;

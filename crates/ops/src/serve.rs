@@ -12,7 +12,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream, unix};
 use tokio::sync::Semaphore;
 use tokio_util::task::TaskTracker;
 use tracing::{debug, info, warn};
@@ -28,7 +29,7 @@ const EXHAUSTED_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What a failed `accept` means for the loop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AcceptError {
+enum AcceptError {
     /// The connection was closed before it was accepted: accept the next one.
     ConnectionGone,
     /// File descriptors or memory ran out: log, back off and retry.
@@ -38,7 +39,7 @@ pub enum AcceptError {
 }
 
 /// Classifies an accept(2) error.
-pub fn classify_accept_error(error: &io::Error) -> AcceptError {
+fn classify_accept_error(error: &io::Error) -> AcceptError {
     // accept(2) reports pending network errors of the new socket too.
     match error.raw_os_error().map(Errno::from_raw) {
         Some(Errno::EMFILE | Errno::ENFILE | Errno::ENOMEM | Errno::ENOBUFS) => {
@@ -77,18 +78,50 @@ struct Exhaustion {
     next_log: Instant,
 }
 
+/// A listening TCP or Unix socket.
+pub trait Listener: Send + Sync {
+    /// An accepted connection.
+    type Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static;
+    /// The client's address.
+    type Address: Send;
+
+    /// Accepts one connection. Cancel safe.
+    fn accept(&self) -> impl Future<Output = io::Result<(Self::Stream, Self::Address)>> + Send;
+}
+
+impl Listener for TcpListener {
+    type Stream = TcpStream;
+    type Address = SocketAddr;
+
+    fn accept(&self) -> impl Future<Output = io::Result<(TcpStream, SocketAddr)>> + Send {
+        Self::accept(self)
+    }
+}
+
+impl Listener for UnixListener {
+    type Stream = UnixStream;
+    type Address = unix::SocketAddr;
+
+    fn accept(&self) -> impl Future<Output = io::Result<(UnixStream, unix::SocketAddr)>> + Send {
+        Self::accept(self)
+    }
+}
+
+/// The [`Acceptor`] of a TCP listener.
+pub type TcpAcceptor<'l> = Acceptor<'l, TcpListener>;
+
 /// Accepts connections from a listener.
 ///
 /// Yields regularly, so that a burst of new connections cannot starve established ones.
-pub struct TcpAcceptor<'l> {
-    listener: &'l TcpListener,
+pub struct Acceptor<'l, L> {
+    listener: &'l L,
     name: &'static str,
     since_yield: u32,
 }
 
-impl<'l> TcpAcceptor<'l> {
+impl<'l, L: Listener> Acceptor<'l, L> {
     /// Wraps a listener. `name` identifies it in logs and metrics.
-    pub fn new(listener: &'l TcpListener, name: &'static str) -> Self {
+    pub fn new(listener: &'l L, name: &'static str) -> Self {
         Self {
             listener,
             name,
@@ -96,12 +129,12 @@ impl<'l> TcpAcceptor<'l> {
         }
     }
 
-    /// Accepts the next connection, retrying the errors that [`classify_accept_error`] considers transient. Cancel
+    /// Accepts the next connection, retrying the errors that `classify_accept_error` considers transient. Cancel
     /// safe.
     ///
     /// # Errors
     /// Only if the listener itself fails.
-    pub async fn accept(&mut self) -> io::Result<(TcpStream, SocketAddr)> {
+    pub async fn accept(&mut self) -> io::Result<(L::Stream, L::Address)> {
         if self.since_yield == ACCEPT_BUDGET {
             self.since_yield = 0;
             tokio::task::yield_now().await;
@@ -150,20 +183,21 @@ impl<'l> TcpAcceptor<'l> {
 ///
 /// # Errors
 /// Only if the listener itself fails.
-pub async fn serve<F, Fut>(
-    listener: TcpListener,
+pub async fn serve<L, F, Fut>(
+    listener: L,
     name: &'static str,
     limit: usize,
     drain: DrainSignal,
     handle: F,
 ) -> io::Result<()>
 where
-    F: Fn(TcpStream, SocketAddr) -> Fut,
+    L: Listener,
+    F: Fn(L::Stream, L::Address) -> Fut,
     Fut: Future<Output = ()> + Send + 'static,
 {
     let slots = Arc::new(Semaphore::new(limit));
     let tasks = TaskTracker::new();
-    let mut acceptor = TcpAcceptor::new(&listener, name);
+    let mut acceptor = Acceptor::new(&listener, name);
     let result = loop {
         let accepted = tokio::select! {
             biased;

@@ -3,7 +3,6 @@
 //! The HTTP server on the agent's Unix socket. [`crate::rest`] describes the API.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::fs::{self, Permissions};
 use std::io;
 use std::net::IpAddr;
@@ -16,29 +15,31 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
-use hyper::body::Incoming;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
 use ipam_core::Family;
-use ops::serve::{AcceptError, classify_accept_error};
+use ops::http_server::{HttpServer, Incoming, OnDisconnect};
+use ops::shutdown::DrainSignal;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::Semaphore;
-use tracing::{debug, warn};
+use tracing::warn;
 
 use super::service::{ApiError, Caller, Service};
 use crate::rest;
 
-/// Further connections wait in the listen queue.
-const MAX_CONNECTIONS: usize = 256;
+const SERVER: HttpServer = HttpServer {
+    name: "api",
+    max_connections: 256,
+    max_head_bytes: HttpServer::DEFAULT_MAX_HEAD_BYTES,
+    head_timeout: READ_TIMEOUT,
+    // A client that disconnects must not cancel a request between two of its steps.
+    on_disconnect: OnDisconnect::Finish,
+};
 const LISTEN_BACKLOG: i32 = 4096;
 /// Enough for a garbage collection that lists 10,000 attachments.
 const MAX_BODY_BYTES: usize = 4 << 20;
 /// Applies to the head and to the body of a request.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 type Reply = Response<Full<Bytes>>;
 
@@ -52,45 +53,35 @@ pub(super) fn bind(path: &Path) -> io::Result<UnixListener> {
 }
 
 /// Serves requests until the listener fails.
-pub(super) async fn serve(listener: UnixListener, service: Arc<Service>) -> io::Error {
-    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-    loop {
-        let permit = Arc::clone(&permits).acquire_owned().await;
-        match listener.accept().await {
-            Ok((stream, _)) => {
-                let service = Arc::clone(&service);
-                // Supervised, because a panic can leave the allocator and the journal inconsistent.
-                ops::task::spawn("API connection", async move {
-                    if let Err(error) = serve_connection(stream, &service).await {
-                        debug!(%error, "API connection ended");
-                    }
-                    drop(permit);
-                });
-            }
-            Err(error) if classify_accept_error(&error) == AcceptError::Fatal => return error,
-            Err(error) => {
-                warn!(%error, "failed to accept an API connection");
-                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-            }
-        }
-    }
+pub(super) async fn serve(listener: UnixListener, service: Arc<Service>) -> io::Result<()> {
+    let (_shutdown, drain) = ops::shutdown::channel();
+    let on_accept = |stream, _| {
+        let connection = serve_connection(stream, Arc::clone(&service), drain.clone());
+        // A panic can leave the allocator and the journal inconsistent.
+        ops::task::supervised("API connection", connection)
+    };
+
+    ops::serve::serve(
+        listener,
+        SERVER.name,
+        SERVER.max_connections,
+        drain.clone(),
+        on_accept,
+    )
+    .await
 }
 
-async fn serve_connection(stream: UnixStream, service: &Service) -> anyhow::Result<()> {
-    let caller = &Caller(stream.as_fd().try_clone_to_owned()?);
-    let respond = service_fn(|request| async move {
-        let result = Box::pin(route(request, service, caller)).await;
-        Ok::<_, Infallible>(result.unwrap_or_else(|error| json(error.status, &error.message)))
-    });
-    let mut builder = hyper::server::conn::http1::Builder::new();
-    // With `half_close`, a client that disconnects does not cancel a request between two of its steps.
-    builder
-        .timer(TokioTimer::new())
-        .header_read_timeout(READ_TIMEOUT)
-        .half_close(true);
-    Ok(builder
-        .serve_connection(TokioIo::new(stream), respond)
-        .await?)
+async fn serve_connection(stream: UnixStream, service: Arc<Service>, drain: DrainSignal) {
+    let caller = match stream.as_fd().try_clone_to_owned() {
+        Ok(socket) => Caller(socket),
+        Err(error) => return warn!(%error, "failed to accept an API connection"),
+    };
+
+    let respond = |request| async {
+        let result = Box::pin(route(request, &service, &caller)).await;
+        result.unwrap_or_else(|error| json(error.status, &error.message))
+    };
+    SERVER.serve_connection(stream, drain, respond).await;
 }
 
 async fn route(

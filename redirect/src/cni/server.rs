@@ -5,29 +5,30 @@
 //! Responds with 400 to an empty or undecodable body, with 500 and the reason if the agent fails the call, and with 200
 //! if the pod may start.
 
-use std::convert::Infallible;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full, Limited};
-use hyper::body::Incoming;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::{Semaphore, mpsc, oneshot};
-use tracing::{debug, warn};
+use ops::http_server::{HttpServer, Incoming, OnDisconnect};
+use tokio::net::UnixListener;
+use tokio::sync::{mpsc, oneshot};
+use tracing::warn;
 
 use crate::cni::api;
 use crate::cni::api::{AddReply, AddRequest, DelRequest, GcRequest};
 
 const MAX_BODY: usize = 64 * 1024;
-const MAX_CONNECTIONS: usize = 256;
-const HEADER_TIMEOUT: Duration = Duration::from_secs(2);
+const SERVER: HttpServer = HttpServer {
+    name: "plugin",
+    max_connections: 256,
+    max_head_bytes: HttpServer::DEFAULT_MAX_HEAD_BYTES,
+    head_timeout: Duration::from_secs(2),
+    on_disconnect: OnDisconnect::Cancel,
+};
 /// The plugin sends its whole request at once.
 const BODY_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -59,30 +60,23 @@ impl PluginServer {
         Ok(Self { listener, calls })
     }
 
+    /// Serves until the task is aborted.
+    ///
+    /// # Panics
+    /// If the listening socket is invalid. The task is supervised, so the agent then restarts.
     pub(crate) async fn run(self) {
-        let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-        loop {
-            let permit = Arc::clone(&permits)
-                .acquire_owned()
-                .await
-                .expect("broken invariant: the semaphore is never closed");
-            match self.listener.accept().await {
-                Ok((stream, _)) => {
-                    let calls = self.calls.clone();
-                    tokio::spawn(async move {
-                        serve(stream, calls).await;
-                        drop(permit);
-                    });
-                }
-                Err(error) => {
-                    // Most likely out of file descriptors, which is transient.
-                    metrics::counter!("culvert_accept_exhausted_total", "listener" => "plugin")
-                        .increment(1);
-                    warn!(%error, "failed to accept a plugin connection, retrying");
-                    tokio::time::sleep(Duration::from_millis(100)).await;
-                }
-            }
-        }
+        let Self { listener, calls } = self;
+        let (_shutdown, drain) = ops::shutdown::channel();
+
+        // The accept loop counts its failures here. Starting at zero lets a rate include the first ones.
+        metrics::counter!("culvert_accept_exhausted_total", "listener" => SERVER.name).increment(0);
+
+        SERVER
+            .serve(listener, drain, move |request| {
+                respond(request, calls.clone())
+            })
+            .await
+            .expect("broken invariant: the plugin's socket stays open");
     }
 }
 
@@ -90,20 +84,6 @@ impl PluginServer {
 pub(crate) async fn wait_until_ready(calls: &mpsc::Sender<CniCall>) {
     while !matches!(dispatch(calls, CniCall::Status).await, Ok(Ok(()))) {
         tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-}
-
-async fn serve(stream: UnixStream, calls: mpsc::Sender<CniCall>) {
-    let service = service_fn(|request| {
-        let calls = calls.clone();
-        async move { Ok::<_, Infallible>(respond(request, calls).await) }
-    });
-    let connection = hyper::server::conn::http1::Builder::new()
-        .timer(TokioTimer::new())
-        .header_read_timeout(HEADER_TIMEOUT)
-        .serve_connection(TokioIo::new(stream), service);
-    if let Err(error) = connection.await {
-        debug!(%error, "plugin connection ended");
     }
 }
 
