@@ -128,7 +128,7 @@ pub async fn start(
         writer: cluster.status_writer(&config.revisions)?,
         leadership: leadership.clone().yielding_to(istiod.clone()),
     };
-    let fetcher = JwksFetcher::new(&config.jwks_roots)?;
+    let fetcher = JwksFetcher::new(&config.jwks_roots, config.proxies.clone())?;
     Controller::start(
         (source, remotes),
         state.clone(),

@@ -67,6 +67,8 @@ pub struct Config {
     pub tokens: TokenConfig,
     /// Extra root certificates for fetching JWKS. The file is optional.
     pub jwks_roots: PathBuf,
+    /// The forward proxies for fetching JWKS.
+    pub proxies: http_client::Proxies,
     /// Whether ingress gateways are deployed and configured.
     pub ingress: bool,
     /// Pod settings of deployed waypoints and ingress gateways.
@@ -191,6 +193,7 @@ impl Config {
                 ),
             },
             jwks_roots: reader.parse("JWKS_EXTRA_ROOTS"),
+            proxies: http_client::Proxies::read(&mut reader),
             ingress: reader.parse("ENABLE_INGRESS"),
             waypoint_pods: waypoint_pods(&mut reader),
             log: reader.log(),

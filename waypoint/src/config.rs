@@ -167,6 +167,7 @@ fn plugins(reader: &mut Reader<'_>, variables: &BTreeMap<String, String>) -> Plu
         max_plugins: positive_number(reader, "WASM_MAX_PLUGINS", 1000),
         host_variables: HostVariables(allowed.collect()),
         insecure_registries: reader.list("WASM_INSECURE_REGISTRIES"),
+        proxies: http_client::Proxies::read(reader),
         request_timeout: positive_duration(reader, "WASM_HTTP_REQUEST_TIMEOUT"),
         request_attempts: reader.number_within("WASM_HTTP_REQUEST_MAX_RETRIES", 1..=100),
         fetch_timeout: positive_duration(reader, "WASM_FETCH_TIMEOUT"),

@@ -1,18 +1,21 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A blocking HTTP client for admin ports: one request per connection.
+//! A blocking HTTP client for admin ports: one request per connection, and never through a proxy.
 
-use std::io::{self, BufRead as _, BufReader, Read, Write};
-use std::net::{TcpStream, ToSocketAddrs};
+use std::io::{self, BufReader, Read};
 use std::time::Duration;
 
+use bytes::{Buf as _, Bytes};
+use http::{Request, StatusCode, Version, header};
+use http_client::{Client, Connector};
 use serde_json::Value;
+use tokio::runtime::Runtime;
 
 /// Applies to connecting and to each read or write.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 /// Enough for the config dump of a mesh with 100,000 workloads.
 pub(crate) const MAX_RESPONSE_SIZE: u64 = 512 * 1024 * 1024;
-/// Includes the body of an error response.
-const MAX_HEAD_SIZE: u64 = 64 * 1024;
+/// The rest of an error response is not read.
+const MAX_ERROR_SIZE: u64 = 64 * 1024;
 
 /// A failed operation: its target (URL, command or object) and the cause.
 #[derive(Debug)]
@@ -95,62 +98,81 @@ pub(crate) fn query(address: &str, request: AdminRequest<'_>) -> Result<Value, E
 }
 
 /// Sends a request to `address` and returns the body of a 200 response.
-pub(crate) fn send(
-    address: &str,
-    request: AdminRequest<'_>,
-) -> Result<BufReader<TcpStream>, Failure> {
+pub(crate) fn send(address: &str, request: AdminRequest<'_>) -> Result<BufReader<Body>, Failure> {
     let (method, path, body) = request.parts();
-    // With HTTP/1.0 the response is not chunked and ends when the connection closes. Admin ports only accept a local
+    // With HTTP/1.0 an endless response ends without an error when the proxy exits. Admin ports only accept a local
     // `Host`.
-    let length = body.len();
-    let message = format!(
-        "{method} {path} HTTP/1.0\r\nhost: localhost\r\ncontent-length: {length}\r\n\r\n{body}"
-    );
-    let mut stream = connect(address)?;
-    stream.set_read_timeout(Some(TIMEOUT))?;
-    stream.set_write_timeout(Some(TIMEOUT))?;
-    stream.write_all(message.as_bytes())?;
+    let request = Request::builder()
+        .method(method)
+        .uri(format!("http://{address}{path}"))
+        .version(Version::HTTP_10)
+        .header(header::HOST, "localhost")
+        .header(header::CONTENT_LENGTH, body.len())
+        .body(Bytes::from(body.to_owned()))
+        .map_err(io::Error::other)?;
 
-    let mut response = BufReader::new(stream);
-    let mut limited = response.by_ref().take(MAX_HEAD_SIZE);
-    let mut bytes = Vec::new();
-    while !bytes.ends_with(b"\r\n\r\n") && limited.read_until(b'\n', &mut bytes)? > 0 {}
-    let mut headers = [httparse::EMPTY_HEADER; 64];
-    let mut head = httparse::Response::new(&mut headers);
-    let Ok(httparse::Status::Complete(_)) = head.parse(&bytes) else {
-        let cause = match bytes.is_empty() {
-            true => "the connection closed without a response",
-            false => "the response is not HTTP",
-        };
-        return Err(io::Error::other(cause).into());
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    let client = Client::new(Connector::direct(TIMEOUT));
+    let response = runtime.block_on(client.send(request));
+    let (head, rest) = response.map_err(io_error)?.into_parts();
+    let body = Body {
+        part: Bytes::new(),
+        rest,
+        runtime,
     };
-    if head.code == Some(200) {
-        return Ok(response);
+    if head.status == StatusCode::OK {
+        return Ok(BufReader::new(body));
     }
-    let mut body = Vec::new();
-    limited.read_to_end(&mut body)?;
+
+    let mut text = Vec::new();
+    body.take(MAX_ERROR_SIZE).read_to_end(&mut text)?;
+    let text = String::from_utf8_lossy(&text);
     Err(Failure::Status(format!(
-        "HTTP/1.{} {} {}: {}",
-        head.version.unwrap_or_default(),
-        head.code.unwrap_or_default(),
-        head.reason.unwrap_or_default(),
-        String::from_utf8_lossy(&body).trim()
+        "{:?} {}: {}",
+        head.version,
+        head.status,
+        text.trim()
     )))
 }
 
-fn connect(address: &str) -> io::Result<TcpStream> {
-    let mut last_error = io::Error::other("the host name resolves to no address");
-    for addr in address.to_socket_addrs()? {
-        match TcpStream::connect_timeout(&addr, TIMEOUT) {
-            Ok(stream) => return Ok(stream),
-            Err(error) => last_error = error,
+/// The body of a response, read as it arrives.
+pub(crate) struct Body {
+    part: Bytes,
+    pub(crate) rest: http_client::Body,
+    runtime: Runtime,
+}
+
+impl Read for Body {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.part.is_empty() {
+            match self
+                .runtime
+                .block_on(self.rest.next_part())
+                .map_err(io_error)?
+            {
+                Some(part) => self.part = part,
+                None => return Ok(0),
+            }
         }
+
+        (&mut self.part).reader().read(buffer)
     }
-    Err(last_error)
+}
+
+/// Leaves out the host, which the caller names. For a pod it is only the local end of a port-forward.
+fn io_error(error: http_client::Error) -> io::Error {
+    use http_client::Error::{Connect, Transfer};
+    match error {
+        Connect { reason, .. } | Transfer { reason, .. } => io::Error::other(reason),
+        other => io::Error::other(other),
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write as _;
     use std::net::TcpListener;
 
     use super::*;

@@ -3,7 +3,6 @@
 //! request fails.
 
 use std::io::{self, BufRead as _, BufReader, Read as _};
-use std::net::TcpStream;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use serde_json::Value;
@@ -58,9 +57,8 @@ impl Port {
     /// GETs a response that does not end. Only its head has a timeout.
     pub(crate) fn lines(&self, path: &str) -> Result<Lines, Error> {
         let request = AdminRequest::Get(path);
-        let (body, forward) = self.send(request)?;
-        let unlimited = body.get_ref().set_read_timeout(None);
-        unlimited.map_err(|error| self.error(request, error.to_string()))?;
+        let (mut body, forward) = self.send(request)?;
+        body.get_mut().rest.disable_timeout();
         Ok(Lines {
             body,
             _forward: forward,
@@ -71,7 +69,7 @@ impl Port {
     fn send(
         &self,
         request: AdminRequest<'_>,
-    ) -> Result<(BufReader<TcpStream>, Option<Arc<PortForward>>), Error> {
+    ) -> Result<(BufReader<admin::Body>, Option<Arc<PortForward>>), Error> {
         let failed = |error: admin::Failure| self.error(request, error.to_string());
         let (cluster, namespace, pod, port, slot) = match &self.0 {
             Target::Address(address) => {
@@ -120,7 +118,7 @@ impl Port {
 
 /// The lines of a response body, without their line ends.
 pub(crate) struct Lines {
-    body: BufReader<TcpStream>,
+    body: BufReader<admin::Body>,
     _forward: Option<Arc<PortForward>>,
 }
 

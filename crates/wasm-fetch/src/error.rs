@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use http::StatusCode;
+use http_client::Error;
 
 /// A failed fetch.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -15,16 +16,10 @@ pub enum FetchError {
     InvalidUrl(&'static str),
     #[error("cannot read the file {path}: {reason}")]
     File { path: String, reason: String },
-    #[error("not connecting to {host}: {reason}")]
-    Forbidden { host: String, reason: String },
-    #[error("cannot connect to {host}: {reason}")]
-    Connect { host: String, reason: String },
-    #[error(
-        "TLS handshake with {host} failed: {reason} (WASM_INSECURE_REGISTRIES lists the hosts that need no valid certificate)"
-    )]
-    Tls { host: String, reason: String },
-    #[error("request to {host} failed: {reason}")]
-    Transfer { host: String, reason: String },
+    #[error(transparent)]
+    Http(Error),
+    #[error("{0} (WASM_INSECURE_REGISTRIES lists the hosts that need no valid certificate)")]
+    Tls(Error),
     #[error("{host} answered {status}")]
     Status { host: String, status: StatusCode },
     #[error("{host} sent {problem}")]
@@ -41,11 +36,23 @@ pub enum FetchError {
     Digest { expected: String, actual: String },
 }
 
+/// Names the setting that concerns the failure, if there is one.
+impl From<Error> for FetchError {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::InvalidUrl(problem) => Self::InvalidUrl(problem),
+            Error::TooLarge(limit) => Self::TooLarge(limit),
+            Error::Tls { .. } => Self::Tls(error),
+            _ => Self::Http(error),
+        }
+    }
+}
+
 impl FetchError {
     /// Whether the same request may succeed a moment later.
     pub(crate) fn is_transient(&self) -> bool {
         match self {
-            Self::Connect { .. } | Self::Transfer { .. } => true,
+            Self::Http(Error::Connect { .. } | Error::Transfer { .. }) => true,
             Self::Status { status, .. } => matches!(status.as_u16(), 408 | 429 | 500 | 502..=504),
             _ => false,
         }

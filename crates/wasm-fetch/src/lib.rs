@@ -7,7 +7,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `client` | HTTP requests: guard, TLS, redirects, retries |
+//! | `client` | retries of HTTP requests |
 //! | `registry` | image references, authentication, manifests |
 //! | `content` | files, gzip, tar, digests |
 //! | `cache` | downloaded modules |
@@ -23,19 +23,22 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
+use http_client::{Connector, Get, url};
 use parking_lot::Mutex;
 
 pub use self::cache::Module;
 use self::cache::{Cache, Key};
-use self::client::{Client, Get};
-pub use self::client::{ClientConfig, Guard};
+use self::client::{Client, body_of};
 pub use self::error::FetchError;
 pub use self::registry::Credentials;
 use self::registry::{Pull, Reference};
 
 /// The settings of a [`Fetcher`].
 pub struct Config {
-    pub client: ClientConfig,
+    /// A registry among its insecure hosts also needs no TLS.
+    pub connector: Connector,
+    /// How often a request is sent while it fails for a transient reason.
+    pub attempts: u32,
     /// The time for one fetch, with all its requests and retries.
     pub deadline: Duration,
     /// The limit for a download, and for the result of unpacking it.
@@ -76,7 +79,7 @@ pub struct Fetcher {
 impl Fetcher {
     pub fn new(config: Config) -> Self {
         Self {
-            client: Client::new(config.client),
+            client: Client::new(config.connector, config.attempts),
             cache: Mutex::new(Cache::new(config.max_cache_bytes)),
             deadline: config.deadline,
             limit: config.max_module_bytes,
@@ -138,18 +141,18 @@ impl Fetcher {
         if let Some(module) = cached.filter(|_| !may_change) {
             return Ok(module);
         }
-        let url = client::parse_url(&source.url);
+        let url = url::parse(&source.url);
         let url = url.ok_or(FetchError::InvalidUrl(
             "the host, port or path is not valid",
         ))?;
-        let (authorization, limit) = (client::authorization_of(&url), self.limit);
+        let (authorization, limit) = (url::authorization_of(&url), self.limit);
         let get = Get {
             url: &url,
             accept: "*/*",
             authorization: authorization.as_ref(),
             limit,
         };
-        let body = self.client.get(get).await?.into_body()?;
+        let body = body_of(self.client.get(get).await?)?;
         verified(source, move || content::unpack_download(body, limit)).await
     }
 

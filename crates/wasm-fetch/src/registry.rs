@@ -9,11 +9,12 @@ mod reference;
 use bytes::Bytes;
 use http::header::WWW_AUTHENTICATE;
 use http::{HeaderValue, StatusCode, Uri};
+use http_client::{Error, Get, Response, url};
 use serde::Deserialize;
 
 pub(crate) use self::reference::Reference;
 use self::reference::parse_digest;
-use crate::client::{self, Client, Get, Response, invalid_response};
+use crate::client::{Client, body_of, invalid_response};
 use crate::content::{self, check_digest};
 use crate::error::FetchError;
 
@@ -117,9 +118,9 @@ impl<'a> Pull<'a> {
             base: base("https")?,
             authorization: None,
         };
-        if client.is_insecure(&reference.registry) {
-            let probe = client.get_once(document(&pull.base, None)).await;
-            if let Err(FetchError::Tls { .. } | FetchError::Connect { .. }) = probe {
+        if client.http.connector.is_insecure(&reference.registry) {
+            let probe = client.http.get(document(&pull.base, None)).await;
+            if let Err(Error::Tls { .. } | Error::Connect { .. }) = probe {
                 pull.base = base("http")?;
             }
         }
@@ -197,23 +198,23 @@ impl<'a> Pull<'a> {
         let previous = self.authorization.clone();
         let response = self.client.get(get(previous.as_ref())).await?;
         // A challenge from the target of a redirect must not obtain the credentials.
-        if response.status != StatusCode::UNAUTHORIZED || !client::same_origin(&response.url, url) {
-            return response.into_body();
+        if response.status != StatusCode::UNAUTHORIZED || !url::same_origin(&response.url, url) {
+            return body_of(response);
         }
         self.authorization = self.authenticate(&response).await?;
         match &self.authorization {
-            Some(header) => self.client.get(get(Some(header))).await?.into_body(),
-            None => response.into_body(),
+            Some(header) => body_of(self.client.get(get(Some(header))).await?),
+            None => body_of(response),
         }
     }
 
     /// The answer to the challenge in a 401 response, if there is one.
     async fn authenticate(&self, response: &Response) -> Result<Option<HeaderValue>, FetchError> {
-        let bearer = |token: &str| client::sensitive(&format!("Bearer {token}"));
+        let bearer = |token: &str| url::sensitive(&format!("Bearer {token}"));
         let basic = match self.credentials {
             Some(Credentials::Token(token)) => return Ok(bearer(token)),
             Some(Credentials::Password { username, password }) => {
-                client::basic(&format!("{username}:{password}"))
+                url::basic(&format!("{username}:{password}"))
             }
             None => None,
         };
@@ -221,9 +222,7 @@ impl<'a> Pull<'a> {
             return Ok(basic);
         };
         let answer = self.client.get(document(&url, basic.as_ref())).await;
-        let body = answer
-            .map_err(|error| oversized(error, &url))?
-            .into_body()?;
+        let body = body_of(answer.map_err(|error| oversized(error, &url))?)?;
         let tokens = serde_json::from_slice::<TokenResponse>(&body).ok();
         let token = tokens.and_then(|tokens| {
             let token = tokens.token.filter(|token| !token.is_empty());
@@ -250,7 +249,7 @@ impl<'a> Pull<'a> {
             found.map(|(_, value)| value.to_unescaped())
         };
         let realm = parameter("realm").unwrap_or_default();
-        let realm = self.client.follow(&self.base, &realm)?;
+        let realm = self.client.http.follow(&self.base, &realm)?;
         let scope = format!("repository:{}:pull", self.reference.repository);
         let query = form_urlencoded::Serializer::new(String::new())
             .append_pair("scope", &scope)
@@ -291,5 +290,5 @@ fn oversized(error: FetchError, url: &Uri) -> FetchError {
 }
 
 fn parse(url: &str) -> Result<Uri, FetchError> {
-    client::parse_url(url).ok_or(FetchError::InvalidUrl("the registry's URL is not valid"))
+    url::parse(url).ok_or(FetchError::InvalidUrl("the registry's URL is not valid"))
 }

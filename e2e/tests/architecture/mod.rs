@@ -20,11 +20,11 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ),
     (
         "waypoint",
-        "linkerd-bridge l7-proxy l7-rules wasm wasm-fetch proxy-core capture hbone mesh xds identity ops spiffe proto",
+        "linkerd-bridge l7-proxy l7-rules wasm wasm-fetch http-client proxy-core capture hbone mesh xds identity ops spiffe proto",
     ),
     (
         "istiod-lite",
-        "linkerd-api linkerd-inject linkerd-policy multicluster model ca cluster kinds identity ops spiffe proto",
+        "linkerd-api linkerd-inject linkerd-policy multicluster model ca cluster kinds http-client identity ops spiffe proto",
     ),
     (
         "redirect",
@@ -32,13 +32,13 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ),
     (
         "ipam",
-        "ipam-core ipam-eni cni-plugin nftables cluster kinds capture ops",
+        "ipam-core ipam-eni http-client cni-plugin nftables cluster kinds capture ops",
     ),
-    ("ipam-eni", "ipam-core"),
+    ("ipam-eni", "ipam-core http-client"),
     ("ipam-core", "kinds"),
     (
         "ambient",
-        "ipam-core linkerd-inject linkerd-policy multicluster model cluster kinds ops",
+        "ipam-core linkerd-inject linkerd-policy multicluster model cluster kinds http-client ops",
     ),
     (
         "l7-proxy",
@@ -62,7 +62,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("xds", "proto"),
     ("identity", "spiffe proto"),
     ("wasm", "ops"),
-    ("wasm-fetch", ""),
+    ("wasm-fetch", "http-client"),
+    ("http-client", "ops"),
     ("nftables", "capture"),
     ("cni-plugin", ""),
     ("kinds", ""),

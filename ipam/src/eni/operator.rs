@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow};
+use http_client::{Proxies, proxy};
 use ipam_core::resource::{CiliumNode, IGNORE_ANNOTATION, Pod, unknown_fields};
 use ipam_eni::client::{ClientConfig, CredentialSource, Ec2, Endpoint, Metadata};
 use ipam_eni::inventory::Tags;
@@ -33,6 +34,9 @@ pub(crate) fn variables() -> Vec<Variable> {
         variable("AWS_ENDPOINT_URL_STS", "", "Mode eni: the STS API, as a host or URL; by default the region's")
             .flag("aws-sts-endpoint"),
         METADATA_ENDPOINT,
+        proxy::HTTP_PROXY,
+        proxy::HTTPS_PROXY,
+        proxy::NO_PROXY,
         variable("CILIUM_AWS_ENABLE_PREFIX_DELEGATION", "false", "Mode eni: assign /28 prefixes to Nitro and bare metal instances")
             .flag("aws-enable-prefix-delegation").syntax(Syntax::BOOLEAN),
         variable("CILIUM_AWS_RELEASE_EXCESS_IPS", "false", "Mode eni: return the addresses that a node does not need to their subnet")
@@ -68,6 +72,7 @@ pub(crate) struct OperatorFlags {
     ec2: Option<Endpoint>,
     sts: Option<Endpoint>,
     metadata: Metadata,
+    proxies: Proxies,
     /// Every `AWS_*` variable. Some are secret, so none is recorded as an effective setting.
     environment: BTreeMap<String, String>,
     call_interval: Duration,
@@ -113,6 +118,7 @@ impl OperatorFlags {
             ec2: reader.optional("CILIUM_EC2_API_ENDPOINT"),
             sts: reader.optional("AWS_ENDPOINT_URL_STS"),
             metadata: settings::metadata(reader),
+            proxies: Proxies::read(reader),
             environment: environment.collect(),
             call_interval: reader.value("CILIUM_LIMIT_IPAM_API_QPS", |text| match text.parse() {
                 Ok(rate @ 0.001..=1e6) => Ok(Duration::from_secs_f64(1.0 / rate)),
@@ -147,6 +153,7 @@ impl OperatorFlags {
             CredentialSource::from_environment(&self.environment, sts, self.metadata.clone());
         Ok(ClientConfig {
             endpoint: endpoint(&self.ec2, "ec2")?,
+            proxies: self.proxies.clone(),
             credentials: credentials.map_err(|reason| anyhow!("AWS credentials: {reason}"))?,
             region,
             call_interval: self.call_interval,

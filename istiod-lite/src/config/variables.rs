@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The flags and environment variables with their defaults, as `istiod-lite --help` prints them.
 
+use http_client::proxy;
 use ops::env_vars::{CommandLine, Syntax, Variable, variable};
 use spiffe::TrustDomain;
 
@@ -86,6 +87,9 @@ const VARIABLES: &[Variable] = &[
     variable("JWKS_EXTRA_ROOTS", "/cacerts/extra.pem",
         "File of CA certificates to trust, besides the system roots, when fetching JWKS; it need not exist")
         .flag("jwks-roots"),
+    proxy::HTTP_PROXY,
+    proxy::HTTPS_PROXY,
+    proxy::NO_PROXY,
     variable("ENABLE_INGRESS", "true",
         "Whether to deploy and configure ingress gateways, and to read the Secrets that their listeners reference")
         .flag("ingress").syntax(Syntax::BOOLEAN),

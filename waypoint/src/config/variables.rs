@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The environment variables with their defaults and help texts, as printed by `waypoint help`.
 
+use http_client::proxy;
 use identity::tls::CipherSuites;
 use ops::env_vars::{Variable, variable};
 
@@ -164,6 +165,9 @@ pub const VARIABLES: &[Variable] = &[
         "",
         "registries and HTTPS servers of modules that need no valid certificate, as host or host:port, separated by commas, or *; such a registry may also use plain HTTP",
     ),
+    proxy::HTTP_PROXY,
+    proxy::HTTPS_PROXY,
+    proxy::NO_PROXY,
     variable(
         "WASM_HTTP_REQUEST_TIMEOUT",
         "15s",

@@ -11,6 +11,7 @@ pub struct PluginsConfig {
     pub max_plugins: usize,
     pub host_variables: HostVariables,
     pub insecure_registries: Vec<String>,
+    pub proxies: http_client::Proxies,
     pub request_timeout: Duration,
     pub request_attempts: u32,
     pub fetch_timeout: Duration,

@@ -5,13 +5,14 @@
 
 use std::sync::{Arc, OnceLock};
 
+use http_client::Connector;
 use l7_proxy::plugin::{PluginState, RunningPlugin};
 use l7_proxy::proxy::Proxy;
 use ops::metrics::Metrics;
 use ops::task;
 use proto::waypoint as wire;
 use tokio::sync::{Mutex, Semaphore, oneshot};
-use wasm_fetch::{ClientConfig, Credentials, FetchError, Fetcher, Module, PullPolicy, Source};
+use wasm_fetch::{Credentials, FetchError, Fetcher, Module, PullPolicy, Source};
 
 use super::config::PluginsConfig;
 use super::outcome::{Failure, RunningDump};
@@ -166,16 +167,17 @@ impl Loader {
         let guard = move |ip| {
             let state = proxy.state.read();
             let verdict = proxy.dial_guard.check(ip, &proxy.local, &state.mesh);
-            verdict.map_err(|reason| reason.to_string())
+            verdict.err().map(|reason| reason.to_string())
         };
         let fetcher = Arc::new(Fetcher::new(wasm_fetch::Config {
-            client: ClientConfig {
+            connector: Connector {
                 guard: Box::new(guard),
-                roots: l7_proxy::system_roots(),
+                proxies: config.proxies.clone(),
+                roots: Some(l7_proxy::system_roots()),
                 insecure_hosts: config.insecure_registries.clone(),
-                timeout: config.request_timeout,
-                attempts: config.request_attempts,
+                ..Connector::direct(config.request_timeout)
             },
+            attempts: config.request_attempts,
             deadline: config.fetch_timeout,
             max_module_bytes: config.max_module_bytes,
             max_cache_bytes: config.max_cache_bytes,

@@ -24,6 +24,8 @@ const MAX_PAGES: usize = 1_000;
 #[derive(Debug, Clone)]
 pub struct ClientConfig {
     pub endpoint: Endpoint,
+    /// Only for `endpoint`. Credentials are never requested through a proxy.
+    pub proxies: http_client::Proxies,
     pub region: String,
     pub credentials: CredentialSource,
     /// The time between calls, once the burst is used up.
@@ -173,7 +175,10 @@ impl QueryClient {
         let request = self.signed(&body, &credentials);
         let request = request.ok_or_else(|| Cause::Credentials("signing failed".into()))?;
         let (start, limit) = (Instant::now(), self.config.max_response_bytes);
-        let response = self.config.endpoint.send(request, body, limit).await;
+        let ClientConfig {
+            endpoint, proxies, ..
+        } = &self.config;
+        let response = endpoint.send_through(proxies, request, body, limit).await;
         let code = match &response {
             Ok(response) if response.status().is_success() => "OK".to_owned(),
             Ok(response) => response.status().as_str().to_owned(),

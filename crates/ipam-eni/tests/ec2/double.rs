@@ -96,6 +96,7 @@ impl Double {
 
     pub(crate) fn config(&self) -> ClientConfig {
         ClientConfig {
+            proxies: http_client::Proxies::default(),
             endpoint: self.endpoint.clone(),
             region: "test-1".into(),
             credentials: CredentialSource::Static(Credentials {

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Image references, `[registry/]repository[:tag][@sha256:digest]`, with Docker's defaults.
 
-use crate::client::parse_url;
+use http_client::url;
+
 use crate::error::FetchError;
 
 const DOCKER_HUB: &str = "index.docker.io";
@@ -35,7 +36,7 @@ impl Reference {
             let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
             !name.is_empty() && !name.starts_with('.') && name.bytes().all(is_name_byte)
         };
-        if registry.contains(['?', '#']) || parse_url(&format!("https://{registry}/")).is_none() {
+        if registry.contains(['?', '#']) || url::parse(&format!("https://{registry}/")).is_none() {
             return Err(invalid("the registry is not a host with an optional port"));
         }
         if !path.split('/').all(is_name) || !is_name(tag) {

@@ -49,7 +49,7 @@ async fn a_bad_download_fails_without_being_quoted() {
 #[tokio::test]
 async fn only_transient_failures_are_retried() {
     let server = Server::plain().await;
-    let fetcher = fetcher_with(|config| config.client.attempts = 2);
+    let fetcher = fetcher_with(|config| config.attempts = 2);
     for (answers, is_fetched, requests) in [
         (vec![status(404), ok(module("a"))], false, 1),
         (vec![status(503), status(503), ok(module("a"))], false, 2),
@@ -66,7 +66,7 @@ async fn a_silent_server_runs_into_either_timeout() {
     let server = Server::plain().await;
     let source = source(&server.put("/m", [Answer::Silent]));
     let short = Duration::from_millis(20);
-    let fetcher = fetcher_with(|config| config.client.timeout = short);
+    let fetcher = fetcher_with(|config| config.connector.timeout = short);
     let error = bytes(&fetcher, &source).await.unwrap_err().to_string();
     assert!(error.ends_with("timed out"), "{error}");
     let fetcher = fetcher_with(|config| config.deadline = short);
@@ -106,12 +106,15 @@ async fn user_information_is_sent_only_to_its_origin() {
 async fn https_needs_a_trusted_certificate_or_an_insecure_host() {
     let (server, plain) = (Server::tls().await, Server::plain().await);
     let secure = source(&server.put("/m", [ok(module("a"))]));
-    let other_host = fetcher_with(|config| config.client.insecure_hosts = vec![plain.host.clone()]);
+    let other_host =
+        fetcher_with(|config| config.connector.insecure_hosts = vec![plain.host.clone()]);
     let untrusted = bytes(&other_host, &secure).await;
     assert!(matches!(untrusted, Err(FetchError::Tls { .. })));
-    let insecure = fetcher_with(|config| config.client.insecure_hosts = vec![server.host.clone()]);
+    let insecure =
+        fetcher_with(|config| config.connector.insecure_hosts = vec![server.host.clone()]);
     assert_eq!(bytes(&insecure, &secure).await, Ok(module("a")));
-    let trusting = fetcher_with(|config| config.client.roots = server.roots.clone().into());
+    let trusting =
+        fetcher_with(|config| config.connector.roots = Some(server.roots.clone().into()));
     assert_eq!(bytes(&trusting, &secure).await, Ok(module("a")));
 
     let downgrade = server.put("/d", [redirect(&plain.put("/m", [ok(module("a"))]))]);

@@ -43,7 +43,7 @@ fn url(registry: &Server, suffix: &str) -> String {
 }
 
 fn insecure() -> Fetcher {
-    fetcher_with(|config| config.client.insecure_hosts = vec!["*".into()])
+    fetcher_with(|config| config.connector.insecure_hosts = vec!["*".into()])
 }
 
 fn with_password(url: &str, password: &str) -> Source {
@@ -80,7 +80,7 @@ async fn artifacts_and_container_images_are_pulled() {
             url(&registry, "").replace("oci://", ""),
             url(&registry, &format!(":other@sha256:{digest}")),
         ] {
-            let fetcher = fetcher_with(|c| c.client.roots = registry.roots.clone().into());
+            let fetcher = fetcher_with(|c| c.connector.roots = Some(registry.roots.clone().into()));
             let pulled = fetcher.fetch(&source(&url)).await.unwrap();
             assert_eq!((&*pulled.bytes, &pulled.sha256), (&*content, &digest));
         }
@@ -255,7 +255,8 @@ async fn a_token_service_passes_the_guard_and_needs_tls() {
             "Bearer t",
             &challenge(&tokens.put(TOKEN_TARGET, [ok("{}")])),
         );
-        let fetcher = fetcher_with(|config| config.client.roots = registry.roots.clone().into());
+        let fetcher =
+            fetcher_with(|config| config.connector.roots = Some(registry.roots.clone().into()));
         let result = bytes(&fetcher, &with_password(&url(&registry, ":v1"), "pw")).await;
         let error = result.unwrap_err().to_string();
         assert!(error.ends_with(expected), "{error}");

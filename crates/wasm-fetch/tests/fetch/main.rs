@@ -16,8 +16,9 @@ use std::time::Duration;
 use aws_lc_rs::digest;
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use http_client::Connector;
 use rustls::RootCertStore;
-use wasm_fetch::{ClientConfig, Config, FetchError, Fetcher, Source};
+use wasm_fetch::{Config, FetchError, Fetcher, Source};
 
 const LIMIT: usize = 64 << 10;
 
@@ -25,18 +26,14 @@ const LIMIT: usize = 64 << 10;
 const FORBIDDEN_IP: &str = "127.0.0.2";
 
 fn config() -> Config {
-    let guard = |ip| {
-        let is_allowed = ip == IpAddr::from([127, 0, 0, 1]);
-        is_allowed.then_some(()).ok_or("guarded".to_owned())
-    };
+    let guard = |ip| (ip != IpAddr::from([127, 0, 0, 1])).then(|| "guarded".to_owned());
     Config {
-        client: ClientConfig {
+        connector: Connector {
             guard: Box::new(guard),
-            roots: Arc::new(RootCertStore::empty()),
-            insecure_hosts: Vec::new(),
-            timeout: Duration::from_secs(60),
-            attempts: 1,
+            roots: Some(Arc::new(RootCertStore::empty())),
+            ..Connector::direct(Duration::from_secs(60))
         },
+        attempts: 1,
         deadline: Duration::from_secs(120),
         max_module_bytes: LIMIT,
         max_cache_bytes: LIMIT,

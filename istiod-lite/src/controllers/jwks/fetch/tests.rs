@@ -3,11 +3,11 @@
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
@@ -20,7 +20,7 @@ fn only_localhost(address: IpAddr) -> Option<&'static str> {
 }
 
 fn fetcher() -> JwksFetcher {
-    JwksFetcher::with_roots(RootCertStore::empty(), only_localhost).unwrap()
+    JwksFetcher::with_roots(RootCertStore::empty().into(), only_localhost)
 }
 
 fn ok(body: &str) -> String {
@@ -145,8 +145,8 @@ async fn https_requires_a_trusted_ca() {
         .unwrap();
     let server = Server::start(
         Some(TlsAcceptor::from(Arc::new(config))),
-        |_, path| match path {
-            "/down" => redirect("http://127.0.0.1:1/keys"),
+        |address, path| match path {
+            "/down" => redirect(&format!("http://{address}/keys")),
             "/on" => redirect("/keys"),
             _ => ok(KEYS),
         },
@@ -154,49 +154,48 @@ async fn https_requires_a_trusted_ca() {
     .await;
     let uri = |path: &str| format!("https://{}{path}", server.address);
     let error = fetch(&fetcher(), &uri("/keys")).await.unwrap_err();
-    assert!(error.starts_with("TLS with 127.0.0.1"), "{error}");
+    assert!(error.starts_with("TLS handshake with 127.0.0.1"), "{error}");
     let mut roots = RootCertStore::empty();
     roots.add(certificate.der().clone()).unwrap();
-    let trusting = JwksFetcher::with_roots(roots, only_localhost).unwrap();
+    let trusting = JwksFetcher::with_roots(roots.into(), only_localhost);
     for path in ["/keys", "/on"] {
         assert_eq!(fetch(&trusting, &uri(path)).await.unwrap().keys, KEYS);
     }
     let error = fetch(&trusting, &uri("/down")).await.unwrap_err();
-    assert!(error.contains("downgrade from https"), "{error}");
+    assert!(error.contains("a URL without TLS"), "{error}");
 
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), certificate.pem()).unwrap();
-    assert!(JwksFetcher::new(file.path()).is_ok());
+    assert!(JwksFetcher::new(file.path(), Proxies::default()).is_ok());
     std::fs::write(file.path(), certificate.pem().replace('A', "!")).unwrap();
-    assert!(JwksFetcher::new(file.path()).is_err());
-    assert!(JwksFetcher::new(Path::new("/nothing/there")).is_ok());
+    assert!(JwksFetcher::new(file.path(), Proxies::default()).is_err());
+    assert!(JwksFetcher::new(Path::new("/nothing/there"), Proxies::default()).is_ok());
 }
 
 #[tokio::test]
 async fn redirects_are_limited_and_never_reach_a_forbidden_address() {
-    let server = Server::start(None, |address, path| match path {
+    let forbidden = TcpListener::bind("127.0.0.2:0").await.unwrap();
+    let elsewhere = forbidden.local_addr().unwrap();
+    let server = Server::start(None, move |address, path| match path {
         "/one" => redirect("/two?x=y"),
         "/two?x=y" => redirect(&format!("http://{address}/three")),
         "/three" => redirect("/keys"),
         "/round" => redirect("/round"),
-        "/elsewhere" => redirect("http://127.0.0.2:1/keys"),
-        "/metadata" => redirect("http://169.254.169.254/latest"),
-        "/nowhere" => redirect("keys"),
-        "/protocol" => redirect("//127.0.0.1/keys"),
+        "/elsewhere" => redirect(&format!("http://{elsewhere}/keys")),
+        "/protocol" => redirect(&format!("//{elsewhere}/keys")),
+        "/nowhere" => redirect("file:///keys"),
+        "/four" => redirect("/one"),
         _ => ok(KEYS),
     })
     .await;
     let jwks = fetch(&fetcher(), &server.uri("/one")).await;
     assert_eq!(jwks.unwrap().keys, KEYS);
     for (path, expected) in [
-        ("/round", "more than 3 redirects"),
-        (
-            "/elsewhere",
-            "127.0.0.2 is 127.0.0.2, which is not the test server",
-        ),
-        ("/metadata", "169.254.169.254, which"),
-        ("/nowhere", "redirected to \"keys\""),
-        ("/protocol", "redirected to \"//127.0.0.1/keys\""),
+        ("/round", "too many redirects"),
+        ("/four", "too many redirects"),
+        ("/elsewhere", "127.0.0.2 is not the test server"),
+        ("/protocol", "127.0.0.2 is not the test server"),
+        ("/nowhere", "an invalid URL"),
     ] {
         let error = fetch(&fetcher(), &server.uri(path)).await.unwrap_err();
         assert!(error.contains(expected), "{path}: {error}");
@@ -206,8 +205,10 @@ async fn redirects_are_limited_and_never_reach_a_forbidden_address() {
 #[tokio::test]
 async fn the_local_host_is_forbidden_under_every_name() {
     let server = Server::start(None, |_, _| ok(KEYS)).await;
-    let strict = JwksFetcher::with_roots(RootCertStore::empty(), address::forbidden).unwrap();
+    let strict = JwksFetcher::with_roots(RootCertStore::empty().into(), address::forbidden);
     let port = server.address.port();
+    // If the guard failed, the request must still reach only this test. The host may lack IPv6.
+    let _ipv6 = TcpListener::bind((Ipv6Addr::LOCALHOST, port)).await;
     for host in [
         "127.0.0.1",
         "localhost",
@@ -244,9 +245,9 @@ async fn failed_fetches_report_their_cause() {
         ("/missing", "127.0.0.1 returned 404"),
         ("/text", "not valid JSON"),
         ("/other", "has no list of keys"),
-        ("/large", "longer than"),
-        ("/short", "is truncated"),
-        ("/noise", "127.0.0.1: "),
+        ("/large", "larger than 262144 bytes"),
+        ("/short", "end of file before message length reached"),
+        ("/noise", "the response is not HTTP"),
     ] {
         let error = fetch(&fetcher(), &server.uri(path)).await.unwrap_err();
         assert!(error.contains(expected), "{path}: {error}");
@@ -303,7 +304,7 @@ async fn the_jwks_uri_is_discovered_from_the_issuer() {
         ("/bad", "is for another issuer"),
         ("/none", "has no jwks_uri"),
         ("/unnamed", "has no issuer"),
-        ("/local", "127.0.0.9, which"),
+        ("/local", "127.0.0.9 is not the test server"),
     ] {
         let error = fetcher.fetch(&issuer(path)).await.unwrap_err();
         assert!(error.contains(expected), "{path}: {error}");
@@ -347,7 +348,7 @@ async fn a_fetch_that_panics_is_retried() {
         assert!(CHECKS.fetch_add(1, Ordering::Relaxed) > 0, "on purpose");
         only_localhost(address)
     };
-    let fetcher = JwksFetcher::with_roots(RootCertStore::empty(), panics_once).unwrap();
+    let fetcher = JwksFetcher::with_roots(RootCertStore::empty().into(), panics_once);
     let server = Server::start(None, |_, _| ok(KEYS)).await;
     let source = JwksSource::uri(server.uri("/"), Duration::from_secs(60));
     let (_wanted, wanted_rx) = tokio::sync::watch::channel([source.clone()].into());
