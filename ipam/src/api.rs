@@ -2,7 +2,6 @@
 //! Requests to the API server. Objects are JSON, so that a write keeps the fields that this program does not know.
 
 mod resources;
-mod store;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,13 +10,13 @@ use std::time::SystemTime;
 use cluster::k8s_openapi::jiff::Timestamp;
 use cluster::lease::Leadership;
 use cluster::{Client, RequestError, percent_encode};
+pub use cluster::{Key, Store, WatchSpec};
 use http::header::CONTENT_TYPE;
 use http::{Method, Request};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 pub use self::resources::*;
-pub use self::store::{Selection, Store};
 
 /// The field manager of all writes.
 pub const MANAGER: &str = "culvert-ipam";
@@ -68,8 +67,8 @@ impl Api {
     }
 
     /// Starts a watch, which ends when the store is dropped.
-    pub fn watch<T: DeserializeOwned>(&self, selection: Selection) -> Store<T> {
-        Store::start(self.client.clone(), selection)
+    pub fn watch<T: DeserializeOwned>(&self, spec: WatchSpec<&Resource>) -> Store<T> {
+        Store::start(self.client.clone(), spec, "culvert_ipam_invalid_objects")
     }
 
     /// Reads the current state of an object; `None` if it does not exist.

@@ -28,7 +28,7 @@ use rtnetlink::Handle;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-use crate::api::{Api, CILIUM_NODES, Selection, Store};
+use crate::api::{Api, CILIUM_NODES, Store, WatchSpec};
 use crate::daemon::Common;
 use crate::rest::AttachmentKey;
 use plan::Peers;
@@ -169,7 +169,7 @@ impl Datapath {
         let needs_peers = mode != Mode::Eni && (options.direct_routes || masquerades);
         let nodes = api
             .filter(|_| needs_peers)
-            .map(|api| api.watch(Selection::all(&CILIUM_NODES)));
+            .map(|api| api.watch(WatchSpec::all(&CILIUM_NODES)));
         let mut datapath = Self {
             options,
             node_name,

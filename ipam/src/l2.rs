@@ -31,7 +31,7 @@ use self::leases::Elections;
 use self::plan::{LocalNode, Plan};
 use self::policy::Policy;
 use self::responder::Responder;
-use crate::api::{Api, ENDPOINT_SLICES, Key, NODES, SERVICES, Selection, Store};
+use crate::api::{Api, ENDPOINT_SLICES, Key, NODES, SERVICES, Store, WatchSpec};
 use crate::daemon::{Common, lease_times};
 use crate::status::MIN_PASS_INTERVAL;
 
@@ -95,8 +95,8 @@ pub(crate) fn start(
     let (lease_sender, leases) = watch::channel(None);
     let announcer = Announcer {
         policies,
-        services: api.watch(Selection::all(&SERVICES)),
-        nodes: api.watch(Selection::all(&NODES)),
+        services: api.watch(WatchSpec::all(&SERVICES)),
+        nodes: api.watch(WatchSpec::all(&NODES)),
         refused: BTreeSet::new(),
         slices: None,
         interfaces: Vec::new(),
@@ -179,7 +179,7 @@ impl Announcer {
         }
         self.refused = std::mem::take(&mut plan.refused);
         if plan.needs_endpoints && self.slices.is_none() {
-            self.slices = Some(self.api.watch(Selection::all(&ENDPOINT_SLICES)));
+            self.slices = Some(self.api.watch(WatchSpec::all(&ENDPOINT_SLICES)));
         }
         self.elections
             .retain(|lease| plan.announcements.contains_key(lease));

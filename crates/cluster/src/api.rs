@@ -10,8 +10,9 @@
 //! invalid one does not affect the others.
 
 mod cache;
-mod raw;
+mod list_watch;
 mod spec;
+mod store;
 mod stream;
 mod watch;
 mod watcher;
@@ -24,8 +25,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 pub use cache::WatchUpdate;
-pub use raw::{RawEvent, Resource, watch_raw};
-pub use spec::{Filter, Projection, WatchSpec, percent_encode};
+pub use spec::{Resource, WatchSpec, percent_encode};
+pub use store::{Key, Store};
 pub use watch::Watch;
 
 use crate::client::{Client, Connection};
@@ -85,7 +86,7 @@ async fn run(client: Client, specs: Vec<WatchSpec>, batches: mpsc::Sender<Batch>
     let mut cache = ObjectCache::new(specs.iter().map(|spec| spec.kind));
     let mut watchers = JoinSet::new();
     for spec in specs {
-        watchers.spawn(KindWatcher::new(client.clone(), spec, sender.clone()).run());
+        watchers.spawn(KindWatcher::run(client.clone(), spec, sender.clone()));
     }
     let mut debounce = Debounce::default();
     loop {

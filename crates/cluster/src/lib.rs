@@ -6,7 +6,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `api` | the API server source: a watcher per kind, and a cache that turns their updates into batches; a [`Watch`] has no cache, and [`watch_raw`] no types |
+//! | `api` | the API server source: one list and watch loop, and its three consumers: batches of all kinds, a [`Watch`] of one kind without a cache, and a [`Store`] of any resource |
 //! | `directory` | the directory source: inotify, and the state of the manifest files |
 //! | `client` | connection settings and requests to the API server |
 //! | [`lease`] | leader election |
@@ -29,10 +29,7 @@ mod overlay;
 mod source;
 pub mod status;
 
-pub use api::{
-    Api, Filter, Projection, RawEvent, Resource, Watch, WatchSpec, WatchUpdate, percent_encode,
-    watch_raw,
-};
+pub use api::{Api, Key, Resource, Store, Watch, WatchSpec, WatchUpdate, percent_encode};
 pub use client::{Client, Connection, ConnectionError, Credentials, RequestError};
 pub use directory::Directory;
 pub use kinds::{

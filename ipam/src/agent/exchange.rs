@@ -28,7 +28,7 @@ use super::host::NodeNetworks;
 use super::journal::Header;
 use super::registration::{self, STATE_ANNOTATION, difference};
 use super::state::{Problem, State};
-use crate::api::{Api, CILIUM_NODES, Key, NODES, Selection, Store};
+use crate::api::{Api, CILIUM_NODES, Key, NODES, Store, WatchSpec};
 use crate::eni;
 
 /// On a CiliumNode that the agent has re-created with the pod CIDRs of running pods. The operator may have given them
@@ -96,13 +96,11 @@ pub(super) struct Exchange {
 
 impl Exchange {
     pub(super) fn new(api: Api, state: Arc<State>, header: Header) -> Self {
-        let own = |resource| {
-            Selection::all(resource).with_fields(format!("metadata.name={}", header.node_name))
-        };
+        let own = format!("metadata.name={}", header.node_name);
         Self {
             key: Key::cluster(&header.node_name),
-            nodes: api.watch(own(&NODES)),
-            cilium_nodes: api.watch(own(&CILIUM_NODES).metadata_only()),
+            nodes: api.watch(WatchSpec::all(&NODES).with_fields(&own)),
+            cilium_nodes: api.watch(WatchSpec::metadata(&CILIUM_NODES).with_fields(&own)),
             current: None,
             applied: None,
             refused: Vec::new(),

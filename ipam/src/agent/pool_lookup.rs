@@ -21,7 +21,7 @@ use tracing::warn;
 
 use super::recovery::watch_pods;
 use super::state::State;
-use crate::api::{Api, Key, NAMESPACES, POD_IP_POOLS, PODS, Selection, Store};
+use crate::api::{Api, Key, NAMESPACES, POD_IP_POOLS, PODS, Store, WatchSpec};
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// On the mirror of a static pod: the UID that the kubelet uses.
@@ -83,8 +83,8 @@ impl PoolLookup {
 
     async fn watch(self) {
         let mut pods = watch_pods(&self.api, &self.state.settings.node_name);
-        let mut namespaces = self.api.watch(Selection::all(&NAMESPACES).metadata_only());
-        let mut pools = self.api.watch::<CheckedPool>(Selection::all(&POD_IP_POOLS));
+        let mut namespaces = self.api.watch(WatchSpec::metadata(&NAMESPACES));
+        let mut pools = self.api.watch::<CheckedPool>(WatchSpec::all(&POD_IP_POOLS));
         loop {
             tokio::select! {
                 keys = pods.changed() => {

@@ -17,7 +17,7 @@ use tracing::info;
 
 use super::host;
 use super::state::{Problem, State};
-use crate::api::{Api, PODS, Selection, Store};
+use crate::api::{Api, PODS, Store, WatchSpec};
 
 /// Takes the place of the pod's UID in a recovered allocation.
 const RECOVERED: &str = "recovered";
@@ -26,7 +26,7 @@ const UNKNOWN_OWNER: &str = "unknown pod";
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) fn watch_pods(api: &Api, node_name: &str) -> Store<Pod> {
-    api.watch(Selection::all(&PODS).with_fields(format!("spec.nodeName={node_name}")))
+    api.watch(WatchSpec::all(&PODS).with_fields(format!("spec.nodeName={node_name}")))
 }
 
 pub(super) fn is_recovered(allocation: &Allocation) -> bool {

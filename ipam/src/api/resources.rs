@@ -1,10 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The resources that this program uses, and the key of an object.
-
-use std::fmt;
+//! The resources that this program uses.
 
 pub use cluster::Resource;
-use serde::Deserialize;
 
 pub const NODES: Resource = resource("", &["v1"], "Node", "nodes");
 pub const PODS: Resource = resource("", &["v1"], "Pod", "pods");
@@ -55,37 +52,5 @@ const fn resource(
         versions,
         kind,
         plural,
-    }
-}
-
-/// Identifies an object of a resource. It deserializes from the object's `metadata`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
-#[serde(default)]
-pub struct Key {
-    /// Empty if the resource is cluster-scoped.
-    pub namespace: String,
-    pub name: String,
-}
-
-impl Key {
-    pub fn new(namespace: impl Into<String>, name: impl Into<String>) -> Self {
-        Self {
-            namespace: namespace.into(),
-            name: name.into(),
-        }
-    }
-
-    /// The key of a cluster-scoped object.
-    pub fn cluster(name: impl Into<String>) -> Self {
-        Self::new("", name)
-    }
-}
-
-impl fmt::Display for Key {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &*self.namespace {
-            "" => f.write_str(&self.name),
-            namespace => write!(f, "{namespace}/{}", self.name),
-        }
     }
 }

@@ -17,7 +17,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::settings::{self, METADATA_ENDPOINT};
-use crate::api::{Api, CILIUM_NODES, Key, PODS, Selection};
+use crate::api::{Api, CILIUM_NODES, Key, PODS, WatchSpec};
 
 const MAX_RESPONSE_BYTES: usize = 32 << 20;
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -240,8 +240,8 @@ pub(crate) async fn run(flags: OperatorFlags, api: Api, metrics: Metrics) -> any
     let client = flags.client(region)?;
     tracing::info!(endpoint = %client.endpoint, region = client.region, "managing network interfaces");
     let mut operator = Operator::new(Ec2::new(client), flags.config, Instant::now());
-    let mut nodes = api.watch::<ParsedNode>(Selection::all(&CILIUM_NODES));
-    let mut pods = api.watch::<Pod>(Selection::all(&PODS).with_fields("status.phase=Pending"));
+    let mut nodes = api.watch::<ParsedNode>(WatchSpec::all(&CILIUM_NODES));
+    let mut pods = api.watch::<Pod>(WatchSpec::all(&PODS).with_fields("status.phase=Pending"));
     nodes.listed().await;
     let mut changed: BTreeSet<Key> = nodes.objects().keys().cloned().collect();
     let store = ApiNodes(api);

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::watch;
 
-use crate::api::{Api, L2_ANNOUNCEMENT_POLICIES, Selection, Store};
+use crate::api::{Api, L2_ANNOUNCEMENT_POLICIES, Store, WatchSpec};
 use crate::status::{StatusWriter, now};
 
 const BAD_SERVICE_SELECTOR: &str = "io.cilium/bad-service-selector";
@@ -136,7 +136,7 @@ fn status(
 /// Publishes the policies and writes their conditions. An invalid policy keeps its last valid form.
 pub(super) async fn watch(api: Api, published: watch::Sender<Option<Vec<Policy>>>) {
     let mut store: Store<CiliumL2AnnouncementPolicy> =
-        api.watch(Selection::all(&L2_ANNOUNCEMENT_POLICIES));
+        api.watch(WatchSpec::all(&L2_ANNOUNCEMENT_POLICIES));
     store.listed().await;
     let mut writer = StatusWriter::new(&api);
     let mut by_uid: BTreeMap<String, Policy> = BTreeMap::new();

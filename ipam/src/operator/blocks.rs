@@ -18,7 +18,7 @@ use tracing::{info, warn};
 
 use super::gauges::Gauges;
 use super::settings::Settings;
-use crate::api::{Api, CILIUM_NODES, Key, NODES, POD_IP_POOLS, SERVICE_CIDRS, Selection, Store};
+use crate::api::{Api, CILIUM_NODES, Key, NODES, POD_IP_POOLS, SERVICE_CIDRS, Store, WatchSpec};
 use crate::daemon::Context;
 
 const METRICS_INTERVAL: Duration = Duration::from_secs(1);
@@ -30,17 +30,17 @@ const MAX_PENDING_EVENTS: usize = 64;
 pub(super) async fn run(settings: Settings, api: &Api, context: &Context) -> anyhow::Result<()> {
     let ready = context.readiness.register("nodes and pools");
     let mut gauges = Gauges::new(context.metrics.clone(), context.common.mode);
-    let mut cilium_nodes: Store<ObservedNode> = api.watch(Selection::all(&CILIUM_NODES));
-    let mut nodes: Store<Node> = api.watch(Selection::all(&NODES));
+    let mut cilium_nodes: Store<ObservedNode> = api.watch(WatchSpec::all(&CILIUM_NODES));
+    let mut nodes: Store<Node> = api.watch(WatchSpec::all(&NODES));
     let mut service_cidrs: Store<ServiceCidr> =
-        api.watch(Selection::all(&SERVICE_CIDRS).optional());
+        api.watch(WatchSpec::all(&SERVICE_CIDRS)).optional();
     let mut pools: Option<Store<ObservedPool>> = None;
     let mut creations = Box::pin(create_pools(settings.pools, api).fuse());
     if let Source::MultiPool { .. } = settings.source {
         // Briefly, so that nodes see no error for these pools, and a pool that is rejected does not block the others.
         _ = tokio::time::timeout(POOL_CREATION_RETRY_DELAY, &mut creations).await;
         pools
-            .insert(api.watch(Selection::all(&POD_IP_POOLS)))
+            .insert(api.watch(WatchSpec::all(&POD_IP_POOLS)))
             .listed()
             .await;
     }

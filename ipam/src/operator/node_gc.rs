@@ -11,7 +11,7 @@ use serde_json::json;
 use tokio::time::MissedTickBehavior;
 use tracing::{info, warn};
 
-use crate::api::{Api, CILIUM_NODES, Key, NODES, Selection, Store};
+use crate::api::{Api, CILIUM_NODES, Key, NODES, Store, WatchSpec};
 
 /// Cilium's annotation for a CiliumNode that has no Node.
 const KEEP_ANNOTATION: &str = "cilium.io/do-not-gc";
@@ -23,9 +23,8 @@ struct Object {
 
 /// Runs until it is dropped.
 pub(super) async fn run(interval: Duration, api: &Api) -> anyhow::Result<()> {
-    let mut nodes: Store<Object> = api.watch(Selection::all(&NODES).metadata_only());
-    let mut cilium_nodes: Store<Object> =
-        api.watch(Selection::all(&CILIUM_NODES).metadata_only().optional());
+    let mut nodes: Store<Object> = api.watch(WatchSpec::metadata(&NODES));
+    let mut cilium_nodes: Store<Object> = api.watch(WatchSpec::metadata(&CILIUM_NODES)).optional();
     nodes.listed().await;
     cilium_nodes.listed().await;
     let mut ticks = tokio::time::interval(interval);

@@ -14,7 +14,7 @@ use ops::metrics::Metrics;
 use serde_json::json;
 use tracing::{info, warn};
 
-use crate::api::{Api, CILIUM_NODES, LOAD_BALANCER_IP_POOLS, NODES, SERVICES, Selection, Store};
+use crate::api::{Api, CILIUM_NODES, LOAD_BALANCER_IP_POOLS, NODES, SERVICES, Store, WatchSpec};
 use crate::status::{MIN_PASS_INTERVAL, StatusWriter, now};
 
 const CONFLICTING: &str = "cilium_operator_lbipam_conflicting_pools";
@@ -42,9 +42,9 @@ pub(super) async fn run(config: Config, has_cilium_nodes: bool, api: &Api, metri
         metrics.describe(name, help);
     }
     let mut pools: Store<CiliumLoadBalancerIPPool> =
-        api.watch(Selection::all(&LOAD_BALANCER_IP_POOLS));
+        api.watch(WatchSpec::all(&LOAD_BALANCER_IP_POOLS));
     pools.listed().await;
-    let mut services: Store<Service> = api.watch(Selection::all(&SERVICES));
+    let mut services: Store<Service> = api.watch(WatchSpec::all(&SERVICES));
     services.listed().await;
     let mut allocator = Allocator::new(config);
     let mut writer = StatusWriter::new(api);
@@ -100,8 +100,8 @@ struct Nodes {
 
 impl Nodes {
     async fn list(api: &Api, has_cilium_nodes: bool) -> Self {
-        let mut nodes = api.watch(Selection::all(&NODES));
-        let mut cilium_nodes = has_cilium_nodes.then(|| api.watch(Selection::all(&CILIUM_NODES)));
+        let mut nodes = api.watch(WatchSpec::all(&NODES));
+        let mut cilium_nodes = has_cilium_nodes.then(|| api.watch(WatchSpec::all(&CILIUM_NODES)));
         nodes.listed().await;
         if let Some(cilium_nodes) = &mut cilium_nodes {
             cilium_nodes.listed().await;

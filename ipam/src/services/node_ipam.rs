@@ -6,14 +6,14 @@ use ipam_core::resource::Node;
 use ipam_core::service::{Condition, EndpointNodes, ReadyEndpoints, Service};
 use serde_json::json;
 
-use crate::api::{Api, ENDPOINT_SLICES, NODES, SERVICES, Selection, Store};
+use crate::api::{Api, ENDPOINT_SLICES, NODES, SERVICES, Store, WatchSpec};
 use crate::status::{StatusWriter, now};
 
 /// `classes` are the values of `loadBalancerClass` to manage.
 pub(super) async fn run(classes: &[Option<String>], api: &Api) {
-    let mut services: Store<Service> = api.watch(Selection::all(&SERVICES));
-    let mut nodes: Store<Node> = api.watch(Selection::all(&NODES));
-    let mut slices: Store<ReadyEndpoints> = api.watch(Selection::all(&ENDPOINT_SLICES));
+    let mut services: Store<Service> = api.watch(WatchSpec::all(&SERVICES));
+    let mut nodes: Store<Node> = api.watch(WatchSpec::all(&NODES));
+    let mut slices: Store<ReadyEndpoints> = api.watch(WatchSpec::all(&ENDPOINT_SLICES));
     tokio::join!(services.listed(), nodes.listed(), slices.listed());
     let mut writer = StatusWriter::new(api);
     loop {

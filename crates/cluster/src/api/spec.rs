@@ -3,19 +3,40 @@
 
 use kinds::{Kind, ObjectKey};
 
-/// Selects the objects of one kind to watch, and whether to fetch them in full.
+/// Selects the objects of one [`Kind`] or [`Resource`] to watch, and whether to fetch them in full.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WatchSpec {
-    pub(crate) kind: Kind,
-    pub(crate) namespace: Option<String>,
-    pub(crate) fields: Option<String>,
-    pub(crate) labels: Option<String>,
-    pub(crate) projection: Projection,
+pub struct WatchSpec<K = Kind> {
+    pub(super) kind: K,
+    pub(super) filter: Filter,
+}
+
+/// A resource of the API server, which need not be one of the mesh's kinds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Resource {
+    /// The API group; empty for the core group.
+    pub group: &'static str,
+    /// The API versions to try, in order of preference. Not empty.
+    pub versions: &'static [&'static str],
+    /// The kind of its objects.
+    pub kind: &'static str,
+    /// Its name in URL paths.
+    pub plural: &'static str,
+}
+
+impl From<Kind> for Resource {
+    fn from(kind: Kind) -> Self {
+        Self {
+            group: kind.group(),
+            versions: kind.versions(),
+            kind: kind.name(),
+            plural: kind.plural(),
+        }
+    }
 }
 
 /// The parts of an object to request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Projection {
+pub(super) enum Projection {
     /// The whole object.
     #[default]
     Full,
@@ -25,73 +46,56 @@ pub enum Projection {
 
 /// Which objects of a resource to watch. The default is all of them, in full.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Filter {
+pub(super) struct Filter {
     /// The only namespace to watch.
-    pub namespace: Option<String>,
+    pub(super) namespace: Option<String>,
     /// A field selector.
-    pub fields: Option<String>,
+    pub(super) fields: Option<String>,
     /// A label selector.
-    pub labels: Option<String>,
+    pub(super) labels: Option<String>,
     /// The parts of each object.
-    pub projection: Projection,
+    pub(super) projection: Projection,
 }
 
-impl WatchSpec {
+impl<K> WatchSpec<K> {
     /// All objects of a kind.
-    pub fn all(kind: Kind) -> Self {
+    pub fn all(kind: K) -> Self {
         Self {
             kind,
-            namespace: None,
-            fields: None,
-            labels: None,
-            projection: Projection::Full,
+            filter: Filter::default(),
         }
     }
 
     /// All objects of a kind, metadata only: spec and status stay empty.
-    pub fn metadata(kind: Kind) -> Self {
-        Self {
-            projection: Projection::Metadata,
-            ..Self::all(kind)
-        }
-    }
-
-    pub(super) fn filter(&self) -> Filter {
-        Filter {
-            namespace: self.namespace.clone(),
-            fields: self.fields.clone(),
-            labels: self.labels.clone(),
-            projection: self.projection,
-        }
-    }
-
-    /// The watched kind.
-    pub fn kind(&self) -> Kind {
-        self.kind
+    pub fn metadata(kind: K) -> Self {
+        let mut spec = Self::all(kind);
+        spec.filter.projection = Projection::Metadata;
+        spec
     }
 
     /// Restricts the watch to one namespace, which needs no cluster-wide permission.
-    pub fn in_namespace(self, namespace: impl Into<String>) -> Self {
-        Self {
-            namespace: Some(namespace.into()),
-            ..self
-        }
+    pub fn in_namespace(mut self, namespace: impl Into<String>) -> Self {
+        self.filter.namespace = Some(namespace.into());
+        self
     }
 
     /// Sets a field selector, such as `spec.nodeName=a`.
-    pub fn with_fields(self, fields: impl Into<String>) -> Self {
-        Self {
-            fields: Some(fields.into()),
-            ..self
-        }
+    pub fn with_fields(mut self, fields: impl Into<String>) -> Self {
+        self.filter.fields = Some(fields.into());
+        self
     }
 
     /// Sets a label selector, such as `app=web`. An object that stops matching counts as deleted.
-    pub fn with_labels(self, labels: impl Into<String>) -> Self {
-        Self {
-            labels: Some(labels.into()),
-            ..self
-        }
+    pub fn with_labels(mut self, labels: impl Into<String>) -> Self {
+        self.filter.labels = Some(labels.into());
+        self
+    }
+}
+
+impl WatchSpec {
+    /// The watched kind.
+    pub fn kind(&self) -> Kind {
+        self.kind
     }
 
     /// The URL path of an object, in the kind's preferred API version.

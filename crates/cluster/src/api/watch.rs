@@ -29,11 +29,7 @@ impl Watch {
     pub fn start(client: Client, spec: WatchSpec) -> Self {
         let (sender, updates) = mpsc::channel(QUEUE_SIZE);
         let mut watcher = JoinSet::new();
-        watcher.spawn(
-            KindWatcher::new(client, spec, sender)
-                .run()
-                .in_current_span(),
-        );
+        watcher.spawn(KindWatcher::run(client, spec, sender).in_current_span());
         Self {
             updates,
             _watcher: watcher,

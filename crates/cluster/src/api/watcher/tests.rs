@@ -7,18 +7,18 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Duration, timeout};
 
-use crate::{Api, Connection, Source, WatchSpec};
+use crate::{Api, Connection, Key, Resource, Source, Store, WatchSpec};
 
 const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A source, and the server that it is connected to.
-struct Fixture {
-    source: Source,
+struct Fixture<S = Source> {
+    source: S,
     listener: TcpListener,
 }
 
-impl Fixture {
-    async fn new(spec: WatchSpec) -> Self {
+impl<S> Fixture<S> {
+    async fn start(open: impl FnOnce(&Connection) -> S) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let server = format!("http://{}", listener.local_addr().unwrap());
         let directory = tempfile::tempdir().unwrap();
@@ -31,16 +31,8 @@ impl Fixture {
         });
         std::fs::write(&path, file.to_string()).unwrap();
         let connection = Connection::kubeconfig(&path).await.unwrap();
-        let source = Api::open(&connection, [spec]).unwrap();
+        let source = open(&connection);
         Self { source, listener }
-    }
-
-    /// Watches pods, and serves pod `a` in the first list, at resource version 10.
-    async fn synced() -> Self {
-        let mut fixture = Self::new(WatchSpec::all(Kind::Pod)).await;
-        fixture.list(&[pod("a", 7)], 10).await;
-        assert_eq!(fixture.changes().await, ["+a"]);
-        fixture
     }
 
     /// Responds to the next request, whose head must contain the given texts. The response ends when the returned
@@ -74,6 +66,20 @@ impl Fixture {
             events,
         )
         .await
+    }
+}
+
+impl Fixture {
+    async fn new(spec: WatchSpec) -> Self {
+        Self::start(|connection| Api::open(connection, [spec]).unwrap()).await
+    }
+
+    /// Watches pods, and serves pod `a` in the first list, at resource version 10.
+    async fn synced() -> Self {
+        let mut fixture = Self::new(WatchSpec::all(Kind::Pod)).await;
+        fixture.list(&[pod("a", 7)], 10).await;
+        assert_eq!(fixture.changes().await, ["+a"]);
+        fixture
     }
 
     async fn batch(&mut self) -> Batch {
@@ -244,4 +250,52 @@ async fn a_lasting_failure_is_reported_until_the_watch_resumes_even_without_even
     );
     let _open = fixture.watch(10, &[]).await;
     assert_eq!(fixture.batch().await, Batch::default());
+}
+
+/// An optional store of a resource with two versions.
+async fn store() -> Fixture<Store<Value>> {
+    const POOLS: Resource = Resource {
+        group: "example.com",
+        versions: &["v2", "v1"],
+        kind: "Pool",
+        plural: "pools",
+    };
+    Fixture::start(|connection| {
+        Store::start(
+            connection.client().unwrap(),
+            WatchSpec::all(&POOLS),
+            "invalid",
+        )
+        .optional()
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_store_lists_the_first_version_that_is_served() {
+    let mut fixture = store().await;
+    fixture.respond(&["/v2/pools"], 404, &[]).await;
+    fixture
+        .respond(&["/v1/pools"], 200, &[page(&[pod("a", 1)], 1, "")])
+        .await;
+
+    let keys = timeout(HANG_TIMEOUT, fixture.source.changed()).await;
+    assert_eq!(keys.unwrap(), [Key::new("shop", "a")].into());
+}
+
+#[tokio::test]
+async fn an_optional_store_is_empty_until_a_version_is_served() {
+    let mut fixture = store().await;
+    fixture.respond(&["/v2/pools"], 404, &[]).await;
+    fixture.respond(&["/v1/pools"], 404, &[]).await;
+    timeout(HANG_TIMEOUT, fixture.source.listed())
+        .await
+        .unwrap();
+    assert!(fixture.source.objects().is_empty());
+
+    fixture
+        .respond(&["/v2/pools"], 200, &[page(&[pod("a", 1)], 1, "")])
+        .await;
+    let keys = timeout(HANG_TIMEOUT, fixture.source.changed()).await;
+    assert_eq!(keys.unwrap(), [Key::new("shop", "a")].into());
 }
