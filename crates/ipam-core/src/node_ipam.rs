@@ -6,7 +6,7 @@ use kinds::labels::{Selector, SelectorError};
 use crate::Family;
 use crate::resource::Node;
 use crate::service::{
-    Condition, EndpointNodes, LoadBalancerStatus, Service, ServiceStatus, parse_address,
+    Condition, EndpointNodes, LoadBalancerStatus, Service, ServiceStatus, families, parse_address,
 };
 
 /// The `loadBalancerClass` of Node IPAM.
@@ -66,7 +66,7 @@ fn ingress<'a>(
     let (mut external, mut internal) = (Vec::new(), Vec::new());
     for entry in selected.flat_map(|node| &node.status.addresses) {
         let address = parse_address(&entry.address)
-            .filter(|ip| service.families().any(|family| family == Family::of(*ip)));
+            .filter(|ip| families(service).any(|family| family == Family::of(*ip)));
         match entry.kind.as_str() {
             "ExternalIP" => external.extend(address),
             "InternalIP" => internal.extend(address),

@@ -8,14 +8,13 @@ mod block;
 mod cilium_node;
 mod eni;
 mod fields;
-mod kubernetes;
 mod pod_pool;
 
 pub use block::Block;
 pub use cilium_node::*;
 pub use eni::*;
-pub use fields::{is_default, unknown_fields};
-pub use kubernetes::*;
+pub use fields::unknown_fields;
+pub use kinds::slim::{Metadata, Namespace, Node, NodeAddress, Pod, ServiceCidr, is_default};
 pub use pod_pool::*;
 
 /// The pool of pods that name none, unless the agent has another default.

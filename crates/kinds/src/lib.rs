@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `kubernetes`, `secret`, `gateway_api`, `istio`, `cilium` | the API types, all exported from the crate root |
 //! | [`linkerd`] | Linkerd's API types and annotations |
+//! | [`slim`] | built-in kinds with few fields, for address management |
 //! | [`labels`] | label selectors: validation and matching |
 //! | `open_enum`, `defect` | how those types keep unknown values, and record what was dropped |
 //! | `object`, `packed` | the table of kinds, keys, and an object of any kind, typed or compact |
@@ -34,6 +35,7 @@ pub mod parse;
 pub mod problem;
 mod schema;
 mod secret;
+pub mod slim;
 mod status_patch;
 mod tree;
 

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crate::service::{Service, ServicePort, parse_address};
+use crate::service::{Service, ServicePort, families, parse_address};
 use crate::{Family, PerFamily};
 
 /// Each annotation has a current name and an older one.
@@ -54,7 +54,7 @@ impl Request {
         if !addresses.is_empty() {
             return Self::Addresses(addresses);
         }
-        let mut families: Vec<Family> = service.families().collect();
+        let mut families: Vec<Family> = families(service).collect();
         if families.is_empty() {
             families.extend(Family::ALL.into_iter().filter(|family| enabled[*family]));
         }

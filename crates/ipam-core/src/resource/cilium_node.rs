@@ -10,8 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::DRAINING_ANNOTATION;
 use super::block::Block;
 use super::eni::{EniSpec, EniStatus};
-use super::fields::is_default;
-use super::kubernetes::Metadata;
+use super::{Metadata, is_default};
 use crate::Family;
 
 /// The IPAM fields of a CiliumNode.

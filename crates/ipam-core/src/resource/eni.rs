@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use super::fields::is_default;
+use super::is_default;
 
 /// `spec.eni`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,13 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Empty and unknown fields.
+//! Unknown fields.
 
 use serde::Serialize;
 use serde_json::Value;
-
-/// For `skip_serializing_if`.
-pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
-}
 
 /// The paths of the fields in an object's `spec` that have a value and were dropped when it was read as `parsed`.
 pub fn unknown_fields(raw: &Value, parsed: &impl Serialize) -> Vec<String> {

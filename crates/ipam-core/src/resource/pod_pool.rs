@@ -7,8 +7,7 @@ use ipnet::IpNet;
 use kinds::LabelSelector;
 use serde::{Deserialize, Serialize};
 
-use super::fields::is_default;
-use super::kubernetes::Metadata;
+use super::{Metadata, is_default};
 use crate::{Family, overlap};
 
 /// A named pool of pod addresses, from which nodes get blocks.

@@ -118,7 +118,7 @@ fn assert_nothing_leaked(cluster: &Cluster) {
             let family = Family::of(free);
             let is_waiting = match &*service.metadata.annotations[IPS] {
                 "" => {
-                    service.families().any(|wanted| wanted == family)
+                    crate::service::families(service).any(|wanted| wanted == family)
                         && service.ingress_ips().all(|ip| Family::of(ip) != family)
                 }
                 requested => requested.split(',').any(|ip| ip.parse() == Ok(free)),

@@ -1,5 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The fields of Kubernetes' own objects that address management reads.
+//! Built-in kinds with only the fields that address management reads.
+//!
+//! Its programs keep every Node and Service of the cluster, some of them on each node. The full types would also keep
+//! image lists, pod specs and managed fields. Other fields are dropped when an object is read, so write with patches.
+
+mod condition;
+mod service;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,7 +13,13 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use super::fields::is_default;
+pub use self::condition::{Condition, ConditionStatus};
+pub use self::service::*;
+
+/// For `skip_serializing_if`.
+pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
 
 /// An object's `metadata`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,17 +86,14 @@ pub struct OwnerReference {
 }
 
 /// A Node.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Node {
     /// Its metadata.
-    #[serde(skip_serializing_if = "is_default")]
     pub metadata: Metadata,
     /// Its `spec`.
-    #[serde(skip_serializing_if = "is_default")]
     pub spec: NodeSpec,
     /// Its `status`.
-    #[serde(skip_serializing_if = "is_default")]
     pub status: NodeStatus,
 }
 
@@ -97,56 +106,50 @@ impl Node {
 }
 
 /// A Node's `spec`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct NodeSpec {
     /// The first of `pod_cidrs`.
-    #[serde(rename = "podCIDR", skip_serializing_if = "is_default")]
+    #[serde(rename = "podCIDR")]
     pub pod_cidr: Option<IpNet>,
     /// The blocks that Kubernetes assigned, at most one per family.
-    #[serde(rename = "podCIDRs", skip_serializing_if = "is_default")]
+    #[serde(rename = "podCIDRs")]
     pub pod_cidrs: Vec<IpNet>,
     /// The cloud's name for the machine.
-    #[serde(rename = "providerID", skip_serializing_if = "is_default")]
+    #[serde(rename = "providerID")]
     pub provider_id: String,
     /// The taints.
-    #[serde(skip_serializing_if = "is_default")]
     pub taints: Vec<Taint>,
 }
 
 /// A taint of a Node.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Taint {
     /// The key.
-    #[serde(skip_serializing_if = "is_default")]
     pub key: String,
     /// The value.
-    #[serde(skip_serializing_if = "is_default")]
     pub value: String,
     /// For example, `NoSchedule`.
-    #[serde(skip_serializing_if = "is_default")]
     pub effect: String,
 }
 
 /// A Node's `status`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct NodeStatus {
     /// Its addresses and host names.
-    #[serde(skip_serializing_if = "is_default")]
     pub addresses: Vec<NodeAddress>,
 }
 
 /// An address or host name of a Node.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct NodeAddress {
     /// For example, `InternalIP`, `ExternalIP` or `Hostname`.
-    #[serde(rename = "type", skip_serializing_if = "is_default")]
+    #[serde(rename = "type")]
     pub kind: String,
     /// The address or name.
-    #[serde(skip_serializing_if = "is_default")]
     pub address: String,
 }
 
@@ -158,50 +161,43 @@ impl NodeAddress {
 }
 
 /// A Pod.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Pod {
     /// Its metadata.
-    #[serde(skip_serializing_if = "is_default")]
     pub metadata: Metadata,
     /// Its `spec`.
-    #[serde(skip_serializing_if = "is_default")]
     pub spec: PodSpec,
     /// Its `status`.
-    #[serde(skip_serializing_if = "is_default")]
     pub status: PodStatus,
 }
 
 /// A Pod's `spec`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct PodSpec {
     /// Empty until the pod is scheduled.
-    #[serde(skip_serializing_if = "is_default")]
     pub node_name: String,
     /// Whether the pod uses the node's addresses.
-    #[serde(skip_serializing_if = "is_default")]
     pub host_network: bool,
 }
 
 /// A Pod's `status`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct PodStatus {
     /// For example, `Pending` or `Running`.
-    #[serde(skip_serializing_if = "is_default")]
     pub phase: String,
     /// At most one address per family.
-    #[serde(rename = "podIPs", skip_serializing_if = "is_default")]
+    #[serde(rename = "podIPs")]
     pub pod_ips: Vec<PodIp>,
 }
 
 /// An entry of `status.podIPs`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct PodIp {
     /// The address.
-    #[serde(skip_serializing_if = "is_default")]
     pub ip: String,
 }
 
@@ -222,10 +218,9 @@ pub struct ServiceCidrSpec {
 }
 
 /// A Namespace.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Namespace {
     /// Its metadata.
-    #[serde(skip_serializing_if = "is_default")]
     pub metadata: Metadata,
 }
