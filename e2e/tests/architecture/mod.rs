@@ -16,37 +16,40 @@ use serde_json::Value;
 const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     (
         "ztunnel",
-        "linkerd-bridge proxy-core capture hbone mesh xds identity ops spiffe proto",
+        "linkerd-bridge proxy-core capture hbone mesh xds identity ops spiffe proto admin-api",
     ),
     (
         "waypoint",
-        "linkerd-bridge l7-proxy l7-rules wasm wasm-fetch http-client proxy-core capture hbone mesh xds identity ops spiffe proto",
+        "linkerd-bridge l7-proxy l7-rules wasm wasm-fetch http-client proxy-core capture hbone mesh xds identity ops spiffe proto admin-api",
     ),
     (
         "istiod-lite",
-        "linkerd-api linkerd-inject linkerd-policy multicluster model ca cluster kinds http-client identity ops spiffe proto",
+        "linkerd-api linkerd-inject linkerd-policy multicluster model ca cluster kinds http-client identity ops spiffe proto admin-api",
     ),
     (
         "redirect",
-        "cni-plugin nftables cluster kinds capture ops proto",
+        "cni-plugin nftables cluster kinds capture ops proto admin-api",
     ),
     (
         "ipam",
-        "ipam-core ipam-eni http-client cni-plugin nftables cluster kinds capture ops",
+        "ipam-core ipam-eni http-client cni-plugin nftables cluster kinds capture ops admin-api",
     ),
     ("ipam-eni", "ipam-core http-client"),
     ("ipam-core", "kinds"),
     (
         "ambient",
-        "ipam-core linkerd-inject linkerd-policy multicluster model cluster kinds http-client ops",
+        "ipam-core linkerd-inject linkerd-policy multicluster model cluster kinds http-client ops admin-api",
     ),
     (
         "l7-proxy",
-        "linkerd-bridge l7-rules wasm proxy-core hbone mesh xds identity ops spiffe proto",
+        "linkerd-bridge l7-rules wasm proxy-core hbone mesh xds identity ops spiffe proto admin-api",
     ),
     ("l7-rules", "mesh identity spiffe proto"),
-    ("proxy-core", "hbone mesh xds identity ops spiffe proto"),
-    ("multicluster", "model cluster kinds ops"),
+    (
+        "proxy-core",
+        "hbone mesh xds identity ops spiffe proto admin-api",
+    ),
+    ("multicluster", "model cluster kinds ops admin-api"),
     ("model", "linkerd-policy kinds spiffe proto"),
     (
         "linkerd-api",
@@ -55,10 +58,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("linkerd-bridge", "hbone mesh identity spiffe"),
     ("linkerd-inject", "linkerd-policy kinds"),
     ("linkerd-policy", "kinds spiffe"),
-    ("ca", "cluster kinds identity ops spiffe proto"),
+    ("ca", "cluster kinds identity ops spiffe proto admin-api"),
     ("cluster", "kinds"),
     ("hbone", "capture identity spiffe"),
-    ("mesh", "spiffe proto"),
+    ("mesh", "spiffe proto admin-api"),
     ("xds", "proto"),
     ("identity", "spiffe proto"),
     ("wasm", "ops"),
@@ -66,6 +69,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("http-client", "ops"),
     ("nftables", "capture"),
     ("cni-plugin", ""),
+    ("admin-api", ""),
     ("kinds", ""),
     ("capture", ""),
     ("ops", ""),
@@ -90,6 +94,7 @@ const ALLOWED_IN_TESTS: &[(&str, &str)] = &[
 
 /// Crates without I/O. They depend on no runtime and open no socket.
 const PURE_CRATES: &[&str] = &[
+    "admin-api",
     "ipam-core",
     "kinds",
     "l7-rules",

@@ -3,7 +3,7 @@
 //! may move.
 //!
 //! A short name such as `timeout` occurs in many files. So the names on one line of a `rare-*` file must occur
-//! together: in one file, or in one serialized type or JSON object literal.
+//! together: in one file, in one JSON object literal, or in one serialized type and a type that it flattens.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -60,7 +60,12 @@ fn metrics_keep_their_names() {
 
 #[test]
 fn rare_labels_values_and_keys_keep_their_names() {
-    check_groups("rare-literals", PRODUCT.iter().map(|code| literals(code)));
+    // A key or value is written either as a string literal, or as a member of a serialized type.
+    let files = PRODUCT.iter().map(|code| literals(code));
+    check_groups(
+        "rare-literals",
+        files.chain(serialized_groups(PRODUCT.iter())),
+    );
 }
 
 #[test]
@@ -71,8 +76,8 @@ fn variables_of_the_lab_keep_their_names() {
 #[test]
 fn rare_json_keys_keep_their_names() {
     let files = PRODUCT.iter().chain(LAB.iter());
-    let objects = files.flat_map(|code| [serialized_types(code), object_literals(code)].concat());
-    check_groups("rare-json", objects);
+    let objects = files.clone().flat_map(|code| object_literals(code));
+    check_groups("rare-json", objects.chain(serialized_groups(files)));
 }
 
 #[test]
@@ -177,16 +182,54 @@ fn object_literals(code: &str) -> Vec<BTreeSet<String>> {
     closed
 }
 
-/// For each type that derives `Serialize`, its keys or variants as serde writes them. Relies on rustfmt's layout.
-fn serialized_types(code: &str) -> Vec<BTreeSet<String>> {
+/// The members of each serialized type, alone and together with those of each type that it flattens.
+fn serialized_groups<'code>(files: impl Iterator<Item = &'code String>) -> Vec<BTreeSet<String>> {
+    let types = Vec::from_iter(files.flat_map(|code| serialized_types(code)));
+
+    let mut groups = Vec::new();
+    for outer in &types {
+        groups.push(outer.members.clone());
+        // Paths are not resolved, so each type of a flattened field's name gives a group of its own.
+        for inner in &types {
+            if outer.flattened.contains(&inner.name) {
+                groups.push(&outer.members | &inner.members);
+            }
+        }
+    }
+    groups
+}
+
+/// A type that derives `Serialize`.
+struct SerializedType<'code> {
+    name: &'code str,
+    /// Its keys or variants, as serde writes them.
+    members: BTreeSet<String>,
+    /// The names of the types of its `#[serde(flatten)]` fields.
+    flattened: Vec<&'code str>,
+}
+
+/// Relies on rustfmt's layout.
+fn serialized_types(code: &str) -> Vec<SerializedType<'_>> {
     let items = code.split("#[derive(").skip(1);
     let types = items.filter_map(|item| {
         let (derives, rest) = item.split_once(")]")?;
         let (head, body) = rest.split_once(" {\n")?;
         let case = attribute(head, "rename_all");
-        derives.contains("Serialize").then(|| members(body, case))
+        let fields = body.split("\n}").next()?;
+        let flattened = fields.split("#[serde(flatten)]\n").skip(1);
+        derives.contains("Serialize").then(|| SerializedType {
+            name: type_name(head.lines().last().unwrap_or_default()),
+            members: members(body, case),
+            flattened: flattened.map(type_name).collect(),
+        })
     });
     types.collect()
+}
+
+/// The name `State` in `pub struct State<T>` and in `state: api::State<T>,`.
+fn type_name(declaration: &str) -> &str {
+    let path = declaration.split(['<', ',']).next().unwrap_or_default();
+    path.rsplit([' ', ':']).next().unwrap_or_default()
 }
 
 fn members(body: &str, case: Option<&str>) -> BTreeSet<String> {

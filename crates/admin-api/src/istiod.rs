@@ -1,0 +1,78 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The control plane's debug pages. `/debug/problems` and `/debug/connections` are here, and `/debug/policy` is in
+//! [`crate::dry_run`].
+
+pub mod ca;
+pub mod clusters;
+pub mod resources;
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// `/debug/problems`. An object is named as in `Service shop/web`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Problems {
+    /// What is not being watched or cannot be read.
+    pub source: Vec<String>,
+    /// The kinds that the cluster lacks.
+    pub notes: Vec<String>,
+    /// The findings of each object that has any.
+    pub objects: BTreeMap<String, Vec<String>>,
+    /// The traffic that each of those objects applies to.
+    pub affects: BTreeMap<String, AffectedTraffic>,
+    /// Why proxies of this replica are not served, by proxy.
+    pub clients: BTreeMap<String, String>,
+}
+
+/// The traffic that an object applies to.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AffectedTraffic {
+    /// Traffic to the services with these host names, which may start with `*`.
+    pub hosts: Vec<String>,
+    /// Traffic to any service or pod of the object's namespace.
+    pub namespace: bool,
+}
+
+/// `/debug/connections`: a replica's open xDS streams, by id.
+pub type Streams = BTreeMap<u64, Stream>;
+
+/// One xDS stream.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Stream {
+    /// The client's node id.
+    pub node: String,
+    /// Its Kubernetes node.
+    pub node_name: Option<String>,
+    /// Its address.
+    pub peer: Option<String>,
+    /// Seconds since the Unix epoch.
+    pub opened: u64,
+    /// The sent and ACKed state of each type.
+    pub types: BTreeMap<Cow<'static, str>, TypeReport>,
+    /// The types of the responses that it has not ACKed or NACKed yet.
+    #[serde(rename = "unanswered")]
+    pub in_flight: Vec<Cow<'static, str>>,
+    /// The namespace of its token.
+    pub namespace: String,
+}
+
+/// The state of one type's subscription.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct TypeReport {
+    /// `*`, the number of names, or empty if not subscribed.
+    pub subscribed: String,
+    /// The generation last sent.
+    pub sent_generation: u64,
+    /// The generation last ACKed.
+    pub acked_generation: u64,
+    /// Resources sent so far.
+    pub resources: u64,
+    /// The message of the last NACK, unless an ACK followed.
+    pub rejected: Option<String>,
+}

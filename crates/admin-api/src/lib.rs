@@ -1,0 +1,30 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The JSON of the admin APIs, as serde types. The daemons serialize them, and `ambient` deserializes them.
+//!
+//! | module | content |
+//! |---|---|
+//! | [`mesh`] | the workloads, services and policies in both proxies' `/config_dump` |
+//! | [`ztunnel`], [`waypoint`] | the rest of each proxy's `/config_dump`, and its `/debug/explain` |
+//! | [`dry_run`], [`tap`] | policy dry runs and live events of both proxies |
+//! | [`istiod`] | the control plane's debug pages |
+//! | [`preflight`], [`ipam`] | the node agent's preflight report, and the IPAM agent's `/healthz` |
+//!
+//! Of a config dump, only the keys that `ambient` reads are here. The daemon flattens them into a struct with its other keys.
+//!
+//! All keys and values are released, and must not change. `ambient` also reads older and newer programs, and Istio's
+//! ztunnel, so:
+//!
+//! - an unknown key is ignored, and a key that some program lacks has a default;
+//! - an enum has a variant for unknown values.
+
+pub mod dry_run;
+pub mod ipam;
+pub mod istiod;
+pub mod mesh;
+mod open;
+pub mod preflight;
+pub mod tap;
+pub mod waypoint;
+pub mod ztunnel;
+
+pub use self::open::UnknownFields;

@@ -1,0 +1,286 @@
+// SPDX-License-Identifier: Apache-2.0
+//! ztunnel's own state in its `/config_dump`, and its `/debug/explain`.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::UnknownFields;
+use crate::mesh::list_or_map;
+use crate::open::open_enums;
+
+/// The keys of the config dump beside those of [`crate::mesh::Mesh`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct State {
+    pub version: Version,
+    /// The settings, by their variables' names in camel case. Culvert's values are all strings.
+    pub config: BTreeMap<String, Value>,
+    #[serde(deserialize_with = "list_or_map")]
+    pub certificates: Vec<Certificate>,
+    /// The pods on its node, by UID.
+    pub workload_state: BTreeMap<String, Pod>,
+    /// The latest failed connections, oldest first.
+    #[serde(rename = "refusals")]
+    pub recent_failures: Vec<Failure>,
+    pub ejected_endpoints: Vec<EjectedEndpoint>,
+}
+
+impl State {
+    /// Whether it subscribes only to what its pods use, and so knows only part of the mesh.
+    pub fn is_on_demand(&self) -> bool {
+        let setting = self.config.get("xdsOnDemand");
+        setting.is_some_and(|value| *value == true || value == "true")
+    }
+}
+
+/// The build of a ztunnel.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Version {
+    pub version: String,
+    pub git_revision: String,
+    pub rust_version: String,
+    pub build_profile: String,
+    /// Whether the working tree matched the revision.
+    pub build_status: String,
+    pub istio_version: String,
+    pub crypto_provider: String,
+}
+
+/// The certificate of one identity.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Certificate {
+    pub identity: String,
+    /// `Initializing`, `Available` or `Unavailable`, followed by any error.
+    pub state: String,
+    /// The leaf comes first.
+    pub cert_chain: Vec<CertificateDetails>,
+    pub root_certs: Vec<CertificateDetails>,
+}
+
+/// One X.509 certificate. Times are RFC 3339 in UTC, with whole seconds.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct CertificateDetails {
+    /// Base64 of the PEM text.
+    pub pem: String,
+    /// Decimal.
+    pub serial_number: String,
+    pub valid_from: String,
+    pub expiration_time: String,
+    #[serde(flatten)]
+    pub unknown_fields: UnknownFields,
+}
+
+/// A pod on the ztunnel's node.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Pod {
+    pub state: PodState,
+    pub info: PodInfo,
+    /// Why its connections are rejected, if the pod does not match the workload of its name.
+    #[serde(rename = "unbound", skip_serializing_if = "Option::is_none")]
+    pub binding_error: Option<String>,
+    /// `None` while the pod is pending.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub connections: Option<Connections>,
+}
+
+/// Whether a pod is served.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PodState {
+    Pending,
+    Up,
+    /// The pod is leaving the mesh; open connections continue.
+    Draining,
+    #[serde(untagged)]
+    Other(String),
+}
+
+/// What the node agent says about a pod.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct PodInfo {
+    pub name: String,
+    pub namespace: String,
+    pub service_account: String,
+    #[serde(flatten)]
+    pub unknown_fields: UnknownFields,
+}
+
+/// A pod's open connections.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Connections {
+    pub inbound: Vec<Connection>,
+    pub outbound: Vec<Connection>,
+}
+
+/// An open connection.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Connection {
+    pub src: SocketAddr,
+    /// The address or host name that the client requested.
+    pub original_dst: Option<String>,
+    pub actual_dst: SocketAddr,
+    #[serde(default, skip_serializing_if = "str::is_empty")]
+    pub protocol: Cow<'static, str>,
+    /// The latest authorization decision, as text. Policies are enforced only on inbound.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub verdict: Option<Arc<str>>,
+    #[serde(flatten)]
+    pub unknown_fields: UnknownFields,
+}
+
+/// A connection that failed or was denied.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Failure {
+    pub unix_milliseconds: u128,
+    #[serde(default)]
+    pub direction: Cow<'static, str>,
+    pub src: SocketAddr,
+    /// The source identity, if it is authenticated.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub src_identity: Option<String>,
+    pub dst: SocketAddr,
+    /// The response flag.
+    #[serde(default)]
+    pub flag: Cow<'static, str>,
+    pub reason: String,
+}
+
+/// An endpoint that is avoided after connect failures.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct EjectedEndpoint {
+    pub workload_uid: Arc<str>,
+    pub port: u16,
+    /// Consecutive connect failures.
+    pub failures: u32,
+    pub milliseconds_left: u128,
+}
+
+/// `/debug/explain`: how a connection would be routed and authorized.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Explanation {
+    pub source: WorkloadSummary,
+    /// The address that the client connects from. Older ztunnels do not report it.
+    pub source_ip: Option<IpAddr>,
+    /// NAMESPACE/HOSTNAME of the addressed service, if any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
+    /// The IP:PORT that the client connects to.
+    pub destination: String,
+    pub hops: Vec<Hop>,
+    pub allowed: bool,
+    /// The deciding policy verdict or routing error.
+    #[serde(rename = "why")]
+    pub reason: String,
+    /// Caveats, and current problems that are independent of policy.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
+}
+
+impl Explanation {
+    /// The hop that ends at a waypoint, if the path has one.
+    pub fn hop_to_waypoint(&self) -> Option<&Hop> {
+        self.hops.iter().find(|hop| hop.to == HopTarget::Waypoint)
+    }
+}
+
+/// The client or server workload of a hop.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct WorkloadSummary {
+    /// NAMESPACE/NAME.
+    pub workload: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub node: String,
+    pub identity: String,
+    pub in_mesh: bool,
+    /// Whether it runs on the ztunnel's node, whose view of it is then authoritative.
+    #[serde(rename = "here")]
+    pub local: bool,
+}
+
+/// One hop of the path.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Hop {
+    pub transport: Transport,
+    /// The authenticated identity of this hop's client.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub client_identity: Option<String>,
+    /// The original client, if this hop's client is trusted to act for it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub on_behalf_of: Option<String>,
+    pub to: HopTarget,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub server: Option<WorkloadSummary>,
+    /// IP:PORT, or HOST:PORT if the proxy resolves the host when it connects.
+    pub address: String,
+    /// The CONNECT authority.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub authority: Option<String>,
+    /// The accepted server identities.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub expected: Vec<String>,
+    /// The TLS cipher.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cipher: Option<String>,
+    /// The server's authorization decision.
+    pub verdict: PolicyVerdict,
+}
+
+/// How a hop carries the connection.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Transport {
+    #[serde(rename = "hbone")]
+    Hbone,
+    #[serde(rename = "linkerd")]
+    Linkerd,
+    #[serde(rename = "plain")]
+    Plain,
+    #[serde(untagged)]
+    Other(String),
+}
+
+/// Where a hop ends.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HopTarget {
+    #[serde(rename = "endpoint")]
+    Endpoint,
+    #[serde(rename = "waypoint")]
+    Waypoint,
+    #[serde(rename = "gateway")]
+    Gateway,
+    /// A destination unknown to the mesh.
+    #[serde(rename = "outside")]
+    Outside,
+    #[serde(untagged)]
+    Other(String),
+}
+
+/// The authorization decision for one hop.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PolicyVerdict {
+    pub allowed: bool,
+    /// The deciding rule, or why no rule applies.
+    #[serde(rename = "why")]
+    pub reason: String,
+    /// The evaluated policies, including those in dry-run mode.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub policies: Vec<String>,
+}
+
+open_enums!(PodState, Transport, HopTarget);
