@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use admin_api::waypoint::{CertificateDetails, State};
 use identity::CertificateState;
 use l7_proxy::endpoints::EjectedEndpoint;
 use l7_proxy::proxy::Proxy;
-use l7_proxy::telemetry::FailureEntry;
 use l7_rules::authz::jwt::JwtRule;
 use l7_rules::route::Service;
 use ops::admin::{AdminResponse, Routes, json};
@@ -87,9 +87,11 @@ pub(crate) fn routes(
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct ConfigDump<'a> {
+struct ConfigDump {
     #[serde(flatten)]
     mesh: mesh::dump::Dump,
+    #[serde(flatten)]
+    state: State,
     #[serde(skip_serializing_if = "Option::is_none")]
     gateway: Option<GatewayDump>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -101,44 +103,25 @@ struct ConfigDump<'a> {
     plugins: BTreeMap<String, PluginDump>,
     /// Invalid or unsupported configuration, with the reasons.
     problems: Vec<String>,
-    config: &'a BTreeMap<String, String>,
-    /// State of the waypoint's certificate, including any issuance or renewal error.
-    certificates: BTreeMap<String, String>,
-    /// The certificates that have been issued, by identity.
-    certificate_details: BTreeMap<String, CertificateDetails>,
     connections: ConnectionStats,
     /// Currently ejected endpoints, with the reasons.
     ejected_endpoints: Vec<EjectedEndpoint>,
     /// Remote clusters and network gateways.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     ejected_clusters: Vec<proxy_core::failover::EjectedCluster>,
-    /// The latest failures, oldest first. The JSON key is released and must not change.
-    #[serde(rename = "refusals")]
-    recent_failures: Vec<FailureEntry>,
 }
 
-/// Times are in seconds since the Unix epoch.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct CertificateDetails {
-    serial: String,
-    not_before: u64,
-    not_after: u64,
-}
-
-impl CertificateDetails {
-    fn of(state: &CertificateState) -> Option<Self> {
-        let CertificateState::Available { certificate, .. } = state else {
-            return None;
-        };
-        let leaf = certificate.chain().into_iter().next()?;
-        let seconds = |at: SystemTime| at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        Some(Self {
-            serial: leaf.serial,
-            not_before: seconds(leaf.not_before),
-            not_after: seconds(leaf.not_after),
-        })
-    }
+fn leaf_details(state: &CertificateState) -> Option<CertificateDetails> {
+    let CertificateState::Available { certificate, .. } = state else {
+        return None;
+    };
+    let leaf = certificate.chain().into_iter().next()?;
+    let seconds = |at: SystemTime| at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    Some(CertificateDetails {
+        serial: leaf.serial,
+        not_before: seconds(leaf.not_before),
+        not_after: seconds(leaf.not_after),
+    })
 }
 
 #[derive(Serialize)]
@@ -160,12 +143,9 @@ fn config_dump(
     config: &BTreeMap<String, String>,
 ) -> AdminResponse {
     let certificates = proxy.certificates.states();
-    let details = certificates.iter().filter_map(|status| {
-        Some((
-            status.identity.to_string(),
-            CertificateDetails::of(&status.state)?,
-        ))
-    });
+    let details = certificates
+        .iter()
+        .filter_map(|status| Some((status.identity.to_string(), leaf_details(&status.state)?)));
     let certificate_details = details.collect();
     let certificates = certificates.iter().map(|status| {
         let state = match &status.state {
@@ -182,7 +162,13 @@ fn config_dump(
         };
         (status.identity.to_string(), state)
     });
-    let certificates = certificates.collect();
+    let state = State {
+        config: config.clone(),
+        certificates: certificates.collect(),
+        certificate_details,
+        recent_failures: proxy.recorder.recent_failures().latest(),
+    };
+
     let (upstream_tunnels, upstream_streams) = proxy.tunnels_and_streams();
     // The lock blocks config updates, and requests queue behind those, so the problems are collected outside it.
     let (services, settings) = {
@@ -214,14 +200,12 @@ fn config_dump(
     let mesh = mesh::dump::Dump::new(&proxy.state.read().mesh);
     json(&ConfigDump {
         mesh,
+        state,
         gateway,
         east_west: east_west.map(EastWestGateway::dump),
         port_protocols: protocols,
         plugins: plugins.dump(),
         problems,
-        config,
-        certificates,
-        certificate_details,
         connections: ConnectionStats {
             open: proxy.connections.count(),
             max: proxy.limits.connections,
@@ -230,7 +214,6 @@ fn config_dump(
         },
         ejected_endpoints: proxy.endpoints.ejected(),
         ejected_clusters: proxy.endpoints.ejected_clusters(),
-        recent_failures: proxy.recorder.recent_failures().latest(),
     })
 }
 

@@ -27,8 +27,7 @@ use mesh::{PodUid, Store, Workload};
 
 /// A pod's name, namespace and service account, from the node agent. They must match a workload before the pod gets an
 /// identity.
-#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
-#[serde(rename_all = "camelCase")]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PodInfo {
     pub name: Arc<str>,
     pub namespace: Arc<str>,

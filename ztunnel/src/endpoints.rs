@@ -8,12 +8,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
+use admin_api::ztunnel::EjectedEndpoint;
 use mesh::failover::FailureDomain;
 use mesh::{Endpoint, EndpointHealth, Workload};
 use ops::metrics::Metrics;
 use parking_lot::{RwLock, RwLockReadGuard};
 use proxy_core::failover::{self, ConnectError};
-use serde::Serialize;
 use tracing::{info, warn};
 
 use crate::failure::Failure;
@@ -23,17 +23,6 @@ pub(crate) struct EndpointTracker {
     health: RwLock<EndpointHealth>,
     metrics: Metrics,
     ejections: metrics::Counter,
-}
-
-/// An ejected endpoint, for the admin API.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct EjectedView {
-    pub workload_uid: Arc<str>,
-    pub port: u16,
-    /// Consecutive connect failures.
-    pub failures: u32,
-    pub milliseconds_left: u128,
 }
 
 /// Counts a connect attempt, and later the connection, towards an endpoint's load until dropped.
@@ -141,15 +130,17 @@ impl EndpointTracker {
     }
 
     /// The ejected endpoints, shortest remaining ejection time first.
-    pub(crate) fn ejected(&self) -> Vec<EjectedView> {
+    pub(crate) fn ejected(&self) -> Vec<EjectedEndpoint> {
         let now = Instant::now();
         let health = self.health.read();
-        let views = health.ejected(now).map(|(endpoint, failing)| EjectedView {
-            workload_uid: endpoint.workload.clone(),
-            port: endpoint.port,
-            failures: failing.failures,
-            milliseconds_left: failing.until.duration_since(now).as_millis(),
-        });
+        let views = health
+            .ejected(now)
+            .map(|(endpoint, failing)| EjectedEndpoint {
+                workload_uid: endpoint.workload.clone(),
+                port: endpoint.port,
+                failures: failing.failures,
+                milliseconds_left: failing.until.duration_since(now).as_millis(),
+            });
         let mut views: Vec<_> = views.collect();
         views.sort_by_key(|view| view.milliseconds_left);
         views

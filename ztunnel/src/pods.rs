@@ -14,5 +14,5 @@ mod reuse_tests;
 mod state;
 pub(crate) mod zds;
 
-pub(crate) use self::proxies::{PodView, Proxies};
+pub(crate) use self::proxies::Proxies;
 pub(crate) use self::state::Pod;

@@ -32,7 +32,7 @@ use proto::opentelemetry::proto::logs::v1::LogRecord;
 use proxy_core::telemetry::{NearSide, RecentFailures, TcpCounters};
 
 use self::access_log_config::AccessLogConfig;
-pub(crate) use self::failure_entry::FailureEntry;
+use self::failure_entry::FailureEntry;
 pub(crate) use self::labels::{ConnectionLabels, PeerLabels, Reporter, Security};
 use self::tap::{Change, ConnectionTaps};
 use crate::failure::{Failure, ResponseFlag};
@@ -267,7 +267,14 @@ impl Recorder {
     /// Counts a failure and adds it to the recent ones.
     fn record_failure(&self, fields: &access_log::LogFields<'_>, failure: &Failure) {
         self.count_failure(fields.labels, failure);
-        let entry = FailureEntry::new(fields.labels, fields.source, fields.destination, failure);
+        let mut entry = failure_entry::anonymous(
+            fields.labels.reporter,
+            fields.source,
+            fields.destination,
+            failure.flag(),
+            failure.to_string(),
+        );
+        entry.src_identity = fields.labels.source_identity().map(ToString::to_string);
         self.recent_failures.push(entry);
     }
 
@@ -279,7 +286,7 @@ impl Recorder {
         reason: String,
     ) {
         let (reporter, flag) = (Reporter::Source, ResponseFlag::Dns);
-        let entry = FailureEntry::anonymous(reporter, source, listener, flag, reason);
+        let entry = failure_entry::anonymous(reporter, source, listener, flag, reason);
         self.recent_failures.push(entry);
     }
 

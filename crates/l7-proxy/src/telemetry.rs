@@ -372,7 +372,7 @@ impl Recorder {
     /// Adds a denied request or a failed connection to the recent failures. Its own record writes the access log and metrics.
     pub(crate) fn push_recent_failure(&self, conn: &ConnectionInfo, failure: &Failure) {
         let (identity, authority) = (conn.principal(), &*conn.authority);
-        let entry = FailureEntry::new(conn.source, identity, Some(authority), failure);
+        let entry = failure_entry::new(conn.source, identity, Some(authority), failure);
         self.recent_failures.push(entry);
     }
 
@@ -461,7 +461,7 @@ impl Recorder {
         self.metrics
             .counter("culvert_connections_refused_total", &[("flag", flag)])
             .increment(1);
-        let entry = FailureEntry::new(source, identity, destination, failure);
+        let entry = failure_entry::new(source, identity, destination, failure);
         self.recent_failures.push(entry);
     }
 

@@ -1,33 +1,36 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Config dump: serializes the store as the JSON that `istioctl ztunnel-config` reads.
 //!
-//! Most fields with default values are omitted.
+//! Most fields with default values are omitted. Each entry is converted to its `admin_api` type only while it is written.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use admin_api::mesh as api;
 use serde::ser::{SerializeMap, SerializeSeq};
 use serde::{Serialize, Serializer};
 
-use crate::address::Ports;
-use crate::policy::{Enforcement, Match, Policy, Sources, StringMatch, Unparsable, Values};
-use crate::service::{IpFamilies, LoadBalancer, Service};
+use crate::address::{GatewayAddress, NamespacedHostname, NetworkCidr, Ports};
+use crate::pod_uid::PodUid;
+use crate::policy::{
+    Action, Enforcement, Match, Policy, PolicyScope, Rule, Sources, StringMatch, Unparsable, Values,
+};
+use crate::service::{IpFamilies, LoadBalancer, Service, Visibility, WeightedWaypoint};
 use crate::store::Store;
-use crate::workload::{HealthStatus, Workload};
+use crate::workload::{
+    ApplicationTunnel, HealthStatus, Linkerd, Locality, NetworkMode, TunnelProtocol, Workload,
+    WorkloadType,
+};
 
 /// The store's part of the config dump, to be flattened into the full document. It borrows nothing, so
 /// it can be serialized after the store's lock is released.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Dump {
-    /// Ordered by uid.
-    pub workloads: Vec<Arc<Workload>>,
-    /// Ordered by host name.
-    pub services: Vec<ServiceDump>,
-    /// Ordered by key.
-    pub policies: Vec<Arc<Policy>>,
+    #[serde(flatten)]
+    mesh: api::Mesh<Arc<Workload>, ServiceWithEndpoints, Arc<Policy>>,
     /// Endpoints whose service has not been received, by service key.
-    pub staged_services: BTreeMap<String, BTreeMap<Arc<str>, EndpointDump>>,
+    staged_services: BTreeMap<String, Endpoints>,
 }
 
 impl Dump {
@@ -37,7 +40,7 @@ impl Dump {
         workloads.sort_by(|a, b| a.uid.cmp(&b.uid));
         let mut services: Vec<_> = store
             .services()
-            .map(|(service, endpoints)| ServiceDump {
+            .map(|(service, endpoints)| ServiceWithEndpoints {
                 endpoints: EndpointDump::all(&service.namespace, &service.hostname, endpoints),
                 service: Arc::clone(service),
             })
@@ -48,13 +51,14 @@ impl Dump {
         });
         let mut policies: Vec<_> = store.policies().collect();
         policies.sort_by_key(|(key, _)| *key);
+        let policies = policies.into_iter().map(|(_, policy)| Arc::clone(policy));
+
         Self {
-            workloads,
-            services,
-            policies: policies
-                .into_iter()
-                .map(|(_, policy)| Arc::clone(policy))
-                .collect(),
+            mesh: api::Mesh {
+                workloads,
+                services,
+                policies: policies.collect(),
+            },
             staged_services: store
                 .staged()
                 .map(|(key, endpoints)| {
@@ -66,36 +70,34 @@ impl Dump {
     }
 }
 
-/// A service with its endpoints.
-#[derive(Debug, Serialize)]
-pub struct ServiceDump {
-    #[serde(flatten)]
+/// By workload uid.
+type Endpoints = BTreeMap<Arc<str>, EndpointDump>;
+
+#[derive(Debug)]
+struct ServiceWithEndpoints {
     service: Arc<Service>,
-    endpoints: BTreeMap<Arc<str>, EndpointDump>,
+    endpoints: Endpoints,
 }
 
 /// A workload as an endpoint of one service.
 #[derive(Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct EndpointDump {
-    workload_uid: Arc<str>,
+struct EndpointDump {
+    #[serde(flatten)]
+    shared: api::Endpoint,
     port: Option<Ports>,
-    status: HealthStatus,
 }
 
 impl EndpointDump {
-    fn all(
-        namespace: &str,
-        hostname: &str,
-        endpoints: &[Arc<Workload>],
-    ) -> BTreeMap<Arc<str>, Self> {
+    fn all(namespace: &str, hostname: &str, endpoints: &[Arc<Workload>]) -> Endpoints {
         endpoints
             .iter()
             .map(|workload| {
                 let endpoint = Self {
-                    workload_uid: Arc::clone(&workload.uid),
+                    shared: api::Endpoint {
+                        workload_uid: Arc::clone(&workload.uid),
+                        status: health_status(workload.status),
+                    },
                     port: workload.ports_for(namespace, hostname).cloned(),
-                    status: workload.status,
                 };
                 (Arc::clone(&workload.uid), endpoint)
             })
@@ -103,96 +105,191 @@ impl EndpointDump {
     }
 }
 
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct WorkloadDump<'a> {
+    #[serde(flatten)]
+    shared: api::Workload<&'a Linkerd>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    network_gateway: Option<&'a GatewayAddress>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pod_uid: Option<&'a PodUid>,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    network: &'a str,
+    workload_type: WorkloadType,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    canonical_name: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    canonical_revision: &'a str,
+    #[serde(skip_serializing_if = "is_default")]
+    native_tunnel: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    east_west_gateway: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    application_tunnel: Option<&'a ApplicationTunnel>,
+    cluster_id: &'a str,
+    #[serde(skip_serializing_if = "Locality::is_empty")]
+    locality: &'a Locality,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    services: Vec<&'a NamespacedHostname>,
+    capacity: u32,
+}
+
 impl Serialize for Workload {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut map = ObjectWriter::new(serializer)?;
-        map.put("workloadIps", &*self.addresses)?;
-        map.put_some("waypoint", self.waypoint.as_ref())?;
-        map.put_some("networkGateway", self.network_gateway.as_ref())?;
-        map.put("protocol", &self.protocol)?;
-        map.put("networkMode", &self.network_mode)?;
-        map.put_str("uid", &self.uid)?;
-        map.put_some("podUid", self.pod_uid.as_deref())?;
-        map.put("name", &*self.name)?;
-        map.put("namespace", &self.namespace)?;
-        map.put_str("trustDomain", self.identity.trust_domain())?;
-        map.put_str("serviceAccount", self.identity.service_account())?;
-        map.put_str("network", &self.network)?;
-        map.put_str("workloadName", &self.workload_name)?;
-        map.put("workloadType", &self.workload_type)?;
-        map.put_str("canonicalName", &self.canonical_name)?;
-        map.put_str("canonicalRevision", &self.canonical_revision)?;
-        map.put_str("hostname", &self.hostname)?;
-        map.put_str("node", &self.node)?;
-        map.put_if(self.native_tunnel, "nativeTunnel", true)?;
-        map.put_if(self.east_west_gateway, "eastWestGateway", true)?;
-        map.put_some("linkerd", self.linkerd.as_ref())?;
-        map.put_some("applicationTunnel", self.application_tunnel.as_ref())?;
-        map.put_list("authorizationPolicies", &self.authorization_policies)?;
-        map.put("status", &self.status)?;
-        map.put("clusterId", &self.cluster_id)?;
-        map.put_if(!self.locality.is_empty(), "locality", &self.locality)?;
-        let services: Vec<_> = self.services.iter().map(|m| &m.service).collect();
-        map.put_list("services", &services)?;
-        map.put("capacity", &self.capacity)?;
-        map.end()
+        let shared = api::Workload {
+            uid: self.uid.to_string(),
+            name: (*self.name).to_owned(),
+            namespace: self.namespace.to_string(),
+            workload_ips: strings(&self.addresses),
+            workload_name: self.workload_name.to_string(),
+            hostname: self.hostname.to_string(),
+            node: self.node.to_string(),
+            trust_domain: self.identity.trust_domain().to_owned(),
+            service_account: self.identity.service_account().to_owned(),
+            protocol: match self.protocol {
+                TunnelProtocol::None => api::Protocol::Tcp,
+                TunnelProtocol::Hbone => api::Protocol::Hbone,
+            },
+            network_mode: match self.network_mode {
+                NetworkMode::Standard => api::NetworkMode::Standard,
+                NetworkMode::HostNetwork => api::NetworkMode::HostNetwork,
+            },
+            status: health_status(self.status),
+            waypoint: self.waypoint.as_deref().map(gateway_address),
+            linkerd: self.linkerd.as_deref(),
+            authorization_policies: strings(&self.authorization_policies),
+        };
+
+        let dump = WorkloadDump {
+            shared,
+            network_gateway: self.network_gateway.as_deref(),
+            pod_uid: self.pod_uid.as_deref(),
+            network: &self.network,
+            workload_type: self.workload_type,
+            canonical_name: &self.canonical_name,
+            canonical_revision: &self.canonical_revision,
+            native_tunnel: self.native_tunnel,
+            east_west_gateway: self.east_west_gateway,
+            application_tunnel: self.application_tunnel.as_ref(),
+            cluster_id: &self.cluster_id,
+            locality: &self.locality,
+            services: self.services.iter().map(|member| &member.service).collect(),
+            capacity: self.capacity,
+        };
+        dump.serialize(serializer)
+    }
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct ServiceDump<'a> {
+    #[serde(flatten)]
+    shared: api::Service<&'a Endpoints>,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    cidr_vips: &'a [NetworkCidr],
+    ports: &'a Ports,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    subject_alt_names: Vec<String>,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    weighted_waypoints: &'a [WeightedWaypoint],
+    #[serde(skip_serializing_if = "is_default")]
+    load_balancer: LoadBalancer,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ip_families: Option<IpFamilies>,
+    #[serde(skip_serializing_if = "is_default")]
+    canonical: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    exposed: bool,
+    visibility: Visibility,
+}
+
+impl<'a> ServiceDump<'a> {
+    fn new(service: &'a Service, endpoints: Option<&'a Endpoints>) -> Self {
+        Self {
+            shared: api::Service {
+                name: service.name.to_string(),
+                namespace: service.namespace.to_string(),
+                hostname: service.hostname.to_string(),
+                vips: strings(&service.vips),
+                waypoint: service.waypoint.as_deref().map(gateway_address),
+                endpoints,
+            },
+            cidr_vips: &service.cidr_vips,
+            ports: &service.ports,
+            subject_alt_names: strings(&service.subject_alt_names),
+            weighted_waypoints: &service.weighted_waypoints,
+            load_balancer: service.load_balancer.clone(),
+            ip_families: Some(service.ip_families).filter(|set| *set != IpFamilies::Automatic),
+            canonical: service.canonical,
+            exposed: service.exposed,
+            visibility: service.visibility,
+        }
     }
 }
 
 impl Serialize for Service {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut map = ObjectWriter::new(serializer)?;
-        map.put("name", &self.name)?;
-        map.put("namespace", &self.namespace)?;
-        map.put("hostname", &self.hostname)?;
-        map.put("vips", &self.vips)?;
-        map.put_list("cidrVips", &self.cidr_vips)?;
-        map.put("ports", &self.ports)?;
-        map.put_list("subjectAltNames", &self.subject_alt_names)?;
-        map.put_some("waypoint", self.waypoint.as_ref())?;
-        map.put_list("weightedWaypoints", &self.weighted_waypoints)?;
-        let balancer = &self.load_balancer;
-        let is_default = *balancer == LoadBalancer::default();
-        map.put_if(!is_default, "loadBalancer", balancer)?;
-        let families = &self.ip_families;
-        map.put_if(*families != IpFamilies::Automatic, "ipFamilies", families)?;
-        map.put_if(self.canonical, "canonical", true)?;
-        map.put_if(self.exposed, "exposed", true)?;
-        map.put("visibility", &self.visibility)?;
-        map.end()
+        ServiceDump::new(self, None).serialize(serializer)
     }
+}
+
+impl Serialize for ServiceWithEndpoints {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        ServiceDump::new(&self.service, Some(&self.endpoints)).serialize(serializer)
+    }
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct PolicyDump<'a> {
+    #[serde(flatten)]
+    shared: api::Policy<&'a [Rule]>,
+    #[serde(skip_serializing_if = "is_default")]
+    peer_only: bool,
 }
 
 impl Serialize for Policy {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut map = ObjectWriter::new(serializer)?;
-        map.put("name", &self.name)?;
-        map.put("namespace", &self.namespace)?;
-        map.put("scope", &self.scope)?;
-        map.put("action", &self.action)?;
-        map.put("rules", &self.rules)?;
-        map.put("dryRun", &(self.enforcement == Enforcement::DryRun))?;
-        map.put_if(self.sources == Sources::Peer, "peerOnly", true)?;
-        map.end()
+        let shared = api::Policy {
+            name: self.name.to_string(),
+            namespace: self.namespace.to_string(),
+            scope: match self.scope {
+                PolicyScope::Global => api::PolicyScope::Global,
+                PolicyScope::Namespace => api::PolicyScope::Namespace,
+                PolicyScope::WorkloadSelector => api::PolicyScope::WorkloadSelector,
+            },
+            action: match self.action {
+                Action::Allow => api::Action::Allow,
+                Action::Deny => api::Action::Deny,
+            },
+            rules: self.rules.as_slice(),
+            dry_run: self.enforcement == Enforcement::DryRun,
+        };
+
+        let peer_only = self.sources == Sources::Peer;
+        PolicyDump { shared, peer_only }.serialize(serializer)
     }
 }
 
 impl Serialize for Match {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut map = ObjectWriter::new(serializer)?;
-        map.put_values("namespaces", &self.namespaces)?;
-        map.put_values("notNamespaces", &self.not_namespaces)?;
-        map.put_values("serviceAccounts", &self.service_accounts)?;
-        map.put_values("notServiceAccounts", &self.not_service_accounts)?;
-        map.put_values("principals", &self.principals)?;
-        map.put_values("notPrincipals", &self.not_principals)?;
-        map.put_values("sourceIps", &self.source_ips)?;
-        map.put_values("notSourceIps", &self.not_source_ips)?;
-        map.put_values("destinationIps", &self.destination_ips)?;
-        map.put_values("notDestinationIps", &self.not_destination_ips)?;
-        map.put_values("destinationPorts", &self.destination_ports)?;
-        map.put_values("notDestinationPorts", &self.not_destination_ports)?;
-        map.put_list("unknown", &self.unknown)?;
+        let mut map = serializer.serialize_map(None)?;
+        put_values(&mut map, "namespaces", &self.namespaces)?;
+        put_values(&mut map, "notNamespaces", &self.not_namespaces)?;
+        put_values(&mut map, "serviceAccounts", &self.service_accounts)?;
+        put_values(&mut map, "notServiceAccounts", &self.not_service_accounts)?;
+        put_values(&mut map, "principals", &self.principals)?;
+        put_values(&mut map, "notPrincipals", &self.not_principals)?;
+        put_values(&mut map, "sourceIps", &self.source_ips)?;
+        put_values(&mut map, "notSourceIps", &self.not_source_ips)?;
+        put_values(&mut map, "destinationIps", &self.destination_ips)?;
+        put_values(&mut map, "notDestinationIps", &self.not_destination_ips)?;
+        put_values(&mut map, "destinationPorts", &self.destination_ports)?;
+        put_values(&mut map, "notDestinationPorts", &self.not_destination_ports)?;
+        if !self.unknown.is_empty() {
+            map.serialize_entry("unknown", &self.unknown)?;
+        }
         map.end()
     }
 }
@@ -227,45 +324,37 @@ impl Serialize for StringMatch {
     }
 }
 
-/// Writes a JSON object key by key, with helpers that omit empty values.
-struct ObjectWriter<S: Serializer>(S::SerializeMap);
-
-impl<S: Serializer> ObjectWriter<S> {
-    fn new(serializer: S) -> Result<Self, S::Error> {
-        serializer.serialize_map(None).map(Self)
+fn put_values<M: SerializeMap, T: Serialize>(
+    map: &mut M,
+    key: &str,
+    values: &Values<T>,
+) -> Result<(), M::Error> {
+    if values.is_empty() {
+        return Ok(());
     }
+    map.serialize_entry(key, values)
+}
 
-    fn put<T: Serialize + ?Sized>(&mut self, key: &str, value: &T) -> Result<(), S::Error> {
-        self.0.serialize_entry(key, value)
+fn health_status(status: HealthStatus) -> api::HealthStatus {
+    match status {
+        HealthStatus::Healthy => api::HealthStatus::Healthy,
+        HealthStatus::Unhealthy => api::HealthStatus::Unhealthy,
     }
+}
 
-    fn put_if<T: Serialize>(&mut self, is_set: bool, key: &str, value: T) -> Result<(), S::Error> {
-        if is_set {
-            self.put(key, &value)
-        } else {
-            Ok(())
-        }
+fn gateway_address(address: &GatewayAddress) -> api::GatewayAddress {
+    api::GatewayAddress {
+        destination: address.destination.to_string(),
+        hbone_mtls_port: address.hbone_mtls_port,
     }
+}
 
-    fn put_str(&mut self, key: &str, text: &str) -> Result<(), S::Error> {
-        self.put_if(!text.is_empty(), key, text)
-    }
+fn strings(values: &[impl ToString]) -> Vec<String> {
+    values.iter().map(ToString::to_string).collect()
+}
 
-    fn put_some<T: Serialize>(&mut self, key: &str, value: Option<&T>) -> Result<(), S::Error> {
-        self.put_if(value.is_some(), key, value)
-    }
-
-    fn put_list<T: Serialize>(&mut self, key: &str, list: &[T]) -> Result<(), S::Error> {
-        self.put_if(!list.is_empty(), key, list)
-    }
-
-    fn put_values<T: Serialize>(&mut self, key: &str, values: &Values<T>) -> Result<(), S::Error> {
-        self.put_if(!values.is_empty(), key, values)
-    }
-
-    fn end(self) -> Result<S::Ok, S::Error> {
-        self.0.end()
-    }
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 #[cfg(test)]

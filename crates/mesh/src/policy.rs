@@ -74,7 +74,7 @@ impl Policy {
 }
 
 /// Which workloads a policy applies to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Deserialize)]
 pub enum PolicyScope {
     /// All workloads in the mesh.
     Global,
@@ -85,7 +85,7 @@ pub enum PolicyScope {
 }
 
 /// The action on a match.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Deserialize)]
 pub enum Action {
     Allow,
     Deny,

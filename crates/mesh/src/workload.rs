@@ -209,7 +209,7 @@ pub struct Membership {
 }
 
 /// How a workload is reached.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Deserialize)]
 pub enum TunnelProtocol {
     /// Plain TCP.
     #[serde(rename = "TCP")]
@@ -219,7 +219,7 @@ pub enum TunnelProtocol {
 }
 
 /// Whether a workload is ready for traffic.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Deserialize)]
 pub enum HealthStatus {
     Healthy,
     /// It is not ready; used only by services that allow unhealthy endpoints.
@@ -227,7 +227,7 @@ pub enum HealthStatus {
 }
 
 /// Whether a workload uses the host network.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Deserialize)]
 pub enum NetworkMode {
     /// It has its own address.
     Standard,

@@ -3,9 +3,11 @@
 //! own kind of policy and report; the clock, the ranking and the admin page are here.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::LazyLock;
 use std::time::Instant;
 
+use admin_api::dry_run::Report;
 use http::{Method, StatusCode};
 use ops::admin::{AdminRequest, AdminResponse, json, text};
 use serde::Serialize;
@@ -28,26 +30,20 @@ pub fn keep_most_frequent<C, K: Ord>(changes: &mut Vec<C>, key: impl Fn(&C) -> (
     changes.truncate(MAX_REPORTED_CHANGES);
 }
 
-#[derive(Serialize)]
-struct DryRunResponse<R> {
-    minutes: u64,
-    policies: R,
-}
-
 /// Answers `/debug/dry-run`. POST evaluates the policy that `parse` finds in the body. GET evaluates `marked`, the
 /// policies that are marked as dry run.
 pub fn page<P, R: Serialize>(
     request: &AdminRequest,
     marked: P,
     parse: fn(&[u8]) -> Result<P, String>,
-    evaluate: impl FnOnce(&P) -> R,
+    evaluate: impl FnOnce(&P) -> BTreeMap<String, R>,
 ) -> AdminResponse {
     let policies = match request.method {
         Method::POST => parse(&request.body),
         _ => Ok(marked),
     };
     match policies {
-        Ok(policies) => json(&DryRunResponse {
+        Ok(policies) => json(&Report {
             minutes: mesh::access_history::WINDOW_MINUTES,
             policies: evaluate(&policies),
         }),

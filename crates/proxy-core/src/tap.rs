@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use admin_api::tap::{Established, Status};
 use bytes::Bytes;
 use http::StatusCode;
 use ops::admin::{AdminRequest, AdminResponse, stream_lines, text};
@@ -23,7 +24,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 pub use self::params::{ParamError, TapFilter, TapParams};
-pub use self::peers::{Peer, Peers};
+pub use self::peers::{Peer, Peers, peer, peers};
 
 /// Maximum number of concurrent subscribers.
 const MAX_SUBSCRIBERS: usize = 8;
@@ -79,7 +80,7 @@ impl<F: TapFilter> Taps<F> {
         let (lines, receiver) = mpsc::channel(QUEUE_LINES);
         let follow = params.follow;
         if follow {
-            let _ = lines.try_send(Bytes::from_static(b"{\"established\":true}\n"));
+            let _ = lines.try_send(json_line(&Established { established: true }));
         }
         let subscriber = Arc::new(Mutex::new(Subscriber {
             remaining: params.max_events(),
@@ -190,11 +191,11 @@ impl<F> Subscriber<F> {
 
     /// Reports the events that were not sent since the last status line. Returns false if the queue is full.
     fn send_status(&mut self) -> bool {
-        let line = match (self.missed, self.skipped) {
-            (missed, 0) => format!("{{\"missed\":{missed}}}\n"),
-            (missed, skipped) => format!("{{\"missed\":{missed},\"skipped\":{skipped}}}\n"),
+        let status = Status {
+            missed: self.missed,
+            skipped: self.skipped,
         };
-        let is_sent = self.lines.try_send(line.into()).is_ok();
+        let is_sent = self.lines.try_send(json_line(&status)).is_ok();
         if is_sent {
             (self.missed, self.skipped) = (0, 0);
         }

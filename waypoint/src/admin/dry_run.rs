@@ -2,6 +2,7 @@
 //! `/debug/dry-run`: evaluates authorization policies against recent traffic. GET evaluates the policies that are
 //! marked as dry run. POST evaluates a submitted policy, encoded as the control plane would push it.
 
+use admin_api::dry_run::WaypointRequest;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use l7_proxy::proxy::Proxy;
@@ -9,21 +10,6 @@ use l7_proxy::request_history::dry_run::{DryRunPolicies, evaluate};
 use l7_rules::authz::rbac::Policy;
 use ops::admin::{AdminRequest, AdminResponse};
 use prost::Message as _;
-use serde::Deserialize;
-
-/// The POST body: a policy to evaluate without enforcing it.
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct DryRunRequest {
-    /// Base64 of a `culvert.waypoint.Policy`.
-    policy: String,
-    /// Whether the policy applies to every service of this waypoint.
-    #[serde(default)]
-    all: bool,
-    /// Otherwise the services that it applies to, as "namespace/hostname".
-    #[serde(default)]
-    services: Vec<String>,
-}
 
 pub(super) fn handle(proxy: &Proxy, request: &AdminRequest) -> AdminResponse {
     let evaluate = |candidates: &_| evaluate(&proxy.history, &proxy.state, candidates);
@@ -31,7 +17,7 @@ pub(super) fn handle(proxy: &Proxy, request: &AdminRequest) -> AdminResponse {
 }
 
 fn parse_body(body: &[u8]) -> Result<DryRunPolicies, String> {
-    let request: DryRunRequest =
+    let request: WaypointRequest =
         serde_json::from_slice(body).map_err(|error| format!("body: {error}"))?;
     let bytes = BASE64.decode(request.policy);
     let bytes = bytes.map_err(|error| format!("policy: {error}"))?;

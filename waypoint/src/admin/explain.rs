@@ -6,6 +6,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::OnceLock;
 
+use admin_api::waypoint::Explanation;
 use http::{HeaderName, HeaderValue, Method, StatusCode};
 use l7_proxy::policy::{ConnectionAttrs, EffectivePolicies, inbound};
 use l7_proxy::proxy::Proxy;
@@ -18,7 +19,6 @@ use l7_rules::validate::path;
 use l7_rules::{route, validate};
 use mesh::NamespacedHostname;
 use ops::admin::{AdminRequest, AdminResponse, json, text};
-use serde::Serialize;
 use spiffe::SpiffeId;
 
 const USAGE: &str = "usage: GET /debug/explain?service=<namespace>/<host>&port=<port>&source=<SPIFFE id>\n\
@@ -35,30 +35,6 @@ struct ExplainRequest {
     source: SpiffeId,
     ip: Option<IpAddr>,
     head: http::request::Parts,
-}
-
-/// The JSON response.
-#[derive(Debug, Default, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Explanation {
-    allowed: bool,
-    /// The reason for the decision.
-    #[serde(rename = "why")]
-    reason: String,
-    /// The ext_authz providers that must allow the request first, each with the matching rule.
-    #[serde(rename = "asks", skip_serializing_if = "Vec::is_empty")]
-    authorizers: Vec<String>,
-    /// The verdict if dry-run policies were enforced.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    dry_run: Option<String>,
-    /// The matching route rule.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    route: Option<String>,
-    /// The destination. Of several weighted backends, a random one is shown.
-    #[serde(rename = "leadsTo", skip_serializing_if = "Option::is_none")]
-    destination: Option<String>,
-    /// Caveats. The key is present even if there are none.
-    notes: Vec<&'static str>,
 }
 
 pub(super) fn handle(proxy: &Proxy, request: &AdminRequest) -> AdminResponse {
@@ -128,7 +104,7 @@ fn explain(mut input: ExplainRequest, state: &XdsState) -> Explanation {
     if input.ip.is_none() {
         explanation
             .notes
-            .push("no ip was given: IP rules are evaluated against 0.0.0.0");
+            .push("no ip was given: IP rules are evaluated against 0.0.0.0".to_owned());
     }
     match evaluate(&mut input, state, &mut explanation) {
         Ok(reason) => (explanation.allowed, explanation.reason) = (true, reason),
@@ -153,7 +129,7 @@ fn evaluate(
     let applies = |kind| plugins.select(kind, input.port).next().is_some();
     if applies(PluginKind::Http) || applies(PluginKind::Network) {
         let note = "Wasm plugins apply to this request, and are not evaluated here";
-        explanation.notes.push(note);
+        explanation.notes.push(note.to_owned());
     }
     let head = &mut input.head;
     let target = validate::request(&head.method, head.version, &head.uri, &head.headers);
@@ -241,7 +217,7 @@ fn evaluate(
                         to.port,
                     ));
                     if forward.rule.name.namespace != input.service.namespace {
-                        explanation.notes.push("the route is from another namespace: the backend's policies apply too, and are not evaluated here");
+                        explanation.notes.push("the route is from another namespace: the backend's policies apply too, and are not evaluated here".to_owned());
                     }
                     format!("{}/{}:{}", to.namespace, to.hostname, to.port)
                 }
@@ -264,7 +240,7 @@ fn evaluate(
             backend = None;
             explanation
                 .notes
-                .push("the port is TCP or TLS, so routing is per connection");
+                .push("the port is TCP or TLS, so routing is per connection".to_owned());
         }
     }
     if let Some((service, port)) = &backend {

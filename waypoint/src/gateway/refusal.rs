@@ -113,7 +113,7 @@ impl Refusals {
             source,
             identity: None,
             destination: Some(local.to_string()),
-            flag: flag.as_str(),
+            flag: flag.as_str().into(),
             reason: refusal.to_string(),
         });
         let counter = self.metrics.counter(REFUSED.0, &[("reason", reason)]);

@@ -239,7 +239,7 @@ async fn a_grpc_authorizer_receives_the_request_and_its_decision_is_enforced() {
     }
     let failures = env.failures();
     assert_eq!(
-        (failures[0].flag, failures.len()),
+        (&*failures[0].flag, failures.len()),
         ("UAEX", 1),
         "{failures:?}"
     );

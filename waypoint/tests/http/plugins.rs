@@ -8,6 +8,7 @@ mod failures;
 mod headers;
 mod network;
 
+use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::process::Command;
 use std::sync::LazyLock;
@@ -137,7 +138,7 @@ fn seen_by(response: &TestResponse) -> Vec<&str> {
     values.map(|value| value.to_str().unwrap()).collect()
 }
 
-fn last_failure(env: &TestEnv) -> (&'static str, String) {
+fn last_failure(env: &TestEnv) -> (Cow<'static, str>, String) {
     let entry = env.failures().pop().unwrap();
     (entry.flag, entry.reason)
 }

@@ -4,25 +4,14 @@
 
 use std::sync::Arc;
 
+use admin_api::dry_run::ZtunnelRequest;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use mesh::{PolicyBatch, Update};
 use ops::admin::{AdminRequest, AdminResponse};
-use serde::Deserialize;
 
 use crate::pods::Proxies;
 use crate::proxy::dry_run::DryRunCandidates;
-
-/// A policy to evaluate without enforcing it.
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct DryRunRequest {
-    /// Base64 of an `istio.security.Authorization`.
-    authorization: String,
-    /// UIDs of the workloads that it selects, if it has a selector.
-    #[serde(default)]
-    workloads: Vec<String>,
-}
 
 pub(super) fn page(proxies: &Proxies, request: &AdminRequest) -> AdminResponse {
     let evaluate = |candidates: &_| proxies.dry_run(candidates).finish();
@@ -30,7 +19,7 @@ pub(super) fn page(proxies: &Proxies, request: &AdminRequest) -> AdminResponse {
 }
 
 fn parse_body(body: &[u8]) -> Result<DryRunCandidates, String> {
-    let request: DryRunRequest =
+    let request: ZtunnelRequest =
         serde_json::from_slice(body).map_err(|error| format!("body: {error}"))?;
     let bytes = BASE64.decode(request.authorization);
     let bytes = bytes.map_err(|error| format!("authorization: {error}"))?;

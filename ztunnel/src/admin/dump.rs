@@ -13,6 +13,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::SystemTime;
 
+use admin_api::UnknownFields;
+use admin_api::ztunnel::{Certificate, CertificateDetails, State, Version};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use identity::{CertificateInfo, CertificateState, CertificateStatus};
@@ -24,30 +26,21 @@ use time::format_description::well_known::Rfc3339;
 
 use super::AdminState;
 use crate::config::LocalXds;
-use crate::endpoints::EjectedView;
 use crate::hot_restart::DrainReport;
 use crate::limits::PodLimitersView;
-use crate::pods::PodView;
-use crate::telemetry::FailureEntry;
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct ConfigDump<'a> {
+struct ConfigDump {
     #[serde(flatten)]
     mesh: mesh::dump::Dump,
+    #[serde(flatten)]
+    state: State,
     static_config: StaticConfig,
-    version: Version<'a>,
-    config: BTreeMap<String, &'a str>,
-    certificates: Vec<CertificateDump>,
-    workload_state: BTreeMap<String, PodView>,
     /// The servers that non-mesh names are forwarded to; `None` if the DNS proxy is disabled.
     dns_upstreams: Option<Vec<SocketAddr>>,
-    /// The JSON key is released and must not change.
-    #[serde(rename = "refusals")]
-    recent_failures: Vec<FailureEntry>,
     /// Old processes that are still draining after a hot restart.
     predecessors: Vec<DrainReport>,
-    ejected_endpoints: Vec<EjectedView>,
     /// Remote clusters and network gateways.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     ejected_clusters: Vec<proxy_core::failover::EjectedCluster>,
@@ -90,79 +83,55 @@ impl StaticConfig {
     }
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Version<'a> {
-    version: &'static str,
-    git_revision: &'static str,
-    rust_version: &'static str,
-    build_profile: &'static str,
-    /// Whether the working tree matched the revision.
-    build_status: &'static str,
-    istio_version: &'a str,
-    crypto_provider: &'static str,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct CertificateDump {
-    identity: String,
-    state: String,
-    cert_chain: Vec<CertDetails>,
-    root_certs: Vec<CertDetails>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct CertDetails {
-    /// Base64 of the PEM text.
-    pem: String,
-    serial_number: String,
-    valid_from: String,
-    expiration_time: String,
-}
-
 pub(super) fn config_dump(admin: &AdminState) -> AdminResponse {
-    let pods = admin.proxies.view().into_iter();
     let states = admin.certificates.states();
     let mut certificates: Vec<_> = states.iter().map(certificate_dump).collect();
     certificates.sort_by(|a, b| a.identity.cmp(&b.identity));
+
+    let settings = admin.config.iter();
+    let state = State {
+        version: version(admin),
+        config: settings
+            .map(|(name, value)| (camel_case(name), value.as_str().into()))
+            .collect(),
+        certificates,
+        workload_state: admin.proxies.view(),
+        recent_failures: admin.recorder.recent_failures.latest(),
+        ejected_endpoints: admin.endpoints.ejected(),
+    };
+
     // Reads a file, so it must not run under the mesh lock.
     let static_config = StaticConfig::load(admin.local.as_ref());
     let mesh = mesh::dump::Dump::new(&admin.mesh.read());
     json(&ConfigDump {
         mesh,
+        state,
         static_config,
-        version: Version {
-            version: env!("CARGO_PKG_VERSION"),
-            git_revision: build_info::git_revision!(),
-            rust_version: build_info::rust_version!(),
-            build_status: build_info::build_status!(),
-            build_profile: if cfg!(debug_assertions) {
-                "debug"
-            } else {
-                "release"
-            },
-            istio_version: &admin.istio_version,
-            crypto_provider: "aws-lc-rs",
-        },
-        config: admin
-            .config
-            .iter()
-            .map(|(name, value)| (camel_case(name), value.as_str()))
-            .collect(),
-        certificates,
-        workload_state: pods.map(|pod| (pod.uid.to_string(), pod)).collect(),
         dns_upstreams: admin.resolver.as_ref().map(|dns| dns.upstreams.servers()),
-        recent_failures: admin.recorder.recent_failures.latest(),
         predecessors: admin.predecessors.view(),
-        ejected_endpoints: admin.endpoints.ejected(),
         ejected_clusters: proxy_core::failover::ejected(&admin.endpoints.health().domains),
         limits: admin.proxies.limits(),
     })
 }
 
-fn certificate_dump(status: &CertificateStatus) -> CertificateDump {
+fn version(admin: &AdminState) -> Version {
+    let profile = if cfg!(debug_assertions) {
+        "debug"
+    } else {
+        "release"
+    };
+    Version {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        git_revision: build_info::git_revision!().to_owned(),
+        rust_version: build_info::rust_version!().to_owned(),
+        build_status: build_info::build_status!().to_owned(),
+        build_profile: profile.to_owned(),
+        istio_version: admin.istio_version.to_string(),
+        crypto_provider: "aws-lc-rs".to_owned(),
+    }
+}
+
+fn certificate_dump(status: &CertificateStatus) -> Certificate {
     let (state, chain, roots) = match &status.state {
         CertificateState::Initializing => ("Initializing".to_owned(), Vec::new(), Vec::new()),
         CertificateState::Available {
@@ -182,7 +151,7 @@ fn certificate_dump(status: &CertificateStatus) -> CertificateDump {
             (format!("Unavailable: {error}"), Vec::new(), Vec::new())
         }
     };
-    CertificateDump {
+    Certificate {
         identity: status.identity.to_string(),
         state,
         cert_chain: chain.iter().map(cert_details).collect(),
@@ -190,12 +159,13 @@ fn certificate_dump(status: &CertificateStatus) -> CertificateDump {
     }
 }
 
-fn cert_details(cert: &CertificateInfo) -> CertDetails {
-    CertDetails {
+fn cert_details(cert: &CertificateInfo) -> CertificateDetails {
+    CertificateDetails {
         pem: BASE64.encode(cert.pem.as_bytes()),
         serial_number: cert.serial.clone(),
         valid_from: rfc3339(cert.not_before),
         expiration_time: rfc3339(cert.not_after),
+        unknown_fields: UnknownFields::new(),
     }
 }
 

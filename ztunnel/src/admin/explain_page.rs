@@ -5,26 +5,17 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
+use admin_api::ztunnel::Explanation;
 use http::StatusCode;
 use identity::CertificateState;
 use mesh::Store;
 use ops::admin::{AdminRequest, AdminResponse, json, text};
-use serde::Serialize;
 
 use super::AdminState;
-use super::explain::{ExplainContext, ExplainQuery, Explanation, explain};
+use super::explain::{ExplainContext, ExplainQuery, explain};
 
 const USAGE: &str = "usage: /debug/explain?source=NAMESPACE/POD&destination=SERVICE&port=PORT\n\
 source may be an address, destination an address or NAMESPACE/POD; port is optional for a service with a single port\n";
-
-#[derive(Serialize)]
-struct ExplainResponse {
-    #[serde(flatten)]
-    explanation: Explanation,
-    /// Caveats, and current problems that are independent of policy.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    notes: Vec<String>,
-}
 
 pub(super) fn page(admin: &AdminState, request: &AdminRequest) -> AdminResponse {
     let value = |key| request.query_value(key).filter(|value| !value.is_empty());
@@ -51,7 +42,10 @@ pub(super) fn page(admin: &AdminState, request: &AdminRequest) -> AdminResponse 
     match explain(context, query) {
         Ok(explanation) => {
             let notes = notes(admin, &store, &explanation);
-            json(&ExplainResponse { explanation, notes })
+            json(&Explanation {
+                notes,
+                ..explanation
+            })
         }
         Err(error) => text(StatusCode::NOT_FOUND, format!("{error}\n")),
     }
@@ -84,8 +78,8 @@ fn notes(admin: &AdminState, store: &Store, explanation: &Explanation) -> Vec<St
         }
         let pods = admin.proxies.view();
         let pod = pods
-            .iter()
-            .find(|pod| pod.info.to_string() == client.workload);
+            .values()
+            .find(|pod| format!("{}/{}", pod.info.namespace, pod.info.name) == client.workload);
         match pod {
             None => notes.push(format!("{} is not served here (yet)", client.workload)),
             Some(pod) => {
@@ -107,7 +101,7 @@ fn notes(admin: &AdminState, store: &Store, explanation: &Explanation) -> Vec<St
             notes.push(format!("the DNS lookup for {} is not checked", hop.address));
         }
     }
-    if explanation.hops.iter().any(|hop| hop.to == "waypoint") {
+    if explanation.hop_to_waypoint().is_some() {
         notes.push("the waypoint also applies its own rules to each request".to_owned());
     }
     notes

@@ -6,6 +6,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use admin_api::UnknownFields;
+use admin_api::ztunnel::{self as api, PodState};
 use capture::{Netns, NetnsId};
 use futures_util::future::OptionFuture;
 use mesh::{PodUid, Workload};
@@ -20,7 +22,6 @@ use super::state::Pod;
 use crate::binding::{BindingError, PodInfo};
 use crate::hot_restart::NamedSockets;
 use crate::limits::PodLimitersView;
-use crate::proxy::connections::ConnectionsView;
 use crate::proxy::context::{PodContext, SharedState, StartError};
 use crate::proxy::dns::DnsProxy;
 use crate::proxy::dry_run::{DryRunCandidates, DryRunReport};
@@ -35,29 +36,6 @@ pub(crate) struct ReleaseStatus {
     pub open: usize,
     /// The control plane no longer advertises the pod as HBONE.
     pub plaintext: bool,
-}
-
-/// A pod as the admin view shows it.
-#[derive(serde::Serialize)]
-pub(crate) struct PodView {
-    #[serde(skip)]
-    pub uid: PodUid,
-    pub state: PodState,
-    pub info: PodInfo,
-    /// Why its connections are rejected, if the pod does not match the workload of its name.
-    #[serde(rename = "unbound", skip_serializing_if = "Option::is_none")]
-    pub binding_error: Option<String>,
-    /// `None` while the pod is pending.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub connections: Option<ConnectionsView>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
-pub(crate) enum PodState {
-    Pending,
-    Up,
-    /// The pod is leaving the mesh; open connections continue.
-    Draining,
 }
 
 /// The proxies of all pods on this node.
@@ -204,27 +182,41 @@ impl Proxies {
         *self.pending.lock() = pending;
     }
 
-    /// The running pods with their open connections, then the pending pods.
-    pub(crate) fn view(&self) -> Vec<PodView> {
-        let running = self.snapshot().into_iter().map(|pod| PodView {
-            uid: pod.context.uid.clone(),
-            info: pod.context.info.clone(),
-            state: match pod.context.is_leaving() {
-                true => PodState::Draining,
-                false => PodState::Up,
-            },
-            binding_error: pod.context.workload().err().map(|error| error.to_string()),
-            connections: Some(pod.context.connections.view()),
-        });
-        let pending = self.pending.lock().clone();
-        let pending = pending.into_iter().map(|(uid, info)| PodView {
-            uid,
-            info,
-            state: PodState::Pending,
-            binding_error: None,
-            connections: None,
-        });
-        running.chain(pending).collect()
+    /// The running pods with their open connections, and the pending pods, by UID.
+    pub(crate) fn view(&self) -> BTreeMap<String, api::Pod> {
+        let describe = |info: &PodInfo| api::PodInfo {
+            name: info.name.to_string(),
+            namespace: info.namespace.to_string(),
+            service_account: info.service_account.to_string(),
+            unknown_fields: UnknownFields::new(),
+        };
+
+        let mut pods = BTreeMap::new();
+        for pod in self.snapshot() {
+            let context = &pod.context;
+            let view = api::Pod {
+                info: describe(&context.info),
+                state: if context.is_leaving() {
+                    PodState::Draining
+                } else {
+                    PodState::Up
+                },
+                binding_error: context.workload().err().map(|error| error.to_string()),
+                connections: Some(context.connections.view()),
+            };
+            pods.insert(context.uid.to_string(), view);
+        }
+
+        for (uid, info) in self.pending.lock().iter() {
+            let view = api::Pod {
+                info: describe(info),
+                state: PodState::Pending,
+                binding_error: None,
+                connections: None,
+            };
+            pods.insert(uid.to_string(), view);
+        }
+        pods
     }
 
     /// The network of this proxy.

@@ -10,9 +10,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll, Waker};
 
+use admin_api::UnknownFields;
+use admin_api::ztunnel as api;
 use ops::workers::WorkerId;
 use parking_lot::Mutex;
-use serde::Serialize;
 use slab::Slab;
 use spiffe::SpiffeId;
 
@@ -57,30 +58,37 @@ impl InboundAttributes {
 }
 
 /// One connection as the admin view shows it.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize)]
-#[serde(rename_all = "camelCase")]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct ConnectionView {
     pub src: SocketAddr,
     pub original_dst: Option<RequestedDestination>,
     pub actual_dst: SocketAddr,
     pub protocol: &'static str,
     /// The latest authorization decision, as text. Policies are enforced only on inbound.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub verdict: Option<Arc<str>>,
 }
 
 /// The destination that the client requested.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize)]
-#[serde(untagged)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum RequestedDestination {
     Address(SocketAddr),
     Host(Arc<str>),
 }
 
-#[derive(Debug, Default, Serialize)]
-pub(crate) struct ConnectionsView {
-    pub inbound: Vec<ConnectionView>,
-    pub outbound: Vec<ConnectionView>,
+impl From<ConnectionView> for api::Connection {
+    fn from(view: ConnectionView) -> Self {
+        Self {
+            src: view.src,
+            original_dst: view.original_dst.map(|requested| match requested {
+                RequestedDestination::Address(address) => address.to_string(),
+                RequestedDestination::Host(host) => host.to_string(),
+            }),
+            actual_dst: view.actual_dst,
+            protocol: view.protocol.into(),
+            verdict: view.verdict,
+            unknown_fields: UnknownFields::new(),
+        }
+    }
 }
 
 /// Why a connection is terminated externally.
@@ -300,15 +308,15 @@ impl ConnectionTracker {
             .sum()
     }
 
-    pub(crate) fn view(&self) -> ConnectionsView {
-        let mut all = ConnectionsView::default();
+    pub(crate) fn view(&self) -> api::Connections {
+        let mut all = api::Connections::default();
         for shard in &self.shards {
             for (_, entry) in &shard.state.lock().entries {
                 let mut view = entry.info.view.clone();
                 view.src.set_port(entry.port);
                 match entry.info.attrs {
-                    Some(_) => all.inbound.push(view),
-                    None => all.outbound.push(view),
+                    Some(_) => all.inbound.push(view.into()),
+                    None => all.outbound.push(view.into()),
                 }
             }
         }

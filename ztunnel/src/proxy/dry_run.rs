@@ -6,13 +6,12 @@
 //! counts and lists the connections whose decision would change.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::Arc;
 
+use admin_api::dry_run::{Change, ChangedConnections, ZtunnelResult};
 use mesh::policy::PolicyScope;
 use mesh::{Policy, PolicySet, Workload};
 use proxy_core::dry_run::keep_most_frequent;
-use serde::Serialize;
 
 /// The policies to evaluate in a dry run.
 #[derive(Debug)]
@@ -50,69 +49,22 @@ impl DryRunCandidates {
     }
 }
 
-/// How a policy would change the decision for a connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) enum DecisionChange {
-    None,
-    WouldDeny,
-    WouldAllow,
-}
-
-impl DecisionChange {
-    pub(crate) fn between(current: bool, proposed: bool) -> Self {
-        match (current, proposed) {
-            (true, false) => Self::WouldDeny,
-            (false, true) => Self::WouldAllow,
-            _ => Self::None,
-        }
+/// How a decision changes, from whether the connection is allowed now and with the candidate enforced.
+pub(crate) fn change_between(current: bool, proposed: bool) -> Change {
+    match (current, proposed) {
+        (true, false) => Change::WouldDeny,
+        (false, true) => Change::WouldAllow,
+        _ => Change::None,
     }
 }
 
-/// A group of connections with the same policy-relevant attributes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct TrafficGroup {
-    /// The peer identity; `None` for plaintext.
-    pub source: Option<String>,
-    /// The original client, as named by the pod's own waypoint.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub caller: Option<String>,
-    pub source_ip: IpAddr,
-    /// "namespace/name" of the destination pod.
-    pub pod: String,
-    pub port: u16,
-    pub count: u32,
-    pub change: DecisionChange,
-    /// The verdict with the candidate enforced.
-    #[serde(rename = "why")]
-    pub reason: String,
-}
-
-/// The dry-run result of one policy.
-#[derive(Debug, Default, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct PolicyReport {
-    /// Pods that the policy applies to.
-    pods: usize,
-    /// Connections to those pods that were evaluated.
-    connections: u64,
-    would_deny: u64,
-    would_allow: u64,
-    /// Connections to those pods that were evicted from the history and could not be evaluated.
-    #[serde(rename = "forgotten")]
-    evicted: u64,
-    /// The groups whose decision would change, most frequent first.
-    changes: Vec<TrafficGroup>,
-}
-
 /// The dry-run results, by policy "namespace/name".
-#[derive(Debug, Default, PartialEq, Eq, Serialize)]
-pub(crate) struct DryRunReport(BTreeMap<String, PolicyReport>);
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct DryRunReport(BTreeMap<String, ZtunnelResult>);
 
 impl DryRunReport {
     /// Counts one more pod and its evicted connections for a policy, and returns that policy's report.
-    pub(crate) fn add_pod(&mut self, policy: &Policy, evicted: u32) -> &mut PolicyReport {
+    pub(crate) fn add_pod(&mut self, policy: &Policy, evicted: u32) -> &mut ZtunnelResult {
         let policy_report = self.0.entry(policy.key().to_string()).or_default();
         policy_report.pods += 1;
         policy_report.evicted += u64::from(evicted);
@@ -121,34 +73,32 @@ impl DryRunReport {
 
     /// Sorts each policy's changes by frequency and keeps the most frequent.
     #[must_use]
-    pub(crate) fn finish(mut self) -> Self {
+    pub(crate) fn finish(mut self) -> BTreeMap<String, ZtunnelResult> {
         for policy_report in self.0.values_mut() {
             keep_most_frequent(&mut policy_report.changes, |group| {
                 let tie_breaker = (group.pod.clone(), group.source.clone(), group.port);
                 (group.count, tie_breaker)
             });
         }
-        self
+        self.0
     }
 }
 
-impl PolicyReport {
-    /// Counts `count` connections, and lists them if their decision would change.
-    pub(crate) fn add(
-        &mut self,
-        change: DecisionChange,
-        count: u32,
-        traffic: impl FnOnce() -> TrafficGroup,
-    ) {
-        let added = u64::from(count);
-        self.connections += added;
-        match change {
-            DecisionChange::None => return,
-            DecisionChange::WouldDeny => self.would_deny += added,
-            DecisionChange::WouldAllow => self.would_allow += added,
-        }
-        self.changes.push(traffic());
+/// Counts `count` connections, and lists them if their decision would change.
+pub(crate) fn add_connections(
+    result: &mut ZtunnelResult,
+    change: Change,
+    count: u32,
+    describe: impl FnOnce() -> ChangedConnections,
+) {
+    let added = u64::from(count);
+    result.connections += added;
+    match change {
+        Change::None | Change::MightDeny => return,
+        Change::WouldDeny => result.would_deny += added,
+        Change::WouldAllow => result.would_allow += added,
     }
+    result.changes.push(describe());
 }
 
 #[cfg(test)]
@@ -211,8 +161,8 @@ mod tests {
         let mut report = DryRunReport::default();
         let policy_report = report.add_pod(&policy("shop", PolicyScope::Global), 3);
         for count in 1..=150 {
-            let change = DecisionChange::between(true, count % 2 == 0);
-            policy_report.add(change, count, || TrafficGroup {
+            let change = change_between(true, count % 2 == 0);
+            add_connections(policy_report, change, count, || ChangedConnections {
                 source: None,
                 caller: None,
                 source_ip: [10, 0, 0, 1].into(),
@@ -223,12 +173,9 @@ mod tests {
                 reason: "denied".into(),
             });
         }
-        assert_eq!(
-            DecisionChange::between(false, true),
-            DecisionChange::WouldAllow
-        );
+        assert_eq!(change_between(false, true), Change::WouldAllow);
         let finished = report.finish();
-        let policy_report = &finished.0["shop/p"];
+        let policy_report = &finished["shop/p"];
         let (all, odd) = ((1..=150).sum::<u64>(), (1..=150).step_by(2).sum::<u64>());
         assert_eq!(
             (policy_report.connections, policy_report.would_deny),

@@ -3,17 +3,15 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use admin_api::tap::{ConnectionChange, Direction, Event, Tls};
 use hbone::Meter;
 use hbone::wire::Authority;
 use mesh::DenyReason;
-use proxy_core::tap::{ParamError, Peer, Peers, TapFilter, Taps, json_line};
-use serde::Serialize;
+use proxy_core::tap::{self, ParamError, Peers, TapFilter, Taps, json_line};
 
 use super::access_log::LogFields;
 use super::{Reporter, Security};
 use crate::failure::{Failure, ResponseFlag};
-
-const EVENTS: [&str; 4] = ["opened", "closed", "denied", "failed"];
 
 pub(crate) type ConnectionTaps = Taps<ConnectionFilter>;
 
@@ -21,7 +19,7 @@ pub(crate) type ConnectionTaps = Taps<ConnectionFilter>;
 #[derive(Debug, Default)]
 pub(crate) struct ConnectionFilter {
     /// Empty selects all.
-    events: Vec<&'static str>,
+    events: Vec<ConnectionChange>,
     reporter: Option<Reporter>,
 }
 
@@ -30,10 +28,13 @@ impl TapFilter for ConnectionFilter {
 
     fn set(&mut self, key: &str, value: &str) -> Result<(), ParamError> {
         match key {
-            "event" => {
-                let event = EVENTS.into_iter().find(|event| *event == value);
-                self.events.push(event.ok_or(ParamError::InvalidValue)?);
-            }
+            "event" => self.events.push(match value {
+                "opened" => ConnectionChange::Opened,
+                "closed" => ConnectionChange::Closed,
+                "denied" => ConnectionChange::Denied,
+                "failed" => ConnectionChange::Failed,
+                _ => return Err(ParamError::InvalidValue),
+            }),
             "direction" => {
                 let mut reporters = [Reporter::Source, Reporter::Destination].into_iter();
                 let reporter = reporters.find(|reporter| reporter.direction() == value);
@@ -58,39 +59,6 @@ pub(super) enum Change<'e> {
     },
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct ConnectionEvent<'e> {
-    event: &'static str,
-    unix_milliseconds: u128,
-    direction: &'static str,
-    #[serde(flatten)]
-    peers: Peers<'e>,
-    /// The host name.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    service: Option<&'e str>,
-    /// The CONNECT authority.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    authority: Option<String>,
-    tls: &'static str,
-    #[serde(flatten)]
-    totals: Option<Totals>,
-    flags: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    error: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    policy: Option<String>,
-}
-
-/// As in a request's event, `received` is what the client sent.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Totals {
-    bytes_received: u64,
-    bytes_sent: u64,
-    milliseconds: f64,
-}
-
 /// Sends an event to the open taps. Without one, this is one atomic load.
 #[inline]
 pub(super) fn publish<'e>(
@@ -113,35 +81,57 @@ fn send(taps: &ConnectionTaps, fields: &LogFields<'_>, change: Change<'_>) {
     };
     let flag = failure.map_or(ResponseFlag::None, Failure::flag);
     let event = match (change, flag) {
-        (Change::Opened, _) => "opened",
-        (_, ResponseFlag::Deny) => "denied",
-        (Change::Ended { .. }, ResponseFlag::None) => "closed",
-        _ => "failed",
+        (Change::Opened, _) => ConnectionChange::Opened,
+        (_, ResponseFlag::Deny) => ConnectionChange::Denied,
+        (Change::Ended { .. }, ResponseFlag::None) => ConnectionChange::Closed,
+        _ => ConnectionChange::Failed,
     };
     let peers = peers(fields);
     let matches = |filter: &ConnectionFilter| {
         (filter.events.is_empty() || filter.events.contains(&event))
             && filter.reporter.is_none_or(|only| only == labels.reporter)
     };
+
     taps.publish(&peers, matches, |_| {
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
-        json_line(&ConnectionEvent {
-            event,
-            unix_milliseconds: now.unwrap_or_default().as_millis(),
-            direction: labels.reporter.direction(),
+        let authority = fields.authority.map(Authority::to_string);
+        let error = failure.map(Failure::to_string);
+        let policy = failure.and_then(denying_policy);
+        let mut line = Event {
+            event: Some(event.clone()),
+            direction: Some(match labels.reporter {
+                Reporter::Source => Direction::Outbound,
+                Reporter::Destination => Direction::Inbound,
+            }),
+            unix_milliseconds: now.unwrap_or_default().as_millis() as u64,
             peers,
             service: labels.service.as_ref().map(|service| &*service.hostname),
-            authority: fields.authority.map(Authority::to_string),
+            authority: authority.as_deref(),
             tls: match labels.security {
-                Security::MutualTls => "mutual",
-                Security::SameNode => "same-node",
-                Security::Unknown => "none",
+                Security::MutualTls => Tls::Mutual,
+                Security::SameNode => Tls::SameNode,
+                Security::Unknown => Tls::None,
             },
-            totals: totals(change, labels.reporter),
             flags: flag.as_str(),
-            error: failure.map(Failure::to_string),
-            policy: failure.and_then(denying_policy),
-        })
+            error: error.as_deref(),
+            policy: policy.as_deref(),
+            ..Event::default()
+        };
+
+        if let Change::Ended {
+            meter, duration, ..
+        } = change
+        {
+            // The meter has the pod's view. In an event, `received` is what the client sent.
+            let (received, sent) = match labels.reporter {
+                Reporter::Source => (meter.sent(), meter.received()),
+                Reporter::Destination => (meter.received(), meter.sent()),
+            };
+            line.bytes_received = Some(received);
+            line.bytes_sent = Some(sent);
+            line.milliseconds = Some(duration.as_secs_f64() * 1000.0);
+        }
+        json_line(&line)
     });
 }
 
@@ -149,8 +139,8 @@ fn peers<'e>(fields: &LogFields<'e>) -> Peers<'e> {
     let labels = fields.labels;
     let (from, to) = (&labels.source, &labels.destination);
     let (source, destination) = (Some(fields.source), Some(fields.destination));
-    let client = Peer::new(source, &from.standard, &from.pod, labels.source_identity());
-    let server = Peer::new(
+    let client = tap::peer(source, &from.standard, &from.pod, labels.source_identity());
+    let server = tap::peer(
         destination,
         &to.standard,
         &to.pod,
@@ -163,27 +153,8 @@ fn peers<'e>(fields: &LogFields<'e>) -> Peers<'e> {
     );
     Peers {
         via_waypoint: labels.reporter == Reporter::Source && is_forwarded,
-        ..Peers::new(client, server, labels.service.as_ref())
+        ..tap::peers(client, server, labels.service.as_ref())
     }
-}
-
-fn totals(change: Change<'_>, reporter: Reporter) -> Option<Totals> {
-    let Change::Ended {
-        meter, duration, ..
-    } = change
-    else {
-        return None;
-    };
-    // The meter has the pod's view.
-    let (bytes_received, bytes_sent) = match reporter {
-        Reporter::Source => (meter.sent(), meter.received()),
-        Reporter::Destination => (meter.received(), meter.sent()),
-    };
-    Some(Totals {
-        bytes_received,
-        bytes_sent,
-        milliseconds: duration.as_secs_f64() * 1000.0,
-    })
 }
 
 fn denying_policy(failure: &Failure) -> Option<String> {

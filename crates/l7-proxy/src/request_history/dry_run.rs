@@ -6,17 +6,16 @@
 //! allowed now "would" be denied if both evaluations deny it, and "might" be denied if only one does.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::LazyLock;
 use std::sync::atomic::Ordering;
 
+use admin_api::dry_run::{Change, ChangedAccess, WaypointResult};
 use http::HeaderMap;
 use l7_rules::authz::rbac::{
     AccessContext, Action, Assumption, Policy, RequestAttrs, ServerName, Verdict, verdict,
 };
 use mesh::NamespacedHostname;
 use proxy_core::dry_run::{current_minute, keep_most_frequent};
-use serde::Serialize;
 
 use super::{AccessRecord, ProtocolAttrs, RequestHistory};
 use crate::state::SharedState;
@@ -33,66 +32,8 @@ pub enum DryRunPolicies {
     },
 }
 
-/// How a policy changes the verdict of an access.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub enum VerdictChange {
-    WouldDeny,
-    /// The verdict depends on headers or a JWT.
-    MightDeny,
-    WouldAllow,
-}
-
-/// A group of identical accesses whose verdict would change.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct ChangedAccess {
-    pub source: String,
-    pub source_ip: IpAddr,
-    /// "namespace/hostname".
-    pub service: String,
-    pub port: u16,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub method: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub authority: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub path: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub server_name: Option<String>,
-    pub count: u32,
-    pub change: VerdictChange,
-    /// The verdict with the policy enforced.
-    #[serde(rename = "why")]
-    pub verdict: String,
-}
-
-/// The dry-run result of one policy.
-#[derive(Debug, Default, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct DryRunResult {
-    /// Number of services that the policy applies to.
-    services: usize,
-    /// Number of requests and connections evaluated.
-    accesses: u64,
-    would_deny: u64,
-    might_deny: u64,
-    would_allow: u64,
-    /// Accesses that were evicted from the history.
-    #[serde(rename = "forgotten")]
-    evicted: u64,
-    /// Accesses that were never recorded, since startup.
-    missed: u64,
-    /// The accesses whose verdict changes, most frequent first.
-    changes: Vec<ChangedAccess>,
-    /// Why the policy was not evaluated.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    note: Option<&'static str>,
-}
-
 /// Dry-run results by policy "namespace/name".
-#[derive(Debug, Default, PartialEq, Eq, Serialize)]
-pub struct DryRunReport(BTreeMap<String, DryRunResult>);
+pub type DryRunReport = BTreeMap<String, WaypointResult>;
 
 /// Evaluates the candidates on a snapshot of the configuration, so that a slow evaluation does not block config
 /// updates.
@@ -128,29 +69,36 @@ pub fn evaluate(
         };
         let (recent, minute) = (service_history.recent.lock(), current_minute());
         for policy in selected {
-            let result = report.0.entry(policy.name().to_owned()).or_default();
+            let result = report.entry(policy.name().to_owned()).or_default();
             result.services += 1;
             result.evicted += u64::from(recent.evicted(minute));
             result.missed += service_history.missed.load(Ordering::Relaxed);
             if !matches!(policy.action(), Action::Allow | Action::Deny) {
-                result.note = Some("dry run supports only ALLOW and DENY policies");
+                result.note = Some("dry run supports only ALLOW and DENY policies".to_owned());
                 continue;
             }
             for (record, count) in recent.entries(minute) {
-                result.add_access(&service, record, count, &settings.trust_domains, |access| {
-                    let enforced = policies().filter(|other| !other.is_dry_run());
-                    let others = enforced
-                        .clone()
-                        .filter(|other| other.name() != policy.name());
-                    (
-                        verdict(enforced, access),
-                        verdict(others.chain(std::iter::once(policy)), access),
-                    )
-                });
+                add_access(
+                    result,
+                    &service,
+                    record,
+                    count,
+                    &settings.trust_domains,
+                    |access| {
+                        let enforced = policies().filter(|other| !other.is_dry_run());
+                        let others = enforced
+                            .clone()
+                            .filter(|other| other.name() != policy.name());
+                        (
+                            verdict(enforced, access),
+                            verdict(others.chain(std::iter::once(policy)), access),
+                        )
+                    },
+                );
             }
         }
     }
-    for result in report.0.values_mut() {
+    for result in report.values_mut() {
         keep_most_frequent(&mut result.changes, |access| {
             let peers = (access.service.clone(), access.source.clone());
             let request = (access.method.clone(), access.path.clone());
@@ -160,59 +108,57 @@ pub fn evaluate(
     report
 }
 
-impl DryRunResult {
-    fn add_access<'p>(
-        &mut self,
-        service: &NamespacedHostname,
-        record: &AccessRecord,
-        count: u32,
-        trust_domains: &[Box<str>],
-        decide: impl Fn(&AccessContext<'_>) -> (Verdict<'p>, Verdict<'p>),
+fn add_access<'p>(
+    result: &mut WaypointResult,
+    service: &NamespacedHostname,
+    record: &AccessRecord,
+    count: u32,
+    trust_domains: &[Box<str>],
+    decide: impl Fn(&AccessContext<'_>) -> (Verdict<'p>, Verdict<'p>),
+) {
+    let total = u64::from(count);
+    result.accesses += total;
+    let (current, permissive) = record.with_context(Assumption::Permissive, trust_domains, &decide);
+    let (_, restrictive) = record.with_context(Assumption::Restrictive, trust_domains, &decide);
+    let (change, new_verdict) = match (
+        current.is_denied(),
+        permissive.is_denied(),
+        restrictive.is_denied(),
     ) {
-        let total = u64::from(count);
-        self.accesses += total;
-        let (current, permissive) =
-            record.with_context(Assumption::Permissive, trust_domains, &decide);
-        let (_, restrictive) = record.with_context(Assumption::Restrictive, trust_domains, &decide);
-        let (change, new_verdict) = match (
-            current.is_denied(),
-            permissive.is_denied(),
-            restrictive.is_denied(),
-        ) {
-            (false, true, _) => (VerdictChange::WouldDeny, permissive),
-            (false, false, true) => (VerdictChange::MightDeny, restrictive),
-            (true, _, false) => (VerdictChange::WouldAllow, restrictive),
-            _ => return,
-        };
-        match change {
-            VerdictChange::WouldDeny => self.would_deny += total,
-            VerdictChange::MightDeny => self.might_deny += total,
-            VerdictChange::WouldAllow => self.would_allow += total,
-        }
-        let (line, server_name) = match &record.protocol {
-            ProtocolAttrs::Http {
-                method,
-                authority,
-                path,
-            } => (Some([method, authority, path]), None),
-            ProtocolAttrs::Tcp(name) => (None, name.clone().flatten()),
-        };
-        let part = |index: usize| line.map(|line| line[index].to_string());
-        let identity = record.identity.as_ref();
-        self.changes.push(ChangedAccess {
-            source: identity.map(ToString::to_string).unwrap_or_default(),
-            source_ip: record.source_ip,
-            service: service.to_string(),
-            port: record.port,
-            method: part(0),
-            authority: part(1),
-            path: part(2),
-            server_name: server_name.map(Into::into),
-            count,
-            change,
-            verdict: new_verdict.to_string(),
-        });
+        (false, true, _) => (Change::WouldDeny, permissive),
+        (false, false, true) => (Change::MightDeny, restrictive),
+        (true, _, false) => (Change::WouldAllow, restrictive),
+        _ => return,
+    };
+    match change {
+        Change::WouldDeny => result.would_deny += total,
+        Change::MightDeny => result.might_deny += total,
+        Change::WouldAllow => result.would_allow += total,
+        Change::None => {}
     }
+    let (line, server_name) = match &record.protocol {
+        ProtocolAttrs::Http {
+            method,
+            authority,
+            path,
+        } => (Some([method, authority, path]), None),
+        ProtocolAttrs::Tcp(name) => (None, name.clone().flatten()),
+    };
+    let part = |index: usize| line.map(|line| line[index].to_string());
+    let identity = record.identity.as_ref();
+    result.changes.push(ChangedAccess {
+        source: identity.map(ToString::to_string).unwrap_or_default(),
+        source_ip: record.source_ip,
+        service: service.to_string(),
+        port: record.port,
+        method: part(0),
+        authority: part(1),
+        path: part(2),
+        server_name: server_name.map(Into::into),
+        count,
+        change,
+        reason: new_verdict.to_string(),
+    });
 }
 
 impl AccessRecord {

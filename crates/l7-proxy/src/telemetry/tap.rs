@@ -4,11 +4,9 @@
 pub(super) mod credentials;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::time::Duration;
 
-use proxy_core::tap::{ParamError, Peers, TapFilter, Taps, json_line};
-use serde::Serialize;
+use proxy_core::tap::{ParamError, TapFilter, Taps, json_line};
 
 /// The open request taps.
 pub type RequestTaps = Taps<RequestFilter>;
@@ -16,89 +14,36 @@ pub type RequestTaps = Taps<RequestFilter>;
 /// The parameters of a request tap.
 pub type TapParams = proxy_core::tap::TapParams<RequestFilter>;
 
-/// A completed request, sent as one line of JSON. Credentials are already hidden, so no filter can probe them.
-#[derive(Debug, Default, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(super) struct TapEvent<'e> {
-    /// When the request ended, in milliseconds since the Unix epoch.
-    pub unix_milliseconds: u128,
-    pub method: &'e str,
-    pub path: &'e str,
-    pub authority: &'e str,
-    pub status: u16,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub grpc_status: Option<u8>,
-    pub flags: &'static str,
-    /// `namespace/workload`; unknown parts are empty.
-    pub source: String,
-    pub identity: &'e str,
-    #[serde(flatten)]
-    pub peers: Peers<'e>,
-    /// The host name.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub service: Option<&'e str>,
-    /// `waypoint` or `gateway`.
-    pub proxy: &'static str,
-    /// Of the client's connection.
-    pub tls: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub upstream_mutual_tls: Option<bool>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub endpoint: Option<SocketAddr>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub route: Option<&'e str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub policy: Option<&'e str>,
-    pub attempts: u32,
-    pub bytes_received: u64,
-    pub bytes_sent: u64,
-    /// Until the response head.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub latency_milliseconds: Option<f64>,
-    /// Until the end of the response.
-    pub milliseconds: f64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub request_id: Option<&'e str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub error: Option<&'e str>,
-}
+/// A completed request. Credentials are already hidden, so no filter can probe them.
+pub(super) type TapEvent<'e> = admin_api::tap::Event<&'e str>;
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
 pub(super) struct TapHeaders<'e> {
-    pub request_headers: BTreeMap<&'e str, String>,
-    pub response_headers: BTreeMap<&'e str, String>,
+    pub request: BTreeMap<&'e str, String>,
+    pub response: BTreeMap<&'e str, String>,
 }
 
-impl TapEvent<'_> {
-    /// Sends the event to the matching taps. `headers` is called only if one of them asked for headers.
-    pub(super) fn publish<'h>(
-        &self,
-        taps: &RequestTaps,
-        headers: impl Fn() -> Option<TapHeaders<'h>>,
-    ) {
-        #[derive(Serialize)]
-        struct Line<'l> {
-            #[serde(flatten)]
-            event: &'l TapEvent<'l>,
-            #[serde(flatten)]
-            headers: Option<TapHeaders<'l>>,
-        }
-        // Without and with headers.
-        let mut lines = [None, None];
-        let line = |filter: &RequestFilter| {
-            let serialize = || {
-                let headers = filter.with_headers.then(&headers).flatten();
-                json_line(&Line {
-                    event: self,
-                    headers,
-                })
-            };
-            let line = &mut lines[usize::from(filter.with_headers)];
-            line.get_or_insert_with(serialize).clone()
-        };
-        taps.publish(&self.peers, |filter| filter.matches(self), line);
-    }
+/// Sends an event to the matching taps. `headers` is called only if one of them asked for headers.
+pub(super) fn publish<'e>(
+    event: &TapEvent<'e>,
+    taps: &RequestTaps,
+    headers: impl Fn() -> Option<TapHeaders<'e>>,
+) {
+    let serialize = |filter: &RequestFilter| match filter.with_headers.then(&headers).flatten() {
+        None => json_line(event),
+        Some(headers) => json_line(&TapEvent {
+            request_headers: Some(headers.request),
+            response_headers: Some(headers.response),
+            ..event.clone()
+        }),
+    };
+
+    // Without and with headers.
+    let mut lines = [None, None];
+    let line = |filter: &RequestFilter| {
+        let line = &mut lines[usize::from(filter.with_headers)];
+        line.get_or_insert_with(|| serialize(filter)).clone()
+    };
+    taps.publish(&event.peers, |filter| filter.matches(event), line);
 }
 
 /// Selects requests. All conditions that are set must match.
@@ -170,23 +115,24 @@ impl TapFilter for RequestFilter {
 
 impl RequestFilter {
     fn matches(&self, event: &TapEvent<'_>) -> bool {
-        let is_source = |part: &str| event.source.contains(part) || event.identity.contains(part);
-        let is_service = |part: &str| event.service.is_some_and(|name| name.contains(part));
-        let is_slower = |min: Duration| event.milliseconds >= min.as_secs_f64() * 1000.0;
+        let has = |field: Option<&str>, part: &str| field.is_some_and(|text| text.contains(part));
+        let is_source = |part: &str| has(event.source, part) || has(event.identity, part);
+        let is_path = |prefix: &str| event.path.is_some_and(|path| path.starts_with(prefix));
+        let is_status = |wanted: StatusMatch| event.status.is_some_and(|code| wanted.matches(code));
+        let is_slower = |min: Duration| event.milliseconds >= Some(min.as_secs_f64() * 1000.0);
         let is_authority = |wanted: &str| {
-            let host = event.authority.rsplit_once(':').map(|(host, _)| host);
-            wanted.eq_ignore_ascii_case(event.authority)
+            let authority = event.authority.unwrap_or_default();
+            let host = authority.rsplit_once(':').map(|(host, _)| host);
+            wanted.eq_ignore_ascii_case(authority)
                 || host.is_some_and(|host| wanted.eq_ignore_ascii_case(host))
         };
-        let (method, path) = (self.method.as_deref(), self.path.as_deref());
-        method.is_none_or(|method| method == event.method)
-            && path.is_none_or(|path| event.path.starts_with(path))
+
+        (self.method.is_none() || self.method.as_deref() == event.method)
+            && self.path.as_deref().is_none_or(is_path)
             && self.authority.as_deref().is_none_or(is_authority)
-            && self
-                .status
-                .is_none_or(|status| status.matches(event.status))
+            && self.status.is_none_or(is_status)
             && self.source.as_deref().is_none_or(is_source)
-            && self.service.as_deref().is_none_or(is_service)
+            && (self.service.as_deref()).is_none_or(|part| has(event.service, part))
             && self.slower_than.is_none_or(is_slower)
     }
 }
@@ -197,14 +143,14 @@ mod tests {
 
     fn event() -> TapEvent<'static> {
         TapEvent {
-            method: "GET",
-            path: "/cart/1?x=y",
-            authority: "app.shop:80",
-            status: 503,
-            source: "shop/client".into(),
-            identity: "spiffe://td/ns/shop/sa/client",
+            method: Some("GET"),
+            path: Some("/cart/1?x=y"),
+            authority: Some("app.shop:80"),
+            status: Some(503),
+            source: Some("shop/client"),
+            identity: Some("spiffe://td/ns/shop/sa/client"),
             service: Some("app.shop.svc.cluster.local"),
-            milliseconds: 12.5,
+            milliseconds: Some(12.5),
             ..TapEvent::default()
         }
     }

@@ -219,3 +219,39 @@ fn unparsable_value_is_marked_in_the_dump() {
     let dumped = serde_json::to_value(values).unwrap();
     assert_eq!(dumped, json!([80, {"Unparsable": "port 70000"}]));
 }
+
+#[test]
+fn a_linkerd_sidecar_is_visible_to_readers_of_the_dump() {
+    let file =
+        "workloads: [{uid: u, name: a, namespace: shop, workloadIps: [10.0.0.1], services: {},
+        linkerd: {serverName: a.example, sidecar: true}}]";
+    let mut store = Store::new(None);
+    LocalConfig::parse(file).unwrap().load_into(&mut store);
+
+    let dump = serde_json::to_value(Dump::new(&store)).unwrap();
+    let mesh: api::Mesh = serde_json::from_value(dump).unwrap();
+    assert!(mesh.workloads[0].linkerd.as_ref().unwrap().sidecar);
+}
+
+#[test]
+fn string_matches_are_understood_by_readers_of_the_dump() {
+    let cases = [
+        (
+            StringMatch::Exact("a".into()),
+            api::MatchValue::Exact("a".into()),
+        ),
+        (
+            StringMatch::Prefix("a".into()),
+            api::MatchValue::Prefix("a".into()),
+        ),
+        (
+            StringMatch::Suffix("a".into()),
+            api::MatchValue::Suffix("a".into()),
+        ),
+        (StringMatch::Presence, api::MatchValue::Presence([])),
+    ];
+    for (written, expected) in cases {
+        let read: api::MatchValue = serde_json::from_value(json!(written)).unwrap();
+        assert_eq!(read, expected);
+    }
+}

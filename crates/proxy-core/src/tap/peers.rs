@@ -3,67 +3,41 @@
 
 use std::net::SocketAddr;
 
-use serde::Serialize;
+use admin_api::tap;
 
 use crate::telemetry::{ServiceName, WorkloadLabels};
 
-/// A client or a server. What is unknown is empty, and is not serialized.
-#[derive(Debug, Clone, Copy, Default, Serialize)]
-pub struct Peer<'e> {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub address: Option<SocketAddr>,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    pub namespace: &'e str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    pub workload: &'e str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    pub pod: &'e str,
-    /// Only an authenticated identity.
-    #[serde(skip_serializing_if = "str::is_empty")]
-    pub identity: &'e str,
-}
+pub type Peer<'e> = tap::Peer<&'e str>;
+pub type Peers<'e> = tap::Peers<&'e str>;
 
-impl<'e> Peer<'e> {
-    pub fn new(
-        address: Option<SocketAddr>,
-        labels: &'e WorkloadLabels,
-        pod: &'e str,
-        identity: Option<&'e spiffe::SpiffeId>,
-    ) -> Self {
-        Self {
-            address,
-            namespace: &labels.namespace,
-            workload: &labels.workload,
-            pod,
-            identity: identity.map_or("", spiffe::SpiffeId::as_str),
-        }
+/// A client or a server, from its metric labels.
+pub fn peer<'e>(
+    address: Option<SocketAddr>,
+    labels: &'e WorkloadLabels,
+    pod: &'e str,
+    identity: Option<&'e spiffe::SpiffeId>,
+) -> Peer<'e> {
+    Peer {
+        address,
+        namespace: &labels.namespace,
+        workload: &labels.workload,
+        pod,
+        identity: identity.map_or("", spiffe::SpiffeId::as_str),
     }
 }
 
-/// The fields that the events of both proxies have.
-#[derive(Debug, Clone, Copy, Default, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Peers<'e> {
-    pub client: Peer<'e>,
-    pub server: Peer<'e>,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    pub service_namespace: &'e str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    pub service_name: &'e str,
-    /// The server is a waypoint, which forwards the traffic.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub via_waypoint: bool,
-}
-
-impl<'e> Peers<'e> {
-    pub fn new(client: Peer<'e>, server: Peer<'e>, service: Option<&'e ServiceName>) -> Self {
-        Self {
-            client,
-            server,
-            service_namespace: service.map_or("", |service| &service.namespace),
-            service_name: service.map_or("", |service| &service.name),
-            via_waypoint: false,
-        }
+/// The ends of traffic whose server is not a waypoint.
+pub fn peers<'e>(
+    client: Peer<'e>,
+    server: Peer<'e>,
+    service: Option<&'e ServiceName>,
+) -> Peers<'e> {
+    Peers {
+        client,
+        server,
+        service_namespace: service.map_or("", |service| &service.namespace),
+        service_name: service.map_or("", |service| &service.name),
+        via_waypoint: false,
     }
 }
 

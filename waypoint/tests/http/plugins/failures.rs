@@ -122,7 +122,7 @@ async fn a_plugin_that_is_not_loaded_follows_its_fail_strategy() {
         (500, "NFCF: plugin not loaded\n")
     );
     let reason = "plugin WasmPlugin/shop/a is not loaded: no such file";
-    assert_eq!(last_failure(&env), ("NFCF", reason.to_owned()));
+    assert_eq!(last_failure(&env), ("NFCF".into(), reason.to_owned()));
     serve(
         &env,
         &with_plugins("app", vec![failing_open(reference("a"))]),

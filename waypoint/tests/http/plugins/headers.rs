@@ -132,7 +132,10 @@ async fn a_local_reply_is_counted_and_has_a_grpc_form() {
         &*response.body,
     );
     assert_eq!(found, (418, "plugin", "denied"));
-    let expected = ("-", "plugin WasmPlugin/shop/a responded: 418".to_owned());
+    let expected = (
+        "-".into(),
+        "plugin WasmPlugin/shop/a responded: 418".to_owned(),
+    );
     assert_eq!(last_failure(&env), expected);
     let metric = ["culvert_wasm_local_replies_total", "\"4xx\"", "} 1"];
     env.wait_for_metric(&metric).await;

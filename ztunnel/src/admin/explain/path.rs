@@ -4,6 +4,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+use admin_api::ztunnel::{Explanation, Hop, HopTarget, PolicyVerdict, Transport};
 use mesh::balance::{self, PortRule};
 use mesh::service::Mode;
 use mesh::workload::TunnelProtocol;
@@ -12,7 +13,7 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use spiffe::SpiffeId;
 
-use super::{ExplainContext, ExplainedHop, Explanation, PolicyVerdict, WorkloadSummary};
+use super::{ExplainContext, evaluate, no_policy, summarize};
 use crate::route::{self, Route, RouteInput};
 
 const NO_POLICIES_OUTSIDE: &str = "no mesh policy applies: the destination is outside the mesh";
@@ -47,13 +48,14 @@ pub(super) fn trace(
     let denied = hops.iter().find(|hop| !hop.verdict.allowed);
     let deciding = denied.or(hops.last()).map(|hop| hop.verdict.reason.clone());
     Explanation {
-        source: WorkloadSummary::new(ctx, source),
-        source_ip: tracer.source_ip(),
+        source: summarize(ctx, source),
+        source_ip: Some(tracer.source_ip()),
         service: addressed.map(|service| service.key().to_string()),
-        destination,
+        destination: destination.to_string(),
         allowed: route_error.is_none() && denied.is_none(),
         reason: route_error.or(deciding).unwrap_or_default(),
         hops,
+        notes: Vec::new(),
     }
 }
 
@@ -103,7 +105,7 @@ impl PathTracer<'_> {
     }
 
     /// The path of an uncaptured client: it bypasses waypoints, and the cluster picks any endpoint of a service.
-    fn uncaptured_hop(&self, addressed: Option<&Arc<Service>>) -> Result<ExplainedHop, String> {
+    fn uncaptured_hop(&self, addressed: Option<&Arc<Service>>) -> Result<Hop, String> {
         let store = self.ctx.store;
         let (workload, to) = match addressed.filter(|service| !self.is_passthrough(service)) {
             Some(service) => {
@@ -125,31 +127,24 @@ impl PathTracer<'_> {
     }
 
     /// A plaintext hop to a workload. If the workload is in the mesh, its node enforces policy.
-    fn plaintext_hop(&self, workload: &Arc<Workload>, to: SocketAddr) -> ExplainedHop {
+    fn plaintext_hop(&self, workload: &Arc<Workload>, to: SocketAddr) -> Hop {
         let connection = mesh::Connection {
             identity: None,
             ..self.authenticated(to)
         };
-        ExplainedHop {
-            server: Some(WorkloadSummary::new(self.ctx, workload)),
-            to: "endpoint",
+        Hop {
+            server: Some(summarize(self.ctx, workload)),
+            to: HopTarget::Endpoint,
             verdict: match workload.protocol_for(to.port()) == TunnelProtocol::Hbone {
-                true => {
-                    PolicyVerdict::evaluate(&self.ctx.store.policies_for(workload), &connection)
-                }
-                false => PolicyVerdict::no_policy(NO_POLICIES_OUTSIDE),
+                true => evaluate(&self.ctx.store.policies_for(workload), &connection),
+                false => no_policy(NO_POLICIES_OUTSIDE),
             },
             ..external_hop(to)
         }
     }
 
     /// A proxy's hop to a workload that takes no tunnel.
-    fn direct_hop(
-        &self,
-        client: &SpiffeId,
-        workload: &Arc<Workload>,
-        to: SocketAddr,
-    ) -> ExplainedHop {
+    fn direct_hop(&self, client: &SpiffeId, workload: &Arc<Workload>, to: SocketAddr) -> Hop {
         let Some(sidecar) = workload.sidecar_for(to.port()) else {
             return self.plaintext_hop(workload, to);
         };
@@ -160,11 +155,10 @@ impl PathTracer<'_> {
             authority: to.to_string(),
             expected: std::slice::from_ref(&workload.identity),
         };
-        let verdict =
-            PolicyVerdict::no_policy("policy is enforced by the destination's Linkerd sidecar");
-        ExplainedHop {
-            transport: "linkerd",
-            ..hop.explain(self.ctx, "endpoint", verdict)
+        let verdict = no_policy("policy is enforced by the destination's Linkerd sidecar");
+        Hop {
+            transport: Transport::Linkerd,
+            ..hop.explain(self.ctx, HopTarget::Endpoint, verdict)
         }
     }
 
@@ -182,7 +176,7 @@ impl PathTracer<'_> {
     }
 
     /// Appends the hops of a route. On an error, `hops` has those that the connection passes first.
-    fn follow(&self, route: Route, hops: &mut Vec<ExplainedHop>) -> Result<(), String> {
+    fn follow(&self, route: Route, hops: &mut Vec<Hop>) -> Result<(), String> {
         match route {
             Route::Passthrough { destination } => hops.push(external_hop(destination)),
             // A destination outside the mesh enforces no policy.
@@ -207,8 +201,8 @@ impl PathTracer<'_> {
                     authority: authority.to_string(),
                     expected: &expected,
                 };
-                let verdict = PolicyVerdict::evaluate(&policies, &connection);
-                hops.push(hop.explain(self.ctx, "endpoint", verdict));
+                let verdict = evaluate(&policies, &connection);
+                hops.push(hop.explain(self.ctx, HopTarget::Endpoint, verdict));
             }
             Route::Waypoint {
                 tunnel,
@@ -226,9 +220,9 @@ impl PathTracer<'_> {
                     authority: authority.to_string(),
                     expected: &expected,
                 };
-                let verdict = PolicyVerdict::evaluate(&policies, &connection);
+                let verdict = evaluate(&policies, &connection);
                 let allowed = verdict.allowed;
-                hops.push(hop.explain(self.ctx, "waypoint", verdict));
+                hops.push(hop.explain(self.ctx, HopTarget::Waypoint, verdict));
                 if allowed {
                     hops.push(self.hop_after_waypoint(&waypoint, service.as_ref())?);
                 }
@@ -248,10 +242,9 @@ impl PathTracer<'_> {
                     authority: format!("{}:{port}", service.hostname),
                     expected: &expected,
                 };
-                let verdict = PolicyVerdict::no_policy(
-                    "policy is enforced by the proxies of the other network; query them",
-                );
-                hops.push(hop.explain(self.ctx, "gateway", verdict));
+                let verdict =
+                    no_policy("policy is enforced by the proxies of the other network; query them");
+                hops.push(hop.explain(self.ctx, HopTarget::Gateway, verdict));
             }
             Route::Unresolved(unresolved) => {
                 let traced = self.follow(unresolved.route().clone(), hops);
@@ -270,7 +263,7 @@ impl PathTracer<'_> {
         &self,
         waypoint: &Arc<Workload>,
         service: Option<&Arc<Service>>,
-    ) -> Result<ExplainedHop, String> {
+    ) -> Result<Hop, String> {
         let store = self.ctx.store;
         let (workload, port) = match service {
             Some(service) if self.is_passthrough(service) => {
@@ -315,7 +308,7 @@ impl PathTracer<'_> {
             caller: forwards_caller.then_some(&self.source.identity),
             destination: to,
         };
-        let verdict = PolicyVerdict::evaluate(&store.policies_for(&workload), &connection);
+        let verdict = evaluate(&store.policies_for(&workload), &connection);
         let expected = balance::server_identities(&workload, service.map(|service| &**service));
         let tunnel = SocketAddr::new(ip, capture::contract::INBOUND_HBONE_PORT);
         let hop = TunnelHop {
@@ -325,7 +318,7 @@ impl PathTracer<'_> {
             authority: to.to_string(),
             expected: &expected,
         };
-        let mut hop = hop.explain(self.ctx, "endpoint", verdict);
+        let mut hop = hop.explain(self.ctx, HopTarget::Endpoint, verdict);
         hop.on_behalf_of = connection.caller.map(ToString::to_string);
         show_host(&mut hop, &workload.hostname);
         Ok(hop)
@@ -333,7 +326,7 @@ impl PathTracer<'_> {
 }
 
 /// Replaces [`UNRESOLVED_IP`] in the hop's addresses with the host name.
-fn show_host(hop: &mut ExplainedHop, host: &str) {
+fn show_host(hop: &mut Hop, host: &str) {
     let placeholder = format!("{UNRESOLVED_IP}:");
     for address in hop.authority.iter_mut().chain([&mut hop.address]) {
         if let Some(port) = address.strip_prefix(placeholder.as_str()) {
@@ -349,18 +342,18 @@ fn address_towards(workload: &Workload, peer: IpAddr) -> Option<IpAddr> {
 }
 
 /// A plaintext hop to a destination unknown to the mesh.
-fn external_hop(to: SocketAddr) -> ExplainedHop {
-    ExplainedHop {
-        transport: "plain",
+fn external_hop(to: SocketAddr) -> Hop {
+    Hop {
+        transport: Transport::Plain,
         client_identity: None,
         on_behalf_of: None,
-        to: "outside",
+        to: HopTarget::Outside,
         server: None,
         address: to.to_string(),
         authority: None,
         expected: Vec::new(),
         cipher: None,
-        verdict: PolicyVerdict::no_policy(NO_POLICIES_OUTSIDE),
+        verdict: no_policy(NO_POLICIES_OUTSIDE),
     }
 }
 
@@ -374,18 +367,13 @@ struct TunnelHop<'a> {
 }
 
 impl TunnelHop<'_> {
-    fn explain(
-        self,
-        ctx: ExplainContext<'_>,
-        to: &'static str,
-        verdict: PolicyVerdict,
-    ) -> ExplainedHop {
-        ExplainedHop {
-            transport: "hbone",
+    fn explain(self, ctx: ExplainContext<'_>, to: HopTarget, verdict: PolicyVerdict) -> Hop {
+        Hop {
+            transport: Transport::Hbone,
             client_identity: Some(self.client.to_string()),
             on_behalf_of: None,
             to,
-            server: Some(WorkloadSummary::new(ctx, self.server)),
+            server: Some(summarize(ctx, self.server)),
             address: self.address.to_string(),
             authority: Some(self.authority),
             expected: self.expected.iter().map(ToString::to_string).collect(),

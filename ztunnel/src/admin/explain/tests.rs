@@ -202,7 +202,7 @@ fn deployment_stands_for_its_first_pod() {
     }
     let explanation = run_explain(&store, "shop/deploy/web", "cart").unwrap();
     assert_eq!(explanation.source.workload, "shop/web-1");
-    assert_eq!(explanation.source_ip.to_string(), "10.0.1.1");
+    assert_eq!(explanation.source_ip.unwrap().to_string(), "10.0.1.1");
     assert!(run_explain(&store, "shop/svc/web", "cart").is_err());
 }
 
@@ -298,7 +298,7 @@ fn destination_accepts_the_names_a_client_would_use() {
     let store = store(&[], false);
     for destination in ["cart", "cart.shop", "cart.shop.svc", HOST, "10.96.0.2"] {
         let explanation = run_explain(&store, "shop/client", destination).unwrap();
-        assert_eq!(explanation.destination, "10.96.0.2:80".parse().unwrap());
+        assert_eq!(explanation.destination, "10.96.0.2:80");
         assert_eq!(
             explanation.service.as_deref(),
             Some("shop/cart.shop.svc.cluster.local")

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use admin_api::dry_run::ChangedConnections;
 use mesh::{Decision, DenyReason, Workload};
 use proxy_core::dry_run::current_minute;
 use tokio::time::{Instant, sleep_until};
@@ -12,7 +13,7 @@ use super::PodContext;
 use crate::config::DecisionLog;
 use crate::failure::Failure;
 use crate::proxy::connections::{InboundAttributes, ReauthResult, TrackedConnection};
-use crate::proxy::dry_run::{DecisionChange, DryRunCandidates, DryRunReport, TrafficGroup};
+use crate::proxy::dry_run::{DryRunCandidates, DryRunReport, add_connections, change_between};
 use crate::route;
 
 const LEFT_MESH_VERDICT: &str = "allowed: the pod has left the mesh";
@@ -113,8 +114,8 @@ impl PodContext {
                 let (connection, count) = (self.policy_input(attrs, &workload), *count);
                 let current = mesh::authorize(&policies, &connection);
                 let proposed = mesh::authorize(&with_candidate, &connection);
-                let change = DecisionChange::between(current.is_allowed(), proposed.is_allowed());
-                policy_report.add(change, count, || TrafficGroup {
+                let change = change_between(current.is_allowed(), proposed.is_allowed());
+                add_connections(policy_report, change, count, || ChangedConnections {
                     source: connection.identity.map(ToString::to_string),
                     caller: connection.caller.map(ToString::to_string),
                     source_ip: attrs.source_ip,

@@ -104,9 +104,9 @@ fn check(enforced: Vec<wire::Policy>, submitted: &wire::Policy, expected: (u64, 
         services: None,
     };
     let report = evaluate(&history(), &state(enforced), &candidates);
-    let result = &report.0["shop/p"];
+    let result = &report["shop/p"];
     assert_eq!(result.accesses, 4);
-    let DryRunResult {
+    let WaypointResult {
         would_deny,
         might_deny,
         would_allow,
@@ -162,7 +162,7 @@ fn policies_are_evaluated_only_for_services_they_apply_to() {
     };
     let state = state(vec![dry_run_policy]);
     let report = evaluate(&history(), &state, &DryRunPolicies::Marked);
-    let result = &report.0["shop/p"];
+    let result = &report["shop/p"];
     assert_eq!((result.services, result.would_deny), (1, 2));
     let paths: Vec<_> = result
         .changes
@@ -210,8 +210,5 @@ fn oversized_request_is_counted_as_missed() {
         services: None,
     };
     let report = evaluate(&history, &state(vec![]), &candidates);
-    assert_eq!(
-        (report.0["shop/p"].accesses, report.0["shop/p"].missed),
-        (4, 1)
-    );
+    assert_eq!((report["shop/p"].accesses, report["shop/p"].missed), (4, 1));
 }

@@ -4,16 +4,17 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use admin_api::tap::Tls;
 use http::HeaderMap;
 use mesh::Workload;
-use proxy_core::tap::{Peer, Peers};
+use proxy_core::tap::{Peers, peer, peers};
 
 use super::RequestRecord;
 use crate::endpoints::{ResolvedEndpoint, UpstreamTransport};
 use crate::failure::Flag;
 use crate::labels::ConnectionSecurity;
 use crate::telemetry::tap::credentials::{Credentials, without_user};
-use crate::telemetry::tap::{TapEvent, TapHeaders};
+use crate::telemetry::tap::{TapEvent, TapHeaders, publish};
 
 /// What only a tap needs of a request. It is kept if a tap was open when the request arrived.
 #[derive(Default)]
@@ -66,41 +67,44 @@ impl RequestRecord {
             (None, None) => Credentials::default().hide_in_uri(&self.path),
         };
         let milliseconds = |duration: Duration| duration.as_secs_f64() * 1000.0;
+        let source = format!("{}/{}", source.namespace, source.workload);
+
         let event = TapEvent {
-            unix_milliseconds: now.unwrap_or_default().as_millis(),
-            method: self.method.as_str(),
-            path: &path,
-            authority: without_user(&self.authority),
-            status: self.key.code,
+            unix_milliseconds: now.unwrap_or_default().as_millis() as u64,
+            method: Some(self.method.as_str()),
+            path: Some(&path),
+            authority: Some(without_user(&self.authority)),
+            status: Some(self.key.code),
             grpc_status: self.key.grpc_status,
             flags: flag.as_str(),
-            source: format!("{}/{}", source.namespace, source.workload),
-            identity: self.conn.principal().unwrap_or_default(),
+            source: Some(&source),
+            identity: Some(self.conn.principal().unwrap_or_default()),
             peers: self.tap_peers(),
             service: self.key.labels.service_host(),
-            proxy: self.recorder.reporter.direction(),
+            proxy: Some(self.recorder.reporter.direction()),
             tls: match (&self.conn.identity, self.conn.scheme) {
-                (Some(_), _) => "mutual",
-                (None, "https") => "terminated",
-                (None, _) => "none",
+                (Some(_), _) => Tls::Mutual,
+                (None, "https") => Tls::Terminated,
+                (None, _) => Tls::None,
             },
             upstream_mutual_tls: (self.upstream)
                 .map(|_| self.key.labels.security == ConnectionSecurity::MutualTls),
             endpoint: self.upstream,
             route: self.route.as_deref(),
             policy: self.decision.policy.as_deref(),
-            attempts: self.attempts,
-            bytes_received: self.received.bytes(),
-            bytes_sent: self.sent,
+            attempts: Some(self.attempts),
+            bytes_received: Some(self.received.bytes()),
+            bytes_sent: Some(self.sent),
             latency_milliseconds: tap.and_then(|tap| tap.latency).map(milliseconds),
-            milliseconds: milliseconds(duration),
+            milliseconds: Some(milliseconds(duration)),
             request_id: self.request_id.as_deref(),
             error,
+            ..TapEvent::default()
         };
-        event.publish(self.recorder.taps(), || {
+        publish(&event, self.recorder.taps(), || {
             tap.map(|tap| TapHeaders {
-                request_headers: tap.credentials.hide_in_headers(&tap.request_headers),
-                response_headers: tap.credentials.hide_in_headers(&tap.response_headers),
+                request: tap.credentials.hide_in_headers(&tap.request_headers),
+                response: tap.credentials.hide_in_headers(&tap.response_headers),
             })
         });
     }
@@ -113,12 +117,12 @@ impl RequestRecord {
         let client_pod = pod(tap.and_then(|tap| tap.client.as_deref()));
         let server_pod = pod(tap.and_then(|tap| tap.server.as_deref()));
         let (address, identity) = (Some(self.conn.source), self.conn.identity.as_ref());
-        let client = Peer::new(address, &labels.source, client_pod, identity);
+        let client = peer(address, &labels.source, client_pod, identity);
         let identity = labels.destination.principal.as_ref();
-        let server = Peer::new(self.upstream, &labels.destination, server_pod, identity);
+        let server = peer(self.upstream, &labels.destination, server_pod, identity);
         Peers {
             via_waypoint: tap.is_some_and(|tap| tap.via_waypoint),
-            ..Peers::new(client, server, labels.service.as_ref())
+            ..peers(client, server, labels.service.as_ref())
         }
     }
 }
