@@ -6,6 +6,8 @@ mod policy;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use admin_api::istiod::resources::Entry;
+use admin_api::istiod::{AffectedTraffic, Problems};
 use cluster::{Problem, Severity};
 use http::StatusCode;
 use model::output::xds::{ResourceType, describe};
@@ -92,19 +94,20 @@ fn config_dump(state: &SharedState, request: &AdminRequest) -> AdminResponse {
             .map(|(kind, name, entry)| (kind, name, entry.clone()))
             .collect()
     };
-    let mut dump: BTreeMap<&str, BTreeMap<String, Value>> = BTreeMap::new();
+    let mut dump: BTreeMap<&str, BTreeMap<String, Entry<Value>>> = BTreeMap::new();
     for (kind, name, entry) in resources {
         let resource = describe::resource(kind, &entry.body)
             .unwrap_or_else(|error| object!({ "undecodable": error.to_string() }));
-        let value =
-            object!({ "version": entry.version.public(kind, &entry.body), "resource": resource });
-        dump.entry(kind.label()).or_default().insert(name, value);
+        let version = entry.version.public(kind, &entry.body);
+        dump.entry(kind.label())
+            .or_default()
+            .insert(name, Entry { version, resource });
     }
     json(&dump)
 }
 
 /// The problems found in manifest files, objects and remote clusters, and the xDS clients that are not served.
-fn problems(state: &SharedState) -> Value {
+fn problems(state: &SharedState) -> Problems {
     let mut source_problems = state.source_problems.read().clone();
     source_problems.extend(remote::problems(state));
     // A kind that the cluster lacks is a note, not an error. Other `Info` problems name a file.
@@ -120,9 +123,24 @@ fn problems(state: &SharedState) -> Value {
         for (object, findings) in index.findings() {
             let findings: Vec<_> = findings.iter().map(ToString::to_string).collect();
             objects.insert(object.to_string(), findings);
-            affects.insert(object.to_string(), index.affected_by(&object));
+
+            let affected = index.affected_by(&object);
+            let affected = AffectedTraffic {
+                hosts: affected.hosts,
+                namespace: affected.namespace,
+            };
+            affects.insert(object.to_string(), affected);
         }
     }
     let clients = state.connections.unserved.list();
-    object!({ "source": source, "notes": notes, "objects": objects, "affects": affects, "clients": clients })
+    Problems {
+        source,
+        notes,
+        objects,
+        affects,
+        clients,
+    }
 }
+
+#[cfg(test)]
+mod tests;

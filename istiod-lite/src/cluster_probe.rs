@@ -7,13 +7,13 @@
 use std::fmt::{Display, Write as _};
 use std::time::Duration;
 
+use admin_api::istiod::clusters::{ClusterStatus, GatewayProbe, Probe, RemoteProbe, Root};
 use aws_lc_rs::digest::{SHA256, digest};
 use cluster::{Client, Connection};
 use futures_util::future::join_all;
 use http::Request;
-use multicluster::ClusterStatus;
 use ops::admin::Routes;
-use serde_json::{Map, Value, json};
+use serde_json::Value;
 use tokio::net::TcpStream;
 use x509_parser::pem::Pem;
 
@@ -38,7 +38,7 @@ pub(crate) fn route(
     })
 }
 
-async fn report(state: SharedState, ca: CaContext, client: Option<Client>) -> Value {
+async fn report(state: SharedState, ca: CaContext, client: Option<Client>) -> Probe {
     let ca = ca.ca.active();
     let roots = format!(
         "{}\n{}",
@@ -56,12 +56,12 @@ async fn report(state: SharedState, ca: CaContext, client: Option<Client>) -> Va
     });
     let remotes = join_all(remotes);
     let (uid, remotes) = tokio::join!(cluster_uid(client.as_ref()), remotes);
-    json!({
-        "uid": uid,
-        "roots": describe_roots(&roots),
-        "signingRoot": describe_roots(ca.signing_root_pem()).first(),
-        "remotes": remotes.into_iter().flatten().collect::<Map<_, _>>(),
-    })
+    Probe {
+        uid,
+        roots: describe_roots(&roots),
+        signing_root: describe_roots(ca.signing_root_pem()).into_iter().next(),
+        remotes: remotes.into_iter().flatten().collect(),
+    }
 }
 
 /// None for a refused Secret.
@@ -69,7 +69,7 @@ async fn probe_remote(
     connection: Option<Connection>,
     status: ClusterStatus,
     own_network: &str,
-) -> Option<(String, Value)> {
+) -> Option<(String, RemoteProbe)> {
     if status.server.is_empty() {
         return None;
     }
@@ -82,7 +82,11 @@ async fn probe_remote(
         .take(MAX_PROBED_GATEWAYS)
         .map(|gateway| async move {
             let connected = in_time(TcpStream::connect((&*gateway.address, gateway.port))).await;
-            json!({"address": gateway.address, "port": gateway.port, "error": connected.err()})
+            GatewayProbe {
+                address: gateway.address.clone(),
+                port: gateway.port,
+                error: connected.err(),
+            }
         });
     let gateways = join_all(gateways);
     // The clusters of a mesh normally have their control planes in namespaces of the same name.
@@ -93,22 +97,27 @@ async fn probe_remote(
         get(client.as_ref(), &path),
         gateways
     );
-    let mut report = json!({"uid": uid, "gateways": gateways});
+
+    let mut report = RemoteProbe {
+        uid,
+        gateways,
+        ..RemoteProbe::default()
+    };
     match config_map {
         Ok(object) => {
             let pem = object["data"]["root-cert.pem"].as_str();
-            report["roots"] = describe_roots(pem.unwrap_or_default()).into();
+            report.roots = Some(describe_roots(pem.unwrap_or_default()));
         }
-        Err(error) => report["rootsError"] = error.into(),
+        Err(error) => report.roots_error = Some(error),
     }
     Some((status.id, report))
 }
 
 /// The UID of `kube-system`, which identifies a cluster. The reader may list namespaces, but not get one.
-async fn cluster_uid(client: Option<&Client>) -> Option<Value> {
+async fn cluster_uid(client: Option<&Client>) -> Option<String> {
     let path = "/api/v1/namespaces?fieldSelector=metadata.name%3Dkube-system";
     let list = get(client, path).await.ok()?;
-    list.pointer("/items/0/metadata/uid").cloned()
+    Some(list.pointer("/items/0/metadata/uid")?.as_str()?.to_owned())
 }
 
 async fn get(client: Option<&Client>, path: &str) -> Result<Value, String> {
@@ -127,15 +136,15 @@ async fn in_time<T, E: Display>(
 }
 
 /// Each certificate's subject, fingerprint, and a digest of its subject and key, which a reissued root keeps.
-fn describe_roots(pem: &str) -> Vec<Value> {
+fn describe_roots(pem: &str) -> Vec<Root> {
     let describe = |block: Pem| {
         let certificate = block.parse_x509().ok()?;
         let anchor = [certificate.subject().as_raw(), certificate.public_key().raw].concat();
-        Some(json!({
-            "subject": certificate.subject().to_string(),
-            "fingerprint": sha256(&block.contents),
-            "anchor": sha256(&anchor),
-        }))
+        Some(Root {
+            subject: certificate.subject().to_string(),
+            fingerprint: sha256(&block.contents),
+            anchor: sha256(&anchor),
+        })
     };
     let blocks = Pem::iter_from_buffer(pem.as_bytes()).map_while(Result::ok);
     blocks.filter_map(describe).collect()
@@ -167,12 +176,9 @@ mod tests {
         let [first, reissued, unrelated] = &roots[..] else {
             panic!("{roots:?}");
         };
-        assert_eq!(first["anchor"], reissued["anchor"]);
-        assert_ne!(first["fingerprint"], reissued["fingerprint"]);
-        assert_ne!(first["anchor"], unrelated["anchor"]);
-        assert_eq!(
-            describe_roots("-----BEGIN CERTIFICATE-----\n!"),
-            [Value::Null; 0]
-        );
+        assert_eq!(first.anchor, reissued.anchor);
+        assert_ne!(first.fingerprint, reissued.fingerprint);
+        assert_ne!(first.anchor, unrelated.anchor);
+        assert!(describe_roots("-----BEGIN CERTIFICATE-----\n!").is_empty());
     }
 }

@@ -19,6 +19,6 @@ mod rotation;
 pub mod signing;
 mod source;
 
-pub use reload::{CaChanges, CaReport, ReloadableCa};
+pub use reload::{CaChanges, ReloadableCa};
 pub use rotation::ReplicaRecord;
 pub use source::{CaSource, LinkerdObjects, SecretPoller};

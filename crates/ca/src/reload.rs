@@ -11,11 +11,11 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use admin_api::istiod::ca::CaReport;
 use parking_lot::{Mutex, RwLock};
 use spiffe::{LinkerdDomain, SpiffeId};
 use time::OffsetDateTime;
 
-pub use self::report::CaReport;
 use crate::authenticate::Caller;
 use crate::rotation;
 use crate::rotation::issued::{Issuance, IssuedCertificates};
@@ -313,11 +313,12 @@ impl ReloadableCa {
         let blocked = desired.blocked.iter().map(ToString::to_string).collect();
         let replicas = self.replicas.lock().peers(now, Instant::now());
         let active = self.active();
-        let report = CaReport::new(&active, &certs, &replicas, now)
-            .with_rotation(desired.problem.clone(), blocked);
-        match self.linkerd {
-            Some(_) => report.with_linkerd(&active, &desired.sidecars),
-            None => report,
+        CaReport {
+            problem: desired.problem.clone(),
+            blocked_steps: blocked,
+            linkerd: (self.linkerd.as_ref())
+                .map(|_| report::of_linkerd(&active, &desired.sidecars)),
+            ..report::of_ca(&active, &certs, &replicas, now)
         }
     }
 }

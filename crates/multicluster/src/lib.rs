@@ -30,5 +30,5 @@ pub use access::{CLUSTER_ANNOTATION, READER_ACCOUNT, SECRET_LABEL, SECRET_PREFIX
 pub use kubeconfig::{Directories, Kubeconfig, KubeconfigError};
 pub use reader::RemoteChange;
 pub use secrets::{MAX_CLUSTERS, check_cluster_name};
-pub use status::{ClusterStatus, Clusters, GatewayStatus, SyncStatus};
+pub use status::Clusters;
 pub use supervisor::{RemoteClusters, Settings};

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use admin_api::istiod::clusters::SyncStatus;
 use futures_util::FutureExt as _;
 use futures_util::future::{Fuse, FusedFuture as _};
 use model::Mesh;
@@ -17,7 +18,7 @@ use tokio::time::Instant;
 
 use crate::kubeconfig::Kubeconfig;
 use crate::session::{Failure, Session};
-use crate::status::{ReaderState, State, SyncStatus};
+use crate::status::{ReaderState, State};
 
 /// Changes within this time go into one update.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(20);

@@ -2,80 +2,12 @@
 //! The state of the remote clusters, as the admin API and the metrics show it.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
+use admin_api::istiod::clusters::{ClusterStatus, SyncStatus};
 use cluster::{Connection, Problem, Severity};
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::secrets::Link;
-
-/// The first three are Istio's.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub enum SyncStatus {
-    Synced,
-    /// The cluster has not been read in full yet.
-    #[default]
-    Syncing,
-    /// The same, for longer than start-up waits.
-    Timeout,
-    /// The cluster was synced and can no longer be read. Its last endpoints stay in use.
-    Disconnected,
-    /// The Secret has no valid kubeconfig for the cluster.
-    Refused,
-}
-
-impl fmt::Display for SyncStatus {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Synced => "synced",
-            Self::Syncing => "syncing",
-            Self::Timeout => "timeout",
-            Self::Disconnected => "disconnected",
-            Self::Refused => "refused",
-        })
-    }
-}
-
-/// An entry of `/debug/clusterz`. The first three fields are Istio's.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ClusterStatus {
-    pub id: String,
-    /// As `namespace/name`. Empty for the control plane's own cluster.
-    pub secret_name: String,
-    pub sync_status: SyncStatus,
-    pub server: String,
-    pub network: String,
-    pub gateways: Vec<GatewayStatus>,
-    /// The services that the cluster shares.
-    pub services: usize,
-    /// The endpoints of those services.
-    pub endpoints: usize,
-    /// Why the Secret's last valid kubeconfig does not work. If the cluster is synced, an earlier one still does.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub last_error: Option<String>,
-    /// Why the Secret's current value is not used.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub refused: Option<String>,
-    /// Problems with the cluster's objects.
-    pub problems: Vec<String>,
-    /// Of the own cluster only: whether remote Secrets are read.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub multi_cluster: Option<bool>,
-    /// Of the own cluster only.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub trust_domain: Option<String>,
-}
-
-/// An address of an east-west gateway.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GatewayStatus {
-    pub network: String,
-    pub address: String,
-    pub port: u16,
-}
 
 #[derive(Debug, Default)]
 pub(crate) struct State {
@@ -86,11 +18,21 @@ pub(crate) struct State {
     pub(crate) readers: BTreeMap<String, ReaderState>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ReaderState {
     pub(crate) sync: SyncStatus,
     pub(crate) error: Option<String>,
     pub(crate) problems: Vec<String>,
+}
+
+impl Default for ReaderState {
+    fn default() -> Self {
+        Self {
+            sync: SyncStatus::Syncing,
+            error: None,
+            problems: Vec::new(),
+        }
+    }
 }
 
 /// A view of the remote clusters' state. Cheap to clone.

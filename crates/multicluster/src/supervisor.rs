@@ -6,6 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use admin_api::istiod::clusters::SyncStatus;
 use cluster::{Batch, Severity, Source};
 use model::Mesh;
 use model::index::remote::ServiceScope;
@@ -19,7 +20,7 @@ use tracing::Instrument as _;
 use crate::kubeconfig::{Directories, Kubeconfig};
 use crate::reader::{Context, Reader, RemoteChange};
 use crate::secrets::{Link, RemoteSecrets};
-use crate::status::{Clusters, State, SyncStatus};
+use crate::status::{Clusters, State};
 
 /// While this many changes wait for the index, the readers stop reading.
 const QUEUE_SIZE: usize = 16;

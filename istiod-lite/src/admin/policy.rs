@@ -3,6 +3,7 @@
 //! workloads and services that they apply to, so that proxies can dry-run the policy against their recorded traffic.
 //! Nothing is stored.
 
+use admin_api::dry_run::{Translation, WaypointRequest, ZtunnelRequest};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use cluster::{Kind, Object};
@@ -11,7 +12,7 @@ use model::index::Index;
 use model::input::istio::target_refs::TargetKey;
 use ops::admin::{AdminRequest, AdminResponse, json, text};
 use prost::Message as _;
-use serde_json::{Value, json as object};
+use serde_json::Value;
 
 use crate::clusters::SharedState;
 
@@ -23,7 +24,7 @@ pub(super) fn handle(state: &SharedState, request: &AdminRequest) -> AdminRespon
 }
 
 /// Translates a policy given as YAML or JSON.
-fn translate(index: &Index, body: &[u8]) -> Result<Value, String> {
+fn translate(index: &Index, body: &[u8]) -> Result<Translation, String> {
     let yaml = std::str::from_utf8(body).map_err(|_| "the policy is not UTF-8".to_owned())?;
     let manifest: Value =
         serde_saphyr::from_str(yaml).map_err(|error| format!("invalid policy: {error}"))?;
@@ -50,11 +51,9 @@ fn translate(index: &Index, body: &[u8]) -> Result<Value, String> {
         .iter()
         .map(ToString::to_string)
         .collect();
-    let ztunnel = model.authorization.as_ref().map(|resource| {
-        object!({
-            "authorization": BASE64.encode(index.for_ztunnels(resource).encode_to_vec()),
-            "workloads": index.selected_pod_uids(namespace, &model.scope),
-        })
+    let ztunnel = model.authorization.as_ref().map(|resource| ZtunnelRequest {
+        authorization: BASE64.encode(index.for_ztunnels(resource).encode_to_vec()),
+        workloads: index.selected_pod_uids(namespace, &model.scope),
     });
     let waypoint = model.for_waypoints.as_ref().map(|resource| {
         let keys = || {
@@ -70,19 +69,18 @@ fn translate(index: &Index, body: &[u8]) -> Result<Value, String> {
             )
         };
         let services = keys().flat_map(|key| index.services_of(key));
-        object!({
-            "policy": BASE64.encode(resource.encode_to_vec()),
-            // True if it applies to everything behind the targeted waypoints, not only to `services`.
-            "all": keys().any(is_waypoint_wide),
-            "services": services.collect::<Vec<_>>(),
-        })
+        WaypointRequest {
+            policy: BASE64.encode(resource.encode_to_vec()),
+            all: keys().any(is_waypoint_wide),
+            services: services.collect(),
+        }
     });
-    Ok(object!({
-        "policy": format!("{namespace}/{name}"),
-        "ztunnel": ztunnel,
-        "waypoint": waypoint,
-        "problems": problems,
-    }))
+    Ok(Translation {
+        policy: format!("{namespace}/{name}"),
+        ztunnel,
+        waypoint,
+        problems,
+    })
 }
 
 fn metadata_field<'t>(object: &'t Value, field: &str) -> Result<&'t str, String> {

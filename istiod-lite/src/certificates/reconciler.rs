@@ -10,9 +10,10 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use std::{fs, io};
 
+use admin_api::istiod::ca::CaReport;
 use ca::authenticate::{Caller, IdentityDenial, NodeAuthorizer};
 use ca::signing::ServingName;
-use ca::{CaReport, CaSource, ReloadableCa, ReplicaRecord};
+use ca::{CaSource, ReloadableCa, ReplicaRecord};
 use model::index::Index;
 use ops::health::ReadyHandle;
 use parking_lot::RwLock;

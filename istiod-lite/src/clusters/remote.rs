@@ -1,10 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Remote clusters in the control plane: applies their changes to the index, and reports their state.
 
+use admin_api::istiod::clusters::{ClusterStatus, GatewayStatus, SyncStatus};
 use cluster::{Problem, Severity};
 use model::index::remote::Summary;
 use model::index::{Changes, Index};
-use multicluster::{ClusterStatus, GatewayStatus, RemoteChange, RemoteClusters, SyncStatus};
+use multicluster::{RemoteChange, RemoteClusters};
 
 use super::SharedState;
 use crate::config::Config;

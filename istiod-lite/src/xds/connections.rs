@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
+use admin_api::istiod::Stream;
 use ca::authenticate::Caller;
 use model::output::xds::{Rejections, ResourceType};
 use parking_lot::Mutex;
@@ -13,7 +14,7 @@ use tokio::sync::Notify;
 
 use super::node::NodeMetadata;
 use super::plugin_states::PluginStates;
-use super::session::{Session, TypeReport};
+use super::session::Session;
 use super::unserved::UnservedClients;
 use crate::serving::PeerAddr;
 
@@ -53,25 +54,12 @@ impl Drop for StreamSlot {
     }
 }
 
-/// One stream, as the debug page shows it.
+/// One stream and its client.
 #[derive(Debug, Clone, serde::Serialize)]
-#[serde(rename_all = "camelCase")]
+#[serde(transparent)]
 pub struct StreamReport {
-    /// The client's node id.
-    pub node: String,
-    /// Its Kubernetes node.
-    pub node_name: Option<String>,
-    /// Its address.
-    pub peer: Option<String>,
-    /// Seconds since the epoch.
-    pub opened: u64,
-    /// The sent and ACKed state of each type.
-    pub types: BTreeMap<&'static str, TypeReport>,
-    /// The types of the responses that it has not ACKed or NACKed yet.
-    #[serde(rename = "unanswered")]
-    pub in_flight: Vec<&'static str>,
-    /// The namespace of its token.
-    pub namespace: String,
+    /// What the debug page shows.
+    pub state: Stream,
     /// Its self-reported node metadata.
     #[serde(skip)]
     pub client: Arc<NodeMetadata>,
@@ -131,7 +119,7 @@ impl Connections {
     ) -> Connection {
         let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
         let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-        let report = StreamReport {
+        let state = Stream {
             node: node.id.clone(),
             node_name: node.node_name.clone(),
             peer: peer.map(|peer| peer.0.to_string()),
@@ -139,6 +127,9 @@ impl Connections {
             types: BTreeMap::new(),
             in_flight: Vec::new(),
             namespace: caller.namespace.clone(),
+        };
+        let report = StreamReport {
+            state,
             client: Arc::new(node.clone()),
             role,
         };
@@ -155,7 +146,7 @@ impl Connections {
     /// ones subscribes to connection logs before it accepts a response.
     pub fn has_istio_ztunnel(&self) -> bool {
         self.open.lock().values().any(|stream| {
-            let type_report = |kind: ResourceType| stream.types.get(kind.label());
+            let type_report = |kind: ResourceType| stream.state.types.get(kind.label());
             stream.role == ClientRole::NodeProxy
                 && stream.client.culvert_version.is_none()
                 && type_report(ResourceType::Authorization)
@@ -198,8 +189,13 @@ impl Connection {
     /// Updates the stream's report from the session.
     pub fn update(&self, session: &Session) {
         if let Some(report) = self.connections.open.lock().get_mut(&self.id) {
-            report.types = session.report();
-            report.in_flight = session.in_flight_types();
+            let types = session.report().into_iter();
+            report.state.types = types.map(|(kind, state)| (kind.into(), state)).collect();
+            report.state.in_flight = session
+                .in_flight_types()
+                .into_iter()
+                .map(Into::into)
+                .collect();
         }
     }
 }

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use admin_api::istiod::TypeReport;
 use model::output::xds::ResourceType;
 use prost::Message as _;
 use prost_types::Struct;
@@ -16,7 +17,6 @@ use serde_json::{Value, json};
 use tonic::Status;
 
 use super::connections::StreamReport;
-use super::session::TypeReport;
 
 /// The control plane's version, as istioctl shows it.
 pub(crate) const VERSION: &str = concat!("culvert-", env!("CARGO_PKG_VERSION"));
@@ -80,7 +80,7 @@ fn in_scope<'a>(
 ) -> impl Iterator<Item = &'a StreamReport> {
     streams.values().filter(move |stream| match scope {
         DebugScope::Mesh => true,
-        DebugScope::Namespace(namespace) => stream.namespace == namespace,
+        DebugScope::Namespace(namespace) => stream.state.namespace == namespace,
     })
 }
 
@@ -103,7 +103,7 @@ fn subscriptions(stream: &StreamReport) -> impl Iterator<Item = (ResourceType, &
     let mut all = ResourceType::ALL;
     all.sort_unstable();
     all.into_iter()
-        .filter_map(|kind| Some((kind, stream.types.get(kind.label())?)))
+        .filter_map(|kind| Some((kind, stream.state.types.get(kind.label())?)))
         .filter(|(_, report)| !report.subscribed.is_empty())
 }
 
@@ -148,7 +148,7 @@ fn client_config(stream: &StreamReport) -> ClientConfig {
         config_status: match report {
             _ if report.rejected.is_some() => ConfigStatus::Error,
             _ if report.sent_generation == 0 => ConfigStatus::NotSent,
-            _ if stream.in_flight.contains(&kind.label()) => ConfigStatus::Stale,
+            _ if stream.state.in_flight.contains(&kind.label().into()) => ConfigStatus::Stale,
             _ => ConfigStatus::Synced,
         }
         .into(),
@@ -162,7 +162,7 @@ fn client_config(stream: &StreamReport) -> ClientConfig {
             "CLUSTER_ID",
             stream.client.cluster_id.clone().unwrap_or_default(),
         ),
-        ("NAMESPACE", stream.namespace.clone()),
+        ("NAMESPACE", stream.state.namespace.clone()),
         ("ISTIO_VERSION", version(stream)),
     ];
     let fields = fields.map(|(key, text)| (key.to_owned(), Kind::StringValue(text).into()));

@@ -25,13 +25,13 @@ mod subscription;
 use std::collections::BTreeMap;
 use std::mem;
 
+use admin_api::istiod::TypeReport;
 use model::NamespacedName;
 use model::output::xds::ResourceType;
 use proto::ads::{DeltaDiscoveryRequest, DeltaDiscoveryResponse};
 
 use self::delta::{Delta, TypeView};
 use self::interest::{Interest, PendingResponse, WILDCARD, Wildcard};
-pub(super) use self::subscription::TypeReport;
 use self::subscription::{SessionError, Subscription};
 use super::cache::{ResourceTable, ResourceTables, TooFarBehind};
 use super::request::DeltaRequest;

@@ -3,6 +3,8 @@
 
 use std::mem;
 
+use admin_api::istiod::TypeReport;
+
 use super::delta::{Delta, TypeView};
 use super::interest::{Interest, PendingResponse, Wildcard};
 use super::on_demand::{OnDemandView, SentNames};
@@ -33,22 +35,6 @@ enum Unsubscribed {
     Names,
     /// It unsubscribed from the wildcard.
     Wildcard,
-}
-
-/// The state of one type's subscription, for the debug page.
-#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct TypeReport {
-    /// `*`, the number of names, or empty if not subscribed.
-    pub subscribed: String,
-    /// The generation last sent.
-    pub sent_generation: u64,
-    /// The generation last ACKed.
-    pub acked_generation: u64,
-    /// Resources sent so far.
-    pub resources: u64,
-    /// The message of the last NACK, unless an ACK followed.
-    pub rejected: Option<String>,
 }
 
 /// Why a client cannot be served any further.
