@@ -11,9 +11,8 @@ pub(crate) mod self_test;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
+use admin_api::preflight::{self as api, Level};
 use clap::{Parser, ValueEnum};
-use serde::Serialize;
-use serde_json::json;
 
 use crate::cni::install::conflist::InstallMode;
 use crate::rules::model::Family;
@@ -69,25 +68,13 @@ enum Output {
     Json,
 }
 
-/// The severity of a finding.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Level {
-    Ok,
-    /// Something may not work as expected, or could not be checked.
-    Warning,
-    /// The mesh will not work on this node.
-    Failure,
-}
-
 /// The result of one check.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Finding {
     pub check: &'static str,
     pub level: Level,
     pub message: String,
     /// The setting to change.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub change: Option<String>,
 }
 
@@ -238,16 +225,20 @@ fn check_probes(
     (ProbeMode::Rewritten, finding)
 }
 
-/// `says` and `works` are aliases of `message` and `ok`, for existing consumers.
 fn format_json(findings: &[Finding], passed: bool) -> String {
-    let with_alias = |finding: &Finding| {
-        let mut entry = json!(finding);
-        entry["says"] = json!(finding.message);
-        entry
+    let findings = findings.iter().map(|finding| api::Finding {
+        check: finding.check.to_owned(),
+        level: finding.level,
+        message: finding.message.clone(),
+        says: finding.message.clone(),
+        change: finding.change.clone(),
+    });
+    let report = api::Report {
+        ok: passed,
+        works: passed,
+        findings: findings.collect(),
     };
-    let findings: Vec<_> = findings.iter().map(with_alias).collect();
-    let report = json!({"ok": passed, "works": passed, "findings": findings});
-    format!("{report:#}\n")
+    format!("{:#}\n", serde_json::json!(report))
 }
 
 fn format_table(findings: &[Finding]) -> String {
