@@ -16,7 +16,6 @@
 //!
 //! The first four rows are Cilium's. The body of an error is a JSON string. A failed allocation has status 502.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -286,42 +285,4 @@ pub struct ConfigStatus {
 }
 
 /// The part of Cilium's `StatusResponse` that concerns addresses.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Health {
-    /// The agent itself.
-    pub cilium: ComponentStatus,
-    /// The exchange with the API server.
-    pub kubernetes: ComponentStatus,
-    /// The allocations.
-    pub ipam: IpamStatus,
-}
-
-/// Cilium's `Status`.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ComponentStatus {
-    /// `Ok` or `Warning`.
-    pub state: String,
-    /// The reason for a warning.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub msg: String,
-}
-
-/// Cilium's `IPAMStatus`. An address outside the pool `default` is written `<pool>/<address>`.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct IpamStatus {
-    /// For example `IPv4: 3/256 allocated from 10.0.1.0/24, `.
-    pub status: String,
-    /// The IPv4 addresses in use.
-    pub ipv4: Vec<String>,
-    /// The IPv6 addresses in use.
-    pub ipv6: Vec<String>,
-    /// The owner of each address.
-    pub allocations: BTreeMap<String, String>,
-    /// The value of `--ipam`. Not in Cilium's API.
-    pub mode: String,
-    /// The capacity and use of each pool on this node. Not in Cilium's API.
-    pub pools: Vec<ipam_core::node::PoolUsage>,
-}
+pub type Health = admin_api::ipam::Health<ipam_core::node::PoolUsage>;

@@ -7,6 +7,7 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use admin_api::ipam::{ComponentStatus, IpamStatus};
 use ipam_core::Family;
 use ipam_core::node::{Allocator, Journal, Record};
 use ipam_core::resource::CiliumNode;
@@ -17,7 +18,7 @@ use tracing::{info, warn};
 use super::config::{ROUTER, Settings};
 use super::journal::{Header, JournalFile};
 use crate::datapath::ErrorLog;
-use crate::rest::{ComponentStatus, Health, IpamStatus};
+use crate::rest::Health;
 
 /// A kind of problem. Each has at most one current message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
