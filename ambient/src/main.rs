@@ -2,14 +2,16 @@
 //! `ambient`: the operator's CLI for inspecting a mesh.
 //!
 //! [`commands`] has one module per command, and [`client`] reaches the cluster and the admin ports. [`json`] reads their
-//! responses; [`output`] and [`table`] format the results. Commands and columns follow `istioctl ztunnel-config` and
-//! `istioctl waypoint`. Exit status: 0, 1 if a check fails, 2 for a usage error or a failed query.
+//! responses into the types of `admin_api` and [`kubernetes`]; [`output`] and [`table`] format the results.
+//! Commands and columns follow `istioctl ztunnel-config` and `istioctl waypoint`.
+//! Exit status: 0, 1 if a check fails, 2 for a usage error or a failed query.
 //!
 //! [`traffic`] turns the proxies' counters into figures, and [`web`] is the dashboard's server.
 
 mod client;
 mod commands;
 mod json;
+mod kubernetes;
 mod output;
 mod table;
 mod traffic;

@@ -25,8 +25,10 @@ use self::flows::Flows;
 pub(crate) use self::inventory::Inventory;
 pub(crate) use self::resource::{Kind, Resource};
 pub(crate) use self::rows::Row;
+#[cfg(test)]
+pub(crate) use self::sample::Path;
 pub(crate) use self::sample::{
-    DENIAL_FLAGS, GRPC_FAILURES, NO_ENDPOINT, Name, Reporter, Sample, Security,
+    DENIAL_FLAGS, GRPC_FAILURES, NO_ENDPOINT, Name, Peer, Reporter, Sample, Security,
 };
 pub(crate) use self::stats::Stats;
 

@@ -12,9 +12,13 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use clap::Args;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::client::admin::{Error, MAX_RESPONSE_SIZE, TIMEOUT};
+use crate::client::response::Response;
+use crate::json::parse;
+use crate::kubernetes::List;
 
 const MAX_STDERR_SIZE: u64 = 64 * 1024;
 pub(crate) const GATEWAYS: &str = "gateways.gateway.networking.k8s.io";
@@ -64,12 +68,21 @@ impl Cluster {
     }
 
     /// GETs a path of the API server.
-    pub(crate) fn get(&self, path: &str) -> Result<Value, Error> {
+    pub(crate) fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Error> {
         self.json(&["get", "--raw", path, REQUEST_TIMEOUT], None)
     }
 
+    /// GETs the objects of the collection at `path`.
+    pub(crate) fn items<T: DeserializeOwned + Default>(&self, path: &str) -> Result<Vec<T>, Error> {
+        self.get(path).map(|list: List<T>| list.items)
+    }
+
     /// GETs the object `name` in the collection at `path`, if it exists.
-    pub(crate) fn find(&self, path: &str, name: &str) -> Result<Option<Value>, Error> {
+    pub(crate) fn find<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        name: &str,
+    ) -> Result<Option<T>, Error> {
         match self.get(&format!("{path}/{name}")) {
             Err(error) if error.is_not_found(name) => Ok(None),
             result => result.map(Some),
@@ -83,7 +96,7 @@ impl Cluster {
     }
 
     /// The `cluster` section of the context's kubeconfig, which has no credentials.
-    pub(crate) fn endpoint(&self) -> Result<Value, Error> {
+    pub(crate) fn endpoint<T: DeserializeOwned>(&self) -> Result<T, Error> {
         let template = "--output=jsonpath={.clusters[0].cluster}";
         self.json(&["config", "view", "--minify", template], None)
     }
@@ -94,7 +107,7 @@ impl Cluster {
             &[&["get"], arguments, &["--output=json", REQUEST_TIMEOUT]].concat(),
             None,
         ) {
-            Ok(mut list) => Ok(serde_json::from_value(list["items"].take()).unwrap_or_default()),
+            Ok(List { items }) => Ok(items),
             Err(error) if error.cause.contains("doesn't have a resource type") => Ok(Vec::new()),
             Err(error) => Err(error),
         }
@@ -124,13 +137,14 @@ impl Cluster {
 
     /// Applies an object with server-side apply and returns the result. A field that another manager has set to a
     /// different value is a conflict.
-    pub(crate) fn apply(&self, object: &Value) -> Result<Value, Error> {
+    pub(crate) fn apply<T: DeserializeOwned>(&self, object: &Value) -> Result<T, Error> {
         self.json(&APPLY, Some(object))
     }
 
     /// Like [`Self::apply`], but takes over the fields of other managers.
-    pub(crate) fn apply_forced(&self, object: &Value) -> Result<Value, Error> {
-        self.json(&[&APPLY[..], &["--force-conflicts"]].concat(), Some(object))
+    pub(crate) fn apply_forced(&self, object: &Value) -> Result<(), Error> {
+        self.run(&[&APPLY[..], &["--force-conflicts"]].concat(), Some(object))
+            .map(drop)
     }
 
     /// Requests a token of a service account that is bound to no pod.
@@ -190,24 +204,25 @@ impl Cluster {
 
     /// Runs a command in a pod and parses its output as JSON. Ignores the exit status, since a report may list
     /// failures.
-    pub(crate) fn exec(
+    pub(crate) fn exec<T: Response>(
         &self,
         namespace: &str,
         pod: &str,
         command: &[&str],
-    ) -> Result<Value, Error> {
+    ) -> Result<T, Error> {
         let arguments = [
             &["exec", "-n", namespace, pod, REQUEST_TIMEOUT, "--"],
             command,
         ]
         .concat();
         let (output, message) = self.output(&arguments, None)?;
-        serde_json::from_slice(&output).map_err(|error| {
+        let json = serde_json::from_slice(&output).map_err(|error| {
             self.error(
                 &arguments,
                 message.unwrap_or_else(|| format!("invalid JSON output: {error}")),
             )
-        })
+        })?;
+        T::read(&json, || self.command_line(&arguments))
     }
 
     /// Starts a port-forward to a pod's loopback port.
@@ -266,10 +281,16 @@ impl Cluster {
         }
     }
 
-    fn json(&self, arguments: &[&str], stdin: Option<&Value>) -> Result<Value, Error> {
+    fn json<T: DeserializeOwned>(
+        &self,
+        arguments: &[&str],
+        stdin: Option<&Value>,
+    ) -> Result<T, Error> {
         let output = self.run(arguments, stdin)?;
-        serde_json::from_slice(&output)
-            .map_err(|error| self.error(arguments, format!("invalid JSON output: {error}")))
+        let json = serde_json::from_slice(&output)
+            .map_err(|error| self.error(arguments, format!("invalid JSON output: {error}")))?;
+        parse(&json)
+            .map_err(|error| self.error(arguments, format!("cannot read the output: {error}")))
     }
 
     fn run(&self, arguments: &[&str], stdin: Option<&Value>) -> Result<Vec<u8>, Error> {
@@ -342,14 +363,18 @@ impl Cluster {
     }
 
     fn error(&self, arguments: &[&str], cause: String) -> Error {
+        Error {
+            target: self.command_line(arguments),
+            cause,
+        }
+    }
+
+    fn command_line(&self, arguments: &[&str]) -> String {
         let program = match &self.lab {
             Some(lab) => format!("e2e --lab={lab} kubectl"),
             None => self.kubectl.display().to_string(),
         };
-        Error {
-            target: format!("{program} {}", arguments.join(" ")),
-            cause,
-        }
+        format!("{program} {}", arguments.join(" "))
     }
 }
 
@@ -459,7 +484,7 @@ mod tests {
             ("false", "exit status: 1"),
             ("echo", "invalid JSON output: expected value"),
         ] {
-            let error = with(kubectl).get("/api").unwrap_err().to_string();
+            let error = with(kubectl).get::<Value>("/api").unwrap_err().to_string();
             let command = format!("{kubectl} get --raw /api");
             assert!(
                 error.starts_with(&command) && error.contains(expected),

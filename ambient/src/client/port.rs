@@ -5,10 +5,9 @@
 use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use serde_json::Value;
-
 use crate::client::admin::{self, AdminRequest, Error, MAX_RESPONSE_SIZE};
 use crate::client::kubectl::{Cluster, PortForward};
+use crate::client::response::Response;
 
 const MAX_LINE_SIZE: u64 = 1024 * 1024;
 
@@ -49,9 +48,10 @@ impl Port {
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    pub(crate) fn json(&self, request: AdminRequest<'_>) -> Result<Value, Error> {
-        serde_json::from_str(&self.text(request)?)
-            .map_err(|error| self.error(request, format!("invalid JSON response: {error}")))
+    pub(crate) fn json<T: Response>(&self, request: AdminRequest<'_>) -> Result<T, Error> {
+        let json = serde_json::from_str(&self.text(request)?)
+            .map_err(|error| self.error(request, format!("invalid JSON response: {error}")))?;
+        T::read(&json, || self.target(request))
     }
 
     /// GETs a response that does not end. Only its head has a timeout.
@@ -102,8 +102,16 @@ impl Port {
     }
 
     fn error(&self, request: AdminRequest<'_>, cause: String) -> Error {
+        Error {
+            target: self.target(request),
+            cause,
+        }
+    }
+
+    /// Names the port and the path in a message.
+    pub(crate) fn target(&self, request: AdminRequest<'_>) -> String {
         let (AdminRequest::Get(path) | AdminRequest::Post(path, _)) = request;
-        let target = match &self.0 {
+        match &self.0 {
             Target::Address(address) => format!("http://{address}{path}"),
             Target::Pod {
                 namespace,
@@ -111,8 +119,7 @@ impl Port {
                 port,
                 ..
             } => format!("{namespace}/{pod}:{port}{path}"),
-        };
-        Error { target, cause }
+        }
     }
 }
 

@@ -4,15 +4,16 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use admin_api::waypoint;
 use clap::Args;
-use serde_json::Value;
 
 use crate::client::admin::Error;
 use crate::client::port::Port;
+use crate::client::response::ConfigDump;
 use crate::client::ztunnels::{
     ADMIN_PORT, CONFIG_DUMP, GATEWAY_NAME, Ztunnels, runs_ingress_gateway,
 };
-use crate::json::{items, text};
+use crate::kubernetes::{Metadata, Pod};
 
 const METRICS_PORT: u16 = 15020;
 /// The label by which Istio's own Gateway kind usually selects its pods.
@@ -93,18 +94,20 @@ impl Proxy {
     fn gateway_at(address: &str) -> Result<Self, Error> {
         let mut proxy = Self::at(ProxyKind::Waypoint, address)?;
         // The caller's own query reports a proxy that does not respond.
-        let dump = proxy.admin.json(CONFIG_DUMP).unwrap_or_default();
-        let config = &dump["config"];
-        if config["PROXY_MODE"] == "gateway" {
+        let dump: ConfigDump<waypoint::State> = proxy.admin.json(CONFIG_DUMP).unwrap_or_default();
+        let setting = |name: &str| dump.state.config.get(name).cloned().unwrap_or_default();
+        if setting("PROXY_MODE") == "gateway" {
             proxy.kind = ProxyKind::Gateway;
         }
-        let own = items(&dump, "workloads").into_iter().find(|workload| {
-            workload["namespace"] == config["POD_NAMESPACE"]
-                && workload["name"] == config["POD_NAME"]
-        });
-        let name = own.map_or(&config["SERVICE_ACCOUNT"], |own| &own["workloadName"]);
-        proxy.workload = (text(&config["POD_NAMESPACE"]), text(name));
-        proxy.gateway = text(&config["GATEWAY_NAME"]);
+
+        let namespace = setting("POD_NAMESPACE");
+        let pod = setting("POD_NAME");
+        let mut workloads = dump.mesh.workloads.into_iter();
+        let own =
+            workloads.find(|workload| workload.namespace == namespace && workload.name == pod);
+        let name = own.map_or_else(|| setting("SERVICE_ACCOUNT"), |own| own.workload_name);
+        proxy.workload = (namespace, name);
+        proxy.gateway = setting("GATEWAY_NAME");
         Ok(proxy)
     }
 }
@@ -200,20 +203,16 @@ impl Proxies {
     fn gateway_pods(&self, path: &str) -> Result<Vec<Proxy>, Error> {
         let mut proxies = Vec::new();
         for label in [ISTIO_GATEWAY, GATEWAY_NAME] {
-            let list = self
-                .ztunnels
-                .cluster
-                .get(&format!("{path}?labelSelector={label}"))?;
-            for pod in items(&list, "items") {
-                let Some(kind) = gateway_kind(pod) else {
+            let path = format!("{path}?labelSelector={label}");
+            for pod in self.ztunnels.cluster.items::<Pod>(&path)? {
+                let Some(kind) = gateway_kind(&pod) else {
                     continue;
                 };
-                let metadata = &pod["metadata"];
-                let (namespace, name) = (text(&metadata["namespace"]), text(&metadata["name"]));
+                let metadata = pod.metadata;
                 proxies.push(Proxy {
-                    gateway: text(&metadata["labels"][label]),
-                    workload: (namespace.clone(), workload_name(metadata)),
-                    ..self.in_pod(kind, namespace, name, text(&pod["spec"]["nodeName"]))
+                    gateway: metadata.label(label).unwrap_or_default().to_owned(),
+                    workload: (metadata.namespace.clone(), workload_name(&metadata)),
+                    ..self.in_pod(kind, metadata.namespace, metadata.name, pod.spec.node_name)
                 });
             }
         }
@@ -236,23 +235,23 @@ impl Proxies {
 }
 
 /// The pod's Deployment or other owner, or else the pod itself.
-fn workload_name(metadata: &Value) -> String {
-    let labels = &metadata["labels"];
-    let owner = metadata["ownerReferences"][0]["name"].as_str();
-    let suffix = format!("-{}", text(&labels["pod-template-hash"]));
-    let owner = owner.map(|owner| owner.strip_suffix(&suffix).unwrap_or(owner));
-    let name = labels["service.istio.io/workload-name"].as_str().or(owner);
-    name.map_or_else(|| text(&metadata["name"]), str::to_owned)
+fn workload_name(metadata: &Metadata) -> String {
+    let suffix = format!(
+        "-{}",
+        metadata.label("pod-template-hash").unwrap_or_default()
+    );
+    let owner = metadata.owner_references.first();
+    let owner = owner.map(|owner| owner.name.strip_suffix(&suffix).unwrap_or(&owner.name));
+    let name = metadata.label("service.istio.io/workload-name").or(owner);
+    name.unwrap_or(&metadata.name).to_owned()
 }
 
 /// None for a pod that does not run, and for the gateway of another implementation.
-fn gateway_kind(pod: &Value) -> Option<ProxyKind> {
-    let containers = items(&pod["spec"], "containers").into_iter();
-    let arguments: Vec<&Value> = containers.flat_map(|c| items(c, "args")).collect();
+fn gateway_kind(pod: &Pod) -> Option<ProxyKind> {
+    let arguments: Vec<&String> = pod.spec.containers.iter().flat_map(|c| &c.args).collect();
     let runs =
         |role: &str| (arguments.windows(2)).any(|pair| pair[0] == "proxy" && pair[1] == role);
-    let phase = pod["status"]["phase"].as_str();
-    if matches!(phase, Some("Pending" | "Succeeded" | "Failed")) {
+    if matches!(&*pod.status.phase, "Pending" | "Succeeded" | "Failed") {
         None
     } else if runs_ingress_gateway(pod) || runs("router") {
         Some(ProxyKind::Gateway)

@@ -5,12 +5,11 @@
 use std::sync::OnceLock;
 
 use clap::Args;
-use serde_json::Value;
 
-use crate::client::admin;
 use crate::client::admin::{AdminRequest, Error};
 use crate::client::kubectl::{Cluster, name};
-use crate::json::{items, text};
+use crate::client::response::{self, Response};
+use crate::kubernetes::{self, Object};
 
 pub(super) const ADMIN_PORT: u16 = 15000;
 pub(crate) const ISTIOD_ADMIN_PORT: u16 = 8080;
@@ -40,9 +39,9 @@ pub(crate) struct Ztunnels {
 }
 
 /// The result of a query to one pod or address.
-pub(crate) struct QueryResult {
+pub(crate) struct QueryResult<T> {
     pub(crate) target: String,
-    pub(crate) result: Result<Value, Error>,
+    pub(crate) result: Result<T, Error>,
 }
 
 impl Ztunnels {
@@ -73,7 +72,7 @@ impl Ztunnels {
             let namespace = &self.system_namespace;
             let deployments = format!("/apis/apps/v1/namespaces/{namespace}/deployments");
             let path = format!("{deployments}/istiod-{SIDE_BY_SIDE_REVISION}");
-            self.cluster.get(&path).is_ok()
+            self.cluster.get::<Object>(&path).is_ok()
         };
         match self.revision.as_deref() {
             Some(revision) => Some(revision).filter(|revision| *revision != "default"),
@@ -108,11 +107,14 @@ impl Ztunnels {
     ///
     /// # Errors
     /// The ztunnel pods cannot be listed, or there are none.
-    pub(crate) fn query(&self, request: AdminRequest<'_>) -> Result<Vec<QueryResult>, Error> {
+    pub(crate) fn query<T: Response>(
+        &self,
+        request: AdminRequest<'_>,
+    ) -> Result<Vec<QueryResult<T>>, Error> {
         if !self.uses_cluster() {
             return Ok(concurrently(&self.ztunnel, |address| QueryResult {
                 target: address.clone(),
-                result: admin::query(address, request),
+                result: response::query(address, request),
             }));
         }
         let pods = self.running("ztunnel", self.node.as_deref())?;
@@ -120,12 +122,12 @@ impl Ztunnels {
     }
 
     /// The response of the first ztunnel that answers.
-    pub(crate) fn query_any(&self, request: AdminRequest<'_>) -> Option<Value> {
+    pub(crate) fn query_any<T: Response>(&self, request: AdminRequest<'_>) -> Option<T> {
         if !self.uses_cluster() {
             return self
                 .ztunnel
                 .iter()
-                .find_map(|address| admin::query(address, request).ok());
+                .find_map(|address| response::query(address, request).ok());
         }
         let pods = self.running("ztunnel", self.node.as_deref()).ok()?;
         pods.chunks(1)
@@ -136,15 +138,15 @@ impl Ztunnels {
     ///
     /// # Errors
     /// No pod of the waypoint is found, or it is an ingress gateway.
-    pub(crate) fn query_waypoint(
+    pub(crate) fn query_waypoint<T: Response>(
         &self,
         waypoint: &str,
         request: AdminRequest<'_>,
-    ) -> Result<Vec<QueryResult>, Error> {
+    ) -> Result<Vec<QueryResult<T>>, Error> {
         let Some((namespace, gateway)) = waypoint.split_once('/') else {
             return Ok(vec![QueryResult {
                 target: waypoint.to_owned(),
-                result: admin::query(waypoint, request),
+                result: response::query(waypoint, request),
             }]);
         };
         let failed = |cause| Error {
@@ -154,8 +156,8 @@ impl Ztunnels {
         name(namespace).and(name(gateway)).map_err(failed)?;
         let list = self
             .cluster
-            .get(&selector_path(namespace, (GATEWAY_NAME, gateway)))?;
-        if items(&list, "items").into_iter().any(runs_ingress_gateway) {
+            .items(&selector_path(namespace, (GATEWAY_NAME, gateway)))?;
+        if list.iter().any(runs_ingress_gateway) {
             return Err(failed(
                 "it is an ingress gateway, not a waypoint".to_owned(),
             ));
@@ -184,7 +186,7 @@ impl Ztunnels {
     /// The mesh's own pods that are not terminating. `--node` filters the agents and ztunnels.
     pub(crate) fn mesh_pods(&self) -> Result<MeshPods, Error> {
         let active = |(key, component), node| -> Result<Vec<Pod>, Error> {
-            let mut pods = pods(&self.cluster.get(&self.pods_path(key, component))?, node);
+            let mut pods = pods(&self.cluster.items(&self.pods_path(key, component))?, node);
             pods.retain(|pod| !pod.is_terminating);
             Ok(pods)
         };
@@ -197,25 +199,29 @@ impl Ztunnels {
 
     /// A component's pods that no Deployment or DaemonSet owns, as in the lab.
     pub(crate) fn bare_pods(&self, (key, component): (&str, &str)) -> Vec<Pod> {
-        let listed = self.cluster.get(&self.pods_path(key, component));
+        let listed = self.cluster.items(&self.pods_path(key, component));
         let mut pods = pods(&listed.unwrap_or_default(), None);
         pods.retain(|pod| pod.is_bare && !pod.is_terminating);
         pods
     }
 
-    pub(crate) fn query_each(
+    pub(crate) fn query_each<T: Response>(
         &self,
         pods: &[Pod],
         port: u16,
         request: AdminRequest<'_>,
-    ) -> Vec<QueryResult> {
+    ) -> Vec<QueryResult<T>> {
         concurrently(pods, |pod| {
             pod.query_result(self.query_pod(pod, port, request))
         })
     }
 
     /// Runs a command in each pod and parses its JSON output.
-    pub(crate) fn exec_each(&self, pods: &[Pod], command: &[&str]) -> Vec<QueryResult> {
+    pub(crate) fn exec_each<T: Response>(
+        &self,
+        pods: &[Pod],
+        command: &[&str],
+    ) -> Vec<QueryResult<T>> {
         concurrently(pods, |pod| {
             pod.query_result(self.cluster.exec(&pod.namespace, &pod.name, command))
         })
@@ -225,7 +231,7 @@ impl Ztunnels {
     ///
     /// # Errors
     /// There is no replica, or all fail; then the last error is returned.
-    pub(crate) fn query_istiod(&self, request: AdminRequest<'_>) -> Result<Value, Error> {
+    pub(crate) fn query_istiod<T: Response>(&self, request: AdminRequest<'_>) -> Result<T, Error> {
         let pods = self.running("istiod", None)?;
         let mut last_error = None;
         for pod in &pods {
@@ -240,7 +246,7 @@ impl Ztunnels {
     /// Lists the pods of a mesh component. Fails if there are none.
     pub(super) fn running(&self, app: &str, node: Option<&str>) -> Result<Vec<Pod>, Error> {
         let path = self.pods_path("app", app);
-        let list = self.cluster.get(&path)?;
+        let list = self.cluster.items(&path)?;
         let pods = pods(&list, node);
         if pods.is_empty() {
             let location = node.map(|node| format!(" on node {node}"));
@@ -252,7 +258,12 @@ impl Ztunnels {
         Ok(pods)
     }
 
-    fn query_pod(&self, pod: &Pod, port: u16, request: AdminRequest<'_>) -> Result<Value, Error> {
+    fn query_pod<T: Response>(
+        &self,
+        pod: &Pod,
+        port: u16,
+        request: AdminRequest<'_>,
+    ) -> Result<T, Error> {
         if pod.phase != "Running" {
             return Err(Error {
                 target: format!("pod {}", pod.name),
@@ -260,7 +271,7 @@ impl Ztunnels {
             });
         }
         let forward = self.cluster.port_forward(&pod.namespace, &pod.name, port)?;
-        admin::query(&forward.address, request)
+        response::query(&forward.address, request)
     }
 }
 
@@ -285,7 +296,7 @@ pub(crate) struct Pod {
 }
 
 impl Pod {
-    fn query_result(&self, result: Result<Value, Error>) -> QueryResult {
+    fn query_result<T>(&self, result: Result<T, Error>) -> QueryResult<T> {
         QueryResult {
             target: format!("{} ({})", self.node, self.name),
             result,
@@ -300,28 +311,22 @@ fn selector_path(namespace: &str, (key, value): (&str, &str)) -> String {
     format!("/api/v1/namespaces/{namespace}/pods?labelSelector={key}%3D{value}")
 }
 
-pub(super) fn runs_ingress_gateway(pod: &Value) -> bool {
-    let containers = items(&pod["spec"], "containers");
-    let mut variables = containers
-        .into_iter()
-        .flat_map(|container| items(container, "env"));
-    variables.any(|variable| variable["name"] == "PROXY_MODE" && variable["value"] == "gateway")
+pub(super) fn runs_ingress_gateway(pod: &kubernetes::Pod) -> bool {
+    let mut containers = pod.spec.containers.iter();
+    containers.any(|container| container.variable("PROXY_MODE") == Some("gateway"))
 }
 
-/// Parses a pod list, optionally filtered by node, and sorts it by node.
-fn pods(list: &Value, node: Option<&str>) -> Vec<Pod> {
-    let pods = items(list, "items");
-    let found = pods.into_iter().map(|pod| Pod {
-        node: text(&pod["spec"]["nodeName"]),
-        namespace: text(&pod["metadata"]["namespace"]),
-        name: text(&pod["metadata"]["name"]),
-        phase: text(&pod["status"]["phase"]),
-        image: text(&pod["spec"]["containers"][0]["image"]),
-        is_terminating: !pod["metadata"]["deletionTimestamp"].is_null(),
-        is_ready: items(&pod["status"], "conditions")
-            .iter()
-            .any(|condition| condition["type"] == "Ready" && condition["status"] == "True"),
-        is_bare: pod["metadata"]["ownerReferences"][0].is_null(),
+/// Summarizes the pods, optionally filtered by node, and sorts them by node.
+fn pods(list: &[kubernetes::Pod], node: Option<&str>) -> Vec<Pod> {
+    let found = list.iter().map(|pod| Pod {
+        node: pod.spec.node_name.clone(),
+        namespace: pod.metadata.namespace.clone(),
+        name: pod.metadata.name.clone(),
+        phase: pod.status.phase.clone(),
+        image: (pod.spec.containers.first()).map_or_else(String::new, |main| main.image.clone()),
+        is_terminating: pod.metadata.deletion_timestamp.is_some(),
+        is_ready: pod.is_ready(),
+        is_bare: pod.metadata.owner_references.is_empty(),
     });
     let mut pods: Vec<Pod> = found
         .filter(|pod| node.is_none_or(|node| pod.node == node))
@@ -363,7 +368,7 @@ mod tests {
                 "metadata": {"name": name}, "spec": {"nodeName": node}, "status": {"phase": "Running"},
             })
         };
-        let list = json!({"items": [pod("b", "z-1"), pod("a", "z-2"), pod("b", "z-0")]});
+        let list = [pod("b", "z-1"), pod("a", "z-2"), pod("b", "z-0")].map(crate::json::typed);
         let names = |node| -> Vec<String> {
             let pods = pods(&list, node).into_iter();
             pods.map(|pod| pod.name).collect()
@@ -380,7 +385,7 @@ mod tests {
             target: number.to_string(),
             result: Ok(json!(number)),
         });
-        let numbers: Vec<Value> = results
+        let numbers: Vec<_> = results
             .into_iter()
             .map(|entry| entry.result.unwrap())
             .collect();

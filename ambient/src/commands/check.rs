@@ -11,20 +11,15 @@ mod nodes;
 
 use std::fmt::Write as _;
 
+pub(crate) use admin_api::preflight::Level;
+use admin_api::ztunnel::Failure;
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 
 pub(crate) use self::command::{findings, render, run};
 use crate::client::admin;
+use crate::client::response::ConfigDump;
 use crate::commands::ps::rfc3339;
-use crate::json::{items, text};
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Level {
-    Ok,
-    Warning,
-    Failure,
-}
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Finding {
@@ -52,7 +47,7 @@ pub(crate) fn is_healthy(findings: &[Finding]) -> bool {
 /// Checks a ztunnel's config dump, or reports that it could not be fetched.
 pub(crate) fn check_ztunnel(
     ztunnel: &str,
-    dump: Result<Value, admin::Error>,
+    dump: Result<ConfigDump, admin::Error>,
     now: OffsetDateTime,
 ) -> Vec<Finding> {
     let finding = |level, message: String| Finding {
@@ -60,7 +55,7 @@ pub(crate) fn check_ztunnel(
         level,
         message,
     };
-    let dump = match dump {
+    let ConfigDump { state, mesh } = match dump {
         Ok(dump) => dump,
         Err(error) => {
             return vec![finding(
@@ -69,11 +64,10 @@ pub(crate) fn check_ztunnel(
             )];
         }
     };
-    let version = text(&dump["version"]["version"]);
+    let version = &state.version.version;
     let mut findings = vec![finding(Level::Ok, format!("responds, version {version}"))];
 
-    let count = items(&dump, "workloads").len();
-    findings.push(match count {
+    findings.push(match mesh.workloads.len() {
         0 => finding(
             Level::Failure,
             "has no workloads: nothing was received from the control plane; check its log for xds errors"
@@ -82,19 +76,17 @@ pub(crate) fn check_ztunnel(
         count => finding(Level::Ok, format!("has {count} workloads")),
     });
 
-    let pods = items(&dump, "workloadState");
+    let pods = &state.workload_state;
     let mut bad_pods = 0;
-    for pod in &pods {
-        let name = format!(
-            "{}/{}",
-            text(&pod["info"]["namespace"]),
-            text(&pod["info"]["name"])
-        );
-        if let Some(reason) = pod.get("unbound") {
+    for pod in pods.values() {
+        if let Some(reason) = &pod.binding_error {
             bad_pods += 1;
             findings.push(finding(
                 Level::Failure,
-                format!("pod {name} is rejected: {}", text(reason)),
+                format!(
+                    "pod {}/{} is rejected: {reason}",
+                    pod.info.namespace, pod.info.name
+                ),
             ));
         }
     }
@@ -103,13 +95,14 @@ pub(crate) fn check_ztunnel(
     }
 
     let now = rfc3339(now);
-    let certificates = items(&dump, "certificates");
+    let certificates = &state.certificates;
     let mut bad_certificates = 0;
-    for certificate in &certificates {
-        let (identity, state) = (text(&certificate["identity"]), text(&certificate["state"]));
-        let expires = text(&certificate["certChain"][0]["expirationTime"]);
-        let (level, message) = match &*state {
-            "Available" if now < expires => continue,
+    for certificate in certificates {
+        let identity = &certificate.identity;
+        let leaf = certificate.cert_chain.first();
+        let expires = leaf.map_or("", |leaf| &leaf.expiration_time);
+        let (level, message) = match &*certificate.state {
+            "Available" if *now < *expires => continue,
             "Available" => (Level::Failure, format!("expired at {expires}")),
             state if state.starts_with("Available") => (Level::Warning, state.to_owned()),
             state => (Level::Failure, state.to_owned()),
@@ -127,26 +120,25 @@ pub(crate) fn check_ztunnel(
         ));
     }
 
-    for endpoint in items(&dump, "ejectedEndpoints") {
+    for endpoint in &state.ejected_endpoints {
         findings.push(finding(
             Level::Warning,
-            format!("ejected an endpoint after connect failures: {endpoint}"),
+            format!(
+                "ejected an endpoint after connect failures: {}",
+                json!(endpoint)
+            ),
         ));
     }
-    let failures = items(&dump, "refusals");
-    if let Some(last) = failures
-        .iter()
-        .max_by_key(|entry| entry["unixMilliseconds"].as_u64())
-    {
-        let (from, to, reason) = (
-            text(&last["src"]),
-            text(&last["dst"]),
-            text(&last["reason"]),
-        );
+
+    let failures = &state.recent_failures;
+    if let Some(last) = failures.iter().max_by_key(|entry| entry.unix_milliseconds) {
+        let Failure {
+            src, dst, reason, ..
+        } = last;
         let count = failures.len();
         findings.push(finding(
             Level::Warning,
-            format!("{count} connections failed recently, the last from {from} to {to}: {reason}"),
+            format!("{count} connections failed recently, the last from {src} to {dst}: {reason}"),
         ));
     }
     findings
@@ -189,18 +181,19 @@ mod tests {
     use time::macros::datetime;
 
     use super::*;
+    use crate::client::response::Response;
     use crate::client::ztunnels::QueryResult;
 
     const NOW: OffsetDateTime = datetime!(2026-01-01 00:00 UTC);
 
-    pub(super) fn response(body: Value) -> QueryResult {
+    pub(super) fn response<T: Response>(body: Value) -> QueryResult<T> {
         QueryResult {
             target: "a".to_owned(),
-            result: Ok(body),
+            result: Ok(T::from_json(&body).unwrap()),
         }
     }
 
-    pub(super) fn no_response() -> QueryResult {
+    pub(super) fn no_response<T>() -> QueryResult<T> {
         QueryResult {
             target: "a".to_owned(),
             result: Err(admin::Error {
@@ -228,7 +221,7 @@ mod tests {
         let mut dump = dump();
         let (parent, key) = pointer.rsplit_once('/').unwrap();
         dump.pointer_mut(parent).unwrap()[key] = value;
-        let findings = check_ztunnel("a:1", Ok(dump), NOW);
+        let findings = check_ztunnel("a:1", response(dump).result, NOW);
         let found = findings
             .iter()
             .find(|finding| finding.message.contains(message));
@@ -239,7 +232,7 @@ mod tests {
 
     #[test]
     fn each_problem_in_a_dump_is_reported() {
-        let good = check_ztunnel("a:1", Ok(dump()), NOW);
+        let good = check_ztunnel("a:1", response(dump()).result, NOW);
         assert!(
             good.iter().all(|finding| finding.level == Level::Ok),
             "{good:?}"
@@ -273,7 +266,7 @@ mod tests {
         );
         let failures = json!([
             {"unixMilliseconds": 2, "src": "1.1.1.1:1", "dst": "2.2.2.2:2", "reason": "denied"},
-            {"unixMilliseconds": 1, "reason": "older"},
+            {"unixMilliseconds": 1, "src": "3.3.3.3:3", "dst": "4.4.4.4:4", "reason": "older"},
         ]);
         check(
             "/refusals",

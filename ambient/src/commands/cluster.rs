@@ -15,15 +15,17 @@ mod trust;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use admin_api::istiod::clusters::ClusterStatus;
 use clap::{Args, Subcommand};
-use serde_json::Value;
 
 use self::findings::Report;
-use crate::client::admin::{self, AdminRequest, Error};
+use crate::client::admin::{AdminRequest, Error};
 use crate::client::concurrently;
 use crate::client::kubectl::{self, Cluster};
+use crate::client::response::{self, Response};
 use crate::client::ztunnels::Ztunnels;
-use crate::commands::check::{self, Finding};
+use crate::commands::check::{self, Finding, Level};
+use crate::json::Verbatim;
 use crate::output::{CommandResult, Output, note, pretty_json};
 
 const CLUSTERZ: &str = "/debug/clusterz";
@@ -128,21 +130,18 @@ enum ControlPlane {
 }
 
 impl ControlPlane {
-    fn page(&self, path: &str) -> Result<Value, Error> {
+    fn page<T: Response>(&self, path: &str) -> Result<T, Error> {
         match self {
-            Self::Address(address) => admin::query(address, AdminRequest::Get(path)),
+            Self::Address(address) => response::query(address, AdminRequest::Get(path)),
             Self::Pods(mesh) => mesh.query_istiod(AdminRequest::Get(path)),
         }
     }
 
     /// The entries of `/debug/clusterz`. There is at least one, and the first is the control plane's own cluster.
-    fn clusters(&self) -> Result<Vec<Value>, Error> {
-        match self.page(CLUSTERZ)? {
-            Value::Array(clusters)
-                if clusters.first().is_some_and(|own| own["secretName"] == "") =>
-            {
-                Ok(clusters)
-            }
+    fn clusters(&self) -> Result<Verbatim<Vec<ClusterStatus>>, Error> {
+        let clusters: Verbatim<Vec<ClusterStatus>> = self.page(CLUSTERZ)?;
+        match clusters.first() {
+            Some(own) if own.secret_name.is_empty() => Ok(clusters),
             _ => Err(Error {
                 target: CLUSTERZ.to_owned(),
                 cause: "the response does not start with the control plane's own cluster"
@@ -153,7 +152,7 @@ impl ControlPlane {
 
     fn report(&self) -> Result<Report, Error> {
         Ok(Report {
-            clusters: self.clusters()?,
+            clusters: self.clusters()?.value,
             probe: self.page(PROBE)?,
         })
     }
@@ -165,12 +164,12 @@ pub(crate) fn run(action: &Action) -> CommandResult {
         Action::Unlink(args) => link::unlink(args),
         Action::List { istiod, local } => {
             let clusters = istiod.control_plane(local).clusters()?;
-            if clusters[0]["multiCluster"] == false {
+            if clusters[0].multi_cluster == Some(false) {
                 note(DISABLED);
             }
             let text = match local.output {
                 Output::Table => list::table(&clusters),
-                Output::Json => pretty_json(&clusters.into()),
+                Output::Json => pretty_json(&clusters.json),
             };
             Ok((text, ExitCode::SUCCESS))
         }
@@ -207,8 +206,15 @@ fn run_check(args: &CheckArgs) -> CommandResult {
 /// For `ambient check`: the state of each link, without probes. Nothing if multi-cluster is off.
 pub(crate) fn summary(mesh: &Ztunnels) -> Vec<Finding> {
     // The other checks report a control plane that does not respond, and an older one has no such page.
-    match mesh.query_istiod(AdminRequest::Get(CLUSTERZ)) {
-        Ok(Value::Array(clusters)) => findings::summary(&clusters),
-        _ => Vec::new(),
+    match mesh.query_istiod::<Vec<_>>(AdminRequest::Get(CLUSTERZ)) {
+        Ok(clusters) => findings::summary(&clusters),
+        Err(error) if response::is_unreadable(&error) => {
+            vec![Finding::new(
+                "remote clusters",
+                Level::Warning,
+                error.to_string(),
+            )]
+        }
+        Err(_) => Vec::new(),
     }
 }

@@ -6,15 +6,17 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use admin_api::dry_run::{Change, Report, Translation, WaypointResult, ZtunnelResult};
 use clap::Args;
 use cluster::{Document, Documents};
 use serde_json::{Value, json};
 
 use crate::client::admin;
 use crate::client::admin::AdminRequest;
-use crate::client::ztunnels::Ztunnels;
+use crate::client::response::{self, Response};
+use crate::client::ztunnels::{QueryResult, Ztunnels};
 use crate::commands::finding::Finding;
-use crate::json::{items, text};
+use crate::json::{Verbatim, extended};
 use crate::output::{Output, note, pretty_json};
 use crate::table::render;
 
@@ -38,13 +40,13 @@ pub(crate) struct DryRunArgs {
 
 impl DryRunArgs {
     /// Queries the control plane at `--istiod`, or else the cluster's.
-    pub(crate) fn query_istiod(
+    pub(crate) fn query_istiod<T: Response>(
         &self,
         ztunnels: &Ztunnels,
         request: AdminRequest<'_>,
-    ) -> Result<Value, admin::Error> {
+    ) -> Result<T, admin::Error> {
         match &self.istiod {
-            Some(address) => admin::query(address, request),
+            Some(address) => response::query(address, request),
             None => ztunnels.query_istiod(request),
         }
     }
@@ -69,15 +71,15 @@ pub(crate) fn run(
     let results = policies
         .iter()
         .map(|policy| dry_run(policy, args, ztunnels));
-    let results: Vec<Value> = results.collect::<Result<_, _>>()?;
-    let code = match results.iter().any(all_failed) {
+    let results: Vec<DryRun> = results.collect::<Result<_, _>>()?;
+    let code = match results.iter().any(DryRun::has_failed) {
         true => ExitCode::from(2),
         false => ExitCode::SUCCESS,
     };
     let text = match (output, results.as_slice()) {
-        (Output::Table, all) => all.iter().map(table).collect::<Vec<_>>().join("\n"),
-        (Output::Json, [result]) => pretty_json(result),
-        (Output::Json, several) => pretty_json(&several.into()),
+        (Output::Table, all) => all.iter().map(DryRun::table).collect::<Vec<_>>().join("\n"),
+        (Output::Json, [result]) => pretty_json(&result.json()),
+        (Output::Json, several) => pretty_json(&several.iter().map(DryRun::json).collect()),
     };
     Ok((text, code))
 }
@@ -104,152 +106,257 @@ fn policies(documents: Documents) -> Result<Vec<Document>, String> {
     }
 }
 
-/// Whether proxies were queried and every query failed.
-fn all_failed(result: &Value) -> bool {
-    let responses = items(result, "answers");
-    !responses.is_empty() && responses.iter().all(|entry| entry.get("error").is_some())
-}
-
 /// Queries the control plane, then all proxies that would enforce the policy.
 fn dry_run(
     policy: &Document,
     args: &DryRunArgs,
     ztunnels: &Ztunnels,
-) -> Result<Value, admin::Error> {
+) -> Result<DryRun, admin::Error> {
     let manifest = policy.value.to_string();
-    let mut report = args.query_istiod(ztunnels, AdminRequest::Post("/debug/policy", &manifest))?;
-    let mut responses = Vec::new();
-    let mut record = |proxy: String, result: Result<Value, admin::Error>| {
-        responses.push(match result {
-            Ok(response) => json!({"proxy": proxy, "answer": response}),
-            Err(error) => json!({"proxy": proxy, "error": error.to_string()}),
-        });
-    };
-    if let Some(body) = report.get("ztunnel").filter(|body| !body.is_null()) {
-        let body = body.to_string();
+    let translation: Verbatim<Translation<Value, Value>> =
+        args.query_istiod(ztunnels, AdminRequest::Post("/debug/policy", &manifest))?;
+
+    let mut answers = Vec::new();
+    if let Some(body) = translation.ztunnel.as_ref().map(Value::to_string) {
         for reply in ztunnels.query(AdminRequest::Post("/debug/dry-run", &body))? {
-            record(format!("ztunnel {}", reply.target), reply.result);
+            answers.push(Answer::new::<ZtunnelResult>(reply, &translation.policy));
         }
     }
-    if let Some(body) = report.get("waypoint").filter(|body| !body.is_null()) {
-        let body = body.to_string();
+    if let Some(body) = translation.waypoint.as_ref().map(Value::to_string) {
+        let request = AdminRequest::Post("/debug/dry-run", &body);
         for waypoint in &args.waypoint {
-            for reply in
-                ztunnels.query_waypoint(waypoint, AdminRequest::Post("/debug/dry-run", &body))?
-            {
-                record(format!("waypoint {}", reply.target), reply.result);
+            for reply in ztunnels.query_waypoint(waypoint, request)? {
+                answers.push(Answer::new::<WaypointResult>(reply, &translation.policy));
             }
         }
     }
-    report["answers"] = responses.into();
-    Ok(report)
+    Ok(DryRun {
+        translation,
+        answers,
+    })
 }
 
-/// Formats the totals, then the decisions that would change, most frequent first.
-fn table(report: &Value) -> String {
-    let mut lines = String::new();
-    let policy = text(&report["policy"]);
-    for problem in items(report, "problems") {
-        let _written = writeln!(lines, "problem  {}", text(problem));
+/// The dry run of one policy.
+struct DryRun {
+    translation: Verbatim<Translation<Value, Value>>,
+    answers: Vec<Answer>,
+}
+
+impl DryRun {
+    /// Whether proxies were queried and every query failed.
+    fn has_failed(&self) -> bool {
+        !self.answers.is_empty() && self.answers.iter().all(|answer| answer.has_failed)
     }
-    let responses = items(report, "answers");
-    if responses.is_empty() {
-        let enforcer = match report["waypoint"].is_null() {
-            false => "by waypoints; specify one with --waypoint",
-            true => "by no proxy",
+
+    fn json(&self) -> Value {
+        let answers = Vec::from_iter(self.answers.iter().map(|answer| &answer.json));
+        extended(self.translation.json.clone(), json!({"answers": answers}))
+    }
+
+    fn table(&self) -> String {
+        let mut lines = String::new();
+        for problem in &self.translation.problems {
+            let _written = writeln!(lines, "problem  {problem}");
+        }
+        lines.extend(self.answers.iter().map(|answer| &*answer.text));
+
+        if self.answers.is_empty() {
+            let policy = &self.translation.policy;
+            let enforcer = match self.translation.waypoint {
+                Some(_) => "by waypoints; specify one with --waypoint",
+                None => "by no proxy",
+            };
+            let _written = writeln!(
+                lines,
+                "{policy} is enforced {enforcer}: no proxy was queried"
+            );
+        }
+        lines
+    }
+}
+
+/// What one proxy reports about a policy, in both output formats.
+struct Answer {
+    has_failed: bool,
+    text: String,
+    json: Value,
+}
+
+impl Answer {
+    fn new<R: Into<Summary>>(reply: QueryResult<Verbatim<Report<R>>>, policy: &str) -> Self
+    where
+        Report<R>: Response,
+    {
+        let proxy = format!("{} {}", Report::<R>::PROGRAM, reply.target);
+        let Verbatim {
+            value: mut report,
+            json,
+        } = match reply.result {
+            Ok(report) => report,
+            Err(error) => {
+                return Self {
+                    has_failed: true,
+                    text: format!("{proxy} can't be queried: {error}\n"),
+                    json: json!({"proxy": proxy, "error": error.to_string()}),
+                };
+            }
         };
-        let _written = writeln!(
-            lines,
-            "{policy} is enforced {enforcer}: no proxy was queried"
-        );
-        return lines;
-    }
-    for entry in responses {
-        let (proxy, response) = (text(&entry["proxy"]), &entry["answer"]);
-        if let Some(error) = entry.get("error") {
-            let _written = writeln!(lines, "{proxy} can't be queried: {}", text(error));
-            continue;
-        }
-        let summary = &response["policies"][&policy];
-        let minutes = text(&response["minutes"]);
-        if summary.is_null() {
-            let _written = writeln!(lines, "{proxy}: {policy} applies to nothing that it serves");
-            continue;
-        }
-        if let Some(note) = summary.get("note") {
-            let _written = writeln!(lines, "{proxy}: {}", text(note));
-            continue;
-        }
-        let number = |key: &str| summary[key].as_u64().unwrap_or_default();
-        let total = number("connections") + number("accesses");
-        let _written = writeln!(
-            lines,
-            "{proxy}: of {total} in the last {minutes} minutes {policy} would have denied {}{} and allowed {}; {} more are not in the history",
-            number("wouldDeny"),
-            match number("mightDeny") {
-                0 => String::new(),
-                might => format!(", perhaps {might} more,"),
-            },
-            number("wouldAllow"),
-            number("forgotten") + number("missed"),
-        );
-        let changes = items(summary, "changes");
-        if changes.is_empty() {
-            continue;
-        }
-        let rows: Vec<Vec<String>> = changes
-            .iter()
-            .take(MAX_ROWS)
-            .map(|change| row(change))
-            .collect();
-        lines += &render(
-            &["COUNT", "CHANGE", "SOURCE", "TO", "REQUEST", "WHY"],
-            &rows,
-        );
-        if let Some(more @ 1..) = changes.len().checked_sub(MAX_ROWS) {
-            let _written = writeln!(lines, "and {more} more kinds");
+
+        let text = match report.policies.remove(policy) {
+            Some(result) => result.into().text(policy, report.minutes),
+            None => format!("{policy} applies to nothing that it serves\n"),
+        };
+        Self {
+            has_failed: false,
+            text: format!("{proxy}: {text}"),
+            json: json!({"proxy": proxy, "answer": json}),
         }
     }
-    lines
 }
 
-fn row(change: &Value) -> Vec<String> {
-    let source = match change.get("caller").unwrap_or(&change["source"]) {
-        Value::Null => format!("plaintext {}", text(&change["sourceIp"])),
-        source => text(source),
+/// A policy's result at either kind of proxy.
+struct Summary {
+    evaluated: u64,
+    not_recorded: u64,
+    would_deny: u64,
+    might_deny: u64,
+    would_allow: u64,
+    /// The decisions that would change, most frequent first.
+    rows: Vec<Vec<String>>,
+    /// Why the policy was not evaluated.
+    note: Option<String>,
+}
+
+impl Summary {
+    fn text(self, policy: &str, minutes: u64) -> String {
+        if let Some(note) = self.note {
+            return format!("{note}\n");
+        }
+        let Self {
+            evaluated,
+            not_recorded,
+            would_deny,
+            would_allow,
+            mut rows,
+            ..
+        } = self;
+        let perhaps = match self.might_deny {
+            0 => String::new(),
+            might => format!(", perhaps {might} more,"),
+        };
+        let mut text = format!(
+            "of {evaluated} in the last {minutes} minutes {policy} would have denied {would_deny}{perhaps} \
+             and allowed {would_allow}; {not_recorded} more are not in the history\n"
+        );
+
+        let omitted = rows.len().saturating_sub(MAX_ROWS);
+        rows.truncate(MAX_ROWS);
+        if !rows.is_empty() {
+            text += &render(
+                &["COUNT", "CHANGE", "SOURCE", "TO", "REQUEST", "WHY"],
+                &rows,
+            );
+        }
+        if omitted > 0 {
+            let _written = writeln!(text, "and {omitted} more kinds");
+        }
+        text
+    }
+}
+
+impl From<ZtunnelResult> for Summary {
+    fn from(result: ZtunnelResult) -> Self {
+        let rows = result.changes.into_iter().map(|group| {
+            let source = group.caller.or(group.source);
+            vec![
+                group.count.to_string(),
+                label(group.change),
+                source.unwrap_or_else(|| format!("plaintext {}", group.source_ip)),
+                format!("{}:{}", group.pod, group.port),
+                String::new(),
+                group.reason,
+            ]
+        });
+        Self {
+            evaluated: result.connections,
+            not_recorded: result.evicted,
+            would_deny: result.would_deny,
+            might_deny: 0,
+            would_allow: result.would_allow,
+            rows: rows.collect(),
+            note: None,
+        }
+    }
+}
+
+impl From<WaypointResult> for Summary {
+    fn from(result: WaypointResult) -> Self {
+        let rows = result.changes.into_iter().map(|access| {
+            let request = [access.method, access.path].map(Option::unwrap_or_default);
+            vec![
+                access.count.to_string(),
+                label(access.change),
+                access.source,
+                format!("{}:{}", access.service, access.port),
+                request.join(" ").trim().to_owned(),
+                access.reason,
+            ]
+        });
+        Self {
+            evaluated: result.accesses,
+            not_recorded: result.evicted + result.missed,
+            would_deny: result.would_deny,
+            might_deny: result.might_deny,
+            would_allow: result.would_allow,
+            rows: rows.collect(),
+            note: result.note,
+        }
+    }
+}
+
+fn label(change: Change) -> String {
+    let label = match change {
+        Change::WouldDeny => "deny",
+        Change::MightDeny => "deny?",
+        Change::WouldAllow => "allow",
+        Change::None => "",
     };
-    let server = change.get("pod").unwrap_or(&change["service"]);
-    let label = match text(&change["change"]).as_str() {
-        "wouldDeny" => "deny",
-        "mightDeny" => "deny?",
-        "wouldAllow" => "allow",
-        _ => "",
-    };
-    let request = [&change["method"], &change["path"]].map(text).join(" ");
-    vec![
-        text(&change["count"]),
-        label.to_owned(),
-        source,
-        format!("{}:{}", text(server), text(&change["port"])),
-        request.trim().to_owned(),
-        text(&change["why"]),
-    ]
+    label.to_owned()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::json::typed;
 
-    fn report(response: Value) -> Value {
-        json!({
-            "policy": "shop/p", "problems": ["spec.x: odd"], "ztunnel": {}, "waypoint": null,
-            "answers": [{"proxy": "ztunnel a:1", "answer": {"minutes": 10, "policies": {"shop/p": response}}}],
-        })
+    fn answer<R: Into<Summary>>(result: Value) -> Answer
+    where
+        Report<R>: Response,
+    {
+        let policies = if result.is_null() {
+            json!({})
+        } else {
+            json!({"shop/p": result})
+        };
+        let report = Verbatim::from_json(&json!({"minutes": 10, "policies": policies}));
+        let reply = QueryResult {
+            target: "a:1".to_owned(),
+            result: Ok(report.unwrap()),
+        };
+        Answer::new::<R>(reply, "shop/p")
+    }
+
+    fn report(answers: Vec<Answer>) -> DryRun {
+        let translation = json!({"policy": "shop/p", "problems": ["spec.x: odd"], "waypoint": {}});
+        DryRun {
+            translation: typed(translation),
+            answers,
+        }
     }
 
     #[test]
     fn changed_decisions_are_totalled_and_listed() {
-        let lines = table(&report(json!({
+        let ztunnel = answer::<ZtunnelResult>(json!({
             "pods": 1, "connections": 7, "wouldDeny": 5, "wouldAllow": 0, "forgotten": 2,
             "changes": [
                 {"source": "spiffe://c/ns/a/sa/b", "sourceIp": "10.0.0.1", "pod": "shop/db", "port": 80, "count": 4,
@@ -257,9 +364,9 @@ mod tests {
                 {"source": null, "sourceIp": "10.0.0.2", "pod": "shop/db", "port": 80, "count": 1,
                  "change": "wouldDeny", "why": "denied"},
             ],
-        })));
+        }));
         assert_eq!(
-            lines,
+ report(vec![ztunnel]).table(),
             "problem  spec.x: odd
 ztunnel a:1: of 7 in the last 10 minutes shop/p would have denied 5 and allowed 0; 2 more are not in the history
 COUNT  CHANGE  SOURCE                TO          REQUEST  WHY
@@ -268,11 +375,11 @@ COUNT  CHANGE  SOURCE                TO          REQUEST  WHY
 "
         );
         let request = json!({
-            "source": "s", "service": "shop/db", "port": 80, "count": 3, "method": "GET", "path": "/a",
+            "source": "s", "sourceIp": "10.0.0.1", "service": "shop/db", "port": 80, "count": 3, "method": "GET", "path": "/a",
             "change": "mightDeny", "why": "denied",
         });
         assert_eq!(
-            row(&request),
+            Summary::from(typed::<WaypointResult>(json!({"changes": [request]}))).rows[0],
             ["3", "deny?", "s", "shop/db:80", "GET /a", "denied"]
         );
     }
@@ -305,19 +412,28 @@ COUNT  CHANGE  SOURCE                TO          REQUEST  WHY
 
     #[test]
     fn a_dry_run_fails_only_if_no_proxy_responded() {
-        let (failed, succeeded) = (json!({"error": "refused"}), json!({"answer": {}}));
-        assert!(all_failed(&json!({"answers": [failed]})));
-        assert!(!all_failed(&json!({"answers": [failed, succeeded]})));
+        let failed = || {
+            let error = admin::Error {
+                target: "a:1".to_owned(),
+                cause: "refused".to_owned(),
+            };
+            let reply = QueryResult {
+                target: "a:1".to_owned(),
+                result: Err(error),
+            };
+            Answer::new::<ZtunnelResult>(reply, "shop/p")
+        };
+        assert!(report(vec![failed()]).has_failed());
+        assert!(!report(vec![failed(), answer::<ZtunnelResult>(json!({}))]).has_failed());
     }
 
     #[test]
     fn unqueried_and_unaffected_proxies_are_reported() {
-        let none = json!({"policy": "shop/p", "ztunnel": null, "waypoint": {}, "answers": []});
-        assert!(table(&none).contains("by waypoints; specify one with --waypoint"));
-        let mut other = report(Value::Null);
-        other["answers"][0]["answer"]["policies"] = json!({});
-        assert!(table(&other).contains("applies to nothing that it serves"));
-        let note = report(json!({"note": "only some are tried out"}));
-        assert!(table(&note).contains("ztunnel a:1: only some are tried out"));
+        let none = report(Vec::new()).table();
+        assert!(none.contains("by waypoints; specify one with --waypoint"));
+        let other = answer::<ZtunnelResult>(Value::Null);
+        assert!(other.text.contains("applies to nothing that it serves"));
+        let note = answer::<WaypointResult>(json!({"note": "only some are tried out"}));
+        assert_eq!(note.text, "waypoint a:1: only some are tried out\n");
     }
 }

@@ -4,14 +4,14 @@
 mod command;
 mod findings;
 
-use std::fmt::Write as _;
+use std::fmt::{self, Write as _};
 
+use admin_api::waypoint;
+use admin_api::ztunnel::{Explanation, HopTarget, WorkloadSummary};
 use clap::Args;
-use serde_json::Value;
 
 pub(crate) use self::command::{evaluate, run};
 use crate::client::admin;
-use crate::json::{items, text};
 
 /// An HTTP request to evaluate at a waypoint.
 #[derive(Debug, Args)]
@@ -30,22 +30,19 @@ pub(crate) struct RequestArgs {
 impl RequestArgs {
     /// The `/debug/explain` path for the waypoint, if the connection goes to a service through one. `Host` defaults to
     /// the destination as given on the command line.
-    pub(crate) fn query_path(&self, response: &Value, destination: &str) -> Option<String> {
-        let hops = items(response, "hops");
-        let hop = hops.iter().find(|hop| hop["to"] == "waypoint")?;
-        let service = response.get("service").map(text)?;
-        let address = text(&response["destination"]);
-        let port = address.rsplit_once(':')?.1.to_owned();
+    pub(crate) fn query_path(&self, response: &Explanation, destination: &str) -> Option<String> {
+        let hop = response.hop_to_waypoint()?;
+        let service = response.service.as_ref()?;
+        let (_, port) = response.destination.rsplit_once(':')?;
         let mut path = format!(
             "/debug/explain?service={}&port={port}&source={}&method={}&path={}",
-            percent_encode(&service),
-            percent_encode(&text(&hop["clientIdentity"])),
+            percent_encode(service),
+            percent_encode(hop.client_identity.as_deref().unwrap_or_default()),
             percent_encode(&self.method),
             percent_encode(&self.path),
         );
-        // Older ztunnels do not report it.
-        if let Some(ip) = response["sourceIp"].as_str() {
-            let _written = write!(path, "&ip={}", percent_encode(ip));
+        if let Some(ip) = response.source_ip {
+            let _written = write!(path, "&ip={}", percent_encode(&ip.to_string()));
         }
         let is_host = |header: &String| {
             let name = header.split(':').next().unwrap_or_default();
@@ -60,7 +57,7 @@ impl RequestArgs {
     }
 
     /// Formats the waypoint's verdict, to be printed below the hops.
-    pub(crate) fn table(&self, waypoint: &str, verdict: &Value) -> String {
+    pub(crate) fn table(&self, waypoint: &str, verdict: &waypoint::Explanation) -> String {
         let mut lines = String::new();
         let mut line = |name: &str, value: String| {
             let _written = writeln!(lines, "{name:<12} {value}");
@@ -69,37 +66,36 @@ impl RequestArgs {
             "request",
             format!("{} {} at {waypoint}", self.method, self.path),
         );
-        for provider in items(verdict, "asks") {
-            line("  ext_authz", text(provider));
+        for provider in &verdict.authorizers {
+            line("  ext_authz", provider.clone());
         }
-        for (name, key) in [
-            ("  route", "route"),
-            ("  backend", "leadsTo"),
-            ("  dry run", "dryRun"),
+        for (name, value) in [
+            ("  route", &verdict.route),
+            ("  backend", &verdict.destination),
+            ("  dry run", &verdict.dry_run),
         ] {
-            if let Some(value) = verdict.get(key) {
-                line(name, with_plain_rule_numbers(&text(value)));
+            if let Some(value) = value {
+                line(name, with_plain_rule_numbers(value));
             }
         }
-        for note in items(verdict, "notes") {
-            line("  note", text(note));
+        for note in &verdict.notes {
+            line("  note", note.clone());
         }
-        line("  verdict", verdict_text(verdict));
+        line("  verdict", Verdict::of_request(verdict).to_string());
         lines
     }
 }
 
-/// Picks one of several ztunnels' responses, preferring the ztunnel on the client's node, which would proxy the
-/// connection.
-pub(crate) fn best_response(
-    responses: impl IntoIterator<Item = Result<Value, admin::Error>>,
-) -> Result<Value, admin::Error> {
-    let is_local = |response: &Value| response["source"]["here"] == true;
+/// Picks the first response that `is_preferred`, or else the first.
+pub(crate) fn best_response<T>(
+    responses: impl IntoIterator<Item = Result<T, admin::Error>>,
+    is_preferred: impl Fn(&T) -> bool,
+) -> Result<T, admin::Error> {
     let mut failed = None;
     let mut other = None;
     for response in responses {
         match response {
-            Ok(response) if is_local(&response) => return Ok(response),
+            Ok(response) if is_preferred(&response) => return Ok(response),
             Ok(response) => other = other.or(Some(response)),
             Err(error) => failed = failed.or(Some(error)),
         }
@@ -129,87 +125,109 @@ fn without_http_details(error: admin::Error) -> admin::Error {
     }
 }
 
-pub(crate) fn allowed(response: &Value) -> bool {
-    response["allowed"] == true
-}
-
 /// Formats the source, the destination and each hop with its verdict.
-pub(crate) fn table(response: &Value) -> String {
+pub(crate) fn table(response: &Explanation) -> String {
     let mut lines = String::new();
-    let mut line = |name: &str, value: String| {
+    let mut line = |name: &str, value: &str| {
         let _written = writeln!(lines, "{name:<12} {value}");
     };
-    line("source", peer(&response["source"]));
-    let service = response.get("service").map(text);
-    let to = text(&response["destination"]);
-    line(
-        "destination",
-        service.map_or(to.clone(), |service| format!("{service} at {to}")),
-    );
-    for (number, hop) in items(response, "hops").iter().enumerate() {
-        let server = match hop.get("server") {
-            Some(server) if hop["to"] == "endpoint" => format!("endpoint {}", peer(server)),
+    line("source", &peer(&response.source));
+    match &response.service {
+        Some(service) => line(
+            "destination",
+            &format!("{service} at {}", response.destination),
+        ),
+        None => line("destination", &response.destination),
+    }
+
+    for (number, hop) in (1..).zip(&response.hops) {
+        let server = match &hop.server {
+            Some(server) if hop.to == HopTarget::Endpoint => format!("endpoint {}", peer(server)),
             // Waypoints and gateways are part of the mesh, although their traffic is not captured.
-            Some(server) => format!("{} {}", text(&hop["to"]), name_and_node(server)),
-            None => text(&hop["to"]),
+            Some(server) => format!("{} {}", hop.to, name_and_node(server)),
+            None => hop.to.to_string(),
         };
         line(
-            &format!("hop {}", number + 1),
-            format!(
-                "{} to {server} at {}",
-                text(&hop["transport"]),
-                text(&hop["address"])
-            ),
+            &format!("hop {number}"),
+            &format!("{} to {server} at {}", hop.transport, hop.address),
         );
-        for (name, key) in [
-            ("  as", "clientIdentity"),
-            ("  for", "onBehalfOf"),
-            ("  authority", "authority"),
-            ("  cipher", "cipher"),
+
+        for (name, value) in [
+            ("  as", &hop.client_identity),
+            ("  for", &hop.on_behalf_of),
+            ("  authority", &hop.authority),
+            ("  cipher", &hop.cipher),
         ] {
-            if let Some(value) = hop.get(key) {
-                line(name, text(value));
+            if let Some(value) = value {
+                line(name, value);
             }
         }
-        for expected in items(hop, "expected") {
-            line("  expects", text(expected));
+        for expected in &hop.expected {
+            line("  expects", expected);
         }
-        let verdict = &hop["verdict"];
-        line("  verdict", verdict_text(verdict));
-        for policy in items(verdict, "policies") {
-            line("  evaluated", text(policy));
+
+        let verdict = Verdict {
+            allowed: hop.verdict.allowed,
+            reason: &hop.verdict.reason,
+        };
+        line("  verdict", &verdict.to_string());
+        for policy in &hop.verdict.policies {
+            line("  evaluated", policy);
         }
     }
-    for note in items(response, "notes") {
-        line("note", text(note));
+
+    for note in &response.notes {
+        line("note", note);
     }
     lines
 }
 
 /// The last line. A denial by a waypoint overrides the connection's verdict; `unchecked` names what was not evaluated.
-pub(crate) fn result(connection: &Value, requests: &[Value], unchecked: Option<&str>) -> String {
-    let verdict = match allowed(connection) {
-        true => requests
-            .iter()
-            .find(|request| !allowed(request))
-            .unwrap_or(connection),
-        false => connection,
+pub(crate) fn result(
+    connection: &Explanation,
+    requests: &[&waypoint::Explanation],
+    unchecked: Option<&str>,
+) -> String {
+    let verdict = match requests.iter().find(|request| !request.allowed) {
+        Some(denied) if connection.allowed => Verdict::of_request(denied),
+        _ => Verdict {
+            allowed: connection.allowed,
+            reason: &connection.reason,
+        },
     };
-    let unchecked = unchecked.filter(|_| allowed(verdict));
-    let unchecked = unchecked.map(|skipped| format!("; not checked: {skipped}"));
-    format!(
-        "result       {}{}\n",
-        verdict_text(verdict),
-        unchecked.unwrap_or_default()
-    )
+    match unchecked {
+        Some(skipped) if verdict.allowed => {
+            format!("result       {verdict}; not checked: {skipped}\n")
+        }
+        _ => format!("result       {verdict}\n"),
+    }
 }
 
-fn verdict_text(verdict: &Value) -> String {
-    let reason = with_plain_rule_numbers(&text(&verdict["why"]));
-    match allowed(verdict) {
-        true if reason.starts_with("allowed") => reason,
-        true => format!("allowed: {reason}"),
-        false => format!("NOT ALLOWED: {reason}"),
+/// The decision on a connection, a hop or a request.
+struct Verdict<'a> {
+    allowed: bool,
+    reason: &'a str,
+}
+
+impl<'a> Verdict<'a> {
+    fn of_request(request: &'a waypoint::Explanation) -> Self {
+        Self {
+            allowed: request.allowed,
+            reason: &request.reason,
+        }
+    }
+}
+
+impl fmt::Display for Verdict<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let reason = with_plain_rule_numbers(self.reason);
+        if !self.allowed {
+            write!(f, "NOT ALLOWED: {reason}")
+        } else if reason.starts_with("allowed") {
+            f.write_str(&reason)
+        } else {
+            write!(f, "allowed: {reason}")
+        }
     }
 }
 
@@ -224,21 +242,16 @@ fn with_plain_rule_numbers(reason: &str) -> String {
     plain
 }
 
-fn name_and_node(peer: &Value) -> String {
-    let mut line = text(&peer["workload"]);
-    let node = text(&peer["node"]);
-    if !node.is_empty() {
-        let _written = write!(line, " on {node}");
+fn name_and_node(peer: &WorkloadSummary) -> String {
+    match &*peer.node {
+        "" => peer.workload.clone(),
+        node => format!("{} on {node}", peer.workload),
     }
-    line
 }
 
-fn peer(peer: &Value) -> String {
-    let line = name_and_node(peer);
-    match peer["inMesh"] == true {
-        true => line + ", in the mesh",
-        false => line + ", not in the mesh",
-    }
+fn peer(peer: &WorkloadSummary) -> String {
+    let membership = if peer.in_mesh { "in" } else { "not in" };
+    format!("{}, {membership} the mesh", name_and_node(peer))
 }
 
 /// The `/debug/explain` path for a ztunnel.
@@ -292,9 +305,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::json::typed;
 
-    fn explanation(is_local: bool) -> Value {
-        json!({
+    fn explanation(is_local: bool) -> Explanation {
+        typed(json!({
             "source": {"workload": "shop/web", "node": "a", "inMesh": true, "here": is_local},
             "service": "shop/db.shop.svc.cluster.local",
             "destination": "10.96.0.2:5432",
@@ -305,7 +319,7 @@ mod tests {
                 "verdict": {"allowed": false, "why": "denied by policy shop/no rule[0]", "policies": ["shop/no"]},
             }],
             "allowed": false, "why": "denied by policy shop/no rule[0]",
-        })
+        }))
     }
 
     #[test]
@@ -317,7 +331,7 @@ mod tests {
         };
         let mut response = explanation(true);
         assert_eq!(request.query_path(&response, "db"), None);
-        response["hops"][0]["to"] = "waypoint".into();
+        response.hops[0].to = HopTarget::Waypoint;
         assert_eq!(
             request.query_path(&response, "db.shop:5432").as_deref(),
             Some(
@@ -325,7 +339,7 @@ mod tests {
                  &method=POST&path=/a%3Fb%3Dc%20d&header=host:%20db.shop:5432&header=x-canary:%20yes"
             )
         );
-        response["sourceIp"] = "10.0.0.1".into();
+        response.source_ip = "10.0.0.1".parse().ok();
         let path = request.query_path(&response, "db").unwrap();
         assert!(path.contains("&ip=10.0.0.1&"), "{path}");
         let verdict = json!({
@@ -333,7 +347,7 @@ mod tests {
             "notes": ["no ip was given"],
         });
         assert_eq!(
-            request.table("127.0.0.1:15000", &verdict),
+            request.table("127.0.0.1:15000", &typed(verdict)),
             "request      POST /a?b=c d at 127.0.0.1:15000
   ext_authz  opa by policy shop/ask rule 1
   note       no ip was given
@@ -364,11 +378,11 @@ result       NOT ALLOWED: denied by policy shop/no rule 0
         let verdict = |allowed, reason| json!({"allowed": allowed, "why": reason});
         let (open, denied) = (verdict(true, "open"), verdict(false, "denied"));
         assert_eq!(
-            result(&open, &[open.clone(), denied], None),
+            result(&typed(&open), &[&typed(&open), &typed(denied)], None),
             "result       NOT ALLOWED: denied\n"
         );
         assert_eq!(
-            result(&open, &[], Some("L7")),
+            result(&typed(open), &[], Some("L7")),
             "result       allowed: open; not checked: L7\n"
         );
     }
@@ -381,6 +395,8 @@ result       NOT ALLOWED: denied by policy shop/no rule 0
                 cause: "refused".to_owned(),
             })
         };
+        let best_response =
+            |responses| best_response(responses, |it: &Explanation| it.source.local);
         let chosen = best_response(vec![
             failed(),
             Ok(explanation(false)),
@@ -397,16 +413,19 @@ result       NOT ALLOWED: denied by policy shop/no rule 0
     #[test]
     fn a_waypoint_is_not_called_outside_the_mesh() {
         let mut response = explanation(true);
-        response["hops"][0]["to"] = "waypoint".into();
-        response["hops"][0]["server"] = json!({"workload": "shop/wp", "inMesh": false});
+        response.hops[0].to = HopTarget::Waypoint;
+        response.hops[0].server = typed(json!({"workload": "shop/wp", "inMesh": false}));
         let lines = table(&response);
         assert!(lines.contains("to waypoint shop/wp at "), "{lines}");
     }
 
     #[test]
     fn a_verdict_is_stated_once_and_rules_have_one_notation() {
-        let verdict = json!({"allowed": true, "why": "allowed by policy shop/a rule[12]"});
-        assert_eq!(verdict_text(&verdict), "allowed by policy shop/a rule 12");
+        let verdict = Verdict {
+            allowed: true,
+            reason: "allowed by policy shop/a rule[12]",
+        };
+        assert_eq!(verdict.to_string(), "allowed by policy shop/a rule 12");
         let route = with_plain_rule_numbers("HTTPRoute shop/r rule #0");
         assert_eq!(route, "HTTPRoute shop/r rule 0");
     }
@@ -417,7 +436,7 @@ result       NOT ALLOWED: denied by policy shop/no rule 0
             target: "http://a:1/debug/explain".to_owned(),
             cause: "HTTP/1.0 404 Not Found: destination \"x\": unknown".to_owned(),
         };
-        let error = best_response(vec![Err(error)]).unwrap_err();
+        let error = best_response::<()>(vec![Err(error)], |()| true).unwrap_err();
         assert_eq!(error.to_string(), "explain: destination \"x\": unknown");
     }
 

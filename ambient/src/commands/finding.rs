@@ -7,6 +7,8 @@ use std::process::ExitCode;
 use cluster::{Document, Documents, Problem};
 use serde_json::{Value, json};
 
+use crate::json::extended;
+
 /// `E` is the class by which a report groups its findings.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Finding<E = ()> {
@@ -56,6 +58,13 @@ impl<E> Finding<E> {
             "line": self.line,
             "message": self.message,
         })
+    }
+}
+
+impl<E: fmt::Debug> Finding<E> {
+    /// All fields, with the name of the effect's variant.
+    pub(crate) fn json_with_effect(&self) -> Value {
+        extended(self.json(), json!({"effect": format!("{:?}", self.effect)}))
     }
 }
 

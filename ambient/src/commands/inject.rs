@@ -18,6 +18,7 @@ use serde_json::Value;
 use crate::client::admin::Error;
 use crate::client::kubectl::{Cluster, name};
 use crate::commands::finding::object_name;
+use crate::kubernetes::Object;
 use crate::output::{self, CommandResult};
 
 #[derive(Debug, Args)]
@@ -83,14 +84,14 @@ fn error(target: impl ToString, cause: impl ToString) -> Error {
 /// `find` gets a ConfigMap of Linkerd's namespace, if it exists.
 fn injector(
     arguments: &Arguments,
-    find: impl Fn(&str) -> Result<Option<Value>, Error>,
+    find: impl Fn(&str) -> Result<Option<Object>, Error>,
 ) -> Result<Injector, Error> {
     let namespace = &arguments.linkerd_namespace;
     let from_cluster = |name: &str, key: &str| {
         let invalid = |cause: &str| error(object_name("ConfigMap", namespace, name), cause);
         match find(name)? {
             Some(map) => {
-                let text = map["data"][key].as_str().map(str::to_owned);
+                let text = map.data.get(key).cloned();
                 text.ok_or_else(|| invalid(&format!("has no key {key}")))
             }
             // Linkerd's default values apply.
@@ -315,7 +316,7 @@ mod tests {
         let CommandLine { arguments } = clap::Parser::parse_from(["", "--manual", "-"]);
         let anchors = json!({"data": {TRUST_ROOTS_KEY: "-----BEGIN CERTIFICATE-----"}});
         let only_anchors =
-            |name: &str| Ok((name == TRUST_ROOTS_CONFIG_MAP).then(|| anchors.clone()));
+            |name: &str| Ok((name == TRUST_ROOTS_CONFIG_MAP).then(|| crate::json::typed(&anchors)));
         assert!(injector(&arguments, only_anchors).is_ok());
 
         let missing = injector(&arguments, |_| Ok(None)).err().unwrap();

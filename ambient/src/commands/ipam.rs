@@ -69,14 +69,16 @@ pub(crate) fn run(action: &Action) -> CommandResult {
         ));
     }
     let inventory = Inventory::read(&args.cluster, components, args.node.as_deref());
-    let status = status::json(&inventory, args.node.as_deref());
-    let errors = inventory.errors(args.node.as_deref());
-    errors.iter().for_each(note);
+    let status = status::Status::new(&inventory, args.node.as_deref());
+    status.errors.iter().for_each(note);
     let text = match args.output {
-        Output::Table => status::table(&status),
-        Output::Json => pretty_json(&status),
+        Output::Table => status.table(),
+        Output::Json => pretty_json(&serde_json::json!(status)),
     };
-    Ok((text, ExitCode::from(if errors.is_empty() { 0 } else { 2 })))
+    Ok((
+        text,
+        ExitCode::from(if status.errors.is_empty() { 0 } else { 2 }),
+    ))
 }
 
 /// The findings for `ambient check`. There are none unless Culvert's own operator or agents are seen to be installed.

@@ -113,18 +113,6 @@ fn report(objects: usize, findings: &[Finding]) -> String {
 }
 
 fn report_json(objects: usize, findings: &[Finding]) -> Value {
-    let findings = findings.iter().map(|finding| {
-        let mut fields = finding.json();
-        fields["effect"] = format!("{:?}", finding.effect).into();
-        fields
-    });
+    let findings = findings.iter().map(Finding::json_with_effect);
     json!({ "objects": objects, "findings": findings.collect::<Vec<_>>(), "steps": STEPS })
-}
-
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
 }

@@ -9,16 +9,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::process::ExitCode;
 
+use admin_api::mesh::{GatewayAddress, HealthStatus, Mesh, Policy, Service, Workload};
+use admin_api::ztunnel::{CertificateDetails, Connection, State};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 use time::macros::format_description;
 
+use crate::client::response::ConfigDump;
 use crate::client::ztunnels::CONFIG_DUMP;
 use crate::commands::QueryArgs;
-use crate::json::{items, text};
+use crate::json::Verbatim;
 use crate::output::{CommandResult, Output, pretty_json, report_error};
 use crate::table;
 use clap::ValueEnum;
+
+type Dump = ConfigDump<State, VerbatimMesh>;
+type VerbatimMesh = Mesh<Verbatim<Workload>, Verbatim<Service>, Verbatim<Policy>>;
 
 /// The result of `ambient ps`, printable as a table or as JSON.
 pub(crate) struct Listing {
@@ -66,7 +72,7 @@ pub(crate) enum ResourceKind {
 
 pub(crate) fn run(kind: ResourceKind, namespace: Option<&str>, args: &QueryArgs) -> CommandResult {
     let mut code = ExitCode::SUCCESS;
-    let mut dumps: Vec<Value> = Vec::new();
+    let mut dumps: Vec<Dump> = Vec::new();
     for response in args.ztunnels.query(CONFIG_DUMP)? {
         match response.result {
             Ok(dump) => dumps.push(dump),
@@ -84,7 +90,7 @@ pub(crate) fn run(kind: ResourceKind, namespace: Option<&str>, args: &QueryArgs)
 }
 
 /// Builds the sorted listing. `now` determines which certificates are valid.
-pub(crate) fn list(kind: ResourceKind, dumps: &[Value], now: OffsetDateTime) -> Listing {
+fn list(kind: ResourceKind, dumps: &[Dump], now: OffsetDateTime) -> Listing {
     let (headings, mut entries): (&'static [&'static str], Vec<Entry>) = match kind {
         ResourceKind::Workloads => (
             &[
@@ -95,7 +101,7 @@ pub(crate) fn list(kind: ResourceKind, dumps: &[Value], now: OffsetDateTime) -> 
                 "WAYPOINT",
                 "PROTOCOL",
             ],
-            unique_entries(dumps, "workloads", workload),
+            unique_entries(dumps, |mesh| &mesh.workloads, workload),
         ),
         ResourceKind::Services => (
             &[
@@ -105,11 +111,11 @@ pub(crate) fn list(kind: ResourceKind, dumps: &[Value], now: OffsetDateTime) -> 
                 "WAYPOINT",
                 "ENDPOINTS",
             ],
-            unique_entries(dumps, "services", service),
+            unique_entries(dumps, |mesh| &mesh.services, service),
         ),
         ResourceKind::Policies => (
             &["NAMESPACE", "POLICY NAME", "ACTION", "SCOPE"],
-            unique_entries(dumps, "policies", policy),
+            unique_entries(dumps, |mesh| &mesh.policies, policy),
         ),
         ResourceKind::Certificates => (
             &[
@@ -123,7 +129,7 @@ pub(crate) fn list(kind: ResourceKind, dumps: &[Value], now: OffsetDateTime) -> 
             ],
             dumps
                 .iter()
-                .flat_map(|dump| certificates(dump, now))
+                .flat_map(|dump| certificates(&dump.state, now))
                 .collect(),
         ),
         ResourceKind::Connections => (
@@ -145,23 +151,26 @@ pub(crate) fn list(kind: ResourceKind, dumps: &[Value], now: OffsetDateTime) -> 
     Listing { headings, entries }
 }
 
-fn unique_entries(
-    dumps: &[Value],
-    key: &str,
-    row: fn(&Value, &Lookup<'_>) -> Vec<String>,
+/// The first cell of each row is the namespace.
+fn unique_entries<T>(
+    dumps: &[Dump],
+    list: fn(&VerbatimMesh) -> &[Verbatim<T>],
+    row: fn(&T, &Lookup<'_>) -> Vec<String>,
 ) -> Vec<Entry> {
     let mut seen = BTreeSet::new();
     let mut entries = Vec::new();
-    for dump in dumps {
-        let lookup = Lookup::new(dump);
-        let new = items(dump, key)
-            .into_iter()
-            .filter(|raw| seen.insert(raw.to_string()));
-        entries.extend(new.map(|raw| Entry {
-            namespace: text(&raw["namespace"]),
-            row: row(raw, &lookup),
-            raw: raw.clone(),
-        }));
+    for Dump { mesh, .. } in dumps {
+        let lookup = Lookup::new(mesh);
+        for entry in list(mesh) {
+            if seen.insert(entry.json.to_string()) {
+                let row = row(entry, &lookup);
+                entries.push(Entry {
+                    namespace: row[0].clone(),
+                    row,
+                    raw: entry.json.clone(),
+                });
+            }
+        }
     }
     entries
 }
@@ -169,87 +178,79 @@ fn unique_entries(
 /// Indexes of a dump that are needed to fill in a row.
 struct Lookup<'a> {
     /// By `namespace/hostname` and by `network/address`.
-    service_names: BTreeMap<String, &'a Value>,
+    service_names: BTreeMap<String, &'a str>,
     healthy_uids: BTreeSet<&'a str>,
 }
 
 impl<'a> Lookup<'a> {
-    fn new(dump: &'a Value) -> Self {
+    fn new(mesh: &'a VerbatimMesh) -> Self {
         let mut service_names = BTreeMap::new();
-        for service in items(dump, "services") {
-            let host = format!(
-                "{}/{}",
-                text(&service["namespace"]),
-                text(&service["hostname"])
-            );
-            let keys = items(service, "vips").into_iter().map(text).chain([host]);
-            service_names.extend(keys.map(|key| (key, &service["name"])));
+        for service in &mesh.services {
+            let host = format!("{}/{}", service.namespace, service.hostname);
+            let keys = service.vips.iter().cloned().chain([host]);
+            service_names.extend(keys.map(|key| (key, &*service.name)));
         }
-        let workloads = items(dump, "workloads").into_iter();
-        let healthy = workloads.filter(|workload| workload["status"] == "Healthy");
+
+        let workloads = mesh.workloads.iter();
+        let healthy = workloads.filter(|workload| workload.status == HealthStatus::Healthy);
         Self {
             service_names,
-            healthy_uids: healthy
-                .filter_map(|workload| workload["uid"].as_str())
-                .collect(),
+            healthy_uids: healthy.map(|workload| &*workload.uid).collect(),
         }
     }
 
     /// The name of the waypoint's Service; `NA` if that is unknown.
-    fn waypoint(&self, object: &Value) -> String {
-        let Some(destination) = object["waypoint"]["destination"].as_str() else {
+    fn waypoint(&self, waypoint: Option<&GatewayAddress>) -> String {
+        let Some(waypoint) = waypoint else {
             return "None".to_owned();
         };
-        let name = self.service_names.get(destination);
-        name.map_or_else(|| "NA".to_owned(), |name| text(name))
+        let name = self.service_names.get(&waypoint.destination);
+        name.copied().unwrap_or("NA").to_owned()
     }
 }
 
-/// Strips the network, which is usually empty, from `network/address`.
-fn address(value: &Value) -> String {
-    let text = text(value);
-    match text.rsplit_once('/') {
-        Some((_, address)) => address.to_owned(),
-        None => text,
-    }
+/// Strips the network, which is usually empty, from each `network/address`.
+fn addresses(list: &[String]) -> Vec<&str> {
+    list.iter()
+        .filter_map(|text| text.rsplit('/').next())
+        .collect()
 }
 
-fn addresses(object: &Value, key: &str) -> String {
-    let all: Vec<_> = items(object, key).into_iter().map(address).collect();
-    all.join(",")
-}
-
-fn workload(raw: &Value, lookup: &Lookup<'_>) -> Vec<String> {
-    let addresses = Some(addresses(raw, "workloadIps")).filter(|all| !all.is_empty());
+fn workload(workload: &Workload, lookup: &Lookup<'_>) -> Vec<String> {
+    let address = match &addresses(&workload.workload_ips)[..] {
+        [] => workload.hostname.clone(),
+        ips => ips.join(","),
+    };
     vec![
-        text(&raw["namespace"]),
-        text(&raw["name"]),
-        addresses.unwrap_or_else(|| text(&raw["hostname"])),
-        text(&raw["node"]),
-        lookup.waypoint(raw),
-        text(&raw["protocol"]),
+        workload.namespace.clone(),
+        workload.name.clone(),
+        address,
+        workload.node.clone(),
+        lookup.waypoint(workload.waypoint.as_ref()),
+        workload.protocol.to_string(),
     ]
 }
 
-fn service(raw: &Value, lookup: &Lookup<'_>) -> Vec<String> {
-    let endpoints = items(raw, "endpoints");
-    let uids = endpoints
-        .iter()
-        .filter_map(|endpoint| endpoint["workloadUid"].as_str());
-    let healthy = uids.filter(|uid| lookup.healthy_uids.contains(uid));
+fn service(service: &Service, lookup: &Lookup<'_>) -> Vec<String> {
+    let healthy = service
+        .endpoint_uids()
+        .filter(|uid| lookup.healthy_uids.contains(uid));
     vec![
-        text(&raw["namespace"]),
-        text(&raw["name"]),
-        addresses(raw, "vips"),
-        lookup.waypoint(raw),
-        format!("{}/{}", healthy.count(), endpoints.len()),
+        service.namespace.clone(),
+        service.name.clone(),
+        addresses(&service.vips).join(","),
+        lookup.waypoint(service.waypoint.as_ref()),
+        format!("{}/{}", healthy.count(), service.endpoint_uids().count()),
     ]
 }
 
-fn policy(raw: &Value, _: &Lookup<'_>) -> Vec<String> {
-    ["namespace", "name", "action", "scope"]
-        .map(|key| text(&raw[key]))
-        .to_vec()
+fn policy(policy: &Policy, _: &Lookup<'_>) -> Vec<String> {
+    vec![
+        policy.namespace.clone(),
+        policy.name.clone(),
+        policy.action.to_string(),
+        policy.scope.to_string(),
+    ]
 }
 
 /// RFC 3339 in UTC with whole seconds, so that the strings sort chronologically.
@@ -278,102 +279,100 @@ fn hexadecimal(decimal: &str) -> String {
         .collect()
 }
 
-fn certificates(dump: &Value, now: OffsetDateTime) -> Vec<Entry> {
+fn certificates(ztunnel: &State, now: OffsetDateTime) -> Vec<Entry> {
     let now = rfc3339(now);
     let mut entries = Vec::new();
-    for raw in items(dump, "certificates") {
-        let identity = text(&raw["identity"]);
+    for certificate in &ztunnel.certificates {
+        let identity = &certificate.identity;
+        let state = &certificate.state;
         let namespace = identity.split("/ns/").nth(1).unwrap_or_default();
-        let namespace = namespace.split('/').next().unwrap_or_default().to_owned();
-        let state = text(&raw["state"]);
-        let mut row = |kind: &str, cert: &Value| {
-            let (not_after, not_before) = (text(&cert["expirationTime"]), text(&cert["validFrom"]));
-            let valid = not_before <= now && now < not_after;
-            let cell = |text: String| {
-                if cert.is_null() {
-                    "NA".to_owned()
-                } else {
-                    text
-                }
-            };
+        let namespace = namespace.split('/').next().unwrap_or_default();
+
+        let mut row = |kind: &str, cert: Option<&CertificateDetails>| {
+            let valid =
+                cert.is_some_and(|cert| cert.valid_from <= now && now < cert.expiration_time);
+            let cell = |text: fn(&CertificateDetails) -> String| cert.map_or("NA".to_owned(), text);
             entries.push(Entry {
-                namespace: namespace.clone(),
+                namespace: namespace.to_owned(),
                 row: vec![
                     identity.clone(),
-                    cell(kind.to_owned()),
+                    cert.map_or("NA", |_| kind).to_owned(),
                     state.clone(),
                     valid.to_string(),
-                    cell(hexadecimal(&text(&cert["serialNumber"]))),
-                    cell(not_after),
-                    cell(not_before),
+                    cell(|cert| hexadecimal(&cert.serial_number)),
+                    cell(|cert| cert.expiration_time.clone()),
+                    cell(|cert| cert.valid_from.clone()),
                 ],
                 raw: json!({
                     "identity": identity, "type": kind, "state": state, "valid": valid, "certificate": cert,
                 }),
             });
         };
-        let (chain, roots) = (items(raw, "certChain"), items(raw, "rootCerts"));
-        if chain.is_empty() && roots.is_empty() {
-            row("Leaf", &Value::Null);
+
+        if certificate.cert_chain.is_empty() && certificate.root_certs.is_empty() {
+            row("Leaf", None);
         }
-        for (index, cert) in chain.into_iter().enumerate() {
-            row(if index == 0 { "Leaf" } else { "Intermediate" }, cert);
+        for (index, cert) in certificate.cert_chain.iter().enumerate() {
+            row(if index == 0 { "Leaf" } else { "Intermediate" }, Some(cert));
         }
-        for cert in roots {
-            row("Root", cert);
+        for cert in &certificate.root_certs {
+            row("Root", Some(cert));
         }
     }
     entries
 }
 
-fn connections(dump: &Value) -> Vec<Entry> {
+fn connections(dump: &Dump) -> Vec<Entry> {
     let mut names = BTreeMap::new();
-    for workload in items(dump, "workloads") {
-        let name = format!(
-            "{}.{}",
-            text(&workload["name"]),
-            text(&workload["namespace"])
-        );
-        let ips = items(workload, "workloadIps").into_iter();
-        names.extend(ips.map(|ip| (address(ip), name.clone())));
-    }
-    for service in items(dump, "services") {
-        let vips = items(service, "vips").into_iter();
-        names.extend(vips.map(|vip| (address(vip), text(&service["hostname"]))));
-    }
-    let resolve = |value: &Value| {
-        let text = text(value);
-        match text.parse::<SocketAddr>() {
-            Ok(addr) => match names.get(&addr.ip().to_canonical().to_string()) {
-                Some(name) => format!("{name}:{}", addr.port()),
-                None => text,
-            },
-            Err(_) => text,
+    for workload in &dump.mesh.workloads {
+        for ip in addresses(&workload.workload_ips) {
+            names.insert(ip, format!("{}.{}", workload.name, workload.namespace));
         }
+    }
+    for service in &dump.mesh.services {
+        for vip in addresses(&service.vips) {
+            names.insert(vip, service.hostname.clone());
+        }
+    }
+    let resolve = |address: SocketAddr| match names.get(&*address.ip().to_canonical().to_string()) {
+        Some(name) => format!("{name}:{}", address.port()),
+        None => address.to_string(),
     };
+
     let mut entries = Vec::new();
-    for pod in items(dump, "workloadState") {
-        let namespace = text(&pod["info"]["namespace"]);
-        let workload = format!("{}.{namespace}", text(&pod["info"]["name"]));
-        for (key, direction) in [("inbound", "Inbound"), ("outbound", "Outbound")] {
-            for raw in items(&pod["connections"], key) {
-                let (local, remote, target) = match key {
-                    "inbound" => ("actualDst", "src", text(&raw["originalDst"])),
-                    _ => ("src", "actualDst", resolve(&raw["originalDst"])),
-                };
-                entries.push(Entry {
-                    namespace: namespace.clone(),
-                    row: vec![
-                        workload.clone(),
-                        direction.to_owned(),
-                        resolve(&raw[local]),
-                        resolve(&raw[remote]),
-                        target,
-                        text(&raw["protocol"]),
-                    ],
-                    raw: json!({"workload": pod["info"], "direction": direction, "connection": raw}),
-                });
-            }
+    for pod in dump.state.workload_state.values() {
+        let Some(connections) = &pod.connections else {
+            continue;
+        };
+        // `ends` are the local end, the remote end and the target.
+        let mut add = |direction: &str, connection: &Connection, ends: [String; 3]| {
+            let workload = format!("{}.{}", pod.info.name, pod.info.namespace);
+            let mut row = vec![workload, direction.to_owned()];
+            row.extend(ends);
+            row.push(connection.protocol.to_string());
+            entries.push(Entry {
+                namespace: pod.info.namespace.clone(),
+                row,
+                raw: json!({"workload": pod.info, "direction": direction, "connection": connection}),
+            });
+        };
+
+        for inbound in &connections.inbound {
+            let target = inbound.original_dst.clone().unwrap_or_default();
+            add(
+                "Inbound",
+                inbound,
+                [resolve(inbound.actual_dst), resolve(inbound.src), target],
+            );
+        }
+        for outbound in &connections.outbound {
+            let target = outbound.original_dst.clone().unwrap_or_default();
+            let target = target.parse().map_or(target, resolve);
+            add(
+                "Outbound",
+                outbound,
+                [resolve(outbound.src), resolve(outbound.actual_dst), target],
+            );
         }
     }
     entries

@@ -7,10 +7,12 @@ pub(super) mod selection;
 pub(super) mod session;
 
 use clap::{Args, ValueEnum, value_parser};
+use serde_json::json;
 
 use self::lines::Detail;
 use self::selection::{Selection, StreamOptions};
 use self::session::{Session, Update};
+use crate::json::extended;
 use crate::output::{CommandResult, exit_code, note, print};
 
 #[derive(Debug, Args)]
@@ -47,12 +49,20 @@ pub(crate) fn run(arguments: Arguments) -> CommandResult {
     let (mut number, mut written) = (0, Ok(()));
     while written.is_ok() && Some(number) != arguments.limit {
         match session.next() {
-            Some(Update::Event(event)) => {
+            Some(Update::Event { reporter, event }) => {
                 number += 1;
                 written = print(&match arguments.output {
                     Format::Table => lines::format(&event, number, Detail::Normal),
-                    Format::Wide => lines::format(&event, number, Detail::Wide),
-                    Format::Json => format!("{event}\n"),
+                    Format::Wide => lines::format(
+                        &event,
+                        number,
+                        Detail::Wide {
+                            reporter: &reporter,
+                        },
+                    ),
+                    Format::Json => {
+                        format!("{}\n", extended(event.json, json!({"reporter": reporter})))
+                    }
                 });
             }
             Some(Update::Note(message)) => note(message),

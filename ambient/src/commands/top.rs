@@ -7,13 +7,14 @@ mod screen;
 
 use std::io::{self, IsTerminal as _};
 
+use admin_api::tap::Status;
 use clap::{Args, value_parser};
 use serde_json::{Value, json};
 
 use self::rows::{HEADINGS, Row, Rows, Sort};
 use self::screen::{Screen, Size};
 use super::tap::selection::{Selection, StreamOptions};
-use super::tap::session::{Lost, Session, Update};
+use super::tap::session::{Session, Update};
 use crate::output::{CommandResult, Output, exit_code, note, print};
 use crate::table;
 
@@ -79,7 +80,7 @@ impl Top {
         while Some(self.rows.ended()) != limit {
             match (session.next(), &screen) {
                 (None, _) => break,
-                (Some(Update::Event(event)), _) => self.rows.add(&event),
+                (Some(Update::Event { event, .. }), _) => self.rows.add(&event),
                 (Some(Update::Note(message)), None) => note(message),
                 (Some(Update::Note(message)), Some(_)) => {
                     self.notes.push(message);
@@ -98,7 +99,7 @@ impl Top {
         Ok(())
     }
 
-    fn snapshot(&self, lost: Lost) -> String {
+    fn snapshot(&self, lost: Status) -> String {
         match self.output {
             Output::Json => {
                 let rows: Vec<Value> = self.rows.sorted(self.sort).iter().map(Row::json).collect();
@@ -111,7 +112,7 @@ impl Top {
         }
     }
 
-    fn summary(&self, lost: Lost) -> String {
+    fn summary(&self, lost: Status) -> String {
         let rows = format!("rows: {}", self.rows.len());
         match lost.missed.saturating_add(lost.skipped) {
             0 => rows,

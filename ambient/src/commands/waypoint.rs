@@ -7,12 +7,14 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use self::gateway::{DATAPLANE_MODE, Traffic, USE_WAYPOINT};
 use crate::client::admin::Error;
 use crate::client::kubectl;
 use crate::client::kubectl::Cluster;
+use crate::json::Verbatim;
+use crate::kubernetes::{Gateway, Metadata, Object};
 use crate::output::{CommandResult, Output, note, pretty_json};
 use crate::table;
 
@@ -144,7 +146,7 @@ pub(crate) fn run(action: Action) -> CommandResult {
             apply(&spec, enrol, &target, wait.then(|| timeout.deadline()))
         }
         Action::List { scope } => {
-            let waypoints = gateway::waypoints(&scope.gateways()?, None);
+            let waypoints = gateway::waypoints(scope.gateways()?, None);
             let (headings, rows) = (&gateway::LIST_HEADINGS, gateway::list_rows);
             Ok((scope.show(&waypoints, headings, rows)?, ExitCode::SUCCESS))
         }
@@ -171,17 +173,16 @@ fn apply(
 ) -> CommandResult {
     let (cluster, namespace, name) = (&target.cluster, target.namespace()?, &spec.name);
     // Check all preconditions before changing anything.
-    if let Some(other) = target.find(&namespace, name)?
+    if let Some(other) = cluster.find(&gateways_path(Some(&namespace)), name)?
         && !gateway::is_waypoint(&other)
     {
-        let class = &other["spec"]["gatewayClassName"];
-        let cause = format!("there is a Gateway of this name and of class {class}");
+        let class = &other.spec.gateway_class_name;
+        let cause = format!("there is a Gateway of this name and of class {class:?}");
         return Err(target.error(&namespace, name, cause));
     }
     if let Some(overwrite) = enrol {
-        let object = cluster.get(&format!("/api/v1/namespaces/{namespace}"))?;
-        let label = |key: &str| object["metadata"]["labels"][key].as_str();
-        match label(USE_WAYPOINT) {
+        let object: Object = cluster.get(&format!("/api/v1/namespaces/{namespace}"))?;
+        match object.metadata.label(USE_WAYPOINT) {
             Some(other) if other != name && !overwrite => {
                 let cause = format!(
                     "namespace {namespace} uses waypoint {other}; use --overwrite to replace it"
@@ -193,7 +194,7 @@ fn apply(
         // The user may not be allowed to list pods.
         let pods = || {
             cluster
-                .get(&format!("/api/v1/namespaces/{namespace}/pods"))
+                .items(&format!("/api/v1/namespaces/{namespace}/pods"))
                 .unwrap_or_default()
         };
         if gateway::is_outside_mesh(&object, pods) {
@@ -202,7 +203,7 @@ fn apply(
             ));
         }
     }
-    let mut applied = cluster.apply(&spec.object(&namespace))?;
+    let mut applied: Verbatim<Gateway> = cluster.apply(&spec.object(&namespace))?;
     if let Some(overwrite) = enrol {
         cluster.label_namespace(&namespace, &format!("{USE_WAYPOINT}={name}"), overwrite)?;
     }
@@ -212,7 +213,7 @@ fn apply(
         applied = cluster.get(&gateway_path(&namespace, name))?;
     }
     let text = match (target.output, enrol) {
-        (Output::Json, _) => pretty_json(&applied),
+        (Output::Json, _) => pretty_json(&applied.json),
         (Output::Table, None) => format!("waypoint {namespace}/{name} applied\n"),
         (Output::Table, Some(_)) => {
             format!("waypoint {namespace}/{name} applied\nnamespace {namespace} uses it\n")
@@ -223,8 +224,8 @@ fn apply(
 
 fn status(names: &[String], scope: &ListArgs, deadline: Option<Instant>) -> CommandResult {
     let target = &scope.target;
-    let fetch = || -> Result<Vec<Value>, Error> {
-        let mut waypoints = gateway::waypoints(&scope.gateways()?, None);
+    let fetch = || -> Result<Vec<Verbatim<Gateway>>, Error> {
+        let mut waypoints = gateway::waypoints(scope.gateways()?, None);
         if let Some(name) = names.iter().find(|name| {
             waypoints
                 .iter()
@@ -238,12 +239,17 @@ fn status(names: &[String], scope: &ListArgs, deadline: Option<Instant>) -> Comm
     let mut waypoints = fetch()?;
     let mut code = ExitCode::SUCCESS;
     if let Some(deadline) = deadline
-        && !waypoints.iter().all(gateway::is_programmed)
+        && !waypoints
+            .iter()
+            .all(|waypoint| gateway::is_programmed(waypoint))
     {
         target.wait(&waypoints, deadline);
         waypoints = fetch()?;
     }
-    if !waypoints.iter().all(gateway::is_programmed) {
+    if !waypoints
+        .iter()
+        .all(|waypoint| gateway::is_programmed(waypoint))
+    {
         code = ExitCode::FAILURE;
     }
     let text = scope.show(&waypoints, &gateway::STATUS_HEADINGS, gateway::status_rows)?;
@@ -257,10 +263,13 @@ fn delete(
     target: &TargetArgs,
 ) -> CommandResult {
     let namespace = target.namespace()?;
-    let list = target.cluster.get(&gateways_path(Some(&namespace)))?;
-    let waypoints = gateway::waypoints(&list, revision);
+    let list = target.cluster.items(&gateways_path(Some(&namespace)))?;
+    let waypoints = gateway::waypoints(list, revision);
     if all {
-        names = waypoints.iter().map(gateway::name).collect();
+        names = waypoints
+            .iter()
+            .map(|waypoint| gateway::name(waypoint))
+            .collect();
     }
     for name in &names {
         if waypoints
@@ -275,8 +284,8 @@ fn delete(
         target.cluster.delete_gateways(&namespace, &names)?;
         let path = format!("/api/v1/namespaces/{namespace}");
         // The user may be allowed to delete Gateways but not to read the namespace.
-        let object = target.cluster.get(&path).unwrap_or_default();
-        if let Some(used) = object["metadata"]["labels"][USE_WAYPOINT].as_str()
+        let object: Object = target.cluster.get(&path).unwrap_or_default();
+        if let Some(used) = object.metadata.label(USE_WAYPOINT)
             && names.iter().any(|name| name == used)
         {
             note(format_args!(
@@ -286,7 +295,7 @@ fn delete(
     }
     let text = match target.output {
         Output::Json => {
-            let entry = |name: &String| serde_json::json!({"namespace": namespace, "name": name});
+            let entry = |name: &String| json!({"namespace": namespace, "name": name});
             pretty_json(&names.iter().map(entry).collect())
         }
         Output::Table if names.is_empty() => no_waypoints(Some(&namespace)),
@@ -342,24 +351,17 @@ impl TargetArgs {
         }
     }
 
-    /// Gets a Gateway, or `None` if it does not exist.
-    fn find(&self, namespace: &str, name: &str) -> Result<Option<Value>, Error> {
-        match self.cluster.get(&gateway_path(namespace, name)) {
-            Ok(gateway) => Ok(Some(gateway)),
-            Err(error) if error.is_not_found(name) => Ok(None),
-            Err(error) => Err(error),
-        }
-    }
-
     /// Waits until all waypoints are programmed or the deadline passes, and prints those that are not.
-    fn wait(&self, waypoints: &[Value], deadline: Instant) -> ExitCode {
+    fn wait(&self, waypoints: &[Verbatim<Gateway>], deadline: Instant) -> ExitCode {
         let mut code = ExitCode::SUCCESS;
         for waypoint in waypoints {
-            let (namespace, name) = (gateway::namespace(waypoint), gateway::name(waypoint));
+            let Metadata {
+                namespace, name, ..
+            } = &waypoint.metadata;
             // Wait at least 1 s, so that a waypoint that is already programmed passes even after the deadline.
             let remaining = deadline.saturating_duration_since(Instant::now());
             let remaining = remaining.max(Duration::from_secs(1));
-            if let Err(error) = self.cluster.wait_for_gateway(&namespace, &name, remaining) {
+            if let Err(error) = self.cluster.wait_for_gateway(namespace, name, remaining) {
                 note(format_args!(
                     "waypoint {namespace}/{name} is not ready: {}",
                     error.cause
@@ -387,31 +389,34 @@ impl ListArgs {
         }
     }
 
-    fn gateways(&self) -> Result<Value, Error> {
+    fn gateways(&self) -> Result<Vec<Verbatim<Gateway>>, Error> {
         let namespace = self.namespace()?;
         self.target
             .cluster
-            .get(&gateways_path(namespace.as_deref()))
+            .items(&gateways_path(namespace.as_deref()))
     }
 
     fn show(
         &self,
-        waypoints: &[Value],
+        waypoints: &[Verbatim<Gateway>],
         headings: &[&str],
-        rows: fn(&Value) -> Vec<Vec<String>>,
+        rows: fn(&Gateway) -> Vec<Vec<String>>,
     ) -> Result<String, Error> {
         if self.target.output == Output::Json {
-            return Ok(pretty_json(&waypoints.iter().cloned().collect()));
+            return Ok(pretty_json(&json!(waypoints)));
         }
         if waypoints.is_empty() {
             return Ok(no_waypoints(self.namespace()?.as_deref()));
         }
         if !self.all_namespaces {
-            let rows: Vec<_> = waypoints.iter().flat_map(rows).collect();
+            let rows: Vec<_> = waypoints
+                .iter()
+                .flat_map(|waypoint| rows(waypoint))
+                .collect();
             return Ok(table::render(headings, &rows));
         }
-        let with_namespace = |gateway: &Value| {
-            let namespace = gateway::namespace(gateway);
+        let with_namespace = |gateway: &Verbatim<Gateway>| {
+            let namespace = gateway.metadata.namespace.clone();
             let prepend = move |row: Vec<String>| [vec![namespace.clone()], row].concat();
             rows(gateway).into_iter().map(prepend).collect::<Vec<_>>()
         };

@@ -23,7 +23,8 @@ use serde_json::Value;
 use self::entry::{Entry, Member};
 use crate::client::admin::Error;
 use crate::client::kubectl::{self, Cluster};
-use crate::json::items;
+use crate::json::parse_leniently;
+use crate::kubernetes::{Object, Pod};
 use crate::output::{CommandResult, note, pretty_json};
 
 const CLUSTER_ID: &str = "ISTIO_META_CLUSTER_ID";
@@ -179,11 +180,8 @@ pub(crate) fn run(Action::Bootstrap(args): &Action) -> CommandResult {
     let io_failure = |error| failure(directory.display(), error);
     files::check_unused(directory).map_err(io_failure)?;
     let (source, namespace) = args.source()?;
-    let target = format!(
-        "{} {namespace}/{}",
-        crate::json::text(&source["kind"]),
-        crate::json::text(&source["metadata"]["name"])
-    );
+    let object: Object = parse_leniently(&source);
+    let target = format!("{} {namespace}/{}", object.kind, object.metadata.name);
     let member = Member {
         name: args.name.as_deref(),
         address: args.address,
@@ -212,9 +210,9 @@ pub(crate) fn run(Action::Bootstrap(args): &Action) -> CommandResult {
         &args.machine.install_dir,
         &args.machine.bin_dir,
     ));
-    let is_current = args.object.is_some() && entry::is_marked(&source);
+    let is_current = args.object.is_some() && entry::is_marked(&object);
     if !args.offline && !is_current {
-        args.cluster.apply(&entry.manifest)?;
+        args.cluster.apply::<Object>(&entry.manifest)?;
     }
     files::write(directory, &contents).map_err(io_failure)?;
     let text = match args.offline {
@@ -262,7 +260,7 @@ impl BootstrapArgs {
             )));
         };
         let namespace = match (
-            document.value["metadata"]["namespace"].as_str(),
+            Some(document.namespace()).filter(|own| !own.is_empty()),
             &self.namespace,
         ) {
             (Some(own), Some(flag)) if own != flag => {
@@ -285,8 +283,8 @@ impl BootstrapArgs {
         let paths = [&pods, "/apis/networking.istio.io/v1/workloadentries"];
         let lists = paths.into_iter().filter(|_| !self.offline);
         lists
-            .filter_map(|path| self.cluster.get(path).ok())
-            .find_map(|list| entry::address_owner(entry, &items(&list, "items")))
+            .filter_map(|path| self.cluster.items(path).ok())
+            .find_map(|list| entry::address_owner(entry, &list))
     }
 
     fn roots(&self) -> Result<String, Error> {
@@ -295,14 +293,9 @@ impl BootstrapArgs {
             None => {
                 let namespace = &self.mesh.system_namespace;
                 let path = format!("/api/v1/namespaces/{namespace}/configmaps/istio-ca-root-cert");
-                let config_map = self.cluster.get(&path)?;
-                let pem = config_map["data"]["root-cert.pem"]
-                    .as_str()
-                    .unwrap_or_default();
-                (
-                    format!("ConfigMap {namespace}/istio-ca-root-cert"),
-                    pem.to_owned(),
-                )
+                let mut config_map: Object = self.cluster.get(&path)?;
+                let pem = config_map.data.remove("root-cert.pem").unwrap_or_default();
+                (format!("ConfigMap {namespace}/istio-ca-root-cert"), pem)
             }
         };
         match pem.contains("-----BEGIN CERTIFICATE-----") && !pem.contains("PRIVATE KEY") {
@@ -391,10 +384,10 @@ impl BootstrapArgs {
     /// The cluster's ID and network, and the settings of one of its ztunnels.
     fn cluster_settings(&self) -> Result<Vec<(&'static str, String)>, Error> {
         let path = format!("/api/v1/namespaces/{}", self.mesh.system_namespace);
-        let namespace = self.cluster.get(&path)?;
+        let namespace: Object = self.cluster.get(&path)?;
         let pods = |app| {
             self.cluster
-                .get(&format!("{path}/pods?labelSelector=app%3D{app}&limit=1"))
+                .items(&format!("{path}/pods?labelSelector=app%3D{app}&limit=1"))
         };
         let (ztunnel, istiod) = (pods("ztunnel")?, pods("istiod")?);
         let server = literal(&ztunnel, "XDS_ADDRESS")
@@ -410,7 +403,7 @@ impl BootstrapArgs {
             ),
             (
                 "NETWORK",
-                namespace["metadata"]["labels"]["topology.istio.io/network"].as_str(),
+                namespace.metadata.label("topology.istio.io/network"),
             ),
         ];
         let settings = INHERITED
@@ -424,13 +417,10 @@ impl BootstrapArgs {
 }
 
 /// A variable of the first pod in a list, unless it refers to another one.
-fn literal<'a>(pods: &'a Value, name: &str) -> Option<&'a str> {
-    let variables = items(&pods["items"][0]["spec"]["containers"][0], "env");
-    let found = variables
-        .into_iter()
-        .find(|variable| variable["name"] == name)?;
-    found["value"]
-        .as_str()
+fn literal<'a>(pods: &'a [Pod], name: &str) -> Option<&'a str> {
+    let container = pods.first()?.spec.containers.first()?;
+    container
+        .variable(name)
         .filter(|value| !value.contains("$("))
 }
 

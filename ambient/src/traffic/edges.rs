@@ -10,13 +10,14 @@ use super::flows::{Flows, Leg, View};
 use super::sample::{Name, Path, Peer, Reporter, Security};
 use super::stats::{Connections, Stats};
 use crate::client::proxies::ProxyKind;
+use crate::json::extended;
 
 #[derive(Debug)]
 pub(crate) struct Edge {
     pub(crate) path: Path,
     pub(crate) waypoint: Option<Reporter>,
     /// Of the source and the destination, if they are waypoints or gateways.
-    kinds: [Option<ProxyKind>; 2],
+    pub(crate) kinds: [Option<ProxyKind>; 2],
     pub(crate) stats: Stats,
 }
 
@@ -40,19 +41,22 @@ impl Edge {
         let service =
             |service: &Name| json!({"namespace": service.namespace, "name": service.name});
         let hop = |hop: &Reporter| json!({"kind": hop.kind.as_str(), "namespace": hop.workload.namespace, "name": hop.gateway});
-        let mut edge = self.stats.json();
-        edge["source"] = peer(&self.path.source, self.kinds[0]);
-        edge["destination"] = peer(&self.path.destination, self.kinds[1]);
-        edge["service"] = json!(self.path.service.as_ref().map(service));
-        edge["hops"] = self.waypoint.iter().map(hop).collect();
-        edge["mutualTls"] = json!(self.security() == Some(Security::MutualTls));
-        edge["security"] = json!(self.security().map(|security| match security {
+        let security = self.security().map(|security| match security {
             Security::MutualTls => "mutual_tls",
             Security::SameNode => "same_node",
             Security::Plaintext => "plaintext",
-        }));
-        edge["active"] = json!(self.stats.is_active());
-        edge
+        });
+
+        let edge = json!({
+            "source": peer(&self.path.source, self.kinds[0]),
+            "destination": peer(&self.path.destination, self.kinds[1]),
+            "service": self.path.service.as_ref().map(service),
+            "hops": Vec::from_iter(self.waypoint.iter().map(hop)),
+            "mutualTls": self.security() == Some(Security::MutualTls),
+            "security": security,
+            "active": self.stats.is_active(),
+        });
+        extended(edge, self.stats.json())
     }
 }
 

@@ -3,11 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::Value;
+use admin_api::mesh::{Mesh, Protocol, Workload};
 
 use super::filter::Grouping;
 use super::sample::Name;
-use crate::json::{items, text};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Meshed {
@@ -16,13 +15,11 @@ pub(crate) struct Meshed {
 }
 
 impl Meshed {
-    fn count(&mut self, workload: &Value, gateways: &[Name]) {
-        let name = Name::new(
-            &text(&workload["namespace"]),
-            &text(&workload["workloadName"]),
-        );
+    fn count(&mut self, workload: &Workload, gateways: &[Name]) {
+        let name = Name::new(&workload.namespace, &workload.workload_name);
         self.total += 1;
-        self.meshed += usize::from(workload["protocol"] == "HBONE" || gateways.contains(&name));
+        self.meshed +=
+            usize::from(workload.protocol == Protocol::Hbone || gateways.contains(&name));
     }
 }
 
@@ -36,13 +33,13 @@ pub(crate) struct Inventory {
 impl Inventory {
     /// Reads a proxy's `/config_dump`. The workloads in `gateways` are waypoints and gateways, which are in the mesh
     /// without a ztunnel.
-    pub(crate) fn from_dump(dump: &Value, gateways: &[Name]) -> Self {
+    pub(crate) fn from_dump(mesh: &Mesh, gateways: &[Name]) -> Self {
         let mut inventory = Self::default();
         let mut by_uid = BTreeMap::new();
-        for workload in items(dump, "workloads") {
-            let namespace = text(&workload["namespace"]);
-            let name = text(&workload["workloadName"]);
-            by_uid.insert(text(&workload["uid"]), workload);
+        for workload in &mesh.workloads {
+            let namespace = workload.namespace.clone();
+            let name = workload.workload_name.clone();
+            by_uid.insert(&*workload.uid, workload);
             if name.is_empty() {
                 continue;
             }
@@ -53,11 +50,11 @@ impl Inventory {
             let workloads = inventory.workloads.entry(Name { namespace, name });
             workloads.or_default().count(workload, gateways);
         }
-        for service in items(dump, "services") {
-            let name = Name::new(&text(&service["namespace"]), &text(&service["name"]));
+        for service in &mesh.services {
+            let name = Name::new(&service.namespace, &service.name);
             let pods = inventory.services.entry(name).or_default();
-            for endpoint in items(service, "endpoints") {
-                if let Some(workload) = by_uid.get(&text(&endpoint["workloadUid"])) {
+            for uid in service.endpoint_uids() {
+                if let Some(workload) = by_uid.get(uid) {
                     pods.count(workload, gateways);
                 }
             }

@@ -11,6 +11,7 @@ use super::flows::{Flows, Leg, View};
 use super::inventory::{Inventory, Meshed};
 use super::sample::Name;
 use super::stats::Stats;
+use crate::json::extended;
 
 #[derive(Debug)]
 pub(crate) struct Row {
@@ -23,13 +24,14 @@ pub(crate) struct Row {
 
 impl Row {
     pub(crate) fn json(&self) -> Value {
-        let mut row = self.stats.json();
-        row["namespace"] = json!(self.name.namespace);
-        row["name"] = json!(self.name.name);
-        row["service"] = json!(self.service.as_ref().map(|service| &service.name));
         let meshed = |pods: Meshed| json!({"meshed": pods.meshed, "total": pods.total});
-        row["meshed"] = json!(self.meshed.map(meshed));
-        row
+        let row = json!({
+            "namespace": self.name.namespace,
+            "name": self.name.name,
+            "service": self.service.as_ref().map(|service| &service.name),
+            "meshed": self.meshed.map(meshed),
+        });
+        extended(row, self.stats.json())
     }
 }
 

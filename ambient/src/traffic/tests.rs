@@ -9,6 +9,7 @@ use super::exposition::Line;
 use super::stats::Histogram;
 use super::*;
 use crate::client::proxies::ProxyKind;
+use crate::json::typed;
 
 const OPENED: &str = "istio_tcp_connections_opened_total";
 const CLOSED: &str = "istio_tcp_connections_closed_total";
@@ -434,10 +435,10 @@ fn routes_count_once_with_or_without_the_histogram() {
 fn the_inventory_adds_idle_rows_and_counts_meshed_pods() {
     let pod = |uid, protocol| json!({"uid": uid, "namespace": "shop", "workloadName": "web", "protocol": protocol});
     let inventory = Inventory::from_dump(
-        &json!({
+        &typed(json!({
             "workloads": [pod("a", "HBONE"), pod("b", "TCP")],
             "services": [{"namespace": "shop", "name": "web", "endpoints": {"a": {"workloadUid": "a"}}}],
-        }),
+        })),
         &[],
     );
     for (grouping, total) in [
@@ -459,7 +460,7 @@ fn a_waypoints_pods_are_meshed() {
         "workloads": [{"uid": "a", "namespace": "shop", "workloadName": "wp", "protocol": "TCP"}],
         "services": [{"namespace": "shop", "name": "wp", "endpoints": {"a": {"workloadUid": "a"}}}],
     });
-    let inventory = Inventory::from_dump(&dump, &[Name::new("shop", "wp")]);
+    let inventory = Inventory::from_dump(&typed(dump), &[Name::new("shop", "wp")]);
     for grouping in [
         Grouping::Namespaces,
         Grouping::Workloads,

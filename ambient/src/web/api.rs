@@ -114,9 +114,8 @@ impl Api {
         });
         let holders = Vec::from_iter(holders.take(MAX_CERTIFICATE_HOLDERS));
         let reports = reports(&holders, ProxyEntry::cached_report, &mut unread);
-        let mut page = workload::page(node, &mesh.topology, &latest.graph, &l7, &reports);
-        latest.add_status(&mut page, &unread);
-        Ok(body(&page))
+        let page = workload::page(node, &mesh.topology, &latest.graph, &l7, &reports);
+        Ok(body(&latest.with_status(page, &unread)))
     }
 
     fn check(&self, _: &Query) -> Result<Bytes, ApiError> {

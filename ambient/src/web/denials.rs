@@ -5,23 +5,22 @@ use std::cmp::Reverse;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use admin_api::waypoint::Failure;
 use serde_json::{Value, json};
 
 use super::dumps::{L7Config, Report};
 use super::policies;
 use super::topology::{Node, Topology, service_id};
 use crate::client::proxies::ProxyKind;
-use crate::json::{items, text};
+use crate::traffic::DENIAL_FLAGS;
 
 const MAX_DENIALS: usize = 200;
-/// The response flags of a denial by a policy, and by an external authorizer.
-const DENIAL_FLAGS: [&str; 2] = ["DENY", "UAEX"];
 const HBONE_PORT: &str = ":15008";
 
 /// Whether a waypoint or gateway denied something because no ALLOW rule matched. It does not name the policies.
 pub(super) fn needs_l7_config(report: &Arc<Report>) -> bool {
     report.proxy.kind != ProxyKind::Ztunnel
-        && denials(report).any(|entry| is_implicit(&text(&entry["reason"])))
+        && denials(report).any(|entry| is_implicit(&entry.reason))
 }
 
 /// The newest first.
@@ -29,28 +28,26 @@ pub(super) fn list(reports: &[Arc<Report>], topology: &Topology, l7: &L7Config) 
     let reports = reports.iter();
     let all = reports.flat_map(|report| denials(report).map(move |entry| (report, entry)));
     let mut all = Vec::from_iter(all);
-    all.sort_by_key(|(_, entry)| Reverse(entry["unixMilliseconds"].as_u64()));
+    all.sort_by_key(|(_, entry)| Reverse(entry.unix_milliseconds));
     let newest = all.into_iter().take(MAX_DENIALS);
     let newest = newest.map(|(report, entry)| denial(report, entry, topology, l7));
     newest.collect()
 }
 
-fn denials(report: &Report) -> impl Iterator<Item = &Value> {
-    let failures = items(&report.dump, "refusals").into_iter();
-    failures.filter(|entry| DENIAL_FLAGS.iter().any(|flag| entry["flag"] == *flag))
+fn denials(report: &Report) -> impl Iterator<Item = &Failure> {
+    let failures = report.failures.iter();
+    failures.filter(|entry| DENIAL_FLAGS.contains(&&*entry.flag))
 }
 
-fn denial(report: &Report, entry: &Value, topology: &Topology, l7: &L7Config) -> Value {
+fn denial(report: &Report, entry: &Failure, topology: &Topology, l7: &L7Config) -> Value {
     let proxy = &report.proxy;
-    let [source, identity, destination] = match proxy.kind {
-        ProxyKind::Ztunnel => ["src", "srcIdentity", "dst"],
-        _ => ["source", "identity", "destination"],
-    };
-    let (source, destination) = (text(&entry[source]), text(&entry[destination]));
-    let server = node_at(&destination, topology);
-    let reason = text(&entry["reason"]);
-    let rule = deciding_rule(&reason);
-    let allow_policies = is_implicit(&reason).then(|| {
+    let source = entry.source.to_string();
+    let destination = entry.destination.as_deref().unwrap_or_default();
+    let server = node_at(destination, topology);
+    let reason = &entry.reason;
+    let rule = deciding_rule(reason);
+
+    let allow_policies = is_implicit(reason).then(|| {
         let applying = match (proxy.kind, l7.0.get(&proxy.gateway)) {
             (ProxyKind::Ztunnel, _) => server.map(|node| policies::l4(node, topology)),
             (_, config) => config.map(|config| {
@@ -60,16 +57,16 @@ fn denial(report: &Report, entry: &Value, topology: &Topology, l7: &L7Config) ->
             }),
         };
         let allowing = applying.into_iter().flatten();
-        let allowing = allowing.filter(|p| p["action"] == "ALLOW" && p["dryRun"] == false);
-        Vec::from_iter(allowing.map(|p| format!("{}/{}", text(&p["namespace"]), text(&p["name"]))))
+        let allowing = allowing.filter(|p| p.action == "ALLOW" && !p.dry_run);
+        Vec::from_iter(allowing.map(|p| format!("{}/{}", p.namespace, p.name)))
     });
     // The tunnel's port says nothing about the denied connection.
-    let address = destination.strip_suffix(HBONE_PORT).unwrap_or(&destination);
+    let address = destination.strip_suffix(HBONE_PORT).unwrap_or(destination);
     json!({
-        "unixMilliseconds": entry["unixMilliseconds"],
+        "unixMilliseconds": entry.unix_milliseconds,
         "proxy": {"kind": proxy.kind.as_str(), "name": proxy.name},
-        "source": peer(&source, &entry[identity], node_at(&source, topology)),
-        "destination": peer(address, &Value::Null, server),
+        "source": peer(&source, entry.identity.as_deref(), node_at(&source, topology)),
+        "destination": peer(address, None, server),
         "policy": rule.map(|(policy, _)| policy),
         "rule": rule.map(|(_, number)| number),
         "allowPolicies": allow_policies,
@@ -86,7 +83,7 @@ fn node_at<'t>(address: &str, topology: &'t Topology) -> Option<&'t Node> {
     topology.get(&service_id(hostname.split('.').nth(1)?, hostname))
 }
 
-fn peer(address: &str, identity: &Value, node: Option<&Node>) -> Value {
+fn peer(address: &str, identity: Option<&str>, node: Option<&Node>) -> Value {
     json!({
         "address": address,
         "identity": identity,
@@ -113,9 +110,14 @@ fn is_implicit(reason: &str) -> bool {
 mod tests {
     use super::super::fixture;
     use super::*;
+    use crate::json::typed;
 
     fn listed(kind: ProxyKind, failures: Value) -> Vec<Value> {
-        let report = Report::new(fixture::proxy(kind), json!({"refusals": failures}));
+        let dump = json!({"refusals": failures});
+        let report = match kind {
+            ProxyKind::Ztunnel => Report::of_ztunnel(fixture::proxy(kind), typed(dump)),
+            _ => Report::of_waypoint(fixture::proxy(kind), typed(dump)),
+        };
         list(
             &[Arc::new(report)],
             &fixture::topology(),
@@ -148,7 +150,7 @@ mod tests {
     #[test]
     fn an_implicit_denial_names_the_enforced_allow_policies_and_the_peers() {
         let at_ztunnel = json!([{
-            "src": "10.0.0.1:4", "dst": "10.0.0.3:15008", "flag": "DENY",
+            "unixMilliseconds": 1, "src": "10.0.0.1:4", "dst": "10.0.0.3:15008", "flag": "DENY",
             "reason": "not matched by the ALLOW policy shop/db-clients",
         }]);
         let denial = &listed(ProxyKind::Ztunnel, at_ztunnel)[0];
@@ -158,7 +160,7 @@ mod tests {
         assert_eq!(denial["destination"]["address"], "10.0.0.3");
         for destination in ["10.96.0.1:80", "db.shop.svc.cluster.local:80"] {
             let at_waypoint = json!([{
-                "source": "192.0.2.1:4", "destination": destination, "flag": "DENY",
+                "unixMilliseconds": 1, "source": "192.0.2.1:4", "destination": destination, "flag": "DENY",
                 "reason": "denied: no rule of any ALLOW policy matches",
             }]);
             let denial = &listed(ProxyKind::Waypoint, at_waypoint)[0];
@@ -171,7 +173,8 @@ mod tests {
     #[test]
     fn only_the_newest_denials_are_listed() {
         let failures = (0..500).map(|time| {
-            json!({"unixMilliseconds": time, "flag": if time % 2 == 0 { "DENY" } else { "UF" }})
+            let flag = if time % 2 == 0 { "DENY" } else { "UF" };
+            json!({"unixMilliseconds": time, "source": "192.0.2.1:4", "flag": flag, "reason": ""})
         });
         let denials = listed(ProxyKind::Waypoint, failures.collect());
         assert_eq!(denials.len(), MAX_DENIALS);

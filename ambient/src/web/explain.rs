@@ -4,7 +4,9 @@
 
 use std::sync::Arc;
 
+use admin_api::ztunnel::Explanation;
 use http::{HeaderName, Method};
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::error::ApiError;
@@ -12,7 +14,6 @@ use super::mesh::MeshSource;
 use crate::client::admin::Error;
 use crate::commands::dry_run::DryRunArgs;
 use crate::commands::explain::{self, RequestArgs};
-use crate::json::items;
 
 /// The width of the first column of `ambient explain`.
 const LABEL_WIDTH: usize = 12;
@@ -62,12 +63,12 @@ impl Form {
 
     pub(super) fn evaluate(&self, source: &Arc<MeshSource>) -> Result<Value, ApiError> {
         let mesh = source.mesh()?;
-        let waypoints_on_path = |connection: &Value| {
-            let hops = items(connection, "hops");
-            let hop = hops.iter().find(|hop| hop["to"] == "waypoint");
+        let waypoints_on_path = |connection: &Explanation| {
+            let waypoint = connection
+                .hop_to_waypoint()
+                .and_then(|hop| hop.server.as_ref());
             let mut proxies = mesh.proxies.iter().map(|entry| &entry.proxy);
-            let proxy =
-                proxies.find(|p| hop.is_some_and(|hop| hop["server"]["workload"] == p.name()));
+            let proxy = waypoint.and_then(|pod| proxies.find(|proxy| proxy.name() == pod.workload));
             Vec::from_iter(proxy.map(|proxy| format!("{}/{}", proxy.namespace, proxy.gateway)))
         };
         let explanation = explain::evaluate(
@@ -79,8 +80,8 @@ impl Form {
         let explanation = explanation.map_err(classify)?;
         Ok(json!({
             "allowed": explanation.is_allowed,
-            "result": line_json(&explanation.result)["value"],
-            "lines": Vec::from_iter(explanation.table.lines().map(line_json)),
+            "result": Line::new(&explanation.result).value,
+            "lines": Vec::from_iter(explanation.table.lines().map(Line::new)),
         }))
     }
 }
@@ -94,9 +95,23 @@ fn classify(error: Error) -> ApiError {
     }
 }
 
-fn line_json(line: &str) -> Value {
-    let (label, value) = line.split_at_checked(LABEL_WIDTH).unwrap_or(("", line));
-    json!({"label": label.trim(), "value": value.trim(), "nested": label.starts_with(' ')})
+/// A line of `ambient explain`.
+#[derive(Serialize)]
+struct Line<'a> {
+    label: &'a str,
+    value: &'a str,
+    nested: bool,
+}
+
+impl<'a> Line<'a> {
+    fn new(line: &'a str) -> Self {
+        let (label, value) = line.split_at_checked(LABEL_WIDTH).unwrap_or(("", line));
+        Self {
+            label: label.trim(),
+            value: value.trim(),
+            nested: label.starts_with(' '),
+        }
+    }
 }
 
 #[cfg(test)]

@@ -6,6 +6,9 @@ use serde_json::{Value, json};
 use super::dumps::{L7Config, ProxyPod};
 use super::topology::Topology;
 use crate::client::proxies::ProxyKind;
+use crate::client::response::{ConfigDump, Response as _};
+use crate::json::typed;
+use crate::traffic::{Edge, Name, Path, Peer, Reporter, Security, Stats};
 
 pub(super) const DB_SERVICE: &str = "service:shop/db.shop.svc.cluster.local";
 
@@ -29,7 +32,7 @@ pub(super) fn topology() -> Topology {
         json!({
             "name": name, "namespace": "shop", "hostname": format!("{name}.shop.svc.cluster.local"),
             "vips": [format!("/10.96.0.{host}")],
-            "endpoints": Value::from_iter(pods.iter().map(|pod| json!({"workloadUid": pod}))),
+            "endpoints": Value::from_iter(pods.iter().map(|pod| (*pod, json!({"workloadUid": pod})))),
         })
     };
     let mut db = service("db", 1, &["db-1", "db-2"]);
@@ -41,7 +44,7 @@ pub(super) fn topology() -> Topology {
         })
     };
     let mut builder = Topology::builder();
-    builder.add(&json!({
+    let dump = json!({
         "workloads": [
             pod("web-1", "web", 1, "HBONE"), pod("db-1", "db", 2, "HBONE"), pod("db-2", "db", 3, "HBONE"),
             pod("wp-1", "wp-istio", 4, "HBONE"), pod("legacy", "legacy", 5, "TCP"),
@@ -55,7 +58,8 @@ pub(super) fn topology() -> Topology {
             policy("bank", "all", "Namespace", "Allow"),
             policy("istio-system", "mesh", "Global", "Deny"),
         ],
-    }));
+    });
+    builder.add(ConfigDump::from_json(&dump).unwrap());
     builder.build(&[proxy(ProxyKind::Waypoint)])
 }
 
@@ -77,7 +81,7 @@ pub(super) fn l7_config() -> L7Config {
     }]});
     let port = json!({"tables": [{"http": [route]}]});
     let ingress = |name: &str, backend| json!({"resource": {"tcp": {"route": format!("TCPRoute shop/{name}"), "backends": [to(backend, 1)]}}});
-    L7Config::new(json!({
+    L7Config::new(typed(json!({
         "waypoint": {"shop/wp for shop/wp": {"resource": {"policies": [policy("shop/gate", "DENY")]}}},
         "waypoint_service": {
             "shop/db.shop.svc.cluster.local for shop/wp":
@@ -85,17 +89,35 @@ pub(super) fn l7_config() -> L7Config {
             "shop/cart.shop.svc.cluster.local for shop/wp": {"resource": {"policies": [policy("shop/cart", "ALLOW")]}},
         },
         "gateway_route": {"a for shop/edge": ingress("in", "db"), "b for shop/edge": ingress("other", "cart")},
-    }))
+    })))
 }
 
-/// An edge of `ambient edges`. An empty waypoint or service is absent.
-pub(super) fn edge([source, waypoint, service, destination]: [&str; 4]) -> Value {
-    let named = |name: &str| (!name.is_empty()).then(|| json!({"namespace": "shop", "name": name}));
-    json!({
-        "source": {"namespace": "shop", "workload": source},
-        "hops": Vec::from_iter(named(waypoint)),
-        "service": named(service),
-        "destination": {"namespace": "shop", "workload": destination},
-        "active": true,
-    })
+/// An active edge. An empty waypoint or service is absent.
+pub(super) fn edge([source, waypoint, service, destination]: [&str; 4]) -> Edge {
+    let named = |name: &str| (!name.is_empty()).then(|| Name::new("shop", name));
+    let peer = |name: &str| Peer {
+        workload: Name::new("shop", name),
+        identity: None,
+    };
+    Edge {
+        path: Path {
+            source: peer(source),
+            destination: peer(destination),
+            service: named(service),
+            security: Security::MutualTls,
+        },
+        waypoint: named(waypoint).map(|workload| Reporter {
+            kind: ProxyKind::Waypoint,
+            gateway: waypoint.to_owned(),
+            workload,
+        }),
+        kinds: [None; 2],
+        stats: open_connections(1),
+    }
+}
+
+pub(super) fn open_connections(count: u64) -> Stats {
+    let mut stats = Stats::default();
+    stats.tcp.get_or_insert_default().open = count;
+    stats
 }

@@ -3,27 +3,38 @@
 
 use std::collections::BTreeMap;
 
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::topology::{Node, NodeKind, Topology, service_id, workload_id};
-use crate::json::{items, text};
-use crate::traffic::NO_ENDPOINT;
+use crate::client::proxies::ProxyKind;
+use crate::json::extended;
+use crate::traffic::{Edge, NO_ENDPOINT, Name, Peer, Row};
 
 /// The name in metrics of a peer that the mesh does not know.
 const UNKNOWN: &str = "unknown";
 
-/// The traffic of one window, as JSON rows and edges.
+/// The traffic of one window.
 #[derive(Default)]
 pub(super) struct Figures {
-    pub(super) workloads: Vec<Value>,
-    pub(super) services: Vec<Value>,
-    pub(super) edges: Vec<Value>,
+    pub(super) workloads: Vec<Row>,
+    pub(super) services: Vec<Row>,
+    pub(super) edges: Vec<Edge>,
 }
 
 pub(super) struct Graph {
     /// By id.
     pub(super) nodes: BTreeMap<String, Value>,
-    pub(super) edges: Vec<Value>,
+    pub(super) edges: Vec<GraphEdge>,
+}
+
+#[derive(Serialize)]
+pub(super) struct GraphEdge {
+    /// The ids of the nodes that it passes; at least two.
+    pub(super) path: Vec<String>,
+    /// As `ambient edges` prints it.
+    #[serde(flatten)]
+    figures: Value,
 }
 
 impl Graph {
@@ -33,10 +44,12 @@ impl Graph {
             nodes: nodes.map(|node| (node.id.clone(), json_of(node))).collect(),
             edges: Vec::new(),
         };
-        for mut edge in figures.edges {
+        for edge in figures.edges {
             if let Some(path) = graph.path(topology, &edge) {
-                edge["path"] = path.into();
-                graph.edges.push(edge);
+                graph.edges.push(GraphEdge {
+                    path,
+                    figures: edge.json(),
+                });
             }
         }
         // Workloads come last, because a proxy has a row as a service too.
@@ -44,11 +57,10 @@ impl Graph {
         let services = services.map(|row| (row, service_id as fn(&str, &str) -> String));
         let workloads = figures.workloads.iter().map(|row| (row, workload_id as _));
         for (row, id_of) in services.chain(workloads) {
-            let id = id_of(&text(&row["namespace"]), &text(&row["name"]));
+            let id = id_of(&row.name.namespace, &row.name.name);
             let id = topology.get(&id).map_or(&id, |node| &node.id);
             if let Some(node) = graph.nodes.get_mut(id) {
-                node["requests"] = row["requests"].clone();
-                node["tcp"] = row["tcp"].clone();
+                *node = extended(node.take(), row.stats.json());
             }
         }
         graph
@@ -56,54 +68,45 @@ impl Graph {
 
     /// The ids of the nodes that an edge passes. Adds those that the topology lacks. None for an inactive edge of a
     /// workload or service that is gone.
-    fn path(&mut self, topology: &Topology, edge: &Value) -> Option<Vec<String>> {
-        let named = |peer: &Value, key: &str, kind| {
-            let (namespace, name) = (text(&peer["namespace"]), text(&peer[key]));
-            let id = match kind {
-                NodeKind::Service => service_id(&namespace, &name),
-                _ => workload_id(&namespace, &name),
-            };
-            (!["", UNKNOWN, NO_ENDPOINT].contains(&&*name)).then(|| Node {
-                id,
-                kind,
-                namespace: if namespace == UNKNOWN {
-                    String::new()
-                } else {
-                    namespace
-                },
-                name,
-                in_mesh: !peer["identity"].is_null() || kind == NodeKind::Waypoint,
-                ..Node::default()
+    fn path(&mut self, topology: &Topology, edge: &Edge) -> Option<Vec<String>> {
+        let workload = |peer: &Peer| {
+            let node = named(&peer.workload, NodeKind::Workload)?;
+            Some(Node {
+                in_mesh: peer.identity.is_some(),
+                ..node
             })
         };
-        let workload = |key: &str| named(&edge[key], "workload", NodeKind::Workload);
-        let service = named(&edge["service"], "name", NodeKind::Service);
-        let destination = match (workload("destination"), &service) {
+        let source = workload(&edge.path.source).unwrap_or_else(|| external("clients"));
+        let service = (edge.path.service.as_ref()).and_then(|name| named(name, NodeKind::Service));
+        let destination = match (workload(&edge.path.destination), &service) {
             (None, None) => Some(external("destinations")),
             (destination, _) => destination,
         };
-        let hops = items(edge, "hops").into_iter().filter_map(|hop| {
-            let mut node = named(hop, "name", NodeKind::Waypoint)?;
-            if hop["kind"] == "gateway" {
-                node.kind = NodeKind::Gateway;
-            }
+        let ends = match edge.kinds {
+            [_, Some(ProxyKind::Waypoint)] => [destination, service],
+            _ => [service, destination],
+        };
+
+        let hops = edge.waypoint.iter().filter_map(|hop| {
+            let kind = match hop.kind {
+                ProxyKind::Gateway => NodeKind::Gateway,
+                _ => NodeKind::Waypoint,
+            };
+            let mut node = named(&Name::new(&hop.workload.namespace, &hop.gateway), kind)?;
+            node.in_mesh = true;
             if let Some(proxy) = topology.proxy(&format!("{}/{}", node.namespace, node.name)) {
                 node.id.clone_from(&proxy.id);
             }
             Some(node)
         });
-        let source = workload("source").unwrap_or_else(|| external("clients"));
-        let ends = match edge["destination"]["kind"] == "waypoint" {
-            true => [destination, service],
-            false => [service, destination],
-        };
+
         let stops = [source].into_iter().chain(hops);
         let stops: Vec<Node> = stops.chain(ends.into_iter().flatten()).collect();
         let is_gone = |node: &Node| {
             let is_named = !node.namespace.is_empty();
             is_named && !topology.nodes.is_empty() && topology.get(&node.id).is_none()
         };
-        if edge["active"] == false && stops.iter().any(is_gone) {
+        if !edge.stats.is_active() && stops.iter().any(is_gone) {
             return None;
         }
         let mut path = Vec::new();
@@ -120,6 +123,27 @@ impl Graph {
         }
         Some(path)
     }
+}
+
+/// The node for a name in metrics. None if the name stands for no object.
+fn named(Name { namespace, name }: &Name, kind: NodeKind) -> Option<Node> {
+    if ["", UNKNOWN, NO_ENDPOINT].contains(&name.as_str()) {
+        return None;
+    }
+    Some(Node {
+        id: match kind {
+            NodeKind::Service => service_id(namespace, name),
+            _ => workload_id(namespace, name),
+        },
+        kind,
+        namespace: if namespace == UNKNOWN {
+            String::new()
+        } else {
+            namespace.clone()
+        },
+        name: name.clone(),
+        ..Node::default()
+    })
 }
 
 /// Clients and destinations are two nodes, so that the graph has no false cycle through them.
@@ -152,11 +176,17 @@ mod tests {
     use super::super::fixture::{self, edge};
     use super::*;
 
-    fn graph(edges: Vec<Value>) -> Graph {
+    fn graph(edges: Vec<Edge>) -> Graph {
+        let row = |open| Row {
+            name: Name::new("shop", "db"),
+            service: None,
+            meshed: None,
+            stats: fixture::open_connections(open),
+        };
         let figures = Figures {
             edges,
-            workloads: vec![json!({"namespace": "shop", "name": "db", "tcp": {"open": 2}})],
-            services: vec![json!({"namespace": "shop", "name": "db", "tcp": {"open": 3}})],
+            workloads: vec![row(2)],
+            services: vec![row(3)],
         };
         Graph::new(&fixture::topology(), figures)
     }
@@ -199,7 +229,7 @@ mod tests {
             (["new", "", "", "db"], vec!["workload:shop/new", db]),
         ] {
             let graph = graph(vec![edge(names)]);
-            assert_eq!(graph.edges[0]["path"], json!(expected));
+            assert_eq!(graph.edges[0].path, expected);
             assert!(expected.iter().all(|id| graph.nodes.contains_key(*id)));
         }
     }
@@ -207,7 +237,7 @@ mod tests {
     #[test]
     fn a_deleted_workload_leaves_the_graph_when_its_edges_are_inactive() {
         let mut edges = [["gone", "", "", "db"], ["web", "", "", "db"]].map(edge);
-        edges.iter_mut().for_each(|e| e["active"] = false.into());
+        edges.iter_mut().for_each(|e| e.stats.tcp = None);
         let graph = graph(edges.into());
         assert_eq!(graph.edges.len(), 1);
         assert!(!graph.nodes.contains_key("workload:shop/gone"));

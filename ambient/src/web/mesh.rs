@@ -95,8 +95,11 @@ impl MeshSource {
         let proxies = discovery.proxies.iter();
         for ztunnel in proxies.filter(|proxy| proxy.kind == ProxyKind::Ztunnel) {
             match ztunnel.admin().json(CONFIG_DUMP) {
-                Ok(dump) if topology.add(&dump) => break,
-                Ok(_) => {}
+                Ok(dump) => {
+                    if topology.add(dump) {
+                        break;
+                    }
+                }
                 Err(error) => errors.push(error),
             }
         }
@@ -116,9 +119,17 @@ impl MeshSource {
 
 /// Reads a proxy's certificates and recent failures.
 pub(super) fn read_report(proxy: &Proxy) -> Result<Arc<Report>, Value> {
-    let dump = proxy.admin().json(CONFIG_DUMP);
-    let dump = dump.map_err(|error| unread(&error))?;
-    Ok(Arc::new(Report::new(pod_of(proxy), dump)))
+    let admin = proxy.admin();
+    let pod = pod_of(proxy);
+    let report = match proxy.kind {
+        ProxyKind::Ztunnel => admin
+            .json(CONFIG_DUMP)
+            .map(|state| Report::of_ztunnel(pod, state)),
+        ProxyKind::Waypoint | ProxyKind::Gateway => admin
+            .json(CONFIG_DUMP)
+            .map(|state| Report::of_waypoint(pod, state)),
+    };
+    report.map(Arc::new).map_err(|error| unread(&error))
 }
 
 /// Calls `read` for each proxy. Adds those that do not respond to `failed`.

@@ -1,25 +1,52 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The authorization policies that apply to a workload, as the proxies have them, with their rules as text. Pure.
 
-use serde_json::{Value, json};
+use admin_api::istiod::resources::{Condition, PolicyMatch};
+use admin_api::mesh::{Conditions, MatchValue, PolicyScope};
+use serde::Serialize;
+use serde_json::Value;
 
 use super::dumps::GatewayConfig;
 use super::topology::{Node, Topology};
-use crate::json::{items, text};
+use crate::json::text;
+
+/// A policy as the dashboard shows it.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct AppliedPolicy {
+    pub(super) namespace: String,
+    pub(super) name: String,
+    layer: &'static str,
+    pub(super) action: String,
+    pub(super) dry_run: bool,
+    /// Why it applies.
+    scope: String,
+    rules: Vec<String>,
+}
 
 /// The policies that ztunnel enforces on connections to a workload.
-pub(super) fn l4(node: &Node, topology: &Topology) -> Vec<Value> {
+pub(super) fn l4(node: &Node, topology: &Topology) -> Vec<AppliedPolicy> {
     let applying = topology.policies.iter().filter_map(|(name, policy)| {
-        let scope = match policy["scope"].as_str()? {
+        let scope = match policy.scope {
             _ if !node.in_mesh => return None,
-            "Global" => "mesh",
-            "Namespace" if policy["namespace"] == *node.namespace => "namespace",
+            PolicyScope::Global => "mesh",
+            PolicyScope::Namespace if policy.namespace == node.namespace => "namespace",
             _ if node.selected_by.contains(name) => "selector",
             _ => return None,
         };
-        let rules = items(policy, "rules").into_iter();
-        let rules = rules.map(|rule| rule_text(rule, l4_conditions));
-        Some(json_of(name, "L4", policy, scope, rules.collect()))
+        Some(AppliedPolicy {
+            namespace: policy.namespace.clone(),
+            name: policy.name.clone(),
+            layer: "L4",
+            action: policy.action.to_string().to_uppercase(),
+            dry_run: policy.dry_run,
+            scope: scope.to_owned(),
+            rules: policy
+                .rules
+                .iter()
+                .map(|rule| rule_text(rule, l4_conditions))
+                .collect(),
+        })
     });
     applying.collect()
 }
@@ -30,52 +57,51 @@ pub(super) fn l7(
     gateway: &str,
     config: &GatewayConfig,
     is_wanted: impl Fn(&str) -> bool,
-) -> Vec<Value> {
+) -> Vec<AppliedPolicy> {
     let services = config.services.iter().filter(|(name, _)| is_wanted(name));
     let services = services.map(|(name, service)| {
         let short = name.split_once(".svc.").map(|_| name.split('.').next());
         let scope = format!("service {}", short.flatten().unwrap_or(name));
-        (scope, service)
+        (scope, &service.policies)
     });
     let mut found = Vec::new();
-    let own = (format!("gateway {gateway}"), &config.settings);
-    for (scope, resource) in [own].into_iter().chain(services) {
-        for policy in items(resource, "policies") {
+    let own = (format!("gateway {gateway}"), &config.settings.policies);
+    for (scope, policies) in [own].into_iter().chain(services) {
+        for policy in policies {
             let mut rules = Vec::new();
-            for rule in items(policy, "rules") {
+            for rule in &policy.rules {
                 // The control plane omits a rule that cannot match.
-                let index = rule["index"].as_u64().unwrap_or_default() as usize;
+                let index = rule.index as usize;
                 rules.resize(index.max(rules.len()), "never matches".to_owned());
-                rules.push(rule_text(&rule["allOf"], l7_conditions));
+                rules.push(rule_text(&rule.all_of, l7_conditions));
             }
-            let name = text(&policy["policy"]);
-            found.push(json_of(&name, "L7", policy, &scope, rules));
+
+            let (namespace, name) = policy
+                .policy
+                .split_once('/')
+                .unwrap_or(("", &policy.policy));
+            found.push(AppliedPolicy {
+                namespace: namespace.to_owned(),
+                name: name.to_owned(),
+                layer: "L7",
+                action: policy.action.to_uppercase(),
+                dry_run: policy.dry_run,
+                scope: scope.clone(),
+                rules,
+            });
         }
     }
     found
 }
 
-fn json_of(name: &str, layer: &str, policy: &Value, scope: &str, rules: Vec<String>) -> Value {
-    let (namespace, name) = name.split_once('/').unwrap_or(("", name));
-    json!({
-        "namespace": namespace,
-        "name": name,
-        "layer": layer,
-        "action": text(&policy["action"]).to_uppercase(),
-        "dryRun": policy["dryRun"] == true,
-        "scope": scope,
-        "rules": rules,
-    })
-}
-
 /// A rule matches if all its clauses do, a clause if any of its entries does, and an entry if all its conditions do.
-fn rule_text(clauses: &Value, conditions: fn(&Value) -> Vec<String>) -> String {
+fn rule_text<E>(clauses: &[Vec<E>], conditions: fn(&E) -> Vec<String>) -> String {
     let all = |parts: Vec<String>| match parts.is_empty() {
         true => "anything".to_owned(),
         false => parts.join(" and "),
     };
-    let clauses = list(clauses).iter().map(|clause| {
-        let entries = list(clause).iter().map(|entry| all(conditions(entry)));
+    let clauses = clauses.iter().map(|clause| {
+        let entries = clause.iter().map(|entry| all(conditions(entry)));
         match &entries.collect::<Vec<_>>()[..] {
             [] => "never matches".to_owned(),
             [only] => only.clone(),
@@ -85,53 +111,51 @@ fn rule_text(clauses: &Value, conditions: fn(&Value) -> Vec<String>) -> String {
     all(clauses.collect())
 }
 
-fn l4_conditions(entry: &Value) -> Vec<String> {
-    let fields = entry.as_object().into_iter().flatten();
-    let conditions = fields.map(|(field, values)| format!("{field} {}", values_text(values)));
-    conditions.collect()
-}
-
-fn l7_conditions(entry: &Value) -> Vec<String> {
-    let conditions = list(entry).iter().map(|condition| {
-        let mut words = text(&condition["attribute"])
-            .to_lowercase()
-            .replace('_', " ");
-        for key in items(condition, "key") {
-            words += &format!("[{}]", text(key));
-        }
-        if condition["negated"] == true {
-            words += " not";
-        }
-        let fields = condition.as_object().into_iter().flatten();
-        for (_, values) in fields.filter(|(field, values)| *field != "key" && values.is_array()) {
-            words += &format!(" {}", values_text(values));
-        }
-        words
+fn l4_conditions(entry: &Conditions) -> Vec<String> {
+    let value_text = |value: &MatchValue| match value {
+        MatchValue::Exact(exact) => exact.to_string(),
+        MatchValue::Prefix(prefix) => format!("{prefix}*"),
+        MatchValue::Suffix(suffix) => format!("*{suffix}"),
+        MatchValue::Presence(_) => "*".to_owned(),
+        MatchValue::Other(other) => text(other),
+    };
+    let conditions = entry.iter().map(|(attribute, values)| {
+        format!(
+            "{attribute} [{}]",
+            Vec::from_iter(values.iter().map(value_text)).join(", ")
+        )
     });
     conditions.collect()
 }
 
-fn values_text(values: &Value) -> String {
-    let values = list(values).iter().map(|value| {
-        let only = value.as_object().filter(|fields| fields.len() == 1);
-        match only.and_then(|fields| fields.iter().next()) {
-            Some((kind, value)) if kind == "Exact" => text(value),
-            Some((kind, value)) if kind == "Prefix" => format!("{}*", text(value)),
-            Some((kind, value)) if kind == "Suffix" => format!("*{}", text(value)),
-            Some((kind, _)) if kind == "Presence" => "*".to_owned(),
-            _ => text(value),
-        }
-    });
-    format!("[{}]", values.collect::<Vec<_>>().join(", "))
+fn l7_conditions(entry: &PolicyMatch) -> Vec<String> {
+    match entry {
+        PolicyMatch::AllOf(conditions) => conditions.iter().map(l7_condition).collect(),
+        PolicyMatch::Text(text) if text.is_empty() => Vec::new(),
+        PolicyMatch::Text(text) => vec![text.clone()],
+    }
 }
 
-fn list(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
+fn l7_condition(condition: &Condition) -> String {
+    let mut words = condition.attribute.to_lowercase().replace('_', " ");
+    for key in &condition.key {
+        words += &format!("[{key}]");
+    }
+    if condition.negated {
+        words += " not";
+    }
+    for values in condition.values.values().filter_map(Value::as_array) {
+        words += &format!(" [{}]", Vec::from_iter(values.iter().map(text)).join(", "));
+    }
+    words
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+    use crate::json::typed;
 
     #[test]
     fn an_empty_rule_matches_anything_and_an_empty_clause_nothing() {
@@ -144,9 +168,18 @@ mod tests {
             (json!([[]]), "never matches"),
             (json!([[a, b]]), "(namespaces [*a] or principals [*])"),
         ] {
-            assert_eq!(rule_text(&rule, l4_conditions), expected);
+            assert_eq!(rule_text(&typed::<Vec<_>>(rule), l4_conditions), expected);
         }
         let negated = json!([[[{"attribute": "METHOD", "negated": true, "patterns": ["GET"]}]]]);
-        assert_eq!(rule_text(&negated, l7_conditions), "method not [GET]");
+        assert_eq!(
+            rule_text(&typed::<Vec<_>>(negated), l7_conditions),
+            "method not [GET]"
+        );
+    }
+
+    #[test]
+    fn an_older_control_planes_conditions_are_shown_as_it_writes_them() {
+        let rule: Vec<_> = typed(json!([["METHOD is one of GET"]]));
+        assert_eq!(rule_text(&rule, l7_conditions), "METHOD is one of GET");
     }
 }

@@ -3,101 +3,122 @@
 
 use std::collections::BTreeSet;
 
+use admin_api::istiod::resources::{Backend, HttpRoute, RouteRule, StreamRoute};
 use serde_json::{Value, json};
 
 use super::dumps::GatewayConfig;
-use crate::json::{items, text};
-
-const PROTOCOLS: [&str; 3] = ["http", "tls", "tcp"];
+use crate::json::text;
 
 pub(super) struct Route<'a> {
     /// NAMESPACE/HOSTNAME of the service that it is attached to. None at an ingress gateway.
     pub(super) service: Option<&'a str>,
-    route: &'a Value,
+    /// "KIND NAMESPACE/NAME".
+    pub(super) name: &'a str,
+    rules: &'a [RouteRule],
 }
 
 /// A route is listed once for each port that it is attached to.
 pub(super) fn all(config: &GatewayConfig) -> Vec<Route<'_>> {
     let mut found = Vec::new();
     for (name, service) in &config.services {
-        let ports = items(service, "ports").into_iter();
-        for table in ports.flat_map(|port| items(port, "tables")) {
-            let routes = PROTOCOLS.into_iter().flat_map(|key| items(table, key));
-            let service = Some(name.as_str());
-            found.extend(routes.map(|route| Route { service, route }));
+        let service_name = Some(name.as_str());
+        for table in service.ports.iter().flat_map(|port| &port.tables) {
+            let streams = table.tls.iter().chain(&table.tcp);
+            found.extend(
+                table
+                    .http
+                    .iter()
+                    .map(|route| Route::http(service_name, route)),
+            );
+            found.extend(streams.map(|route| Route::stream(service_name, route)));
         }
     }
     for resource in &config.routes {
-        let routes = PROTOCOLS.into_iter().filter_map(|key| resource.get(key));
-        let service = None;
-        found.extend(routes.map(|route| Route { service, route }));
+        let streams = resource.tls.iter().chain(&resource.tcp);
+        found.extend(resource.http.iter().map(|route| Route::http(None, route)));
+        found.extend(streams.map(|route| Route::stream(None, route)));
     }
     found
 }
 
-impl Route<'_> {
-    /// "KIND NAMESPACE/NAME".
-    pub(super) fn name(&self) -> String {
-        text(&self.route["route"])
+impl<'a> Route<'a> {
+    fn http(service: Option<&'a str>, route: &'a HttpRoute) -> Self {
+        Self {
+            service,
+            name: &route.route,
+            rules: &route.rules,
+        }
+    }
+
+    fn stream(service: Option<&'a str>, route: &'a StreamRoute) -> Self {
+        Self {
+            service,
+            name: &route.route,
+            rules: std::slice::from_ref(&route.rule),
+        }
     }
 
     /// NAMESPACE/HOSTNAME of each backend.
     pub(super) fn backends(&self) -> impl Iterator<Item = String> {
-        self.rules().into_iter().flat_map(backends).map(|backend| {
-            let to = &backend["destination"];
-            format!("{}/{}", text(&to["namespace"]), text(&to["hostname"]))
-        })
+        let backends = self.rules.iter().flat_map(|rule| &rule.backends);
+        backends.filter_map(backend_service)
     }
 
     pub(super) fn json(&self, parents: &BTreeSet<String>) -> Value {
-        let full_name = self.name();
-        let (kind, name) = full_name.split_once(' ').unwrap_or_default();
+        let (kind, name) = self.name.split_once(' ').unwrap_or_default();
         let (namespace, name) = name.split_once('/').unwrap_or_default();
-        let rules = Vec::from_iter(self.rules().into_iter().map(rule_json));
+        let rules = Vec::from_iter(self.rules.iter().map(rule_json));
         json!({"kind": kind, "namespace": namespace, "name": name, "parents": parents, "rules": rules})
     }
+}
 
-    /// A TCP or TLS route is its own only rule.
-    fn rules(&self) -> Vec<&Value> {
-        match self.route.get("backends") {
-            Some(_) => vec![self.route],
-            None => items(self.route, "rules"),
+fn backend_service(backend: &Backend) -> Option<String> {
+    match backend {
+        Backend::WithFilters { share } => backend_service(share),
+        Backend::Plain {
+            destination: to, ..
+        } => Some(format!("{}/{}", to.namespace, to.hostname)),
+        Backend::Text(_) => None,
+    }
+}
+
+fn backend_text(backend: &Backend, rule: &RouteRule) -> String {
+    match backend {
+        Backend::WithFilters { share } => backend_text(share, rule),
+        Backend::Text(text) => text.clone(),
+        Backend::Plain {
+            weight,
+            destination,
+            invalid,
+        } => {
+            let target = match invalid {
+                Some(reason) => format!("invalid: {reason}"),
+                None => format!("{}:{}", destination.hostname, destination.port),
+            };
+            match rule.backends.len() {
+                1 => target,
+                _ => format!("{target} (weight {weight})"),
+            }
         }
     }
 }
 
-fn backends(rule: &Value) -> impl Iterator<Item = &Value> {
-    let backends = items(rule, "backends").into_iter();
-    // A backend with filters is nested.
-    backends.map(|backend| backend.get("share").unwrap_or(backend))
-}
-
-fn rule_json(rule: &Value) -> Value {
-    let matches = items(rule, "matches").into_iter().map(words);
-    let hostnames = items(rule, "hostnames").into_iter();
-    let matches = matches.chain(hostnames.map(|name| format!("SNI {}", text(name))));
-    let is_split = backends(rule).count() > 1;
-    let backends = backends(rule).map(|backend| {
-        let to = &backend["destination"];
-        let target = match backend.get("invalid") {
-            Some(reason) => format!("invalid: {}", text(reason)),
-            None => format!("{}:{}", text(&to["hostname"]), text(&to["port"])),
-        };
-        match is_split {
-            true => format!("{target} (weight {})", text(&backend["weight"])),
-            false => target,
-        }
-    });
-    let settings = rule.as_object().into_iter().flatten();
-    let settings = settings
-        .filter(|(key, _)| !["matches", "hostnames", "backends", "filters"].contains(&key.as_str()))
-        .filter(|(key, _)| !["route", "created", "name", "dialect"].contains(&key.as_str()))
+fn rule_json(rule: &RouteRule) -> Value {
+    let server_names = rule.hostnames.iter().map(|name| format!("SNI {name}"));
+    let matches = rule.matches.iter().map(words).chain(server_names);
+    let backends = rule
+        .backends
+        .iter()
+        .map(|backend| backend_text(backend, rule));
+    let settings = rule
+        .settings
+        .iter()
+        .filter(|(key, _)| !["created", "name", "dialect"].contains(&key.as_str()))
         .map(|(key, value)| format!("{key} {}", words(value)));
-    let filters = items(rule, "filters").into_iter().map(words);
     json!({
         "matches": Vec::from_iter(matches),
         "backends": Vec::from_iter(backends),
-        "filters": Vec::from_iter(filters.chain(settings)),
+        "filters": Vec::from_iter(rule.filters.iter().map(words).chain(settings)),
     })
 }
 

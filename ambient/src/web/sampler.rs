@@ -13,6 +13,7 @@ use super::error::{ApiError, unread};
 use super::graph::{Figures, Graph};
 use super::mesh::{Mesh, MeshSource};
 use crate::commands::stat;
+use crate::json::extended;
 use crate::traffic::{Filter, Grouping, Inventory, Sample, Snapshot, Traffic};
 
 /// The pause between two samples.
@@ -35,10 +36,13 @@ pub(super) struct Observation {
 }
 
 impl Observation {
-    pub(super) fn add_status(&self, response: &mut Value, unread: &[Value]) {
-        response["sampling"] = self.window.is_none().into();
-        response["windowSeconds"] = self.window.unwrap_or_default().as_secs_f64().into();
-        response["unread"] = unread.into();
+    pub(super) fn with_status(&self, response: Value, unread: &[Value]) -> Value {
+        let status = json!({
+            "sampling": self.window.is_none(),
+            "windowSeconds": self.window.unwrap_or_default().as_secs_f64(),
+            "unread": unread,
+        });
+        extended(response, status)
     }
 }
 
@@ -149,14 +153,11 @@ fn observe(mesh: Arc<Mesh>, window: &mut Window) -> Observation {
     let start = if is_first { &snapshot } else { &window.oldest };
     let traffic = Traffic::between(start, &snapshot);
     let (filter, inventory) = (Filter::default(), Inventory::default());
-    let rows = |grouping| {
-        let rows = traffic.rows(grouping, &filter, &inventory);
-        rows.iter().map(|row| row.json()).collect()
-    };
+    let rows = |grouping| traffic.rows(grouping, &filter, &inventory);
     let figures = Figures {
         workloads: rows(Grouping::Workloads),
         services: rows(Grouping::Services),
-        edges: Vec::from_iter(traffic.edges(&filter).iter().map(|edge| edge.json())),
+        edges: traffic.edges(&filter),
     };
     let mut observation = Observation {
         graph: Graph::new(&mesh.topology, figures),
@@ -166,8 +167,8 @@ fn observe(mesh: Arc<Mesh>, window: &mut Window) -> Observation {
         mesh,
     };
     let Graph { nodes, edges } = &observation.graph;
-    let mut response = json!({"nodes": Vec::from_iter(nodes.values()), "edges": edges});
-    observation.add_status(&mut response, &observation.unread);
+    let response = json!({"nodes": Vec::from_iter(nodes.values()), "edges": edges});
+    let response = observation.with_status(response, &observation.unread);
     observation.body = response.to_string().into();
     window.push(snapshot);
     observation

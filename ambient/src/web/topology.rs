@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
-use serde_json::Value;
+use admin_api::mesh::{NetworkMode, Policy, Protocol, Service, Workload};
 
 use super::dumps::ProxyPod;
 use crate::client::proxies::ProxyKind;
-use crate::json::{items, text};
+use crate::client::response::ConfigDump;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum NodeKind {
@@ -69,7 +69,7 @@ pub(super) struct Pod {
 pub(super) struct Topology {
     pub(super) nodes: BTreeMap<String, Node>,
     /// By NAMESPACE/NAME.
-    pub(super) policies: BTreeMap<String, Value>,
+    pub(super) policies: BTreeMap<String, Policy>,
     /// Other ids of nodes: a service by its short name, and a proxy by its Gateway or its Service.
     aliases: HashMap<String, String>,
     addresses: HashMap<IpAddr, String>,
@@ -108,15 +108,20 @@ impl Topology {
         self.get(self.addresses.get(&address.to_canonical())?)
     }
 
-    fn add_pod(&mut self, pod: &Value, proxies: &HashMap<&str, &ProxyPod>) -> String {
-        let (namespace, name) = (text(&pod["namespace"]), text(&pod["name"]));
-        let owner = pod["workloadName"].as_str().filter(|name| !name.is_empty());
-        let owner = owner.unwrap_or(&name).to_owned();
-        let id = workload_id(&namespace, &owner);
+    fn add_pod(&mut self, pod: &Workload, proxies: &HashMap<&str, &ProxyPod>) -> String {
+        let Workload {
+            namespace, name, ..
+        } = pod;
+        let owner = if pod.workload_name.is_empty() {
+            name
+        } else {
+            &pod.workload_name
+        };
+        let id = workload_id(namespace, owner);
         let node = self.nodes.entry(id.clone()).or_insert_with(|| Node {
             id: id.clone(),
             namespace: namespace.clone(),
-            name: owner,
+            name: owner.clone(),
             ..Node::default()
         });
         if let Some(proxy) = proxies.get(&*format!("{namespace}/{name}")) {
@@ -128,44 +133,54 @@ impl Topology {
             let alias = format!("gateway:{}", proxy.gateway);
             self.aliases.insert(alias, id.clone());
         }
-        let in_mesh = pod["protocol"] == "HBONE" || node.gateway.is_some();
+
+        let in_mesh = pod.protocol == Protocol::Hbone || node.gateway.is_some();
         node.in_mesh |= in_mesh;
-        node.waypoint = waypoint_of(pod).or(node.waypoint.take());
-        node.selected_by.extend(texts(pod, "authorizationPolicies"));
-        let addresses: Vec<String> = texts(pod, "workloadIps").collect();
+        if let Some(waypoint) = &pod.waypoint {
+            node.waypoint = Some(waypoint.destination.clone());
+        }
+        node.selected_by
+            .extend(pod.authorization_policies.iter().cloned());
+
+        let addresses = pod.workload_ips.clone();
         for address in addresses.iter().filter_map(|address| address.parse().ok()) {
             self.addresses.insert(address, id.clone());
         }
-        let (domain, account) = (text(&pod["trustDomain"]), text(&pod["serviceAccount"]));
         node.pods.push(Pod {
-            name,
-            node: text(&pod["node"]),
+            name: name.clone(),
+            node: pod.node.clone(),
             addresses,
-            status: text(&pod["status"]),
-            identity: format!("spiffe://{domain}/ns/{namespace}/sa/{account}"),
+            status: pod.status.to_string(),
+            identity: format!(
+                "spiffe://{}/ns/{namespace}/sa/{}",
+                pod.trust_domain, pod.service_account
+            ),
             in_mesh,
         });
         id
     }
 
     /// `owners` has the node id of each pod, by uid.
-    fn add_service(&mut self, service: &Value, owners: &HashMap<&str, String>) {
-        let [namespace, name, hostname] =
-            ["namespace", "name", "hostname"].map(|key| text(&service[key]));
-        let endpoints = items(service, "endpoints");
-        let uids = endpoints.iter().map(|end| end["workloadUid"].as_str());
-        let backends: BTreeSet<String> = uids.filter_map(|uid| owners.get(uid?).cloned()).collect();
-        let own_id = service_id(&namespace, &hostname);
+    fn add_service(&mut self, service: &Service, owners: &HashMap<&str, String>) {
+        let Service {
+            namespace,
+            name,
+            hostname,
+            ..
+        } = service;
+        let uids = service.endpoint_uids();
+        let backends: BTreeSet<String> = uids.filter_map(|uid| owners.get(uid).cloned()).collect();
+        let own_id = service_id(namespace, hostname);
+
         // A proxy and the Service in front of it are one node.
         let is_proxy = |id: &&String| backends.len() == 1 && self.nodes[*id].gateway.is_some();
         let id = backends.first().filter(is_proxy).unwrap_or(&own_id).clone();
-        for vip in texts(service, "vips") {
+        for vip in &service.vips {
             if let Some(Ok(address)) = vip.rsplit('/').next().map(str::parse) {
                 self.addresses.insert(address, id.clone());
             }
         }
-        self.aliases
-            .insert(service_id(&namespace, &name), id.clone());
+        self.aliases.insert(service_id(namespace, name), id.clone());
         if id != own_id {
             self.aliases.insert(own_id, id);
             return;
@@ -177,16 +192,16 @@ impl Topology {
             in_mesh |= backend.in_mesh;
         }
         let is_kubernetes = hostname.starts_with(&format!("{name}.{namespace}.svc."));
-        let waypoint = waypoint_of(service);
+        let waypoint = service.waypoint.as_ref().map(|to| to.destination.clone());
         let node = Node {
             id: id.clone(),
             kind: NodeKind::Service,
-            namespace,
-            name: if is_kubernetes { name } else { hostname },
+            namespace: namespace.clone(),
+            name: if is_kubernetes { name } else { hostname }.clone(),
             in_mesh: in_mesh || waypoint.is_some(),
             waypoint,
             backends,
-            endpoints: endpoints.len(),
+            endpoints: service.endpoint_uids().count(),
             ..Node::default()
         };
         self.nodes.insert(id, node);
@@ -213,31 +228,30 @@ impl Topology {
 /// Merges the config dumps of ztunnels.
 #[derive(Default)]
 pub(super) struct TopologyBuilder {
-    pods: BTreeMap<String, Value>,
-    services: BTreeMap<String, Value>,
-    policies: BTreeMap<String, Value>,
+    pods: BTreeMap<String, Workload>,
+    services: BTreeMap<String, Service>,
+    policies: BTreeMap<String, Policy>,
 }
 
 impl TopologyBuilder {
     /// Returns whether the dump has the whole mesh.
-    pub(super) fn add(&mut self, dump: &Value) -> bool {
-        let key =
-            |item: &Value, name| format!("{}/{}", text(&item["namespace"]), text(&item[name]));
-        let pods = items(dump, "workloads");
-        let is_complete = !pods.is_empty() && text(&dump["config"]["xdsOnDemand"]) != "true";
-        // Pods in the host's network cannot join the mesh, and share their addresses.
-        for pod in pods
-            .iter()
-            .filter(|pod| pod["networkMode"] != "HostNetwork")
-        {
-            self.pods.insert(text(&pod["uid"]), (*pod).clone());
+    pub(super) fn add(&mut self, ConfigDump { state, mesh }: ConfigDump) -> bool {
+        let is_complete = !mesh.workloads.is_empty() && !state.is_on_demand();
+        for pod in mesh.workloads {
+            // Pods in the host's network cannot join the mesh, and share their addresses.
+            if pod.network_mode != NetworkMode::HostNetwork {
+                self.pods.insert(pod.uid.clone(), pod);
+            }
         }
-        for service in items(dump, "services") {
-            self.services
-                .insert(key(service, "hostname"), service.clone());
+        for service in mesh.services {
+            self.services.insert(
+                format!("{}/{}", service.namespace, service.hostname),
+                service,
+            );
         }
-        for policy in items(dump, "policies") {
-            self.policies.insert(key(policy, "name"), policy.clone());
+        for policy in mesh.policies {
+            self.policies
+                .insert(format!("{}/{}", policy.namespace, policy.name), policy);
         }
         is_complete
     }
@@ -258,12 +272,4 @@ impl TopologyBuilder {
         topology.resolve_waypoints();
         topology
     }
-}
-
-fn waypoint_of(object: &Value) -> Option<String> {
-    object["waypoint"]["destination"].as_str().map(Into::into)
-}
-
-fn texts<'a>(object: &'a Value, key: &str) -> impl Iterator<Item = String> + use<'a> {
-    items(object, key).into_iter().map(text)
 }

@@ -5,15 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use time::OffsetDateTime;
 
 use super::dumps::{L7Config, Report};
-use super::graph::Graph;
+use super::graph::{Graph, GraphEdge};
+use super::policies::AppliedPolicy;
 use super::routes::Route;
 use super::topology::{Node, Topology};
 use super::{policies, routes};
-use crate::commands::ps::rfc3339;
-use crate::json::items;
 
 /// `reports` are those of the proxies that hold its certificates.
 pub(super) fn page(
@@ -28,17 +26,22 @@ pub(super) fn page(
             "name": pod.name, "node": pod.node, "addresses": pod.addresses, "status": pod.status, "inMesh": pod.in_mesh,
         })
     });
-    let is_inbound = |edge: &&Value| items(edge, "path")[1..].iter().any(|id| **id == *node.id);
-    let is_outbound = |edge: &&Value| edge["path"][0] == *node.id;
+    let is_inbound = |edge: &&GraphEdge| edge.path[1..].contains(&node.id);
+    let is_outbound = |edge: &&GraphEdge| edge.path[0] == node.id;
+
     let (l7_policies, routes) = l7_policies_and_routes(node, topology, l7);
-    let certificates = reports.iter().flat_map(|report| certificates(node, report));
+    let policies = policies::l4(node, topology).into_iter().chain(l7_policies);
+    let certificates = reports.iter().flat_map(|report| &report.certificates);
+    let certificates =
+        certificates.filter(|held| node.pods.iter().any(|pod| pod.identity == held.identity));
+
     json!({
         "node": graph.nodes.get(&node.id),
         "pods": Vec::from_iter(pods),
         "services": Vec::from_iter(node.services.iter().filter_map(|id| graph.nodes.get(id))),
         "inbound": Vec::from_iter(graph.edges.iter().filter(is_inbound)),
         "outbound": Vec::from_iter(graph.edges.iter().filter(is_outbound)),
-        "policies": ([policies::l4(node, topology), l7_policies].concat()),
+        "policies": Vec::from_iter(policies),
         "routes": routes,
         "certificates": Vec::from_iter(certificates),
     })
@@ -49,12 +52,12 @@ fn l7_policies_and_routes(
     node: &Node,
     topology: &Topology,
     l7: &L7Config,
-) -> (Vec<Value>, Vec<Value>) {
+) -> (Vec<AppliedPolicy>, Vec<Value>) {
     let is_own_service = |name: &str| node.services.contains(&format!("service:{name}"));
     let own_waypoint = node.waypoint.as_ref().and_then(|id| topology.get(id));
     let own_waypoint = own_waypoint.and_then(|waypoint| waypoint.gateway.as_ref());
     let mut found_policies = Vec::new();
-    let mut found_routes = BTreeMap::<String, (Route<'_>, BTreeSet<String>)>::new();
+    let mut found_routes = BTreeMap::<&str, (Route<'_>, BTreeSet<String>)>::new();
     for (gateway, config) in &l7.0 {
         let is_itself = node.gateway.as_ref() == Some(gateway);
         let mut routes = routes::all(config);
@@ -77,7 +80,7 @@ fn l7_policies_and_routes(
                 Some((_, hostname)) => format!("service {hostname}"),
                 None => format!("gateway {gateway}"),
             };
-            let entry = found_routes.entry(route.name());
+            let entry = found_routes.entry(route.name);
             entry.or_insert((route, BTreeSet::new())).1.insert(parent);
         }
     }
@@ -86,54 +89,13 @@ fn l7_policies_and_routes(
     (found_policies, routes.collect())
 }
 
-fn certificates(node: &Node, report: &Report) -> Vec<Value> {
-    let entry = |identity: &str, state: &Value, [serial, from, until]: [Value; 3]| {
-        let is_own = node.pods.iter().any(|pod| pod.identity == identity);
-        is_own.then(|| {
-            json!({
-                "identity": identity, "proxy": report.proxy.name, "state": state,
-                "serial": serial, "validFrom": from, "validUntil": until,
-            })
-        })
-    };
-    let of_ztunnel = |certificate: &Value| {
-        let leaf = &certificate["certChain"][0];
-        let details = ["serialNumber", "validFrom", "expirationTime"].map(|key| leaf[key].clone());
-        entry(
-            certificate["identity"].as_str()?,
-            &certificate["state"],
-            details,
-        )
-    };
-    let of_waypoint = |(identity, state): (&String, &Value)| {
-        let details = &report.dump["certificateDetails"][identity];
-        let time = |key: &str| {
-            let time = details[key]
-                .as_i64()
-                .map(OffsetDateTime::from_unix_timestamp);
-            json!(time.and_then(Result::ok).map(rfc3339))
-        };
-        let details = [
-            details["serial"].clone(),
-            time("notBefore"),
-            time("notAfter"),
-        ];
-        entry(identity, state, details)
-    };
-    match &report.dump["certificates"] {
-        Value::Array(list) => list.iter().filter_map(of_ztunnel).collect(),
-        Value::Object(map) => map.iter().filter_map(of_waypoint).collect(),
-        _ => Vec::new(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::fixture;
     use super::super::graph::Figures;
     use super::*;
     use crate::client::proxies::ProxyKind;
-    use crate::json::text;
+    use crate::json::{text, typed};
 
     fn page_of(name: &str, dump: Value) -> Value {
         let topology = fixture::topology();
@@ -142,13 +104,16 @@ mod tests {
             ..Figures::default()
         };
         let graph = Graph::new(&topology, figures);
-        let report = Arc::new(Report::new(fixture::proxy(ProxyKind::Ztunnel), dump));
+        let report = Arc::new(match name {
+            "wp-istio" => Report::of_waypoint(fixture::proxy(ProxyKind::Waypoint), typed(dump)),
+            _ => Report::of_ztunnel(fixture::proxy(ProxyKind::Ztunnel), typed(dump)),
+        });
         let node = topology.workload("shop", name).unwrap();
         page(node, &topology, &graph, &fixture::l7_config(), &[report])
     }
 
     fn column(page: &Value, list: &str, key: &str) -> Vec<String> {
-        let rows = items(page, list).into_iter();
+        let rows = page[list].as_array().unwrap().iter();
         rows.map(|row| text(&row[key])).collect()
     }
 
@@ -160,10 +125,10 @@ mod tests {
             ("wp-istio", "mesh trial gate cart readers"),
             ("legacy", ""),
         ] {
-            let names = column(&page_of(name, Value::Null), "policies", "name");
+            let names = column(&page_of(name, json!({})), "policies", "name");
             assert_eq!(names.join(" "), expected, "{name}");
         }
-        let policies = &page_of("db", Value::Null)["policies"];
+        let policies = &page_of("db", json!({}))["policies"];
         assert_eq!(
             policies[1]["rules"],
             json!(["principals [a, b*] and notDestinationPorts [80]"])
@@ -179,7 +144,7 @@ mod tests {
 
     #[test]
     fn routes_are_listed_once_and_without_the_header_values_that_they_set() {
-        let page = page_of("db", Value::Null);
+        let page = page_of("db", json!({}));
         assert_eq!(column(&page, "routes", "name"), ["db", "in"]);
         assert_eq!(page["routes"][1]["parents"], json!(["gateway shop/edge"]));
         let rule = &page["routes"][0]["rules"][0];
@@ -198,8 +163,8 @@ mod tests {
     #[test]
     fn an_edge_is_inbound_for_all_but_its_source() {
         for (name, expected) in [("web", [0, 1]), ("wp-istio", [1, 0]), ("db", [1, 0])] {
-            let page = page_of(name, Value::Null);
-            let counts = ["inbound", "outbound"].map(|key| items(&page, key).len());
+            let page = page_of(name, json!({}));
+            let counts = ["inbound", "outbound"].map(|key| page[key].as_array().unwrap().len());
             assert_eq!(counts, expected, "{name}");
         }
     }

@@ -7,7 +7,8 @@ use time::OffsetDateTime;
 
 use super::{Finding, Level, control_plane, install, linkerd, nodes};
 use crate::client::admin::AdminRequest;
-use crate::client::ztunnels::{CONFIG_DUMP, ISTIOD_ADMIN_PORT, QueryResult, Ztunnels};
+use crate::client::response::Response;
+use crate::client::ztunnels::{CONFIG_DUMP, ISTIOD_ADMIN_PORT, Pod, QueryResult, Ztunnels};
 use crate::commands::{QueryArgs, cluster, ipam};
 use crate::output::{Output, pretty_json};
 
@@ -32,14 +33,14 @@ pub(crate) fn findings(ztunnels: &Ztunnels) -> Vec<Finding> {
     if ztunnels.uses_cluster() {
         let namespace = &ztunnels.system_namespace;
         for component in install::components(namespace, |component| ztunnels.name_of(component)) {
-            let object = ztunnels.cluster.get(&component.path);
-            let is_missing = object
+            let checked = component.read(&ztunnels.cluster);
+            let is_missing = checked
                 .as_ref()
                 .is_err_and(|error| error.cause.contains("(NotFound)"));
             let label = component.label.filter(|_| is_missing);
             match label.and_then(|label| component.check_bare(&ztunnels.bare_pods(label))) {
                 Some(finding) => findings.push(finding),
-                None => findings.extend(component.check(object)),
+                None => findings.extend(component.findings(checked)),
             }
         }
         findings.extend(check_mesh_pods(ztunnels));
@@ -49,7 +50,7 @@ pub(crate) fn findings(ztunnels: &Ztunnels) -> Vec<Finding> {
     let now = OffsetDateTime::now_utc();
     match ztunnels.query(CONFIG_DUMP) {
         Ok(responses) => {
-            let evaluate = |response: QueryResult| {
+            let evaluate = |response: QueryResult<_>| {
                 super::check_ztunnel(&response.target, response.result, now)
             };
             findings.extend(responses.into_iter().flat_map(evaluate));
@@ -85,13 +86,24 @@ fn check_mesh_pods(ztunnels: &Ztunnels) -> Vec<Finding> {
     pods.agents.retain(|agent| !agent.is_bare);
     let preflights = ztunnels.exec_each(&pods.agents, &nodes::PREFLIGHT);
     findings.extend(preflights.iter().flat_map(nodes::preflight));
-    let page =
-        |path| ztunnels.query_each(&pods.replicas, ISTIOD_ADMIN_PORT, AdminRequest::Get(path));
-    let authorities = page("/debug/ca");
+
+    let authorities = pages(ztunnels, &pods.replicas, "/debug/ca");
     findings.extend(control_plane::ca_status(&authorities));
     findings.extend(linkerd::trust(&authorities, OffsetDateTime::now_utc()));
-    findings.extend(control_plane::configuration(&page("/debug/problems")));
+    findings.extend(control_plane::configuration(&pages(
+        ztunnels,
+        &pods.replicas,
+        "/debug/problems",
+    )));
     let proxies: Vec<String> = pods.ztunnels.iter().map(|pod| pod.name.clone()).collect();
-    findings.extend(control_plane::sync(&page("/debug/connections"), &proxies));
+    findings.extend(control_plane::sync(
+        &pages(ztunnels, &pods.replicas, "/debug/connections"),
+        &proxies,
+    ));
     findings
+}
+
+/// GETs a debug page of each control plane replica.
+fn pages<T: Response>(ztunnels: &Ztunnels, replicas: &[Pod], path: &str) -> Vec<QueryResult<T>> {
+    ztunnels.query_each(replicas, ISTIOD_ADMIN_PORT, AdminRequest::Get(path))
 }

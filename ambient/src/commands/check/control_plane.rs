@@ -1,26 +1,26 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Control plane checks: CA status, configuration errors and xDS sync status, from the replicas' debug pages. No I/O.
 
-use serde_json::Value;
+use std::collections::BTreeMap;
+
+use admin_api::istiod::ca::CaReport;
+use admin_api::istiod::{Problems, Stream, Streams};
 
 use super::{Finding, Level};
+use crate::client::response::is_unreadable;
 use crate::client::ztunnels::QueryResult;
-use crate::json::{items, text};
 
 /// Checks each replica's `/debug/ca`.
-pub(crate) fn ca_status(replicas: &[QueryResult]) -> Vec<Finding> {
-    let check = |QueryResult { target, result }: &QueryResult| {
+pub(crate) fn ca_status(replicas: &[QueryResult<CaReport>]) -> Vec<Finding> {
+    let check = |QueryResult { target, result }: &QueryResult<CaReport>| {
         let (level, message) = match result {
             Err(error) => (Level::Warning, format!("can't be queried: {error}")),
-            Ok(ca) => match (ca["signs"] == true, ca["problem"].as_str()) {
-                (true, None) => (
-                    Level::Ok,
-                    format!("signs until {}", text(&ca["signer"]["notAfter"])),
-                ),
+            Ok(ca) => match (ca.can_sign, ca.problem.as_deref()) {
+                (true, None) => (Level::Ok, format!("signs until {}", ca.signer.not_after)),
                 (true, Some(problem)) => (Level::Warning, format!("signs, but: {problem}")),
-                (false, _) => (
+                (false, problem) => (
                     Level::Failure,
-                    format!("cannot sign: {}", text(&ca["problem"])),
+                    format!("cannot sign: {}", problem.unwrap_or_default()),
                 ),
             },
         };
@@ -30,32 +30,30 @@ pub(crate) fn ca_status(replicas: &[QueryResult]) -> Vec<Finding> {
 }
 
 /// Reports `/debug/problems` of the first replica that responds, since all replicas watch the same objects.
-pub(crate) fn configuration(replicas: &[QueryResult]) -> Vec<Finding> {
+pub(crate) fn configuration(replicas: &[QueryResult<Problems>]) -> Vec<Finding> {
     let finding = |level, message| Finding::new("configuration", level, message);
-    let Some(problems) = replicas
-        .iter()
-        .find_map(|replica| replica.result.as_ref().ok())
-    else {
-        return Vec::new();
-    };
-    let mut messages: Vec<String> = items(problems, "source").into_iter().map(text).collect();
-    for (object, list) in problems["objects"].as_object().into_iter().flatten() {
-        let list = list.as_array().into_iter().flatten();
-        messages.extend(list.map(|problem| format!("{object}: {}", text(problem))));
-    }
-    // Each replica only knows its own xDS clients.
-    let pages = replicas
-        .iter()
-        .filter_map(|replica| replica.result.as_ref().ok());
-    let clients = pages
-        .filter_map(|page| page["clients"].as_object())
-        .flatten();
-    let clients: std::collections::BTreeMap<_, _> = clients.collect();
-    messages.extend(
-        clients
+    let pages = replicas.iter().flat_map(|replica| &replica.result);
+    let Some(problems) = pages.clone().next() else {
+        // The other checks report a replica that does not respond.
+        let errors = replicas
             .iter()
-            .map(|(client, reason)| format!("client {client}: {}", text(reason))),
-    );
+            .filter_map(|replica| replica.result.as_ref().err());
+        let errors = errors.filter(|error| is_unreadable(error));
+        return errors
+            .map(|error| finding(Level::Warning, error.to_string()))
+            .collect();
+    };
+    let mut messages = problems.source.clone();
+    for (object, list) in &problems.objects {
+        messages.extend(list.iter().map(|problem| format!("{object}: {problem}")));
+    }
+
+    // Each replica only knows its own xDS clients.
+    let clients: BTreeMap<_, _> = pages.flat_map(|page| &page.clients).collect();
+    for (client, reason) in clients {
+        messages.push(format!("client {client}: {reason}"));
+    }
+
     if messages.is_empty() {
         return vec![finding(Level::Ok, "no configuration errors".to_owned())];
     }
@@ -67,14 +65,14 @@ pub(crate) fn configuration(replicas: &[QueryResult]) -> Vec<Finding> {
 
 /// Checks each replica's `/debug/connections`. A ztunnel that has lost the control plane still looks healthy on its
 /// own, so each pod in `ztunnels` must have an xDS stream.
-pub(crate) fn sync(replicas: &[QueryResult], ztunnels: &[String]) -> Vec<Finding> {
+pub(crate) fn sync(replicas: &[QueryResult<Streams>], ztunnels: &[String]) -> Vec<Finding> {
     let finding = |level, message| Finding::new("sync", level, message);
     let mut findings = Vec::new();
-    let mut streams: Vec<&Value> = Vec::new();
+    let mut streams: Vec<&Stream> = Vec::new();
     let mut missing_level = Level::Failure;
     for QueryResult { target, result } in replicas {
         match result {
-            Ok(open) => streams.extend(open.as_object().into_iter().flat_map(|open| open.values())),
+            Ok(open) => streams.extend(open.values()),
             Err(error) => {
                 // A missing ztunnel may be connected to this replica.
                 missing_level = Level::Warning;
@@ -100,18 +98,18 @@ pub(crate) fn sync(replicas: &[QueryResult], ztunnels: &[String]) -> Vec<Finding
     }
     for stream in &streams {
         let client = client(stream);
-        for (kind, state) in stream["types"].as_object().into_iter().flatten() {
-            if let Some(reason) = state["rejected"].as_str() {
+        for (kind, state) in &stream.types {
+            if let Some(reason) = &state.rejected {
                 findings.push(finding(
                     Level::Failure,
                     format!("{client} rejects {kind}: {reason}"),
                 ));
             }
         }
-        if let Some(kind) = items(stream, "unanswered").first() {
+        if let Some(kind) = stream.in_flight.first() {
             findings.push(finding(
                 Level::Warning,
-                format!("{client} has not yet acknowledged {}", text(kind)),
+                format!("{client} has not yet acknowledged {kind}"),
             ));
         }
     }
@@ -128,8 +126,8 @@ pub(crate) fn sync(replicas: &[QueryResult], ztunnels: &[String]) -> Vec<Finding
 }
 
 /// Extracts POD.NAMESPACE from a node ID `KIND~ADDRESS~POD.NAMESPACE~DOMAIN`.
-fn client(stream: &Value) -> &str {
-    let id = stream["node"].as_str().unwrap_or_default();
+fn client(stream: &Stream) -> &str {
+    let id = &stream.node;
     id.split('~').nth(2).unwrap_or(id)
 }
 
@@ -138,6 +136,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::client::response::Response as _;
     use crate::commands::check::table;
     use crate::commands::check::tests::{no_response, response};
 
@@ -207,6 +206,19 @@ mod tests {
         assert_eq!(
             output,
             "configuration\n  warn  s\n  warn  Service a/b: p\n  warn  client c: r\n"
+        );
+    }
+
+    #[test]
+    fn an_unreadable_list_of_problems_is_reported() {
+        let unreadable = QueryResult {
+            target: "a".to_owned(),
+            result: Problems::read(&json!({"source": 7}), || "page".to_owned()),
+        };
+        let output = table(&configuration(&[no_response(), unreadable]));
+        assert!(
+            output.contains("warn  page: cannot read the response of istiod-lite: source: "),
+            "{output}"
         );
     }
 }

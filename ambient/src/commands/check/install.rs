@@ -1,13 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Checks that each component of the mesh is installed and ready, from its Kubernetes objects. No I/O.
 
-use serde_json::Value;
-
 use super::{Finding, Level};
 use crate::client::admin::Error;
+use crate::client::kubectl::Cluster;
 use crate::client::ztunnels::Pod;
 use crate::commands::waypoint::gateway;
-use crate::json::{items, text};
+use crate::kubernetes::{Controller, Gateway, Metadata};
 
 const INGRESS_CLASS: &str = "istio";
 
@@ -17,9 +16,16 @@ pub(crate) struct Component {
     pub(crate) path: String,
     /// The label of its pods.
     pub(crate) label: Option<(&'static str, &'static str)>,
-    check: fn(&Value) -> Vec<(Level, String)>,
+    kind: Kind,
     /// The finding to report if the object does not exist.
     missing: (Level, &'static str),
+}
+
+/// What is at a component's API path.
+enum Kind {
+    Deployment,
+    DaemonSet,
+    Gateways,
 }
 
 /// The components in `namespace`. `name_of` maps a component to its object name in this revision.
@@ -36,28 +42,28 @@ pub(crate) fn components(namespace: &str, name_of: impl Fn(&str) -> String) -> [
             category: "control plane",
             path: apps("deployments", "istiod"),
             label: Some(("app", "istiod")),
-            check: deployment,
+            kind: Kind::Deployment,
             missing: absent,
         },
         Component {
             category: "node agents",
             path: apps("daemonsets", "istio-cni-node"),
             label: Some(("k8s-app", "istio-cni-node")),
-            check: daemon_set,
+            kind: Kind::DaemonSet,
             missing: absent,
         },
         Component {
             category: "ztunnels",
             path: apps("daemonsets", "ztunnel"),
             label: Some(("app", "ztunnel")),
-            check: daemon_set,
+            kind: Kind::DaemonSet,
             missing: absent,
         },
         Component {
             category: "waypoints",
             path: "/apis/gateway.networking.k8s.io/v1/gateways".to_owned(),
             label: None,
-            check: waypoints,
+            kind: Kind::Gateways,
             missing: (
                 Level::Warning,
                 "the cluster has no Gateway API: waypoints cannot be created",
@@ -70,11 +76,7 @@ impl Component {
     /// Checks a component that runs as pods without a Deployment or DaemonSet. `None` if there are no pods.
     pub(crate) fn check_bare(&self, pods: &[Pod]) -> Option<Finding> {
         let ready = pods.iter().filter(|pod| pod.is_ready).count();
-        let level = match ready {
-            0 => Level::Failure,
-            ready if ready < pods.len() => Level::Warning,
-            _ => Level::Ok,
-        };
+        let level = readiness(ready as u64, pods.len() as u64);
         let message = format!(
             "{ready} of {} pods are ready ({})",
             pods.len(),
@@ -83,125 +85,115 @@ impl Component {
         Some(Finding::new(self.category, level, message))
     }
 
-    pub(crate) fn check(&self, response: Result<Value, Error>) -> Vec<Finding> {
-        let ingress = response.as_ref().map(ingress_gateways).unwrap_or_default();
-        let results = match response {
-            Ok(object) => (self.check)(&object),
+    /// Reads the component's object and checks it.
+    pub(crate) fn read(&self, cluster: &Cluster) -> Result<Vec<Finding>, Error> {
+        Ok(match self.kind {
+            Kind::Deployment => deployment(self.category, &cluster.get(&self.path)?),
+            Kind::DaemonSet => daemon_set(self.category, &cluster.get(&self.path)?),
+            Kind::Gateways => gateways(self.category, &cluster.items(&self.path)?),
+        })
+    }
+
+    /// The findings of [`Self::read`], or one for its error.
+    pub(crate) fn findings(&self, checked: Result<Vec<Finding>, Error>) -> Vec<Finding> {
+        let (level, message) = match checked {
+            Ok(findings) => return findings,
             Err(error) if error.cause.contains("(NotFound)") => {
-                let (level, message) = self.missing;
-                vec![(level, message.to_owned())]
+                (self.missing.0, self.missing.1.to_owned())
             }
-            Err(error) => vec![(Level::Warning, format!("can't be read: {error}"))],
+            Err(error) => (Level::Warning, format!("can't be read: {error}")),
         };
-        let finding = |(level, message)| Finding {
-            category: self.category.to_owned(),
-            level,
-            message,
-        };
-        results.into_iter().map(finding).chain(ingress).collect()
+        vec![Finding::new(self.category, level, message)]
     }
 }
 
-fn number(value: &Value) -> u64 {
-    value.as_u64().unwrap_or_default()
+fn readiness(ready: u64, desired: u64) -> Level {
+    match ready {
+        0 => Level::Failure,
+        ready if ready < desired => Level::Warning,
+        _ => Level::Ok,
+    }
 }
 
 /// The container images, whose tags show the version.
-fn images(workload: &Value) -> String {
-    let containers = items(&workload["spec"]["template"]["spec"], "containers");
-    let names: Vec<String> = containers
-        .iter()
-        .map(|container| text(&container["image"]))
-        .collect();
-    names.join(", ")
+fn images(controller: &Controller) -> String {
+    let containers = controller.spec.template.spec.containers.iter();
+    Vec::from_iter(containers.map(|container| &*container.image)).join(", ")
 }
 
-fn deployment(object: &Value) -> Vec<(Level, String)> {
-    let desired = object["spec"]["replicas"].as_u64().unwrap_or(1);
-    let ready = number(&object["status"]["readyReplicas"]);
-    let level = match ready {
-        0 => Level::Failure,
-        ready if ready < desired => Level::Warning,
-        _ => Level::Ok,
-    };
-    let image = images(object);
-    vec![(
-        level,
-        format!("{ready} of {desired} replicas are ready ({image})"),
-    )]
-}
-
-fn daemon_set(object: &Value) -> Vec<(Level, String)> {
-    let status = &object["status"];
-    let desired = number(&status["desiredNumberScheduled"]);
-    let (ready, updated) = (
-        number(&status["numberReady"]),
-        number(&status["updatedNumberScheduled"]),
+fn deployment(category: &str, object: &Controller) -> Vec<Finding> {
+    let desired = object.spec.replicas.unwrap_or(1);
+    let ready = object.status.ready_replicas;
+    let message = format!(
+        "{ready} of {desired} replicas are ready ({})",
+        images(object)
     );
-    let level = match ready {
-        0 => Level::Failure,
-        ready if ready < desired => Level::Warning,
-        _ => Level::Ok,
-    };
-    let image = images(object);
-    let mut results = vec![(
-        level,
-        format!("ready on {ready} of {desired} nodes ({image})"),
-    )];
+    vec![Finding::new(category, readiness(ready, desired), message)]
+}
+
+fn daemon_set(category: &str, object: &Controller) -> Vec<Finding> {
+    let desired = object.status.desired_number_scheduled;
+    let ready = object.status.number_ready;
+    let message = format!("ready on {ready} of {desired} nodes ({})", images(object));
+    let mut findings = vec![Finding::new(category, readiness(ready, desired), message)];
+
+    let updated = object.status.updated_number_scheduled;
     if updated < desired {
         let message = format!("{updated} of {desired} nodes have this version");
-        results.push((Level::Warning, message));
+        findings.push(Finding::new(category, Level::Warning, message));
     }
-    results
+    findings
 }
 
-fn waypoints(object: &Value) -> Vec<(Level, String)> {
-    let waypoints = gateway::waypoints(object, None);
-    let mut results = Vec::new();
-    for waypoint in waypoints
-        .iter()
-        .filter(|waypoint| !gateway::is_programmed(waypoint))
-    {
-        let (namespace, name) = (gateway::namespace(waypoint), gateway::name(waypoint));
-        let message = format!(
-            "{namespace}/{name} is not ready: ambient waypoint status {name} -n {namespace}"
-        );
-        results.push((Level::Warning, message));
+/// The findings on the waypoints, then one for each ingress gateway.
+fn gateways(category: &str, list: &[Gateway]) -> Vec<Finding> {
+    let mut waypoints = Vec::from_iter(list.iter().filter(|object| gateway::is_waypoint(object)));
+    waypoints.sort_by_key(|waypoint| (&waypoint.metadata.namespace, &waypoint.metadata.name));
+
+    let mut findings = Vec::new();
+    for waypoint in &waypoints {
+        if !gateway::is_programmed(waypoint) {
+            let Metadata {
+                namespace, name, ..
+            } = &waypoint.metadata;
+            let message = format!(
+                "{namespace}/{name} is not ready: ambient waypoint status {name} -n {namespace}"
+            );
+            findings.push(Finding::new(category, Level::Warning, message));
+        }
     }
-    if results.is_empty() {
-        results.push((Level::Ok, format!("{} are ready", waypoints.len())));
+    if findings.is_empty() {
+        let message = format!("{} are ready", waypoints.len());
+        findings.push(Finding::new(category, Level::Ok, message));
     }
-    results
+
+    let is_ingress = |object: &&Gateway| object.spec.gateway_class_name == INGRESS_CLASS;
+    findings.extend(list.iter().filter(is_ingress).map(ingress_gateway));
+    findings
 }
 
-/// One finding for each ingress gateway in a list of Gateways.
-fn ingress_gateways(list: &Value) -> Vec<Finding> {
-    let check = |gateway: &Value| {
-        let name = format!("{}/{}", gateway::namespace(gateway), gateway::name(gateway));
-        let (level, message) = if gateway::is_programmed(gateway) {
-            let address = text(&gateway["status"]["addresses"][0]["value"]);
-            (Level::Ok, format!("{name} is ready at {address}"))
-        } else {
-            let [.., reason, message] = gateway::condition(gateway, "Programmed");
-            (
-                Level::Warning,
-                format!("{name} is not ready: {reason}: {message}"),
-            )
-        };
-        Finding::new("ingress gateways", level, message)
+fn ingress_gateway(object: &Gateway) -> Finding {
+    let name = object.metadata.full_name();
+    let (level, message) = if gateway::is_programmed(object) {
+        let address = object.status.addresses.first();
+        let address = address.map_or("", |address| &address.value);
+        (Level::Ok, format!("{name} is ready at {address}"))
+    } else {
+        let [.., reason, message] = gateway::condition(object, "Programmed");
+        (
+            Level::Warning,
+            format!("{name} is not ready: {reason}: {message}"),
+        )
     };
-    let gateways = items(list, "items").into_iter();
-    gateways
-        .filter(|gateway| gateway["spec"]["gatewayClassName"] == INGRESS_CLASS)
-        .map(check)
-        .collect()
+    Finding::new("ingress gateways", level, message)
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
+    use crate::json::typed;
 
     fn check(category: &str, response: Result<Value, &str>, expected: &[(Level, &str)]) {
         let components = components("istio-system", str::to_owned);
@@ -213,7 +205,11 @@ mod tests {
             target: component.path.clone(),
             cause: cause.to_owned(),
         });
-        let findings = component.check(response);
+        let findings = component.findings(response.map(|json| match component.kind {
+            Kind::Deployment => deployment(category, &typed(json)),
+            Kind::DaemonSet => daemon_set(category, &typed(json)),
+            Kind::Gateways => gateways(category, &typed::<Vec<_>>(&json["items"])),
+        }));
         let findings: Vec<_> = findings
             .iter()
             .map(|finding| (finding.level, finding.message.as_str()))
@@ -272,10 +268,10 @@ mod tests {
                 "status": {"addresses": [{"value": "192.0.2.1"}], "conditions": [condition]},
             })
         };
-        let [.., gateways] = components("istio-system", str::to_owned);
-        let findings = gateways.check(Ok(
-            json!({"items": [ingress("a", "True"), ingress("b", "False")]}),
-        ));
+        let findings = gateways(
+            "waypoints",
+            &[ingress("a", "True"), ingress("b", "False")].map(typed),
+        );
         assert_eq!(
             crate::commands::check::table(&findings),
             "waypoints\n  ok    0 are ready\n\

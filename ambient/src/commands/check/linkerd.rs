@@ -1,13 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Checks Linkerd's trust anchors and issuer, from the replicas' `/debug/ca`. No I/O.
 
-use serde_json::Value;
+use admin_api::istiod::ca::{CaReport, CertificateReport, LinkerdReport};
 use time::{Duration, OffsetDateTime};
 
 use super::{Finding, Level};
 use crate::client::ztunnels::QueryResult;
 use crate::commands::ps::rfc3339;
-use crate::json::{items, text};
 
 /// As in `linkerd check`.
 const EXPIRY_WARNING_DAYS: i64 = 60;
@@ -17,19 +16,23 @@ const ANCHOR_KEYS: &[&str] = &["ECDSA P-256", "RSA 2048", "RSA 4096"];
 const MAX_LISTED_PODS: usize = 5;
 
 /// Returns nothing while Linkerd support is off. What several replicas report is listed once.
-pub(crate) fn trust(replicas: &[QueryResult], now: OffsetDateTime) -> Vec<Finding> {
+pub(crate) fn trust(replicas: &[QueryResult<CaReport>], now: OffsetDateTime) -> Vec<Finding> {
     let pages = replicas
         .iter()
         .filter_map(|replica| replica.result.as_ref().ok());
     let mut findings = Vec::new();
-    for ca in pages.filter(|ca| ca["linkerd"].is_object()) {
-        let linkerd = &ca["linkerd"];
+    for ca in pages {
+        let Some(linkerd) = &ca.linkerd else {
+            continue;
+        };
+
         let mut results = Vec::new();
-        for anchor in items(linkerd, "anchors") {
+        for anchor in &linkerd.anchors {
             results.extend(certificate("trust anchor", anchor, ANCHOR_KEYS, now));
         }
-        results.extend(certificate("issuer", &linkerd["issuer"], ISSUER_KEYS, now));
-        results.push(match ca["problem"].as_str() {
+        let issuer = linkerd.issuer.clone().unwrap_or_default();
+        results.extend(certificate("issuer", &issuer, ISSUER_KEYS, now));
+        results.push(match &ca.problem {
             Some(problem) => (
                 Level::Failure,
                 format!("the configured issuer and trust anchors are not usable: {problem}"),
@@ -52,19 +55,23 @@ pub(crate) fn trust(replicas: &[QueryResult], now: OffsetDateTime) -> Vec<Findin
 
 fn certificate(
     role: &str,
-    certificate: &Value,
+    certificate: &CertificateReport,
     keys: &[&str],
     now: OffsetDateTime,
 ) -> Vec<(Level, String)> {
-    let [subject, not_before, not_after, key] =
-        ["subject", "notBefore", "notAfter", "key"].map(|field| text(&certificate[field]));
+    let CertificateReport {
+        subject,
+        not_before,
+        not_after,
+        key,
+    } = certificate;
     // Timestamps of this form sort as text.
     let [now, soon] = [now, now + Duration::days(EXPIRY_WARNING_DAYS)].map(rfc3339);
-    let (level, validity) = if not_after <= now {
+    let (level, validity) = if *not_after <= now {
         (Level::Failure, format!("expired at {not_after}"))
-    } else if now < not_before {
+    } else if now < *not_before {
         (Level::Failure, format!("is not valid before {not_before}"))
-    } else if not_after <= soon {
+    } else if *not_after <= soon {
         (
             Level::Warning,
             format!("expires within {EXPIRY_WARNING_DAYS} days, at {not_after}"),
@@ -83,20 +90,16 @@ fn certificate(
     results
 }
 
-fn sidecars(linkerd: &Value) -> (Level, String) {
-    let count = linkerd["sidecarsWithOtherRoots"]
-        .as_u64()
-        .unwrap_or_default();
+fn sidecars(linkerd: &LinkerdReport) -> (Level, String) {
+    let count = linkerd.sidecars_with_other_roots;
     if count == 0 {
         return (
             Level::Ok,
             "no sidecar was injected with other trust anchors".to_owned(),
         );
     }
-    let pods = items(linkerd, "podsToRestart")
-        .into_iter()
-        .take(MAX_LISTED_PODS);
-    let pods = pods.map(text).collect::<Vec<_>>().join(", ");
+    let pods = linkerd.pods_to_restart.iter().take(MAX_LISTED_PODS);
+    let pods = pods.cloned().collect::<Vec<_>>().join(", ");
     (
         Level::Warning,
         format!(
@@ -107,7 +110,7 @@ fn sidecars(linkerd: &Value) -> (Level, String) {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
     use time::macros::datetime;
 
     use super::*;

@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use admin_api::preflight::Report;
+
 use super::{Finding, Level};
 use crate::client::ztunnels::{Pod, QueryResult};
-use crate::json::{items, text};
 
 /// The command to run in a node agent's pod.
 pub(crate) const PREFLIGHT: [&str; 5] = [
@@ -16,27 +17,25 @@ pub(crate) const PREFLIGHT: [&str; 5] = [
     "--output=json",
 ];
 
-pub(crate) fn preflight(QueryResult { target, result }: &QueryResult) -> Vec<Finding> {
+pub(crate) fn preflight(QueryResult { target, result }: &QueryResult<Report>) -> Vec<Finding> {
     let finding = |level, message| Finding::new(&format!("preflight {target}"), level, message);
     let report = match result {
         Ok(report) => report,
         // The user may lack `pods/exec`, and Istio's agent has no preflight.
         Err(error) => return vec![finding(Level::Warning, format!("can't be run: {error}"))],
     };
-    let findings = items(report, "findings").into_iter().map(|entry| {
-        let level = match entry["level"].as_str() {
-            Some("ok") => Level::Ok,
-            Some("failure") => Level::Failure,
-            _ => Level::Warning,
-        };
-        let change = entry["change"]
-            .as_str()
+    let findings = report.findings.iter().map(|entry| {
+        let change = entry
+            .change
+            .as_ref()
             .map(|change| format!("; change: {change}"));
-        let (check, message) = (text(&entry["check"]), text(&entry["says"]));
-        finding(
-            level,
-            format!("{check}: {message}{}", change.unwrap_or_default()),
-        )
+        let message = format!(
+            "{}: {}{}",
+            entry.check,
+            entry.says,
+            change.unwrap_or_default()
+        );
+        finding(entry.level, message)
     });
     findings.collect()
 }

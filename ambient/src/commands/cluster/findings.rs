@@ -1,59 +1,54 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The findings of `ambient cluster check`: for each control plane, its own cluster and each of its links. Pure.
 
-use serde_json::Value;
+use admin_api::istiod::clusters::{ClusterStatus, GatewayProbe, Probe, SyncStatus};
 
 use super::{DISABLED, list, trust};
 use crate::commands::check::{Finding, Level};
-use crate::json::{items, text};
 
 const ADD_GATEWAY: &str = "create a Gateway of class istio-east-west with that network's label there, and check that its Service has a load balancer address";
 
 /// What one control plane reports.
 pub(super) struct Report {
     /// `/debug/clusterz`: its own cluster, then the remote ones.
-    pub(super) clusters: Vec<Value>,
+    pub(super) clusters: Vec<ClusterStatus>,
     /// `/debug/cluster_probe`.
-    pub(super) probe: Value,
+    pub(super) probe: Probe,
 }
 
 impl Report {
-    fn own(&self) -> &Value {
+    fn own(&self) -> &ClusterStatus {
         &self.clusters[0]
     }
 
     fn name(&self) -> &str {
-        id(self.own())
+        &self.own().id
     }
 
-    fn links(&self) -> &[Value] {
+    fn links(&self) -> &[ClusterStatus] {
         &self.clusters[1..]
     }
 
     fn is_enabled(&self) -> bool {
-        self.own()["multiCluster"] == true
+        self.own().multi_cluster == Some(true)
     }
 
     /// The UID of the cluster that a link reads, if the probe could read it.
-    fn uid_of(&self, link: &Value) -> Option<&str> {
-        self.probe["remotes"][id(link)]["uid"].as_str()
+    fn uid_of(&self, link: &ClusterStatus) -> Option<&str> {
+        self.probe.remotes.get(&link.id)?.uid.as_deref()
     }
 
     /// Whether a link of this control plane reads the cluster of `other`: by UID if both are known, else by name.
-    fn leads_to(&self, link: &Value, other: &Self) -> bool {
-        match (self.uid_of(link), other.probe["uid"].as_str()) {
+    fn leads_to(&self, link: &ClusterStatus, other: &Self) -> bool {
+        match (self.uid_of(link), other.probe.uid.as_deref()) {
             (Some(linked), Some(uid)) => linked == uid,
-            _ => id(link) == other.name(),
+            _ => link.id == other.name(),
         }
     }
 }
 
-fn id(cluster: &Value) -> &str {
-    cluster["id"].as_str().unwrap_or_default()
-}
-
-fn is_refused(link: &Value) -> bool {
-    link["syncStatus"] == "refused"
+fn is_refused(link: &ClusterStatus) -> bool {
+    link.sync_status == SyncStatus::Refused
 }
 
 /// Checks each control plane, and compares it with the others.
@@ -79,7 +74,7 @@ pub(super) fn check(reports: &[Report]) -> Vec<Finding> {
                 .copied()
                 .find(|other| report.leads_to(link, other));
             add(
-                format!("link from {} to {}", report.name(), id(link)),
+                format!("link from {} to {}", report.name(), link.id),
                 check_link(report, link, peer),
             );
         }
@@ -88,16 +83,16 @@ pub(super) fn check(reports: &[Report]) -> Vec<Finding> {
 }
 
 /// The state of each link, from `/debug/clusterz` alone.
-pub(super) fn summary(clusters: &[Value]) -> Vec<Finding> {
+pub(super) fn summary(clusters: &[ClusterStatus]) -> Vec<Finding> {
     let links = match clusters {
-        [own, links @ ..] if own["multiCluster"] == true => links,
+        [own, links @ ..] if own.multi_cluster == Some(true) => links,
         _ => &[],
     };
     let mut findings = Vec::new();
     let mut add = |level, message| findings.push(Finding::new("remote clusters", level, message));
     for link in links {
         for (level, message) in check_state(link) {
-            add(level, format!("{}: {message}", id(link)));
+            add(level, format!("{}: {message}", link.id));
         }
     }
     if !links.is_empty() {
@@ -143,27 +138,31 @@ fn check_cluster(report: &Report, others: &[&Report]) -> Vec<(Level, String)> {
     results
 }
 
-fn network(cluster: &Value) -> String {
-    match cluster["network"].as_str().unwrap_or_default() {
+fn network(cluster: &ClusterStatus) -> String {
+    match &*cluster.network {
         "" => "the default network".to_owned(),
         network => format!("network {network}"),
     }
 }
 
 /// What the control plane found in a cluster's objects, such as addresses that collide.
-fn problems(cluster: &Value) -> impl Iterator<Item = (Level, String)> {
-    let problems = items(cluster, "problems").into_iter();
-    problems.map(|problem| (Level::Failure, text(problem)))
+fn problems(cluster: &ClusterStatus) -> impl Iterator<Item = (Level, String)> {
+    let problems = cluster.problems.iter();
+    problems.map(|problem| (Level::Failure, problem.clone()))
 }
 
-fn check_link(report: &Report, link: &Value, peer: Option<&Report>) -> Vec<(Level, String)> {
+fn check_link(
+    report: &Report,
+    link: &ClusterStatus,
+    peer: Option<&Report>,
+) -> Vec<(Level, String)> {
     let mut results = check_state(link);
     if is_refused(link) {
         return results;
     }
-    let (local, remote) = (report.name(), id(link));
+    let (local, remote) = (report.name(), &*link.id);
     let twin = report.links().iter().find(|other| {
-        id(other) != remote
+        other.id != remote
             && report.uid_of(link).is_some()
             && report.uid_of(other) == report.uid_of(link)
     });
@@ -172,7 +171,7 @@ fn check_link(report: &Report, link: &Value, peer: Option<&Report>) -> Vec<(Leve
             Level::Failure,
             format!(
                 "{} is the same cluster under another name: unlink one of them",
-                id(twin)
+                twin.id
             ),
         ));
     }
@@ -204,17 +203,21 @@ fn check_link(report: &Report, link: &Value, peer: Option<&Report>) -> Vec<(Leve
         }
     }
     // Until the first sync, the network and the gateways are unknown.
-    if matches!(link["syncStatus"].as_str(), Some("synced" | "disconnected")) {
+    if matches!(
+        link.sync_status,
+        SyncStatus::Synced | SyncStatus::Disconnected
+    ) {
         results.extend(check_network(report, link));
     }
     results
 }
 
 /// Whether the Secret is valid and the remote API server is being read.
-fn check_state(link: &Value) -> Vec<(Level, String)> {
-    let (secret, server) = (text(&link["secretName"]), text(&link["server"]));
+fn check_state(link: &ClusterStatus) -> Vec<(Level, String)> {
+    let secret = &link.secret_name;
+    let server = &link.server;
     let mut results = Vec::new();
-    if let Some(reason) = link["refused"].as_str() {
+    if let Some(reason) = &link.refused {
         let prefix = format!("Secret {secret}: ");
         let reason = reason.strip_prefix(&prefix).unwrap_or(reason);
         let effect = match is_refused(link) {
@@ -229,8 +232,8 @@ fn check_state(link: &Value) -> Vec<(Level, String)> {
     if is_refused(link) {
         return results;
     }
-    let state = text(&link["syncStatus"]);
-    let message = match link["lastError"].as_str() {
+    let state = &link.sync_status;
+    let message = match &link.last_error {
         Some(error) if error.contains("401 Unauthorized") => format!(
             "{server} rejects the credentials, which have expired or were revoked ({error}): run `ambient cluster link --rotate`"
         ),
@@ -242,8 +245,12 @@ fn check_state(link: &Value) -> Vec<(Level, String)> {
         Some(error) => format!(
             "{server} cannot be read ({error}): check that the control plane's pods reach it, or link again with --server"
         ),
-        None if state == "synced" => {
-            let (services, endpoints) = (&link["services"], &link["endpoints"]);
+        None if *state == SyncStatus::Synced => {
+            let ClusterStatus {
+                services,
+                endpoints,
+                ..
+            } = link;
             results.push((
                 Level::Ok,
                 format!("synced with {server}: {services} services, {endpoints} endpoints"),
@@ -268,7 +275,8 @@ fn compare(report: &Report, remote: &str, peer: &Report) -> Vec<(Level, String)>
             format!("{remote} has the CLUSTER_ID {own_name}: run `ambient cluster unlink {remote}`, and link it with --name {own_name}"),
         ));
     }
-    let [ours, theirs] = [report, peer].map(|report| text(&report.own()["trustDomain"]));
+    let [ours, theirs] =
+        [report, peer].map(|report| report.own().trust_domain.as_deref().unwrap_or_default());
     results.push(match ours == theirs {
         true => (Level::Ok, format!("both have the trust domain {ours}")),
         false => (
@@ -280,7 +288,7 @@ fn compare(report: &Report, remote: &str, peer: &Report) -> Vec<(Level, String)>
 }
 
 /// Whether the remote endpoints can be reached.
-fn check_network(report: &Report, link: &Value) -> Vec<(Level, String)> {
+fn check_network(report: &Report, link: &ClusterStatus) -> Vec<(Level, String)> {
     let network = network(link);
     if network == self::network(report.own()) {
         let flat = (
@@ -289,15 +297,20 @@ fn check_network(report: &Report, link: &Value) -> Vec<(Level, String)> {
         );
         return [flat].into_iter().chain(problems(link)).collect();
     }
-    if items(link, "gateways").is_empty() {
+    if link.gateways.is_empty() {
         // The control plane's problems repeat this, without the fix.
         let message = format!("{network} has no east-west gateway with an address: {ADD_GATEWAY}");
         return vec![(Level::Failure, message)];
     }
-    let probed = items(&report.probe["remotes"][id(link)], "gateways");
-    let result = |gateway: &Value| {
-        let address = list::address(gateway);
-        match gateway["error"].as_str() {
+    let probed = report
+        .probe
+        .remotes
+        .get(&link.id)
+        .into_iter()
+        .flat_map(|remote| &remote.gateways);
+    let result = |gateway: &GatewayProbe| {
+        let address = list::address(&gateway.address, gateway.port);
+        match &gateway.error {
             None => (
                 Level::Ok,
                 format!(
@@ -312,9 +325,5 @@ fn check_network(report: &Report, link: &Value) -> Vec<(Level, String)> {
             ),
         }
     };
-    probed
-        .into_iter()
-        .map(result)
-        .chain(problems(link))
-        .collect()
+    probed.map(result).chain(problems(link)).collect()
 }

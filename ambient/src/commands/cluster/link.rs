@@ -11,11 +11,11 @@ use clap::{ArgGroup, Args};
 use multicluster::{CLUSTER_ANNOTATION, SECRET_LABEL};
 use serde_json::{Value, json};
 
-use super::objects::{self, Endpoint, READER, REMOTE_UID_ANNOTATION, TOKEN_OWNER_LABEL, name};
+use super::objects::{self, Endpoint, READER, REMOTE_UID_ANNOTATION, TOKEN_OWNER_LABEL};
 use super::{DISABLED, LocalArgs};
 use crate::client::admin::Error;
 use crate::client::kubectl::{self, Cluster};
-use crate::json::{items, text};
+use crate::kubernetes::Object;
 use crate::output::{CommandResult, Output, note, pretty_json};
 
 /// How long the token controller may take to fill a Secret.
@@ -110,7 +110,7 @@ impl Secrets {
     /// Identifies the cluster whatever its contexts are called: the UID of its namespace `kube-system`.
     fn cluster_uid(&self) -> Result<String, Error> {
         let path = "/api/v1/namespaces/kube-system";
-        let uid = text(&self.cluster.get(path)?["metadata"]["uid"]);
+        let uid = self.cluster.get::<Object>(path)?.metadata.uid;
         kubectl::name(&uid).map_err(|cause| failure(path, format!("invalid UID: {cause}")))
     }
 
@@ -118,13 +118,13 @@ impl Secrets {
         format!("/api/v1/namespaces/{}/secrets", self.namespace)
     }
 
-    fn find(&self, name: &str) -> Result<Option<Value>, Error> {
+    fn find(&self, name: &str) -> Result<Option<Object>, Error> {
         self.cluster.find(&self.path(), name)
     }
 
     /// Returns NAMESPACE/NAME.
-    fn delete(&self, secret: &Value) -> Result<String, Error> {
-        let name = name(secret);
+    fn delete(&self, secret: &Object) -> Result<String, Error> {
+        let name = &secret.metadata.name;
         self.cluster.delete(&format!("{}/{name}", self.path()))?;
         Ok(format!("{}/{name}", self.namespace))
     }
@@ -132,33 +132,32 @@ impl Secrets {
     /// The name of a link to the cluster with this UID, other than `cluster`.
     fn other_link(&self, cluster: &str, uid: &str) -> Result<Option<String>, Error> {
         let path = format!("{}?labelSelector={SECRET_LABEL}", self.path());
-        let list = self.cluster.get(&path)?;
-        let mut links = items(&list, "items").into_iter();
-        Ok(links.find_map(|link| {
-            let annotations = &link["metadata"]["annotations"];
-            let is_other = name(link) != objects::secret_name(cluster);
-            (is_other && annotations[REMOTE_UID_ANNOTATION] == uid)
-                .then(|| text(&annotations[CLUSTER_ANNOTATION]))
+        let links: Vec<Object> = self.cluster.items(&path)?;
+        Ok(links.iter().find_map(|Object { metadata, .. }| {
+            let is_other = metadata.name != objects::secret_name(cluster);
+            let name = metadata.annotation(CLUSTER_ANNOTATION).unwrap_or_default();
+            (is_other && metadata.annotation(REMOTE_UID_ANNOTATION) == Some(uid))
+                .then(|| name.to_owned())
         }))
     }
 
     /// The tokens that were created for a cluster, oldest first.
-    fn tokens(&self, owner: &str) -> Result<Vec<Value>, Error> {
+    fn tokens(&self, owner: &str) -> Result<Vec<Object>, Error> {
         let path = format!(
             "{}?labelSelector={TOKEN_OWNER_LABEL}%3D{owner}",
             self.path()
         );
-        let list = self.cluster.get(&path)?;
-        let mut tokens: Vec<Value> = items(&list, "items").into_iter().cloned().collect();
+        let mut tokens = self.cluster.items(&path)?;
         tokens.sort_by_key(objects::token_number);
         Ok(tokens)
     }
 
     /// Applies a token's Secret, and returns it when the token controller has filled it.
-    fn fill(&self, token: &Value) -> Result<Value, Error> {
-        let (name, deadline) = (name(token), Instant::now() + TOKEN_TIMEOUT);
-        let mut current = self.cluster.apply(token)?;
-        while current["data"]["token"].is_null() {
+    fn fill(&self, token: &Value) -> Result<Object, Error> {
+        let deadline = Instant::now() + TOKEN_TIMEOUT;
+        let mut current: Object = self.cluster.apply(token)?;
+        let name = current.metadata.name.clone();
+        while !current.data.contains_key("token") {
             if Instant::now() > deadline {
                 return Err(failure(
                     &format!("Secret {}/{name} of the remote cluster", self.namespace),
@@ -183,8 +182,8 @@ fn failure(target: &str, cause: String) -> Error {
 }
 
 /// Whether a remote Secret is known to be for another cluster than the one with this UID.
-fn is_for_another_cluster(secret: &Value, uid: &str) -> bool {
-    let linked = secret["metadata"]["annotations"][REMOTE_UID_ANNOTATION].as_str();
+fn is_for_another_cluster(secret: &Object, uid: &str) -> bool {
+    let linked = secret.metadata.annotation(REMOTE_UID_ANNOTATION);
     linked.is_some_and(|linked| linked != uid)
 }
 
@@ -211,7 +210,7 @@ pub(super) fn link(args: &LinkArgs) -> CommandResult {
         tls_server_name: args.tls_server_name.clone(),
     };
     let flags = flags.or(last.map(Endpoint::of_token).unwrap_or_default());
-    let endpoint = (flags.clone()).or(Endpoint::of_kubeconfig(&remote.cluster.endpoint()?));
+    let endpoint = (flags.clone()).or(remote.cluster.endpoint()?);
     let host = (endpoint.host())
         .map_err(|cause| failed(format!("invalid API server address: {cause}; set --server")))?;
     if objects::is_loopback(&host) {
@@ -236,13 +235,12 @@ pub(super) fn link(args: &LinkArgs) -> CommandResult {
     let secret = objects::remote_secret(&local.namespace, (&cluster, &uid), &endpoint, &token)
         .map_err(failed)?;
     let account = format!("{}/{account}", remote.namespace);
-    tokens.retain(|old| name(old) != name(&token));
+    tokens.retain(|old| old.metadata.name != token.metadata.name);
     if args.print {
         for old in &tokens {
             note(format_args!(
                 "when no cluster uses the old token, revoke it in the remote cluster: kubectl delete secret --namespace {} {}",
-                remote.namespace,
-                name(old)
+                remote.namespace, old.metadata.name
             ));
         }
         // JSON is valid YAML, so `kubectl apply` accepts it.
@@ -251,12 +249,12 @@ pub(super) fn link(args: &LinkArgs) -> CommandResult {
     local.cluster.apply_forced(&secret)?;
     let revoked = revoke(&remote, &tokens)?;
 
-    let secret = format!("{}/{}", local.namespace, name(&secret));
+    let secret = format!("{}/{}", local.namespace, objects::secret_name(&cluster));
     let server = endpoint.server.unwrap_or_default();
     let text = match args.local.output {
         Output::Json => pretty_json(&json!({
             "name": cluster, "secretName": secret, "server": server, "serviceAccount": account,
-            "token": format!("{}/{}", remote.namespace, name(&token)), "revoked": revoked,
+            "token": format!("{}/{}", remote.namespace, token.metadata.name), "revoked": revoked,
         })),
         Output::Table => format!(
             "cluster {cluster} linked: Secret {secret} reads {server} as {account}\n{}",
@@ -270,7 +268,7 @@ pub(super) fn link(args: &LinkArgs) -> CommandResult {
 fn remote_name(args: &LocalArgs, remote: &Secrets) -> Result<String, Error> {
     let plane = args.remote_control_plane(remote.cluster.clone(), Some(&remote.namespace));
     let clusters = plane.clusters().map_err(|error| error.to_string());
-    let name = clusters.and_then(|clusters| cluster_name(&text(&clusters[0]["id"])));
+    let name = clusters.and_then(|clusters| cluster_name(&clusters[0].id));
     name.map_err(|cause| {
         failure(
             "the remote control plane's CLUSTER_ID",
@@ -288,7 +286,7 @@ fn check_local(args: &LocalArgs, (cluster, uid): (&str, &str)) -> Result<String,
         return failed("the local and the remote context are the same cluster");
     }
     // Fails if the mesh's namespace is missing.
-    (local.cluster).get(&format!("/api/v1/namespaces/{}", local.namespace))?;
+    (local.cluster).get::<Object>(&format!("/api/v1/namespaces/{}", local.namespace))?;
     let existing = local.find(&objects::secret_name(cluster))?;
     if existing.is_some_and(|secret| is_for_another_cluster(&secret, uid)) {
         return failed(&format!(
@@ -302,10 +300,10 @@ fn check_local(args: &LocalArgs, (cluster, uid): (&str, &str)) -> Result<String,
     }
     // A cluster may be linked before its control plane runs.
     if let Ok(clusters) = args.control_plane().clusters() {
-        if clusters[0]["id"] == cluster {
+        if clusters[0].id == cluster {
             return failed("the local cluster has this name too: give each its own CLUSTER_ID");
         }
-        if clusters[0]["multiCluster"] == false {
+        if clusters[0].multi_cluster == Some(false) {
             note(DISABLED);
         }
     }
@@ -355,7 +353,7 @@ pub(super) fn unlink(args: &UnlinkArgs) -> CommandResult {
     Ok((text, ExitCode::SUCCESS))
 }
 
-fn revoke(remote: &Secrets, tokens: &[Value]) -> Result<Vec<String>, Error> {
+fn revoke(remote: &Secrets, tokens: &[Object]) -> Result<Vec<String>, Error> {
     tokens.iter().map(|token| remote.delete(token)).collect()
 }
 

@@ -1,9 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The table of `ambient cluster list`, from the entries of `/debug/clusterz`. Pure.
 
-use serde_json::Value;
+use admin_api::istiod::clusters::ClusterStatus;
 
-use crate::json::{items, text};
 use crate::table;
 
 const HEADINGS: [&str; 8] = [
@@ -17,32 +16,39 @@ const HEADINGS: [&str; 8] = [
     "REASON",
 ];
 
-pub(super) fn table(clusters: &[Value]) -> String {
+pub(super) fn table(clusters: &[ClusterStatus]) -> String {
     table::render(&HEADINGS, &clusters.iter().map(row).collect::<Vec<_>>())
 }
 
-fn row(cluster: &Value) -> Vec<String> {
-    let field = |key: &str| text(&cluster[key]);
-    let is_local = field("secretName").is_empty();
-    let remote = |key: &str| if is_local { String::new() } else { field(key) };
-    let gateways: Vec<String> = items(cluster, "gateways")
-        .into_iter()
-        .map(address)
-        .collect();
-    let reasons = ["refused", "lastError"].map(|key| cluster[key].as_str());
-    let cells = [
-        field("id"),
-        field("network"),
+fn row(cluster: &ClusterStatus) -> Vec<String> {
+    let is_local = cluster.secret_name.is_empty();
+    let remote = |count: usize| {
         if is_local {
-            "local".to_owned()
+            String::new()
         } else {
-            field("syncStatus")
-        },
-        gateways.join(","),
-        remote("services"),
-        remote("endpoints"),
-        field("secretName"),
-        reasons.into_iter().flatten().collect::<Vec<_>>().join("; "),
+            count.to_string()
+        }
+    };
+    let state = if is_local {
+        "local".to_owned()
+    } else {
+        cluster.sync_status.to_string()
+    };
+    let gateways = cluster
+        .gateways
+        .iter()
+        .map(|gateway| address(&gateway.address, gateway.port));
+    let reasons = cluster.refused.iter().chain(&cluster.last_error);
+
+    let cells = [
+        cluster.id.clone(),
+        cluster.network.clone(),
+        state,
+        Vec::from_iter(gateways).join(","),
+        remote(cluster.services),
+        remote(cluster.endpoints),
+        cluster.secret_name.clone(),
+        Vec::from_iter(reasons.cloned()).join("; "),
     ];
     let or_dash = |cell: String| {
         if cell.is_empty() {
@@ -55,8 +61,7 @@ fn row(cluster: &Value) -> Vec<String> {
 }
 
 /// A gateway's HOST:PORT.
-pub(super) fn address(gateway: &Value) -> String {
-    let (host, port) = (text(&gateway["address"]), &gateway["port"]);
+pub(super) fn address(host: &str, port: u16) -> String {
     match host.contains(':') {
         true => format!("[{host}]:{port}"),
         false => format!("{host}:{port}"),

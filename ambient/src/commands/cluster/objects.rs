@@ -12,9 +12,10 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use multicluster::{
     CLUSTER_ANNOTATION, Directories, Kubeconfig, SECRET_LABEL, SECRET_PREFIX, reader_rules,
 };
+use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::json::text;
+use crate::kubernetes::Object;
 
 /// The name of the reader's ClusterRole, and the default for its ServiceAccount.
 pub(super) const READER: &str = "culvert-reader";
@@ -27,8 +28,9 @@ const SERVER_ANNOTATION: &str = "culvert.io/server";
 const TLS_NAME_ANNOTATION: &str = "culvert.io/tls-server-name";
 const ACCOUNT_ANNOTATION: &str = "kubernetes.io/service-account.name";
 
-/// Where the control plane reaches the remote API server.
-#[derive(Debug, Default, Clone, PartialEq, Eq)]
+/// Where the control plane reaches the remote API server. The keys are those of a kubeconfig's `cluster`.
+#[derive(Debug, Default, Clone, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub(super) struct Endpoint {
     pub(super) server: Option<String>,
     pub(super) tls_server_name: Option<String>,
@@ -36,20 +38,11 @@ pub(super) struct Endpoint {
 
 impl Endpoint {
     /// The flags that a token was created with.
-    pub(super) fn of_token(token: &Value) -> Self {
-        let annotations = &token["metadata"]["annotations"];
-        Self::from_fields(annotations, SERVER_ANNOTATION, TLS_NAME_ANNOTATION)
-    }
-
-    /// From the `cluster` section of a kubeconfig.
-    pub(super) fn of_kubeconfig(cluster: &Value) -> Self {
-        Self::from_fields(cluster, "server", "tls-server-name")
-    }
-
-    fn from_fields(object: &Value, server: &str, tls_server_name: &str) -> Self {
+    pub(super) fn of_token(token: &Object) -> Self {
+        let annotation = |key| token.metadata.annotation(key).map(str::to_owned);
         Self {
-            server: object[server].as_str().map(str::to_owned),
-            tls_server_name: object[tls_server_name].as_str().map(str::to_owned),
+            server: annotation(SERVER_ANNOTATION),
+            tls_server_name: annotation(TLS_NAME_ANNOTATION),
         }
     }
 
@@ -129,18 +122,14 @@ pub(super) fn token(
     })
 }
 
-pub(super) fn token_number(token: &Value) -> u32 {
-    let name = name(token);
+pub(super) fn token_number(token: &Object) -> u32 {
+    let name = &token.metadata.name;
     let number = name.rsplit('-').next().and_then(|last| last.parse().ok());
     number.unwrap_or_default()
 }
 
-pub(super) fn token_account(token: &Value) -> Option<&str> {
-    token["metadata"]["annotations"][ACCOUNT_ANNOTATION].as_str()
-}
-
-pub(super) fn name(object: &Value) -> String {
-    text(&object["metadata"]["name"])
+pub(super) fn token_account(token: &Object) -> Option<&str> {
+    token.metadata.annotation(ACCOUNT_ANNOTATION)
 }
 
 pub(super) fn secret_name(cluster: &str) -> String {
@@ -155,14 +144,15 @@ pub(super) fn remote_secret(
     namespace: &str,
     (cluster, uid): (&str, &str),
     endpoint: &Endpoint,
-    token: &Value,
+    token: &Object,
 ) -> Result<Value, String> {
     let data = |key: &str| {
-        let value = token["data"][key].as_str();
-        value.ok_or_else(|| format!("Secret {} has no {key}", name(token)))
+        let value = token.data.get(key);
+        value.ok_or_else(|| format!("Secret {} has no {key}", token.metadata.name))
     };
     let bearer = BASE64.decode(data("token")?);
-    let bearer = bearer.map_err(|_| format!("Secret {} has an invalid token", name(token)))?;
+    let bearer =
+        bearer.map_err(|_| format!("Secret {} has an invalid token", token.metadata.name))?;
     let mut server =
         json!({"server": endpoint.server, "certificate-authority-data": data("ca.crt")?});
     set(

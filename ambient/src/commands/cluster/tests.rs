@@ -7,6 +7,7 @@ use super::findings::{self, Report};
 use super::list;
 use super::objects::{self, Endpoint};
 use crate::commands::check::{Finding, Level, table};
+use crate::json::typed;
 
 fn root(name: &str) -> Value {
     json!({"subject": format!("O={name}"), "fingerprint": format!("{name}-print"), "anchor": name})
@@ -38,8 +39,8 @@ fn check(count: usize, changes: &Value) -> Vec<Finding> {
         both.pointer_mut(parent).unwrap()[key] = value.clone();
     }
     let report = |name: &str| Report {
-        clusters: both[name]["clusters"].as_array().unwrap().clone(),
-        probe: both[name]["probe"].clone(),
+        clusters: typed(&both[name]["clusters"]),
+        probe: typed(&both[name]["probe"]),
     };
     findings::check(&[report("east"), report("west")][..count])
 }
@@ -234,15 +235,16 @@ fn the_list_and_the_summary_show_each_link_and_refused_secret() {
         .as_array()
         .unwrap()
         .clone();
-    assert_eq!(findings::summary(&clusters[..1]), []);
+    assert_eq!(findings::summary(&[typed(&clusters[0])]), []);
     clusters[0]["gateways"] = json!([{"address": "fd00::1", "port": 15008}]);
     clusters.push(json!({"id": "bad", "secretName": "system/bad", "syncStatus": "refused", "refused": "exec\nno"}));
+    let clusters: Vec<_> = clusters.iter().map(typed).collect();
     assert_eq!(
         list::table(&clusters),
         "NAME  NETWORK  STATE    GATEWAYS            SERVICES  ENDPOINTS  SECRET       REASON\n\
          east  east     local    [fd00::1]:15008     -         -          -            -\n\
          west  west     synced   west.example:15008  2         5          system/west  -\n\
-         bad   -        refused  -                   -         -          system/bad   exec\\u000ano\n"
+         bad   -        refused  -                   0         0          system/bad   exec\\u000ano\n"
     );
     assert_problems(
         findings::summary(&clusters),
@@ -282,7 +284,7 @@ fn a_server_must_be_https_without_credentials_and_loopback_is_detected() {
 #[test]
 fn a_token_keeps_its_number_account_and_server_for_the_next_run() {
     let flags = endpoint(Some("https://a"), Some("name"));
-    let token = objects::token(("system", "reader"), "1-2", 10, &flags);
+    let token = typed(objects::token(("system", "reader"), "1-2", 10, &flags));
     assert_eq!(objects::token_number(&token), 10);
     assert_eq!(objects::token_account(&token), Some("reader"));
     assert_eq!(Endpoint::default().or(Endpoint::of_token(&token)), flags);
@@ -300,7 +302,7 @@ fn a_secret_that_the_control_plane_would_refuse_is_not_written() {
             "certificate-authority-data",
         ),
     ] {
-        let token = json!({"metadata": {"name": "t"}, "data": data});
+        let token = typed(json!({"metadata": {"name": "t"}, "data": data}));
         let error = objects::remote_secret("system", ("west", "uid"), &server, &token).unwrap_err();
         assert!(error.contains(expected), "{error}");
     }

@@ -3,12 +3,15 @@
 
 use std::process::ExitCode;
 
-use serde_json::Value;
+use admin_api::mesh::Mesh;
+use admin_api::waypoint;
+use admin_api::ztunnel::{self, HopTarget, WorkloadSummary};
+use serde_json::{Value, json};
 
 use crate::client::admin::{AdminRequest, Error};
 use crate::client::ztunnels::{CONFIG_DUMP, Ztunnels};
 use crate::commands::{QueryArgs, dry_run, explain};
-use crate::json;
+use crate::json::{Verbatim, extended};
 use crate::output::{CommandResult, Output, pretty_json};
 
 pub(crate) struct Explanation {
@@ -24,7 +27,7 @@ pub(crate) fn run(
     (request, dry_run): (&explain::RequestArgs, &dry_run::DryRunArgs),
     args: &QueryArgs,
 ) -> CommandResult {
-    let waypoints = |_: &Value| dry_run.waypoint.clone();
+    let waypoints = |_: &ztunnel::Explanation| dry_run.waypoint.clone();
     let explanation = evaluate(ends, (request, dry_run), &args.ztunnels, waypoints)?;
     let text = match args.output {
         Output::Table => explanation.table + &explanation.result,
@@ -41,17 +44,22 @@ pub(crate) fn evaluate(
     (source, destination): (&str, &str),
     (request, dry_run): (&explain::RequestArgs, &dry_run::DryRunArgs),
     ztunnels: &Ztunnels,
-    waypoints: impl FnOnce(&Value) -> Vec<String>,
+    waypoints: impl FnOnce(&ztunnel::Explanation) -> Vec<String>,
 ) -> Result<Explanation, Error> {
     let path = explain::path(source, destination);
-    let responses = ztunnels.query(AdminRequest::Get(&path))?;
-    let mut explanation =
-        explain::best_response(responses.into_iter().map(|response| response.result))?;
+    let responses = ztunnels.query::<Verbatim<ztunnel::Explanation>>(AdminRequest::Get(&path))?;
+    let responses = responses.into_iter().map(|response| response.result);
+    // The ztunnel on the client's node would proxy the connection.
+    let Verbatim {
+        value: explanation,
+        mut json,
+    } = explain::best_response(responses, |response| response.source.local)?;
     check_no_ingress_gateway(&explanation, ztunnels)?;
-    check_no_sidecar(&explanation["source"], || ztunnels.query_any(CONFIG_DUMP))?;
+    check_no_sidecar(&explanation.source, || ztunnels.query_any(CONFIG_DUMP))?;
+
     let waypoints = waypoints(&explanation);
     let mut text = explain::table(&explanation);
-    let mut is_allowed = explain::allowed(&explanation);
+    let mut is_allowed = explanation.allowed;
     let request_path = request.query_path(&explanation, destination);
     let mut requests = Vec::new();
     for waypoint in &waypoints {
@@ -60,20 +68,23 @@ pub(crate) fn evaluate(
             continue;
         };
         let instances = ztunnels.query_waypoint(waypoint, AdminRequest::Get(request_path))?;
-        let verdict =
-            explain::best_response(instances.into_iter().map(|response| response.result))?;
+        let verdicts = instances.into_iter().map(|response| response.result);
+        let verdict: Verbatim<waypoint::Explanation> = explain::best_response(verdicts, |_| true)?;
         text += &request.table(waypoint, &verdict);
-        is_allowed &= explain::allowed(&verdict);
+        is_allowed &= verdict.allowed;
         requests.push(verdict);
     }
+
     let is_unchecked = request_path.is_some() && waypoints.is_empty();
     let unchecked = is_unchecked.then_some("the waypoint's routes and policies");
-    let result = explain::result(&explanation, &requests, unchecked);
+    let verdicts = Vec::from_iter(requests.iter().map(|request| &request.value));
+    let result = explain::result(&explanation, &verdicts, unchecked);
     if !requests.is_empty() {
-        explanation["requests"] = requests.into();
+        json = extended(json, json!({"requests": requests}));
     } else if is_unchecked {
         text += "note         --waypoint NAMESPACE/NAME also evaluates a request at the waypoint\n";
     }
+
     if dry_run.has_istiod(ztunnels) {
         match dry_run.query_istiod(ztunnels, AdminRequest::Get("/debug/problems")) {
             Ok(problems) => {
@@ -81,7 +92,7 @@ pub(crate) fn evaluate(
                 for finding in &findings {
                     text += &format!("finding      {finding}\n");
                 }
-                explanation["findings"] = findings.into();
+                json = extended(json, json!({"findings": findings}));
             }
             Err(error) => {
                 text += &format!("note         misconfigurations were not checked: {error}\n")
@@ -92,19 +103,23 @@ pub(crate) fn evaluate(
         is_allowed,
         table: text,
         result,
-        json: explanation,
+        json,
     })
 }
 
 /// A ztunnel takes an ingress gateway for a pod outside the mesh, so its verdict on a path from or to one is wrong.
-fn check_no_ingress_gateway(explanation: &Value, ztunnels: &Ztunnels) -> Result<(), Error> {
-    let hops = json::items(explanation, "hops");
-    let endpoints = hops.iter().filter(|hop| hop["to"] == "endpoint");
+fn check_no_ingress_gateway(
+    explanation: &ztunnel::Explanation,
+    ztunnels: &Ztunnels,
+) -> Result<(), Error> {
+    let hops = explanation.hops.iter();
+    let endpoints = hops.filter(|hop| hop.to == HopTarget::Endpoint);
     let peers = endpoints
-        .map(|hop| &hop["server"])
-        .chain([&explanation["source"]]);
-    let outside = peers.filter(|peer| peer["inMesh"] == false);
-    let mut pods = outside.map(|peer| json::text(&peer["workload"]));
+        .flat_map(|hop| &hop.server)
+        .chain([&explanation.source]);
+    let mut pods = peers
+        .filter(|peer| !peer.in_mesh)
+        .map(|peer| &peer.workload);
     match pods.find(|pod| ztunnels.is_ingress_gateway(pod)) {
         None => Ok(()),
         Some(pod) => Err(Error {
@@ -117,34 +132,37 @@ fn check_no_ingress_gateway(explanation: &Value, ztunnels: &Ztunnels) -> Result<
 }
 
 /// A ztunnel takes a source with a Linkerd sidecar for a plaintext client, so its verdict is wrong.
-fn check_no_sidecar(source: &Value, dump: impl FnOnce() -> Option<Value>) -> Result<(), Error> {
-    let Some(dump) = (source["inMesh"] == false).then(dump).flatten() else {
+fn check_no_sidecar(
+    source: &WorkloadSummary,
+    mesh: impl FnOnce() -> Option<Mesh>,
+) -> Result<(), Error> {
+    let Some(mesh) = (!source.in_mesh).then(mesh).flatten() else {
         return Ok(());
     };
-    let pod = json::text(&source["workload"]);
-    let is_source_with_sidecar = |workload: &Value| {
-        let [namespace, name] = ["namespace", "name"].map(|key| json::text(&workload[key]));
-        workload["linkerd"]["sidecar"] == true && pod == format!("{namespace}/{name}")
-    };
-    match json::items(&dump, "workloads")
-        .into_iter()
-        .any(is_source_with_sidecar)
-    {
-        false => Ok(()),
-        true => Err(Error {
-            target: "explain".to_owned(),
-            cause: format!(
-                "{pod} has a Linkerd sidecar, whose connections cannot be explained; read the destination's access log"
-            ),
-        }),
+    let pod = &source.workload;
+    let has_sidecar = mesh.workloads.iter().any(|workload| {
+        workload
+            .linkerd
+            .as_ref()
+            .is_some_and(|linkerd| linkerd.sidecar)
+            && *pod == format!("{}/{}", workload.namespace, workload.name)
+    });
+    if !has_sidecar {
+        return Ok(());
     }
+
+    Err(Error {
+        target: "explain".to_owned(),
+        cause: format!(
+            "{pod} has a Linkerd sidecar, whose connections cannot be explained; read the destination's access log"
+        ),
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
+    use crate::json::typed;
 
     #[test]
     fn a_source_with_a_linkerd_sidecar_gets_no_verdict() {
@@ -154,8 +172,8 @@ mod tests {
             {"namespace": "other", "name": "sc"},
         ]});
         let check = |pod: &str| {
-            check_no_sidecar(&json!({"workload": pod, "inMesh": false}), || {
-                Some(dump.clone())
+            check_no_sidecar(&typed(json!({"workload": pod, "inMesh": false})), || {
+                Some(typed(&dump))
             })
         };
         let cause = check("app/sc").unwrap_err().cause;
@@ -163,6 +181,9 @@ mod tests {
         check("app/waypoint").unwrap();
         check("other/sc").unwrap();
         let ambient = json!({"workload": "app/web", "inMesh": true});
-        check_no_sidecar(&ambient, || panic!("an ambient source needs no dump")).unwrap();
+        check_no_sidecar(&typed(ambient), || {
+            panic!("an ambient source needs no dump")
+        })
+        .unwrap();
     }
 }

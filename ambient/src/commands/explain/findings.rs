@@ -1,49 +1,49 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Picks the control plane's findings that concern the path of one connection.
 
-use serde_json::Value;
-
-use crate::json::{items, text};
+use admin_api::istiod::Problems;
+use admin_api::ztunnel::Explanation;
 
 /// Selects the `/debug/problems` findings about the pods, service, waypoint and policies in a ztunnel's explanation,
 /// and about objects that target that service or its namespace.
-pub(crate) fn on_path(explanation: &Value, problems: &Value) -> Vec<String> {
-    let hops = items(explanation, "hops");
-    let servers = || hops.iter().map(|hop| text(&hop["server"]["workload"]));
-    let source = text(&explanation["source"]["workload"]);
-    let service = text(&explanation["service"]);
+pub(crate) fn on_path(explanation: &Explanation, problems: &Problems) -> Vec<String> {
+    let hops = explanation.hops.iter();
+    let servers = hops
+        .clone()
+        .flat_map(|hop| &hop.server)
+        .map(|server| &server.workload);
+    let source = &explanation.source.workload;
     let namespace_of = |name: &str| name.split('/').next().unwrap_or_default().to_owned();
-    let namespaces: Vec<_> = servers()
-        .chain([service.clone()])
-        .map(|name| namespace_of(&name))
-        .collect();
-    let host = service.split_once('/').map(|(_, host)| host);
+    let destinations = servers.clone().chain(&explanation.service);
+    let namespaces: Vec<_> = destinations.map(|name| namespace_of(name)).collect();
 
-    let mut named = vec![format!("Namespace {}", namespace_of(&source))];
-    named.extend(servers().chain([source]).map(|pod| format!("Pod {pod}")));
-    let policies = hops
-        .iter()
-        .flat_map(|hop| items(&hop["verdict"], "policies"));
-    named.extend(policies.map(|policy| format!("AuthorizationPolicy {}", text(policy))));
+    let host = (explanation.service.as_ref()).and_then(|service| service.split('/').nth(1));
+    let matches_host = |pattern: &String| {
+        host.is_some_and(|host| {
+            pattern
+                .strip_prefix('*')
+                .map_or(host == pattern, |end| host.ends_with(end))
+        })
+    };
+
+    let mut named = vec![format!("Namespace {}", namespace_of(source))];
+    named.extend(servers.chain([source]).map(|pod| format!("Pod {pod}")));
+    let policies = hops.flat_map(|hop| &hop.verdict.policies);
+    named.extend(policies.map(|policy| format!("AuthorizationPolicy {policy}")));
 
     let mut found = Vec::new();
-    for (object, findings) in problems["objects"].as_object().into_iter().flatten() {
-        let affected = &problems["affects"][object];
+    for (object, findings) in &problems.objects {
         let namespace = namespace_of(object.split_once(' ').unwrap_or_default().1);
-        let matches_host = |pattern: &Value| {
-            let pattern = text(pattern);
-            host.is_some_and(|host| {
-                pattern
-                    .strip_prefix('*')
-                    .map_or(host == pattern, |end| host.ends_with(end))
-            })
-        };
-        if named.contains(object)
-            || items(affected, "hosts").into_iter().any(matches_host)
-            || (affected["namespace"] == true && namespaces.contains(&namespace))
-        {
-            let findings = findings.as_array().into_iter().flatten();
-            found.extend(findings.map(|finding| format!("{object}: {}", text(finding))));
+        let affects_path = problems.affects.get(object).is_some_and(|affected| {
+            affected.hosts.iter().any(matches_host)
+                || (affected.namespace && namespaces.contains(&namespace))
+        });
+        if affects_path || named.contains(object) {
+            found.extend(
+                findings
+                    .iter()
+                    .map(|finding| format!("{object}: {finding}")),
+            );
         }
     }
     found
@@ -54,6 +54,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::json::typed;
 
     #[test]
     fn only_findings_on_the_path_are_picked() {
@@ -85,7 +86,11 @@ mod tests {
             let problems =
                 json!({"objects": {object: ["spec: odd"]}, "affects": {object: affected}});
             let expected = Vec::from_iter(is_on_path.then(|| format!("{object}: spec: odd")));
-            assert_eq!(on_path(&explanation, &problems), expected, "{object}");
+            assert_eq!(
+                on_path(&typed(&explanation), &typed(problems)),
+                expected,
+                "{object}"
+            );
         }
     }
 }

@@ -4,23 +4,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use ipam_core::load_balancer::CiliumLoadBalancerIPPool;
 use ipam_core::node::PoolUsage;
 use ipam_core::resource::{
     CiliumNode, CiliumPodIPPool, DEFAULT_POOL, MODE_ANNOTATION, Metadata, Namespace, Node, Pod,
-    PoolFamily, unknown_fields,
+    PoolFamily, ServiceCidr, unknown_fields,
 };
 use ipam_core::selection::Pools;
-use ipam_core::service::Service;
+use ipam_core::service::{ConditionStatus, Service};
 use ipam_core::{Family, Mode};
 use ipnet::IpNet;
-use serde_json::{Value, from_value};
+use serde::Deserialize;
+use serde_json::Value;
 
 use crate::client::admin::{AdminRequest, Error};
 use crate::client::concurrently;
 use crate::client::kubectl::Cluster;
 use crate::client::port::Port;
 use crate::commands::finding::object_name;
-use crate::json::{items, text};
+use crate::json::{FieldError, parse, parse_leniently};
+use crate::kubernetes::{self, Object};
 
 pub(super) const AGENT: &str = "ipam-agent";
 pub(super) const OPERATOR: &str = "ipam-operator";
@@ -30,24 +33,27 @@ const AGENT_ADMIN_PORT: u16 = 9879;
 /// The name under which the operator's `--cluster-pool-*` CIDRs are listed. No CiliumPodIPPool can have it.
 pub(super) const CLUSTER_POOL: &str = "(cluster-pool)";
 
+type Health = admin_api::ipam::Health<PoolUsage>;
+
 /// A pod of the operator, an agent or an announcer.
-pub(super) struct Component(pub(super) Value);
+pub(super) struct Component(pub(super) kubernetes::Pod);
 
 impl Component {
     pub(super) fn is(&self, app: &str) -> bool {
-        self.0["metadata"]["labels"]["app"] == app
+        self.0.metadata.label("app") == Some(app)
     }
 
     pub(super) fn node(&self) -> String {
-        text(&self.0["spec"]["nodeName"])
+        self.0.spec.node_name.clone()
     }
 
     /// The values of a flag, else of its environment variable, if the pod's spec has them.
     pub(super) fn setting(&self, flag: &str) -> Vec<String> {
-        let container = &self.0["spec"]["containers"][0];
-        let words = items(container, "args")
-            .into_iter()
-            .filter_map(Value::as_str);
+        let Some(container) = self.0.spec.containers.first() else {
+            return Vec::new();
+        };
+
+        let words = container.args.iter();
         let words: Vec<_> = words.flat_map(|word| word.splitn(2, '=')).collect();
         let pairs = words
             .windows(2)
@@ -55,10 +61,7 @@ impl Component {
         let mut values: Vec<_> = pairs.map(|pair| pair[1]).collect();
         if values.is_empty() {
             let name = format!("CILIUM_{}", flag.to_uppercase().replace('-', "_"));
-            let variables = items(container, "env")
-                .into_iter()
-                .filter(|variable| variable["name"] == *name);
-            values.extend(variables.filter_map(|variable| variable["value"].as_str()));
+            values.extend(container.variable(&name));
         }
         values
             .iter()
@@ -68,31 +71,28 @@ impl Component {
             .collect()
     }
 
-    fn health(&self, cluster: &Cluster) -> Result<Value, Error> {
-        let [namespace, name] = ["namespace", "name"].map(|field| text(&self.0["metadata"][field]));
-        let ports = items(&self.0["spec"]["containers"][0], "ports");
-        let port = ports
-            .iter()
-            .find(|port| port["name"] == "admin")
-            .and_then(|port| port["containerPort"].as_u64());
-        let port = port
-            .and_then(|port| port.try_into().ok())
-            .unwrap_or(AGENT_ADMIN_PORT);
-        Port::of_pod(cluster, &namespace, &name, port).json(AdminRequest::Get("/healthz"))
+    fn health(&self, cluster: &Cluster) -> Result<Health, Error> {
+        let kubernetes::Metadata {
+            namespace, name, ..
+        } = &self.0.metadata;
+        let main = self.0.spec.containers.first();
+        let port = main.and_then(|main| main.ports.iter().find(|port| port.name == "admin"));
+        let port = port.map_or(AGENT_ADMIN_PORT, |port| port.container_port);
+        Port::of_pod(cluster, namespace, name, port).json(AdminRequest::Get("/healthz"))
     }
 }
 
 /// The pods of address management that are not terminating.
 pub(super) fn components(cluster: &Cluster, namespace: &str) -> Result<Vec<Component>, Error> {
-    let list = cluster.get(&format!(
+    let list: Vec<kubernetes::Pod> = cluster.items(&format!(
         "/api/v1/namespaces/{namespace}/pods?labelSelector=app%20in%20({})",
         APPS.join(",")
     ))?;
-    let pods = items(&list, "items")
+    let pods = list
         .into_iter()
-        .filter(|pod| pod["metadata"]["deletionTimestamp"].is_null());
+        .filter(|pod| pod.metadata.deletion_timestamp.is_none());
     Ok(pods
-        .map(|pod| Component(pod.clone()))
+        .map(Component)
         .filter(|pod| APPS.iter().any(|app| pod.is(app)))
         .collect())
 }
@@ -103,15 +103,39 @@ pub(super) struct PodPool {
     pub(super) unknown_fields: Vec<String>,
 }
 
+/// A CiliumL2AnnouncementPolicy.
+pub(super) type L2Policy = Object<L2PolicySpec, ConditionStatus>;
+
+/// The selectors are validated by the check that uses them.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(super) struct L2PolicySpec {
+    pub(super) node_selector: Value,
+    pub(super) service_selector: Value,
+    #[serde(rename = "loadBalancerIPs")]
+    pub(super) load_balancer_ips: bool,
+    #[serde(rename = "externalIPs")]
+    pub(super) external_ips: bool,
+}
+
+/// The fields of a Service and of a Lease that `ipam_core` does not read.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct OtherSpec {
+    #[serde(rename = "clusterIPs")]
+    cluster_ips: Vec<String>,
+    holder_identity: String,
+}
+
 #[derive(Default)]
 pub(super) struct Inventory {
     pub(super) components: Vec<Component>,
     /// The `/healthz` of each queried agent, by node.
-    pub(super) agents: BTreeMap<String, Result<Value, Error>>,
+    pub(super) agents: BTreeMap<String, Result<Health, Error>>,
     pub(super) nodes: Vec<CiliumNode>,
     pub(super) pod_pools: Vec<PodPool>,
-    pub(super) load_balancer_pools: Vec<Value>,
-    pub(super) l2_policies: Vec<Value>,
+    pub(super) load_balancer_pools: Vec<CiliumLoadBalancerIPPool>,
+    pub(super) l2_policies: Vec<L2Policy>,
     pub(super) services: Vec<Service>,
     /// The Services' cluster IPs.
     pub(super) cluster_ips: BTreeSet<IpAddr>,
@@ -186,51 +210,54 @@ impl Inventory {
             (kind, cluster.list(&[kind, "--all-namespaces"]))
         }) {
             match list {
-                Ok(objects) => objects.into_iter().for_each(|object| self.add(object)),
+                Ok(objects) => objects.into_iter().for_each(|object| self.add(&object)),
                 Err(error) => self.unlisted.push((kind, error)),
             }
         }
     }
 
-    pub(super) fn add(&mut self, object: Value) {
-        let kind = text(&object["kind"]);
-        let name = object_name(
-            &kind,
-            &text(&object["metadata"]["namespace"]),
-            &text(&object["metadata"]["name"]),
-        );
-        let parsed = match &*kind {
-            "CiliumNode" => from_value(object).map(|node| self.nodes.push(node)),
-            "CiliumPodIPPool" => from_value(object.clone()).map(|pool: CiliumPodIPPool| {
+    pub(super) fn add(&mut self, json: &Value) {
+        let object: Object<OtherSpec> = parse_leniently(json);
+        if let Err(error) = self.try_add(json, &object) {
+            let name = object_name(
+                &object.kind,
+                &object.metadata.namespace,
+                &object.metadata.name,
+            );
+            self.invalid.push(format!("{name} is invalid: {error}"));
+        }
+    }
+
+    fn try_add(&mut self, json: &Value, object: &Object<OtherSpec>) -> Result<(), FieldError> {
+        match &*object.kind {
+            "CiliumNode" => self.nodes.push(parse(json)?),
+            "CiliumPodIPPool" => {
+                let pool: CiliumPodIPPool = parse(json)?;
                 self.pod_pools.push(PodPool {
-                    unknown_fields: unknown_fields(&object, &pool),
+                    unknown_fields: unknown_fields(json, &pool),
                     object: pool,
                 });
-            }),
-            "CiliumLoadBalancerIPPool" => return self.load_balancer_pools.push(object),
-            "CiliumL2AnnouncementPolicy" => return self.l2_policies.push(object),
+            }
+            "CiliumLoadBalancerIPPool" => self.load_balancer_pools.push(parse(json)?),
+            "CiliumL2AnnouncementPolicy" => self.l2_policies.push(parse_leniently(json)),
             "Service" => {
-                let addresses = items(&object["spec"], "clusterIPs").into_iter();
+                let addresses = object.spec.cluster_ips.iter();
                 self.cluster_ips
-                    .extend(addresses.filter_map(|ip| text(ip).parse::<IpAddr>().ok()));
-                from_value(object).map(|service| self.services.push(service))
+                    .extend(addresses.filter_map(|ip| ip.parse::<IpAddr>().ok()));
+                self.services.push(parse(json)?);
             }
-            "Node" => from_value(object).map(|node| self.kubernetes_nodes.push(node)),
-            "ServiceCIDR" => from_value(object["spec"]["cidrs"].clone())
-                .map(|cidrs: Vec<IpNet>| self.service_ranges.extend(cidrs)),
-            "Lease" if !text(&object["spec"]["holderIdentity"]).is_empty() => {
-                self.held_leases.insert(text(&object["metadata"]["name"]));
-                Ok(())
+            "Node" => self.kubernetes_nodes.push(parse(json)?),
+            "ServiceCIDR" => self
+                .service_ranges
+                .extend(parse::<ServiceCidr>(json)?.spec.cidrs),
+            "Lease" if !object.spec.holder_identity.is_empty() => {
+                self.held_leases.insert(object.metadata.name.clone());
             }
-            "Pod" => from_value(object).map(|pod| self.pods.push(pod)),
-            "Namespace" => from_value(object).map(|namespace| self.namespaces.push(namespace)),
-            _ => Ok(()),
-        };
-        self.invalid.extend(
-            parsed
-                .err()
-                .map(|error| format!("{name} is invalid: {error}")),
-        );
+            "Pod" => self.pods.push(parse(json)?),
+            "Namespace" => self.namespaces.push(parse(json)?),
+            _ => {}
+        }
+        Ok(())
     }
 
     /// Adds the pool of the mode `cluster-pool`, if the operator's pod states its CIDRs.
@@ -334,7 +361,7 @@ impl Inventory {
             .get(node)
             .and_then(|health| health.as_ref().ok());
         health
-            .and_then(|health| from_value(health["ipam"]["pools"].clone()).ok())
+            .map(|health| health.ipam.pools.clone())
             .unwrap_or_default()
     }
 
@@ -384,12 +411,4 @@ pub(super) fn blocks(node: &CiliumNode) -> Vec<(&str, IpNet)> {
 /// As in `shop/web`.
 pub(super) fn full_name(object: &Metadata) -> String {
     format!("{}/{}", object.namespace, object.name)
-}
-
-/// A status condition of an object.
-pub(super) fn condition<'a>(object: &'a Value, kind: &str) -> &'a Value {
-    items(&object["status"], "conditions")
-        .into_iter()
-        .find(|condition| condition["type"] == kind)
-        .unwrap_or(&Value::Null)
 }

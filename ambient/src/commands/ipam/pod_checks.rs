@@ -15,7 +15,7 @@ use super::inventory::{
     mode,
 };
 use crate::commands::check::Level::{self, Failure, Warning};
-use crate::json::{items, text};
+use crate::kubernetes;
 
 /// A node or pool with less than this share free gets a warning.
 const LOW_PERCENT: u128 = 10;
@@ -37,12 +37,10 @@ pub(super) fn components(inventory: &Inventory) -> Problems {
         problems.push((Failure, format!("no {OPERATOR} pod exists, so no new block or Service address is assigned: check its Deployment")));
     }
     for pod in &inventory.components {
-        let [namespace, name] = ["namespace", "name"].map(|field| text(&pod.0["metadata"][field]));
-        let conditions = items(&pod.0["status"], "conditions");
-        if !conditions
-            .iter()
-            .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
-        {
+        let kubernetes::Metadata {
+            namespace, name, ..
+        } = &pod.0.metadata;
+        if !pod.0.is_ready() {
             let fix = refused_mode(inventory, pod)
                 .unwrap_or_else(|| format!("see kubectl logs --namespace {namespace} {name}"));
             problems.push((Failure, format!("pod {name} is not ready: {fix}")));
@@ -62,10 +60,10 @@ pub(super) fn components(inventory: &Inventory) -> Problems {
                     .find(|object| object.metadata.name == *node);
                 let error = object.map_or("", |object| &object.status.ipam.operator_status.error);
                 let repeated = format!("the CiliumNode's status says: {error}").replace('\n', "; ");
-                for part in ["cilium", "kubernetes"].map(|part| &health[part]) {
-                    let message = text(&part["msg"]).replace(&repeated, "");
+                for part in [&health.cilium, &health.kubernetes] {
+                    let message = part.msg.replace(&repeated, "");
                     let message = message.trim_matches([';', ' ']);
-                    if part["state"] == "Warning" && !message.is_empty() {
+                    if part.state == "Warning" && !message.is_empty() {
                         let fix = match message.contains("failed to configure the node") {
                             true => "; correct that on the node, and the agent retries",
                             false => "",

@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 
 use ipam_core::load_balancer::{
-    INVALID_POOL, L2_CLASS, NODE_OVERLAP, POOL_CONFLICT, REQUEST_SATISFIED,
+    CiliumLoadBalancerIPPool, INVALID_POOL, L2_CLASS, NODE_OVERLAP, POOL_CONFLICT,
+    REQUEST_SATISFIED,
 };
 use ipam_core::node_ipam;
 use ipam_core::resource::{Metadata, Node};
@@ -12,11 +13,11 @@ use ipam_core::service::{Condition, Service};
 use kinds::labels::Selector;
 use serde_json::{Value, from_value};
 
-use super::inventory::{ANNOUNCER, Inventory, LB_POOLS, LEASES, OPERATOR, condition, full_name};
+use super::inventory::{ANNOUNCER, Inventory, L2Policy, LB_POOLS, LEASES, OPERATOR, full_name};
 use super::object_checks::annotations;
 use super::pod_checks::{Problems, with_fix};
+use super::status::{available_addresses, true_condition};
 use crate::commands::check::Level::{self, Failure, Warning};
-use crate::json::{items, text};
 
 const ANNOTATIONS: [&str; 4] = [
     "lbipam.cilium.io/ips",
@@ -29,7 +30,7 @@ pub(super) fn all(inventory: &Inventory) -> Problems {
     let pools = inventory.load_balancer_pools.iter().filter_map(pool);
     let mut problems: Problems = pools.collect();
     for policy in &inventory.l2_policies {
-        let name = text(&policy["metadata"]["name"]);
+        let name = &policy.metadata.name;
         problems.extend(l2_policy(inventory, policy).map(|(level, message)| {
             (
                 level,
@@ -52,11 +53,8 @@ pub(super) fn all(inventory: &Inventory) -> Problems {
     problems
 }
 
-fn pool(pool: &Value) -> Option<(Level, String)> {
-    let name = format!(
-        "CiliumLoadBalancerIPPool {}",
-        text(&pool["metadata"]["name"])
-    );
+fn pool(pool: &CiliumLoadBalancerIPPool) -> Option<(Level, String)> {
+    let name = format!("CiliumLoadBalancerIPPool {}", pool.metadata.name);
     for (kind, fix) in [
         (INVALID_POOL, "correct the pool"),
         (
@@ -64,20 +62,15 @@ fn pool(pool: &Value) -> Option<(Level, String)> {
             "change its blocks so that they overlap nothing",
         ),
     ] {
-        let found = condition(pool, kind);
-        if found["status"] == "True" {
-            return Some((
-                Failure,
-                format!("{name}: {}; {fix}", text(&found["message"])),
-            ));
+        if let Some(found) = true_condition(pool, kind) {
+            return Some((Failure, format!("{name}: {}; {fix}", found.message)));
         }
     }
-    let overlap = condition(pool, NODE_OVERLAP);
-    if overlap["status"] == "True" {
-        return Some((Warning, format!("{name}: {}", text(&overlap["message"]))));
+    if let Some(overlap) = true_condition(pool, NODE_OVERLAP) {
+        return Some((Warning, format!("{name}: {}", overlap.message)));
     }
-    let is_full = condition(pool, "cilium.io/IPsAvailable")["message"] == "0";
-    (is_full && pool["spec"]["disabled"] != true)
+    let is_full = available_addresses(pool) == Some("0");
+    (is_full && !pool.spec.value.disabled)
         .then(|| (Warning, format!("{name} has no free address: add a block")))
 }
 
@@ -148,28 +141,34 @@ fn unhandled(inventory: &Inventory, service: &Service) -> Option<String> {
     }
 }
 
-fn l2_policy(inventory: &Inventory, policy: &Value) -> Option<(Level, String)> {
-    let faults = items(&policy["status"], "conditions")
-        .into_iter()
-        .filter(|found| found["status"] == "True");
-    let faults: Vec<_> = faults.map(|found| text(&found["message"])).collect();
+fn l2_policy(inventory: &Inventory, policy: &L2Policy) -> Option<(Level, String)> {
+    let faults = policy
+        .status
+        .conditions
+        .iter()
+        .filter(|found| found.status == "True");
+    let faults: Vec<_> = faults.map(|found| &*found.message).collect();
     if !faults.is_empty() {
         return Some((
             Failure,
             format!("{}; correct the policy", faults.join("; ")),
         ));
     }
-    let spec = &policy["spec"];
-    let selector = |key: &str| {
-        from_value::<Option<Selector>>(spec[key].clone())
+    let spec = &policy.spec;
+    let selector = |key: &str, json: &Value| {
+        from_value::<Option<Selector>>(json.clone())
             .map(Option::unwrap_or_default)
             .map_err(|error| (Failure, format!("spec.{key}: {error}; correct the policy")))
     };
-    let (nodes, services) = match (selector("nodeSelector"), selector("serviceSelector")) {
+    let (nodes, services) = match (
+        selector("nodeSelector", &spec.node_selector),
+        selector("serviceSelector", &spec.service_selector),
+    ) {
         (Ok(nodes), Ok(services)) => (nodes, services),
         (Err(failure), _) | (_, Err(failure)) => return Some(failure),
     };
-    let [assigned, external] = ["loadBalancerIPs", "externalIPs"].map(|key| spec[key] == true);
+    let assigned = spec.load_balancer_ips;
+    let external = spec.external_ips;
     let announcers = inventory.components.iter().filter(|pod| pod.is(ANNOUNCER));
     let announcers: BTreeSet<_> = announcers.map(|pod| pod.node()).collect();
     let is_candidate = |node: &Node| {

@@ -7,6 +7,7 @@ use super::inventory::{Component, Inventory, POD_POOLS};
 use super::*;
 use crate::client::admin::Error;
 use crate::commands::check;
+use crate::json::typed;
 
 fn component(app: &str, node: &str, args: &[&str]) -> Value {
     json!({
@@ -74,18 +75,19 @@ fn inventory(changes: &[(&str, Value)]) -> Inventory {
     let mut inventory = Inventory::default();
     inventory.components.extend(
         ["operator", "agent", "announcer"]
-            .map(|key| Component(cluster[key].take()))
+            .map(|key| cluster[key].take())
             .into_iter()
-            .filter(|pod| !pod.0.is_null()),
+            .filter(|pod| !pod.is_null())
+            .map(|pod| Component(typed(pod))),
     );
     inventory
         .agents
-        .insert("a".to_owned(), Ok(cluster["health"].take()));
+        .insert("a".to_owned(), Ok(typed(cluster["health"].take())));
     cluster
         .as_object()
         .unwrap()
         .values()
-        .for_each(|object| inventory.add(object.clone()));
+        .for_each(|object| inventory.add(object));
     inventory.add_cluster_pool();
     inventory
 }
@@ -101,7 +103,7 @@ fn refused() -> Error {
 fn status_lists_everything_although_one_agent_is_unreachable() {
     let mut inventory = inventory(&[]);
     inventory.agents.insert("b".to_owned(), Err(refused()));
-    let status = status::json(&inventory, None);
+    let status = status::Status::new(&inventory, None);
     let expected = "\
 POD POOL  CIDRS         MASK  BLOCKS  ASSIGNED  STATE
 default   10.10.0.0/16  24    256     2         ready
@@ -121,7 +123,8 @@ ADDRESS     NODE  POOL     OWNER
 ADDRESS      SERVICE
 192.0.2.200  shop/gateway
 ";
-    assert_eq!(status::table(&status), expected);
+    assert_eq!(status.table(), expected);
+    let status = json!(status);
     assert_eq!(
         (&status["errors"], &status["addresses"][1]["restored"]),
         (&json!(["node b: t: refused"]), &json!(true))
@@ -131,7 +134,7 @@ ADDRESS      SERVICE
 #[test]
 fn status_marks_faulty_pools_and_does_not_count_reserved_addresses() {
     let ends = json!({"blocks": [{"cidr": "192.0.2.192/28"}], "allowFirstLastIPs": "No"});
-    let status = status::json(
+    let status = json!(status::Status::new(
         &inventory(&[
             (
                 "default spec podSelecter",
@@ -142,7 +145,7 @@ fn status_marks_faulty_pools_and_does_not_count_reserved_addresses() {
             ("lb status conditions 1 message", json!("3")),
         ]),
         None,
-    );
+    ));
     assert_eq!(status["podPools"][0]["state"], "invalid");
     assert_eq!(status["podPools"][1]["state"], "conflicting");
     assert_eq!(status["loadBalancerPools"][0]["used"], 1);

@@ -7,11 +7,14 @@ use cluster::{Document, Documents, Kind};
 use model::analysis::Analysis;
 use model::input::lints;
 use model::installation::Installation;
-use serde_json::Value;
+use serde::Deserialize;
+use serde_json::{Map, Value};
 
-use super::{items, policies, settings, text};
+use super::{policies, settings};
 use crate::client::ztunnels::SIDE_BY_SIDE_REVISION as REVISION;
 use crate::commands::finding::object_name;
+use crate::json::parse_leniently;
+use crate::kubernetes::{Object, Pod};
 
 pub(super) const REMOTE_CLUSTER_LABEL: &str = "istio/multiCluster";
 const REVISION_LABEL: &str = "istio.io/rev";
@@ -32,6 +35,15 @@ pub(super) enum Effect {
 
 pub(super) type Finding = crate::commands::finding::Finding<Effect>;
 
+/// The fields of several kinds' specs that need istiod.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Spec {
+    lua: Option<Map<String, Value>>,
+    ingress_class_name: String,
+    gateway_class_name: String,
+}
+
 /// All findings, sorted by effect and object.
 pub(super) fn collect(documents: &Documents, system_namespace: &str) -> Vec<Finding> {
     let parse_errors = documents.problems.iter();
@@ -42,7 +54,8 @@ pub(super) fn collect(documents: &Documents, system_namespace: &str) -> Vec<Find
         findings.extend(stops_working(document, system_namespace));
         findings.extend(workload_proxy(document));
         if document.kind() == "DestinationRule" {
-            add_tls_settings(document, "spec", &document.value["spec"], &mut findings);
+            let rule: Object<Value> = parse_leniently(&document.value);
+            add_tls_settings(document, "spec", &rule.spec, &mut findings);
         }
     }
     findings.extend(policies::differences(&documents.objects));
@@ -76,8 +89,8 @@ fn stops_working(document: &Document, system_namespace: &str) -> Option<Finding>
     let finding = |field: &str, message: &str| {
         Some(Finding::new(Effect::StopsWorking, document, field, message))
     };
-    let metadata = &document.value["metadata"];
-    let label = |name: &str| metadata["labels"][name].as_str();
+    let object: Object<Spec> = parse_leniently(&document.value);
+    let label = |name: &str| object.metadata.label(name);
     let label_field = |name: &str| match name.contains('.') {
         true => format!("metadata.labels[{name:?}]"),
         false => format!("metadata.labels.{name}"),
@@ -106,28 +119,24 @@ fn stops_working(document: &Document, system_namespace: &str) -> Option<Finding>
         ),
         ("", "ConfigMap") if document.namespace() == system_namespace => {
             let revision = document.name().strip_prefix("istio-")?;
-            document.value["data"]
-                .get("mesh")
-                .filter(|_| revision != REVISION)?;
+            object.data.get("mesh").filter(|_| revision != REVISION)?;
             let message = format!(
                 "is the MeshConfig of revision {revision}, which Culvert does not read; copy it to istio-{REVISION}"
             );
             finding("data.mesh", &message)
         }
-        ("extensions.istio.io", "TrafficExtension")
-            if document.value["spec"]["lua"].is_object() =>
-        {
-            finding(
-                "spec.lua",
-                "Culvert does not run Lua: the requests that it covers fail",
-            )
-        }
+        ("extensions.istio.io", "TrafficExtension") if object.spec.lua.is_some() => finding(
+            "spec.lua",
+            "Culvert does not run Lua: the requests that it covers fail",
+        ),
         ("networking.k8s.io", "Ingress") => {
-            let annotated = text(&metadata["annotations"]["kubernetes.io/ingress.class"]);
-            let classes = [annotated, document.text("/spec/ingressClassName")];
-            classes.contains(&"istio").then(|| finding("", INGRESS))?
+            let annotated = object.metadata.annotation("kubernetes.io/ingress.class");
+            let classes = [annotated, Some(&object.spec.ingress_class_name)];
+            classes
+                .contains(&Some("istio"))
+                .then(|| finding("", INGRESS))?
         }
-        ("gateway.networking.k8s.io", "Gateway") => match document.text("/spec/gatewayClassName") {
+        ("gateway.networking.k8s.io", "Gateway") => match &*object.spec.gateway_class_name {
             "istio" | "istio-waypoint" | "istio-remote" => None,
             "istio-east-west" => finding(
                 "spec.gatewayClassName",
@@ -182,18 +191,19 @@ fn workload_proxy(document: &Document) -> Option<Finding> {
         "CronJob" => document.value.pointer("/spec/jobTemplate/spec/template")?,
         _ => document.value.pointer("/spec/template")?,
     };
-    let setting = |name: &str| {
-        let values = ["labels", "annotations"].map(|section| &pod["metadata"][section][name]);
-        values.into_iter().find_map(Value::as_str)
-    };
-    let containers = ["containers", "initContainers"].into_iter();
-    let mut containers = containers.flat_map(|list| items(&pod["spec"][list]));
-    let proxy = containers.find(|container| container["name"] == "istio-proxy");
-    let role = proxy.map_or("", |proxy| text(&proxy["args"][1]));
+    let pod: Pod = parse_leniently(pod);
+    let setting = |name: &str| pod.metadata.label(name).or(pod.metadata.annotation(name));
+    let proxy = pod
+        .all_containers()
+        .find(|container| container.name == "istio-proxy");
+    let role = proxy
+        .and_then(|proxy| proxy.args.get(1))
+        .map_or("", String::as_str);
+
     let message = if role == "router" || setting("inject.istio.io/templates") == Some("gateway") {
-        let mut variables = proxy.into_iter().flat_map(|proxy| items(&proxy["env"]));
+        let mut variables = proxy.into_iter().flat_map(|proxy| &proxy.env);
         // The control plane replaces the pods that it deploys for a Gateway API Gateway.
-        let is_ours = variables.any(|variable| variable["name"] == "PROXY_MODE");
+        let is_ours = variables.any(|variable| variable.name == "PROXY_MODE");
         if is_ours || setting("gateway.istio.io/managed").is_some() {
             return None;
         }
@@ -207,12 +217,13 @@ fn workload_proxy(document: &Document) -> Option<Finding> {
         return None;
     };
     let mut finding = Finding::new(Effect::StopsWorking, document, "", &message);
-    if let Some(owner) = document.value.pointer("/metadata/ownerReferences/0") {
-        let (kind, name) = (text(&owner["kind"]), text(&owner["name"]));
+    let object: Object = parse_leniently(&document.value);
+    if let Some(owner) = object.metadata.owner_references.first() {
         let hash = format!("-{}", setting("pod-template-hash").unwrap_or_default());
-        let (kind, name) = name
+        let (kind, name) = owner
+            .name
             .strip_suffix(&hash)
-            .map_or((kind, name), |name| ("Deployment", name));
+            .map_or((&*owner.kind, &*owner.name), |name| ("Deployment", name));
         finding.object = Some(object_name(kind, document.namespace(), name));
     }
     Some(finding)

@@ -4,12 +4,13 @@
 use std::collections::BTreeSet;
 
 use cluster::{Document, Documents, Kind, Problem, Severity};
+use kinds::BackendTLSPolicy;
 use serde_json::json;
 
 use super::findings::REMOTE_CLUSTER_LABEL;
-use super::{items, text};
 use crate::client::admin::Error;
 use crate::client::kubectl::Cluster;
+use crate::json::parse_leniently;
 
 const OTHER_KINDS: [&str; 6] = [
     "pods",
@@ -74,13 +75,10 @@ fn ca_bundles(objects: &[Document]) -> BTreeSet<(String, String)> {
         .iter()
         .filter(|object| object.kind() == "BackendTLSPolicy");
     let bundles = policies.flat_map(|policy| {
-        let references = items(&policy.value["spec"]["validation"]["caCertificateRefs"]);
-        references.map(|reference| {
-            (
-                policy.namespace().to_owned(),
-                text(&reference["name"]).to_owned(),
-            )
-        })
+        let policy: BackendTLSPolicy = parse_leniently(&policy.value);
+        let namespace = policy.metadata.namespace.unwrap_or_default();
+        let references = policy.spec.validation.ca_certificate_refs.into_iter();
+        references.map(move |reference| (namespace.clone(), reference.name))
     });
     bundles.collect()
 }

@@ -17,7 +17,7 @@ use model::installation::Installation;
 use serde_json::json;
 
 use self::steps::Step;
-use self::verdicts::{Report, Verdict};
+use self::verdicts::{Finding, Report, Verdict};
 use super::inventory::add;
 use crate::client::admin::Error;
 use crate::client::kubectl::{Cluster, name};
@@ -138,11 +138,7 @@ fn report(mut documents: Documents, arguments: &Arguments) -> CommandResult {
         ),
         Output::Table => table(objects, &report, &steps),
         Output::Json => {
-            let findings = report.findings.iter().map(|finding| {
-                let mut fields = finding.json();
-                fields["effect"] = format!("{:?}", finding.effect).into();
-                fields
-            });
+            let findings = report.findings.iter().map(Finding::json_with_effect);
             let steps = steps
                 .iter()
                 .map(|step| json!({"title": step.title, "commands": step.commands}));

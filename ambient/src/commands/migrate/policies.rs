@@ -2,10 +2,12 @@
 //! Valid resources that Culvert enforces differently from Istio's ambient mode. No I/O.
 
 use cluster::Document;
-use serde_json::Value;
+use serde::Deserialize;
+use serde_json::{Map, Value};
 
 use super::findings::{Effect, Finding};
-use super::{items, text};
+use crate::json::parse_leniently;
+use crate::kubernetes::Object;
 
 const HTTP_FIELDS: [&str; 10] = [
     "hosts",
@@ -30,6 +32,39 @@ const FORWARDED_FOR: &str =
 const EXPORT_TO: &str =
     "Istio's ambient mode ignores it; Culvert hides the entry from other namespaces";
 
+/// The spec of an AuthorizationPolicy or a ServiceEntry.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Spec {
+    export_to: Vec<String>,
+    selector: Option<Selector>,
+    target_ref: Value,
+    target_refs: Value,
+    action: String,
+    rules: Vec<Rule>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Selector {
+    match_labels: Value,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Rule {
+    from: Vec<RuleEntry>,
+    to: Vec<RuleEntry>,
+    when: Vec<kinds::RuleCondition>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct RuleEntry {
+    #[serde(rename = "source", alias = "operation")]
+    attributes: Map<String, Value>,
+}
+
 pub(super) fn differences(documents: &[Document]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for document in documents {
@@ -41,12 +76,11 @@ pub(super) fn differences(documents: &[Document]) -> Vec<Finding> {
                 message,
             ));
         };
-        let spec = &document.value["spec"];
+        let spec = || parse_leniently::<Object<Spec>>(&document.value).spec;
+        let is_limited = |to: Vec<String>| !to.is_empty() && to.iter().all(|to| to != "*");
         match (document.group(), document.kind()) {
-            ("security.istio.io", "AuthorizationPolicy") => authorization(spec, &mut add),
-            ("networking.istio.io", "ServiceEntry")
-                if has(spec, "exportTo") && items(&spec["exportTo"]).all(|to| to != "*") =>
-            {
+            ("security.istio.io", "AuthorizationPolicy") => authorization(&spec(), &mut add),
+            ("networking.istio.io", "ServiceEntry") if is_limited(spec().export_to) => {
                 add("spec.exportTo", EXPORT_TO);
             }
             _ => {}
@@ -55,25 +89,26 @@ pub(super) fn differences(documents: &[Document]) -> Vec<Finding> {
     findings
 }
 
-fn authorization(spec: &Value, add: &mut impl FnMut(&str, &str)) {
-    let at_waypoint = has(spec, "targetRef") || has(spec, "targetRefs");
-    if !at_waypoint && spec["selector"].is_object() && !has(&spec["selector"], "matchLabels") {
+fn authorization(spec: &Spec, add: &mut impl FnMut(&str, &str)) {
+    let at_waypoint = is_set(&spec.target_ref) || is_set(&spec.target_refs);
+    if !at_waypoint
+        && spec
+            .selector
+            .as_ref()
+            .is_some_and(|selector| !is_set(&selector.match_labels))
+    {
         add("spec.selector", EMPTY_SELECTOR);
     }
-    let denies_at_ztunnel = !at_waypoint && spec["action"] == "DENY";
-    for (position, rule) in items(&spec["rules"]).enumerate() {
-        for (list, key) in [("from", "source"), ("to", "operation")] {
-            for (index, entry) in items(&rule[list]).enumerate() {
+    let denies_at_ztunnel = !at_waypoint && spec.action == "DENY";
+    for (position, rule) in spec.rules.iter().enumerate() {
+        for (entries, list, key) in [
+            (&rule.from, "from", "source"),
+            (&rule.to, "to", "operation"),
+        ] {
+            for (index, entry) in entries.iter().enumerate() {
                 let field = format!("spec.rules[{position}].{list}[{index}].{key}");
-                let entry = &entry[key];
-                let keys = entry
-                    .as_object()
-                    .into_iter()
-                    .flat_map(|fields| fields.keys());
-                let keys: Vec<&str> = keys
-                    .map(String::as_str)
-                    .filter(|key| has(entry, key))
-                    .collect();
+                let set = entry.attributes.iter().filter(|(_, value)| is_set(value));
+                let keys: Vec<&str> = set.map(|(key, _)| key.as_str()).collect();
                 let uses = |names: [&str; 2]| names.iter().any(|name| keys.contains(name));
                 if denies_at_ztunnel
                     && !keys.is_empty()
@@ -87,9 +122,9 @@ fn authorization(spec: &Value, add: &mut impl FnMut(&str, &str)) {
                 }
             }
         }
-        for (index, condition) in items(&rule["when"]).enumerate() {
+        for (index, condition) in rule.when.iter().enumerate() {
             let field = format!("spec.rules[{position}].when[{index}]");
-            match text(&condition["key"]) {
+            match condition.key.as_str() {
                 "source.ip" | "source.namespace" | "source.principal" | "destination.ip"
                 | "destination.port" => {}
                 "remote.ip" if at_waypoint => add(&field, FORWARDED_FOR),
@@ -107,8 +142,8 @@ fn authorization(spec: &Value, add: &mut impl FnMut(&str, &str)) {
 }
 
 /// Whether a field is set and not empty.
-fn has(object: &Value, key: &str) -> bool {
-    match &object[key] {
+fn is_set(value: &Value) -> bool {
+    match value {
         Value::Null => false,
         Value::Array(items) => !items.is_empty(),
         Value::Object(fields) => !fields.is_empty(),

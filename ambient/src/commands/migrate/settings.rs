@@ -5,32 +5,44 @@ use cluster::Document;
 use serde_json::{Value, json};
 
 use super::findings::{Effect, Finding};
-use super::{items, text};
+use crate::json::parse_leniently;
+use crate::kubernetes::{Container, Controller};
 
-const CONTAINER: &str = "/spec/template/spec/containers/0";
 const EXTERNAL_CA: &str = "names an external CA. Culvert signs with the Secret cacerts or istio-ca-secret, so its \
     certificates would have another root";
 
-/// The objects of the system namespace.
-struct SystemObjects<'d>(Vec<&'d Document>);
+/// A Deployment, DaemonSet or ConfigMap of the system namespace.
+struct SystemObject<'d> {
+    document: &'d Document,
+    object: Controller,
+}
+
+struct SystemObjects<'d>(Vec<SystemObject<'d>>);
 
 impl<'d> SystemObjects<'d> {
-    fn get(&self, kind: &str, name: &str) -> Option<&'d Document> {
-        let matches = |object: &&Document| object.kind() == kind && object.name() == name;
-        self.0.iter().copied().find(matches)
+    fn new(documents: &'d [Document], namespace: &str) -> Self {
+        let documents = documents
+            .iter()
+            .filter(|document| document.namespace() == namespace);
+        let objects = documents.map(|document| SystemObject {
+            document,
+            object: parse_leniently(&document.value),
+        });
+        Self(objects.collect())
+    }
+
+    fn get(&self, kind: &str, name: &str) -> Option<&SystemObject<'d>> {
+        self.0
+            .iter()
+            .find(|found| found.object.kind == kind && found.object.metadata.name == name)
     }
 }
 
 /// Compares Istio's default revision with the side-by-side install, or with the chart's defaults before there is one.
 pub(super) fn differences(documents: &[Document], namespace: &str) -> Vec<Finding> {
-    let system = SystemObjects(
-        documents
-            .iter()
-            .filter(|object| object.namespace() == namespace)
-            .collect(),
-    );
+    let system = SystemObjects::new(documents, namespace);
     let mut findings = mesh_config(&system);
-    let mut compare = |istio: &Document,
+    let mut compare = |istio: &SystemObject<'_>,
                        (istio_value, ours): (Option<&str>, &str),
                        chart_value: &str| {
         if let Some(istio_value) = istio_value.filter(|istio_value| yaml(istio_value) != yaml(ours))
@@ -41,7 +53,7 @@ pub(super) fn differences(documents: &[Document], namespace: &str) -> Vec<Findin
             );
             findings.push(Finding::new(
                 Effect::DecidesDifferently,
-                istio,
+                istio.document,
                 "",
                 &message,
             ));
@@ -76,7 +88,7 @@ pub(super) fn differences(documents: &[Document], namespace: &str) -> Vec<Findin
                 .unwrap_or(default);
             compare(
                 config,
-                (config.value["data"][name].as_str(), ours),
+                (data(config, name), ours),
                 &format!("cni.env.{name}"),
             );
         }
@@ -104,8 +116,9 @@ pub(super) fn differences(documents: &[Document], namespace: &str) -> Vec<Findin
             || env_var(istiod, "EXTERNAL_CA").is_some()
     });
     let external = ztunnel.into_iter().chain(istiod);
-    findings
-        .extend(external.map(|object| Finding::new(Effect::StopsWorking, object, "", EXTERNAL_CA)));
+    findings.extend(
+        external.map(|object| Finding::new(Effect::StopsWorking, object.document, "", EXTERNAL_CA)),
+    );
     findings
 }
 
@@ -117,14 +130,20 @@ fn mesh_config(system: &SystemObjects<'_>) -> Vec<Finding> {
     ) else {
         return Vec::new();
     };
-    let [istio_mesh, our_mesh] = [istio, ours].map(|config| yaml(config.text("/data/mesh")));
+    let [istio_mesh, our_mesh] =
+        [istio, ours].map(|config| yaml(data(config, "mesh").unwrap_or_default()));
     let keys = istio_mesh.as_object().into_iter().flatten();
     let missing = keys
         .filter(|(key, _)| our_mesh.get(key).is_none())
         .map(|(key, _)| {
             let message =
                 format!("lacks {key}, which the ConfigMap istio sets; Culvert reads only this one");
-            Finding::new(Effect::DecidesDifferently, ours, "data.mesh", &message)
+            Finding::new(
+                Effect::DecidesDifferently,
+                ours.document,
+                "data.mesh",
+                &message,
+            )
         });
     missing.collect()
 }
@@ -146,21 +165,29 @@ fn yaml(text: &str) -> Value {
     value.unwrap_or_else(|| text.into())
 }
 
-fn env_var<'d>(workload: &'d Document, name: &str) -> Option<&'d str> {
-    let mut variables = items(&workload.value.pointer(CONTAINER)?["env"]);
-    variables.find(|entry| entry["name"] == name)?["value"].as_str()
+fn data<'a>(config: &'a SystemObject<'_>, key: &str) -> Option<&'a str> {
+    config.object.data.get(key).map(String::as_str)
+}
+
+fn main_container<'a>(workload: &'a SystemObject<'_>) -> Option<&'a Container> {
+    workload.object.spec.template.spec.containers.first()
+}
+
+fn env_var<'a>(workload: &'a SystemObject<'_>, name: &str) -> Option<&'a str> {
+    main_container(workload)?.variable(name)
 }
 
 /// The value of `--name=VALUE` or `--name VALUE`.
-fn flag<'d>(workload: &'d Document, name: &str) -> Option<&'d str> {
-    let mut arguments = items(&workload.value.pointer(CONTAINER)?["args"]).map(text);
+fn flag<'a>(workload: &'a SystemObject<'_>, name: &str) -> Option<&'a str> {
+    let mut arguments = main_container(workload)?.args.iter().map(String::as_str);
     match arguments.find_map(|argument| argument.strip_prefix(name))? {
         "" => arguments.next(),
         rest => rest.strip_prefix('='),
     }
 }
 
-fn host_path<'d>(workload: &'d Document, volume: &str) -> Option<&'d str> {
-    let mut volumes = items(workload.value.pointer("/spec/template/spec/volumes")?);
-    volumes.find(|entry| entry["name"] == volume)?["hostPath"]["path"].as_str()
+fn host_path<'a>(workload: &'a SystemObject<'_>, name: &str) -> Option<&'a str> {
+    let mut volumes = workload.object.spec.template.spec.volumes.iter();
+    let volume = volumes.find(|volume| volume.name == name)?;
+    Some(&volume.host_path.as_ref()?.path)
 }

@@ -3,9 +3,10 @@
 use time::macros::datetime;
 
 use super::*;
+use crate::client::response::Response as _;
 
-fn dump() -> Value {
-    json!({
+fn dump() -> Dump {
+    let json = json!({
         "workloads": [
             {
                 "uid": "c//Pod/shop/web", "name": "web", "namespace": "shop", "node": "node-a", "protocol": "HBONE",
@@ -37,7 +38,8 @@ fn dump() -> Value {
                 "outbound": [{"src": "10.1.0.5:41000", "originalDst": "10.96.0.7:80", "actualDst": "10.2.0.1:15008", "protocol": "HBONE"}],
             },
         }},
-    })
+    });
+    Dump::from_json(&json).unwrap()
 }
 
 /// Asserts the table for `dump()`, and that the JSON has one entry per row.
@@ -123,7 +125,7 @@ fn mesh_state_is_deduplicated_but_certificates_and_connections_are_not() {
 fn an_empty_dump_gives_empty_lists() {
     let listing = list(
         ResourceKind::Workloads,
-        &[json!({})],
+        &[Dump::from_json(&json!({})).unwrap()],
         datetime!(2026-01-01 06:00 UTC),
     );
     assert_eq!(listing.table().lines().count(), 1);
@@ -137,4 +139,16 @@ fn serial_numbers_are_hexadecimal_also_beyond_128_bits() {
         hexadecimal("340282366920938463463374607431768211456"),
         format!("1{:032x}", 0)
     );
+}
+
+#[test]
+fn the_json_keeps_what_only_a_newer_ztunnel_knows() {
+    let workloads = json!([{"name": "web", "protocol": "QUIC", "waypoint": null, "new": {"a": 1}}]);
+    let dump = Dump::from_json(&json!({"workloads": workloads})).unwrap();
+    let listing = list(
+        ResourceKind::Workloads,
+        &[dump],
+        datetime!(2026-01-01 06:00 UTC),
+    );
+    assert_eq!(listing.json(), workloads);
 }

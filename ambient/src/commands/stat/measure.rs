@@ -157,12 +157,12 @@ impl Measurement {
             json!({"kind": proxy.kind.as_str(), "name": proxy.name(), "windowSeconds": seconds})
         };
         let error = |error: &Error| json!({"target": error.target, "cause": error.cause});
-        let mut output = json!({
+        let output = json!({
             "windowSeconds": self.traffic.window.as_secs_f64(),
             "proxies": self.proxies.iter().map(proxy).collect::<Value>(),
             "errors": self.errors.iter().map(error).collect::<Value>(),
+            key: entries,
         });
-        output[key] = entries;
         pretty_json(&output)
     }
 

@@ -1,16 +1,19 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Formats a tap event as lines of `key=value` fields. A request has Linkerd's three lines: `req`, `rsp` and `end`.
 
+use std::collections::BTreeMap;
+use std::fmt::Display;
+
+use admin_api::tap::{Event, Peer, Tls};
 use serde_json::Value;
 
-use crate::json::text;
 use crate::output::escape;
 
 /// How much of an event is shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Detail {
+pub(super) enum Detail<'a> {
     Normal,
-    Wide,
+    Wide { reporter: &'a str },
 }
 
 struct Line(String);
@@ -27,117 +30,114 @@ impl Line {
         self
     }
 
-    /// Adds the values at these JSON pointers.
-    fn fields(self, event: &Value, fields: &[(&str, &str)]) -> Self {
-        fields.iter().fold(self, |line, (key, pointer)| {
-            line.field(key, event.pointer(pointer).map(text).unwrap_or_default())
-        })
+    fn optional(self, key: &str, value: Option<impl Display>) -> Self {
+        self.field(
+            key,
+            value.map_or_else(String::new, |value| value.to_string()),
+        )
     }
 
-    fn peers(self, event: &Value) -> Self {
-        let tls = match event["tls"].as_str().unwrap_or_default() {
-            "mutual" => "true",
-            "none" => "false",
-            other => other,
+    fn peers(self, event: &Event) -> Self {
+        let tls = match &event.tls {
+            Tls::Mutual => "true".to_owned(),
+            Tls::None => "false".to_owned(),
+            other => other.to_string(),
         };
-        let addresses = [("src", "/client/address"), ("dst", "/server/address")];
-        self.fields(event, &addresses).field("tls", tls)
+        self.optional("src", event.peers.client.address)
+            .optional("dst", event.peers.server.address)
+            .field("tls", tls)
     }
 
-    fn names(self, event: &Value, detail: Detail) -> Self {
+    fn names(self, event: &Event, detail: Detail<'_>) -> Self {
+        let client = &event.peers.client;
+        let server = &event.peers.server;
         let line = self
-            .field("from", peer_name(&event["client"]))
-            .field("to", peer_name(&event["server"]));
-        let wide = [
-            ("service", "/service"),
-            ("src_pod", "/client/pod"),
-            ("dst_pod", "/server/pod"),
-            ("src_id", "/client/identity"),
-            ("dst_id", "/server/identity"),
-            ("route", "/route"),
-            ("reporter", "/reporter"),
-        ];
-        match detail {
-            Detail::Normal => line,
-            Detail::Wide => line.fields(event, &wide),
-        }
+            .field("from", peer_name(client))
+            .field("to", peer_name(server));
+        let Detail::Wide { reporter } = detail else {
+            return line;
+        };
+
+        line.optional("service", event.service.as_ref())
+            .field("src_pod", &client.pod)
+            .field("dst_pod", &server.pod)
+            .field("src_id", &client.identity)
+            .field("dst_id", &server.identity)
+            .optional("route", event.route.as_ref())
+            .field("reporter", reporter)
     }
 
-    fn outcome(self, event: &Value) -> Self {
-        let flags = event["flags"].as_str().filter(|flags| *flags != "-");
-        let line = self.field("flags", flags.unwrap_or_default());
-        match event["error"].is_null() {
-            true => line,
-            false => line.fields(event, &[("policy", "/policy"), ("error", "/error")]),
+    fn outcome(self, event: &Event) -> Self {
+        let line = self.optional("flags", Some(&event.flags).filter(|flags| *flags != "-"));
+        match &event.error {
+            Some(error) => line
+                .optional("policy", event.policy.as_ref())
+                .field("error", error),
+            None => line,
         }
     }
 
     /// The line, and an indented line for each header.
-    fn finish(self, headers: &Value) -> String {
-        let headers = headers.as_object().into_iter().flatten();
-        let headers = headers.map(|(name, value)| format!("    {name}: {}", text(value)));
+    fn finish(self, headers: Option<&BTreeMap<String, String>>) -> String {
+        let headers = headers.into_iter().flatten();
+        let headers = headers.map(|(name, value)| format!("    {name}: {value}"));
         let lines = std::iter::once(self.0).chain(headers);
         lines.map(|line| escape(&line) + "\n").collect()
     }
 }
 
 /// `namespace/workload`, or empty if the proxy does not know the peer.
-pub(crate) fn peer_name(peer: &Value) -> String {
-    match (peer["namespace"].as_str(), peer["workload"].as_str()) {
-        (Some(namespace), Some(workload)) => format!("{namespace}/{workload}"),
-        _ => String::new(),
+pub(crate) fn peer_name(peer: &Peer) -> String {
+    if peer.namespace.is_empty() || peer.workload.is_empty() {
+        return String::new();
     }
+    format!("{}/{}", peer.namespace, peer.workload)
 }
 
 /// `number` counts the events of this command, and connects the lines of a request.
-pub(super) fn format(event: &Value, number: u64, detail: Detail) -> String {
-    let microseconds = |key: &str| {
-        let time = event[key]
-            .as_f64()
-            .map(|time| format!("{:.0}µs", time * 1000.0));
-        time.unwrap_or_default()
-    };
-    let bytes = |key: &str| {
-        let size = event[key].as_u64().map(|size| format!("{size}B"));
-        size.unwrap_or_default()
-    };
-    if let Some(change) = event["event"].as_str() {
-        let direction = text(&event["direction"]);
+pub(super) fn format(event: &Event, number: u64, detail: Detail<'_>) -> String {
+    let microseconds = |time: Option<f64>| time.map(|time| format!("{:.0}µs", time * 1000.0));
+    let bytes = |size: Option<u64>| size.map(|size| format!("{size}B"));
+
+    if let Some(change) = &event.event {
+        let direction = event.direction.clone().unwrap_or_default().to_string();
         return Line(format!("tcp {change}"))
             .field("proxy", direction.trim_end_matches("bound"))
             .peers(event)
             .names(event, detail)
-            .field("duration", microseconds("milliseconds"))
-            .field("client-bytes", bytes("bytesReceived"))
-            .field("server-bytes", bytes("bytesSent"))
+            .optional("duration", microseconds(event.milliseconds))
+            .optional("client-bytes", bytes(event.bytes_received))
+            .optional("server-bytes", bytes(event.bytes_sent))
             .outcome(event)
-            .finish(&Value::Null);
+            .finish(None);
     }
+
     let start = |kind: &str| {
         Line(format!("{kind} id={number}"))
-            .fields(event, &[("proxy", "/proxy")])
+            .optional("proxy", event.proxy.as_ref())
             .peers(event)
     };
-    let target = [
-        (":method", "/method"),
-        (":authority", "/authority"),
-        (":path", "/path"),
-    ];
-    let request = start("req").fields(event, &target).names(event, detail);
-    let mut lines = request.finish(&event["requestHeaders"]);
+    let mut lines = start("req")
+        .optional(":method", event.method.as_ref())
+        .optional(":authority", event.authority.as_ref())
+        .optional(":path", event.path.as_ref())
+        .names(event, detail)
+        .finish(event.request_headers.as_ref());
+
     // The status is 0 if the client left before the response.
-    if event["status"] != 0 {
+    if event.status != Some(0) {
         lines += &start("rsp")
-            .fields(event, &[(":status", "/status")])
-            .field("latency", microseconds("latencyMilliseconds"))
-            .finish(&event["responseHeaders"]);
+            .optional(":status", event.status)
+            .optional("latency", microseconds(event.latency_milliseconds))
+            .finish(event.response_headers.as_ref());
     }
+
     let end = start("end")
-        .fields(event, &[("grpc-status", "/grpcStatus")])
-        .field("duration", microseconds("milliseconds"))
-        .field("request-length", bytes("bytesReceived"))
-        .field("response-length", bytes("bytesSent"));
-    lines + &end.outcome(event).finish(&Value::Null)
+        .optional("grpc-status", event.grpc_status)
+        .optional("duration", microseconds(event.milliseconds))
+        .optional("request-length", bytes(event.bytes_received))
+        .optional("response-length", bytes(event.bytes_sent));
+    lines + &end.outcome(event).finish(None)
 }
 
 #[cfg(test)]
@@ -145,6 +145,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::json::typed;
 
     #[test]
     fn a_request_has_three_lines_and_its_values_cannot_add_lines_or_fields() {
@@ -155,7 +156,7 @@ mod tests {
             "bytesReceived": 0, "bytesSent": 7, "requestHeaders": {"x-a": "\u{1b}[2J\nend"},
         });
         assert_eq!(
-            format(&event, 3, Detail::Normal),
+            format(&typed(event), 3, Detail::Normal),
             r#"req id=3 proxy=waypoint src=10.0.0.1:1 tls=true :method=GET :authority=web :path="/a b=\u009b" from=shop/client
     x-a: \u001b[2J\u000aend
 rsp id=3 proxy=waypoint src=10.0.0.1:1 tls=true :status=200 latency=1500µs
@@ -167,12 +168,12 @@ end id=3 proxy=waypoint src=10.0.0.1:1 tls=true grpc-status=14 duration=2000µs 
     #[test]
     fn a_denied_connection_names_its_policy() {
         let event = json!({
-            "event": "denied", "direction": "inbound", "tls": "none", "reporter": "z",
+            "event": "denied", "direction": "inbound", "tls": "none",
             "client": {"address": "10.0.0.1:1"}, "server": {"address": "10.0.0.2:80", "pod": "db-0"},
             "flags": "DENY", "policy": "shop/closed", "error": "denied by policy",
         });
         assert_eq!(
-            format(&event, 1, Detail::Wide),
+            format(&typed(event), 1, Detail::Wide { reporter: "z" }),
             "tcp denied proxy=in src=10.0.0.1:1 dst=10.0.0.2:80 tls=false dst_pod=db-0 reporter=z flags=DENY \
              policy=shop/closed error=\"denied by policy\"\n"
         );

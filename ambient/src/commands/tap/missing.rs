@@ -3,11 +3,9 @@
 
 use std::sync::Arc;
 
-use serde_json::Value;
-
 use crate::client::proxies::{Proxy, ProxyKind};
+use crate::client::response::ConfigDump;
 use crate::client::ztunnels::CONFIG_DUMP;
-use crate::json::{items, text};
 
 /// Asks one ztunnel. Without its response, nothing is known to be missing.
 pub(super) fn warnings(selectors: &[String], proxies: &[Arc<Proxy>]) -> Vec<String> {
@@ -18,24 +16,30 @@ pub(super) fn warnings(selectors: &[String], proxies: &[Arc<Proxy>]) -> Vec<Stri
     dump.map_or_else(Vec::new, |dump| missing_from(&dump, selectors))
 }
 
-fn missing_from(dump: &Value, selectors: &[String]) -> Vec<String> {
+fn missing_from(dump: &ConfigDump, selectors: &[String]) -> Vec<String> {
     // Such a ztunnel knows only part of the mesh.
-    if text(&dump["config"]["xdsOnDemand"]) == "true" {
+    if dump.state.is_on_demand() {
         return Vec::new();
     }
     let warning = |selector: &String| {
         let (kind, name) = selector.split_once('/')?;
-        let (lists, fields): (&[&str], &[&str]) = match kind {
-            "namespace" => (&["workloads", "services"], &["namespace"]),
-            "workload" => (&["workloads"], &["namespace", "workloadName"]),
-            "pod" => (&["workloads"], &["namespace", "name"]),
-            _ => (&["services"], &["namespace", "name"]),
+        let (namespace, object) = name.split_once('/').unwrap_or((name, ""));
+        let mut workloads = dump
+            .mesh
+            .workloads
+            .iter()
+            .filter(|it| it.namespace == namespace);
+        let mut services = dump
+            .mesh
+            .services
+            .iter()
+            .filter(|it| it.namespace == namespace);
+        let exists = match kind {
+            "namespace" => workloads.next().is_some() || services.next().is_some(),
+            "workload" => workloads.any(|workload| workload.workload_name == object),
+            "pod" => workloads.any(|workload| workload.name == object),
+            _ => services.any(|service| service.name == object),
         };
-        let has_name = |item: &Value| {
-            let mut parts = fields.iter().zip(name.split('/'));
-            parts.all(|(field, part)| item[*field] == part)
-        };
-        let exists = lists.iter().flat_map(|key| items(dump, key)).any(has_name);
         (!exists).then(|| format!("the mesh has no {kind} {name} now"))
     };
     selectors.iter().filter_map(warning).collect()
@@ -46,6 +50,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::client::response::Response as _;
 
     #[test]
     fn only_unknown_names_get_a_warning() {
@@ -63,8 +68,11 @@ mod tests {
             "the mesh has no pod shop/web now",
             "the mesh has no service shop/web now",
         ];
-        assert_eq!(missing_from(&dump, &selectors), expected);
+        assert_eq!(
+            missing_from(&ConfigDump::from_json(&dump).unwrap(), &selectors),
+            expected
+        );
         dump["config"] = json!({"xdsOnDemand": true});
-        assert!(missing_from(&dump, &selectors).is_empty());
+        assert!(missing_from(&ConfigDump::from_json(&dump).unwrap(), &selectors).is_empty());
     }
 }

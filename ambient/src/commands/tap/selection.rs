@@ -4,14 +4,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use admin_api::mesh::Mesh;
 use clap::{Args, ValueEnum};
-use serde_json::Value;
 
 use crate::client::admin::Error;
 use crate::client::kubectl::name;
 use crate::client::proxies::{Proxies, ProxyKind};
 use crate::client::ztunnels::CONFIG_DUMP;
-use crate::json::{items, text};
 use crate::traffic::{Kind, Resource};
 
 #[derive(Debug, Args)]
@@ -101,18 +100,27 @@ impl Selection {
         self.qualify(&dump.unwrap_or_default())
     }
 
-    fn qualify(&mut self, dump: &Value) -> Result<(), Error> {
+    fn qualify(&mut self, mesh: &Mesh) -> Result<(), Error> {
         for resource in self.unqualified() {
-            let (list, key) = match resource.kind {
-                Kind::Service => ("services", "name"),
-                Kind::Pod => ("workloads", "name"),
-                Kind::Workload | Kind::Namespace => ("workloads", "workloadName"),
+            let name = &resource.name;
+            let workloads = mesh.workloads.iter();
+            let mut namespaces: BTreeSet<String> = match resource.kind {
+                Kind::Service => mesh
+                    .services
+                    .iter()
+                    .filter(|service| service.name == *name)
+                    .map(|service| service.namespace.clone())
+                    .collect(),
+                Kind::Pod => workloads
+                    .filter(|pod| pod.name == *name)
+                    .map(|pod| pod.namespace.clone())
+                    .collect(),
+                Kind::Workload | Kind::Namespace => workloads
+                    .filter(|pod| pod.workload_name == *name)
+                    .map(|pod| pod.namespace.clone())
+                    .collect(),
             };
-            let named = items(dump, list)
-                .into_iter()
-                .filter(|object| object[key] == *resource.name);
-            let mut namespaces =
-                BTreeSet::from_iter(named.map(|object| text(&object["namespace"])));
+
             if namespaces.len() > 1 {
                 let namespaces = Vec::from_iter(namespaces).join(", ");
                 return Err(Error {
@@ -308,6 +316,7 @@ mod tests {
             "services": [{"namespace": "shop", "name": "web"}],
             "workloads": [{"namespace": "a", "workloadName": "web"}, {"namespace": "b", "workloadName": "web"}],
         });
+        let dump = crate::json::typed(dump);
         let selector = |line: &str| {
             let mut selection = Command::parse_from(line.split(' ')).selection;
             selection.qualify(&dump).map_err(|error| error.cause)?;

@@ -14,14 +14,18 @@ use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use admin_api::tap::{Established, Event, Status};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use serde::Deserialize as _;
 use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::missing;
 use super::selection::{Queries, Selection, StreamOptions};
-use crate::client::admin::Error;
+use crate::client::admin::{AdminRequest, Error};
 use crate::client::proxies::{Proxy, ProxyKind};
+use crate::client::response::Response as _;
+use crate::json::Verbatim;
 
 const QUEUE_EVENTS: usize = 1024;
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);
@@ -30,8 +34,11 @@ const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What a command gets from a session.
 pub(crate) enum Update {
-    /// A proxy's event, with the proxy's name added as `reporter`.
-    Event(Value),
+    /// An event, and the name of its proxy.
+    Event {
+        reporter: String,
+        event: Box<Verbatim<Event>>,
+    },
     /// A message for the user.
     Note(String),
     /// A second has passed.
@@ -40,19 +47,11 @@ pub(crate) enum Update {
 
 enum Message {
     Established(Arc<Proxy>),
-    Line(Arc<Proxy>, Value),
+    Event(Arc<Proxy>, Box<Verbatim<Event>>),
+    Lost(Status),
     Ended(Arc<Proxy>),
     Failed(Arc<Proxy>, String),
     Interrupted,
-}
-
-/// Events that the proxies did not send.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Lost {
-    /// The reader was too slow.
-    pub(crate) missed: u64,
-    /// Above `--max-rps`.
-    pub(crate) skipped: u64,
 }
 
 /// Yields updates until a signal, the end of `--duration`, or a closed stdout.
@@ -67,8 +66,9 @@ pub(crate) struct Session {
     /// The proxies whose failure has been reported, so that retries are silent.
     failed: BTreeSet<String>,
     is_incomplete: bool,
-    lost: Lost,
-    reported_lost: Lost,
+    /// The events that the proxies did not send.
+    lost: Status,
+    reported_lost: Status,
     duration: Option<Duration>,
     deadline: Option<Instant>,
     next_tick: Instant,
@@ -110,8 +110,8 @@ impl Session {
             listening: Vec::new(),
             failed: BTreeSet::new(),
             is_incomplete: !found.errors.is_empty(),
-            lost: Lost::default(),
-            reported_lost: Lost::default(),
+            lost: Status::default(),
+            reported_lost: Status::default(),
             duration: selection.duration,
             deadline: None,
             next_tick: Instant::now() + TICK_INTERVAL,
@@ -120,7 +120,7 @@ impl Session {
         Ok(session)
     }
 
-    pub(crate) fn lost(&self) -> Lost {
+    pub(crate) fn lost(&self) -> Status {
         self.lost
     }
 
@@ -193,14 +193,15 @@ impl Iterator for Session {
             };
             match message {
                 Message::Interrupted => return None,
-                Message::Line(_, line) if line["missed"].is_u64() => {
-                    let count = |key: &str| line[key].as_u64().unwrap_or_default();
-                    self.lost.missed = self.lost.missed.saturating_add(count("missed"));
-                    self.lost.skipped = self.lost.skipped.saturating_add(count("skipped"));
+                Message::Lost(lost) => {
+                    self.lost.missed = self.lost.missed.saturating_add(lost.missed);
+                    self.lost.skipped = self.lost.skipped.saturating_add(lost.skipped);
                 }
-                Message::Line(proxy, mut event) => {
-                    event["reporter"] = proxy.name().into();
-                    return Some(Update::Event(event));
+                Message::Event(proxy, event) => {
+                    return Some(Update::Event {
+                        reporter: proxy.name(),
+                        event,
+                    });
                 }
                 Message::Established(proxy) => {
                     let name = proxy.name();
@@ -273,12 +274,27 @@ fn read(proxy: &Arc<Proxy>, path: &str, sender: &SyncSender<Message>) -> Option<
         };
         let parse = |line: io::Result<String>| serde_json::from_str::<Value>(&line.ok()?).ok();
         let mut lines = lines.map_while(parse).take_while(Value::is_object);
-        if lines.next().is_none_or(|line| line["established"] != true) {
+        let first = lines
+            .next()
+            .and_then(|line| Established::deserialize(line).ok());
+        if !first.is_some_and(|line| line.established) {
             return fail("its response is not a tap stream".to_owned());
         }
         send(Message::Established(Arc::clone(proxy)))?;
-        for line in lines {
-            send(Message::Line(Arc::clone(proxy), line))?;
+
+        for json in lines {
+            if let Ok(status) = Status::deserialize(&json) {
+                send(Message::Lost(status))?;
+                continue;
+            }
+            match Event::read(&json, || proxy.admin().target(AdminRequest::Get(path))) {
+                Ok(value) => send(Message::Event(
+                    Arc::clone(proxy),
+                    Box::new(Verbatim { value, json }),
+                ))?,
+                // The session reports only a proxy's first failure, and the next events may be readable.
+                Err(error) => fail(error.to_string())?,
+            }
         }
         send(Message::Ended(Arc::clone(proxy)))?;
         thread::park_timeout(RECONNECT_DELAY);

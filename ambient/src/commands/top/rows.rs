@@ -9,11 +9,11 @@
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeMap;
 
+use admin_api::tap::{ConnectionChange, Direction, Event, Peers, Tls};
 use clap::ValueEnum;
 use serde_json::{Value, json};
 
 use crate::commands::tap::lines::peer_name;
-use crate::json::text;
 use crate::traffic::{DENIAL_FLAGS, GRPC_FAILURES};
 
 /// At this many rows, the half with the lowest counts is merged into [`OTHER`].
@@ -100,7 +100,7 @@ pub(super) struct Rows {
 pub(super) struct Row<'r>(&'r Key, &'r Totals);
 
 impl Rows {
-    pub(super) fn add(&mut self, event: &Value) {
+    pub(super) fn add(&mut self, event: &Event) {
         let Some((key, totals)) = classify(event) else {
             return;
         };
@@ -196,44 +196,42 @@ impl Row<'_> {
 }
 
 /// The row of an event and what it adds, or `None` if another proxy's event counts instead.
-fn classify(event: &Value) -> Option<(Key, Totals)> {
-    let change = event["event"].as_str();
-    let is_denied = change.is_none() && DENIAL_FLAGS.contains(&&*text(&event["flags"]));
+fn classify(event: &Event) -> Option<(Key, Totals)> {
+    let change = event.event.as_ref();
+    let is_denied = change.is_none() && DENIAL_FLAGS.contains(&&*event.flags);
     let has_failed = match change {
-        Some(change) => matches!(change, "denied" | "failed"),
+        Some(change) => matches!(change, ConnectionChange::Denied | ConnectionChange::Failed),
         None => !is_denied && is_failed_request(event),
     };
-    let failed_on_the_way = (has_failed || is_denied) && !event["error"].is_null();
-    let is_from_mesh = event["direction"] == "inbound" && event["tls"] != "none";
-    if is_from_mesh || (event["viaWaypoint"] == true && !failed_on_the_way) {
+    let failed_on_the_way = (has_failed || is_denied) && event.error.is_some();
+    let is_from_mesh = event.direction == Some(Direction::Inbound) && event.tls != Tls::None;
+    if is_from_mesh || (event.peers.via_waypoint && !failed_on_the_way) {
         return None;
     }
-    let (client, server) = (&event["client"], &event["server"]);
-    let first = |names: &[String]| {
-        let name = names.iter().find(|name| !name.is_empty());
+
+    let Peers { client, server, .. } = &event.peers;
+    let first = |names: &[Option<&str>]| {
+        let name = names.iter().flatten().find(|name| !name.is_empty());
         let name = name.into_iter().flat_map(|name| name.chars());
         name.take(MAX_CELL_CHARS).collect::<String>()
     };
-    let before = |value: &Value, end: fn(&str) -> Option<(&str, &str)>| {
-        let value = text(value);
-        end(&value).map_or(&*value, |(start, _)| start).to_owned()
-    };
+    let client_address = client.address.map(|address| address.to_string());
+    let client_ip = (client_address.as_ref()).and_then(|address| Some(address.rsplit_once(':')?.0));
+    let server_address = server.address.map(|address| address.to_string());
     let key = Key {
-        source: first(&[
-            peer_name(client),
-            before(&client["address"], |address| address.rsplit_once(':')),
-        ]),
+        source: first(&[Some(&peer_name(client)), client_ip]),
         destination: first(&[
-            peer_name(server),
-            text(&event["service"]),
-            text(&server["address"]),
-            text(&event["authority"]),
+            Some(&peer_name(server)),
+            event.service.as_deref(),
+            server_address.as_deref(),
+            event.authority.as_deref(),
         ]),
-        method: first(&[text(&event["method"]), "TCP".to_owned()]),
-        path: first(&[before(&event["path"], |path| path.split_once('?'))]),
+        method: first(&[event.method.as_deref(), Some("TCP")]),
+        path: first(&[event.path.as_ref().and_then(|path| path.split('?').next())]),
     };
-    let time = (event["latencyMilliseconds"].as_f64()).or(event["milliseconds"].as_f64());
-    let is_opening = change == Some("opened");
+
+    let time = event.latency_milliseconds.or(event.milliseconds);
+    let is_opening = change == Some(&ConnectionChange::Opened);
     // A connection that ends with a duration had its own event when it was opened.
     let had_opening = change.is_some() && time.is_some();
     let totals = Totals {
@@ -248,14 +246,16 @@ fn classify(event: &Value) -> Option<(Key, Totals)> {
     Some((key, totals))
 }
 
-fn is_failed_request(event: &Value) -> bool {
-    let status = event["status"].as_u64().unwrap_or_default();
-    status == 0 || status >= 500 || GRPC_FAILURES.contains(&&*text(&event["grpcStatus"]))
+fn is_failed_request(event: &Event) -> bool {
+    let status = event.status.unwrap_or_default();
+    let is_grpc_failure = |code: u8| GRPC_FAILURES.contains(&&*code.to_string());
+    status == 0 || status >= 500 || event.grpc_status.is_some_and(is_grpc_failure)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::json::typed;
 
     fn request(path: &str, status: u16, latency: f64) -> Value {
         json!({
@@ -266,7 +266,7 @@ mod tests {
 
     fn table(events: &[Value], sort: Sort) -> Vec<String> {
         let mut rows = Rows::default();
-        events.iter().for_each(|event| rows.add(event));
+        events.iter().for_each(|event| rows.add(&typed(event)));
         let rows = rows.sorted(sort).into_iter();
         rows.map(|row| row.cells().join(" ")).collect()
     }
@@ -327,12 +327,12 @@ mod tests {
     fn rows_are_bounded_and_no_count_is_lost() {
         let mut rows = Rows::default();
         for number in 0..MAX_ROWS * 3 {
-            rows.add(&request(
+            rows.add(&typed(request(
                 &format!("/{number}/{}", "x".repeat(300)),
                 200,
                 1.0,
-            ));
-            rows.add(&request("/hot", 200, 1.0));
+            )));
+            rows.add(&typed(request("/hot", 200, 1.0)));
             assert!(rows.rows.len() <= MAX_ROWS);
         }
         let sorted = rows.sorted(Sort::Count);

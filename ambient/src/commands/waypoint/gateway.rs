@@ -1,11 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Builds a waypoint's Gateway (class `istio-waypoint`) and reads its status. No I/O.
 
+use std::collections::BTreeMap;
+
 use clap::ValueEnum;
 use kinds::linkerd::annotations::{INJECT, requests_mesh};
 use serde_json::{Value, json};
 
-use crate::json::{items, text};
+use crate::json::Verbatim;
+use crate::kubernetes::{Gateway, Object, Pod};
 
 pub(crate) const CLASS: &str = "istio-waypoint";
 const WAYPOINT_FOR: &str = "istio.io/waypoint-for";
@@ -33,14 +36,20 @@ pub(crate) fn object(
     traffic: Option<Traffic>,
     revision: Option<&str>,
 ) -> Value {
-    let mut metadata = json!({"name": name, "namespace": namespace});
     let traffic = traffic.and_then(|traffic| traffic.to_possible_value());
-    if let Some(traffic) = traffic {
-        metadata["labels"][WAYPOINT_FOR] = json!(traffic.get_name());
-    }
-    if let Some(revision) = revision {
-        metadata["labels"][REVISION] = json!(revision);
-    }
+    let mut labels = BTreeMap::new();
+    labels.extend(
+        traffic
+            .as_ref()
+            .map(|traffic| (WAYPOINT_FOR, traffic.get_name())),
+    );
+    labels.extend(revision.map(|revision| (REVISION, revision)));
+
+    let metadata = if labels.is_empty() {
+        json!({"name": name, "namespace": namespace})
+    } else {
+        json!({"name": name, "namespace": namespace, "labels": labels})
+    };
     json!({
         "apiVersion": "gateway.networking.k8s.io/v1", "kind": "Gateway", "metadata": metadata,
         "spec": {
@@ -52,59 +61,50 @@ pub(crate) fn object(
 
 /// Whether to advise labelling a namespace as ambient. One that uses Linkerd moves one workload at a time, and the
 /// label would move them all. `pods` lists its pods.
-pub(crate) fn is_outside_mesh(namespace: &Value, pods: impl FnOnce() -> Value) -> bool {
-    let uses_linkerd = |object: &Value| {
-        let lists = ["initContainers", "containers"].into_iter();
-        let mut containers = lists.flat_map(|list| items(&object["spec"], list));
-        requests_mesh(object["metadata"]["annotations"][INJECT].as_str(), None)
-            || containers.any(|container| container["name"] == "linkerd-proxy")
+pub(crate) fn is_outside_mesh(namespace: &Object, pods: impl FnOnce() -> Vec<Pod>) -> bool {
+    let uses_linkerd = |pod: &Pod| {
+        requests_mesh(pod.metadata.annotation(INJECT), None)
+            || pod
+                .all_containers()
+                .any(|container| container.name == "linkerd-proxy")
     };
-    namespace["metadata"]["labels"][DATAPLANE_MODE] != "ambient"
-        && !uses_linkerd(namespace)
-        && !items(&pods(), "items").into_iter().any(uses_linkerd)
+    namespace.metadata.label(DATAPLANE_MODE) != Some("ambient")
+        && !requests_mesh(namespace.metadata.annotation(INJECT), None)
+        && !pods().iter().any(uses_linkerd)
 }
 
-pub(crate) fn is_waypoint(gateway: &Value) -> bool {
-    gateway["spec"]["gatewayClassName"] == CLASS
+pub(crate) fn is_waypoint(gateway: &Gateway) -> bool {
+    gateway.spec.gateway_class_name == CLASS
 }
 
-/// The waypoints in a Gateway list, sorted by namespace and name, and optionally filtered by revision.
-pub(crate) fn waypoints(list: &Value, filter: Option<&str>) -> Vec<Value> {
-    let is_wanted = |gateway: &&Value| {
+/// The waypoints among the Gateways, sorted by namespace and name, and optionally filtered by revision.
+pub(crate) fn waypoints(
+    mut list: Vec<Verbatim<Gateway>>,
+    filter: Option<&str>,
+) -> Vec<Verbatim<Gateway>> {
+    list.retain(|gateway| {
         is_waypoint(gateway) && filter.is_none_or(|wanted| revision(gateway) == wanted)
-    };
-    let mut found: Vec<Value> = items(list, "items")
-        .into_iter()
-        .filter(is_wanted)
-        .cloned()
-        .collect();
-    found.sort_by_key(|gateway| (namespace(gateway), name(gateway)));
-    found
+    });
+    list.sort_by_cached_key(|gateway| (gateway.metadata.namespace.clone(), name(gateway)));
+    list
 }
 
-pub(crate) fn name(gateway: &Value) -> String {
-    text(&gateway["metadata"]["name"])
+pub(crate) fn name(gateway: &Gateway) -> String {
+    gateway.metadata.name.clone()
 }
 
-pub(crate) fn namespace(gateway: &Value) -> String {
-    text(&gateway["metadata"]["namespace"])
-}
-
-fn revision(gateway: &Value) -> String {
-    label(gateway, REVISION, "default")
-}
-
-fn label(gateway: &Value, key: &str, default: &str) -> String {
-    match &gateway["metadata"]["labels"][key] {
-        Value::String(value) => value.clone(),
-        _ => default.to_owned(),
-    }
+fn revision(gateway: &Gateway) -> String {
+    gateway
+        .metadata
+        .label(REVISION)
+        .unwrap_or("default")
+        .to_owned()
 }
 
 /// A Gateway's condition as the cells STATUS, TYPE, REASON and MESSAGE. A missing or stale condition is `Unknown`.
-pub(crate) fn condition(gateway: &Value, kind: &str) -> [String; 4] {
-    let conditions = items(&gateway["status"], "conditions");
-    let found = conditions.into_iter().find(|entry| entry["type"] == kind);
+pub(crate) fn condition(gateway: &Gateway, kind: &str) -> [String; 4] {
+    let conditions = &gateway.status.conditions;
+    let found = conditions.iter().find(|entry| entry.kind == kind);
     let cells = |status: &str, reason: &str, message: &str| {
         [status, kind, reason, message].map(str::to_owned)
     };
@@ -115,32 +115,31 @@ pub(crate) fn condition(gateway: &Value, kind: &str) -> [String; 4] {
             "no control plane has set this condition yet",
         );
     };
-    let observed = found["observedGeneration"].as_u64();
-    if observed.is_some() && observed < gateway["metadata"]["generation"].as_u64() {
+    let observed = found.observed_generation;
+    if observed.is_some() && observed < gateway.metadata.generation {
         return cells(
             "Unknown",
             "Pending",
             "the control plane has not observed the latest generation",
         );
     }
-    [
-        text(&found["status"]),
-        kind.to_owned(),
-        text(&found["reason"]),
-        text(&found["message"]),
-    ]
+    cells(&found.status, &found.reason, &found.message)
 }
 
 /// Whether the Gateway's current generation is programmed.
-pub(crate) fn is_programmed(gateway: &Value) -> bool {
+pub(crate) fn is_programmed(gateway: &Gateway) -> bool {
     condition(gateway, "Programmed")[0] == "True"
 }
 
 pub(crate) const LIST_HEADINGS: [&str; 4] = ["NAME", "REVISION", "TRAFFIC TYPE", "PROGRAMMED"];
 
-pub(crate) fn list_rows(gateway: &Value) -> Vec<Vec<String>> {
+pub(crate) fn list_rows(gateway: &Gateway) -> Vec<Vec<String>> {
     let [programmed, ..] = condition(gateway, "Programmed");
-    let traffic = label(gateway, WAYPOINT_FOR, "service");
+    let traffic = gateway
+        .metadata
+        .label(WAYPOINT_FOR)
+        .unwrap_or("service")
+        .to_owned();
     vec![vec![name(gateway), revision(gateway), traffic, programmed]]
 }
 
@@ -148,12 +147,9 @@ pub(crate) const STATUS_HEADINGS: [&str; 6] =
     ["NAME", "STATUS", "TYPE", "REASON", "MESSAGE", "ADDRESSES"];
 
 /// One row per condition. The addresses are shown in the `Programmed` row.
-pub(crate) fn status_rows(gateway: &Value) -> Vec<Vec<String>> {
-    let addresses = items(&gateway["status"], "addresses");
-    let addresses: Vec<String> = addresses
-        .iter()
-        .map(|entry| text(&entry["value"]))
-        .collect();
+pub(crate) fn status_rows(gateway: &Gateway) -> Vec<Vec<String>> {
+    let addresses = gateway.status.addresses.iter();
+    let addresses: Vec<&str> = addresses.map(|entry| &*entry.value).collect();
     ["Accepted", "Programmed"]
         .map(|kind| {
             let mut row = vec![name(gateway)];
@@ -170,6 +166,7 @@ pub(crate) fn status_rows(gateway: &Value) -> Vec<Vec<String>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::json::typed;
 
     #[test]
     fn a_namespace_that_uses_linkerd_is_not_outside_the_mesh() {
@@ -185,7 +182,7 @@ mod tests {
             (json!({}), with("containers", "linkerd-proxy"), false),
             (json!({}), with("initContainers", "linkerd-proxy"), false),
         ] {
-            let is_outside = is_outside_mesh(&namespace, || json!({"items": [pod]}));
+            let is_outside = is_outside_mesh(&typed(&namespace), || vec![typed(&pod)]);
             assert_eq!(is_outside, expected, "{namespace} {pod}");
         }
     }
@@ -197,16 +194,16 @@ mod tests {
             plain["metadata"],
             json!({"name": "waypoint", "namespace": "shop"})
         );
-        assert!(is_waypoint(&plain));
+        assert!(is_waypoint(&typed(plain)));
         let full = object("shop", "w", Some(Traffic::All), Some("next"));
         assert_eq!(
             full["metadata"]["labels"],
             json!({"istio.io/waypoint-for": "all", "istio.io/rev": "next"})
         );
-        assert_eq!(list_rows(&full), [["w", "next", "all", "Unknown"]]);
+        assert_eq!(list_rows(&typed(full)), [["w", "next", "all", "Unknown"]]);
     }
 
-    fn with_status(status: &str, observed: u64) -> Value {
+    fn with_status(status: &str, observed: u64) -> Gateway {
         let mut gateway = object("shop", "w", None, None);
         gateway["metadata"]["generation"] = json!(2);
         gateway["status"] = json!({
@@ -216,7 +213,7 @@ mod tests {
                 "reason": "Why", "message": "since",
             }],
         });
-        gateway
+        typed(gateway)
     }
 
     #[test]
@@ -257,7 +254,12 @@ mod tests {
             object("shop", "b", None, None), ingress, object("shop", "a", None, Some("next")),
             object("infra", "z", None, None),
         ]});
-        let names = |filter| -> Vec<String> { waypoints(&list, filter).iter().map(name).collect() };
+        let names = |filter| -> Vec<String> {
+            waypoints(typed(&list["items"]), filter)
+                .iter()
+                .map(|waypoint| name(waypoint))
+                .collect()
+        };
         assert_eq!(names(None), ["z", "a", "b"]);
         assert_eq!(names(Some("next")), ["a"]);
         assert_eq!(names(Some("default")), ["z", "b"]);

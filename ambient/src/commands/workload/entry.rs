@@ -4,10 +4,13 @@
 use std::net::IpAddr;
 
 use cluster::Documents;
+use kinds::WorkloadEntrySpec;
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::client::kubectl;
-use crate::json::text;
+use crate::json::parse_leniently;
+use crate::kubernetes::{Metadata, Object, PodStatus};
 
 /// Makes peers use HBONE, and lets the machine authenticate to the control plane.
 const REDIRECTION: &str = "ambient.istio.io/redirection";
@@ -31,6 +34,15 @@ pub(super) struct Member<'a> {
     pub address: Option<IpAddr>,
 }
 
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct GroupSpec {
+    metadata: Metadata,
+    template: Map<String, Value>,
+    #[serde(flatten)]
+    other_fields: Map<String, Value>,
+}
+
 #[derive(Debug)]
 pub(super) struct Entry {
     pub namespace: String,
@@ -48,32 +60,43 @@ impl Entry {
     /// # Errors
     /// Names the field that a machine cannot run with.
     pub(super) fn new(source: &Value, namespace: &str, member: Member<'_>) -> Result<Self, String> {
+        // The fields of the spec are copied as they are.
+        let object: Object<Map<String, Value>> = parse_leniently(source);
         let mut warnings = Vec::new();
-        let (name, metadata, spec) = match (source["kind"].as_str(), member.name, member.address) {
-            (Some("WorkloadEntry"), None, None) => {
-                let metadata = &source["metadata"];
-                (text(&metadata["name"]), metadata, object(&source["spec"]))
-            }
-            (Some("WorkloadEntry"), ..) => {
+        let (metadata, spec) = match (&*object.kind, member.name, member.address) {
+            ("WorkloadEntry", None, None) => (object.metadata, object.spec),
+            ("WorkloadEntry", ..) => {
                 return Err("--name and --address are only for a WorkloadGroup".to_owned());
             }
-            (Some("WorkloadGroup"), Some(name), Some(address)) => {
-                warnings = group_warnings(&source["spec"]);
-                let mut spec = object(&source["spec"]["template"]);
-                spec.insert("address".to_owned(), address.to_string().into());
-                (name.to_owned(), &source["spec"]["metadata"], spec)
+            ("WorkloadGroup", Some(name), Some(address)) => {
+                let mut group: GroupSpec = parse_leniently(&object.spec.into());
+                warnings = group_warnings(&group);
+                group
+                    .template
+                    .insert("address".to_owned(), address.to_string().into());
+                group.metadata.name = name.to_owned();
+                let workload_name = group.metadata.labels.entry(WORKLOAD_NAME);
+                workload_name.or_insert(object.metadata.name.into());
+                (group.metadata, group.template)
             }
-            (Some("WorkloadGroup"), ..) => {
+            ("WorkloadGroup", ..) => {
                 return Err("a WorkloadGroup needs the machine's --name and --address".to_owned());
             }
             _ => return Err("kind: is neither WorkloadEntry nor WorkloadGroup".to_owned()),
         };
-        let mut labels = object(&metadata["labels"]);
-        if member.name.is_some() {
-            let group = source["metadata"]["name"].clone();
-            labels.entry(WORKLOAD_NAME).or_insert(group);
+        if let Some(field) = spec
+            .keys()
+            .find(|field| !SPEC_FIELDS.contains(&field.as_str()))
+        {
+            return Err(format!("{field}: is not a field of a WorkloadEntry"));
         }
-        let mut annotations = object(&metadata["annotations"]);
+
+        let Metadata {
+            name,
+            labels,
+            mut annotations,
+            ..
+        } = metadata;
         annotations.remove(LAST_APPLIED);
         let sidecar = annotations
             .keys()
@@ -93,41 +116,38 @@ impl Entry {
     }
 
     fn validate(manifest: Value, warnings: Vec<String>) -> Result<Self, String> {
-        let (metadata, spec) = (&manifest["metadata"], &manifest["spec"]);
-        let name = |field: &str, value: Option<&str>| {
-            kubectl::name(value.unwrap_or_default()).map_err(|cause| format!("{field}: {cause}"))
+        let Object { metadata, spec, .. } = parse_leniently::<Object<WorkloadEntrySpec>>(&manifest);
+        let name = |field: &str, value: &str| {
+            kubectl::name(value).map_err(|cause| format!("{field}: {cause}"))
         };
-        let account = spec["serviceAccount"]
-            .as_str()
-            .filter(|name| !name.is_empty());
-        if account.is_some_and(|name| name.starts_with('-')) {
+        let account = match &*spec.service_account {
+            "" => "default",
+            account => account,
+        };
+        if account.starts_with('-') {
             return Err("serviceAccount: must not start with '-'".to_owned());
         }
-        if let Some(field) = object(spec)
-            .keys()
-            .find(|field| !SPEC_FIELDS.contains(&field.as_str()))
-        {
-            return Err(format!("{field}: is not a field of a WorkloadEntry"));
-        }
+
         let is_reachable =
             |ip: &IpAddr| !(ip.is_loopback() || ip.is_unspecified() || ip.is_multicast());
-        let address = spec["address"].as_str().unwrap_or_default();
-        if [metadata, spec]
-            .iter()
-            .any(|part| part["labels"][TUNNEL] == "http")
-        {
+        let address = &spec.address;
+        let tunnels = [
+            metadata.label(TUNNEL),
+            spec.labels.get(TUNNEL).map(String::as_str),
+        ];
+        if tunnels.contains(&Some("http")) {
             return Err(format!(
                 "label {TUNNEL}: says that the application speaks HBONE itself; remove it"
             ));
         }
         let entry = Self {
-            namespace: name("metadata.namespace", metadata["namespace"].as_str())?,
-            name: name("metadata.name", metadata["name"].as_str())?,
-            service_account: name("serviceAccount", account.or(Some("default")))?,
+            namespace: name("metadata.namespace", &metadata.namespace)?,
+            name: name("metadata.name", &metadata.name)?,
+            service_account: name("serviceAccount", account)?,
             address: address.parse().ok().filter(is_reachable).ok_or_else(|| {
                 format!("spec.address: {address:?} is not an IP address that pods can reach")
             })?,
-            network: spec["network"].as_str().unwrap_or_default().to_owned(),
+            network: spec.network,
             manifest,
             warnings,
         };
@@ -143,45 +163,46 @@ impl Entry {
     }
 }
 
+/// The part of a WorkloadEntry's spec that says where it is. A pod's spec has neither field.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Location {
+    network: String,
+    address: String,
+}
+
 /// The pod or other WorkloadEntry among `objects` that has the entry's address on its network.
-pub(super) fn address_owner(entry: &Entry, objects: &[&Value]) -> Option<String> {
+pub(super) fn address_owner(
+    entry: &Entry,
+    objects: &[Object<Location, PodStatus>],
+) -> Option<String> {
     let address = entry.address.to_string();
     objects.iter().find_map(|object| {
-        let (metadata, spec) = (&object["metadata"], &object["spec"]);
-        let name = format!(
-            "{}/{}",
-            text(&metadata["namespace"]),
-            text(&metadata["name"])
-        );
+        let name = object.metadata.full_name();
         let is_other = name != format!("{}/{}", entry.namespace, entry.name);
-        if text(&spec["network"]) != entry.network {
+        if object.spec.network != entry.network {
             None
-        } else if object["status"]["podIP"] == address {
+        } else if object.status.pod_ip == address {
             Some(format!("pod {name}"))
         } else {
-            (is_other && spec["address"] == address).then(|| format!("WorkloadEntry {name}"))
+            (is_other && object.spec.address == address).then(|| format!("WorkloadEntry {name}"))
         }
     })
 }
 
 /// Whether an existing WorkloadEntry is already marked as captured.
-pub(super) fn is_marked(source: &Value) -> bool {
-    source["kind"] == "WorkloadEntry" && source["metadata"]["annotations"][REDIRECTION] == "enabled"
+pub(super) fn is_marked(source: &Object) -> bool {
+    source.kind == "WorkloadEntry" && source.metadata.annotation(REDIRECTION) == Some("enabled")
 }
 
-fn object(value: &Value) -> Map<String, Value> {
-    value.as_object().cloned().unwrap_or_default()
-}
-
-fn group_warnings(spec: &Value) -> Vec<String> {
-    let fields = object(spec).into_iter();
+fn group_warnings(spec: &GroupSpec) -> Vec<String> {
+    let fields = spec.other_fields.keys();
     let mut warnings: Vec<_> = fields
-        .filter_map(|(field, _)| match field.as_str() {
-            "metadata" | "template" => None,
-            "probe" => Some(
-                "spec.probe: is not supported; the machine always counts as healthy".to_owned(),
-            ),
-            _ => Some(format!("spec.{field}: is not a field of a WorkloadGroup")),
+        .map(|field| match field.as_str() {
+            "probe" => {
+                "spec.probe: is not supported; the machine always counts as healthy".to_owned()
+            }
+            _ => format!("spec.{field}: is not a field of a WorkloadGroup"),
         })
         .collect();
     warnings.push(
@@ -194,6 +215,7 @@ fn group_warnings(spec: &Value) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::json::typed;
 
     fn member() -> Member<'static> {
         Member {
@@ -210,7 +232,7 @@ mod tests {
             "probe": {"tcpSocket": {"port": 5432}},
         }});
         let entry = Entry::new(&group, "shop", member()).unwrap();
-        assert!(is_marked(&entry.manifest));
+        assert!(is_marked(&typed(&entry.manifest)));
         assert_eq!(
             entry.manifest["metadata"]["labels"],
             json!({"app": "db", WORKLOAD_NAME: "db"})
@@ -236,7 +258,9 @@ mod tests {
             let metadata = json!({"namespace": "shop", "name": name});
             address_owner(
                 &entry,
-                &[&json!({"metadata": metadata, "spec": spec, "status": status})],
+                &[typed(
+                    json!({"metadata": metadata, "spec": spec, "status": status}),
+                )],
             )
         };
         let same = json!({"address": "192.0.2.7"});

@@ -12,10 +12,12 @@ use kinds::linkerd::annotations::INJECT;
 use linkerd_inject::Values;
 use model::analysis;
 use model::installation::Installation;
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde_json::json;
 
 use super::workloads::{Namespaces, Workload, merge};
-use crate::commands::migrate::{items, text};
+use crate::json::parse_leniently;
+use crate::kubernetes::{Metadata, Object, Reference};
 
 const WAYPOINT: &str = "waypoint";
 const EXTENSION_LABEL: &str = "linkerd.io/extension";
@@ -51,7 +53,7 @@ pub(super) fn collect<'d>(
         .iter()
         .filter(|object| object.kind() == "Namespace");
     let namespaces: Namespaces<'_> = namespaces
-        .map(|object| (object.name(), &object.value))
+        .map(|object| (object.name(), metadata(object)))
         .collect();
     let mut findings: BTreeSet<_> = (documents.problems.iter())
         .map(|problem| Finding::from_problem(Verdict::NotChecked, problem))
@@ -167,9 +169,10 @@ fn add_waypoints(objects: &[Document]) -> Vec<Document> {
 /// The namespaces of the services that an object configures. A client's route or profile is in another one.
 fn target_namespaces(document: &Document) -> Vec<String> {
     let own = document.namespace();
-    let parents = items(&document.value["spec"]["parentRefs"]);
+    let parents = parents(document);
     let mut namespaces: Vec<_> = parents
-        .map(|parent| parent["namespace"].as_str().unwrap_or(own))
+        .iter()
+        .map(|parent| parent.namespace.as_deref().unwrap_or(own))
         .collect();
     match document.kind() {
         "ServiceProfile" => namespaces.extend(document.name().split('.').nth(1)),
@@ -180,26 +183,36 @@ fn target_namespaces(document: &Document) -> Vec<String> {
     namespaces.into_iter().map(str::to_owned).collect()
 }
 
-fn keys(map: &Value) -> impl Iterator<Item = &str> {
-    map.as_object()
-        .into_iter()
-        .flatten()
-        .map(|(key, _)| key.as_str())
+fn metadata(document: &Document) -> Metadata {
+    parse_leniently::<Object>(&document.value).metadata
+}
+
+/// The parents of a route.
+fn parents(document: &Document) -> Vec<Reference> {
+    #[derive(Default, Deserialize)]
+    #[serde(rename_all = "camelCase", default)]
+    struct RouteSpec {
+        parent_refs: Vec<Reference>,
+    }
+
+    parse_leniently::<Object<RouteSpec>>(&document.value)
+        .spec
+        .parent_refs
 }
 
 /// Why Culvert has no use for an object of Linkerd or of its extensions.
 fn not_read(document: &Document) -> Option<&'static str> {
-    let labels = &document.value["metadata"]["labels"];
-    let is_mirrored = |key: &str| {
+    let metadata = metadata(document);
+    let is_mirrored = |key: &String| {
         key.starts_with("mirror.linkerd.io/") || key.starts_with("multicluster.linkerd.io/")
     };
     Some(match (document.group(), document.kind()) {
         ("multicluster.linkerd.io", _) => MULTICLUSTER,
-        ("", "Service") if keys(labels).any(is_mirrored) => MULTICLUSTER,
+        ("", "Service") if metadata.labels.keys().any(is_mirrored) => MULTICLUSTER,
         ("split.smi-spec.io", _) => {
             "Culvert does not read SMI's resources; use an HTTPRoute with weighted backends"
         }
-        ("", "Namespace") | ("apps", "Deployment") => match labels[EXTENSION_LABEL].as_str()? {
+        ("", "Namespace") | ("apps", "Deployment") => match metadata.label(EXTENSION_LABEL)? {
             "viz" => {
                 "viz and tap see only pods with a sidecar; use `ambient stat`, `tap`, `top` and `dashboard`"
             }
@@ -215,24 +228,24 @@ fn not_read(document: &Document) -> Option<&'static str> {
 
 /// Whether the object is removed together with Linkerd.
 fn is_part_of_linkerd(document: &Document, linkerd_namespace: &str) -> bool {
-    let labels = &document.value["metadata"]["labels"];
+    let labels = metadata(document).labels;
     let is_named = document.kind() == "Namespace" && document.name() == linkerd_namespace;
-    is_named || document.namespace() == linkerd_namespace || labels.get(EXTENSION_LABEL).is_some()
+    is_named || document.namespace() == linkerd_namespace || labels.contains_key(EXTENSION_LABEL)
 }
 
 fn is_read_by_linkerd(document: &Document) -> bool {
     let pointer = linkerd_inject::template_pointer(&document.value).unwrap_or_default();
-    let annotations = document
-        .value
-        .pointer(&format!("{pointer}/metadata/annotations"));
-    let mut parents = items(&document.value["spec"]["parentRefs"]);
+    let template = document.value.pointer(pointer);
+    let template: Object = template.map(parse_leniently).unwrap_or_default();
+    let is_linkerd_parent =
+        |parent: &Reference| ["Service", "Server", "EgressNetwork"].contains(&&*parent.kind);
     document.group().ends_with("linkerd.io")
-        || annotations
-            .into_iter()
-            .flat_map(keys)
+        || template
+            .metadata
+            .annotations
+            .keys()
             .any(|key| key.contains("linkerd.io/"))
-        || parents
-            .any(|parent| ["Service", "Server", "EgressNetwork"].contains(&text(&parent["kind"])))
+        || parents(document).iter().any(is_linkerd_parent)
 }
 
 /// Checks Linkerd's installation, whose values are in `config`.
@@ -247,7 +260,7 @@ fn check_workload(workload: &Workload<'_>) -> Vec<Finding> {
         let field = workload.field(&format!("metadata.annotations[{annotation:?}]"));
         Finding::new(verdict, workload.document, &field, message)
     };
-    let problems = linkerd_inject::check_annotations(workload.pod).into_iter();
+    let problems = linkerd_inject::check_annotations(workload.template).into_iter();
     let mut findings: Vec<_> = problems
         .map(|problem| finding(Verdict::Unsupported, &problem.name, &problem.reason))
         .collect();
@@ -264,7 +277,7 @@ fn check_workload(workload: &Workload<'_>) -> Vec<Finding> {
             message,
         ));
     }
-    let annotations = keys(&workload.pod["metadata"]["annotations"]);
+    let annotations = workload.pod.metadata.annotations.keys().map(String::as_str);
     let unused: Vec<_> = annotations
         .filter(|name| linkerd_inject::is_sidecar_only(name))
         .collect();

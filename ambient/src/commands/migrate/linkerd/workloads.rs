@@ -7,7 +7,8 @@ use cluster::Document;
 use kinds::linkerd::annotations::{INJECT, requests_mesh};
 use serde_json::{Value, json};
 
-use crate::commands::migrate::{items, text};
+use crate::json::parse_leniently;
+use crate::kubernetes::{Metadata, Pod, Reference};
 
 const MODE_LABEL: &str = "istio.io/dataplane-mode";
 
@@ -24,36 +25,38 @@ const INJECTED: [(&str, &str); 9] = [
     ("volumes", "linkerd-podinfo"),
 ];
 
-/// The Namespace objects, by name.
-pub(super) type Namespaces<'d> = BTreeMap<&'d str, &'d Value>;
+/// The metadata of the Namespace objects, by name.
+pub(super) type Namespaces<'d> = BTreeMap<&'d str, Metadata>;
 
 /// A Pod, or an object with a pod template, that Linkerd meshes or that has moved.
 pub(super) struct Workload<'d> {
     pub(super) document: &'d Document,
-    /// The JSON pointer of `pod` in the document.
+    /// The JSON pointer of `template` in the document.
     pub(super) pointer: &'static str,
-    pub(super) pod: &'d Value,
-    namespace: &'d Value,
+    pub(super) template: &'d Value,
+    pub(super) pod: Pod,
+    namespace: Metadata,
 }
 
 impl<'d> Workload<'d> {
     pub(super) fn of(document: &'d Document, namespaces: &Namespaces<'d>) -> Option<Self> {
         let pointer = linkerd_inject::template_pointer(&document.value)?;
-        let pod = document.value.pointer(pointer)?;
-        let namespace = namespaces.get(document.namespace()).copied();
+        let template = document.value.pointer(pointer)?;
+        let namespace = namespaces.get(document.namespace()).cloned();
         let workload = Self {
             document,
             pointer,
-            pod,
-            namespace: namespace.unwrap_or(&Value::Null),
+            template,
+            pod: parse_leniently(template),
+            namespace: namespace.unwrap_or_default(),
         };
         let [own, inherited] = workload.inject_annotations();
-        let is_meshed = requests_mesh(own, inherited) && pod["spec"]["hostNetwork"] != true;
+        let is_meshed = requests_mesh(own, inherited) && !workload.pod.spec.host_network;
         (is_meshed || workload.has_sidecar()).then_some(workload)
     }
 
-    fn inject_annotations(&self) -> [Option<&'d str>; 2] {
-        [self.pod, self.namespace].map(|object| object["metadata"]["annotations"][INJECT].as_str())
+    fn inject_annotations(&self) -> [Option<&str>; 2] {
+        [&self.pod.metadata, &self.namespace].map(|metadata| metadata.annotation(INJECT))
     }
 
     pub(super) fn is_ingress(&self) -> bool {
@@ -64,7 +67,12 @@ impl<'d> Workload<'d> {
     /// The entries of [`INJECTED`] that the pod has.
     fn injected(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
         let has = |(list, name): &(&str, &str)| {
-            items(&self.pod["spec"][list]).any(|entry| entry["name"] == *name)
+            let spec = &self.pod.spec;
+            match *list {
+                "initContainers" => spec.init_containers.iter().any(|entry| entry.name == *name),
+                "containers" => spec.containers.iter().any(|entry| entry.name == *name),
+                _ => spec.volumes.iter().any(|entry| entry.name == *name),
+            }
         };
         INJECTED.into_iter().filter(has)
     }
@@ -76,12 +84,19 @@ impl<'d> Workload<'d> {
     /// The fields of the containers that run `linkerd-await`, which needs a sidecar.
     pub(super) fn awaiting_containers(&self) -> Vec<String> {
         let mut fields = Vec::new();
-        for list in ["initContainers", "containers"] {
-            for (index, container) in items(&self.pod["spec"][list]).enumerate() {
-                let awaits = |key: &&str| {
-                    items(&container[*key]).any(|word| text(word).contains("linkerd-await"))
-                };
-                let key = ["command", "args"].into_iter().find(awaits);
+        let spec = &self.pod.spec;
+        for (list, containers) in [
+            ("initContainers", &spec.init_containers),
+            ("containers", &spec.containers),
+        ] {
+            for (index, container) in containers.iter().enumerate() {
+                let words = [("command", &container.command), ("args", &container.args)];
+                let key = words.into_iter().find_map(|(key, words)| {
+                    words
+                        .iter()
+                        .any(|word| word.contains("linkerd-await"))
+                        .then_some(key)
+                });
                 fields.extend(key.map(|key| self.field(&format!("spec.{list}[{index}].{key}"))));
             }
         }
@@ -89,8 +104,8 @@ impl<'d> Workload<'d> {
     }
 
     pub(super) fn has_moved(&self) -> bool {
-        let [own, inherited] = [self.pod, self.namespace]
-            .map(|object| text(&object["metadata"]["labels"][MODE_LABEL]));
+        let [own, inherited] = [&self.pod.metadata, &self.namespace]
+            .map(|metadata| metadata.label(MODE_LABEL).unwrap_or_default());
         !self.has_sidecar() && (own == "ambient" || own != "none" && inherited == "ambient")
     }
 
@@ -103,19 +118,20 @@ impl<'d> Workload<'d> {
     /// The strategic merge patch that moves the workload. In place of a sidecar in the template, it sets the annotation,
     /// so that removing the label brings a sidecar back.
     pub(super) fn patch(&self) -> Value {
-        let mut patch = json!({"metadata": {"labels": {MODE_LABEL: "ambient"}}});
-        if self.has_sidecar() {
-            patch["metadata"]["annotations"][INJECT] = "enabled".into();
-            for list in ["initContainers", "containers", "volumes"] {
-                let names = self.injected().filter(|entry| entry.0 == list);
-                let deletions: Vec<_> = names
-                    .map(|(_, name)| json!({"name": name, "$patch": "delete"}))
-                    .collect();
-                if !deletions.is_empty() {
-                    patch["spec"][list] = deletions.into();
-                }
+        let labels = json!({MODE_LABEL: "ambient"});
+        let patch = if self.has_sidecar() {
+            let mut deletions = BTreeMap::<&str, Vec<Value>>::new();
+            for (list, name) in self.injected() {
+                deletions
+                    .entry(list)
+                    .or_default()
+                    .push(json!({"name": name, "$patch": "delete"}));
             }
-        }
+            json!({"metadata": {"labels": labels, "annotations": {INJECT: "enabled"}}, "spec": deletions})
+        } else {
+            json!({"metadata": {"labels": labels}})
+        };
+
         let parents = self.pointer.rsplit('/').filter(|key| !key.is_empty());
         parents.fold(patch, |patch, key| json!({key: patch}))
     }
@@ -138,11 +154,9 @@ pub(super) fn merge(target: &mut Value, patch: &Value) {
             }
         }
         (Value::Array(target), Value::Array(deletions)) => {
-            target.retain(|entry| {
-                deletions
-                    .iter()
-                    .all(|deletion| deletion["name"] != entry["name"])
-            });
+            let name = |entry: &Value| parse_leniently::<Reference>(entry).name;
+            let deleted: Vec<String> = deletions.iter().map(name).collect();
+            target.retain(|entry| !deleted.contains(&name(entry)));
         }
         (target @ Value::Null, _) | (target, Value::String(_)) => *target = patch.clone(),
         _ => {}

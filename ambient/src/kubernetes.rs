@@ -1,0 +1,196 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The fields of Kubernetes objects that the commands read.
+//!
+//! Unlike the types of `kinds`, these have a default for every field and ignore all others. So they also fit manifests
+//! that are incomplete, and objects of other API versions.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::{Map, Value};
+
+/// An object of any kind.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Object<Spec = IgnoredAny, Status = IgnoredAny> {
+    pub(crate) kind: String,
+    pub(crate) metadata: Metadata,
+    pub(crate) spec: Spec,
+    pub(crate) status: Status,
+    /// Of a ConfigMap or a Secret.
+    pub(crate) data: BTreeMap<String, String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct List<T> {
+    pub(crate) items: Vec<T>,
+}
+
+/// In a manifest, the value of a label or annotation may be of any type.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct Metadata {
+    pub(crate) namespace: String,
+    pub(crate) name: String,
+    pub(crate) uid: String,
+    pub(crate) generation: Option<u64>,
+    pub(crate) deletion_timestamp: Option<String>,
+    pub(crate) labels: Map<String, Value>,
+    pub(crate) annotations: Map<String, Value>,
+    pub(crate) owner_references: Vec<Reference>,
+}
+
+impl Metadata {
+    pub(crate) fn label(&self, key: &str) -> Option<&str> {
+        self.labels.get(key)?.as_str()
+    }
+
+    pub(crate) fn annotation(&self, key: &str) -> Option<&str> {
+        self.annotations.get(key)?.as_str()
+    }
+
+    /// NAMESPACE/NAME.
+    pub(crate) fn full_name(&self) -> String {
+        format!("{}/{}", self.namespace, self.name)
+    }
+}
+
+/// An owner, a route's parent, or any other reference to an object.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Reference {
+    pub(crate) kind: String,
+    pub(crate) namespace: Option<String>,
+    pub(crate) name: String,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct Condition {
+    #[serde(rename = "type")]
+    pub(crate) kind: String,
+    pub(crate) status: String,
+    pub(crate) reason: String,
+    pub(crate) message: String,
+    pub(crate) observed_generation: Option<u64>,
+}
+
+/// A pod or a pod template.
+pub(crate) type Pod = Object<PodSpec, PodStatus>;
+
+impl Pod {
+    pub(crate) fn is_ready(&self) -> bool {
+        let mut conditions = self.status.conditions.iter();
+        conditions.any(|condition| condition.kind == "Ready" && condition.status == "True")
+    }
+
+    /// The containers, then the init containers.
+    pub(crate) fn all_containers(&self) -> impl Iterator<Item = &Container> {
+        self.spec
+            .containers
+            .iter()
+            .chain(&self.spec.init_containers)
+    }
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct PodSpec {
+    pub(crate) node_name: String,
+    pub(crate) host_network: bool,
+    pub(crate) init_containers: Vec<Container>,
+    pub(crate) containers: Vec<Container>,
+    pub(crate) volumes: Vec<Volume>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct PodStatus {
+    pub(crate) phase: String,
+    #[serde(rename = "podIP")]
+    pub(crate) pod_ip: String,
+    pub(crate) conditions: Vec<Condition>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Container {
+    pub(crate) name: String,
+    pub(crate) image: String,
+    pub(crate) command: Vec<String>,
+    pub(crate) args: Vec<String>,
+    pub(crate) env: Vec<EnvVar>,
+    pub(crate) ports: Vec<ContainerPort>,
+}
+
+impl Container {
+    /// The value of an environment variable, unless it comes from another object.
+    pub(crate) fn variable(&self, name: &str) -> Option<&str> {
+        let variable = self.env.iter().find(|variable| variable.name == name)?;
+        variable.value.as_deref()
+    }
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct EnvVar {
+    pub(crate) name: String,
+    pub(crate) value: Option<String>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct ContainerPort {
+    pub(crate) name: String,
+    pub(crate) container_port: u16,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct Volume {
+    pub(crate) name: String,
+    pub(crate) host_path: Option<HostPath>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+pub(crate) struct HostPath {
+    #[serde(default)]
+    pub(crate) path: String,
+}
+
+/// A Deployment or a DaemonSet.
+pub(crate) type Controller = Object<ControllerSpec, ControllerStatus>;
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct ControllerSpec {
+    pub(crate) replicas: Option<u64>,
+    pub(crate) template: Pod,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct ControllerStatus {
+    pub(crate) ready_replicas: u64,
+    pub(crate) desired_number_scheduled: u64,
+    pub(crate) updated_number_scheduled: u64,
+    pub(crate) number_ready: u64,
+}
+
+/// A Gateway of the Gateway API.
+pub(crate) type Gateway = Object<GatewaySpec, GatewayStatus>;
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct GatewaySpec {
+    pub(crate) gateway_class_name: String,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct GatewayStatus {
+    pub(crate) addresses: Vec<kinds::GatewayAddress>,
+    pub(crate) conditions: Vec<Condition>,
+}
