@@ -1,9 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Linkerd's inbound policy: the translation decides as Linkerd does, fails closed, and is shared by replicas.
 
-#[path = "linkerd_policy/equivalence.rs"]
 mod equivalence;
-#[path = "linkerd_policy/evaluator.rs"]
 mod evaluator;
 
 use std::net::{IpAddr, SocketAddr};

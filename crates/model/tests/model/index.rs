@@ -1,11 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! What the index derives from several objects that refer to each other.
 
-#[path = "index/ingress.rs"]
 mod ingress;
-#[path = "index/linkerd_policy.rs"]
 mod linkerd_inbound;
-#[path = "index/linkerd_workloads.rs"]
 mod linkerd_workloads;
 
 use kinds::{Document, Event};

@@ -3,7 +3,7 @@
 //! it. A line `# cluster: NAME` starts the objects of a remote cluster. A first line `# linkerd: on` enables Linkerd
 //! support, and `# cidr groups: on` CIDR groups.
 //!
-//! After an intended change, `BLESS=1 cargo test -p model --test translate` regenerates the golden files. Review
+//! After an intended change, `BLESS=1 cargo test -p model translate::` regenerates the golden files. Review
 //! the diff before you commit it.
 
 use std::collections::BTreeMap;
@@ -41,7 +41,7 @@ fn with_key_pair(manifest: &str) -> String {
         ("$OTHER_KEY", other.signing_key.serialize_pem()),
         (
             "$AUTHORITY",
-            include_str!("support/authority.pem").to_owned(),
+            include_str!("../support/authority.pem").to_owned(),
         ),
     ]
     .iter()

@@ -2,7 +2,7 @@
 //! Input over a documented limit is rejected with a reason, and the rest keeps working.
 
 #[allow(unreachable_pub, reason = "shared with the benchmark")]
-#[path = "support/scale.rs"]
+#[path = "../support/scale.rs"]
 mod scale;
 
 use model::index::Index;

@@ -51,7 +51,7 @@ fn route(name: &str, parent: &Value) -> Value {
 fn secret(name: &str, [chain, key]: [&str; 2]) -> Value {
     let mut secret = object("v1", "Secret", name, json!({}));
     secret["stringData"] = json!({
-        chain: include_str!("../support/version1.crt"), key: include_str!("../support/version1.key"),
+        chain: include_str!("../../support/version1.crt"), key: include_str!("../../support/version1.key"),
     });
     secret
 }

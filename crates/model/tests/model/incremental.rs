@@ -2,19 +2,12 @@
 //! Incremental indexing: after any sequence of events the index equals one built from scratch, and it emits no
 //! redundant change.
 
-#[path = "incremental/cidr_groups.rs"]
 mod cidr_groups;
-#[path = "incremental/ingress.rs"]
 mod ingress;
-#[path = "incremental/istio_gateway.rs"]
 mod istio_gateway;
-#[path = "incremental/linkerd_policy.rs"]
 mod linkerd_inbound;
-#[path = "incremental/linkerd_routes.rs"]
 mod linkerd_routes;
-#[path = "incremental/remote.rs"]
 mod remote;
-#[path = "incremental/unreadable_plugin.rs"]
 mod unreadable_plugin;
 
 use std::collections::BTreeMap;
@@ -571,7 +564,7 @@ fn mesh_config() -> impl Strategy<Value = Object> {
 }
 
 /// A CA certificate that has signed nothing.
-const CA_PEM: &str = include_str!("support/authority.pem");
+const CA_PEM: &str = include_str!("../support/authority.pem");
 
 fn tls_policy() -> impl Strategy<Value = Object> {
     let target = (

@@ -270,13 +270,13 @@ fn check_reference(expected: &str) {
     }
     assert!(
         actual == expected,
-        "docs/reference/api-support.md is out of date; rewrite it with `BLESS=1 scripts/test -p model --test fields`"
+        "docs/reference/api-support.md is out of date; rewrite it with `BLESS=1 scripts/test -p model fields::`"
     );
 }
 
 #[test]
 fn every_field_is_supported_or_reported() {
-    let fixture: Value = serde_saphyr::from_str(include_str!("fixtures/fields.yaml")).unwrap();
+    let fixture: Value = serde_saphyr::from_str(include_str!("../fixtures/fields.yaml")).unwrap();
     let mut index = Index::new(Mesh {
         cluster_id: "Kubernetes".into(),
         cluster_domain: "cluster.local".into(),
@@ -288,7 +288,7 @@ fn every_field_is_supported_or_reported() {
     let cluster = fixture["cluster"].as_array().unwrap().iter();
     index.apply(cluster.map(|object| Event::Applied(read(object).unwrap())));
     let (mut fields, mut ignored, mut exempted) = (Vec::new(), Vec::new(), BTreeSet::new());
-    let lines = include_str!("fixtures/fields.txt").lines();
+    let lines = include_str!("../fixtures/fields.txt").lines();
     for line in lines.filter(|line| !line.starts_with('#')) {
         let [name, field, values] = line.split(' ').collect::<Vec<_>>()[..] else {
             panic!("{line}");

@@ -1,0 +1,8 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The integration tests of `model`, one module per suite.
+
+mod fields;
+mod incremental;
+mod index;
+mod limits;
+mod translate;
