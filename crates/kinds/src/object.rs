@@ -81,6 +81,8 @@ pub trait Resource:
     fn metadata_mut(&mut self) -> &mut ObjectMeta;
     /// Wraps the object for transport in an event.
     fn into_object(self) -> Object;
+    /// `None` if the object is of another kind.
+    fn from_object(object: &Object) -> Option<&Arc<Self>>;
 }
 
 impl Object {
@@ -234,6 +236,13 @@ macro_rules! objects {
 
                 fn into_object(self) -> Object {
                     Object::$kind(Arc::new(self))
+                }
+
+                fn from_object(object: &Object) -> Option<&Arc<Self>> {
+                    match object {
+                        Object::$kind(object) => Some(object),
+                        _ => None,
+                    }
                 }
             }
         )+

@@ -2,141 +2,60 @@
 //! Incrementally translates cluster events into xDS resource changes and status conditions. Does no I/O.
 //!
 //! ```text
-//!  event ─► apply: update the store, mark dirty keys ─► derive each key once ─► diff ─► changes
+//!  event ─► the components that read its kind store it ─► engine: run the affected derivations ─► changes
 //! ```
 //!
-//! A [`DirtyKey`] identifies something that resources are derived from: a pod, a service, a slice, a policy. Applying
-//! an event marks the keys that depend on it (by selector, by node, by referenced Gateway). Derivation depends only on
-//! the store, so the result equals a full rebuild, which a property test checks. A resource with unchanged content is
-//! not reported.
+//! | module | content |
+//! |---|---|
+//! | `engine` | runs derivations, and records what each one reads |
+//! | `state` | the areas, and the trait that a resource kind implements |
+//! | `mesh_config`, `workloads`, `policy`, `routes`, `ingress`, `plugins`, [`remote`], [`linkerd`] | the areas |
+//! | `statuses`, [`status`], `findings` | conditions and problems, the status writes for them, and checks on demand |
+//! | `queries` | what the rest of the control plane asks the index |
 
-mod addresses;
-mod apply;
-mod binding;
-mod bypass;
 mod changes;
-mod derive;
+mod derived;
 mod discovery;
-mod dry_run;
+mod engine;
 mod findings;
-mod gateway_api;
-mod hosts;
+mod ingress;
 mod intern;
-mod istio;
-mod kubernetes;
-mod label_index;
 pub mod linkerd;
-mod links;
-mod networks;
-mod rejections;
+mod mesh_config;
+mod plugins;
+mod policy;
+mod queries;
 pub mod remote;
-mod route;
+mod routes;
+mod state;
 pub mod status;
-mod store;
+mod statuses;
+mod workloads;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::mem;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
-use kinds::{Event, Kind, ObjectKey, ServiceEntryAddress};
+use kinds::{Event, Kind, Object, ObjectKey};
 
-use self::changes::ChangeCollector;
 use self::discovery::DiscoveryFilter;
-pub use self::findings::{AffectedTraffic, Findings};
-use self::gateway_api::routes::Use;
-use self::intern::Interner;
-use self::istio::service_entry::allocate::Allocator;
-pub use self::istio::wasm_plugin::load_state::{LoadReport, LoadReports, LoadState};
-pub use self::linkerd::routes::{Outbound, OutboundRoute};
-use self::links::{link, unlink};
-use self::remote::{MultiCluster, RemoteObject};
-use self::route::siblings::SiblingCache;
-pub use self::store::StatusTarget;
-use self::store::Store;
+use self::engine::{Engine, Work};
+use self::intern::Pool;
+use self::state::{Settings, State};
+use self::statuses::{Origin, Status, Statuses};
+use self::workloads::hosts::service_of_host;
 use crate::input::istio::mesh_config::MeshConfig;
 use crate::input::istio::request_authentication::JwksSource;
-use crate::input::istio::wasm_plugin::PluginId;
-use crate::input::linkerd::external_workload;
-use crate::input::route::status::ParentStatus;
-use crate::input::route::{ParentKey, RouteId};
+use crate::input::lints;
 use crate::installation::Installation;
 use crate::mesh::Mesh;
 use crate::object::{NamespacedName, Problem};
-use crate::output::xds::linkerd_policy::PortPolicy;
-use crate::output::xds::{ResourceChange, ResourceKey, ResourceType, ResourceVersion};
-use crate::status::Condition;
+use crate::output::xds::{Rejections, ResourceChange, ResourceType};
+use crate::status::proxy_rejected;
+use crate::wellknown;
 
-/// The unit of incremental recomputation: one source of resources or conditions.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-enum DirtyKey {
-    Pod(NamespacedName),
-    Slice(NamespacedName),
-    Service(NamespacedName),
-    /// A ServiceEntry's hosts and inline endpoints.
-    Entry(NamespacedName),
-    WorkloadEntry(NamespacedName),
-    /// The address ranges, routes and status of one of Linkerd's EgressNetworks.
-    EgressNetwork(NamespacedName),
-    /// The status of an HTTPLocalRateLimitPolicy.
-    RateLimit(NamespacedName),
-    /// The endpoints that an object of a remote cluster defines, or the addresses of its Service.
-    Remote(Arc<RemoteObject>),
-    /// The network gateways of a network.
-    Network(Arc<str>),
-    Policy(NamespacedName),
-    /// The configuration for the waypoint instances of a Gateway.
-    Waypoint(NamespacedName),
-    /// The listeners and certificates of an ingress gateway.
-    Ingress(NamespacedName),
-    /// The status of a route, and its resources for ingress gateways. Its rules for waypoints are derived with its parent
-    /// services.
-    Route(RouteId),
-    /// The status of an Istio Gateway.
-    IstioGateway(NamespacedName),
-    /// The status of a DestinationRule.
-    DestinationRule(NamespacedName),
-    /// The status of a WasmPlugin or TrafficExtension, and its resource for each proxy that it applies to.
-    Plugin(PluginId),
-    /// The status of a BackendTLSPolicy.
-    TlsPolicy(NamespacedName),
-    /// The status of a Telemetry.
-    Telemetry(NamespacedName),
-    /// The status of a RequestAuthentication.
-    Authentication(NamespacedName),
-    /// The ztunnel access log configuration of a namespace.
-    ConnectionLogs(Arc<str>),
-    PeerAuthentication(NamespacedName),
-    /// The shared policy that denies all plaintext. Exists while any PeerAuthentication does.
-    StaticStrict,
-    /// A policy that is derived from Linkerd's resources. Exists while a pod references it, so it sorts after pods.
-    LinkerdPolicy(NamespacedName),
-    /// The policy that denies traffic that bypasses these waypoints. Exists while a pod requires it. Must sort last,
-    /// because deriving pods marks it dirty.
-    RequireWaypoint(Arc<[NamespacedName]>),
-}
-
-/// The result of deriving one key.
-#[derive(Debug, Default)]
-struct Derived {
-    resources: Vec<(ResourceType, String, Bytes)>,
-    /// Resources that are sent to one waypoint only.
-    waypoint_resources: Vec<(ResourceType, NamespacedName, String, Bytes)>,
-    /// The object's status conditions.
-    conditions: Vec<Condition>,
-    /// A route's status for each parent.
-    parents: Vec<ParentStatus>,
-    /// The listeners and backends that a route uses at ingress gateways.
-    uses: BTreeSet<Use>,
-    /// Problems that depend on other objects.
-    problems: Vec<Problem>,
-    /// The Gateways that the derivation looked up, including missing ones.
-    gateways: Vec<NamespacedName>,
-    /// If set, the pod accepts traffic only from these waypoints.
-    required_waypoints: Option<Arc<[NamespacedName]>>,
-    /// The Linkerd policies that the pod references.
-    port_policies: Vec<PortPolicy>,
-}
+pub use self::findings::{AffectedTraffic, Findings};
+pub use self::linkerd::routes::{Outbound, OutboundRoute};
+pub use self::plugins::load_state::{LoadReport, LoadReports, LoadState};
+pub use self::statuses::StatusTarget;
 
 /// The changes caused by a batch of events.
 #[derive(Debug, Default)]
@@ -176,87 +95,33 @@ pub struct Startup {
 /// The control plane's view of the cluster, and the state derived from it.
 #[derive(Debug)]
 pub struct Index {
-    mesh: Mesh,
-    startup: Startup,
-    /// The last valid form of each ConfigMap that may hold the mesh configuration.
-    mesh_configs: BTreeMap<String, MeshConfig>,
+    state: State,
+    engine: Engine,
+    work: Work,
+    statuses: Statuses,
     discovery: Option<DiscoveryFilter>,
     /// The revisions that this control plane handles. Empty means all.
     revisions: Vec<String>,
-    store: Store,
-    multi: MultiCluster,
-    interner: Interner,
-    dirty: BTreeSet<DirtyKey>,
-    /// Services whose routes, and hosts whose entries, are all dirty. They are expanded once for each batch of events.
-    dirty_parents: BTreeSet<ParentKey>,
-    dirty_hosts: BTreeSet<Arc<str>>,
-    /// The gateways whose listeners must be resolved again, before any key is derived.
-    dirty_gateways: BTreeSet<NamespacedName>,
-    /// Why a proxy rejected (NACKed) a key's resource.
-    rejections: BTreeMap<DirtyKey, String>,
-    /// Policies that the connected ztunnels evaluate differently, with an explanation.
-    caller_dependent: BTreeMap<NamespacedName, String>,
-    resources: HashMap<DirtyKey, Vec<(ResourceKey, ResourceVersion)>>,
-    /// The keys that depend on each Gateway, and the reverse mapping.
-    gateway_dependents: HashMap<NamespacedName, BTreeSet<DirtyKey>>,
-    gateway_dependencies: HashMap<DirtyKey, Vec<NamespacedName>>,
-    /// The waypoints that each pod requires, and a reference count for each set of waypoints.
-    required_waypoints: HashMap<DirtyKey, Arc<[NamespacedName]>>,
-    required_waypoint_refs: HashMap<Arc<[NamespacedName]>, usize>,
-    conditions: BTreeMap<ObjectKey, Vec<Condition>>,
-    parents: BTreeMap<ObjectKey, Vec<ParentStatus>>,
-    /// Problems within each object, and its conflicts with other objects.
-    problems: BTreeMap<ObjectKey, Vec<Problem>>,
-    conflicts: BTreeMap<ObjectKey, Vec<Problem>>,
-    /// The lint results of each object.
-    lints: BTreeMap<ObjectKey, Vec<Problem>>,
-    /// Allocates VIPs to ServiceEntry hosts, if auto-allocation is enabled.
-    allocator: Option<Allocator>,
-    unallocated: BTreeSet<NamespacedName>,
-    allocations: BTreeMap<ObjectKey, Vec<ServiceEntryAddress>>,
-    allocation_failures: BTreeMap<ObjectKey, Vec<Problem>>,
-    /// Waypoint Gateways that get no Deployment from this control plane.
-    unmanaged: Vec<(ObjectKey, Problem)>,
+    namespace_names: Pool<str>,
 }
 
 impl Index {
-    /// Creates an empty index.
+    /// Creates an empty index. The methods named `with…` must precede its first event.
     pub fn new(mesh: Mesh) -> Self {
         Self {
-            allocator: mesh.auto_allocate.map(Allocator::new),
-            startup: Startup {
-                installation: Installation::new(mesh.root_namespace.clone(), &[]),
-                config: MeshConfig::default(),
-                multi_root: false,
-            },
-            mesh_configs: BTreeMap::new(),
+            state: State::new(Settings::new(mesh)),
+            engine: Engine::default(),
+            work: Work::default(),
+            statuses: Statuses::default(),
             discovery: None,
-            mesh,
             revisions: Vec::new(),
-            store: Store::default(),
-            multi: MultiCluster::default(),
-            interner: Interner::default(),
-            dirty: BTreeSet::new(),
-            dirty_parents: BTreeSet::new(),
-            dirty_hosts: BTreeSet::new(),
-            dirty_gateways: BTreeSet::new(),
-            rejections: BTreeMap::new(),
-            caller_dependent: BTreeMap::new(),
-            resources: HashMap::new(),
-            gateway_dependents: HashMap::new(),
-            gateway_dependencies: HashMap::new(),
-            required_waypoints: HashMap::new(),
-            required_waypoint_refs: HashMap::new(),
-            conditions: BTreeMap::new(),
-            parents: BTreeMap::new(),
-            problems: BTreeMap::new(),
-            conflicts: BTreeMap::new(),
-            lints: BTreeMap::new(),
-            unallocated: BTreeSet::new(),
-            allocations: BTreeMap::new(),
-            allocation_failures: BTreeMap::new(),
-            unmanaged: Vec::new(),
+            namespace_names: Pool::default(),
         }
+    }
+
+    /// The kinds that the index stores. It only reports the problems of others.
+    pub fn kinds() -> BTreeSet<Kind> {
+        State::kinds()
     }
 
     /// Sets the revisions to handle. An Istio object whose `istio.io/rev` label names another revision is ignored.
@@ -269,61 +134,79 @@ impl Index {
     /// Applies the root namespace and the discovery selectors of the mesh configuration read at startup.
     #[must_use]
     pub fn with_startup(mut self, startup: Startup) -> Self {
+        let settings = &mut self.state.settings;
         if let Some(root) = &startup.config.settings.root_namespace {
-            self.mesh.root_namespace.clone_from(root);
+            settings.mesh.root_namespace.clone_from(root);
         }
+
         let selectors = &startup.config.discovery_selectors;
-        let always =
-            [&startup.installation.namespace, &self.mesh.root_namespace].map(String::clone);
+        let always = [
+            &startup.installation.namespace,
+            &settings.mesh.root_namespace,
+        ]
+        .map(String::clone);
         self.discovery =
             (!selectors.is_empty()).then(|| DiscoveryFilter::new(selectors.clone(), always));
-        // These selectors apply until a fully valid configuration arrives.
-        self.store
-            .mesh_config
-            .discovery_selectors
-            .clone_from(selectors);
-        Self { startup, ..self }
+        self.state
+            .mesh_configs
+            .set_startup_selectors(&startup.config, &mut self.work);
+
+        settings.startup = startup;
+        self
     }
 
-    /// Whether the mesh's discovery selectors include a namespace.
-    pub fn discovers(&self, namespace: &str) -> bool {
-        self.discovery
-            .as_ref()
-            .is_none_or(|discovery| discovery.selects(namespace))
+    /// Turns multi-cluster support on or off.
+    #[must_use]
+    pub fn with_multi_cluster(mut self, enabled: bool) -> Self {
+        self.state.settings.is_multi_cluster = enabled;
+        self
     }
 
-    /// The roots that proxies trust in addition to the CA's, as PEM.
-    pub fn extra_roots(&self) -> &str {
-        match self.startup.multi_root {
-            true => &self.store.mesh_config.settings.extra_roots,
-            false => "",
-        }
+    /// Leaves all ingress Gateways to another control plane: they get no resources, no report and no route status.
+    #[must_use]
+    pub fn without_ingress(mut self) -> Self {
+        self.state.settings.serves_ingress = false;
+        self
     }
 
     /// Applies a batch of events and returns the resulting changes.
     pub fn apply(&mut self, events: impl IntoIterator<Item = Event>) -> Changes {
-        let mut changes = Changes::default();
         for event in events {
             let Some(discovery) = &mut self.discovery else {
-                changes.conditions.extend(self.apply_event(event));
+                self.apply_event(event);
                 continue;
             };
             for event in discovery.filter(event) {
-                changes.conditions.extend(self.apply_event(event));
+                self.apply_event(event);
             }
         }
+
+        // The batch may have changed the selectors themselves.
         if let Some(discovery) = &mut self.discovery {
-            for event in discovery.set_selectors(&self.store.mesh_config.discovery_selectors) {
-                changes.conditions.extend(self.apply_event(event));
+            for event in discovery.set_selectors(&self.state.mesh_config().discovery_selectors) {
+                self.apply_event(event);
             }
         }
-        self.derive_all(changes)
+
+        self.state.workloads.entries.allocate(&mut self.statuses);
+        self.derive()
     }
 
     /// Applies the result of a JWKS fetch.
     pub fn set_jwks(&mut self, source: JwksSource, jwks: Result<String, String>) -> Changes {
-        self.apply_jwks(source, jwks);
-        self.derive_all(Changes::default())
+        self.state
+            .policy
+            .authentications
+            .set_jwks(&source, jwks, &mut self.work);
+        self.derive()
+    }
+
+    /// Returns the JWKS sources in use, and evicts the cached JWKS of all others.
+    pub fn jwks_sources(&mut self) -> BTreeSet<JwksSource> {
+        self.state
+            .policy
+            .authentications
+            .retain_used_jwks(&mut self.work)
     }
 
     /// Applies the CA bundle of a ConfigMap, or its error. `None` means that the ConfigMap does not exist.
@@ -332,274 +215,172 @@ impl Index {
         name: &NamespacedName,
         bundle: Option<Result<String, String>>,
     ) -> Changes {
-        self.apply_bundle(name, bundle);
-        self.derive_all(Changes::default())
+        self.state.routes.bundles.set(name, bundle, &mut self.work);
+        self.derive()
+    }
+
+    /// Replaces what the proxies of all replicas report about their plugins.
+    pub fn set_load_reports(&mut self, reports: LoadReports) -> Changes {
+        self.state.plugins.reports.set(reports, &mut self.work);
+        self.derive()
+    }
+
+    /// Replaces the set of caller-dependent policies, which get a status condition.
+    pub fn set_caller_dependent(&mut self, policies: BTreeMap<NamespacedName, String>) -> Changes {
+        self.state
+            .policy
+            .authorizations
+            .set_caller_dependent(policies, &mut self.work);
+        self.derive()
+    }
+
+    /// Replaces the resources that connected proxies reject (NACK). They are reported on their source objects.
+    pub fn set_rejections(&mut self, rejections: &Rejections) -> Changes {
+        let mut statuses = BTreeMap::new();
+        for ((kind, name), reason) in rejections {
+            let Some(object) = source_of(&self.state, *kind, name) else {
+                continue;
+            };
+            let effect = match kind {
+                ResourceType::WaypointService => "the waypoint rejects this service's traffic",
+                ResourceType::Waypoint => "the waypoint rejects all traffic",
+                _ => "the proxy keeps the version that it last accepted",
+            };
+            let message = format!("a proxy rejected {name}: {reason}; {effect}");
+
+            let mut status = Status::from(vec![Problem::new("spec", &message)]);
+            // The Gateway controller writes the conditions of a Gateway.
+            if object.kind != Kind::Gateway {
+                status.conditions.push(proxy_rejected(message));
+            }
+            statuses.insert(object, status);
+        }
+
+        self.statuses.set_all(Origin::Rejection, statuses);
+        self.derive()
     }
 
     /// Replaces the Gateways that are listed among the problems because they are not managed here. Status entries for
     /// them are left alone, so all objects that have such entries are returned as changed.
     pub fn set_unmanaged(&mut self, gateways: Vec<(ObjectKey, Problem)>) -> Changes {
-        self.unmanaged = gateways;
+        let mut statuses = BTreeMap::<ObjectKey, Status>::new();
+        for (gateway, problem) in gateways {
+            statuses.entry(gateway).or_default().problems.push(problem);
+        }
+        self.statuses.set_all(Origin::Unmanaged, statuses);
+
         Changes {
-            conditions: self.parents.keys().cloned().collect(),
+            conditions: self.statuses.with_parents().cloned().collect(),
             ..Changes::default()
         }
     }
 
-    fn derive_all(&mut self, mut changes: Changes) -> Changes {
-        changes.conditions.extend(self.allocate());
-        self.merge_services();
-        self.dirty.extend(self.store.addresses.take_affected());
-        self.mark_published();
-        self.resolve_dirty_gateways();
-        self.mark_host_conditions();
-        self.expand_dirty_hosts();
-        self.expand_dirty_parents();
-        self.mark_cross_namespace_parents();
-        self.mark_published();
-        let mut collector = ChangeCollector::default();
-        let mut siblings = SiblingCache::default();
-        while let Some(key) = self.dirty.pop_first() {
-            let mut derived = self.derive(&key, &mut siblings);
-            self.report_rejection(&key, &mut derived);
-            self.track_gateways(&key, derived.gateways);
-            self.track_required_waypoints(&key, derived.required_waypoints);
-            if let DirtyKey::Pod(name) = &key {
-                self.track_port_policies(name, derived.port_policies);
-            }
-            if let DirtyKey::Route(id) = &key {
-                self.track_uses(id, derived.uses);
-            }
-            if let Some(object) = key.object() {
-                replace_values(&mut self.conflicts, &object, derived.problems);
-                if replace_values(&mut self.conditions, &object, derived.conditions)
-                    | replace_values(&mut self.parents, &object, derived.parents)
-                {
-                    changes.conditions.insert(object);
-                }
-            }
-            let shared = derived.resources.into_iter();
-            let shared =
-                shared.map(|(kind, name, body)| (ResourceKey::new(kind, None, name), body));
-            let per_waypoint = derived.waypoint_resources.into_iter();
-            let per_waypoint = per_waypoint.map(|(kind, waypoint, name, body)| {
-                (ResourceKey::new(kind, Some(waypoint), name), body)
-            });
-            self.diff(key, shared.chain(per_waypoint), &mut collector);
+    fn derive(&mut self) -> Changes {
+        let resources = self
+            .engine
+            .run(&mut self.state, &mut self.work, &mut self.statuses);
+        Changes {
+            resources,
+            conditions: self.statuses.take_changed(),
+            gateways: self.state.ingress.reports.take_changed(),
         }
-        changes.resources = collector.finish();
-        changes.gateways = self.update_reports();
-        changes
     }
 
-    /// Allocates VIPs to changed ServiceEntries. Returns the entries whose status must be updated.
-    fn allocate(&mut self) -> Vec<ObjectKey> {
-        let mut changed = Vec::new();
-        let Some(allocator) = &mut self.allocator else {
-            return changed;
+    fn apply_event(&mut self, event: Event) {
+        let object = match event {
+            Event::Applied(object) => object,
+            Event::Deleted(key) => {
+                self.store(&key, None);
+                return self.statuses.set_target(&key, None);
+            }
         };
-        for name in mem::take(&mut self.unallocated) {
-            let ns = self.store.namespaces.get(&name.namespace);
-            let entry = ns.and_then(|ns| ns.entries.get(&name.name));
-            let object = name.key(Kind::ServiceEntry);
-            let Some(entry) = entry else {
-                allocator.remove_pending(&name);
-                self.allocations.remove(&object);
-                self.allocation_failures.remove(&object);
-                continue;
-            };
-            let allocated = allocator.allocate(&name, entry);
-            let exhausted = allocated.exhausted.iter().map(|(host, range)| {
-                Problem::new(
-                    "status.addresses",
-                    format!("{range} has no address left for {host}"),
-                )
-            });
-            replace_values(&mut self.allocation_failures, &object, exhausted.collect());
-            let addresses = allocated
-                .addresses
-                .iter()
-                .map(|(host, ip)| ServiceEntryAddress {
-                    value: ip.to_string(),
-                    host: host.to_string(),
-                });
-            let addresses: Vec<_> = addresses.collect();
-            if self.allocations.get(&object) != Some(&addresses) {
-                self.allocations.insert(object.clone(), addresses);
-                changed.push(object);
+        let key = object.key();
+
+        if let Some(revision) = self.other_revision(&object) {
+            // It counts as deleted, but its status is tracked so that our old conditions can be removed.
+            self.store(&key, None);
+            if !key.kind.is_advisory() {
+                let field = format!("metadata.labels[{}]", wellknown::REVISION);
+                let reason = format!(
+                    "{revision:?} is the revision of another control plane: this one ignores the object"
+                );
+                self.statuses.set(
+                    &key,
+                    Origin::Fields,
+                    vec![Problem::new(field, reason)].into(),
+                );
+                self.statuses
+                    .set_target(&key, StatusTarget::for_other_revision(&object));
             }
-        }
-        changed
-    }
-
-    /// Records how a key's resources differ from its previous derivation.
-    fn diff(
-        &mut self,
-        key: DirtyKey,
-        derived: impl Iterator<Item = (ResourceKey, Bytes)>,
-        collector: &mut ChangeCollector,
-    ) {
-        let before = self.resources.remove(&key).unwrap_or_default();
-        let mut before: BTreeMap<ResourceKey, ResourceVersion> = before.into_iter().collect();
-        let mut after = Vec::with_capacity(derived.size_hint().0);
-        for (resource_key, body) in derived {
-            let version = ResourceVersion::from_body(&body);
-            let existing = before.remove_entry(&resource_key);
-            // Reuse the existing key, whose name is shared with the xDS cache.
-            let (resource_key, before) = match existing {
-                Some((existing, version)) => (existing, Some(version)),
-                None => (resource_key, None),
-            };
-            if before != Some(version) {
-                collector.update(resource_key.clone(), body);
-            }
-            after.push((resource_key, version));
-        }
-        for (resource_key, version) in before {
-            collector.remove(resource_key, version);
-        }
-        if !after.is_empty() {
-            self.resources.insert(key, after);
+        } else if key.kind.is_linkerd() && self.state.linkerd().is_none() {
+            let problem = Problem::new("apiVersion", linkerd::DISABLED);
+            self.statuses
+                .set(&key, Origin::Fields, vec![problem].into());
+        } else {
+            self.store(&key, Some(&object));
+            self.statuses.set_target(&key, StatusTarget::new(&object));
         }
     }
 
-    fn track_gateways(&mut self, key: &DirtyKey, after: Vec<NamespacedName>) {
-        let before = self.gateway_dependencies.remove(key).unwrap_or_default();
-        for gateway in before.iter().filter(|gateway| !after.contains(gateway)) {
-            unlink(&mut self.gateway_dependents, gateway, key);
+    /// Stores or removes an object, and records the problems of its own fields.
+    fn store(&mut self, key: &ObjectKey, object: Option<&Object>) {
+        let namespace = self
+            .namespace_names
+            .intern_str(key.namespace.as_deref().unwrap_or_default());
+        let name = NamespacedName::new(namespace, key.name.as_str());
+        let mut problems = self.state.apply(key.kind, &name, object, &mut self.work);
+
+        let mut lints = Vec::new();
+        if let Some(object) = object {
+            lints = lints::check(object, self.state.linkerd());
+            add_defects(object, &mut problems);
         }
-        for gateway in after.iter().filter(|gateway| !before.contains(gateway)) {
-            link(&mut self.gateway_dependents, gateway, key);
-        }
-        if !after.is_empty() {
-            self.gateway_dependencies.insert(key.clone(), after);
-        }
+        self.statuses.set(key, Origin::Lint, lints.into());
+        self.statuses.set(key, Origin::Fields, problems.into());
     }
 
-    /// Updates the waypoints that a pod requires. Marks their policy dirty when its reference count becomes 1 or 0.
-    fn track_required_waypoints(&mut self, key: &DirtyKey, after: Option<Arc<[NamespacedName]>>) {
-        if self.required_waypoints.get(key) == after.as_ref() {
-            return;
-        }
-        let before = match &after {
-            Some(waypoints) => self
-                .required_waypoints
-                .insert(key.clone(), waypoints.clone()),
-            None => self.required_waypoints.remove(key),
-        };
-        if let Some(waypoints) = after {
-            let count = self
-                .required_waypoint_refs
-                .entry(waypoints.clone())
-                .or_default();
-            *count += 1;
-            if *count == 1 {
-                self.dirty.insert(DirtyKey::RequireWaypoint(waypoints));
-            }
-        }
-        if let Some(waypoints) = before
-            && let Some(count) = self.required_waypoint_refs.get_mut(&waypoints)
-        {
-            *count -= 1;
-            if *count == 0 {
-                self.required_waypoint_refs.remove(&waypoints);
-                self.dirty.insert(DirtyKey::RequireWaypoint(waypoints));
-            }
-        }
-    }
-
-    /// The desired status conditions of an object.
-    pub fn conditions(&self, object: &ObjectKey) -> Vec<Condition> {
-        let derived = self.conditions.get(object).into_iter().flatten();
-        let unknown = self
-            .status_target(object)
-            .and_then(|target| target.unknown_fields.as_ref());
-        derived.chain(unknown).cloned().collect()
-    }
-
-    /// The desired status of a route, for each parent.
-    pub fn parents(&self, object: &ObjectKey) -> &[ParentStatus] {
-        self.parents.get(object).map_or(&[], Vec::as_slice)
-    }
-
-    /// The auto-allocated VIPs of a ServiceEntry's hosts. `None` if this control plane does not allocate them.
-    pub fn allocation(&self, object: &ObjectKey) -> Option<&[ServiceEntryAddress]> {
-        self.allocations.get(object).map(Vec::as_slice)
-    }
-
-    /// The UID and current status of an object, if its kind gets conditions.
-    pub fn status_target(&self, object: &ObjectKey) -> Option<&StatusTarget> {
-        self.store.status_targets.get(object)
-    }
-
-    /// All invalid or unsupported fields. [`Self::findings`] returns a superset.
-    pub fn problems(&self) -> impl Iterator<Item = (&ObjectKey, &Problem)> {
-        [&self.problems, &self.conflicts, &self.allocation_failures]
-            .into_iter()
-            .flatten()
-            .flat_map(|(object, problems)| problems.iter().map(move |problem| (object, problem)))
-            .chain(
-                self.unmanaged
-                    .iter()
-                    .map(|(object, problem)| (object, problem)),
-            )
+    /// The object's revision, if it belongs to another control plane.
+    fn other_revision<'a>(&self, object: &'a Object) -> Option<&'a str> {
+        let revision = object.labels().get(wellknown::REVISION)?.as_str();
+        let is_revisioned = !self.revisions.is_empty() && object.kind().is_istio();
+        let is_ours =
+            revision.is_empty() || self.revisions.iter().any(|handled| handled == revision);
+        (is_revisioned && !is_ours).then_some(revision)
     }
 }
 
-impl DirtyKey {
-    /// The object that this key's conditions are written to.
-    fn object(&self) -> Option<ObjectKey> {
-        let (kind, name) = match self {
-            Self::Service(name) => (Kind::Service, name),
-            Self::Entry(name) => (Kind::ServiceEntry, name),
-            Self::WorkloadEntry(name) => {
-                let (kind, own_name) = external_workload::origin(&name.name);
-                return Some(ObjectKey::namespaced(kind, &*name.namespace, own_name));
-            }
-            Self::RateLimit(name) => (Kind::HTTPLocalRateLimitPolicy, name),
-            Self::EgressNetwork(name) => (Kind::EgressNetwork, name),
-            Self::Policy(name) => (Kind::AuthorizationPolicy, name),
-            Self::PeerAuthentication(name) => (Kind::PeerAuthentication, name),
-            Self::Route(id) => (id.kind, &id.name),
-            Self::DestinationRule(name) => (Kind::DestinationRule, name),
-            Self::IstioGateway(name) => (Kind::IstioGateway, name),
-            Self::Plugin(id) => (id.kind, &id.name),
-            Self::Telemetry(name) => (Kind::Telemetry, name),
-            Self::TlsPolicy(name) => (Kind::BackendTLSPolicy, name),
-            Self::Authentication(name) => (Kind::RequestAuthentication, name),
-            Self::Pod(_)
-            | Self::Slice(_)
-            | Self::Remote(_)
-            | Self::Network(_)
-            | Self::Waypoint(_)
-            | Self::Ingress(_)
-            | Self::ConnectionLogs(_)
-            | Self::StaticStrict
-            | Self::LinkerdPolicy(_)
-            | Self::RequireWaypoint(_) => return None,
-        };
-        Some(name.key(kind))
+/// Adds the fields that could not be decoded.
+fn add_defects(object: &Object, problems: &mut Vec<Problem>) {
+    // Security kinds report their defects themselves, together with the effect. Linkerd's do so for some.
+    if object.kind().is_security() {
+        return;
     }
+    let mut defects: Vec<_> = object.defects().iter().map(Problem::from).collect();
+    if object.kind().is_linkerd() {
+        defects.retain(|defect| problems.iter().all(|known| known.field != defect.field));
+    }
+    problems.append(&mut defects);
 }
 
-/// Replaces an object's values in `map`, removing the entry if there are none. Returns whether they changed.
-fn replace_values<T: PartialEq>(
-    map: &mut BTreeMap<ObjectKey, Vec<T>>,
-    object: &ObjectKey,
-    after: Vec<T>,
-) -> bool {
-    if after.is_empty() {
-        return map.remove(object).is_some();
-    }
-    match map.get_mut(object) {
-        Some(before) if *before == after => false,
-        Some(before) => {
-            *before = after;
-            true
-        }
-        None => {
-            map.insert(object.clone(), after);
-            true
-        }
+/// The object that an xDS resource is derived from.
+fn source_of(state: &State, kind: ResourceType, resource: &str) -> Option<ObjectKey> {
+    let (namespace, name) = resource.split_once('/')?;
+    match kind {
+        ResourceType::Authorization => Some(ObjectKey::namespaced(
+            Kind::AuthorizationPolicy,
+            namespace,
+            name,
+        )),
+        ResourceType::Waypoint => Some(ObjectKey::namespaced(Kind::Gateway, namespace, name)),
+        _ => match service_of_host(state, name) {
+            Some(service) if *service.namespace == *namespace => Some(service.key(Kind::Service)),
+            _ => Some(
+                state
+                    .workloads
+                    .entries
+                    .oldest_claimant(name, namespace)?
+                    .key(Kind::ServiceEntry),
+            ),
+        },
     }
 }

@@ -9,7 +9,7 @@
 //! | module | content |
 //! |---|---|
 //! | [`input`] | One module per resource kind, under its API: parsing, translation and conditions. No lookups. |
-//! | [`index`] | The store of parsed objects. One module per kind, under its API: what a change marks dirty, and what is derived. [`index::remote`] merges other clusters. |
+//! | [`index`] | The parsed objects, by area, and what is derived from them. An engine tracks the dependencies. [`index::remote`] merges other clusters. |
 //! | [`output`] | The xDS resources that combine several kinds. |
 //! | [`deployment`] | The Kubernetes objects and the status of each waypoint and ingress Gateway. |
 //! | [`analysis`] | Runs the index offline, over manifests. |
@@ -17,15 +17,7 @@
 //!
 //! `deployment` reads `index`, which calls `output`, and all call `input`; never the reverse.
 //!
-//! To add an input kind:
-//! 1. Define its API type in the crate `kinds`.
-//! 2. Parse it in `input/<api>/<kind>.rs`, into a value and a [`Problem`] for each invalid field.
-//! 3. Store it in `index/store.rs`. In `index/<api>/<kind>.rs`, mark the keys that a change affects and derive its resources
-//!    and conditions. Call these from `index/apply.rs` and, with a new `DirtyKey`, from `index/derive.rs`.
-//! 4. Add it to the generator in `tests/incremental.rs`, which checks that updates equal a full rebuild.
-//!
-//! To add an output, build its messages from the parsed inputs in `output/<name>.rs`, call that where the index derives the
-//! keys that they depend on, and return the results in [`index::Changes`].
+//! `ARCHITECTURE.md` shows how to add a kind.
 
 pub mod analysis;
 pub mod deployment;

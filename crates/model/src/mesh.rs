@@ -8,6 +8,8 @@ use ipnet::{Ipv4Net, Ipv6Net};
 use proto::workload::NetworkAddress;
 use spiffe::TrustDomain;
 
+use crate::object::NamespacedName;
+
 /// Mesh-wide settings.
 #[derive(Debug, Clone)]
 pub struct Mesh {
@@ -48,6 +50,13 @@ impl Mesh {
     /// The host name of a service.
     pub fn hostname(&self, namespace: &str, name: &str) -> String {
         format!("{name}.{namespace}.svc.{}", self.cluster_domain)
+    }
+
+    /// Parses `<name>.<namespace>.svc.<cluster domain>` into the name of a Service, which need not exist.
+    pub(crate) fn parse_hostname(&self, host: &str) -> Option<NamespacedName> {
+        let rest = host.strip_suffix(self.cluster_domain.as_str())?;
+        let (name, namespace) = rest.strip_suffix(".svc.")?.split_once('.')?;
+        Some(NamespacedName::new(namespace, name))
     }
 
     /// The trust domain for Workload messages, where an empty string means the default.

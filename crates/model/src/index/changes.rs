@@ -1,32 +1,50 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Collects the resource updates and removals of one batch of events.
 //!
-//! A resource name may move between keys, as a host does between two ServiceEntries: the old owner removes it and the
+//! A resource may move between derivations, as a host does between two ServiceEntries: the old owner removes it and the
 //! new owner adds it. The two merge into one update, or into none if the content is the same.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
+use std::mem;
 
 use bytes::Bytes;
 
+use super::derived::Resource;
 use crate::output::xds::{ResourceChange, ResourceKey, ResourceVersion};
 
 #[derive(Debug, Default)]
-pub(super) struct ChangeCollector {
+pub(crate) struct ChangeCollector {
     updates: Vec<(ResourceKey, Bytes)>,
     removals: HashMap<ResourceKey, ResourceVersion>,
 }
 
 impl ChangeCollector {
-    pub(super) fn update(&mut self, key: ResourceKey, body: Bytes) {
-        self.updates.push((key, body));
-    }
+    /// Records how a derivation's resources differ from those that it has published, and replaces those.
+    pub(crate) fn replace(
+        &mut self,
+        published: &mut Vec<(ResourceKey, ResourceVersion)>,
+        resources: Vec<Resource>,
+    ) {
+        let previous = mem::replace(published, Vec::with_capacity(resources.len()));
+        let mut previous = BTreeMap::from_iter(previous);
 
-    pub(super) fn remove(&mut self, key: ResourceKey, before: ResourceVersion) {
-        self.removals.insert(key, before);
+        for Resource { key, body } in resources {
+            // The previous key shares its name with the xDS cache.
+            let (key, previous_version) = match previous.remove_entry(&key) {
+                Some((key, version)) => (key, Some(version)),
+                None => (key, None),
+            };
+            let version = ResourceVersion::from_body(&body);
+            if previous_version != Some(version) {
+                self.updates.push((key.clone(), body));
+            }
+            published.push((key, version));
+        }
+        self.removals.extend(previous);
     }
 
     /// Returns the net changes, at most one per resource.
-    pub(super) fn finish(mut self) -> Vec<ResourceChange> {
+    pub(crate) fn finish(mut self) -> Vec<ResourceChange> {
         let mut changes = Vec::with_capacity(self.updates.len() + self.removals.len());
         for (key, body) in self.updates {
             let removed_version = self.removals.remove(&key);
@@ -37,6 +55,7 @@ impl ChangeCollector {
                 });
             }
         }
+
         let mut removed: Vec<_> = self.removals.into_keys().collect();
         removed.sort_unstable();
         changes.extend(

@@ -33,15 +33,9 @@ impl DiscoveryFilter {
         }
     }
 
-    pub(super) fn selects(&self, namespace: &str) -> bool {
-        let matches = |labels| {
-            self.selectors
-                .iter()
-                .any(|selector| selector_matches(selector, labels))
-        };
-        self.selectors.is_empty()
-            || self.always.iter().any(|name| name == namespace)
-            || self.labels.get(namespace).is_some_and(matches)
+    fn selects(&self, namespace: &str) -> bool {
+        self.always.iter().any(|name| name == namespace)
+            || matches(&self.selectors, self.labels.get(namespace))
     }
 
     /// Maps an event to the events that the index should see.
@@ -107,4 +101,14 @@ impl DiscoveryFilter {
             _ => Vec::new(),
         }
     }
+}
+
+/// Whether the selectors include a namespace with these labels. `None` stands for one without a Namespace object.
+pub(super) fn matches(selectors: &[LabelSelector], labels: Option<&Labels>) -> bool {
+    let has_match = |labels| {
+        selectors
+            .iter()
+            .any(|selector| selector_matches(selector, labels))
+    };
+    selectors.is_empty() || labels.is_some_and(has_match)
 }

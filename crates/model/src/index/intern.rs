@@ -14,7 +14,7 @@ const MIN_SWEEP_SIZE: usize = 1024;
 
 /// The intern pools for pod fields.
 #[derive(Debug, Default)]
-pub(super) struct Interner {
+pub(crate) struct Interner {
     strings: Pool<str>,
     labels: Pool<Labels>,
     ports: Pool<[(String, u16)]>,
@@ -22,16 +22,8 @@ pub(super) struct Interner {
 }
 
 impl Interner {
-    /// Interns a string.
-    pub(super) fn intern_str(&mut self, text: &str) -> Arc<str> {
-        match self.strings.values.get(text) {
-            Some(shared) => Arc::clone(shared),
-            None => self.strings.intern(text.into()),
-        }
-    }
-
     /// Replaces a pod's commonly repeated fields with interned copies.
-    pub(super) fn intern_pod(&mut self, pod: Pod) -> Pod {
+    pub(crate) fn intern_pod(&mut self, pod: Pod) -> Pod {
         Pod {
             labels: self.labels.intern(pod.labels),
             node: self.strings.intern(pod.node),
@@ -47,7 +39,7 @@ impl Interner {
 /// A set of interned values. Unreferenced values are dropped each time the pool doubles, so its size stays proportional
 /// to the live values.
 #[derive(Debug)]
-struct Pool<T: ?Sized> {
+pub(crate) struct Pool<T: ?Sized> {
     values: HashSet<Arc<T>>,
     sweep_at: usize,
 }
@@ -61,8 +53,18 @@ impl<T: ?Sized> Default for Pool<T> {
     }
 }
 
+impl Pool<str> {
+    /// Allocates only for a new string.
+    pub(crate) fn intern_str(&mut self, text: &str) -> Arc<str> {
+        match self.values.get(text) {
+            Some(shared) => Arc::clone(shared),
+            None => self.intern(text.into()),
+        }
+    }
+}
+
 impl<T: Eq + Hash + ?Sized> Pool<T> {
-    fn intern(&mut self, value: Arc<T>) -> Arc<T> {
+    pub(crate) fn intern(&mut self, value: Arc<T>) -> Arc<T> {
         if let Some(shared) = self.values.get(&*value) {
             return Arc::clone(shared);
         }
@@ -81,7 +83,7 @@ mod tests {
 
     #[test]
     fn equal_values_share_one_allocation() {
-        let mut interner = Interner::default();
+        let mut interner = Pool::default();
         let (first, second) = (interner.intern_str("shop"), interner.intern_str("shop"));
         assert!(Arc::ptr_eq(&first, &second));
         assert!(!Arc::ptr_eq(&first, &interner.intern_str("other")));
@@ -89,12 +91,12 @@ mod tests {
 
     #[test]
     fn unreferenced_values_are_swept() {
-        let mut interner = Interner::default();
+        let mut interner = Pool::default();
         let kept = interner.intern_str("kept");
         for number in 0..100_000 {
             interner.intern_str(&number.to_string());
         }
-        assert!(interner.strings.values.len() <= MIN_SWEEP_SIZE);
+        assert!(interner.values.len() <= MIN_SWEEP_SIZE);
         assert!(Arc::ptr_eq(&kept, &interner.intern_str("kept")));
     }
 }

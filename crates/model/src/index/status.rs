@@ -9,8 +9,7 @@ use k8s_openapi::jiff::Timestamp;
 use kinds::{Kind, ObjectKey};
 
 use super::{Index, StatusTarget};
-use crate::input::route::status;
-use crate::input::route::status::StatusEntries;
+use crate::input::route::status::{self, StatusEntries};
 use crate::status::{Condition, OWNED_TYPES, is_owned};
 
 /// A status update for one object.

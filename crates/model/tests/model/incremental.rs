@@ -3,6 +3,7 @@
 //! redundant change.
 
 mod cidr_groups;
+mod every_kind;
 mod ingress;
 mod istio_gateway;
 mod linkerd_inbound;
@@ -650,7 +651,7 @@ fn check_against_rebuild(batches: Vec<Vec<Event>>) -> Result<(), TestCaseError> 
 }
 
 fn check_index_against_rebuild(
-    empty: fn() -> Index,
+    empty: impl Fn() -> Index,
     batches: Vec<Vec<Event>>,
 ) -> Result<(), TestCaseError> {
     let mut index = empty();
@@ -688,6 +689,7 @@ fn check_index_against_rebuild(
             prop_assert_eq!(index.parents(key), scratch.parents(key));
         }
         prop_assert!(index.problems().eq(scratch.problems()));
+        prop_assert_eq!(index.findings(), scratch.findings());
     }
     // Deleting every object removes every resource.
     client.apply(index.apply(objects.into_keys().map(Event::Deleted)));

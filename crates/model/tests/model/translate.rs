@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use cluster::Directory;
 use model::index::remote::Reducer;
@@ -31,8 +31,43 @@ fn mesh() -> Mesh {
     }
 }
 
+/// The manifests of all examples, sorted.
+pub(crate) fn example_paths() -> Vec<PathBuf> {
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/translate");
+    let entries = fs::read_dir(directory).expect("the directory");
+    let mut paths: Vec<_> = entries
+        .map(|entry| entry.expect("an entry").path())
+        .collect();
+    paths.retain(|path| {
+        path.extension()
+            .is_some_and(|extension| extension == "yaml")
+    });
+    paths.sort();
+    assert!(!paths.is_empty(), "no manifests found");
+    paths
+}
+
+/// An empty index with the settings that the comments of an example ask for.
+pub(crate) fn example_index(text: &str, auto_allocate: Option<VipRanges>) -> Index {
+    let startup = Startup {
+        installation: Installation {
+            linkerd: text.starts_with("# linkerd: on").then(Default::default),
+            cidr_groups: text.starts_with("# cidr groups: on"),
+            ..Installation::new("istio-system".into(), &[])
+        },
+        config: Default::default(),
+        multi_root: false,
+    };
+    Index::new(Mesh {
+        auto_allocate,
+        ..mesh()
+    })
+    .with_multi_cluster(text.contains("\n# cluster: "))
+    .with_startup(startup)
+}
+
 /// Fills in a new certificate, its key, and a key that does not belong to it.
-fn with_key_pair(manifest: &str) -> String {
+pub(crate) fn with_key_pair(manifest: &str) -> String {
     let pair = || rcgen::generate_simple_self_signed(["shop.com".to_owned()]).expect("a key");
     let (own, other) = (pair(), pair());
     [
@@ -92,22 +127,7 @@ async fn translated(manifest: &Path) -> String {
     let mut clusters = text.split("\n# cluster: ");
     let batch = read(clusters.next().unwrap_or_default()).await;
     let remotes: Vec<_> = clusters.filter_map(|text| text.split_once('\n')).collect();
-    let mut index = Index::new(mesh()).with_multi_cluster(!remotes.is_empty());
-    let (linkerd, cidr_groups) = (
-        text.starts_with("# linkerd: on"),
-        text.starts_with("# cidr groups: on"),
-    );
-    if linkerd || cidr_groups {
-        index = index.with_startup(Startup {
-            installation: Installation {
-                linkerd: linkerd.then(Default::default),
-                cidr_groups,
-                ..Installation::new("istio-system".into(), &[])
-            },
-            config: Default::default(),
-            multi_root: false,
-        });
-    }
+    let mut index = example_index(&text, mesh().auto_allocate);
     let mut changes = index.apply(batch.events);
     for (cluster, objects) in &remotes {
         let remote = read(objects).await;
@@ -263,18 +283,8 @@ fn short(value: &Value) -> String {
 #[tokio::test]
 async fn each_cluster_matches_its_golden_file() {
     let bless = std::env::vars().any(|(name, _)| name == "BLESS");
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/translate");
     let mut mismatches = Vec::new();
-    let mut seen = 0;
-    for entry in fs::read_dir(directory).expect("the directory") {
-        let manifest = entry.expect("an entry").path();
-        if manifest
-            .extension()
-            .is_none_or(|extension| extension != "yaml")
-        {
-            continue;
-        }
-        seen += 1;
+    for manifest in example_paths() {
         let golden = manifest.with_extension("golden");
         let actual = translated(&manifest).await;
         if bless {
@@ -289,7 +299,6 @@ async fn each_cluster_matches_its_golden_file() {
             ));
         }
     }
-    assert!(seen > 0, "no manifests found");
     assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 

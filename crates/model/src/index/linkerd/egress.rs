@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! EgressNetworks in the index. Each becomes a service with address ranges, like a ServiceEntry with `resolution: NONE`.
+//! EgressNetworks. Each becomes a service with address ranges, like a ServiceEntry with `resolution: NONE`.
 //!
 //! | policy | with a waypoint | without |
 //! |---|---|---|
@@ -18,13 +18,17 @@ use proto::workload::AppProtocol;
 
 use super::route_tables::ParentPort;
 use super::routes::NEEDS_WAYPOINT;
-use crate::index::derive::service_resource;
-use crate::index::{Derived, Index};
+use crate::index::derived::{Derived, Resource};
+use crate::index::engine::{Derivation, Table};
+use crate::index::routes::siblings::routes_for;
+use crate::index::routes::waypoint::waypoint_resources;
+use crate::index::state::{Change, Component, State};
+use crate::index::workloads::binding::bind_service;
 use crate::input::istio::mesh_config::Visibility;
 use crate::input::kubernetes::namespace::Namespace;
 use crate::input::kubernetes::service::{ServicePort, TargetPort, port_number};
 use crate::input::linkerd::egress::{
-    Block, EgressNetwork, GLOBAL_NAMESPACE, Refusal, TrafficPolicy, hostname, subtract,
+    Block, EgressNetwork, GLOBAL_NAMESPACE, Refusal, TrafficPolicy, hostname, parse, subtract,
 };
 use crate::input::route::{ParentKey, status};
 use crate::input::waypoint::binding::{Binding, DestinationKind};
@@ -34,217 +38,269 @@ use crate::output::xds::service::{self, ServiceInput, Unrouted};
 use crate::output::xds::workload::host_key;
 use crate::status::{Condition, Verdict, WAYPOINT_MISSING, condition};
 
-impl Index {
-    fn egress_network(&self, name: &NamespacedName) -> Option<&EgressNetwork> {
-        self.store.linkerd_outbound.egress_networks.get(name)
-    }
+/// The EgressNetworks.
+#[derive(Debug, Default)]
+pub(crate) struct EgressNetworks {
+    objects: Table<NamespacedName, EgressNetwork>,
+}
 
-    fn egress_denies(&self, name: &NamespacedName) -> bool {
-        (self.egress_network(name)).is_some_and(|network| network.policy == TrafficPolicy::Deny)
+impl EgressNetworks {
+    fn get(&self, name: &NamespacedName) -> Option<&EgressNetwork> {
+        self.objects.get(name)
     }
+}
 
-    /// The blocks of a namespace's EgressNetworks by precedence: the smallest, then the oldest, then by name.
-    fn egress_blocks(&self, namespace: &str) -> Vec<(&NamespacedName, &Block)> {
-        let networks = self.store.linkerd_outbound.egress_networks.iter();
-        let networks = networks.filter(|(name, _)| *name.namespace == *namespace);
-        let blocks = networks.flat_map(|(name, network)| {
-            network
-                .blocks
-                .iter()
-                .map(move |block| (network.created, name, block))
+impl Component for EgressNetworks {
+    const KINDS: &[Kind] = &[Kind::EgressNetwork];
+
+    fn apply(&mut self, change: &mut Change<'_>) {
+        let object = change
+            .object::<kinds::linkerd::EgressNetwork>()
+            .zip(change.settings.linkerd());
+        let after = object.map(|(object, settings)| {
+            parse(object, &settings.cluster_networks, &mut change.problems)
         });
-        let mut blocks: Vec<_> = blocks.collect();
-        blocks.sort_by_key(|(created, name, block)| (block.size, *created, *name));
-        blocks
-            .into_iter()
-            .map(|(_, name, block)| (name, block))
-            .collect()
+
+        self.objects.set(change.name, after, change.work);
+        change.work.ensure(EgressResources(change.name.clone()));
+    }
+}
+
+/// The address ranges, routes and conditions of an EgressNetwork.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct EgressResources(NamespacedName);
+
+impl Derivation for EgressResources {
+    type Stored = ();
+
+    fn object(&self) -> Option<ObjectKey> {
+        Some(self.0.key(Kind::EgressNetwork))
     }
 
-    /// The EgressNetwork that applies to a client's connections to an address, and whether its policy is `Deny`.
-    pub fn linkerd_egress(&self, ip: IpAddr, client_ns: &str) -> Option<(ObjectKey, bool)> {
-        let mut blocks = self.egress_blocks(client_ns);
-        if blocks.is_empty() {
-            blocks = self.egress_blocks(GLOBAL_NAMESPACE);
-        }
-        let contains = |block: &Block| block.ranges.iter().any(|range| range.contains(&ip));
-        let (name, _) = blocks.into_iter().find(|(_, block)| contains(block))?;
-        Some((name.key(Kind::EgressNetwork), self.egress_denies(name)))
+    fn derive(&self, state: &State) -> Option<Derived> {
+        derive_egress_network(state, &self.0)
     }
+}
 
-    /// The ports that its routes name.
-    pub(in crate::index) fn egress_ports(&self, name: &NamespacedName) -> Vec<ServicePort> {
-        let routes = self.routes_for(&ParentKey::EgressNetwork(name.clone()));
-        let parents = routes.iter().flat_map(|route| &route.parents);
-        let numbers: BTreeSet<u16> = parents
-            .filter_map(|parent| port_number(parent.reference.port?))
-            .collect();
-        let port = |port| ServicePort {
-            name: String::new(),
-            port,
-            target: TargetPort::Number(port),
-            protocol: AppProtocol::Unknown,
-            waypoint_protocol: Some(wire::Protocol::Detect),
-        };
-        numbers.into_iter().map(port).collect()
-    }
+fn egress_denies(state: &State, name: &NamespacedName) -> bool {
+    (state.linkerd.egress.get(name)).is_some_and(|network| network.policy == TrafficPolicy::Deny)
+}
 
-    pub(in crate::index) fn egress_binding(
-        &self,
-        name: &NamespacedName,
-        gateways: &mut Vec<NamespacedName>,
-    ) -> Option<Binding> {
-        let waypoint = &self.egress_network(name)?.waypoint;
-        Some(self.bind_service(waypoint, name, Visibility::Public, gateways))
-    }
-
-    pub(in crate::index) fn derive_egress_network(&self, name: &NamespacedName) -> Option<Derived> {
-        let network = self.egress_network(name)?;
-        let mut derived = Derived::default();
-        let binding = self.egress_binding(name, &mut derived.gateways)?;
-        let is_bound = matches!(binding, Binding::Bound { .. });
-        let blocks = self.egress_blocks(&name.namespace);
-        let (mut ranges, mut taken) = (Vec::new(), Vec::new());
-        for (owner, block) in &blocks {
-            if *owner == name {
-                ranges.extend(subtract(&block.ranges, &taken));
-            }
-            taken.extend(&block.ranges);
-        }
-        let is_global = *name.namespace == *GLOBAL_NAMESPACE;
-        let global = (!is_global).then(|| self.egress_blocks(GLOBAL_NAMESPACE));
-        let global: Vec<IpNet> = global
+/// The blocks of a namespace's EgressNetworks by precedence: the smallest, then the oldest, then by name.
+fn egress_blocks<'s>(state: &'s State, namespace: &str) -> Vec<(&'s NamespacedName, &'s Block)> {
+    let networks = state.linkerd.egress.objects.in_namespace(namespace);
+    let blocks = networks.flat_map(|(name, network)| {
+        network
+            .blocks
             .iter()
-            .flatten()
-            .flat_map(|(_, block)| block.ranges.clone())
+            .map(move |block| (network.created, name, block))
+    });
+    let mut blocks: Vec<_> = blocks.collect();
+    blocks.sort_by_key(|(created, name, block)| (block.size, *created, *name));
+    blocks
+        .into_iter()
+        .map(|(_, name, block)| (name, block))
+        .collect()
+}
+
+/// The EgressNetwork that applies to a client's connections to an address, and whether its policy is `Deny`.
+pub(crate) fn linkerd_egress(
+    state: &State,
+    ip: IpAddr,
+    client_ns: &str,
+) -> Option<(ObjectKey, bool)> {
+    let mut blocks = egress_blocks(state, client_ns);
+    if blocks.is_empty() {
+        blocks = egress_blocks(state, GLOBAL_NAMESPACE);
+    }
+    let contains = |block: &Block| block.ranges.iter().any(|range| range.contains(&ip));
+    let (name, _) = blocks.into_iter().find(|(_, block)| contains(block))?;
+    Some((name.key(Kind::EgressNetwork), egress_denies(state, name)))
+}
+
+/// The ports that its routes name.
+pub(crate) fn egress_ports(state: &State, name: &NamespacedName) -> Vec<ServicePort> {
+    let routes = routes_for(state, &ParentKey::EgressNetwork(name.clone()));
+    let parents = routes.iter().flat_map(|route| &route.parents);
+    let numbers: BTreeSet<u16> = parents
+        .filter_map(|parent| port_number(parent.reference.port?))
+        .collect();
+    let port = |port| ServicePort {
+        name: String::new(),
+        port,
+        target: TargetPort::Number(port),
+        protocol: AppProtocol::Unknown,
+        waypoint_protocol: Some(wire::Protocol::Detect),
+    };
+    numbers.into_iter().map(port).collect()
+}
+
+pub(crate) fn egress_binding(state: &State, name: &NamespacedName) -> Option<Binding> {
+    let waypoint = &state.linkerd.egress.get(name)?.waypoint;
+    Some(bind_service(state, waypoint, name, Visibility::Public))
+}
+
+fn derive_egress_network(state: &State, name: &NamespacedName) -> Option<Derived> {
+    let network = state.linkerd.egress.get(name)?;
+    let mut derived = Derived::default();
+    let binding = egress_binding(state, name)?;
+    let is_bound = matches!(binding, Binding::Bound { .. });
+    let blocks = egress_blocks(state, &name.namespace);
+    let mut ranges = Vec::new();
+    let mut taken = Vec::new();
+    for (owner, block) in &blocks {
+        if *owner == name {
+            ranges.extend(subtract(&block.ranges, &taken));
+        }
+        taken.extend(&block.ranges);
+    }
+
+    let is_global = *name.namespace == *GLOBAL_NAMESPACE;
+    let global = (!is_global).then(|| egress_blocks(state, GLOBAL_NAMESPACE));
+    let global: Vec<IpNet> = global
+        .iter()
+        .flatten()
+        .flat_map(|(_, block)| block.ranges.clone())
+        .collect();
+    let mut add = |host: &str, mut ranges: Vec<IpNet>, waypoint: &Binding, unrouted| {
+        // Proxies prefer a single address to any range, so those of the global networks are repeated.
+        let is_single = |range: &&IpNet| range.prefix_len() == range.max_prefix_len();
+        let singles = global.iter().filter(is_single);
+        let singles: Vec<_> = singles
+            .filter(|ip| ranges.iter().any(|range| range.contains(*ip)))
             .collect();
-        let mut add = |host: &str, mut ranges: Vec<IpNet>, waypoint: &Binding, unrouted| {
-            // Proxies prefer a single address to any range, so those of the global networks are repeated.
-            let is_single = |range: &&IpNet| range.prefix_len() == range.max_prefix_len();
-            let singles = global.iter().filter(is_single);
-            let singles: Vec<_> = singles
-                .filter(|ip| ranges.iter().any(|range| range.contains(*ip)))
-                .collect();
-            ranges.extend(singles);
-            let ranges = Vec::from_iter(BTreeSet::from_iter(ranges));
-            let input = ServiceInput {
-                name,
-                namespace: &Namespace::default(),
-                network: self.network(),
-                waypoint,
-            };
-            let visibility = if is_global {
-                Visibility::Public
+        ranges.extend(singles);
+        let ranges = Vec::from_iter(BTreeSet::from_iter(ranges));
+        let input = ServiceInput {
+            name,
+            namespace: &Namespace::default(),
+            network: state.network(),
+            waypoint,
+        };
+
+        let visibility = if is_global {
+            Visibility::Public
+        } else {
+            Visibility::Namespace
+        };
+        let message = service::external_ranges(
+            (host, &ranges),
+            (visibility, unrouted),
+            network.created,
+            input,
+        );
+        derived
+            .resources
+            .push(Resource::service(&host_key(&name.namespace, host), message));
+    };
+
+    let host = hostname(name);
+    let unrouted = if network.policy == TrafficPolicy::Deny && !is_bound {
+        Unrouted::Rejected
+    } else {
+        Unrouted::Passed
+    };
+    add(&host, ranges, &binding, unrouted);
+
+    // A namespace with its own networks is exempt from the global ones, also where its own do not apply.
+    let exempt = subtract(&global, &taken);
+    if !exempt.is_empty() && blocks.first().is_some_and(|(first, _)| *first == name) {
+        let host = format!("{}.{}.exempt.linkerd.invalid", name.name, name.namespace);
+        add(&host, exempt, &Binding::Unbound, Unrouted::Passed);
+    }
+    let parent = ParentKey::EgressNetwork(name.clone());
+    derived.resources.extend(waypoint_resources(
+        state,
+        &parent,
+        &host,
+        &egress_ports(state, name),
+        &binding,
+    ));
+
+    derived.conditions.push(accepted(network.refusal));
+    derived
+        .conditions
+        .extend(waypoint_bound(&binding, None, DestinationKind::Service));
+    let is_annotated = state
+        .linkerd
+        .outbound
+        .annotations(&name.key(Kind::EgressNetwork))
+        .is_some();
+    let effect = match network.policy {
+        TrafficPolicy::Deny if !routes_for(state, &parent).is_empty() => {
+            Some("ztunnel rejects all connections to its ranges, also those that its routes allow")
+        }
+        TrafficPolicy::Allow if is_annotated => Some("its annotations have no effect"),
+        TrafficPolicy::Allow | TrafficPolicy::Deny => None,
+    };
+
+    derived
+        .conditions
+        .extend(effect.filter(|_| !is_bound).map(|effect| {
+            let message = format!("{NEEDS_WAYPOINT}: {effect}");
+            condition(
+                WAYPOINT_MISSING,
+                Verdict::True,
+                "NoWaypointForEgressNetwork",
+                message,
+            )
+        }));
+    Some(derived)
+}
+
+/// Makes the traffic policy apply to the traffic on a port that none of its routes matches.
+pub(crate) fn add_traffic_policy(state: &State, own: &ParentPort<'_>, port: &mut wire::Port) {
+    let denies = egress_denies(state, own.name);
+    for table in &mut port.tables {
+        if !table.http.is_empty() {
+            table.http.push(if denies {
+                own.last_route(forbidden(own.name))
             } else {
-                Visibility::Namespace
-            };
-            let message = service::external_ranges(
-                (host, &ranges),
-                (visibility, unrouted),
-                network.created,
-                input,
-            );
-            derived
-                .resources
-                .push(service_resource(host_key(&name.namespace, host), message));
-        };
-        let host = hostname(name);
-        let unrouted = match network.policy == TrafficPolicy::Deny && !is_bound {
-            true => Unrouted::Rejected,
-            false => Unrouted::Passed,
-        };
-        add(&host, ranges, &binding, unrouted);
-        // A namespace with its own networks is exempt from the global ones, also where its own do not apply.
-        let exempt = subtract(&global, &taken);
-        if !exempt.is_empty() && blocks.first().is_some_and(|(first, _)| *first == name) {
-            let host = format!("{}.{}.exempt.linkerd.invalid", name.name, name.namespace);
-            add(&host, exempt, &Binding::Unbound, Unrouted::Passed);
-        }
-        let parent = ParentKey::EgressNetwork(name.clone());
-        derived.waypoint_resources =
-            self.waypoint_resources(&parent, &host, &self.egress_ports(name), &binding);
-        derived.conditions.push(accepted(network.refusal));
-        derived
-            .conditions
-            .extend(waypoint_bound(&binding, None, DestinationKind::Service));
-        let is_annotated = self
-            .store
-            .linkerd_outbound
-            .annotations(&name.key(Kind::EgressNetwork))
-            .is_some();
-        let effect = match network.policy {
-            TrafficPolicy::Deny if !self.routes_for(&parent).is_empty() => Some(
-                "ztunnel rejects all connections to its ranges, also those that its routes allow",
-            ),
-            TrafficPolicy::Allow if is_annotated => Some("its annotations have no effect"),
-            TrafficPolicy::Allow | TrafficPolicy::Deny => None,
-        };
-        derived
-            .conditions
-            .extend(effect.filter(|_| !is_bound).map(|effect| {
-                let message = format!("{NEEDS_WAYPOINT}: {effect}");
-                condition(
-                    WAYPOINT_MISSING,
-                    Verdict::True,
-                    "NoWaypointForEgressNetwork",
-                    message,
-                )
-            }));
-        Some(derived)
-    }
-
-    /// Makes the traffic policy apply to the traffic on a port that none of its routes matches.
-    pub(super) fn add_traffic_policy(&self, own: &ParentPort<'_>, port: &mut wire::Port) {
-        let denies = self.egress_denies(own.name);
-        for table in &mut port.tables {
-            if !table.http.is_empty() {
-                table.http.push(match denies {
-                    true => own.last_route(forbidden(own.name)),
-                    false => own.default_route(),
-                });
-            } else if !table.tls.is_empty() && !denies {
-                table.tls.push(wire::TlsRoute {
-                    namespace: own.name.namespace.to_string(),
-                    name: own.name.name.to_string(),
-                    created: i64::MAX,
-                    hostnames: vec!["*".to_owned()],
-                    backends: own.tcp_backends(),
-                });
-            }
-        }
-        let other = self.other_egress_ports(own.name);
-        if denies {
-            // With protocol detection, a connection that is not HTTP would pass the HTTP routes.
-            port.set_protocol(wire::Protocol::Tcp);
-        }
-        if port
-            .tables
-            .iter()
-            .all(|table| !table.client_namespace.is_empty())
-        {
-            port.tables.extend(other.tables);
+                own.default_route()
+            });
+        } else if !table.tls.is_empty() && !denies {
+            table.tls.push(wire::TlsRoute {
+                namespace: own.name.namespace.to_string(),
+                name: own.name.name.to_string(),
+                created: i64::MAX,
+                hostnames: vec!["*".to_owned()],
+                backends: own.tcp_backends(),
+            });
         }
     }
 
-    /// The configuration of the ports that no route names.
-    pub(super) fn other_egress_ports(&self, name: &NamespacedName) -> wire::Port {
-        let denial = wire::RouteTable {
-            tcp: vec![wire::TcpRoute {
-                namespace: name.namespace.to_string(),
-                name: name.name.to_string(),
-                created: 0,
-                backends: vec![wire::TcpBackend {
-                    weight: 1,
-                    target: Some(wire::tcp_backend::Target::Invalid(denial(name))),
-                }],
+    let other = other_egress_ports(state, own.name);
+    if denies {
+        // With protocol detection, a connection that is not HTTP would pass the HTTP routes.
+        port.set_protocol(wire::Protocol::Tcp);
+    }
+    if port
+        .tables
+        .iter()
+        .all(|table| !table.client_namespace.is_empty())
+    {
+        port.tables.extend(other.tables);
+    }
+}
+
+/// The configuration of the ports that no route names.
+pub(crate) fn other_egress_ports(state: &State, name: &NamespacedName) -> wire::Port {
+    let denial = wire::RouteTable {
+        tcp: vec![wire::TcpRoute {
+            namespace: name.namespace.to_string(),
+            name: name.name.to_string(),
+            created: 0,
+            backends: vec![wire::TcpBackend {
+                weight: 1,
+                target: Some(wire::tcp_backend::Target::Invalid(denial(name))),
             }],
-            ..wire::RouteTable::default()
-        };
-        wire::Port {
-            protocol: wire::Protocol::Tcp.into(),
-            tables: Vec::from_iter(self.egress_denies(name).then_some(denial)),
-            ..wire::Port::default()
-        }
+        }],
+        ..wire::RouteTable::default()
+    };
+    wire::Port {
+        protocol: wire::Protocol::Tcp.into(),
+        tables: Vec::from_iter(egress_denies(state, name).then_some(denial)),
+        ..wire::Port::default()
     }
 }
 

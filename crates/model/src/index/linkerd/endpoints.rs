@@ -2,23 +2,26 @@
 //! The endpoints that Linkerd's sidecars connect to. They are read from the Workloads that ztunnels get, so both kinds
 //! of proxy agree on who is a member of a service and who speaks Linkerd's TLS.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use kinds::Kind;
 use kinds::linkerd::INBOUND_PORT;
-use kinds::{Kind, ObjectKey};
-use prost::Message as _;
 use proto::workload as wire;
 
-use crate::index::store::NamespaceObjects;
-use crate::index::{Derived, DirtyKey, Index};
+use crate::index::state::State;
+use crate::index::workloads::addresses::{Claimant, address_claimants};
+use crate::index::workloads::binding::bind_service;
+use crate::index::workloads::pod::pod_workload;
+use crate::index::workloads::slice::slice_workloads;
+use crate::index::workloads::workload_entry::entry_workload;
 use crate::input::istio::mesh_config::Visibility;
+use crate::input::kubernetes::namespace::Namespace;
 use crate::input::kubernetes::service::{Distribution, Explicit, Membership, Service};
 use crate::input::waypoint::binding::Binding;
-use crate::object::{Labels, NamespacedName};
-use crate::output::xds::{ResourceType, workload};
-use crate::wellknown;
+use crate::object::NamespacedName;
+use crate::output::xds::workload;
 
 /// A sidecar's tap and admin ports. It terminates TLS on them itself, without a transport header.
 const PROXY_PORTS: [u16; 2] = [4190, 4191];
@@ -113,270 +116,185 @@ impl Endpoint {
     }
 }
 
-impl Index {
-    /// The zone of a node, or an empty string.
-    pub fn zone_of(&self, node: &str) -> &str {
-        self.store
-            .nodes
-            .get(node)
-            .map_or("", |locality| &locality.zone)
+/// The endpoints of a service port, which are its waypoint's pods if it has one. `None` if there is no such Service.
+pub(crate) fn service_endpoints(
+    state: &State,
+    target: &ServiceTarget,
+) -> (Option<Endpoints>, Dependencies) {
+    let name = &target.service;
+    let Some(service) = state.workloads.services.get(name) else {
+        return (None, Dependencies::WorkloadsIn(Vec::new()));
+    };
+    let within = |namespace: &Arc<str>| Dependencies::WorkloadsIn(vec![namespace.clone()]);
+    let mut answer = Endpoints {
+        service: name.clone(),
+        preference: Preference::None,
+        endpoints: Vec::new(),
+    };
+
+    let has_port = service.ports.iter().any(|port| port.port == target.port);
+    if let Some(waypoint) = waypoint_of(state, name, service)
+        && has_port
+        && target.pod.is_none()
+    {
+        answer.endpoints = waypoint_endpoints(state, &waypoint, target, service);
+        return (Some(answer), within(&waypoint.namespace));
     }
 
-    /// Parses `[<pod>.]<service>.<namespace>.svc.<cluster domain>`. The Service need not exist.
-    pub fn linkerd_service_target(&self, host: &str, port: u16) -> Option<ServiceTarget> {
-        let names = host
-            .strip_suffix(&self.mesh.cluster_domain)?
-            .strip_suffix(".svc.")?;
-        let (pod, service, namespace) = match names.split('.').collect::<Vec<_>>()[..] {
-            [service, namespace] => (None, service, namespace),
-            [pod, service, namespace] => (Some(pod.to_owned()), service, namespace),
-            _ => return None,
-        };
-        let service = NamespacedName::new(namespace, service);
-        Some(ServiceTarget { service, port, pod })
+    answer.endpoints = member_endpoints(state, target, service);
+    if target.pod.is_none() {
+        answer.preference = preference(state.workloads.namespaces.get(&name.namespace), service);
     }
+    // A bare address may be that of a pod in any namespace.
+    let has_bare_address = state
+        .workloads
+        .slices
+        .of_service(name)
+        .any(|(_, slice)| !slice.endpoints.is_empty());
+    let dependencies = if has_bare_address {
+        Dependencies::AllWorkloads
+    } else {
+        within(&name.namespace)
+    };
+    (Some(answer), dependencies)
+}
 
-    /// The endpoints of a service port, which are its waypoint's pods if it has one. `None` if there is no such Service.
-    pub fn linkerd_endpoints(&self, target: &ServiceTarget) -> (Option<Endpoints>, Dependencies) {
-        let name = &target.service;
-        let within = |namespace: &Arc<str>| Dependencies::WorkloadsIn(vec![namespace.clone()]);
-        let Some((ns, service)) = self
-            .store
-            .objects_in(&name.namespace)
-            .zip(self.service(name))
-        else {
-            return (None, Dependencies::WorkloadsIn(Vec::new()));
-        };
-        let has_port = service.ports.iter().any(|port| port.port == target.port);
-        let waypoint = self
-            .waypoint_of(name, service)
-            .filter(|_| has_port && target.pod.is_none());
-        let (endpoints, preference, dependencies) = match waypoint {
-            Some(waypoint) => {
-                let endpoints = self.waypoint_endpoints(&waypoint, target, service);
-                (endpoints, Preference::None, within(&waypoint.namespace))
-            }
-            None => {
-                let mut slices = slice_names(ns, name).filter_map(|slice| ns.slices.get(slice));
-                // Such an address may be that of a pod in any namespace.
-                let dependencies = match slices.any(|slice| !slice.endpoints.is_empty()) {
-                    true => Dependencies::AllWorkloads,
-                    false => within(&name.namespace),
-                };
-                let preference = target
-                    .pod
-                    .as_ref()
-                    .map_or_else(|| preference(ns, service), |_| Preference::None);
-                (self.members(ns, target, service), preference, dependencies)
-            }
-        };
-        let service = name.clone();
-        (
-            Some(Endpoints {
-                service,
-                preference,
-                endpoints,
-            }),
-            dependencies,
-        )
+pub(crate) fn waypoint_of(
+    state: &State,
+    name: &NamespacedName,
+    service: &Service,
+) -> Option<NamespacedName> {
+    match bind_service(state, &service.waypoint, name, Visibility::Public) {
+        Binding::Bound { gateway, .. } => Some(gateway),
+        Binding::Unbound | Binding::Rejected { .. } => None,
     }
+}
 
-    /// The workload that has this address, whether it is ready or not.
-    pub fn linkerd_endpoint(&self, address: SocketAddr) -> Option<Endpoint> {
-        Some(self.endpoint(&self.workload_at(address.ip())?, address))
-    }
+pub(crate) fn workload_at(state: &State, ip: IpAddr) -> Option<wire::Workload> {
+    address_claimants(state, ip).find_map(|Claimant { kind, name }| match kind {
+        Kind::Pod => workload_of_pod(state, name),
+        Kind::WorkloadEntry => Some(entry_workload(
+            state,
+            name,
+            state.workloads.workload_entries.get(name)?,
+        )),
+        _ => None,
+    })
+}
 
-    /// What the inbound policy of a workload depends on: it admits the pods of its waypoints.
-    pub fn linkerd_inbound_dependencies(&self, workload: &ObjectKey) -> Dependencies {
-        let (Kind::Pod, Some(namespace)) = (workload.kind, &workload.namespace) else {
-            return Dependencies::AllWorkloads;
-        };
-        let name = NamespacedName::new(namespace.as_str(), workload.name.as_str());
-        let mut gateways = Vec::new();
-        if let Some((ns, pod)) = self
-            .store
-            .objects_in(namespace)
-            .zip(self.pod(namespace, &name.name))
-        {
-            self.waypoints_of((&name, pod), ns, &mut gateways);
-        }
-        Dependencies::WorkloadsIn(
-            gateways
-                .into_iter()
-                .chain([name])
-                .map(|name| name.namespace)
-                .collect(),
-        )
-    }
-
-    pub(super) fn waypoint_of(
-        &self,
-        name: &NamespacedName,
-        service: &Service,
-    ) -> Option<NamespacedName> {
-        match self.bind_service(&service.waypoint, name, Visibility::Public, &mut Vec::new()) {
-            Binding::Bound { gateway, .. } => Some(gateway),
-            Binding::Unbound | Binding::Rejected { .. } => None,
-        }
-    }
-
-    pub(super) fn workload_at(&self, ip: IpAddr) -> Option<wire::Workload> {
-        self.store
-            .addresses
-            .claimants(ip)
-            .find_map(|key| match key {
-                DirtyKey::Pod(name) => workloads(self.derive_pod(name)).next(),
-                DirtyKey::WorkloadEntry(name) => workloads(self.derive_workload_entry(name)).next(),
-                _ => None,
-            })
-    }
-
-    fn members(
-        &self,
-        ns: &NamespaceObjects,
-        target: &ServiceTarget,
-        service: &Service,
-    ) -> Vec<Endpoint> {
-        let qualify = |name: &str| NamespacedName::new(target.service.namespace.clone(), name);
-        let selector = Some(&service.selector).filter(|selector| !selector.is_empty());
-        let slices = || slice_names(ns, &target.service);
-        let referenced = slices()
-            .filter_map(|name| ns.slices.get(name))
-            .flat_map(|slice| &slice.pods);
-        let selected = selector
+fn member_endpoints(state: &State, target: &ServiceTarget, service: &Service) -> Vec<Endpoint> {
+    let key = workload::service_key(state.mesh(), &target.service);
+    let mut endpoints = BTreeMap::new();
+    for member in candidates(state, target, service) {
+        let mut ports = member
+            .services
+            .get(&key)
             .into_iter()
-            .flat_map(|selector| ns.selected_pods(selector));
-        let mut pods: Vec<&str> = selected
-            .map(|name| &**name)
-            .chain(referenced.map(|pod| &*pod.name))
-            .collect();
-        pods.retain(|name| target.pod.as_ref().is_none_or(|pod| pod == name));
-        pods.sort_unstable();
-        pods.dedup();
-        let pods = pods.into_iter().map(|name| self.derive_pod(&qualify(name)));
-        let entries = selector
-            .into_iter()
-            .flat_map(|selector| ns.selected_workload_entries(selector));
-        let entries = entries.map(|name| self.derive_workload_entry(&qualify(name)));
-        let others = entries.chain(slices().map(|name| self.derive_slice(&qualify(name))));
-        let key = workload::service_key(&self.mesh, &target.service);
-        let mut endpoints = BTreeMap::new();
-        for member in pods
-            .chain(others.filter(|_| target.pod.is_none()))
-            .flat_map(workloads)
-        {
-            let mut ports = member
-                .services
-                .get(&key)
-                .into_iter()
-                .flat_map(|list| &list.ports);
-            let port = ports.find(|port| port.service_port == u32::from(target.port));
-            let port = port.and_then(|port| u16::try_from(port.target_port).ok());
-            let is_ready = member.status() == wire::WorkloadStatus::Healthy
-                || service.membership == Membership::All;
-            let (Some(ip), Some(port), true) = (address(&member, service), port, is_ready) else {
-                continue;
-            };
-            if member.network == self.network() {
-                let address = SocketAddr::new(ip, port);
-                // An EndpointSlice may list a workload by its address alone.
-                let owner = member
-                    .service_account
-                    .is_empty()
-                    .then(|| self.workload_at(ip))
-                    .flatten();
-                endpoints
-                    .entry(address)
-                    .or_insert_with(|| self.endpoint(owner.as_ref().unwrap_or(&member), address));
-            }
-        }
-        endpoints.into_values().collect()
-    }
-
-    /// A waypoint's ready pods. A service whose waypoint has none is unreachable, as for ambient clients.
-    fn waypoint_endpoints(
-        &self,
-        waypoint: &NamespacedName,
-        target: &ServiceTarget,
-        service: &Service,
-    ) -> Vec<Endpoint> {
-        let selector = Labels::from([(
-            wellknown::GATEWAY_NAME.to_owned(),
-            waypoint.name.to_string(),
-        )]);
-        let names = self
-            .store
-            .objects_in(&waypoint.namespace)
-            .into_iter()
-            .flat_map(|ns| ns.selected_pods(&selector));
-        let pods = names.map(|name| NamespacedName::new(waypoint.namespace.clone(), name.clone()));
-        let host = self
-            .mesh
-            .hostname(&target.service.namespace, &target.service.name);
-        let endpoint = |pod: wire::Workload| {
-            let ip =
-                address(&pod, service).filter(|_| pod.status() == wire::WorkloadStatus::Healthy)?;
-            let mut endpoint = self.endpoint(&pod, SocketAddr::new(ip, INBOUND_PORT));
-            let authority = format!("{host}:{}", target.port);
-            endpoint.tls = Some(Tls {
-                transport: Transport::Waypoint { authority },
-                ..tls(pod.linkerd.as_deref()?, INBOUND_PORT)?
-            });
-            Some(endpoint)
+            .flat_map(|list| &list.ports);
+        let port = ports.find(|port| port.service_port == u32::from(target.port));
+        let port = port.and_then(|port| u16::try_from(port.target_port).ok());
+        let is_ready = member.status() == wire::WorkloadStatus::Healthy
+            || service.membership == Membership::All;
+        let (Some(ip), Some(port), true) = (address(&member, service), port, is_ready) else {
+            continue;
         };
-        let mut endpoints: Vec<_> = pods
-            .filter(|name| {
-                self.pod(&name.namespace, &name.name)
-                    .is_some_and(|pod| pod.is_waypoint())
-            })
-            .flat_map(|name| workloads(self.derive_pod(&name)))
-            .filter_map(endpoint)
-            .collect();
-        endpoints.sort_by_key(|endpoint| endpoint.address);
-        endpoints
+
+        if member.network == state.network() {
+            let address = SocketAddr::new(ip, port);
+            // An EndpointSlice may list a workload by its address alone.
+            let owner = member
+                .service_account
+                .is_empty()
+                .then(|| workload_at(state, ip))
+                .flatten();
+            endpoints
+                .entry(address)
+                .or_insert_with(|| linkerd_view(state, owner.as_ref().unwrap_or(&member), address));
+        }
+    }
+    endpoints.into_values().collect()
+}
+
+/// A waypoint's ready pods. A service whose waypoint has none is unreachable, as for ambient clients.
+fn waypoint_endpoints(
+    state: &State,
+    waypoint: &NamespacedName,
+    target: &ServiceTarget,
+    service: &Service,
+) -> Vec<Endpoint> {
+    let host = state
+        .mesh()
+        .hostname(&target.service.namespace, &target.service.name);
+    let endpoint = |pod: wire::Workload| {
+        let ip =
+            address(&pod, service).filter(|_| pod.status() == wire::WorkloadStatus::Healthy)?;
+        let mut endpoint = linkerd_view(state, &pod, SocketAddr::new(ip, INBOUND_PORT));
+        let authority = format!("{host}:{}", target.port);
+        endpoint.tls = Some(Tls {
+            transport: Transport::Waypoint { authority },
+            ..tls(pod.linkerd.as_deref()?, INBOUND_PORT)?
+        });
+        Some(endpoint)
+    };
+
+    let pods = state.workloads.pods.of_gateway(waypoint).into_iter();
+    let mut endpoints: Vec<_> = pods
+        .filter(|(_, pod)| pod.is_waypoint())
+        .filter_map(|(name, _)| workload_of_pod(state, name))
+        .filter_map(endpoint)
+        .collect();
+    endpoints.sort_by_key(|endpoint| endpoint.address);
+    endpoints
+}
+
+pub(crate) fn linkerd_view(
+    state: &State,
+    workload: &wire::Workload,
+    address: SocketAddr,
+) -> Endpoint {
+    let pod = state
+        .workloads
+        .pods
+        .get(&NamespacedName::new(&*workload.namespace, &*workload.name))
+        .filter(|_| workload.uid.contains("//Pod/"));
+    let mut labels = vec![("namespace", workload.namespace.clone())];
+
+    if let Some(pod) = pod {
+        labels.extend([
+            ("pod", workload.name.clone()),
+            ("serviceaccount", workload.service_account.clone()),
+        ]);
+        let owner = OWNERS
+            .iter()
+            .find(|(label, _)| pod.labels.contains_key(*label));
+        labels.extend(owner.map(|(_, owner)| (*owner, workload.workload_name.clone())));
+        labels.extend(
+            pod.labels
+                .get("pod-template-hash")
+                .map(|hash| ("pod_template_hash", hash.clone())),
+        );
+    } else if workload.linkerd.is_some() {
+        labels.push(("external_workload", workload.name.clone()));
     }
 
-    fn endpoint(&self, workload: &wire::Workload, address: SocketAddr) -> Endpoint {
-        let pod = self
-            .pod(&workload.namespace, &workload.name)
-            .filter(|_| workload.uid.contains("//Pod/"));
-        let mut labels = vec![("namespace", workload.namespace.clone())];
-        if let Some(pod) = pod {
-            labels.extend([
-                ("pod", workload.name.clone()),
-                ("serviceaccount", workload.service_account.clone()),
-            ]);
-            let owner = OWNERS
-                .iter()
-                .find(|(label, _)| pod.labels.contains_key(*label));
-            labels.extend(owner.map(|(_, owner)| (*owner, workload.workload_name.clone())));
-            labels.extend(
-                pod.labels
-                    .get("pod-template-hash")
-                    .map(|hash| ("pod_template_hash", hash.clone())),
-            );
-        } else if workload.linkerd.is_some() {
-            labels.push(("external_workload", workload.name.clone()));
-        }
-        // A waypoint accepts Linkerd's TLS only for its services, not for its own ports.
-        let linkerd = workload
-            .linkerd
-            .as_deref()
-            .filter(|_| !workload.native_tunnel && !pod.is_some_and(|pod| pod.is_waypoint()));
-        let tls = linkerd.and_then(|linkerd| tls(linkerd, address.port()));
-        let settings = self.linkerd().filter(|_| tls.is_some());
-        labels.extend(settings.map(|settings| ("control_plane_ns", settings.namespace.clone())));
-        Endpoint {
-            address,
-            node: workload.node.clone(),
-            zone: workload
-                .locality
-                .as_ref()
-                .map(|locality| locality.zone.clone())
-                .unwrap_or_default(),
-            labels,
-            tls,
-        }
+    // A waypoint accepts Linkerd's TLS only for its services, not for its own ports.
+    let linkerd = workload
+        .linkerd
+        .as_deref()
+        .filter(|_| !workload.native_tunnel && !pod.is_some_and(|pod| pod.is_waypoint()));
+    let tls = linkerd.and_then(|linkerd| tls(linkerd, address.port()));
+    let settings = state.linkerd().filter(|_| tls.is_some());
+    labels.extend(settings.map(|settings| ("control_plane_ns", settings.namespace.clone())));
+    Endpoint {
+        address,
+        node: workload.node.clone(),
+        zone: workload
+            .locality
+            .as_ref()
+            .map(|locality| locality.zone.clone())
+            .unwrap_or_default(),
+        labels,
+        tls,
     }
 }
 
@@ -396,6 +314,7 @@ fn tls(linkerd: &wire::Linkerd, port: u16) -> Option<Tls> {
         // ztunnel does not parse HTTP, so it could not reverse an upgrade.
         Transport::Opaque
     };
+
     Some(Tls {
         server_name: linkerd.server_name.clone(),
         uri: Some(linkerd.uri_identity.clone()).filter(|uri| !uri.is_empty()),
@@ -407,19 +326,8 @@ fn tls(linkerd: &wire::Linkerd, port: u16) -> Option<Tls> {
     })
 }
 
-fn slice_names<'a>(
-    ns: &'a NamespaceObjects,
-    service: &NamespacedName,
-) -> impl Iterator<Item = &'a Arc<str>> + use<'a> {
-    ns.slices_by_service
-        .get(&*service.name)
-        .into_iter()
-        .flatten()
-}
-
-fn preference(ns: &NamespaceObjects, service: &Service) -> Preference {
-    let inherited = ns
-        .namespace
+fn preference(namespace: &Namespace, service: &Service) -> Preference {
+    let inherited = namespace
         .distribution
         .filter(|_| service.distribution_explicit == Explicit::No);
     match inherited.unwrap_or(service.distribution) {
@@ -445,13 +353,46 @@ fn address(workload: &wire::Workload, service: &Service) -> Option<IpAddr> {
     })
 }
 
-fn workloads(derived: Option<Derived>) -> impl Iterator<Item = wire::Workload> {
-    let resources = derived.into_iter().flat_map(|derived| derived.resources);
-    let addresses = resources.filter(|(kind, ..)| *kind == ResourceType::Address);
-    addresses.filter_map(
-        |(_, _, body)| match wire::Address::decode(body).ok()?.r#type? {
-            wire::address::Type::Workload(workload) => Some(workload),
-            wire::address::Type::Service(_) => None,
-        },
-    )
+/// The Workloads that may be members of a service, or the one pod that the target names.
+fn candidates(state: &State, target: &ServiceTarget, service: &Service) -> Vec<wire::Workload> {
+    let workloads = &state.workloads;
+    let namespace = &target.service.namespace;
+
+    let selected = workloads
+        .pods
+        .labels()
+        .selected(namespace, &service.selector);
+    let mut pods: BTreeSet<_> = selected.map(|(name, _)| name.clone()).collect();
+    for (_, slice) in workloads.slices.of_service(&target.service) {
+        pods.extend(
+            slice
+                .pods
+                .iter()
+                .map(|pod| NamespacedName::new(namespace.clone(), pod.name.as_str())),
+        );
+    }
+    pods.retain(|name| target.pod.as_deref().is_none_or(|pod| *pod == *name.name));
+    let mut candidates: Vec<_> = pods
+        .iter()
+        .filter_map(|name| workload_of_pod(state, name))
+        .collect();
+    if target.pod.is_some() {
+        return candidates;
+    }
+
+    for (name, entry) in workloads
+        .workload_entries
+        .selected(namespace, &service.selector)
+    {
+        candidates.push(entry_workload(state, name, entry));
+    }
+    for (name, slice) in workloads.slices.of_service(&target.service) {
+        candidates.extend(slice_workloads(state, name, slice));
+    }
+    candidates
+}
+
+fn workload_of_pod(state: &State, name: &NamespacedName) -> Option<wire::Workload> {
+    let (workload, _) = pod_workload(state, name, state.workloads.pods.get(name)?)?;
+    Some(workload)
 }

@@ -1,34 +1,38 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Linkerd's inbound policy in the index.
+//! Linkerd's inbound policy.
 //!
 //! A pod references one policy for each Server or default policy that covers some of its ports. Replicas share them: a
 //! policy exists while a pod references it, and is derived in the same batch. A change of authorizations updates the
 //! policies and no pod.
 
-mod report;
+pub(crate) mod report;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use kinds::linkerd::{PortSet, ServerSpec};
-use kinds::{Kind, Object, ObjectKey};
+use kinds::{Kind, ObjectKey};
 use linkerd_policy::{
     Authentication, Authorization, DefaultPolicy, Defaults, IdentityMatch, Inbound,
-    NamespacePolicies, Network, Policies, RateLimitOverride, Reference, Resource, Source, Workload,
+    NamespacePolicies, Network, Policies, RateLimitOverride, Reference, Source, Workload,
     WorkloadKind,
 };
-use proto::{OUTDATED_WAYPOINT_POLICY, waypoint, workload};
+use proto::{OUTDATED_WAYPOINT_POLICY, waypoint};
 
-use super::workload::wire_ports;
-use crate::index::derive::authorization_resource;
-use crate::index::store::NamespaceObjects;
-use crate::index::{Derived, DirtyKey, Index};
+use super::workload::is_enrolled;
+use crate::index::derived::{Derived, Resource};
+use crate::index::engine::{Derivation, Links, Table, Tracker, Work};
+use crate::index::findings::Findings;
+use crate::index::intern::Pool;
+use crate::index::state::{Change, Component, State};
+use crate::index::workloads::binding::{bind_service, bind_workload};
+use crate::index::workloads::hosts::entry_visibility;
+use crate::index::workloads::pod::services_of_pod;
 use crate::input::istio::mesh_config::Visibility;
 use crate::input::kubernetes::pod::{Pod, PodNetwork, Tunnel};
-use crate::input::linkerd::external_workload;
-use crate::input::route::RouteId;
 use crate::input::waypoint::WaypointChoice;
-use crate::object::{NamespacedName, Problem};
+use crate::input::waypoint::binding::Binding;
+use crate::object::{Labels, NamespacedName, Problem};
 use crate::output::xds::linkerd_policy::{PortPolicy, Translator};
 use crate::output::xds::ports;
 use crate::wellknown;
@@ -38,491 +42,431 @@ const UNLIMITED: u32 = 1_000_000;
 
 /// Linkerd's policy resources, and the policies that are derived from them.
 #[derive(Debug, Default)]
-pub(in crate::index) struct PolicyStore {
+pub(crate) struct InboundPolicies {
+    /// Read only through [`policy_resources`] and [`server_resources`], which record the read in `tracker`.
     resources: Policies,
+    tracker: Tracker,
     /// The Servers as written, for findings.
-    servers: HashMap<NamespacedName, ServerSpec>,
-    pods: HashMap<NamespacedName, Workload>,
-    external_workloads: HashMap<NamespacedName, Workload>,
-    namespaces: HashMap<Arc<str>, Defaults>,
+    servers: BTreeMap<NamespacedName, ServerSpec>,
+    pods: Table<NamespacedName, Workload>,
+    external_workloads: Table<NamespacedName, Workload>,
+    namespaces: Table<Arc<str>, Defaults>,
+    label_sets: Pool<Labels>,
     /// The referenced policies, by resource name.
-    shared: BTreeMap<NamespacedName, SharedPolicy>,
-    /// The policies that each pod references, and whether it is captured.
-    references: HashMap<NamespacedName, (Vec<NamespacedName>, bool)>,
+    shared: Table<NamespacedName, PortPolicy>,
+    /// The pods that reference each of them.
+    references: Links<NamespacedName, NamespacedName>,
+    /// Those of these pods that are captured.
+    captured: Links<NamespacedName, NamespacedName>,
+    /// The referenced policies that admit each waypoint.
+    by_waypoint: Links<NamespacedName, NamespacedName>,
 }
 
-#[derive(Debug)]
-struct SharedPolicy {
-    policy: PortPolicy,
-    pods: usize,
-    /// How many of the pods are captured.
-    captured: usize,
+/// The parts of the policy resources that a derivation can depend on.
+#[derive(Hash)]
+enum Part<'a> {
+    Namespace(&'a str),
+    /// The Servers of a namespace and their routes.
+    Servers(&'a str),
+    /// Those of all namespaces, because an AuthorizationPolicy may refer to any.
+    Authentications,
 }
 
-impl PolicyStore {
+/// The policies that a pod references.
+#[derive(Debug, Default)]
+pub(crate) struct PodPolicies {
+    policies: Vec<PortPolicy>,
+    is_captured: bool,
+}
+
+impl PodPolicies {
+    /// Their resource names.
+    pub(crate) fn names(&self, namespace: &str) -> impl Iterator<Item = String> {
+        self.policies
+            .iter()
+            .map(move |policy| format!("{namespace}/{}", policy.name()))
+    }
+}
+
+impl InboundPolicies {
     fn defaults(&self, namespace: &str) -> &Defaults {
         static NONE: Defaults = Defaults::NONE;
         self.namespaces.get(namespace).unwrap_or(&NONE)
     }
 
-    fn shared_in<'s>(
-        &'s self,
-        namespace: &'s str,
-    ) -> impl Iterator<Item = (&'s NamespacedName, &'s SharedPolicy)> {
-        let from = self.shared.range(NamespacedName::new(namespace, "")..);
-        from.take_while(move |(name, _)| *name.namespace == *namespace)
-    }
-}
-
-impl Index {
-    /// The effective policy of a port of a Pod or ExternalWorkload, for its Linkerd proxy. It admits the port's
-    /// waypoints. `None` if the workload is unknown.
-    pub fn linkerd_inbound(&self, key: &ObjectKey, port: u16) -> Option<Inbound> {
-        let store = &self.store.linkerd_policies;
-        let name = NamespacedName::new(key.namespace.as_deref()?, key.name.as_str());
-        let (workload, references) = match key.kind {
-            Kind::Pod => (store.pods.get(&name)?, store.references.get(&name)),
-            Kind::ExternalWorkload => (store.external_workloads.get(&name)?, None),
-            _ => return None,
-        };
-        let policies = self.linkerd_policies(&name.namespace)?;
-        let mut inbound = policies.inbound(workload, store.defaults(&name.namespace), port);
-        let names = references.into_iter().flat_map(|(names, _)| names);
-        let shared = names.filter_map(|name| store.shared.get(name));
-        let covering = shared.filter(|shared| shared.policy.ports.contains(port));
-        let waypoints: Vec<_> = covering
-            .flat_map(|shared| &shared.policy.waypoints)
-            .collect();
-        // A waypoint limits each of its clients, and carries the requests of all of them.
-        if let Some(limit) = inbound
-            .rate_limit
-            .as_mut()
-            .filter(|limit| limit.identity.is_some())
-        {
-            let accounts = waypoints
-                .iter()
-                .flat_map(|waypoint| self.accounts_of(waypoint));
-            let accounts: BTreeSet<_> = accounts
-                .map(|(namespace, name)| (namespace.to_owned(), name.to_owned()))
-                .collect();
-            limit
-                .overrides
-                .extend((!accounts.is_empty()).then(|| RateLimitOverride {
-                    requests_per_second: limit.total.unwrap_or(UNLIMITED),
-                    clients: accounts.into_iter().collect(),
-                }));
-        }
-        // First, because a proxy reports the first authorization that matches, which might be `audit`.
-        let admitted = waypoints
-            .into_iter()
-            .filter_map(|waypoint| self.admit_waypoint(waypoint));
-        inbound.authorizations.splice(..0, admitted);
-        Some(inbound)
-    }
-
-    pub(in crate::index) fn linkerd_policies<'s>(
-        &'s self,
-        namespace: &'s str,
-    ) -> Option<NamespacePolicies<'s>> {
-        let resources = &self.store.linkerd_policies.resources;
-        Some(resources.namespace(namespace, self.linkerd()?))
-    }
-
-    /// Applies an object of any kind, or its deletion.
-    pub(super) fn apply_linkerd_policy(
+    /// Replaces the policies that a pod references, and drops those that it was the last to reference.
+    pub(crate) fn set_pod_policies(
         &mut self,
-        kind: Kind,
-        name: &NamespacedName,
-        object: Option<&Object>,
-        problems: &mut Vec<Problem>,
+        pod: &NamespacedName,
+        after: PodPolicies,
+        work: &mut Work,
     ) {
-        let servers = &mut self.store.linkerd_policies.servers;
-        if let Some(Object::LinkerdServer(server)) = object {
-            servers.insert(name.clone(), server.spec.clone());
-        } else if kind == Kind::LinkerdServer {
-            servers.remove(name);
+        let before = self.references.keys_of(pod).to_vec();
+
+        let mut names = Vec::with_capacity(after.policies.len());
+        for policy in after.policies {
+            // Replicas share one copy of the name.
+            let name = NamespacedName::new(pod.namespace.clone(), policy.name());
+            let name = self
+                .shared
+                .get_key_value(&name)
+                .map_or(name, |(shared, _)| shared.clone());
+            self.by_waypoint
+                .set(&name, policy.waypoints.iter().cloned(), work);
+            self.shared.set(&name, Some(policy), work);
+            work.ensure(SharedPolicy(name.clone()));
+            names.push(name);
         }
-        let mut found = Vec::new();
-        match (kind, object) {
-            (_, Some(Object::Pod(pod))) => {
-                self.set_policy_pod(name, Some(Workload::from_pod(pod, &mut found)))
+
+        self.captured.set(
+            pod,
+            if after.is_captured {
+                names.clone()
+            } else {
+                Vec::new()
+            },
+            work,
+        );
+        self.references.set(pod, names, work);
+
+        for name in before
+            .iter()
+            .filter(|name| !self.references.contains_key(*name))
+        {
+            self.by_waypoint.set(name, [], work);
+            self.shared.set(name, None, work);
+        }
+    }
+
+    fn apply_resource(&mut self, change: &mut Change<'_>) -> Vec<linkerd_policy::Problem> {
+        let Change { kind, name, .. } = *change;
+        if let Some(server) = change.object::<kinds::linkerd::LinkerdServer>() {
+            self.servers.insert(name.clone(), server.spec.clone());
+        } else if kind == Kind::LinkerdServer {
+            self.servers.remove(name);
+        }
+
+        let object = change.object.zip(change.settings.linkerd());
+        let (after, problems) = object
+            .map(|(object, settings)| linkerd_policy::Resource::parse(object, settings))
+            .unwrap_or_default();
+        if self
+            .resources
+            .set(&name.namespace, kind, &name.name, after.clone())
+            == after
+        {
+            return problems;
+        }
+
+        self.tracker
+            .write(Part::Namespace(&name.namespace), change.work);
+        match kind {
+            Kind::MeshTLSAuthentication | Kind::NetworkAuthentication => {
+                self.tracker.write(Part::Authentications, change.work)
             }
-            (Kind::Pod, _) => self.set_policy_pod(name, None),
-            (_, Some(Object::ExternalWorkload(external))) => {
-                let workload = Workload::from_external(external, &mut found);
-                self.store
-                    .linkerd_policies
-                    .external_workloads
-                    .insert(name.clone(), workload);
-            }
-            (Kind::ExternalWorkload, _) => {
-                drop(self.store.linkerd_policies.external_workloads.remove(name))
-            }
-            // The Namespace has its Linkerd annotations too, so its pods are already marked.
-            (_, Some(Object::Namespace(namespace))) => {
-                let defaults = Defaults::parse(&namespace.metadata, &mut found);
-                self.store
-                    .linkerd_policies
-                    .namespaces
-                    .insert(name.name.clone(), defaults);
-            }
-            (Kind::Namespace, _) => drop(self.store.linkerd_policies.namespaces.remove(&name.name)),
-            _ if Resource::KINDS.contains(&kind) => {
-                let parsed = object.zip(self.linkerd());
-                let parsed = parsed.map(|(object, settings)| Resource::parse(object, settings));
-                let resource;
-                (resource, found) = parsed.unwrap_or_default();
-                self.set_policy_resource(kind, name, resource);
+            Kind::LinkerdServer | Kind::HTTPRoute | Kind::LinkerdHTTPRoute | Kind::GRPCRoute => {
+                self.tracker
+                    .write(Part::Servers(&name.namespace), change.work)
             }
             _ => {}
         }
-        problems.extend(
+        problems
+    }
+}
+
+impl Component for InboundPolicies {
+    const KINDS: &[Kind] = &[
+        Kind::Namespace,
+        Kind::Pod,
+        Kind::ExternalWorkload,
+        Kind::LinkerdServer,
+        Kind::HTTPRoute,
+        Kind::LinkerdHTTPRoute,
+        Kind::GRPCRoute,
+        Kind::LinkerdAuthorizationPolicy,
+        Kind::ServerAuthorization,
+        Kind::MeshTLSAuthentication,
+        Kind::NetworkAuthentication,
+        Kind::HTTPLocalRateLimitPolicy,
+    ];
+
+    fn apply(&mut self, change: &mut Change<'_>) {
+        let name = change.name;
+        let mut found = Vec::new();
+        match change.kind {
+            Kind::Namespace => {
+                let after = change
+                    .object
+                    .map(|object| Defaults::parse(object.metadata(), &mut found));
+                self.namespaces.set(&name.name, after, change.work);
+            }
+            Kind::Pod => {
+                let after = change.object::<kinds::Pod>().map(|pod| {
+                    let mut workload = Workload::from_pod(pod, &mut found);
+                    workload.labels = self.label_sets.intern(workload.labels);
+                    workload
+                });
+
+                self.pods.set(name, after, change.work);
+            }
+            Kind::ExternalWorkload => {
+                let object = change.object::<kinds::linkerd::ExternalWorkload>();
+                let after = object.map(|object| Workload::from_external(object, &mut found));
+                self.external_workloads.set(name, after, change.work);
+            }
+            _ => found = self.apply_resource(change),
+        }
+
+        change.problems.extend(
             found
                 .into_iter()
                 .map(|problem| Problem::new(problem.field, problem.reason)),
         );
     }
 
-    fn set_policy_pod(&mut self, name: &NamespacedName, mut after: Option<Workload>) {
-        if let Some((after, pod)) = after.as_mut().zip(self.pod(&name.namespace, &name.name)) {
-            // These are interned.
-            after.labels = Arc::clone(&pod.labels);
-        }
-        if self.store.linkerd_policies.pods.get(name) == after.as_ref() {
-            return;
-        }
-        self.dirty.insert(DirtyKey::Pod(name.clone()));
-        let pods = &mut self.store.linkerd_policies.pods;
-        match after {
-            Some(after) => pods.insert(name.clone(), after),
-            None => pods.remove(name),
-        };
-    }
-
-    fn set_policy_resource(&mut self, kind: Kind, name: &NamespacedName, after: Option<Resource>) {
-        let namespace = &name.namespace;
-        let before =
-            self.store
-                .linkerd_policies
-                .resources
-                .set(namespace, kind, &name.name, after.clone());
-        let Some(policies) = self.linkerd_policies(namespace).filter(|_| before != after) else {
-            return;
-        };
-        let store = &self.store.linkerd_policies;
-        let mut namespaces = vec![&**namespace];
-        if matches!(
-            kind,
-            Kind::MeshTLSAuthentication | Kind::NetworkAuthentication
-        ) {
-            let refers = |other: &&str| {
-                self.linkerd_policies(other)
-                    .is_some_and(|other| other.refers_to(namespace))
-            };
-            namespaces.extend(store.resources.namespaces().filter(refers));
-        }
-        let shared = namespaces
-            .into_iter()
-            .flat_map(|namespace| store.shared_in(namespace));
-        let mut dirty: Vec<_> = shared
-            .map(|(name, _)| DirtyKey::LinkerdPolicy(name.clone()))
-            .collect();
-        let mut servers = Vec::new();
-        for resource in before.iter().chain(&after) {
-            match resource {
-                Resource::Server(_) => servers.push(resource),
-                Resource::Route(route) => {
-                    let parents = route.parents.iter();
-                    servers.extend(
-                        parents
-                            .filter_map(|parent| policies.get(Kind::LinkerdServer, &parent.name)),
-                    );
-                    dirty.push(DirtyKey::Route(RouteId {
-                        kind,
-                        name: name.clone(),
-                    }));
-                }
-                _ => {}
-            }
-        }
-        if !servers.is_empty() {
-            dirty.extend(server_routes(namespace, policies));
-        }
-        if let Some(ns) = self.store.objects_in(namespace) {
-            let qualify = |name: &Arc<str>| NamespacedName::new(namespace.clone(), name.clone());
-            for server in &servers {
-                if let Resource::Server(server) = server {
-                    let pods = ns
-                        .pods
-                        .iter()
-                        .filter(|(_, pod)| server.selects_pod(&pod.labels));
-                    dirty.extend(pods.map(|(pod, _)| DirtyKey::Pod(qualify(pod))));
-                }
-            }
-            if kind == Kind::LinkerdServer {
-                let external = store
-                    .external_workloads
-                    .keys()
-                    .filter(|other| other.namespace == *namespace);
-                dirty.extend(
-                    external
-                        .map(|name| DirtyKey::WorkloadEntry(external_workload::entry_name(name))),
-                );
-            }
-        }
-        self.dirty.extend(dirty);
-    }
-
-    /// The policies of a pod. They do not depend on whether it is captured, so they are in place when it is.
-    pub(in crate::index) fn port_policies(
-        &self,
-        (name, pod): (&NamespacedName, &Pod),
-        ns: &NamespaceObjects,
-        gateways: &mut Vec<NamespacedName>,
-    ) -> Vec<PortPolicy> {
-        let store = &self.store.linkerd_policies;
-        let Some((policies, workload)) = self
-            .linkerd_policies(&name.namespace)
-            .zip(store.pods.get(name))
-        else {
-            return Vec::new();
-        };
-        let is_proxy = pod.labels.contains_key(wellknown::GATEWAY_NAME)
-            && match pod.tunnel {
-                Tunnel::Native => true,
-                Tunnel::Captured => false,
-                Tunnel::None => !self.is_enrolled(&ns.namespace, pod),
-            };
-        if workload.kind == WorkloadKind::Pod
-            && (is_proxy || pod.runs_gateway || pod.network == PodNetwork::Host)
-        {
-            return Vec::new();
-        }
-        let mut sources = policies.sources(workload, store.defaults(&name.namespace));
-        sources.retain(|(source, _)| *source != Source::Default(DefaultPolicy::AllUnauthenticated));
-        if sources.is_empty() {
-            return Vec::new();
-        }
-        let waypoints = self.waypoint_ports((name, pod), ns, gateways);
-        let policy = |(source, ports): (Source, PortSet)| {
-            let serving = waypoints
-                .iter()
-                .filter(|(_, port)| port.is_none_or(|port| ports.contains(port)));
-            let serving: BTreeSet<_> = serving.map(|(waypoint, _)| waypoint.clone()).collect();
-            PortPolicy {
-                has_routes: matches!(&source, Source::Server(server) if policies.has_route_rules(server)),
-                waypoints: serving.into_iter().collect(),
-                source,
-                ports,
-            }
-        };
-        sources.into_iter().map(policy).collect()
-    }
-
-    /// The waypoints that are bound to a pod or its services, each with a port that it sends to. `None` for any port.
-    fn waypoint_ports(
-        &self,
-        (name, pod): (&NamespacedName, &Pod),
-        ns: &NamespaceObjects,
-        gateways: &mut Vec<NamespacedName>,
-    ) -> Vec<(NamespacedName, Option<u16>)> {
-        let own = self.bind_workload(&WaypointChoice::parse(&pod.labels), name, gateways);
-        let mut found: Vec<_> = own
-            .gateways()
-            .map(|waypoint| (waypoint.clone(), None))
-            .collect();
-        let services = ns
-            .services_of(&name.name, pod)
-            .into_iter()
-            .map(|(object, service)| {
-                let ports = match service.selector.is_empty() {
-                    false => ports::service_at_pod(service, pod),
-                    true => {
-                        let slices = ns
-                            .slices_referencing(&name.name, pod)
-                            .filter(|slice| slice.service == **object);
-                        slices
-                            .flat_map(|slice| ports::slice_of_service(service, slice))
-                            .collect()
-                    }
-                };
-                (object, &service.waypoint, Visibility::Public, ports)
-            });
-        let visibility = self.visibility(&name.namespace);
-        let entries = ns.entries_selecting(&pod.labels);
-        let entries = entries.map(|(object, entry)| {
-            (
-                object,
-                &entry.waypoint,
-                visibility,
-                ports::entry_at_pod(entry, pod),
-            )
-        });
-        for (object, config, visibility, ports) in services.chain(entries) {
-            let object = NamespacedName::new(name.namespace.clone(), object.clone());
-            for waypoint in self
-                .bind_service(config, &object, visibility, gateways)
-                .gateways()
-            {
-                let targets = ports
-                    .iter()
-                    .filter_map(|port| u16::try_from(port.target_port).ok());
-                found.extend(targets.map(|port| (waypoint.clone(), Some(port))));
-            }
-        }
-        found
-    }
-
-    /// Replaces the opaque ports of a Linkerd proxy by those that its Servers leave or make opaque.
-    pub(in crate::index) fn set_opaque_ports(&self, kind: Kind, message: &mut workload::Workload) {
-        let store = &self.store.linkerd_policies;
-        let Some(field) = message.linkerd.as_mut().filter(|field| field.sidecar) else {
-            return;
-        };
-        let workloads = if kind == Kind::Pod {
-            &store.pods
-        } else {
-            &store.external_workloads
-        };
-        let name = NamespacedName::new(&*message.namespace, &*message.name);
-        if let Some((policies, workload)) = self
-            .linkerd_policies(&name.namespace)
-            .zip(workloads.get(&name))
-        {
-            field.opaque_ports =
-                wire_ports(&policies.opaque_ports(workload, store.defaults(&name.namespace)));
-        }
-    }
-
-    /// Records the policies that a pod references, and marks what depends on whether any pod references one.
-    pub(in crate::index) fn track_port_policies(
-        &mut self,
-        pod: &NamespacedName,
-        after: Vec<PortPolicy>,
-    ) {
-        if after.is_empty() && !self.store.linkerd_policies.references.contains_key(pod) {
-            return;
-        }
-        let model = self.pod(&pod.namespace, &pod.name);
-        let is_captured = model.is_some_and(|model| model.tunnel == Tunnel::Captured);
-        let store = &mut self.store.linkerd_policies;
-        let (before, was_captured) = store.references.remove(pod).unwrap_or_default();
-        let mut names = Vec::with_capacity(after.len());
-        let mut changed = Vec::new();
-        for policy in after {
-            let name = NamespacedName::new(
-                pod.namespace.clone(),
-                self.interner.intern_str(&policy.name()),
-            );
-            let shared = store.shared.entry(name.clone());
-            let shared = shared.or_insert(SharedPolicy {
-                policy,
-                pods: 0,
-                captured: 0,
-            });
-            shared.pods += 1;
-            shared.captured += usize::from(is_captured);
-            if shared.pods == 1 || is_captured && shared.captured == 1 {
-                changed.push((name.clone(), shared.policy.clone()));
-            }
-            names.push(name);
-        }
-        for name in before {
-            let Some(shared) = store.shared.get_mut(&name) else {
-                continue;
-            };
-            shared.pods -= 1;
-            shared.captured -= usize::from(was_captured);
-            if shared.pods == 0 || was_captured && shared.captured == 0 {
-                changed.push((name.clone(), shared.policy.clone()));
-            }
-            if shared.pods == 0 {
-                store.shared.remove(&name);
-            }
-        }
-        if !names.is_empty() {
-            store.references.insert(pod.clone(), (names, is_captured));
-        }
-        // All of these keys sort after those of pods, so each is derived once.
-        for (name, policy) in changed {
-            let policies = self
-                .linkerd_policies(&pod.namespace)
-                .filter(|_| policy.has_routes);
-            let routes = policies
-                .into_iter()
-                .flat_map(|policies| server_routes(&pod.namespace, policies));
-            let routes: Vec<_> = routes.collect();
-            self.dirty.extend(routes);
-            self.dirty
-                .extend(policy.waypoints.into_iter().map(DirtyKey::Waypoint));
-            self.dirty.insert(DirtyKey::LinkerdPolicy(name));
-        }
-    }
-
-    pub(in crate::index) fn derive_linkerd_policy(&self, name: &NamespacedName) -> Option<Derived> {
-        let policy = &self.store.linkerd_policies.shared.get(name)?.policy;
-        let inbound = self
-            .linkerd_policies(&name.namespace)?
-            .policy(&policy.source);
-        let waypoints = policy.waypoints.iter();
-        let waypoints: Vec<_> = waypoints
-            .filter_map(|waypoint| self.admit_waypoint(waypoint))
-            .collect();
-        let translator = Translator {
-            mesh: &self.mesh,
-            settings: self.linkerd()?,
-        };
-        let message = translator.authorization(name, &policy.ports, &inbound, &waypoints);
-        Some(Derived {
-            resources: vec![authorization_resource(name, &message)],
-            gateways: policy.waypoints.clone(),
-            ..Derived::default()
-        })
-    }
-
-    /// The authorization of a waypoint's identities. `None` if it has no pod.
-    fn admit_waypoint(&self, waypoint: &NamespacedName) -> Option<Authorization> {
-        let settings = self.linkerd()?;
-        let accounts: BTreeSet<_> = self.accounts_of(waypoint).into_iter().collect();
-        let identities = accounts.iter().map(|(namespace, account)| {
-            IdentityMatch::Exact(settings.identity(namespace, account))
-        });
-        (!accounts.is_empty()).then(|| Authorization {
-            reference: Reference {
-                group: Reference::GATEWAY_GROUP,
-                kind: "Gateway",
-                name: waypoint.name.to_string(),
-            },
-            networks: Network::all(),
-            authentication: Authentication::Identities(identities.collect()),
-        })
-    }
-
-    /// If pods admit a waypoint, the policy that stops its instances of a release that would not enforce their rules.
-    pub(in crate::index) fn outdated_waypoint_policy(
-        &self,
-        waypoint: &NamespacedName,
-    ) -> Option<waypoint::Policy> {
-        let mut shared = self.store.linkerd_policies.shared.values();
-        shared
-            .any(|shared| shared.policy.waypoints.contains(waypoint))
-            .then(|| waypoint::Policy {
-                namespace: waypoint.namespace.to_string(),
-                name: OUTDATED_WAYPOINT_POLICY.to_owned(),
-                action: waypoint::PolicyAction::Deny.into(),
-                rules: vec![waypoint::PolicyRule::default()],
-                ..waypoint::Policy::default()
-            })
+    fn check(&self, state: &State, findings: &mut Findings) {
+        report::check_linkerd_policies(state, findings);
     }
 }
 
-/// The keys of the routes that have a Server as a parent.
-fn server_routes(
-    namespace: &Arc<str>,
-    policies: NamespacePolicies<'_>,
-) -> impl Iterator<Item = DirtyKey> {
-    policies.routes().map(|(kind, name, _)| {
-        let name = NamespacedName::new(namespace.clone(), name);
-        DirtyKey::Route(RouteId { kind, name })
+/// The policy resources of a namespace. `None` if Linkerd support is off.
+pub(crate) fn policy_resources<'s>(
+    state: &'s State,
+    namespace: &'s str,
+) -> Option<NamespacePolicies<'s>> {
+    let settings = state.linkerd()?;
+    let store = &state.linkerd.policies;
+    store.tracker.read(Part::Namespace(namespace));
+    store.tracker.read(Part::Authentications);
+    Some(store.resources.namespace(namespace, settings))
+}
+
+/// As [`policy_resources`], for a caller that reads only Servers and their routes.
+fn server_resources<'s>(state: &'s State, namespace: &'s str) -> Option<NamespacePolicies<'s>> {
+    let settings = state.linkerd()?;
+    let store = &state.linkerd.policies;
+    store.tracker.read(Part::Servers(namespace));
+    Some(store.resources.namespace(namespace, settings))
+}
+
+/// The effective policy of a port of a Pod or ExternalWorkload, for its Linkerd proxy. It admits the port's waypoints.
+pub(crate) fn effective_policy(state: &State, key: &ObjectKey, port: u16) -> Option<Inbound> {
+    let store = &state.linkerd.policies;
+    let name = NamespacedName::new(key.namespace.as_deref()?, key.name.as_str());
+    let (workload, references) = match key.kind {
+        Kind::Pod => (store.pods.get(&name)?, store.references.keys_of(&name)),
+        Kind::ExternalWorkload => (store.external_workloads.get(&name)?, &[][..]),
+        _ => return None,
+    };
+    let mut inbound = policy_resources(state, &name.namespace)?.inbound(
+        workload,
+        store.defaults(&name.namespace),
+        port,
+    );
+
+    let shared = references.iter().filter_map(|name| store.shared.get(name));
+    let covering = shared.filter(|policy| policy.ports.contains(port));
+    let waypoints: Vec<_> = covering.flat_map(|policy| &policy.waypoints).collect();
+
+    // A waypoint limits each of its clients, and carries the requests of all of them.
+    if let Some(limit) = &mut inbound.rate_limit
+        && limit.identity.is_some()
+    {
+        let accounts = waypoints
+            .iter()
+            .flat_map(|waypoint| state.workloads.pods.gateway_accounts(waypoint));
+        let accounts: BTreeSet<_> = accounts
+            .map(|(namespace, name)| (namespace.to_owned(), name.to_owned()))
+            .collect();
+        if !accounts.is_empty() {
+            limit.overrides.push(RateLimitOverride {
+                requests_per_second: limit.total.unwrap_or(UNLIMITED),
+                clients: accounts.into_iter().collect(),
+            });
+        }
+    }
+
+    // First, because a proxy reports the first authorization that matches, which might be `audit`.
+    let admitted = waypoints
+        .into_iter()
+        .filter_map(|waypoint| admit_waypoint(state, waypoint));
+    inbound.authorizations.splice(..0, admitted);
+    Some(inbound)
+}
+
+/// The policies of a pod. They do not depend on whether it is captured, so they are in place when it is.
+pub(crate) fn pod_policies(state: &State, name: &NamespacedName, pod: &Pod) -> PodPolicies {
+    let store = &state.linkerd.policies;
+    let Some(resources) = server_resources(state, &name.namespace) else {
+        return PodPolicies::default();
+    };
+    let Some(workload) = store.pods.get(name) else {
+        return PodPolicies::default();
+    };
+
+    let is_proxy = pod.labels.contains_key(wellknown::GATEWAY_NAME)
+        && match pod.tunnel {
+            Tunnel::Native => true,
+            Tunnel::Captured => false,
+            Tunnel::None => {
+                !is_enrolled(state, state.workloads.namespaces.get(&name.namespace), pod)
+            }
+        };
+    if workload.kind == WorkloadKind::Pod
+        && (is_proxy || pod.runs_gateway || pod.network == PodNetwork::Host)
+    {
+        return PodPolicies::default();
+    }
+
+    let mut sources = resources.sources(workload, store.defaults(&name.namespace));
+    sources.retain(|(source, _)| *source != Source::Default(DefaultPolicy::AllUnauthenticated));
+    if sources.is_empty() {
+        return PodPolicies::default();
+    }
+
+    let waypoints = waypoint_ports(state, name, pod);
+    let policy = |(source, ports): (Source, PortSet)| {
+        let serving = waypoints
+            .iter()
+            .filter(|(_, port)| port.is_none_or(|port| ports.contains(port)));
+        let serving: BTreeSet<_> = serving.map(|(waypoint, _)| waypoint.clone()).collect();
+        PortPolicy {
+            has_routes: matches!(&source, Source::Server(server) if resources.has_route_rules(server)),
+            waypoints: serving.into_iter().collect(),
+            source,
+            ports,
+        }
+    };
+    PodPolicies {
+        policies: sources.into_iter().map(policy).collect(),
+        is_captured: pod.tunnel == Tunnel::Captured,
+    }
+}
+
+/// The waypoints that are bound to a pod or its services, each with a port that it sends to. `None` for any port.
+fn waypoint_ports(
+    state: &State,
+    name: &NamespacedName,
+    pod: &Pod,
+) -> Vec<(NamespacedName, Option<u16>)> {
+    let own = bind_workload(state, &WaypointChoice::parse(&pod.labels), name);
+    let mut found: Vec<_> = own
+        .gateways()
+        .map(|waypoint| (waypoint.clone(), None))
+        .collect();
+    let mut add = |binding: Binding, ports: &[proto::workload::Port]| {
+        for waypoint in binding.gateways() {
+            let targets = ports
+                .iter()
+                .filter_map(|port| u16::try_from(port.target_port).ok());
+            found.extend(targets.map(|port| (waypoint.clone(), Some(port))));
+        }
+    };
+
+    for backed in services_of_pod(state, name, pod) {
+        add(
+            bind_service(
+                state,
+                &backed.service.waypoint,
+                backed.name,
+                Visibility::Public,
+            ),
+            &backed.ports,
+        );
+    }
+
+    for (entry_name, entry) in state
+        .workloads
+        .entries
+        .selecting(&name.namespace, &pod.labels)
+    {
+        let visibility = entry_visibility(state, &name.namespace);
+        add(
+            bind_service(state, &entry.waypoint, entry_name, visibility),
+            &ports::entry_at_pod(entry, pod),
+        );
+    }
+    found
+}
+
+/// The opaque ports of the Linkerd proxy of a Pod or ExternalWorkload: those that its Servers leave or make opaque.
+pub(crate) fn proxy_opaque_ports(
+    state: &State,
+    kind: Kind,
+    name: &NamespacedName,
+) -> Option<PortSet> {
+    let store = &state.linkerd.policies;
+    let workloads = if kind == Kind::Pod {
+        &store.pods
+    } else {
+        &store.external_workloads
+    };
+    let resources = server_resources(state, &name.namespace)?;
+    Some(resources.opaque_ports(workloads.get(name)?, store.defaults(&name.namespace)))
+}
+
+/// A policy for ztunnels and waypoints. It exists while a pod references it.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct SharedPolicy(NamespacedName);
+
+impl Derivation for SharedPolicy {
+    type Stored = ();
+
+    fn derive(&self, state: &State) -> Option<Derived> {
+        let name = &self.0;
+        let policy = state.linkerd.policies.shared.get(name)?;
+        let inbound = policy_resources(state, &name.namespace)?.policy(&policy.source);
+        let waypoints: Vec<_> = policy
+            .waypoints
+            .iter()
+            .filter_map(|waypoint| admit_waypoint(state, waypoint))
+            .collect();
+
+        let translator = Translator {
+            mesh: state.mesh(),
+            settings: state.linkerd()?,
+        };
+        let message = translator.authorization(name, &policy.ports, &inbound, &waypoints);
+        Some(Derived::from_resources([Resource::authorization(
+            name, &message,
+        )]))
+    }
+}
+
+/// The authorization of a waypoint's identities. `None` if it has no pod.
+fn admit_waypoint(state: &State, waypoint: &NamespacedName) -> Option<Authorization> {
+    let settings = state.linkerd()?;
+    let accounts: BTreeSet<_> = state
+        .workloads
+        .pods
+        .gateway_accounts(waypoint)
+        .into_iter()
+        .collect();
+    let identities = accounts
+        .iter()
+        .map(|(namespace, account)| IdentityMatch::Exact(settings.identity(namespace, account)));
+    (!accounts.is_empty()).then(|| Authorization {
+        reference: Reference {
+            group: Reference::GATEWAY_GROUP,
+            kind: "Gateway",
+            name: waypoint.name.to_string(),
+        },
+        networks: Network::all(),
+        authentication: Authentication::Identities(identities.collect()),
+    })
+}
+
+/// If pods admit a waypoint, the policy that stops its instances of a release that would not enforce their rules.
+pub(crate) fn outdated_waypoint_policy(
+    state: &State,
+    waypoint: &NamespacedName,
+) -> Option<waypoint::Policy> {
+    let is_admitted = state.linkerd.policies.by_waypoint.contains_key(waypoint);
+    is_admitted.then(|| waypoint::Policy {
+        namespace: waypoint.namespace.to_string(),
+        name: OUTDATED_WAYPOINT_POLICY.to_owned(),
+        action: waypoint::PolicyAction::Deny.into(),
+        rules: vec![waypoint::PolicyRule::default()],
+        ..waypoint::Policy::default()
     })
 }

@@ -14,29 +14,29 @@ use proto::waypoint as wire;
 use proto::waypoint::gateway_route::Route as WireRoute;
 use proto::waypoint::http_backend::Target;
 
-use crate::index::Index;
+use super::egress::{add_traffic_policy, other_egress_ports};
+use super::routes::{linkerd_profile, profiles_for};
+use crate::index::state::State;
 use crate::input::linkerd::route::restrict_to_hosts;
 use crate::input::linkerd::traffic::Annotations;
-use crate::input::route::tables::{
-    self, AttachedRoute, Resolver as _, RouteResolver, ServedService,
-};
-use crate::input::route::{ParentKey, RouteId};
+use crate::input::route::tables::{AttachedRoute, RouteResolver, ServedService};
+use crate::input::route::{ParentKey, RouteId, tables};
 use crate::object::NamespacedName;
 
 /// One port of a Service or an EgressNetwork.
-pub(super) struct ParentPort<'a> {
-    pub kind: Kind,
-    pub name: &'a NamespacedName,
-    pub annotations: &'a Annotations,
+pub(crate) struct ParentPort<'a> {
+    pub(crate) kind: Kind,
+    pub(crate) name: &'a NamespacedName,
+    pub(crate) annotations: &'a Annotations,
     /// The port itself, as a backend.
-    pub destination: wire::Destination,
+    pub(crate) destination: wire::Destination,
     /// The mesh's retry policy for requests that no route applies to.
-    pub default_retry: Option<wire::Retry>,
+    pub(crate) default_retry: Option<wire::Retry>,
 }
 
 impl ParentPort<'_> {
     /// A route that ranks after all others.
-    pub(super) fn last_route(&self, rule: wire::HttpRule) -> wire::HttpRoute {
+    pub(crate) fn last_route(&self, rule: wire::HttpRule) -> wire::HttpRoute {
         wire::HttpRoute {
             kind: self.kind.as_str().to_owned(),
             namespace: self.name.namespace.to_string(),
@@ -48,7 +48,7 @@ impl ParentPort<'_> {
     }
 
     /// Sends all requests to the port itself.
-    pub(super) fn default_route(&self) -> wire::HttpRoute {
+    pub(crate) fn default_route(&self) -> wire::HttpRoute {
         let mut rule = wire::HttpRule {
             name: "default".to_owned(),
             ..wire::HttpRule::default()
@@ -58,7 +58,7 @@ impl ParentPort<'_> {
         self.last_route(rule)
     }
 
-    pub(super) fn tcp_backends(&self) -> Vec<wire::TcpBackend> {
+    pub(crate) fn tcp_backends(&self) -> Vec<wire::TcpBackend> {
         vec![wire::TcpBackend {
             weight: 1,
             target: Some(wire::tcp_backend::Target::Destination(
@@ -90,6 +90,7 @@ impl ParentPort<'_> {
             .or_else(|| self.annotations.retry());
         let is_annotated = rule.retry.is_none() && retry.is_some();
         rule.retry = rule.retry.take().or(retry);
+
         for backend in &mut rule.backends {
             let Some(Target::Destination(destination)) = &mut backend.target else {
                 continue;
@@ -115,187 +116,197 @@ impl ParentPort<'_> {
     }
 }
 
-impl Index {
-    /// Applies Linkerd's configuration of a Service or an EgressNetwork to its message.
-    pub(in crate::index) fn add_linkerd_routes(
-        &self,
-        parent: &ParentKey,
-        served: &ServedService<'_>,
-        message: &mut wire::Service,
-    ) {
-        let (kind, name) = match parent {
-            ParentKey::Service(name) => (Kind::Service, name),
-            ParentKey::EgressNetwork(name) => (Kind::EgressNetwork, name),
-            ParentKey::ServiceEntry(_) => return,
+/// Applies Linkerd's configuration of a Service or an EgressNetwork to its message.
+pub(crate) fn add_linkerd_routes(
+    state: &State,
+    parent: &ParentKey,
+    served: &ServedService<'_>,
+    message: &mut wire::Service,
+) {
+    let (kind, name) = match parent {
+        ParentKey::Service(name) => (Kind::Service, name),
+        ParentKey::EgressNetwork(name) => (Kind::EgressNetwork, name),
+        ParentKey::ServiceEntry(_) => return,
+    };
+    let none = Annotations::default();
+    let annotations = state.linkerd.outbound.annotations(&name.key(kind));
+    let routes = served.routes.iter().map(|route| {
+        let RouteId { kind, name } = route.id;
+        ((kind.as_str(), &*name.namespace, &*name.name), route)
+    });
+    let routes: HashMap<_, _> = routes.collect();
+
+    for port in &mut message.ports {
+        let number = u16::try_from(port.number).unwrap_or_default();
+        // The port is blocked.
+        if tables::Resolver::policy(state, served, number).is_err() {
+            continue;
+        }
+        let own = ParentPort {
+            kind,
+            name,
+            annotations: annotations.unwrap_or(&none),
+            destination: wire::Destination {
+                namespace: message.namespace.clone(),
+                hostname: message.hostname.clone(),
+                port: port.number,
+                protocol: port.protocol,
+                traffic_policy: port.traffic_policy.clone(),
+            },
+            default_retry: message.default_retry.clone(),
         };
-        let none = Annotations::default();
-        let annotations = self.store.linkerd_outbound.annotations(&name.key(kind));
-        let routes = served.routes.iter().map(|route| {
-            let RouteId { kind, name } = route.id;
-            ((kind.as_str(), &*name.namespace, &*name.name), route)
-        });
-        let routes: HashMap<_, _> = routes.collect();
-        for port in &mut message.ports {
-            let number = u16::try_from(port.number).unwrap_or_default();
-            // The port is blocked.
-            if self.policy(served, number).is_err() {
-                continue;
+
+        for route in port.tables.iter_mut().flat_map(|table| &mut table.http) {
+            if let Some(attached) = routes
+                .get(&(&*route.kind, &*route.namespace, &*route.name))
+                .copied()
+            {
+                complete_route(state, &own, attached, &mut route.rules);
             }
-            let own = ParentPort {
-                kind,
-                name,
-                annotations: annotations.unwrap_or(&none),
-                destination: wire::Destination {
-                    namespace: message.namespace.clone(),
-                    hostname: message.hostname.clone(),
-                    port: port.number,
-                    protocol: port.protocol,
-                    traffic_policy: port.traffic_policy.clone(),
-                },
-                default_retry: message.default_retry.clone(),
-            };
-            for route in port.tables.iter_mut().flat_map(|table| &mut table.http) {
-                if let Some(attached) = routes
-                    .get(&(&*route.kind, &*route.namespace, &*route.name))
-                    .copied()
-                {
-                    self.complete_route(&own, attached, &mut route.rules);
-                }
-            }
-            if kind == Kind::EgressNetwork {
-                self.add_traffic_policy(&own, port);
-                continue;
-            }
-            own.add_accrual(&mut port.traffic_policy);
-            let needs_rule = own.annotations.has_timeouts() || own.annotations.retry().is_some();
-            let has_table = port
-                .tables
-                .iter()
-                .any(|table| table.client_namespace.is_empty());
-            if needs_rule && !has_table && !is_opaque(port.protocol()) {
-                port.tables.push(wire::RouteTable {
-                    http: vec![own.default_route()],
-                    ..wire::RouteTable::default()
-                });
-            }
-            self.add_profiles(parent, &own, port);
         }
+
         if kind == Kind::EgressNetwork {
-            message.other_ports = Some(Box::new(self.other_egress_ports(name)));
+            add_traffic_policy(state, &own, port);
+            continue;
         }
-    }
-
-    fn complete_route(
-        &self,
-        own: &ParentPort<'_>,
-        attached: &AttachedRoute<'_>,
-        rules: &mut [wire::HttpRule],
-    ) {
-        let (store, id) = (&self.store.linkerd_outbound, attached.id);
-        // In the Gateway API, hostnames have no effect on a route of a Service.
-        let is_for_linkerd = id.kind == Kind::LinkerdHTTPRoute
-            || attached
-                .parents
-                .iter()
-                .any(|parent| parent.reference.group.as_deref() != Some(""));
-        let (hostnames, annotations) = (
-            store.hostnames(id),
-            store.annotations(&id.name.key(id.kind)),
-        );
-        for rule in rules {
-            own.complete(rule, annotations);
-            if is_for_linkerd && !hostnames.is_empty() {
-                restrict_to_hosts(rule, hostnames);
-            }
-        }
-    }
-
-    /// Replaces the tables of the clients that a ServiceProfile applies to.
-    fn add_profiles(&self, parent: &ParentKey, own: &ParentPort<'_>, port: &mut wire::Port) {
-        let profiles = self.profiles_for(parent);
-        if profiles.is_empty() {
-            return;
-        }
-        let by_clients = std::mem::take(&mut port.tables).into_iter();
-        let mut tables: BTreeMap<_, _> = by_clients
-            .map(|table| (table.client_namespace.clone(), table))
-            .collect();
-        let mut from_profiles = BTreeMap::new();
-        for attached in &profiles {
-            let clients = tables::client_namespace(attached.id, &own.name.namespace);
-            from_profiles.insert(clients, self.profile_table(own, attached));
-        }
-        let replaces_routes = matches!(from_profiles.get(""), Some(Some(_)));
-        let mut result = BTreeMap::new();
-        for (clients, table) in from_profiles {
-            // An empty profile in the client's namespace hides the service's, so that routes apply again.
-            let of_routes = || {
-                let table = tables.get(clients).or(tables.get("")).cloned();
-                table.unwrap_or_else(|| direct_table(own))
-            };
-            if let Some(table) = table.or_else(|| replaces_routes.then(of_routes)) {
-                let client_namespace = clients.to_owned();
-                result.insert(
-                    clients.to_owned(),
-                    wire::RouteTable {
-                        client_namespace,
-                        ..table
-                    },
-                );
-            }
-        }
-        if replaces_routes {
-            tables.clear();
-        }
-        tables.extend(result);
-        port.tables = tables.into_values().collect();
-        port.tables
-            .sort_by_key(|table| table.client_namespace.is_empty());
-    }
-
-    /// `None` if the profile leaves the port to the routes.
-    fn profile_table(
-        &self,
-        own: &ParentPort<'_>,
-        attached: &AttachedRoute<'_>,
-    ) -> Option<wire::RouteTable> {
-        let id = attached.id;
-        let (_, profile) = self.linkerd_profile(own.name, &id.name.namespace)?;
-        let port = u16::try_from(own.destination.port).ok()?;
-        let is_listed = profile
-            .opaque_ports
+        own.add_accrual(&mut port.traffic_policy);
+        let needs_rule = own.annotations.has_timeouts() || own.annotations.retry().is_some();
+        let has_table = port
+            .tables
             .iter()
-            .any(|range| range.contains(&port));
-        let mut table = wire::RouteTable::default();
-        if is_listed || is_opaque(own.destination.protocol()) {
-            let resolver = RouteResolver {
-                id,
-                port,
-                resolver: self,
-            };
-            table.tcp.push(wire::TcpRoute {
-                namespace: id.name.namespace.to_string(),
-                name: id.name.name.to_string(),
-                created: 0,
-                backends: match profile.overrides.is_empty() {
-                    true if is_listed => own.tcp_backends(),
-                    true => return None,
-                    false => resolver.tcp_backends(String::new(), &profile.backends()),
-                },
+            .any(|table| table.client_namespace.is_empty());
+        if needs_rule && !has_table && !is_opaque(port.protocol()) {
+            port.tables.push(wire::RouteTable {
+                http: vec![own.default_route()],
+                ..wire::RouteTable::default()
             });
-            return Some(table);
         }
-        let route = tables::route(id, attached.route, port, self);
-        let Some(WireRoute::Http(mut route)) = route.filter(|_| profile.takes_precedence()) else {
+
+        add_profiles(state, parent, &own, port);
+    }
+    if kind == Kind::EgressNetwork {
+        message.other_ports = Some(Box::new(other_egress_ports(state, name)));
+    }
+}
+
+fn complete_route(
+    state: &State,
+    own: &ParentPort<'_>,
+    attached: &AttachedRoute<'_>,
+    rules: &mut [wire::HttpRule],
+) {
+    let id = attached.id;
+
+    // In the Gateway API, hostnames have no effect on a route of a Service.
+    let is_for_linkerd = id.kind == Kind::LinkerdHTTPRoute
+        || attached
+            .parents
+            .iter()
+            .any(|parent| parent.reference.group.as_deref() != Some(""));
+    let hostnames = state.linkerd.outbound.hostnames(id);
+    let annotations = state.linkerd.outbound.annotations(&id.name.key(id.kind));
+    for rule in rules {
+        own.complete(rule, annotations);
+        if is_for_linkerd && !hostnames.is_empty() {
+            restrict_to_hosts(rule, hostnames);
+        }
+    }
+}
+
+/// Replaces the tables of the clients that a ServiceProfile applies to.
+fn add_profiles(state: &State, parent: &ParentKey, own: &ParentPort<'_>, port: &mut wire::Port) {
+    let profiles = profiles_for(state, parent);
+    if profiles.is_empty() {
+        return;
+    }
+    let by_clients = std::mem::take(&mut port.tables).into_iter();
+    let mut tables: BTreeMap<_, _> = by_clients
+        .map(|table| (table.client_namespace.clone(), table))
+        .collect();
+    let mut from_profiles = BTreeMap::new();
+    for attached in &profiles {
+        let clients = tables::client_namespace(attached.id, &own.name.namespace);
+        from_profiles.insert(clients, profile_table(state, own, attached));
+    }
+    let replaces_routes = matches!(from_profiles.get(""), Some(Some(_)));
+
+    let mut result = BTreeMap::new();
+    for (clients, table) in from_profiles {
+        // An empty profile in the client's namespace hides the service's, so that routes apply again.
+        let of_routes = || {
+            let table = tables.get(clients).or(tables.get("")).cloned();
+            table.unwrap_or_else(|| direct_table(own))
+        };
+        if let Some(table) = table.or_else(|| replaces_routes.then(of_routes)) {
+            let client_namespace = clients.to_owned();
+            result.insert(
+                clients.to_owned(),
+                wire::RouteTable {
+                    client_namespace,
+                    ..table
+                },
+            );
+        }
+    }
+
+    if replaces_routes {
+        tables.clear();
+    }
+    tables.extend(result);
+    port.tables = tables.into_values().collect();
+    port.tables
+        .sort_by_key(|table| table.client_namespace.is_empty());
+}
+
+/// `None` if the profile leaves the port to the routes.
+fn profile_table(
+    state: &State,
+    own: &ParentPort<'_>,
+    attached: &AttachedRoute<'_>,
+) -> Option<wire::RouteTable> {
+    let id = attached.id;
+    let (_, profile) = linkerd_profile(state, own.name, &id.name.namespace)?;
+    let port = u16::try_from(own.destination.port).ok()?;
+    let is_listed = profile
+        .opaque_ports
+        .iter()
+        .any(|range| range.contains(&port));
+    let mut table = wire::RouteTable::default();
+    if is_listed || is_opaque(own.destination.protocol()) {
+        let resolver = RouteResolver {
+            id,
+            port,
+            resolver: state,
+        };
+
+        let backends = if !profile.overrides.is_empty() {
+            resolver.tcp_backends(String::new(), &profile.backends())
+        } else if is_listed {
+            own.tcp_backends()
+        } else {
             return None;
         };
-        let mut default = route.rules.pop()?;
-        own.default_backend(&mut default);
-        route.rules = profile.rules(&default);
-        route.rules.push(default);
-        (table.http, table.in_order) = (vec![route], true);
-        Some(table)
+
+        table.tcp.push(wire::TcpRoute {
+            namespace: id.name.namespace.to_string(),
+            name: id.name.name.to_string(),
+            created: 0,
+            backends,
+        });
+        return Some(table);
     }
+
+    let route = tables::route(id, attached.route, port, state);
+    let Some(WireRoute::Http(mut route)) = route.filter(|_| profile.takes_precedence()) else {
+        return None;
+    };
+    let mut default = route.rules.pop()?;
+    own.default_backend(&mut default);
+    route.rules = profile.rules(&default);
+    route.rules.push(default);
+    table.http = vec![route];
+    table.in_order = true;
+    Some(table)
 }
 
 fn is_opaque(protocol: wire::Protocol) -> bool {
@@ -305,14 +316,15 @@ fn is_opaque(protocol: wire::Protocol) -> bool {
 /// A table that has the effect of having none.
 fn direct_table(own: &ParentPort<'_>) -> wire::RouteTable {
     let mut table = wire::RouteTable::default();
-    match is_opaque(own.destination.protocol()) {
-        false => table.http.push(own.default_route()),
-        true => table.tcp.push(wire::TcpRoute {
+    if is_opaque(own.destination.protocol()) {
+        table.tcp.push(wire::TcpRoute {
             namespace: own.name.namespace.to_string(),
             name: own.name.name.to_string(),
             created: 0,
             backends: own.tcp_backends(),
-        }),
+        });
+    } else {
+        table.http.push(own.default_route());
     }
     table
 }

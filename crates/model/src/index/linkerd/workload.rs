@@ -3,11 +3,12 @@
 
 use std::borrow::Cow;
 
-use kinds::linkerd::PortSet;
-use kinds::linkerd::annotations::{self, Annotations};
+use kinds::linkerd::annotations::Annotations;
+use kinds::linkerd::{PortSet, annotations};
 use proto::{waypoint, workload as wire};
 
-use crate::index::Index;
+use super::policy::proxy_opaque_ports;
+use crate::index::state::State;
 use crate::input::kubernetes::namespace::Namespace;
 use crate::input::kubernetes::pod::{Health, Pod, PodNetwork, Tunnel};
 use crate::input::kubernetes::service::{Service, ServicePort};
@@ -18,143 +19,145 @@ use crate::wellknown;
 /// The `appProtocol` of a Service port that is relayed as bytes.
 const OPAQUE_PROTOCOL: &str = "linkerd.io/opaque";
 
-impl Index {
-    /// Whether a pod's labels or annotations ask for it to be captured. The node agent's own selectors and excluded
-    /// namespaces are not known here.
-    pub(in crate::index) fn is_enrolled(&self, namespace: &Namespace, pod: &Pod) -> bool {
-        let modes =
-            [&*pod.labels, &namespace.labels].map(|labels| labels.get(wellknown::DATAPLANE_MODE));
-        let by_label = match modes.map(|mode| mode.map(String::as_str)) {
-            [Some("none"), _] => Some(false),
-            [Some("ambient"), _] | [_, Some("ambient")] => Some(true),
-            [_, Some("none")] => Some(false),
-            _ => None,
-        };
-        let by_annotation = || {
-            let [own, inherited] = [pod.linkerd_annotations(), &namespace.linkerd]
-                .map(|all| all.get(annotations::INJECT));
-            self.linkerd()
-                .is_some_and(|settings| settings.inject_enrols)
-                && annotations::requests_mesh(own, inherited)
-        };
-        pod.network == PodNetwork::Own
-            && pod.sidecar().is_none()
-            && by_label.unwrap_or_else(by_annotation)
-    }
+/// Whether a pod's labels or annotations ask for it to be captured. The node agent's own selectors and excluded
+/// namespaces are not known here.
+pub(crate) fn is_enrolled(state: &State, namespace: &Namespace, pod: &Pod) -> bool {
+    let modes =
+        [&*pod.labels, &namespace.labels].map(|labels| labels.get(wellknown::DATAPLANE_MODE));
+    let by_label = match modes.map(|mode| mode.map(String::as_str)) {
+        [Some("none"), _] => Some(false),
+        [Some("ambient"), _] | [_, Some("ambient")] => Some(true),
+        [_, Some("none")] => Some(false),
+        _ => None,
+    };
 
-    /// The Linkerd field of a pod's Workload. `None` if the pod does not speak Linkerd's TLS.
-    pub(in crate::index) fn linkerd_of_pod(
-        &self,
-        name: &NamespacedName,
-        namespace: &Namespace,
-        pod: &Pod,
-    ) -> Option<Box<wire::Linkerd>> {
-        let server_name = self
-            .linkerd()?
-            .identity(&name.namespace, &pod.service_account);
-        let mut field = wire::Linkerd {
-            server_name,
-            ..wire::Linkerd::default()
-        };
-        // A ready pod that is not captured yet cannot answer TLS. One that is not ready is captured before it starts.
-        let is_starting = pod.health == Health::NotReady && self.is_enrolled(namespace, pod);
-        if let Some(sidecar) = pod.sidecar() {
-            field.sidecar = true;
-            field.inbound_port = sidecar.inbound_port.into();
-            field.skipped_ports = wire_ports(&sidecar.skipped);
-        } else if pod.tunnel == Tunnel::Captured || (pod.tunnel == Tunnel::None && is_starting) {
-            let skipped = pod
-                .linkerd_annotations()
-                .inherited(&namespace.linkerd, annotations::SKIP_INBOUND_PORTS);
-            field.skipped_ports =
-                wire_ports(&PortSet::parse(skipped.unwrap_or_default(), &|name| pod.port(name)).0);
-        } else if !pod.is_waypoint() {
-            return None;
-        }
-        Some(Box::new(field))
-    }
+    let by_annotation = || {
+        let [own, inherited] =
+            [pod.linkerd_annotations(), &namespace.linkerd].map(|all| all.get(annotations::INJECT));
+        state
+            .linkerd()
+            .is_some_and(|settings| settings.inject_enrols)
+            && annotations::requests_mesh(own, inherited)
+    };
+    pod.network == PodNetwork::Own
+        && pod.sidecar().is_none()
+        && by_label.unwrap_or_else(by_annotation)
+}
 
-    /// The opaque ports of a Service: by its annotation, else its namespace's, else the default list. `named`
-    /// resolves its port names.
-    pub(in crate::index) fn opaque_ports(
-        &self,
-        own: &Annotations,
-        namespace: &Namespace,
-        named: &dyn Fn(&str) -> Option<u16>,
-    ) -> PortSet {
-        match own.inherited(&namespace.linkerd, annotations::OPAQUE_PORTS) {
-            Some(text) => PortSet::parse(text, named).0,
-            None => self
-                .linkerd()
-                .iter()
-                .flat_map(|settings| settings.opaque_ports.iter().cloned())
-                .collect(),
-        }
-    }
+/// The Linkerd field of a pod's Workload. `None` if the pod does not speak Linkerd's TLS.
+pub(crate) fn linkerd_of_pod(
+    state: &State,
+    name: &NamespacedName,
+    pod: &Pod,
+) -> Option<Box<wire::Linkerd>> {
+    let server_name = state
+        .linkerd()?
+        .identity(&name.namespace, &pod.service_account);
+    let namespace = state.workloads.namespaces.get(&name.namespace);
+    let mut field = wire::Linkerd {
+        server_name,
+        ..wire::Linkerd::default()
+    };
 
-    /// A Service's ports, with the opaque ones as TCP. As in Linkerd, `appProtocol` wins over the annotation. The
-    /// default list applies only to ports whose protocol would be detected.
-    pub(in crate::index) fn with_opaque_ports<'a>(
-        &self,
-        namespace: &Namespace,
-        service: &'a Service,
-    ) -> Cow<'a, [ServicePort]> {
-        if self.linkerd().is_none() {
-            return Cow::Borrowed(&service.ports);
-        }
-        let own = &service.linkerd;
-        let opaque = self.opaque_ports(own, namespace, &|name| service.port_named(name));
-        let is_annotated = own
-            .inherited(&namespace.linkerd, annotations::OPAQUE_PORTS)
-            .is_some();
-        let mut ports = service.ports.clone();
-        for port in &mut ports {
-            let Some(protocol) = &mut port.waypoint_protocol else {
-                continue;
-            };
-            let is_opaque = match service.app_protocols.get(&port.port) {
-                Some(declared) => declared == OPAQUE_PROTOCOL,
-                None => {
-                    opaque.contains(port.port)
-                        && (is_annotated || *protocol == waypoint::Protocol::Detect)
-                }
-            };
-            if is_opaque {
-                *protocol = waypoint::Protocol::Tcp;
-            }
-        }
-        Cow::Owned(ports)
+    // A ready pod that is not captured yet cannot answer TLS. One that is not ready is captured before it starts.
+    let is_starting = pod.health == Health::NotReady && is_enrolled(state, namespace, pod);
+    if let Some(sidecar) = pod.sidecar() {
+        field.sidecar = true;
+        field.inbound_port = sidecar.inbound_port.into();
+        field.skipped_ports = wire_ports(&sidecar.skipped);
+        field.opaque_ports =
+            wire_ports(&proxy_opaque_ports(state, kinds::Kind::Pod, name).unwrap_or_default());
+    } else if pod.tunnel == Tunnel::Captured || (pod.tunnel == Tunnel::None && is_starting) {
+        let skipped = pod
+            .linkerd_annotations()
+            .inherited(&namespace.linkerd, annotations::SKIP_INBOUND_PORTS);
+        field.skipped_ports =
+            wire_ports(&PortSet::parse(skipped.unwrap_or_default(), &|name| pod.port(name)).0);
+    } else if !pod.is_waypoint() {
+        return None;
     }
+    Some(Box::new(field))
+}
 
-    /// Turns the Workload of a WorkloadEntry into that of the ExternalWorkload that it was read from.
-    pub(in crate::index) fn complete_external(
-        &self,
-        external: &External,
-        message: &mut wire::Workload,
-    ) {
-        message.name = external_workload::origin(&message.name).1.to_owned();
-        let cluster = &self.mesh.cluster_id;
-        message.uid = format!(
-            "{cluster}/workload.linkerd.io/ExternalWorkload/{}/{}",
-            message.namespace, message.name
-        );
-        if external.health == Health::NotReady {
-            message.set_status(wire::WorkloadStatus::Unhealthy);
-        }
-        let skipped = external.annotations.get(annotations::SKIP_INBOUND_PORTS);
-        message.linkerd = Some(Box::new(wire::Linkerd {
-            server_name: external.server_name.clone(),
-            inbound_port: external.inbound_port.into(),
-            sidecar: true,
-            skipped_ports: wire_ports(&PortSet::parse(skipped.unwrap_or_default(), &|_| None).0),
-            uri_identity: external.uri_identity.clone(),
-            opaque_ports: Vec::new(),
-        }));
-        self.set_opaque_ports(kinds::Kind::ExternalWorkload, message);
+/// The opaque ports of a Service: by its annotation, else its namespace's, else the default list. `named`
+/// resolves its port names.
+pub(crate) fn service_opaque_ports(
+    state: &State,
+    own: &Annotations,
+    namespace: &Namespace,
+    named: &dyn Fn(&str) -> Option<u16>,
+) -> PortSet {
+    match own.inherited(&namespace.linkerd, annotations::OPAQUE_PORTS) {
+        Some(text) => PortSet::parse(text, named).0,
+        None => state
+            .linkerd()
+            .iter()
+            .flat_map(|settings| settings.opaque_ports.iter().cloned())
+            .collect(),
     }
 }
 
-pub(super) fn wire_ports(ports: &PortSet) -> Vec<wire::linkerd::PortRange> {
+/// A Service's ports, with the opaque ones as TCP. As in Linkerd, `appProtocol` wins over the annotation. The
+/// default list applies only to ports whose protocol would be detected.
+pub(crate) fn with_opaque_ports<'a>(
+    state: &State,
+    namespace: &Namespace,
+    service: &'a Service,
+) -> Cow<'a, [ServicePort]> {
+    if state.linkerd().is_none() {
+        return Cow::Borrowed(&service.ports);
+    }
+    let own = &service.linkerd;
+    let opaque = service_opaque_ports(state, own, namespace, &|name| service.port_named(name));
+    let is_annotated = own
+        .inherited(&namespace.linkerd, annotations::OPAQUE_PORTS)
+        .is_some();
+
+    let mut ports = service.ports.clone();
+    for port in &mut ports {
+        let Some(protocol) = &mut port.waypoint_protocol else {
+            continue;
+        };
+        let is_opaque = match service.app_protocols.get(&port.port) {
+            Some(declared) => declared == OPAQUE_PROTOCOL,
+            None => {
+                opaque.contains(port.port)
+                    && (is_annotated || *protocol == waypoint::Protocol::Detect)
+            }
+        };
+        if is_opaque {
+            *protocol = waypoint::Protocol::Tcp;
+        }
+    }
+    Cow::Owned(ports)
+}
+
+/// Turns the Workload of a WorkloadEntry into that of the ExternalWorkload that it was read from.
+pub(crate) fn complete_external(state: &State, external: &External, message: &mut wire::Workload) {
+    message.name = external_workload::origin(&message.name).1.to_owned();
+    let cluster = &state.mesh().cluster_id;
+    message.uid = format!(
+        "{cluster}/workload.linkerd.io/ExternalWorkload/{}/{}",
+        message.namespace, message.name
+    );
+
+    if external.health == Health::NotReady {
+        message.set_status(wire::WorkloadStatus::Unhealthy);
+    }
+    let skipped = external.annotations.get(annotations::SKIP_INBOUND_PORTS);
+    let name = NamespacedName::new(&*message.namespace, &*message.name);
+    let opaque = proxy_opaque_ports(state, kinds::Kind::ExternalWorkload, &name);
+    message.linkerd = Some(Box::new(wire::Linkerd {
+        server_name: external.server_name.clone(),
+        inbound_port: external.inbound_port.into(),
+        sidecar: true,
+        skipped_ports: wire_ports(&PortSet::parse(skipped.unwrap_or_default(), &|_| None).0),
+        uri_identity: external.uri_identity.clone(),
+        opaque_ports: wire_ports(&opaque.unwrap_or_default()),
+    }));
+}
+
+fn wire_ports(ports: &PortSet) -> Vec<wire::linkerd::PortRange> {
     let ranges = ports.ranges().iter();
     ranges
         .map(|range| wire::linkerd::PortRange {

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use kinds::Kind;
 use proto::workload as wire;
 
-use super::ServiceScope;
 use crate::input::gateway_api::network_gateway::NetworkGateway;
+use crate::input::istio::mesh_config::service_scope::ServiceScope;
 use crate::input::kubernetes::service::Service;
 use crate::object::{Labels, NamespacedName};
 use crate::wellknown;
@@ -18,12 +18,12 @@ use crate::wellknown;
 #[derive(Debug, Default)]
 pub struct Update {
     /// Whether all that is not listed is removed.
-    pub(super) replaces_all: bool,
-    pub(super) topology: Option<Topology>,
+    pub(crate) replaces_all: bool,
+    pub(crate) topology: Option<Topology>,
     /// `None` removes the service.
-    pub(super) services: BTreeMap<NamespacedName, Option<ExportedService>>,
+    pub(crate) services: BTreeMap<NamespacedName, Option<ExportedService>>,
     /// The endpoints that each Pod, WorkloadEntry or EndpointSlice defines.
-    pub(super) endpoints: BTreeMap<(Kind, NamespacedName), Vec<Endpoint>>,
+    pub(crate) endpoints: BTreeMap<(Kind, NamespacedName), Vec<Endpoint>>,
 }
 
 impl Update {
@@ -50,24 +50,24 @@ impl Update {
 
 /// A cluster's network, and the east-west gateways that lead to it.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub(in crate::index) struct Topology {
-    pub(in crate::index) network: String,
-    pub(in crate::index) gateways: BTreeMap<NamespacedName, NetworkGateway>,
+pub(crate) struct Topology {
+    pub(crate) network: String,
+    pub(crate) gateways: BTreeMap<NamespacedName, NetworkGateway>,
 }
 
 /// The ways in which a Service is shared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Sharing {
+pub(crate) struct Sharing {
     /// Under its own name.
-    pub(super) global: bool,
+    pub(crate) global: bool,
     /// As `<service>-<cluster>`.
-    pub(super) exported: bool,
+    pub(crate) exported: bool,
     /// As a member of `<service>-federated`.
-    pub(super) federated: bool,
+    pub(crate) federated: bool,
 }
 
 impl Sharing {
-    pub(super) fn new(scope: &ServiceScope, namespace: &Labels, service: &Labels) -> Self {
+    pub(crate) fn new(scope: &ServiceScope, namespace: &Labels, service: &Labels) -> Self {
         let value = |key: &str| service.get(key).map(String::as_str);
         Self {
             global: scope.is_global(namespace, service),
@@ -79,33 +79,33 @@ impl Sharing {
         }
     }
 
-    pub(super) fn is_shared(self) -> bool {
+    pub(crate) fn is_shared(self) -> bool {
         self != Self::default()
     }
 }
 
-#[derive(Debug, Clone)]
-pub(super) struct ExportedService {
-    pub(super) sharing: Sharing,
-    pub(super) model: Service,
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct ExportedService {
+    pub(crate) sharing: Sharing,
+    pub(crate) model: Service,
     /// The identities of its waypoints. Empty if it has none.
-    pub(super) waypoints: BTreeSet<String>,
+    pub(crate) waypoints: BTreeSet<String>,
 }
 
 /// An endpoint of shared services, on its cluster's network.
-#[derive(Debug)]
-pub(super) struct Endpoint {
+#[derive(Debug, PartialEq)]
+pub(crate) struct Endpoint {
     /// Without its services, and without the fields that have a meaning only in its own cluster.
-    pub(super) workload: wire::Workload,
+    pub(crate) workload: wire::Workload,
     /// The services that it backs, with its ports for each.
-    pub(super) services: Vec<(NamespacedName, wire::PortList)>,
-    pub(super) labels: Arc<Labels>,
+    pub(crate) services: Vec<(NamespacedName, wire::PortList)>,
+    pub(crate) labels: Arc<Labels>,
     /// Whether it is a pod with a Linkerd sidecar. Its workload has no Linkerd settings, so proxies must not dial it.
-    pub(super) has_sidecar: bool,
+    pub(crate) has_sidecar: bool,
 }
 
 impl Endpoint {
-    pub(super) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.workload.addresses.iter().filter_map(|octets| {
             let v4 = <[u8; 4]>::try_from(&octets[..]).map(IpAddr::from);
             v4.or_else(|_| <[u8; 16]>::try_from(&octets[..]).map(IpAddr::from))
@@ -114,11 +114,11 @@ impl Endpoint {
     }
 
     /// Whether proxies find it by its addresses. A host network pod or a bare address may share them with others.
-    pub(super) fn owns_addresses(&self) -> bool {
+    pub(crate) fn owns_addresses(&self) -> bool {
         self.workload.network_mode() == wire::NetworkMode::Standard
     }
 
-    pub(super) fn has_tunnel(&self) -> bool {
+    pub(crate) fn has_tunnel(&self) -> bool {
         self.workload.tunnel_protocol() == wire::TunnelProtocol::Hbone
     }
 }

@@ -6,11 +6,15 @@ use std::sync::Arc;
 
 use kinds::Kind;
 
-use super::derive::Member;
+use super::clusters::{Cluster, RemoteObject, find_cluster};
+use super::derive::{Member, collision, gateways_to, is_vip_taken, remote_members};
+use super::exporter::local_topology;
 use super::exports::Endpoint;
-use super::merge::{Form, is_dns_label, shared_names};
-use super::{Cluster, RemoteObject};
-use crate::index::{Findings, Index};
+use super::shared::{Form, is_dns_label, local_sharing, owner_of, shared_names, sharings};
+use crate::index::findings::Findings;
+use crate::index::mesh_config::discovers;
+use crate::index::state::State;
+use crate::index::workloads::binding::bind_service;
 use crate::input::gateway_api::network_gateway::NetworkGateway;
 use crate::input::istio::mesh_config::Visibility;
 use crate::input::kubernetes::service::Service;
@@ -59,253 +63,301 @@ fn label_field(key: &str) -> String {
     format!("metadata.labels[{key}]")
 }
 
-impl Index {
-    /// What this cluster shares.
-    pub fn local_summary(&self) -> Summary {
-        let is_shared = |name: &&NamespacedName| self.local_sharing(name).is_shared();
-        let shared: Vec<_> = self.multi.labels.keys().filter(is_shared).collect();
-        let mut endpoints = BTreeSet::new();
-        let mut addresses = 0;
-        for name in &shared {
-            let ns = self.store.objects_in(&name.namespace);
-            let Some((ns, service)) = ns.zip(self.service(name)) else {
-                continue;
-            };
-            let pods = ns.selected_pods(&service.selector);
-            endpoints.extend(pods.map(|pod| (Kind::Pod, &name.namespace, &**pod)));
-            let entries = ns.selected_workload_entries(&service.selector);
-            endpoints.extend(entries.map(|entry| (Kind::WorkloadEntry, &name.namespace, &**entry)));
-            let slices = ns.slices_by_service.get(&*name.name).into_iter().flatten();
-            for slice in slices.filter_map(|slice| ns.slices.get(slice)) {
-                let pods = slice.pods.iter();
-                endpoints.extend(pods.map(|pod| (Kind::Pod, &name.namespace, pod.name.as_str())));
-                addresses += slice.endpoints.len();
-            }
-        }
-        let topology = self.topology();
-        Summary {
-            gateways: summarize(topology.gateways.values()),
-            network: topology.network,
-            services: shared.len(),
-            endpoints: endpoints.len() + addresses,
-            problems: Vec::new(),
-        }
-    }
+/// What this cluster shares.
+pub(crate) fn local_summary(state: &State) -> Summary {
+    let is_shared = |name: &&NamespacedName| local_sharing(state, name).is_shared();
+    let shared: Vec<_> = state
+        .remote
+        .shared
+        .local_labels()
+        .keys()
+        .filter(is_shared)
+        .collect();
 
-    /// What a remote cluster shares. `None` before its first update.
-    pub fn remote_summary(&self, id: &str) -> Option<Summary> {
-        let cluster = self.multi.clusters.get(id)?;
-        let mut problems = Vec::from_iter(self.missing_cluster_gateway(id, cluster));
-        let objects = cluster.endpoints.iter().filter(|_| cluster.is_flat);
-        let mut omissions = objects.flat_map(|(object, endpoints)| {
-            let endpoints = endpoints.iter();
-            endpoints.filter_map(move |endpoint| self.omission(object, endpoint))
-        });
-        problems.extend(omissions.by_ref().take(MAX_OMISSIONS));
-        if let more @ 1.. = omissions.count() {
-            problems.push(format!(
-                "{more} more endpoints are left out for this reason"
-            ));
-        }
-        let gateways = self.gateways_to(cluster).into_iter();
-        Some(Summary {
-            network: cluster.topology.network.clone(),
-            gateways: summarize(gateways.map(|(_, gateway)| gateway)),
-            services: cluster.services.len(),
-            endpoints: cluster.endpoints.values().map(Vec::len).sum(),
-            problems,
-        })
-    }
-
-    fn missing_cluster_gateway(&self, id: &str, cluster: &Cluster) -> Option<String> {
-        (!cluster.is_flat && self.gateways_to(cluster).is_empty()).then(|| {
-            format!(
-                "cluster {id} is on network {:?}, not {:?}, and has no Gateway of class {} with an address and that network's label: its endpoints cannot be reached",
-                cluster.topology.network,
-                self.network(),
-                wellknown::EAST_WEST_CLASS,
-            )
-        })
-    }
-
-    /// Adds the findings of shared services, on the name that clients use.
-    pub(in crate::index) fn check_shared_services(&self, findings: &mut Findings) {
-        let mut report = |name: &NamespacedName, problem| {
-            let problems = findings.entry(name.key(Kind::Service)).or_default();
-            if !problems.contains(&problem) {
-                problems.push(problem);
-            }
+    let workloads = &state.workloads;
+    let mut endpoints = BTreeSet::new();
+    let mut addresses = 0;
+    for name in &shared {
+        let Some(service) = workloads.services.get(name) else {
+            continue;
         };
-        for name in self.multi.labels.keys() {
-            self.check_local(name, &mut |problem| report(name, problem));
+
+        let pods = workloads
+            .pods
+            .labels()
+            .selected(&name.namespace, &service.selector);
+        endpoints.extend(pods.map(|(pod, _)| (Kind::Pod, &name.namespace, &*pod.name)));
+        let entries = workloads
+            .workload_entries
+            .selected(&name.namespace, &service.selector);
+        endpoints
+            .extend(entries.map(|(entry, _)| (Kind::WorkloadEntry, &name.namespace, &*entry.name)));
+        for (_, slice) in workloads.slices.of_service(name) {
+            endpoints.extend(
+                slice
+                    .pods
+                    .iter()
+                    .map(|pod| (Kind::Pod, &name.namespace, pod.name.as_str())),
+            );
+            addresses += slice.endpoints.len();
         }
-        let clusters = self.multi.clusters.values();
-        let remote = clusters.flat_map(|cluster| cluster.services.keys());
-        let members: BTreeSet<_> = remote.chain(self.multi.labels.keys()).collect();
-        for member in members {
-            for (cluster, sharing) in self.sharings(member) {
-                for (form, name) in shared_names(member, cluster, sharing) {
-                    if let Some(problem) = self.unpublished(&name, form, (cluster, member)) {
-                        report(&name, problem);
-                    }
+    }
+
+    let topology = local_topology(state);
+    Summary {
+        gateways: summarize(topology.gateways.values()),
+        network: topology.network,
+        services: shared.len(),
+        endpoints: endpoints.len() + addresses,
+        problems: Vec::new(),
+    }
+}
+
+/// What a remote cluster shares. `None` before its first update.
+pub(crate) fn remote_summary(state: &State, id: &str) -> Option<Summary> {
+    let cluster = find_cluster(state, id)?;
+    let clusters = &state.remote.clusters;
+    let own_endpoints = clusters
+        .endpoints()
+        .iter()
+        .filter(|(object, _)| *object.cluster == *id);
+    let mut problems = Vec::from_iter(missing_cluster_gateway(state, cluster));
+    let objects = own_endpoints.clone().filter(|_| cluster.is_flat);
+    let mut omissions = objects.flat_map(|(object, endpoints)| {
+        let endpoints = endpoints.iter();
+        endpoints.filter_map(move |endpoint| omission(state, object, endpoint))
+    });
+
+    problems.extend(omissions.by_ref().take(MAX_OMISSIONS));
+    if let more @ 1.. = omissions.count() {
+        problems.push(format!(
+            "{more} more endpoints are left out for this reason"
+        ));
+    }
+    let gateways = gateways_to(state, cluster).into_iter();
+    Some(Summary {
+        network: cluster.topology.network.clone(),
+        gateways: summarize(gateways.map(|(_, gateway)| gateway)),
+        services: clusters
+            .services()
+            .keys()
+            .filter(|object| *object.cluster == *id)
+            .count(),
+        endpoints: own_endpoints.map(|(_, endpoints)| endpoints.len()).sum(),
+        problems,
+    })
+}
+
+fn missing_cluster_gateway(state: &State, cluster: Cluster<'_>) -> Option<String> {
+    let id = cluster.id;
+    (!cluster.is_flat && gateways_to(state, cluster).is_empty()).then(|| {
+        format!(
+            "cluster {id} is on network {:?}, not {:?}, and has no Gateway of class {} with an address and that network's label: its endpoints cannot be reached",
+            cluster.topology.network,
+            state.network(),
+            wellknown::EAST_WEST_CLASS,
+        )
+    })
+}
+
+/// Adds the findings of shared services, on the name that clients use.
+pub(crate) fn check_shared_services(state: &State, findings: &mut Findings) {
+    let mut report = |name: &NamespacedName, problem| {
+        let problems = findings.entry(name.key(Kind::Service)).or_default();
+        if !problems.contains(&problem) {
+            problems.push(problem);
+        }
+    };
+    for name in state.remote.shared.local_labels().keys() {
+        check_local(state, name, &mut |problem| report(name, problem));
+    }
+
+    let remote = state
+        .remote
+        .clusters
+        .services()
+        .keys()
+        .map(|object| &object.name);
+    let members: BTreeSet<_> = remote
+        .chain(state.remote.shared.local_labels().keys())
+        .collect();
+    for member in members {
+        for (cluster, sharing) in sharings(state, member) {
+            for (form, name) in shared_names(member, cluster, sharing) {
+                if let Some(problem) = unpublished(state, &name, form, cluster, member) {
+                    report(&name, problem);
                 }
             }
         }
-        for name in self.multi.merged.keys() {
-            for member in self.remote_members(name) {
-                self.check_member(name, member, &mut |problem| report(name, problem));
-            }
+    }
+
+    for name in state.remote.shared.merged().keys() {
+        for member in remote_members(state, name) {
+            check_member(state, name, member, &mut |problem| report(name, problem));
+        }
+    }
+}
+
+fn check_local(state: &State, name: &NamespacedName, report: &mut impl FnMut(Problem)) {
+    let Some((labels, service)) = state
+        .remote
+        .shared
+        .local_labels()
+        .get(name)
+        .zip(state.workloads.services.get(name))
+    else {
+        return;
+    };
+    let sharing = local_sharing(state, name);
+
+    for (key, is_effective, reason) in [
+        (
+            wellknown::EXPORTED,
+            sharing.exported,
+            "is not true or remote-discovery",
+        ),
+        (wellknown::FEDERATED, sharing.federated, "is not member"),
+        (
+            wellknown::GLOBAL,
+            sharing.global,
+            "matches no GLOBAL entry of serviceScopeConfigs",
+        ),
+    ] {
+        if let Some(value) = labels.get(key).filter(|v| !is_effective && *v != "false") {
+            let reason = format!("{value:?} {reason}: the label has no effect");
+            report(Problem::new(label_field(key), reason));
         }
     }
 
-    fn check_local(&self, name: &NamespacedName, report: &mut impl FnMut(Problem)) {
-        let Some((labels, service)) = self.multi.labels.get(name).zip(self.service(name)) else {
-            return;
-        };
-        let sharing = self.local_sharing(name);
-        for (key, is_effective, reason) in [
-            (
-                wellknown::EXPORTED,
-                sharing.exported,
-                "is not true or remote-discovery",
+    if let Some(waypoint) = shared_waypoint(state, name, service).filter(|_| !sharing.global) {
+        report(Problem::new(
+            label_field(wellknown::USE_WAYPOINT),
+            format!(
+                "the Service of waypoint {waypoint} is global, but this one is not: connections that go to another cluster's waypoint fail"
             ),
-            (wellknown::FEDERATED, sharing.federated, "is not member"),
-            (
-                wellknown::GLOBAL,
-                sharing.global,
-                "matches no GLOBAL entry of serviceScopeConfigs",
-            ),
-        ] {
-            if let Some(value) = labels.get(key).filter(|v| !is_effective && *v != "false") {
-                let reason = format!("{value:?} {reason}: the label has no effect");
-                report(Problem::new(label_field(key), reason));
-            }
+        ));
+    }
+}
+
+/// A service's waypoint, if clients may pick an instance of it in another cluster.
+fn shared_waypoint(
+    state: &State,
+    name: &NamespacedName,
+    service: &Service,
+) -> Option<NamespacedName> {
+    let binding = bind_service(state, &service.waypoint, name, Visibility::Public);
+    let mut gateways = binding.gateways();
+    gateways
+        .find(|gateway| state.remote.shared.has_remote_members(gateway))
+        .cloned()
+}
+
+/// Why a cluster's Service is not a member of the service `name`.
+fn unpublished(
+    state: &State,
+    name: &NamespacedName,
+    form: Form,
+    cluster: &str,
+    member: &NamespacedName,
+) -> Option<Problem> {
+    let merged = state.remote.shared.merged().get(name);
+    if merged.is_some_and(|merged| merged.form == form && merged.member == *member)
+        || !discovers(state, &name.namespace)
+    {
+        return None;
+    }
+
+    let cause = match (owner_of(state, name), merged) {
+        (Some((Kind::Service, _)), _) if form == Form::Global => {
+            let reason = format!(
+                "the Service is global in cluster {cluster}, but not here: it gets no endpoints from there"
+            );
+            return Some(Problem::new(label_field(wellknown::GLOBAL), reason));
         }
-        if let Some(waypoint) = self
-            .shared_waypoint(name, service)
-            .filter(|_| !sharing.global)
-        {
-            report(Problem::new(
-                label_field(wellknown::USE_WAYPOINT),
-                format!(
-                    "the Service of waypoint {waypoint} is global, but this one is not: connections that go to another cluster's waypoint fail"
-                ),
-            ));
+        (Some((kind, owner)), _) => format!("{kind} {owner} has this name"),
+        (None, Some(merged)) => format!("the shared Service {} has this name", merged.member),
+        (None, None) if is_dns_label(&name.name) => return None,
+        (None, None) => "it is not a DNS label of at most 63 characters".to_owned(),
+    };
+    let reason = format!(
+        "Service {member} of cluster {cluster} is not available as {}: {cause}",
+        name.name
+    );
+    Some(Problem::new("metadata.name", reason))
+}
+
+fn check_member(
+    state: &State,
+    name: &NamespacedName,
+    member: Member<'_>,
+    report: &mut impl FnMut(Problem),
+) {
+    let Some(service) = state.workloads.services.get(name) else {
+        return;
+    };
+    let id = member.cluster.id;
+    let remote = &member.service.model;
+    for port in &service.ports {
+        if !remote.ports.iter().any(|other| other.port == port.port) {
+            let reason = format!(
+                "cluster {id} has no port {}: its endpoints do not serve it",
+                port.port
+            );
+            report(Problem::new("spec.ports", reason));
         }
     }
 
-    /// A service's waypoint, if clients may pick an instance of it in another cluster.
-    fn shared_waypoint(&self, name: &NamespacedName, service: &Service) -> Option<NamespacedName> {
-        let binding =
-            self.bind_service(&service.waypoint, name, Visibility::Public, &mut Vec::new());
-        let mut gateways = binding.gateways();
-        gateways
-            .find(|gateway| self.has_remote_members(gateway))
-            .cloned()
-    }
-
-    /// Why a cluster's Service is not a member of the service `name`.
-    fn unpublished(
-        &self,
-        name: &NamespacedName,
-        form: Form,
-        (cluster, member): (&str, &NamespacedName),
-    ) -> Option<Problem> {
-        let merged = self.multi.merged.get(name);
-        if merged.is_some_and(|merged| merged.form == form && merged.member == *member)
-            || !self.discovers(&name.namespace)
-        {
-            return None;
-        }
-        let cause = match (self.owner_of(name), merged) {
-            (Some((Kind::Service, _)), _) if form == Form::Global => {
-                let reason = format!(
-                    "the Service is global in cluster {cluster}, but not here: it gets no endpoints from there"
-                );
-                return Some(Problem::new(label_field(wellknown::GLOBAL), reason));
-            }
-            (Some((kind, owner)), _) => format!("{kind} {owner} has this name"),
-            (None, Some(merged)) => format!("the shared Service {} has this name", merged.member),
-            (None, None) if is_dns_label(&name.name) => return None,
-            (None, None) => "it is not a DNS label of at most 63 characters".to_owned(),
-        };
-        let reason = format!(
-            "Service {member} of cluster {cluster} is not available as {}: {cause}",
-            name.name
-        );
-        Some(Problem::new("metadata.name", reason))
-    }
-
-    fn check_member(
-        &self,
-        name: &NamespacedName,
-        member: Member<'_>,
-        report: &mut impl FnMut(Problem),
-    ) {
-        let Some(service) = self.service(name) else {
-            return;
-        };
-        let (id, remote) = (member.id, &member.service.model);
-        for port in &service.ports {
-            if !remote.ports.iter().any(|other| other.port == port.port) {
-                let reason = format!(
-                    "cluster {id} has no port {}: its endpoints do not serve it",
-                    port.port
-                );
-                report(Problem::new("spec.ports", reason));
-            }
-        }
-        if !member.cluster.is_flat {
-            if let Some(reason) = self.missing_cluster_gateway(id, member.cluster) {
-                report(Problem::new("endpoints", reason));
-            }
-            if let outside @ 1.. = member.endpoints().count() - member.behind_gateway().count() {
-                let reason = format!(
-                    "the east-west gateway of cluster {id} does not forward to endpoints outside the mesh, and this service has {outside} there"
-                );
-                report(Problem::new("endpoints", reason));
-            }
-            return;
-        }
-        let endpoints = member.cluster.endpoints_of(member.name);
-        let omissions = endpoints.filter_map(|(object, endpoint)| self.omission(object, endpoint));
-        for reason in omissions.take(MAX_OMISSIONS) {
+    if !member.cluster.is_flat {
+        if let Some(reason) = missing_cluster_gateway(state, member.cluster) {
             report(Problem::new("endpoints", reason));
         }
-        let binding =
-            self.bind_service(&service.waypoint, name, Visibility::Public, &mut Vec::new());
-        if !member.service.waypoints.is_empty() && binding.address().is_none() {
-            report(Problem::new(
-                label_field(wellknown::USE_WAYPOINT),
-                format!(
-                    "it has a waypoint in cluster {id}, but none here: on one network, clients connect to the endpoints there without a waypoint"
-                ),
-            ));
+        if let outside @ 1.. = member.endpoints().count() - member.behind_gateway().count() {
+            let reason = format!(
+                "the east-west gateway of cluster {id} does not forward to endpoints outside the mesh, and this service has {outside} there"
+            );
+            report(Problem::new("endpoints", reason));
         }
-        if self.shared_waypoint(name, service).is_some() {
-            for vip in remote
-                .vips
-                .iter()
-                .filter(|vip| self.is_vip_taken(member.name, **vip))
-            {
-                let reason = format!(
-                    "{vip}, its address in cluster {id}, has another owner on this network: a global waypoint needs distinct Service ranges"
-                );
-                report(Problem::new("spec.clusterIPs", reason));
-            }
-        }
+        return;
+    }
+    let endpoints = state.remote.clusters.endpoints_of(id, member.name);
+    let omissions = endpoints.filter_map(|(object, endpoint)| omission(state, object, endpoint));
+
+    for reason in omissions.take(MAX_OMISSIONS) {
+        report(Problem::new("endpoints", reason));
+    }
+    let binding = bind_service(state, &service.waypoint, name, Visibility::Public);
+    if !member.service.waypoints.is_empty() && binding.address().is_none() {
+        report(Problem::new(
+            label_field(wellknown::USE_WAYPOINT),
+            format!(
+                "it has a waypoint in cluster {id}, but none here: on one network, clients connect to the endpoints there without a waypoint"
+            ),
+        ));
     }
 
-    /// Why an endpoint on this cluster's network is left out.
-    fn omission(&self, object: &Arc<RemoteObject>, endpoint: &Endpoint) -> Option<String> {
-        if endpoint.has_sidecar {
-            return Some(format!(
-                "{object} is left out: it has a Linkerd sidecar, which other clusters cannot reach with mutual TLS; move it to ambient mode"
-            ));
+    if shared_waypoint(state, name, service).is_some() {
+        for vip in remote
+            .vips
+            .iter()
+            .filter(|vip| is_vip_taken(state, member.name, **vip))
+        {
+            let reason = format!(
+                "{vip}, its address in cluster {id}, has another owner on this network: a global waypoint needs distinct Service ranges"
+            );
+            report(Problem::new("spec.clusterIPs", reason));
         }
-        let (ip, owner) = self.collision(object, endpoint)?;
-        Some(format!(
-            "{object} is left out: its address {ip} belongs to {owner}, and clusters on one network need distinct ranges"
-        ))
     }
+}
+
+/// Why an endpoint on this cluster's network is left out.
+fn omission(state: &State, object: &Arc<RemoteObject>, endpoint: &Endpoint) -> Option<String> {
+    if endpoint.has_sidecar {
+        return Some(format!(
+            "{object} is left out: it has a Linkerd sidecar, which other clusters cannot reach with mutual TLS; move it to ambient mode"
+        ));
+    }
+    let (ip, owner) = collision(state, object, endpoint)?;
+    Some(format!(
+        "{object} is left out: its address {ip} belongs to {owner}, and clusters on one network need distinct ranges"
+    ))
 }

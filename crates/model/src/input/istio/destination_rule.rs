@@ -99,11 +99,6 @@ impl DestinationRule {
         let own = subset.policy.for_port(port).unwrap_or(&unset);
         Some((&subset.labels, own.inherit(inherited)))
     }
-
-    /// Whether the rule defines subsets.
-    pub(crate) fn has_subsets(&self) -> bool {
-        !self.subsets.is_empty()
-    }
 }
 
 /// Collects warnings, and errors that block traffic to the host.

@@ -13,6 +13,16 @@ pub enum WorkloadScope {
     Selected(Labels),
 }
 
+impl WorkloadScope {
+    /// `None` if it covers all workloads.
+    pub(crate) fn selector(&self) -> Option<&Labels> {
+        match self {
+            Self::All => None,
+            Self::Selected(labels) => Some(labels),
+        }
+    }
+}
+
 /// The scope of a resource that can have `targetRefs` instead of a selector. None if it has only those.
 pub(crate) fn gateway_scope(
     selector: Option<&kinds::Selector>,

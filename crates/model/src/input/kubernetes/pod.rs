@@ -170,7 +170,7 @@ pub(crate) fn parse(pod: &core::Pod) -> Parsed<Pod> {
         .map(|s| addresses(s, &mut problems))
         .unwrap_or_default();
     let tunnel = tunnel(&labels, meta);
-    let runs_gateway = spec.is_some_and(runs_gateway);
+    let runs_gateway = runs_gateway(pod);
     let value = Pod {
         uid: meta.uid.clone().unwrap_or_default(),
         awaits_addresses: addresses.is_empty() && problems.is_empty() && tunnel == Tunnel::Captured,
@@ -201,8 +201,9 @@ pub(crate) fn parse(pod: &core::Pod) -> Parsed<Pod> {
     Parsed { value, problems }
 }
 
-fn runs_gateway(spec: &core::PodSpec) -> bool {
-    let containers = spec.containers.iter();
+/// Whether a container runs the proxy in gateway mode.
+pub(crate) fn runs_gateway(pod: &core::Pod) -> bool {
+    let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
     let mut variables = containers.flat_map(|container| container.env.iter().flatten());
     variables.any(|variable| {
         variable.name == "PROXY_MODE" && variable.value.as_deref() == Some("gateway")

@@ -294,12 +294,14 @@ fn a_new_reducer_pushes_nothing_and_a_remote_pod_pushes_only_itself() {
     let objects = Objects::from(objects);
     let mut pushed = |reducer: &mut Reducer| {
         let changes = index.apply_remote("e", reducer.take_update()).resources;
-        Vec::from_iter(changes.iter().map(|change| change.key.name.to_string()))
+        let mut names = Vec::from_iter(changes.iter().map(|change| change.key.name.to_string()));
+        names.sort();
+        names
     };
     let connect = || connect(&Index::new(mesh()), "e", &objects);
     assert_eq!(
         pushed(&mut connect()),
-        ["x/a.x.svc.cluster.local", "e//Pod/x/a"]
+        ["e//Pod/x/a", "x/a.x.svc.cluster.local"]
     );
     let mut reducer = connect();
     assert_eq!(pushed(&mut reducer), [""; 0]);

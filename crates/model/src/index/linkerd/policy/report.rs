@@ -7,194 +7,191 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kinds::{Kind, ObjectKey};
 use linkerd_policy::{NamespacePolicies, Resource, Rules, ServerRoute, Source};
 
-use super::SharedPolicy;
-use crate::index::{Findings, Index};
+use super::policy_resources;
+use crate::index::findings::Findings;
+use crate::index::state::State;
+use crate::index::workloads::binding::bind_service;
 use crate::input::istio::mesh_config::Visibility;
 use crate::input::kubernetes::pod::Tunnel;
-use crate::input::route::status::{self, ParentStatus, RESOLVED_WAYPOINTS};
-use crate::input::route::{Route, RouteId};
+use crate::input::route::status::{ParentStatus, RESOLVED_WAYPOINTS};
+use crate::input::route::{Route, RouteId, status};
+use crate::input::waypoint::binding::Binding;
 use crate::object::{NamespacedName, Problem};
+use crate::output::xds::linkerd_policy::PortPolicy;
 use crate::status::{Verdict, condition};
 use crate::wellknown;
 
 /// The names of a sidecar's own ports. Pod templates and ambient pods do not have them.
 const SIDECAR_PORTS: [&str; 2] = ["linkerd-admin", "linkerd-proxy"];
 
-impl Index {
-    /// The status of a route for each of its Server parents.
-    pub(in crate::index) fn server_parents(
-        &self,
-        id: &RouteId,
-        route: &Route,
-    ) -> Vec<ParentStatus> {
-        let namespace = &*id.name.namespace;
-        let Some(policies) = self.linkerd_policies(namespace) else {
-            return Vec::new();
-        };
-        let Some(Resource::Route(own)) = policies.get(id.kind, &id.name.name) else {
-            return Vec::new();
-        };
-        let parents = own.parents.iter().map(|parent| {
-            let refusal = refusal(policies, id.kind, own, &parent.name);
-            let is_attached = refusal.is_none();
-            let mut conditions = status::parent_conditions(route, refusal, &[]);
-            let mut shared = self.policies_of_server(namespace, &parent.name);
-            let unserved =
-                shared.any(|shared| shared.captured > 0 && shared.policy.waypoints.is_empty());
-            conditions.extend(is_attached.then(|| match unserved {
-                true => condition(
-                    RESOLVED_WAYPOINTS,
-                    Verdict::False,
-                    "NoWaypoint",
-                    needs_waypoint(&parent.name),
-                ),
-                false => {
-                    let message = "every ambient pod of the Server has a waypoint";
-                    condition(
-                        RESOLVED_WAYPOINTS,
-                        Verdict::True,
-                        RESOLVED_WAYPOINTS,
-                        message,
-                    )
-                }
-            }));
-            ParentStatus {
-                reference: parent.clone(),
-                conditions,
-            }
-        });
-        parents.collect()
-    }
+/// The status of a route for each of its Server parents.
+pub(crate) fn server_parents(state: &State, id: &RouteId, route: &Route) -> Vec<ParentStatus> {
+    let namespace = &*id.name.namespace;
+    let Some(policies) = policy_resources(state, namespace) else {
+        return Vec::new();
+    };
+    let Some(Resource::Route(own)) = policies.get(id.kind, &id.name.name) else {
+        return Vec::new();
+    };
 
-    fn policies_of_server<'s>(
-        &'s self,
-        namespace: &'s str,
-        server: &'s str,
-    ) -> impl Iterator<Item = &'s SharedPolicy> {
-        let shared = self
-            .store
-            .linkerd_policies
-            .shared_in(namespace)
-            .map(|(_, shared)| shared);
-        shared.filter(
-            move |shared| matches!(&shared.policy.source, Source::Server(name) if name == server),
-        )
-    }
+    let parents = own.parents.iter().map(|parent| {
+        let refusal = refusal(policies, id.kind, own, &parent.name);
+        let is_attached = refusal.is_none();
+        let mut conditions = status::parent_conditions(route, refusal, &[]);
+        let mut shared = policies_of_server(state, namespace, &parent.name);
+        let captured = &state.linkerd.policies.captured;
+        let unserved =
+            shared.any(|(name, policy)| policy.waypoints.is_empty() && captured.contains_key(name));
+        if is_attached && unserved {
+            conditions.push(condition(
+                RESOLVED_WAYPOINTS,
+                Verdict::False,
+                "NoWaypoint",
+                needs_waypoint(&parent.name),
+            ));
+        } else if is_attached {
+            let message = "every ambient pod of the Server has a waypoint";
+            conditions.push(condition(
+                RESOLVED_WAYPOINTS,
+                Verdict::True,
+                RESOLVED_WAYPOINTS,
+                message,
+            ));
+        }
 
-    /// Reports missing references, Servers that have no port or lose one, and routes that an ambient pod cannot enforce.
-    pub(in crate::index) fn check_linkerd_policies(&self, findings: &mut Findings) {
-        let store = &self.store.linkerd_policies;
-        let mut found = self.servers_without_ports();
-        for namespace in store.resources.namespaces() {
-            let Some(policies) = self.linkerd_policies(namespace) else {
-                continue;
-            };
-            let key = |kind, name: &str| ObjectKey::namespaced(kind, namespace, name);
-            for kind in [Kind::LinkerdAuthorizationPolicy, Kind::ServerAuthorization] {
-                for (name, resource) in policies.list(kind) {
-                    let problems = policies.unresolved(resource).into_iter();
-                    found.extend(problems.map(|problem| {
+        ParentStatus {
+            reference: parent.clone(),
+            conditions,
+        }
+    });
+    parents.collect()
+}
+
+fn policies_of_server<'s>(
+    state: &'s State,
+    namespace: &'s str,
+    server: &'s str,
+) -> impl Iterator<Item = (&'s NamespacedName, &'s PortPolicy)> {
+    let shared = state.linkerd.policies.shared.in_namespace(namespace);
+    shared
+        .filter(move |(_, policy)| matches!(&policy.source, Source::Server(name) if name == server))
+}
+
+/// Reports missing references, Servers that have no port or lose one, and routes that an ambient pod cannot enforce.
+pub(crate) fn check_linkerd_policies(state: &State, findings: &mut Findings) {
+    let store = &state.linkerd.policies;
+    let mut found = servers_without_ports(state);
+    for namespace in store.resources.namespaces() {
+        let Some(policies) = policy_resources(state, namespace) else {
+            continue;
+        };
+        let key = |kind, name: &str| ObjectKey::namespaced(kind, namespace, name);
+        for kind in [Kind::LinkerdAuthorizationPolicy, Kind::ServerAuthorization] {
+            for (name, resource) in policies.list(kind) {
+                let problems = policies.unresolved(resource).into_iter();
+                found.extend(
+                    problems.map(|problem| {
                         (key(kind, name), Problem::new(problem.field, problem.reason))
-                    }));
-                }
-            }
-            for (kind, name, route) in policies.routes() {
-                let attached = route.parents.iter().map(|parent| parent.name.as_str());
-                for server in
-                    attached.filter(|server| refusal(policies, kind, route, server).is_none())
-                {
-                    let waypoint = self.lacks_waypoint(namespace, server);
-                    let waypoint =
-                        waypoint.then(|| Problem::new("spec.parentRefs", needs_waypoint(server)));
-                    let problems = waypoint.into_iter().chain(filters(route));
-                    found.extend(problems.map(|problem| (key(kind, name), problem)));
-                }
-            }
-        }
-        let mut seen = HashSet::new();
-        for (name, workload) in store.pods.iter().chain(&store.external_workloads) {
-            let policies = self.linkerd_policies(&name.namespace);
-            let Some(policies) = policies.filter(|_| seen.insert((&name.namespace, workload)))
-            else {
-                continue;
-            };
-            for (server, older, port) in policies.conflicts(workload) {
-                let reason = format!(
-                    "the older Server {older} also selects port {port} of a workload, and applies there"
+                    }),
                 );
-                let key = ObjectKey::namespaced(Kind::LinkerdServer, &*name.namespace, server);
-                found.insert((key, Problem::new("spec.port", reason)));
             }
         }
-        for (key, problem) in found {
-            findings.entry(key).or_default().push(problem);
-        }
-    }
 
-    /// The Servers that select no workload, or whose named port none of their workloads has.
-    fn servers_without_ports(&self) -> BTreeSet<(ObjectKey, Problem)> {
-        let store = &self.store.linkerd_policies;
-        // Waypoints and gateways are exempt from policy. If they counted, adding a waypoint would resolve a finding.
-        let pods = store.pods.iter().filter(|(name, _)| {
-            self.pod(&name.namespace, &name.name).is_some_and(|pod| {
-                !pod.labels.contains_key(wellknown::GATEWAY_NAME)
-                    || pod.tunnel == Tunnel::Captured
-                    || pod.sidecar().is_some()
-            })
-        });
-        let workloads: HashSet<_> = pods
-            .chain(&store.external_workloads)
-            .map(|(name, workload)| (&*name.namespace, workload))
-            .collect();
-        let mut has_port: HashMap<_, bool> = HashMap::new();
-        for (namespace, workload) in workloads {
-            let policies = self.linkerd_policies(namespace).into_iter();
-            for (server, ports) in policies.flat_map(|policies| policies.servers_of(workload)) {
-                *has_port.entry((namespace, server)).or_default() |= !ports.is_empty();
-            }
-        }
-        let found = store.servers.iter().filter_map(|(name, spec)| {
-            let (selector, kind) = match (&spec.pod_selector, &spec.external_workload_selector) {
-                (None, Some(_)) => ("spec.externalWorkloadSelector", "ExternalWorkload"),
-                _ => ("spec.podSelector", "pod"),
-            };
-            let (field, cause) = match (has_port.get(&(&*name.namespace, &*name.name)), &spec.port)
+        for (kind, name, route) in policies.routes() {
+            let attached = route.parents.iter().map(|parent| parent.name.as_str());
+            for server in attached.filter(|server| refusal(policies, kind, route, server).is_none())
             {
-                (None, _) => (selector, format!("matches no {kind}")),
-                (Some(false), Some(IntOrString::String(port)))
-                    if !SIDECAR_PORTS.contains(&port.as_str()) =>
-                {
-                    (
-                        "spec.port",
-                        format!("no selected {kind} has a TCP port named {port:?}"),
-                    )
-                }
-                _ => return None,
-            };
-            let reason = format!("{cause}, so the Server protects nothing");
-            Some((name.key(Kind::LinkerdServer), Problem::new(field, reason)))
-        });
-        found.collect()
+                let waypoint = lacks_waypoint(state, namespace, server);
+                let waypoint =
+                    waypoint.then(|| Problem::new("spec.parentRefs", needs_waypoint(server)));
+                let problems = waypoint.into_iter().chain(filters(route));
+                found.extend(problems.map(|problem| (key(kind, name), problem)));
+            }
+        }
+    }
+    let mut seen = HashSet::new();
+    for (name, workload) in store.pods.iter().chain(store.external_workloads.iter()) {
+        let policies = policy_resources(state, &name.namespace);
+        let Some(policies) = policies.filter(|_| seen.insert((&name.namespace, workload))) else {
+            continue;
+        };
+
+        for (server, older, port) in policies.conflicts(workload) {
+            let reason = format!(
+                "the older Server {older} also selects port {port} of a workload, and applies there"
+            );
+            let key = ObjectKey::namespaced(Kind::LinkerdServer, &*name.namespace, server);
+            found.insert((key, Problem::new("spec.port", reason)));
+        }
+    }
+    for (key, problem) in found {
+        findings.entry(key).or_default().push(problem);
+    }
+}
+
+/// The Servers that select no workload, or whose named port none of their workloads has.
+fn servers_without_ports(state: &State) -> BTreeSet<(ObjectKey, Problem)> {
+    let store = &state.linkerd.policies;
+    // Waypoints and gateways are exempt from policy. If they counted, adding a waypoint would resolve a finding.
+    let pods = store.pods.iter().filter(|(name, _)| {
+        state.workloads.pods.get(name).is_some_and(|pod| {
+            !pod.labels.contains_key(wellknown::GATEWAY_NAME)
+                || pod.tunnel == Tunnel::Captured
+                || pod.sidecar().is_some()
+        })
+    });
+
+    let workloads: HashSet<_> = pods
+        .chain(store.external_workloads.iter())
+        .map(|(name, workload)| (&*name.namespace, workload))
+        .collect();
+    let mut has_port: HashMap<_, bool> = HashMap::new();
+    for (namespace, workload) in workloads {
+        let policies = policy_resources(state, namespace).into_iter();
+        for (server, ports) in policies.flat_map(|policies| policies.servers_of(workload)) {
+            *has_port.entry((namespace, server)).or_default() |= !ports.is_empty();
+        }
     }
 
-    /// Whether a pod of the Server has no waypoint. Without pods, as in a folder of manifests, whether no Service of
-    /// the namespace has one.
-    pub(in crate::index) fn lacks_waypoint(&self, namespace: &str, server: &str) -> bool {
-        let mut shared = self.policies_of_server(namespace, server).peekable();
-        if shared.peek().is_some() {
-            return shared.any(|shared| shared.policy.waypoints.is_empty());
-        }
-        let mut services = self
-            .store
-            .objects_in(namespace)
-            .into_iter()
-            .flat_map(|ns| &ns.services);
-        services.all(|(name, service)| {
-            let (name, mut requested) = (NamespacedName::new(namespace, name.clone()), Vec::new());
-            self.bind_service(&service.waypoint, &name, Visibility::Public, &mut requested);
-            requested.is_empty()
-        })
+    let found = store.servers.iter().filter_map(|(name, spec)| {
+        let (selector, kind) = match (&spec.pod_selector, &spec.external_workload_selector) {
+            (None, Some(_)) => ("spec.externalWorkloadSelector", "ExternalWorkload"),
+            _ => ("spec.podSelector", "pod"),
+        };
+
+        let (field, cause) = match (has_port.get(&(&*name.namespace, &*name.name)), &spec.port) {
+            (None, _) => (selector, format!("matches no {kind}")),
+            (Some(false), Some(IntOrString::String(port)))
+                if !SIDECAR_PORTS.contains(&port.as_str()) =>
+            {
+                (
+                    "spec.port",
+                    format!("no selected {kind} has a TCP port named {port:?}"),
+                )
+            }
+            _ => return None,
+        };
+        let reason = format!("{cause}, so the Server protects nothing");
+        Some((name.key(Kind::LinkerdServer), Problem::new(field, reason)))
+    });
+    found.collect()
+}
+
+/// Whether a pod of the Server has no waypoint. Without pods, as in a folder of manifests, whether no Service of
+/// the namespace has one.
+pub(crate) fn lacks_waypoint(state: &State, namespace: &str, server: &str) -> bool {
+    let mut shared = policies_of_server(state, namespace, server).peekable();
+    if shared.peek().is_some() {
+        return shared.any(|(_, policy)| policy.waypoints.is_empty());
     }
+
+    let mut services = state.workloads.services.objects().in_namespace(namespace);
+    services.all(|(name, service)| {
+        matches!(
+            bind_service(state, &service.waypoint, name, Visibility::Public),
+            Binding::Unbound
+        )
+    })
 }
 
 /// The condition reason and the message if a route does not apply to a Server.
@@ -213,6 +210,7 @@ fn refusal(
             format!("spec.parentRefs: there is no Server {server}"),
         ));
     };
+
     if kind != Kind::GRPCRoute && policies.has_grpc_routes(server) {
         let message =
             format!("spec.parentRefs: Server {server} has a GRPCRoute, which takes precedence");

@@ -1,0 +1,98 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The result of a derivation: xDS resources, and the status of its object.
+
+use bytes::Bytes;
+use proto::security::Authorization;
+use proto::workload as wire;
+
+use crate::input::route::status::ParentStatus;
+use crate::object::{NamespacedName, Problem};
+use crate::output::xds::{ResourceKey, ResourceType};
+use crate::status::Condition;
+
+/// The result of one derivation.
+#[derive(Debug, Default)]
+pub(crate) struct Derived<S = ()> {
+    pub(crate) resources: Vec<Resource>,
+    /// The object's status conditions.
+    pub(crate) conditions: Vec<Condition>,
+    /// A route's status for each parent.
+    pub(crate) parents: Vec<ParentStatus>,
+    /// The object's problems that depend on other objects.
+    pub(crate) problems: Vec<Problem>,
+    /// What it stores for other derivations.
+    pub(crate) stored: S,
+}
+
+impl<S: Default> Derived<S> {
+    pub(crate) fn from_resources(resources: impl IntoIterator<Item = Resource>) -> Self {
+        Self {
+            resources: Vec::from_iter(resources),
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn from_conditions(conditions: impl IntoIterator<Item = Condition>) -> Self {
+        Self {
+            conditions: Vec::from_iter(conditions),
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn from_stored(stored: S) -> Self {
+        Self {
+            stored,
+            ..Self::default()
+        }
+    }
+}
+
+/// An encoded xDS resource.
+#[derive(Debug)]
+pub(crate) struct Resource {
+    pub(crate) key: ResourceKey,
+    pub(crate) body: Bytes,
+}
+
+impl Resource {
+    /// A resource for all clients.
+    pub(crate) fn shared(kind: ResourceType, name: &str, message: &impl prost::Message) -> Self {
+        Self {
+            key: ResourceKey::new(kind, None, name),
+            body: message.encode_to_vec().into(),
+        }
+    }
+
+    /// A resource for the instances of one waypoint or ingress gateway.
+    pub(crate) fn for_proxy(
+        kind: ResourceType,
+        proxy: &NamespacedName,
+        name: &str,
+        message: &impl prost::Message,
+    ) -> Self {
+        Self {
+            key: ResourceKey::new(kind, Some(proxy.clone()), name),
+            body: message.encode_to_vec().into(),
+        }
+    }
+
+    pub(crate) fn workload(message: wire::Workload) -> Self {
+        let uid = message.uid.clone();
+        Self::address(&uid, wire::address::Type::Workload(message))
+    }
+
+    pub(crate) fn service(name: &str, message: wire::Service) -> Self {
+        Self::address(name, wire::address::Type::Service(message))
+    }
+
+    pub(crate) fn authorization(name: &NamespacedName, message: &Authorization) -> Self {
+        Self::shared(ResourceType::Authorization, &name.to_string(), message)
+    }
+
+    fn address(name: &str, address: wire::address::Type) -> Self {
+        let message = wire::Address {
+            r#type: Some(address),
+        };
+        Self::shared(ResourceType::Address, name, &message)
+    }
+}

@@ -1,0 +1,100 @@
+// SPDX-License-Identifier: Apache-2.0
+//! An index from IP addresses to the objects that have them, whose reads are recorded.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+
+use super::Work;
+use super::tracking::{Part, Tracker};
+
+/// A reader of an empty range depends on the longest of these prefixes that contains it.
+const PREFIX_LENGTHS: [u8; 3] = [0, 8, 16];
+
+/// The owners of each address.
+#[derive(Debug)]
+pub(crate) struct AddressIndex<V> {
+    /// Each list is sorted.
+    owners: BTreeMap<IpAddr, Vec<V>>,
+    tracker: Tracker,
+}
+
+impl<V> Default for AddressIndex<V> {
+    fn default() -> Self {
+        Self {
+            owners: BTreeMap::new(),
+            tracker: Tracker::default(),
+        }
+    }
+}
+
+impl<V: Ord + Clone> AddressIndex<V> {
+    /// The owners of an address, in order.
+    pub(crate) fn get(&self, ip: IpAddr) -> &[V] {
+        self.tracker.read(Part::Key(ip));
+        self.owners.get(&ip).map_or(&[], Vec::as_slice)
+    }
+
+    /// Whether any address of a range has an owner.
+    pub(crate) fn has_any_in(&self, range: IpNet) -> bool {
+        if let Some((ip, _)) = self
+            .owners
+            .range(range.network()..=range.broadcast())
+            .next()
+        {
+            // The answer holds for as long as this address has an owner.
+            self.tracker.read(Part::Key(*ip));
+            return true;
+        }
+
+        let length = PREFIX_LENGTHS
+            .into_iter()
+            .rfind(|length| *length <= range.prefix_len());
+        self.tracker.read(Part::Group(prefix(
+            range.addr(),
+            length.unwrap_or_default(),
+        )));
+        false
+    }
+
+    /// Moves an owner from the addresses `before` to `after`.
+    pub(crate) fn replace(
+        &mut self,
+        owner: &V,
+        before: &[IpAddr],
+        after: &[IpAddr],
+        work: &mut Work,
+    ) {
+        if before == after {
+            return;
+        }
+
+        for ip in before {
+            let owners = self.owners.entry(*ip).or_default();
+            owners.retain(|other| other != owner);
+            if owners.is_empty() {
+                self.owners.remove(ip);
+            }
+            self.tracker.write(Part::Key(*ip), work);
+        }
+
+        for ip in after {
+            let owners = self
+                .owners
+                .entry(*ip)
+                .or_insert_with(|| Vec::with_capacity(1));
+            if let Err(position) = owners.binary_search(owner) {
+                owners.insert(position, owner.clone());
+            }
+            self.tracker.write(Part::Key(*ip), work);
+            for length in PREFIX_LENGTHS {
+                self.tracker.write(Part::Group(prefix(*ip, length)), work);
+            }
+        }
+    }
+}
+
+fn prefix(ip: IpAddr, length: u8) -> IpNet {
+    IpNet::new_assert(ip, length).trunc()
+}

@@ -1,0 +1,36 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Ingress gateways, as the Gateway API and Istio's kinds configure them.
+//!
+//! ```text
+//!  Gateways, ListenerSets, Istio Gateways, pods, Secrets ─► listeners ─► routes, policies ─► reports
+//! ```
+//!
+//! A route depends on the listeners of its parents, and a report on the number of routes per listener. Neither depends
+//! on other routes, so a route's change derives only that route.
+
+mod findings;
+pub(crate) mod gateway;
+mod istio_gateway;
+mod istio_listeners;
+pub(crate) mod istio_routes;
+mod listeners;
+pub(crate) mod policies;
+mod references;
+mod reports;
+pub(crate) mod routes;
+pub(crate) mod workload;
+
+use super::state::area;
+
+area! {
+    /// The objects that configure ingress gateways, and the listeners that are resolved from them.
+    Ingress {
+        reports: reports::Reports,
+        routes: routes::GatewayRoutes,
+        gateways: gateway::IngressGateways,
+        istio_gateways: istio_gateway::IstioGateways,
+        workloads: workload::GatewayWorkloads,
+        secrets: references::Secrets,
+        grants: references::ReferenceGrants,
+    }
+}

@@ -1,0 +1,103 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The policies without `targetRefs` that apply to an ingress gateway. Unlike a waypoint, a gateway honours those that
+//! select its pods, its namespace or the whole mesh.
+
+use proto::waypoint as wire;
+
+use crate::index::policy::targets::{policy_namespaces, selected_by_policy};
+use crate::index::state::State;
+use crate::input::istio::selector::WorkloadScope;
+use crate::object::NamespacedName;
+use crate::status::{Condition, GATEWAY_ACCEPTED, Verdict, condition, summarize};
+
+/// The ingress gateways that a policy of this namespace applies to.
+pub(crate) fn gateways_in_scope<'s>(
+    state: &'s State,
+    namespace: &str,
+    scope: Option<&WorkloadScope>,
+) -> Vec<&'s NamespacedName> {
+    let workloads = &state.ingress.workloads;
+    let mut gateways: Vec<_> = match scope {
+        None => Vec::new(),
+        Some(_) if namespace == state.root_namespace() => workloads.names().collect(),
+        Some(_) => workloads.names_in(namespace).collect(),
+    };
+    gateways.retain(|gateway| workloads.is_in_scope(scope, gateway));
+    gateways
+}
+
+/// Whether a policy's selector matches gateway pods and no others, so that it does not matter what ztunnel can enforce
+/// of it.
+pub(crate) fn selects_only_gateways(state: &State, namespace: &str, scope: &WorkloadScope) -> bool {
+    let Some(selector) = scope.selector() else {
+        return false;
+    };
+    if gateways_in_scope(state, namespace, Some(scope)).is_empty() {
+        return false;
+    }
+
+    let pods = &state.workloads.pods;
+    selected_by_policy(state, pods.labels(), namespace, selector)
+        .all(|name| pods.get(name).is_some_and(|pod| pod.runs_gateway))
+}
+
+/// Adds what applies only to ingress gateways to their settings.
+pub(crate) fn add_gateway_policies(
+    state: &State,
+    gateway: &NamespacedName,
+    message: &mut wire::Waypoint,
+) {
+    let workloads = &state.ingress.workloads;
+    let Some(workload) = workloads.all().get(gateway) else {
+        return;
+    };
+    message.trusted_hops = workload.topology.trusted_hops;
+    // Outside clients have no identity to trust.
+    message.trusted_gateways.clear();
+
+    let authentications = &state.policy.authentications;
+    for namespace in policy_namespaces(state, &gateway.namespace) {
+        for (_, policy) in state
+            .policy
+            .authorizations
+            .objects()
+            .in_namespace(namespace)
+        {
+            if workloads.is_in_scope(Some(&policy.scope), gateway) {
+                message.policies.extend(policy.for_gateways.clone());
+            }
+        }
+
+        for (_, authentication) in authentications.objects().in_namespace(namespace) {
+            if workloads.is_in_scope(authentication.scope.as_ref(), gateway) {
+                message.policies.extend(authentication.deny_policy.clone());
+                message.token_rules.extend(
+                    authentication
+                        .rules
+                        .iter()
+                        .map(|rule| authentications.with_jwks(rule)),
+                );
+            }
+        }
+    }
+}
+
+/// The condition of a policy without `targetRefs`, if it applies to any gateway. `warning` says how it is not
+/// applied as written.
+pub(crate) fn gateway_accepted(
+    state: &State,
+    name: &NamespacedName,
+    scope: Option<&WorkloadScope>,
+    warning: Option<&str>,
+) -> Option<Condition> {
+    let gateways = gateways_in_scope(state, &name.namespace, scope);
+    let (reason, message) = match warning {
+        _ if gateways.is_empty() => return None,
+        None => ("Accepted", served_by(&gateways)),
+        Some(warning) => ("PartiallyInvalid", warning.to_owned()),
+    };
+    Some(condition(GATEWAY_ACCEPTED, Verdict::True, reason, message))
+}
+pub(crate) fn served_by(gateways: &[&NamespacedName]) -> String {
+    format!("applied by {}", summarize(gateways).replace("; ", ", "))
+}

@@ -1,0 +1,226 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Ingress gateways as Istio's kinds see them: workloads that selectors match. A gateway is a Gateway API Gateway, or a
+//! Deployment that runs the proxy in gateway mode without one. A selector matches a gateway if it matches any of its pods.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use kinds::Kind;
+use proto::waypoint as wire;
+
+use super::findings::{check_deny_rules, check_servers};
+use super::gateway::GatewayListeners;
+use super::istio_listeners::{Listeners, is_compatible, plan_listeners};
+use super::listeners::ResolvedGateway;
+use crate::index::engine::{Links, Table, Work};
+use crate::index::findings::Findings;
+use crate::index::state::{Change, Component, State};
+use crate::input::istio::selector::WorkloadScope;
+use crate::input::istio::topology::Topology;
+use crate::input::kubernetes::pod::{self, Pod, PodPhase};
+use crate::object::{Labels, NamespacedName, selects};
+use crate::wellknown;
+
+/// Begins the name of a gateway that has no Gateway object. No object's name has a colon.
+const WORKLOAD_PREFIX: &str = "workload:";
+
+/// The pods of each ingress gateway, and what is derived from them.
+#[derive(Debug, Default)]
+pub(crate) struct GatewayWorkloads {
+    /// The active pods that claim to be instances of each gateway.
+    pods: Links<NamespacedName, NamespacedName>,
+    workloads: Table<NamespacedName, GatewayWorkload>,
+    /// The labels of each workload again. Policies read these, and so do not depend on listeners.
+    labels: Table<NamespacedName, LabelSets>,
+}
+
+/// The distinct label sets of a gateway's pods.
+type LabelSets = BTreeSet<Arc<Labels>>;
+
+/// What an ingress gateway's pods and the Istio Gateways that select them add up to.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct GatewayWorkload {
+    labels: LabelSets,
+    pub(crate) topology: Topology,
+    pub(crate) listeners: Listeners,
+}
+
+impl GatewayWorkloads {
+    /// Those of all ingress gateways.
+    pub(crate) fn all(&self) -> &Table<NamespacedName, GatewayWorkload> {
+        &self.workloads
+    }
+
+    pub(crate) fn contains(&self, gateway: &NamespacedName) -> bool {
+        self.labels.contains_key(gateway)
+    }
+
+    pub(crate) fn names(&self) -> impl Iterator<Item = &NamespacedName> {
+        self.labels.keys()
+    }
+
+    pub(crate) fn names_in(&self, namespace: &str) -> impl Iterator<Item = &NamespacedName> {
+        self.labels.in_namespace(namespace).map(|(name, _)| name)
+    }
+
+    pub(crate) fn pods_of(
+        &self,
+        gateway: &NamespacedName,
+    ) -> impl Iterator<Item = &NamespacedName> {
+        self.pods.get(gateway)
+    }
+
+    /// Whether the name is that of a gateway that has pods but no Gateway object.
+    pub(crate) fn has_no_object(&self, name: &NamespacedName) -> bool {
+        name.name.starts_with(WORKLOAD_PREFIX) && self.pods.contains_key(name)
+    }
+
+    /// Whether a selector in the gateway's namespace or the root namespace matches it.
+    pub(crate) fn is_selected(&self, selector: &Labels, gateway: &NamespacedName) -> bool {
+        self.labels
+            .get(gateway)
+            .into_iter()
+            .flatten()
+            .any(|labels| selects(selector, labels))
+    }
+
+    pub(crate) fn is_in_scope(
+        &self,
+        scope: Option<&WorkloadScope>,
+        gateway: &NamespacedName,
+    ) -> bool {
+        scope.is_some_and(|scope| {
+            scope
+                .selector()
+                .is_none_or(|selector| self.is_selected(selector, gateway))
+        })
+    }
+
+    /// The Secrets that Istio Gateways refer to.
+    pub(crate) fn secrets(&self) -> impl Iterator<Item = &NamespacedName> {
+        self.workloads
+            .values()
+            .flat_map(|workload| &workload.listeners.secrets)
+    }
+
+    pub(crate) fn set(
+        &mut self,
+        gateway: &NamespacedName,
+        after: Option<GatewayWorkload>,
+        work: &mut Work,
+    ) {
+        self.labels.set(
+            gateway,
+            after.as_ref().map(|workload| workload.labels.clone()),
+            work,
+        );
+        self.workloads.set(gateway, after, work);
+    }
+}
+
+impl Component for GatewayWorkloads {
+    const KINDS: &[Kind] = &[Kind::Pod];
+
+    fn apply(&mut self, change: &mut Change<'_>) {
+        // Few pods run a gateway, and only those are parsed a second time.
+        let object = change
+            .object::<kinds::Pod>()
+            .filter(|object| pod::runs_gateway(object));
+        let gateway = object
+            .and_then(|object| gateway_of_pod(&change.name.namespace, &pod::parse(object).value));
+
+        if let Some(gateway) = &gateway {
+            change.work.ensure(GatewayListeners(gateway.clone()));
+        }
+        self.pods.set(change.name, gateway, change.work);
+    }
+
+    fn check(&self, state: &State, findings: &mut Findings) {
+        for (gateway, workload) in self.workloads.iter() {
+            check_deny_rules(state, gateway, findings);
+            check_servers(state, gateway, workload, findings);
+        }
+    }
+}
+
+impl GatewayWorkload {
+    pub(crate) fn is_selected_by(&self, selector: &Labels) -> bool {
+        self.labels.iter().any(|labels| selects(selector, labels))
+    }
+
+    /// Adds the listeners of its Istio Gateways, unless they conflict with the gateway's own, and the Secrets whose keys
+    /// they need.
+    pub(crate) fn add_listeners_to(&self, gateway: &mut ResolvedGateway) {
+        let message = &mut gateway.message;
+        message.proxy_protocol = self.topology.proxy_protocol;
+
+        let own = message.listeners.len();
+        for listener in &self.listeners.messages {
+            let conflicts = |other: &wire::Listener| {
+                other.port == listener.target_port
+                    && (other.hostname == listener.hostname
+                        || !is_compatible(other.kind(), listener.kind()))
+            };
+            if message.listeners[..own].iter().any(conflicts) {
+                continue;
+            }
+
+            let certificates = listener.tls.iter().flat_map(|tls| &tls.certificates);
+            for (namespace, name) in certificates.filter_map(|name| name.split_once('/')) {
+                gateway
+                    .referenced
+                    .secrets
+                    .insert(NamespacedName::new(namespace, name));
+            }
+            message.listeners.push(listener.clone());
+        }
+    }
+}
+
+/// The gateway that a pod is an instance of, if that is an ingress gateway.
+pub(crate) fn gateway_of_pod(namespace: &Arc<str>, pod: &Pod) -> Option<NamespacedName> {
+    let name = match pod.labels.get(wellknown::GATEWAY_NAME) {
+        _ if pod.phase != PodPhase::Active || !pod.runs_gateway => return None,
+        Some(name) => name.clone(),
+        None => format!("{WORKLOAD_PREFIX}{}", pod.workload_name),
+    };
+    Some(NamespacedName::new(namespace.clone(), name))
+}
+
+pub(crate) fn gateway_workload(state: &State, name: &NamespacedName) -> GatewayWorkload {
+    let pods: Vec<_> = state
+        .ingress
+        .workloads
+        .pods_of(name)
+        .filter_map(|pod| state.workloads.pods.get(pod))
+        .collect();
+
+    // Without pods, a selector can still match the label that they will have.
+    let mut labels: LabelSets = pods.iter().map(|pod| pod.labels.clone()).collect();
+    if labels.is_empty() {
+        let label = (wellknown::GATEWAY_NAME.to_owned(), name.name.to_string());
+        labels.insert(Arc::new([label].into()));
+    }
+
+    let config = state.mesh_config();
+    let mesh_topology = Topology {
+        trusted_hops: config.trusted_hops,
+        proxy_protocol: config.proxy_protocol,
+    };
+    let mut workload = GatewayWorkload {
+        labels,
+        topology: pods
+            .iter()
+            .find_map(|pod| pod.topology)
+            .unwrap_or(mesh_topology),
+        listeners: Listeners::default(),
+    };
+
+    let objects = state.ingress.istio_gateways.objects().iter();
+    let mut objects: Vec<_> = objects
+        .filter(|(_, object)| workload.is_selected_by(&object.selector))
+        .collect();
+    objects.sort_by_key(|(name, object)| (object.created, *name));
+    workload.listeners = plan_listeners(state, name, &pods, &objects);
+    workload
+}

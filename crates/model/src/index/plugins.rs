@@ -1,0 +1,20 @@
+// SPDX-License-Identifier: Apache-2.0
+//! WasmPlugins and TrafficExtensions. A plugin is one resource for each proxy that it applies to; services and gateways
+//! only refer to it.
+//!
+//! The traffic of a fail-closed plugin is also blocked: at every proxy if the plugin is invalid, and otherwise at proxies
+//! that are too old to know plugins.
+
+pub(crate) mod chain;
+pub(crate) mod load_state;
+pub(crate) mod plugin;
+
+use super::state::area;
+
+area! {
+    /// The plugins, and what proxies report about them.
+    Plugins {
+        objects: plugin::PluginObjects,
+        reports: load_state::ProxyReports,
+    }
+}

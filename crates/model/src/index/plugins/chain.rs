@@ -1,0 +1,153 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Selects the plugins for a service or a gateway, and orders them as Istio does.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use proto::waypoint as wire;
+use proto::waypoint::plugin_reference::Phase;
+
+use crate::index::policy::targets::policy_namespaces;
+use crate::index::state::State;
+use crate::input::istio::target_refs::TargetKey;
+use crate::input::istio::wasm_plugin::{Plugin, PluginId};
+use crate::input::route::tables::TrafficBlock;
+use crate::object::NamespacedName;
+
+/// The plugins that apply to some traffic.
+#[derive(Debug, Default)]
+pub(crate) struct PluginChain {
+    /// The valid ones, in the order in which they see a request.
+    pub(crate) references: Vec<wire::PluginReference>,
+    /// One for each fail-closed plugin. Those of invalid plugins come last, because a later block replaces an earlier one.
+    pub(crate) blocks: Vec<TrafficBlock>,
+}
+
+/// The ports that a plugin applies to at one kind of proxy.
+type PortsOf = fn(&Plugin) -> Option<&Vec<u16>>;
+
+type Candidates<'a> = BTreeMap<&'a PluginId, &'a Plugin>;
+
+/// The plugins for a service at a waypoint, or for traffic to no service.
+pub(crate) fn plugins_at_waypoint(
+    state: &State,
+    service: Option<&TargetKey>,
+    waypoint: &NamespacedName,
+) -> PluginChain {
+    ordered_chain(
+        state,
+        targeting(state, service, waypoint),
+        waypoint,
+        |plugin| plugin.ports.as_ref(),
+    )
+}
+
+/// The plugins of a whole waypoint or ingress gateway.
+pub(crate) fn plugins_for_all_traffic(state: &State, gateway: &NamespacedName) -> PluginChain {
+    if !state.ingress.workloads.contains(gateway) {
+        return plugins_at_waypoint(state, None, gateway);
+    }
+    let mut plugins = targeting(state, None, gateway);
+    for namespace in policy_namespaces(state, &gateway.namespace) {
+        let candidates = state.plugins.objects.in_namespace(namespace);
+        plugins.extend(candidates.filter(|(_, plugin)| {
+            state
+                .ingress
+                .workloads
+                .is_in_scope(plugin.scope.as_ref(), gateway)
+        }));
+    }
+    ordered_chain(state, plugins, gateway, |plugin| {
+        plugin.gateway_ports.as_ref()
+    })
+}
+
+/// The plugins whose `targetRefs` name the service, the Gateway or its class, or may have but cannot be read.
+fn targeting<'s>(
+    state: &'s State,
+    service: Option<&TargetKey>,
+    gateway: &NamespacedName,
+) -> Candidates<'s> {
+    let of_gateway = state.workloads.gateways.get(gateway).map(|found| {
+        [
+            TargetKey::Gateway(gateway.clone()),
+            TargetKey::GatewayClass(found.class.clone()),
+            TargetKey::Namespace(gateway.namespace.to_string()),
+            TargetKey::Namespace(state.mesh().root_namespace.clone()),
+        ]
+    });
+
+    let of_service = match service {
+        Some(TargetKey::Service(name) | TargetKey::ServiceEntry(name)) => {
+            Some(TargetKey::Namespace(name.namespace.to_string()))
+        }
+        _ => None,
+    };
+    let member = service.and_then(|service| state.remote.shared.member_target(service));
+    let keys = of_gateway
+        .iter()
+        .flatten()
+        .chain(service)
+        .chain(&member)
+        .chain(&of_service);
+    keys.flat_map(|key| state.plugins.objects.targeting(key))
+        .collect()
+}
+
+fn ordered_chain(
+    state: &State,
+    plugins: Candidates<'_>,
+    proxy: &NamespacedName,
+    ports_of: PortsOf,
+) -> PluginChain {
+    let mut plugins = Vec::from_iter(plugins);
+    // Within a phase and a priority: the proxy's namespace, the root namespace, the service's; then the oldest.
+    plugins.sort_by_key(|(id, plugin)| {
+        let namespace = &*id.name.namespace;
+        (
+            (plugin.phase == Phase::UnspecifiedPhase, plugin.phase),
+            Reverse(plugin.priority.unwrap_or(i32::MIN)),
+            (
+                namespace != &*proxy.namespace,
+                namespace != state.mesh().root_namespace,
+            ),
+            plugin.created,
+        )
+    });
+
+    let mut chain = PluginChain::default();
+    for (id, plugin) in plugins {
+        let Some(ports) = ports_of(plugin) else {
+            continue;
+        };
+        let is_run = plugin.module.is_ok() && !state.plugins.objects.is_excess(id);
+        if is_run {
+            chain.references.push(wire::PluginReference {
+                name: id.to_string(),
+                ports: ports.iter().copied().map(u32::from).collect(),
+                phase: plugin.phase.into(),
+                r#type: plugin.layer.into(),
+                fail_strategy: plugin.fail_strategy.into(),
+            });
+        }
+
+        if plugin.fail_strategy != wire::FailStrategy::FailOpen {
+            let cause = if is_run { "" } else { " because it is invalid" };
+            chain.blocks.push(TrafficBlock {
+                kind: id.kind.as_str(),
+                name: id.name.clone(),
+                reason: format!(
+                    "{} {} is not run{cause}, and its failStrategy blocks all traffic without it",
+                    id.kind, id.name
+                ),
+                ports: ports.clone(),
+                requests_only: plugin.layer == wire::PluginType::Http,
+                without_plugins: is_run,
+            });
+        }
+    }
+    chain
+        .blocks
+        .sort_by_key(|block| (!block.without_plugins, !block.requests_only));
+    chain
+}

@@ -1,0 +1,285 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The stored plugins, and the resources and conditions of each.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kinds::{Kind, ObjectKey};
+use prost::Message as _;
+use proto::waypoint as wire;
+
+use super::load_state::loaded_condition;
+use crate::index::derived::{Derived, Resource};
+use crate::index::engine::{Derivation, Links, Table};
+use crate::index::ingress::policies::{gateway_accepted, gateways_in_scope};
+use crate::index::policy::targets::{resolve_targets, service_of_target};
+use crate::index::state::{Change, Component, State};
+use crate::index::workloads::binding::parent_service;
+use crate::input::istio::authorization_policy::status::waypoint_accepted;
+use crate::input::istio::target_refs::{TargetKey, valid_keys};
+use crate::input::istio::wasm_plugin::{self, Plugin, PluginId, invalid_reason, pull_secret};
+use crate::object::{NamespacedName, Problem};
+use crate::output::xds::{ResourceKey, ResourceType};
+use crate::status::{self, Condition, Verdict, summarize};
+
+/// How many plugins of one namespace are run. The oldest are.
+const MAX_PLUGINS: usize = 64;
+
+/// The WasmPlugins and TrafficExtensions, by what they apply to.
+#[derive(Debug, Default)]
+pub(crate) struct PluginObjects {
+    objects: Table<PluginId, Plugin>,
+    by_namespace: Links<Arc<str>, PluginId>,
+    by_target: Links<TargetKey, PluginId>,
+    /// Those that exceed [`MAX_PLUGINS`].
+    excess: Table<PluginId, ()>,
+}
+
+impl PluginObjects {
+    pub(crate) fn get(&self, id: &PluginId) -> Option<&Plugin> {
+        self.objects.get(id)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.objects.keys().next().is_none()
+    }
+
+    pub(crate) fn is_excess(&self, id: &PluginId) -> bool {
+        self.excess.contains_key(id)
+    }
+
+    pub(crate) fn in_namespace(
+        &self,
+        namespace: &str,
+    ) -> impl Iterator<Item = (&PluginId, &Plugin)> {
+        self.by_namespace
+            .get(namespace)
+            .filter_map(|id| self.objects.get_key_value(id))
+    }
+
+    pub(crate) fn targeting(
+        &self,
+        target: &TargetKey,
+    ) -> impl Iterator<Item = (&PluginId, &Plugin)> {
+        self.by_target
+            .get(target)
+            .filter_map(|id| self.objects.get_key_value(id))
+    }
+
+    /// The pull Secrets of the plugins that may run.
+    pub(crate) fn pull_secrets(&self) -> impl Iterator<Item = &NamespacedName> {
+        let admitted = self.objects.iter().filter(|(id, _)| !self.is_excess(id));
+        admitted
+            .filter_map(|(_, plugin)| Some(&plugin.module.as_ref().ok()?.pull_secret.as_ref()?.0))
+    }
+}
+
+impl Component for PluginObjects {
+    const KINDS: &[Kind] = &[Kind::WasmPlugin, Kind::TrafficExtension];
+
+    fn apply(&mut self, change: &mut Change<'_>) {
+        let root = &change.settings.mesh.root_namespace;
+        let namespace = &change.name.namespace;
+        let id = PluginId {
+            name: change.name.clone(),
+            kind: change.kind,
+        };
+        let after = match change.kind {
+            Kind::WasmPlugin => change.parse(|object| wasm_plugin::parse(object, root)),
+            _ => change.parse(|object| wasm_plugin::parse_extension(object, root)),
+        };
+        if self.get(&id) == after.as_ref() {
+            return;
+        }
+        let work = &mut *change.work;
+
+        self.by_namespace
+            .set(&id, after.as_ref().map(|_| namespace.clone()), work);
+        self.by_target.set(
+            &id,
+            after
+                .iter()
+                .flat_map(|plugin| valid_keys(&plugin.targets))
+                .cloned(),
+            work,
+        );
+        self.objects.set(&id, after, work);
+
+        let mut by_age: Vec<_> = self
+            .in_namespace(namespace)
+            .map(|(id, plugin)| (plugin.created, id.clone()))
+            .collect();
+        by_age.sort_unstable();
+        self.excess.set(&id, None, work);
+        for (rank, (_, other)) in by_age.iter().enumerate() {
+            self.excess
+                .set(other, (rank >= MAX_PLUGINS).then_some(()), work);
+        }
+        work.ensure(PluginResources(id));
+    }
+}
+
+/// A plugin's resource for each proxy that it applies to, and its conditions.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct PluginResources(PluginId);
+
+impl Derivation for PluginResources {
+    type Stored = ();
+
+    fn object(&self) -> Option<ObjectKey> {
+        Some(self.0.name.key(self.0.kind))
+    }
+
+    fn derive(&self, state: &State) -> Option<Derived> {
+        let id = &self.0;
+        let plugin = state.plugins.objects.get(id)?;
+        let mut conditions = attachment_conditions(state, id, plugin);
+        let refused = |reason, message: &str| {
+            let refuse = |condition: &Condition| {
+                status::condition(condition.kind, Verdict::False, reason, message)
+            };
+            Some(Derived::from_conditions(conditions.iter().map(refuse)))
+        };
+
+        let module = match &plugin.module {
+            Ok(module) => module,
+            Err(errors) => {
+                return refused(
+                    invalid_reason(errors),
+                    &format!("{}; {}", summarize(errors), plugin.effect()),
+                );
+            }
+        };
+
+        if state.plugins.objects.is_excess(id) {
+            return refused(
+                "TooManyPlugins",
+                &format!(
+                    "a namespace may have {MAX_PLUGINS} plugins; {}",
+                    plugin.effect()
+                ),
+            );
+        }
+        let mut proxies = plugin_proxies(state, id, plugin);
+        if proxies.is_empty() {
+            return Some(Derived::from_conditions(conditions));
+        }
+        proxies.retain(|_, is_matched| *is_matched);
+        if proxies.is_empty() {
+            return refused("UnsupportedValue", MATCHES_NOTHING);
+        }
+
+        let mut message = module.message.clone();
+        let mut secret_error = None;
+        if let Some((secret, field)) = &module.pull_secret {
+            match pull_credentials(state, secret, &message.url) {
+                Ok(credentials) => message.credentials = Some(credentials),
+                Err(error) => {
+                    secret_error = Some(Problem::new(field, &error));
+                    message.credentials_error = error;
+                }
+            }
+        }
+        conditions.push(loaded_condition(
+            state,
+            id,
+            message.generation,
+            secret_error,
+        ));
+
+        // All proxies share one copy of the body.
+        let body = Bytes::from(message.encode_to_vec());
+        let resource = |proxy| Resource {
+            key: ResourceKey::new(ResourceType::Plugin, Some(proxy), id.to_string()),
+            body: body.clone(),
+        };
+        Some(Derived {
+            resources: proxies.into_keys().map(resource).collect(),
+            ..Derived::from_conditions(conditions)
+        })
+    }
+}
+
+const MATCHES_NOTHING: &str =
+    "spec.match: selects no traffic, because a waypoint is a SERVER and a gateway is a CLIENT";
+
+/// The existing Gateways that a reference to a Gateway, a GatewayClass or a namespace names.
+fn gateways_named_by<'s>(state: &'s State, key: &'s TargetKey) -> Vec<&'s NamespacedName> {
+    let gateways = &state.workloads.gateways;
+    match key {
+        TargetKey::Gateway(name) if gateways.objects().contains_key(name) => vec![name],
+        TargetKey::GatewayClass(class) => gateways.of_class(class).collect(),
+        TargetKey::Namespace(namespace) if namespace == state.root_namespace() => {
+            gateways.objects().keys().collect()
+        }
+        TargetKey::Namespace(namespace) => gateways
+            .objects()
+            .in_namespace(namespace)
+            .map(|(name, _)| name)
+            .collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// The waypoints and gateways that a plugin is attached to, each with whether its `match` selects traffic there.
+fn plugin_proxies(state: &State, id: &PluginId, plugin: &Plugin) -> BTreeMap<NamespacedName, bool> {
+    let mut proxies = BTreeMap::new();
+    let named = valid_keys(&plugin.targets).flat_map(|key| gateways_named_by(state, key));
+    for gateway in named.chain(gateways_in_scope(
+        state,
+        &id.name.namespace,
+        plugin.scope.as_ref(),
+    )) {
+        let ports = if state.ingress.workloads.contains(gateway) {
+            &plugin.gateway_ports
+        } else {
+            &plugin.ports
+        };
+        proxies.insert(gateway.clone(), ports.is_some());
+    }
+
+    let services = valid_keys(&plugin.targets).filter_map(service_of_target);
+    for (_, binding) in services.filter_map(|service| parent_service(state, &service)) {
+        for waypoint in binding.gateways() {
+            *proxies.entry(waypoint.clone()).or_default() |= plugin.ports.is_some();
+        }
+    }
+    proxies
+}
+
+/// Whether a plugin's targets and selector match anything. Never empty.
+fn attachment_conditions(state: &State, id: &PluginId, plugin: &Plugin) -> Vec<Condition> {
+    let warning = (!plugin.warnings.is_empty()).then(|| summarize(&plugin.warnings));
+    let targets = resolve_targets(state, &plugin.targets);
+    let at_waypoints = waypoint_accepted(&targets, warning.as_deref(), None);
+    let at_gateways = gateway_accepted(state, &id.name, plugin.scope.as_ref(), warning.as_deref());
+    let mut conditions: Vec<_> = at_waypoints.into_iter().chain(at_gateways).collect();
+    if conditions.is_empty() {
+        let message = "it selects no gateway and targets no waypoint or service (spec.targetRefs), and has no effect";
+        conditions.push(status::waypoint_accepted(
+            Verdict::False,
+            "UnsupportedValue",
+            message.to_owned(),
+        ));
+    }
+    conditions
+}
+
+fn pull_credentials(
+    state: &State,
+    name: &NamespacedName,
+    url: &str,
+) -> Result<wire::RegistryCredentials, String> {
+    if !state.settings.serves_ingress {
+        return Err(format!(
+            "Secret {name} is not read, because a control plane without ingress gateways reads no Secrets"
+        ));
+    }
+    let secret = state
+        .ingress
+        .secrets
+        .get(name)
+        .ok_or_else(|| format!("there is no Secret {name}"))?;
+    pull_secret::credentials(secret, url).map_err(|error| format!("Secret {name}: {error}"))
+}

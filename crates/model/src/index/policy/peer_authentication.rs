@@ -1,0 +1,164 @@
+// SPDX-License-Identifier: Apache-2.0
+//! PeerAuthentications: the mTLS mode that a workload inherits, and the policies that enforce it.
+
+use std::sync::Arc;
+
+use kinds::{Kind, ObjectKey};
+
+use super::targets::unmatched_scope;
+use crate::index::derived::{Derived, Resource};
+use crate::index::engine::{Derivation, Links, SelectorIndex, Table};
+use crate::index::findings::{Findings, add_finding};
+use crate::index::state::{Change, Component, State};
+use crate::input::istio::peer_authentication::mtls::{
+    InheritedMode, MtlsRequirement, STATIC_STRICT, peer_accepted,
+};
+use crate::input::istio::peer_authentication::{self, PeerAuthentication, mtls};
+use crate::input::istio::selector::WorkloadScope;
+use crate::object::{Labels, NamespacedName, Problem};
+
+/// The PeerAuthentications, by what they apply to.
+#[derive(Debug, Default)]
+pub(crate) struct PeerAuthentications {
+    objects: Table<NamespacedName, PeerAuthentication>,
+    selectors: SelectorIndex,
+    /// The policies without a selector, by namespace.
+    namespace_wide: Links<Arc<str>, NamespacedName>,
+}
+
+impl PeerAuthentications {
+    fn oldest<'p>(
+        &'p self,
+        names: impl IntoIterator<Item = &'p NamespacedName>,
+    ) -> Option<(&'p NamespacedName, &'p PeerAuthentication)> {
+        let policies = names
+            .into_iter()
+            .filter_map(|name| self.objects.get_key_value(name));
+        policies.min_by_key(|(name, policy)| (policy.created, *name))
+    }
+}
+
+impl Component for PeerAuthentications {
+    const KINDS: &[Kind] = &[Kind::PeerAuthentication];
+
+    fn apply(&mut self, change: &mut Change<'_>) {
+        let name = change.name;
+        let after = change.parse(peer_authentication::parse);
+        let selector = after.as_ref().and_then(|policy| policy.scope.selector());
+        if selector.is_some() && *name.namespace == *change.settings.mesh.root_namespace {
+            change.problems.push(Problem::new(
+                "spec.selector",
+                "has no effect in the root namespace: the policy is ignored",
+            ));
+        }
+        let work = &mut *change.work;
+
+        let is_namespace_wide = after.is_some() && selector.is_none();
+        self.namespace_wide.set(
+            name,
+            is_namespace_wide.then(|| name.namespace.clone()),
+            work,
+        );
+        self.selectors.set(name, selector, work);
+        self.objects.set(name, after, work);
+        work.ensure(PeerAuthenticationResource(name.clone()));
+        work.ensure(StaticStrict);
+    }
+
+    fn check(&self, state: &State, findings: &mut Findings) {
+        for (name, policy) in self.objects.iter() {
+            if let Some(problem) = unmatched_scope(state, name, &policy.scope) {
+                add_finding(findings, name.key(Kind::PeerAuthentication), problem);
+            }
+        }
+    }
+}
+
+/// The policy that a PeerAuthentication needs of its own, if any, and its condition.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct PeerAuthenticationResource(NamespacedName);
+
+impl Derivation for PeerAuthenticationResource {
+    type Stored = ();
+
+    fn object(&self) -> Option<ObjectKey> {
+        Some(self.0.key(Kind::PeerAuthentication))
+    }
+
+    fn derive(&self, state: &State) -> Option<Derived> {
+        let policy = state.policy.peer_authentications.objects.get(&self.0)?;
+        let name = mtls::derived_name(&self.0);
+
+        let authorization =
+            match mtls::requirement(Some(policy), inherited_mode(state, &self.0.namespace)) {
+                _ if policy.overrides => {
+                    Some(mtls::strict_everywhere(&name, state.root_namespace()))
+                }
+                MtlsRequirement::ByPort(rules) if policy.scope != WorkloadScope::All => {
+                    Some(mtls::authorization(&name, rules))
+                }
+                _ => None,
+            };
+        let resource =
+            authorization.map(|authorization| Resource::authorization(&name, &authorization));
+        Some(Derived {
+            resources: Vec::from_iter(resource),
+            ..Derived::from_conditions(peer_accepted(policy))
+        })
+    }
+}
+
+/// The shared policy that denies all plaintext. It exists while any PeerAuthentication does.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct StaticStrict;
+
+impl Derivation for StaticStrict {
+    type Stored = ();
+
+    fn derive(&self, state: &State) -> Option<Derived> {
+        state.policy.peer_authentications.objects.keys().next()?;
+        let name = NamespacedName::new(state.root_namespace(), STATIC_STRICT);
+        let authorization = mtls::authorization(&name, mtls::static_strict());
+        Some(Derived::from_resources([Resource::authorization(
+            &name,
+            &authorization,
+        )]))
+    }
+}
+
+/// The name of the policy that enforces a workload's mTLS mode, if that needs one.
+pub(crate) fn mtls_policy_name(state: &State, namespace: &str, labels: &Labels) -> Option<String> {
+    let policies = &state.policy.peer_authentications;
+    let root = state.root_namespace();
+    // In the root namespace, a policy with a selector is ignored.
+    let own = if namespace == root {
+        None
+    } else {
+        policies.oldest(policies.selectors.selecting(namespace, labels))
+    };
+
+    match mtls::requirement(
+        own.map(|(_, policy)| policy),
+        inherited_mode(state, namespace),
+    ) {
+        MtlsRequirement::None => None,
+        MtlsRequirement::Strict => Some(format!("{root}/{STATIC_STRICT}")),
+        // Only a policy that selects the workload can have port-level modes.
+        MtlsRequirement::ByPort(_) => own.map(|(name, _)| mtls::derived_name(name).to_string()),
+    }
+}
+
+fn inherited_mode(state: &State, namespace: &str) -> InheritedMode {
+    let policies = &state.policy.peer_authentications;
+    let of_namespace = |namespace: &str| {
+        let (_, policy) = policies.oldest(policies.namespace_wide.get(namespace))?;
+        Some(policy)
+    };
+    let root = state.root_namespace();
+    let own = if namespace == root {
+        None
+    } else {
+        of_namespace(namespace)
+    };
+    mtls::inherited_mode(of_namespace(root), own)
+}

@@ -1,0 +1,91 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The configuration that applies to all traffic of a waypoint or an ingress gateway.
+
+
+use proto::waypoint as wire;
+
+use super::authorization::policies_for;
+use super::request_authentication::jwt_rules_for;
+use super::telemetry::telemetry_for;
+use crate::index::derived::{Derived, Resource};
+use crate::index::engine::Derivation;
+use crate::index::ingress::gateway::is_ingress;
+use crate::index::ingress::policies::add_gateway_policies;
+use crate::index::linkerd::policy::outdated_waypoint_policy;
+use crate::index::plugins::chain::plugins_for_all_traffic;
+use crate::index::state::State;
+use crate::input::istio::target_refs::TargetKey;
+use crate::input::route::tables::TrafficBlock;
+use crate::object::NamespacedName;
+use crate::output::xds::ResourceType;
+
+/// The Waypoint resource of a Gateway, or of a gateway that has no Gateway object.
+#[derive(Debug, PartialEq, Eq, Hash)]
+pub(crate) struct ProxySettings(pub(crate) NamespacedName);
+
+impl Derivation for ProxySettings {
+    type Stored = ();
+
+    fn derive(&self, state: &State) -> Option<Derived> {
+        let name = &self.0;
+        let gateway = state.workloads.gateways.get(name);
+        if gateway.is_none() && !is_ingress(state, name) {
+            return None;
+        }
+
+        // For a gateway without a class, this still finds the policies that fail closed in the whole mesh.
+        let class = gateway
+            .map(|gateway| gateway.class.clone())
+            .unwrap_or_default();
+        let targets = [
+            TargetKey::Gateway(name.clone()),
+            TargetKey::GatewayClass(class),
+        ];
+        let policies = targets
+            .iter()
+            .flat_map(|target| policies_for(state, target));
+        let plugins = plugins_for_all_traffic(state, name);
+
+        let config = state.mesh_config();
+        let mut trust_domains = vec![state.mesh().trust_domain.as_str().to_owned()];
+        trust_domains.extend_from_slice(&config.trust_domain_aliases);
+        let mut message = wire::Waypoint {
+            namespace: name.namespace.to_string(),
+            name: name.name.to_string(),
+            policies: policies
+                .chain(outdated_waypoint_policy(state, name))
+                .collect(),
+            path_normalization: config.path_normalization.into(),
+            trusted_hops: config.trusted_hops,
+            trusted_gateways: gateway
+                .map_or_else(Vec::new, |gateway| gateway.trusted_gateways.clone()),
+            trust_domains,
+            authorizers: config.authorizers().collect(),
+            explain: gateway.is_some_and(|gateway| gateway.explain_policies),
+            token_rules: targets
+                .iter()
+                .flat_map(|target| jwt_rules_for(state, target))
+                .collect(),
+            closures: plugins
+                .blocks
+                .into_iter()
+                .map(TrafficBlock::into_proto)
+                .collect(),
+            plugins: plugins.references,
+            telemetry: telemetry_for(state, name, None),
+        };
+        add_gateway_policies(state, name, &mut message);
+
+        // A policy that matches in several ways applies once.
+        message
+            .policies
+            .sort_by(|a, b| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
+        message.policies.dedup();
+        Some(Derived::from_resources([Resource::for_proxy(
+            ResourceType::Waypoint,
+            name,
+            &name.to_string(),
+            &message,
+        )]))
+    }
+}

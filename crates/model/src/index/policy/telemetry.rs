@@ -1,0 +1,221 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Telemetry resources: the merged configuration of each waypoint and namespace, and their conditions. They are few, so
+//! each lookup reads all of them.
+
+use std::iter;
+use std::sync::Arc;
+
+use kinds::{Kind, ObjectKey};
+use proto::waypoint as wire;
+
+use super::targets::{join_problems, policy_namespaces, resolve_targets};
+use crate::index::derived::{Derived, Resource};
+use crate::index::engine::{Derivation, Table};
+use crate::index::ingress::gateway::is_ingress;
+use crate::index::ingress::policies::gateway_accepted;
+use crate::index::state::{Change, Component, State};
+use crate::input::istio::authorization_policy::status::waypoint_accepted;
+use crate::input::istio::mesh_config::ProviderKind;
+use crate::input::istio::selector::WorkloadScope;
+use crate::input::istio::target_refs::TargetKey;
+use crate::input::istio::telemetry::{self, Sink, Telemetry, TelemetryScope, TrafficMode};
+use crate::object::{NamespacedName, Problem};
+use crate::output::xds::ResourceType;
+use crate::status::{self, Verdict};
+
+/// The Telemetry resources.
+#[derive(Debug, Default)]
+pub(crate) struct Telemetries {
+    objects: Table<NamespacedName, Telemetry>,
+}
+
+impl Telemetries {
+    fn oldest(&self, applies: impl Fn(&NamespacedName, &Telemetry) -> bool) -> Option<&Telemetry> {
+        let matching = self
+            .objects
+            .iter()
+            .filter(|(name, config)| applies(name, config));
+        let (_, oldest) = matching.min_by_key(|(name, config)| (config.created, *name))?;
+        Some(oldest)
+    }
+
+    fn namespace_wide(&self, namespace: &str) -> Option<&Telemetry> {
+        self.oldest(|name, config| {
+            *name.namespace == *namespace && config.scope == TelemetryScope::All
+        })
+    }
+}
+
+impl Component for Telemetries {
+    const KINDS: &[Kind] = &[Kind::Telemetry];
+
+    fn apply(&mut self, change: &mut Change<'_>) {
+        let root = &change.settings.mesh.root_namespace;
+        let after = change.parse(|object| telemetry::parse(object, root));
+
+        self.objects.set(change.name, after, change.work);
+        change.work.ensure(TelemetryStatus(change.name.clone()));
+        change
+            .work
+            .ensure(ConnectionLogs(change.name.namespace.clone()));
+    }
+}
+
+/// The telemetry configuration of a service at a waypoint, or of the whole waypoint if `service` is `None`.
+pub(crate) fn telemetry_for(
+    state: &State,
+    waypoint: &NamespacedName,
+    service: Option<&TargetKey>,
+) -> Option<wire::Telemetry> {
+    let telemetries = &state.policy.telemetries;
+    let mut namespaces = Vec::from_iter(policy_namespaces(state, &waypoint.namespace));
+    if let Some(TargetKey::Service(name) | TargetKey::ServiceEntry(name)) = service
+        && !namespaces.contains(&&*name.namespace)
+    {
+        namespaces.push(&name.namespace);
+    }
+
+    let class = state
+        .workloads
+        .gateways
+        .get(waypoint)
+        .map(|gateway| TargetKey::GatewayClass(gateway.class.clone()));
+    let targets = [
+        class,
+        Some(TargetKey::Gateway(waypoint.clone())),
+        service.cloned(),
+    ];
+
+    // From the broadest to the narrowest. Each level overrides those before it.
+    let mut levels = Vec::from_iter(&state.mesh_defaults().telemetry);
+    levels.extend(
+        namespaces
+            .iter()
+            .filter_map(|namespace| telemetries.namespace_wide(namespace)),
+    );
+    levels.extend(telemetries.oldest(|name, config| {
+        let TelemetryScope::Selected(labels) = &config.scope else {
+            return false;
+        };
+        let is_in_reach =
+            name.namespace == waypoint.namespace || *name.namespace == *state.root_namespace();
+        is_in_reach && state.ingress.workloads.is_selected(labels, waypoint)
+    }));
+    for target in targets.iter().flatten() {
+        levels.extend(telemetries.oldest(|_, config| config.has_target(target)));
+    }
+
+    let side = if service.is_none() && is_ingress(state, waypoint) {
+        TrafficMode::Client
+    } else {
+        TrafficMode::Server
+    };
+    telemetry::merge(&levels, side, |name| telemetry_sink(state, name))
+}
+
+/// Resolves a telemetry provider of the mesh configuration by name.
+pub(crate) fn telemetry_sink(state: &State, name: &str) -> Result<Sink, String> {
+    let format = state.mesh_defaults().log_format.as_ref();
+    telemetry::lookup_sink(name, format, |name| {
+        let mut providers = state.mesh_config().providers.iter();
+        let provider = providers.find(|provider| provider.name == name)?;
+        Some(match &provider.kind {
+            Ok(ProviderKind::Other {
+                key,
+                backend,
+                settings,
+            }) => {
+                let collector = backend.as_ref().map(|backend| wire::Collector {
+                    namespace: backend.namespace.clone(),
+                    hostname: backend.hostname.clone(),
+                    port: backend.port.into(),
+                });
+
+                telemetry::parse_provider(key, collector, settings)
+            }
+            Ok(ProviderKind::Authorizer(_)) => Err("is an ext_authz provider".to_owned()),
+            Err(reason) => Err(reason.clone()),
+        })
+    })
+}
+
+/// The ztunnel access log configuration for the pods of a namespace.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct ConnectionLogs(Arc<str>);
+
+impl Derivation for ConnectionLogs {
+    type Stored = ();
+
+    fn derive(&self, state: &State) -> Option<Derived> {
+        let namespace = &*self.0;
+        let telemetries = &state.policy.telemetries;
+        telemetries.objects.in_namespace(namespace).next()?;
+
+        let levels = policy_namespaces(state, namespace)
+            .filter_map(|namespace| telemetries.namespace_wide(namespace));
+        let levels = Vec::from_iter(levels);
+        let is_mesh_wide = namespace == state.root_namespace();
+        let logs = telemetry::connection_logs(namespace, is_mesh_wide, &levels, &|name: &str| {
+            telemetry_sink(state, name)
+        });
+        Some(Derived::from_resources(logs.map(|logs| {
+            Resource::shared(ResourceType::ConnectionLogs, namespace, &logs)
+        })))
+    }
+}
+
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct TelemetryStatus(NamespacedName);
+
+impl Derivation for TelemetryStatus {
+    type Stored = ();
+
+    fn object(&self) -> Option<ObjectKey> {
+        Some(self.0.key(Kind::Telemetry))
+    }
+
+    fn derive(&self, state: &State) -> Option<Derived> {
+        let config = state.policy.telemetries.objects.get(&self.0)?;
+        let mut problems = config.provider_problems(|name| telemetry_sink(state, name));
+        let message = join_problems(config.problems.iter().chain(&problems));
+
+        let condition = match (&config.scope, message) {
+            (TelemetryScope::Targets(targets), message) => {
+                waypoint_accepted(&resolve_targets(state, targets), message.as_deref(), None)
+            }
+            (TelemetryScope::Selected(labels), message) => {
+                let scope = WorkloadScope::Selected(labels.clone());
+                gateway_accepted(state, &self.0, Some(&scope), message.as_deref()).or_else(|| {
+                    let problem = Problem::new("spec.selector", SELECTS_WORKLOADS);
+                    let parts: Vec<_> = iter::once(problem.to_string()).chain(message).collect();
+                    problems.push(problem);
+                    Some(status::waypoint_accepted(
+                        Verdict::False,
+                        "UnsupportedValue",
+                        parts.join("; "),
+                    ))
+                })
+            }
+            (TelemetryScope::All, Some(message)) => Some(status::waypoint_accepted(
+                Verdict::True,
+                "PartiallyInvalid",
+                message,
+            )),
+            (TelemetryScope::All, None) => Some(status::waypoint_accepted(
+                Verdict::True,
+                "Accepted",
+                APPLIES_IN_SCOPE.to_owned(),
+            )),
+        };
+
+        Some(Derived {
+            problems,
+            ..Derived::from_conditions(condition)
+        })
+    }
+}
+
+const SELECTS_WORKLOADS: &str =
+    "selects workloads and has no effect: use targetRefs to select waypoints";
+const APPLIES_IN_SCOPE: &str =
+    "applies to the waypoints in its scope, and to connections to or from the pods in its scope";

@@ -1,0 +1,274 @@
+// SPDX-License-Identifier: Apache-2.0
+//! What the rest of the control plane asks the index. [`super::linkerd`] and [`super::remote`] have their own queries.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use kinds::{Kind, ObjectKey, ParentReference, ServiceEntryAddress};
+use proto::security::Authorization;
+
+use super::findings::{AffectedTraffic, Findings};
+use super::ingress::gateway::is_ingress;
+use super::policy::targets::{selected_by_policy, service_of_target};
+use super::policy::{authorization, callers};
+use super::statuses::{Origin, StatusTarget};
+use super::workloads::hosts::hostnames_of;
+use super::{Index, findings, ingress, mesh_config};
+use crate::input::gateway_api::attachment::GatewayParent;
+use crate::input::gateway_api::report::GatewayReport;
+use crate::input::istio::authorization_policy::Policy;
+use crate::input::istio::selector::WorkloadScope;
+use crate::input::istio::target_refs::TargetKey;
+use crate::input::kubernetes::pod::{Pod, PodPhase, Tunnel};
+use crate::input::route::status::ParentStatus;
+use crate::object::{NamespacedName, Parsed, Problem};
+use crate::output::xds::workload;
+use crate::status::Condition;
+
+impl Index {
+    /// The namespace of mesh-wide policies.
+    pub fn root_namespace(&self) -> &str {
+        self.state.root_namespace()
+    }
+
+    /// Whether the mesh's discovery selectors include a namespace.
+    pub fn discovers(&self, namespace: &str) -> bool {
+        mesh_config::discovers(&self.state, namespace)
+    }
+
+    /// The roots that proxies trust in addition to the CA's, as PEM.
+    pub fn extra_roots(&self) -> &str {
+        if self.state.settings.startup.multi_root {
+            &self.state.mesh_config().settings.extra_roots
+        } else {
+            ""
+        }
+    }
+
+    /// The desired status conditions of an object.
+    pub fn conditions(&self, object: &ObjectKey) -> Vec<Condition> {
+        self.statuses.conditions(object)
+    }
+
+    /// The desired status of a route, for each parent.
+    pub fn parents(&self, object: &ObjectKey) -> &[ParentStatus] {
+        self.statuses.parents(object)
+    }
+
+    /// The auto-allocated VIPs of a ServiceEntry's hosts. `None` if this control plane does not allocate them.
+    pub fn allocation(&self, object: &ObjectKey) -> Option<&[ServiceEntryAddress]> {
+        self.statuses.allocation(object)
+    }
+
+    /// The UID and current status of an object, if its kind gets conditions.
+    pub fn status_target(&self, object: &ObjectKey) -> Option<&StatusTarget> {
+        self.statuses.targets().get(object)
+    }
+
+    /// Whether a status entry of an object in this namespace is about a Gateway that another control plane manages. That
+    /// one writes entries under the same controller name.
+    pub(crate) fn is_managed_elsewhere(
+        &self,
+        reference: &ParentReference,
+        namespace: &str,
+    ) -> bool {
+        let Some(parent) = GatewayParent::parse(reference, namespace) else {
+            return false;
+        };
+
+        let is_unmanaged = |gateway: &NamespacedName| {
+            self.statuses
+                .get(&gateway.key(Kind::Gateway), Origin::Unmanaged)
+                .is_some()
+        };
+        !self.state.settings.serves_ingress
+            || self
+                .state
+                .ingress
+                .gateways
+                .gateway_of(&parent)
+                .is_some_and(is_unmanaged)
+    }
+
+    /// All invalid or unsupported fields. [`Self::findings`] returns a superset.
+    pub fn problems(&self) -> impl Iterator<Item = (&ObjectKey, &Problem)> {
+        // An object's own mistakes often cause the others, so they come first.
+        const GROUPS: [&[Origin]; 4] = [
+            &[Origin::Translation, Origin::Fields],
+            &[Origin::References, Origin::Rejection],
+            &[Origin::Allocation],
+            &[Origin::Unmanaged],
+        ];
+        GROUPS
+            .into_iter()
+            .flat_map(|origins| self.statuses.problems(origins))
+    }
+
+    /// Returns all current misconfigurations.
+    pub fn findings(&self) -> Findings {
+        let mut findings = Findings::new();
+        for (object, problem) in self
+            .statuses
+            .problems(&[Origin::Lint])
+            .chain(self.problems())
+        {
+            findings
+                .entry(object.clone())
+                .or_default()
+                .push(problem.clone());
+        }
+
+        for object in self.statuses.targets().keys() {
+            let own = self.conditions(object);
+            let of_parents = self
+                .parents(object)
+                .iter()
+                .flat_map(|parent| &parent.conditions);
+            findings::add_conditions(&mut findings, object, own.iter().chain(of_parents));
+        }
+
+        self.state.check(&mut findings);
+        findings
+    }
+
+    /// The traffic that an object applies to. Empty for a pod, or for a policy whose selector matches, because proxies
+    /// report those themselves.
+    pub fn affected_by(&self, object: &ObjectKey) -> AffectedTraffic {
+        findings::affected_traffic(&self.state, object)
+    }
+
+    /// The pod of this name, in any phase.
+    pub fn pod(&self, namespace: &str, name: &str) -> Option<&Pod> {
+        self.state
+            .workloads
+            .pods
+            .get(&NamespacedName::new(namespace, name))
+    }
+
+    /// Whether the node has a pod with this service account that has not terminated.
+    pub fn has_live_pod(&self, node: &str, namespace: &str, service_account: &str) -> bool {
+        let mut pods = self.state.workloads.pods.on_node(node, namespace);
+        pods.any(|pod| pod.phase == PodPhase::Active && *pod.service_account == *service_account)
+    }
+
+    /// The zone of a node, or an empty string.
+    pub fn zone_of(&self, node: &str) -> &str {
+        self.state
+            .workloads
+            .nodes
+            .get(node)
+            .map_or("", |locality| &locality.zone)
+    }
+
+    /// The service account of a WorkloadEntry whose traffic ztunnel captures. `None` for any other entry.
+    pub fn machine_service_account(&self, namespace: &str, name: &str) -> Option<&str> {
+        let entry = self
+            .state
+            .workloads
+            .workload_entries
+            .get(&NamespacedName::new(namespace, name))?;
+        let account = match entry.endpoint.service_account.as_str() {
+            "" => "default",
+            account => account,
+        };
+        (entry.tunnel == Tunnel::Captured).then_some(account)
+    }
+
+    /// The service account that a Gateway's pods run as.
+    pub fn gateway_service_account(&self, name: &NamespacedName) -> Option<&str> {
+        Some(&self.state.workloads.gateways.get(name)?.service_account)
+    }
+
+    /// The gateway of a pod that runs in gateway mode and belongs to no Gateway API Gateway.
+    pub fn workload_gateway(&self, namespace: &str, pod: &str) -> Option<NamespacedName> {
+        let gateway =
+            ingress::workload::gateway_of_pod(&namespace.into(), self.pod(namespace, pod)?)?;
+        let is_served = self.state.ingress.workloads.has_no_object(&gateway)
+            && is_ingress(&self.state, &gateway);
+        is_served.then_some(gateway)
+    }
+
+    /// The ports and the status of a Gateway. `None` unless it has an ingress class.
+    pub fn gateway_report(&self, name: &NamespacedName) -> Option<Arc<GatewayReport>> {
+        self.state.ingress.reports.get(name).cloned()
+    }
+
+    /// The Secrets that ingress gateways are permitted to use and refer to, and the pull Secrets of plugins. No other
+    /// Secret has to be read.
+    pub fn referenced_secrets(&self) -> BTreeSet<NamespacedName> {
+        let ingress = &self.state.ingress;
+        let mut secrets: BTreeSet<_> = ingress.workloads.secrets().cloned().collect();
+        secrets.extend(
+            ingress
+                .gateways
+                .references()
+                .flat_map(|referenced| referenced.secrets.iter().cloned()),
+        );
+        if self.state.settings.serves_ingress {
+            secrets.extend(self.state.plugins.objects.pull_secrets().cloned());
+        }
+        secrets
+    }
+
+    /// The ConfigMaps that policies and ingress gateways reference.
+    pub fn referenced_bundles(&self) -> BTreeSet<NamespacedName> {
+        let of_gateways = self
+            .state
+            .ingress
+            .gateways
+            .references()
+            .flat_map(|referenced| &referenced.bundles);
+        let of_policies = self.state.routes.tls_policies.referenced_bundles();
+        of_policies.chain(of_gateways).cloned().collect()
+    }
+
+    /// Whether any WasmPlugin or TrafficExtension exists.
+    pub fn has_plugins(&self) -> bool {
+        !self.state.plugins.objects.is_empty()
+    }
+
+    /// Translates a policy with the current CIDR groups.
+    pub fn translate_policy(&self, policy: &kinds::AuthorizationPolicy) -> Parsed<Policy> {
+        self.state
+            .policy
+            .authorizations
+            .translate(policy, &self.state.settings)
+    }
+
+    /// A policy as sent to ztunnels, with the mesh's `sourceBehindWaypoint` applied.
+    pub fn for_ztunnels(&self, policy: &Authorization) -> Authorization {
+        authorization::for_ztunnels(&self.state, policy)
+    }
+
+    /// The policies whose decision can depend on which ztunnel a pod's node runs, each with an explanation.
+    pub fn caller_dependent_policies(&self) -> BTreeMap<NamespacedName, String> {
+        callers::caller_dependent_policies(&self.state)
+    }
+
+    /// The UIDs of the pods that a policy's selector matches. Empty if it has no selector.
+    pub fn selected_pod_uids(&self, namespace: &str, scope: &WorkloadScope) -> Vec<String> {
+        let WorkloadScope::Selected(selector) = scope else {
+            return Vec::new();
+        };
+        let pods = selected_by_policy(
+            &self.state,
+            self.state.workloads.pods.labels(),
+            namespace,
+            selector,
+        );
+        pods.map(|name| workload::pod_uid(self.state.mesh(), name))
+            .collect()
+    }
+
+    /// The services of a Service or ServiceEntry target, as `namespace/hostname`. Empty for other targets.
+    pub fn services_of(&self, target: &TargetKey) -> Vec<String> {
+        let Some(service) = service_of_target(target) else {
+            return Vec::new();
+        };
+        let hosts = hostnames_of(&self.state, &service);
+        hosts
+            .iter()
+            .map(|host| workload::host_key(&service.name().namespace, host))
+            .collect()
+    }
+}

@@ -1,0 +1,216 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The exports of each remote cluster.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use kinds::Kind;
+
+use super::derive::RemoteWorkloads;
+use super::exports::{Endpoint, ExportedService, Topology, Update};
+use super::shared::SharedNames;
+use crate::index::engine::{AddressIndex, Links, Table, Work};
+use crate::index::state::{Component, State};
+use crate::index::workloads::networks::NetworkResources;
+use crate::input::gateway_api::network_gateway::NetworkGateway;
+use crate::object::NamespacedName;
+
+/// What the remote clusters export.
+#[derive(Debug, Default)]
+pub(crate) struct RemoteClusters {
+    topologies: Table<Arc<str>, Topology>,
+    services: Table<Arc<RemoteObject>, ExportedService>,
+    /// By the Pod, WorkloadEntry or EndpointSlice that defines them.
+    endpoints: Table<Arc<RemoteObject>, Vec<Endpoint>>,
+    /// The keys of `endpoints`, by Service.
+    by_service: Links<RemoteObject, Arc<RemoteObject>>,
+    by_address: AddressIndex<Arc<RemoteObject>>,
+}
+
+impl Component for RemoteClusters {}
+
+/// An object of a remote cluster.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct RemoteObject {
+    pub(crate) cluster: Arc<str>,
+    pub(crate) kind: Kind,
+    pub(crate) name: NamespacedName,
+}
+
+impl RemoteObject {
+    fn service(cluster: &Arc<str>, name: &NamespacedName) -> Self {
+        Self {
+            cluster: cluster.clone(),
+            kind: Kind::Service,
+            name: name.clone(),
+        }
+    }
+}
+
+impl fmt::Display for RemoteObject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {} of cluster {}", self.kind, self.name, self.cluster)
+    }
+}
+
+impl RemoteClusters {
+    pub(crate) fn ids(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.topologies.keys()
+    }
+
+    pub(crate) fn has_network(&self, network: &str) -> bool {
+        self.topologies
+            .values()
+            .any(|topology| topology.network == network)
+    }
+
+    /// The east-west gateways of the clusters on a network.
+    pub(crate) fn gateways_of(&self, network: &str) -> Vec<(&NamespacedName, &NetworkGateway)> {
+        let on_network = self
+            .topologies
+            .values()
+            .filter(|topology| topology.network == network);
+        on_network.flat_map(|topology| &topology.gateways).collect()
+    }
+
+    pub(crate) fn services(&self) -> &Table<Arc<RemoteObject>, ExportedService> {
+        &self.services
+    }
+
+    pub(crate) fn service(
+        &self,
+        cluster: &Arc<str>,
+        name: &NamespacedName,
+    ) -> Option<&ExportedService> {
+        self.services.get(&RemoteObject::service(cluster, name))
+    }
+
+    pub(crate) fn endpoints(&self) -> &Table<Arc<RemoteObject>, Vec<Endpoint>> {
+        &self.endpoints
+    }
+
+    /// The endpoints of a cluster's Service, each with the object that defines it.
+    pub(crate) fn endpoints_of<'c>(
+        &'c self,
+        cluster: &Arc<str>,
+        service: &NamespacedName,
+    ) -> impl Iterator<Item = (&'c Arc<RemoteObject>, &'c Endpoint)> + use<'c> {
+        self.by_service
+            .get(&RemoteObject::service(cluster, service))
+            .flat_map(|object| {
+                let endpoints = self.endpoints.get(object).into_iter().flatten();
+                endpoints.map(move |endpoint| (object, endpoint))
+            })
+    }
+
+    pub(crate) fn update(&mut self, id: &Arc<str>, update: Update, work: &mut Work) {
+        if update.replaces_all {
+            self.remove(id, work);
+        }
+        if update.topology.is_some() || !self.topologies.contains_key(id) {
+            let topology = update.topology.unwrap_or_default();
+            work.ensure(NetworkResources(topology.network.clone()));
+            self.topologies.set(id, Some(topology), work);
+        }
+
+        for (name, service) in update.services {
+            self.set_service(RemoteObject::service(id, &name).into(), service, work);
+        }
+        for ((kind, name), endpoints) in update.endpoints {
+            self.set_endpoints(
+                RemoteObject {
+                    cluster: id.clone(),
+                    kind,
+                    name,
+                }
+                .into(),
+                endpoints,
+                work,
+            );
+        }
+    }
+
+    pub(crate) fn remove(&mut self, id: &Arc<str>, work: &mut Work) {
+        let all = self.services.keys().chain(self.endpoints.keys());
+        let own: Vec<_> = all
+            .filter(|object| object.cluster == *id)
+            .cloned()
+            .collect();
+        for object in own {
+            match object.kind {
+                Kind::Service => self.set_service(object, None, work),
+                _ => self.set_endpoints(object, Vec::new(), work),
+            }
+        }
+        self.topologies.set(id, None, work);
+    }
+
+    fn set_service(
+        &mut self,
+        object: Arc<RemoteObject>,
+        after: Option<ExportedService>,
+        work: &mut Work,
+    ) {
+        let old_vips = self
+            .services
+            .get(&object)
+            .map_or(&[][..], |service| &service.model.vips);
+        let new_vips = after
+            .as_ref()
+            .map_or(&[][..], |service| &service.model.vips);
+        self.by_address.replace(&object, old_vips, new_vips, work);
+        self.services.set(&object, after, work);
+        work.ensure(SharedNames(object.name.clone()));
+    }
+
+    fn set_endpoints(&mut self, object: Arc<RemoteObject>, after: Vec<Endpoint>, work: &mut Work) {
+        let before = self.endpoints.get(&object).into_iter().flatten();
+        let old_addresses: Vec<_> = before.flat_map(Endpoint::addresses).collect();
+        let new_addresses: Vec<_> = after.iter().flat_map(Endpoint::addresses).collect();
+        self.by_address
+            .replace(&object, &old_addresses, &new_addresses, work);
+
+        let services = after.iter().flat_map(|endpoint| &endpoint.services);
+        self.by_service.set(
+            &object,
+            services.map(|(name, _)| RemoteObject::service(&object.cluster, name)),
+            work,
+        );
+        self.endpoints.set(
+            &object,
+            Some(after).filter(|endpoints| !endpoints.is_empty()),
+            work,
+        );
+        work.ensure(RemoteWorkloads(object));
+    }
+}
+
+/// One remote cluster.
+#[derive(Clone, Copy)]
+pub(crate) struct Cluster<'a> {
+    pub(crate) id: &'a Arc<str>,
+    pub(crate) topology: &'a Topology,
+    /// Whether it is on this cluster's network.
+    pub(crate) is_flat: bool,
+}
+
+pub(crate) fn find_cluster<'s>(state: &'s State, id: &str) -> Option<Cluster<'s>> {
+    let (id, topology) = state.remote.clusters.topologies.get_key_value(id)?;
+    Some(Cluster {
+        id,
+        topology,
+        is_flat: topology.network == state.network(),
+    })
+}
+
+/// The remote objects that claim an address. Only those on this cluster's network do.
+pub(crate) fn remote_claimants(
+    state: &State,
+    ip: IpAddr,
+) -> impl Iterator<Item = &Arc<RemoteObject>> {
+    let objects = state.remote.clusters.by_address.get(ip).iter();
+    objects.filter(|object| {
+        find_cluster(state, &object.cluster).is_some_and(|cluster| cluster.is_flat)
+    })
+}

@@ -1,0 +1,214 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Derives what a cluster exports from its own objects. Only the state of a [`Reducer`](super::Reducer) uses this.
+
+use std::mem;
+use std::sync::Arc;
+
+use kinds::{Kind, Object};
+use proto::workload as wire;
+use spiffe::SpiffeId;
+
+use super::exports::{Endpoint, ExportedService, Sharing, Topology, Update};
+use crate::index::derived::Derived;
+use crate::index::engine::{Derivation, Table, Value, Work};
+use crate::index::state::{Component, State};
+use crate::index::workloads::binding::bind_service;
+use crate::index::workloads::pod::pod_workload;
+use crate::index::workloads::slice::slice_workloads;
+use crate::index::workloads::workload_entry::entry_workload;
+use crate::input::gateway_api::network_gateway::GatewayRole;
+use crate::input::istio::mesh_config::Visibility;
+use crate::input::istio::mesh_config::service_scope::ServiceScope;
+use crate::object::{Labels, NamespacedName};
+
+/// What decides the exports apart from the area `workloads`, and their changes.
+#[derive(Debug, Default)]
+pub(crate) struct Exporter {
+    scope: Value<ServiceScope>,
+    /// The labels of the shared Services.
+    labels: Table<NamespacedName, Labels>,
+    /// The pods that have a Linkerd sidecar.
+    sidecars: Table<NamespacedName, ()>,
+    /// The changes that have not been taken yet.
+    update: Update,
+}
+
+impl Component for Exporter {}
+
+impl Exporter {
+    pub(crate) fn scope(&self) -> &ServiceScope {
+        self.scope.get()
+    }
+
+    pub(crate) fn set_scope(&mut self, scope: ServiceScope, work: &mut Work) {
+        self.scope.set(scope, work);
+    }
+
+    pub(crate) fn service_names(&self) -> impl Iterator<Item = &NamespacedName> {
+        self.labels.keys()
+    }
+
+    /// Exports an object, or stops to. Its other fields must be in the area `workloads`.
+    pub(crate) fn set(
+        &mut self,
+        kind: Kind,
+        name: &NamespacedName,
+        object: Option<&Object>,
+        work: &mut Work,
+    ) {
+        if kind == Kind::Service {
+            self.labels
+                .set(name, object.map(|object| object.labels().clone()), work);
+        } else if kind == Kind::Pod {
+            let has_sidecar =
+                matches!(object, Some(Object::Pod(pod)) if kinds::linkerd::sidecar(pod).is_some());
+            self.sidecars.set(name, has_sidecar.then_some(()), work);
+        }
+
+        // An object that was never exported needs no removal.
+        match kind {
+            _ if object.is_none() => {}
+            Kind::Service => work.ensure(ServiceExport(name.clone())),
+            Kind::Pod | Kind::WorkloadEntry | Kind::EndpointSlice => {
+                work.ensure(EndpointExport(kind, name.clone()))
+            }
+            _ => {}
+        }
+    }
+
+    pub(crate) fn take_update(&mut self) -> Update {
+        mem::take(&mut self.update)
+    }
+}
+
+/// How the cluster shares a Service with these labels.
+pub(crate) fn sharing_with_labels(state: &State, namespace: &str, labels: &Labels) -> Sharing {
+    Sharing::new(
+        state.remote.exporter.scope(),
+        &state.workloads.namespaces.labels(namespace),
+        labels,
+    )
+}
+
+/// How the cluster shares one of its stored Services.
+pub(crate) fn exported_sharing(state: &State, name: &NamespacedName) -> Sharing {
+    let labels = state.remote.exporter.labels.get(name);
+    labels
+        .map(|labels| sharing_with_labels(state, &name.namespace, labels))
+        .unwrap_or_default()
+}
+
+/// The cluster's network, and its east-west gateways.
+pub(crate) fn local_topology(state: &State) -> Topology {
+    let gateways = state.workloads.gateways.of_network(state.network());
+    let own = gateways.filter(|(_, gateway)| gateway.role == GatewayRole::EastWest);
+    Topology {
+        network: state.network().to_owned(),
+        gateways: own
+            .map(|(name, gateway)| (name.clone(), gateway.clone()))
+            .collect(),
+    }
+}
+
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct ServiceExport(NamespacedName);
+
+impl Derivation for ServiceExport {
+    type Stored = Option<ExportedService>;
+
+    fn derive(&self, state: &State) -> Option<Derived<Self::Stored>> {
+        let name = &self.0;
+        let model = state.workloads.services.get(name)?;
+        let binding = bind_service(state, &model.waypoint, name, Visibility::Public);
+        let waypoints = binding.gateways().filter_map(|gateway| {
+            let account = &state.workloads.gateways.get(gateway)?.service_account;
+            SpiffeId::new(&state.mesh().trust_domain, &gateway.namespace, account).ok()
+        });
+
+        Some(Derived::from_stored(Some(ExportedService {
+            sharing: exported_sharing(state, name),
+            model: model.clone(),
+            waypoints: waypoints.map(|identity| identity.to_string()).collect(),
+        })))
+    }
+
+    fn store(&self, service: Self::Stored, state: &mut State, _: &mut Work) {
+        state
+            .remote
+            .exporter
+            .update
+            .services
+            .insert(self.0.clone(), service);
+    }
+}
+
+/// The endpoints that a Pod, a WorkloadEntry or an EndpointSlice defines.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct EndpointExport(Kind, NamespacedName);
+
+impl Derivation for EndpointExport {
+    type Stored = Vec<Endpoint>;
+
+    fn derive(&self, state: &State) -> Option<Derived<Self::Stored>> {
+        let Self(kind, name) = self;
+        let (workloads, labels) = match kind {
+            Kind::Pod => {
+                let pod = state.workloads.pods.get(name)?;
+                let workload = pod_workload(state, name, pod).map(|(workload, _)| workload);
+                (Vec::from_iter(workload), pod.labels.clone())
+            }
+            Kind::WorkloadEntry => {
+                let entry = state.workloads.workload_entries.get(name)?;
+                (
+                    vec![entry_workload(state, name, entry)],
+                    Arc::new(entry.endpoint.labels.clone()),
+                )
+            }
+            _ => {
+                let slice = state.workloads.slices.objects().get(name)?;
+                (slice_workloads(state, name, slice), Arc::default())
+            }
+        };
+        let has_sidecar = *kind == Kind::Pod && state.remote.exporter.sidecars.contains_key(name);
+
+        let mut endpoints = Vec::new();
+        for mut workload in workloads {
+            let memberships = mem::take(&mut workload.services).into_iter();
+            let services = memberships.filter_map(|(key, ports)| {
+                Some((state.mesh().parse_hostname(key.split_once('/')?.1)?, ports))
+            });
+            let services = Vec::from_iter(services);
+            // A workload on a third network is exported by the cluster that runs it.
+            if services.is_empty() || workload.network != state.network() {
+                continue;
+            }
+
+            let workload = wire::Workload {
+                // A ztunnel on a node of the same name would take the pod for one of its own.
+                node: String::new(),
+                pod_uid: String::new(),
+                authorization_policies: Vec::new(),
+                network_gateway: None,
+                ..workload
+            };
+            endpoints.push(Endpoint {
+                workload,
+                services,
+                labels: labels.clone(),
+                has_sidecar,
+            });
+        }
+        endpoints.shrink_to_fit();
+        Some(Derived::from_stored(endpoints))
+    }
+
+    fn store(&self, endpoints: Self::Stored, state: &mut State, _: &mut Work) {
+        let Self(kind, name) = self;
+        state
+            .remote
+            .exporter
+            .update
+            .endpoints
+            .insert((*kind, name.clone()), endpoints);
+    }
+}

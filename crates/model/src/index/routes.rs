@@ -1,0 +1,26 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Routes of all kinds and the policies of their backends: a service's configuration at its waypoints, and their status.
+
+pub(crate) mod backend_tls;
+pub(crate) mod backends;
+pub(crate) mod destination_rule;
+pub(crate) mod route;
+pub(crate) mod siblings;
+mod unapplied;
+pub(crate) mod virtual_service;
+pub(crate) mod waypoint;
+
+use super::state::area;
+
+area! {
+    /// The objects that decide where a waypoint or an ingress gateway sends traffic.
+    Routes {
+        gateway_api: route::GatewayApiRoutes,
+        virtual_services: virtual_service::VirtualServices,
+        backends: route::RouteBackends,
+        siblings: siblings::SiblingSummaries,
+        destination_rules: destination_rule::DestinationRules,
+        tls_policies: backend_tls::TlsPolicies,
+        bundles: backend_tls::Bundles,
+    }
+}

@@ -1,0 +1,191 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Resolves the backend references of routes to destinations.
+
+use std::iter;
+
+use proto::waypoint as wire;
+
+use super::destination_rule::DestinationPort;
+use crate::index::state::State;
+use crate::index::workloads::hosts::resolve_host;
+use crate::input::kubernetes::service::ServicePort;
+use crate::input::linkerd::egress;
+use crate::input::route::tables::{Resolver, ServedService};
+use crate::input::route::{Host, Reference, ResolveError, RouteId, TrafficKind, tcp_ports};
+use crate::object::NamespacedName;
+
+/// The host that a reference names, whether it exists or not.
+pub(crate) fn backend_host(state: &State, reference: &Reference) -> Option<Host> {
+    match reference {
+        Reference::Service { name, .. } => {
+            Some(state.mesh().hostname(&name.namespace, &name.name).into())
+        }
+        Reference::Host { host, .. } | Reference::Destination { host, .. } => Some(host.clone()),
+        Reference::EgressNetwork { .. } | Reference::Invalid(_) => None,
+    }
+}
+
+/// Resolves backends for a waypoint.
+impl Resolver for State {
+    fn policy(
+        &self,
+        service: &ServedService<'_>,
+        port: u16,
+    ) -> Result<Option<Box<wire::TrafficPolicy>>, ResolveError> {
+        let destination = DestinationPort {
+            client: &service.waypoint.namespace,
+            namespace: service.namespace,
+            host: service.hostname,
+            port,
+        };
+        destination.traffic_policy(self)
+    }
+
+    fn resolve(
+        &self,
+        route: &RouteId,
+        reference: &Reference,
+        traffic: (Option<u16>, TrafficKind),
+    ) -> Result<wire::Destination, ResolveError> {
+        resolve_from(self, &route.name.namespace, route, reference, traffic)
+    }
+}
+
+/// The Service or ServiceEntry that a reference leads to.
+struct Backend<'s> {
+    namespace: &'s str,
+    host: String,
+    ports: &'s [ServicePort],
+}
+
+/// Resolves a backend with the DestinationRules that are visible in the namespace `client`.
+pub(crate) fn resolve_from(
+    state: &State,
+    client: &str,
+    route: &RouteId,
+    reference: &Reference,
+    traffic: (Option<u16>, TrafficKind),
+) -> Result<wire::Destination, ResolveError> {
+    let (requested_port, traffic) = traffic;
+    let mut subset_name = None;
+    let (backend, port) = match reference {
+        Reference::Invalid(error) => return Err(error.clone()),
+        Reference::EgressNetwork { name, port } => {
+            return Ok(wire::Destination {
+                namespace: name.namespace.to_string(),
+                hostname: egress::hostname(name),
+                port: port.or(requested_port).unwrap_or_default().into(),
+                ..wire::Destination::default()
+            });
+        }
+        Reference::Service { name, port } => (service_backend(state, name, route)?, *port),
+        Reference::Host { host, port } => (host_backend(state, host, route)?, *port),
+        Reference::Destination { host, port, subset } => {
+            let backend = host_backend(state, host, route)?;
+            subset_name = subset.as_deref();
+            let mut numbers = tcp_ports(backend.ports).map(|(port, _)| port.port);
+            let first = numbers.next();
+            let only_port = first.filter(|_| numbers.next().is_none());
+
+            // Without a requested port, the caller only checks that some port exists.
+            let port = port.or(only_port).or(requested_port).or(first);
+            (backend, port.unwrap_or_default())
+        }
+    };
+
+    let Backend {
+        namespace,
+        host,
+        ports,
+    } = backend;
+    let Some((_, port_protocol)) = tcp_ports(ports).find(|(candidate, _)| candidate.port == port)
+    else {
+        return Err(not_found(format!("{host} has no TCP port {port}")));
+    };
+
+    let destination = DestinationPort {
+        client,
+        namespace,
+        host: &host,
+        port,
+    };
+    let traffic_policy = match subset_name {
+        Some(subset) => Some(destination.subset_policy(state, subset)?),
+        None => destination.traffic_policy(state)?,
+    };
+
+    let originates_tls = traffic_policy
+        .as_ref()
+        .is_some_and(|policy| policy.tls.is_some());
+    let protocol = match (traffic, port_protocol) {
+        (TrafficKind::Http, wire::Protocol::Tls) if !originates_tls => {
+            let message = format!(
+                "port {port} of {host} expects TLS, which waypoints originate only if a DestinationRule configures it"
+            );
+            return Err(ResolveError::new(ResolveError::PROTOCOL, message));
+        }
+
+        // The client's protocol is used inside the TLS connection.
+        (TrafficKind::Http, wire::Protocol::Tls) => wire::Protocol::Detect,
+        (_, port_protocol) => port_protocol,
+    };
+    Ok(wire::Destination {
+        namespace: namespace.to_owned(),
+        hostname: host,
+        port: port.into(),
+        protocol: protocol.into(),
+        traffic_policy,
+    })
+}
+
+fn service_backend<'s>(
+    state: &'s State,
+    name: &'s NamespacedName,
+    route: &RouteId,
+) -> Result<Backend<'s>, ResolveError> {
+    let services = &state.workloads.services;
+    let host = state.mesh().hostname(&name.namespace, &name.name);
+    match services.get(name) {
+        Some(service) => Ok(Backend {
+            namespace: &name.namespace,
+            host,
+            ports: &service.ports,
+        }),
+        None if services.alias_targets(&host).next().is_some() => host_backend(state, &host, route),
+        None => Err(not_found(format!("there is no Service {name}"))),
+    }
+}
+
+/// As in Istio, an ExternalName Service resolves to the Service or ServiceEntry that it names.
+fn host_backend<'s>(
+    state: &'s State,
+    host: &str,
+    route: &RouteId,
+) -> Result<Backend<'s>, ResolveError> {
+    let aliases: Vec<&str> = state
+        .workloads
+        .services
+        .alias_targets(host)
+        .map(|target| &**target)
+        .collect();
+    for host in iter::once(host).chain(aliases.iter().copied()) {
+        if let Some((namespace, ports)) = resolve_host(state, host, &route.name.namespace) {
+            return Ok(Backend {
+                namespace,
+                host: host.to_owned(),
+                ports,
+            });
+        }
+    }
+
+    Err(not_found(match aliases.last() {
+        None => format!("no Service or ServiceEntry has the host {host}"),
+        Some(target) => format!(
+            "{host} is an ExternalName Service for {target}, and no Service or ServiceEntry has that host"
+        ),
+    }))
+}
+
+fn not_found(message: String) -> ResolveError {
+    ResolveError::new(ResolveError::NOT_FOUND, message)
+}

@@ -1,0 +1,320 @@
+// SPDX-License-Identifier: Apache-2.0
+//! DestinationRules: the traffic policy and subsets of a service port, and the condition of a rule.
+
+
+use kinds::{Kind, ObjectKey};
+use proto::waypoint as wire;
+
+use super::backend_tls::tls_for;
+use super::unapplied::{amend_condition, check_host_used};
+use crate::index::derived::Derived;
+use crate::index::engine::{Derivation, Links, Table};
+use crate::index::remote::derive::remote_subset;
+use crate::index::state::{Change, Component, State};
+use crate::input::istio::destination_rule::{self, DestinationRule};
+use crate::input::istio::endpoint::is_server_name;
+use crate::input::istio::service_entry::Resolution;
+use crate::input::kubernetes::service::Distribution;
+use crate::input::route::{Host, ResolveError, is_exported, matching_names};
+use crate::object::{Labels, NamespacedName, selects};
+use crate::output::xds::workload::EndpointSource;
+use crate::output::xds::{service, workload};
+use crate::status::{self, Verdict, summarize};
+
+/// The DestinationRules, by host.
+#[derive(Debug, Default)]
+pub(crate) struct DestinationRules {
+    objects: Table<NamespacedName, DestinationRule>,
+    /// The host may be a wildcard.
+    by_host: Links<Host, NamespacedName>,
+}
+
+impl DestinationRules {
+    pub(crate) fn get(&self, name: &NamespacedName) -> Option<&DestinationRule> {
+        self.objects.get(name)
+    }
+}
+
+impl Component for DestinationRules {
+    const KINDS: &[Kind] = &[Kind::DestinationRule];
+
+    fn apply(&mut self, change: &mut Change<'_>) {
+        let mesh = &change.settings.mesh;
+        let after = change.parse(|object| destination_rule::parse(object, mesh));
+
+        self.by_host.set(
+            change.name,
+            after.as_ref().and_then(|rule| rule.host.clone()),
+            change.work,
+        );
+        self.objects.set(change.name, after, change.work);
+        change
+            .work
+            .ensure(DestinationRuleStatus(change.name.clone()));
+    }
+}
+
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct DestinationRuleStatus(NamespacedName);
+
+impl Derivation for DestinationRuleStatus {
+    type Stored = ();
+
+    fn object(&self) -> Option<ObjectKey> {
+        Some(self.0.key(Kind::DestinationRule))
+    }
+
+    fn derive(&self, state: &State) -> Option<Derived> {
+        let rule = state.routes.destination_rules.get(&self.0)?;
+        let validity = if !rule.block_reason.is_empty() {
+            status::waypoint_accepted(
+                Verdict::False,
+                "UnsupportedValue",
+                rule.block_reason.clone(),
+            )
+        } else if rule.problems.is_empty() {
+            status::waypoint_accepted(Verdict::True, "Accepted", String::new())
+        } else {
+            status::waypoint_accepted(Verdict::True, "PartiallyInvalid", summarize(&rule.problems))
+        };
+
+        let unapplied = rule
+            .host
+            .as_ref()
+            .and_then(|host| check_host_used(state, host));
+        Some(Derived::from_conditions([amend_condition(
+            validity,
+            "spec.host",
+            unapplied.as_slice(),
+            1,
+        )]))
+    }
+}
+
+/// One port of a host, as the clients in one namespace reach it.
+#[derive(Clone, Copy)]
+pub(crate) struct DestinationPort<'a> {
+    /// The namespace of the route or of the proxy.
+    pub(crate) client: &'a str,
+    /// The namespace that owns the host.
+    pub(crate) namespace: &'a str,
+    pub(crate) host: &'a str,
+    pub(crate) port: u16,
+}
+
+impl DestinationPort<'_> {
+    /// # Errors
+    /// If an invalid policy forbids sending traffic there.
+    pub(crate) fn traffic_policy(
+        self,
+        state: &State,
+    ) -> Result<Option<Box<wire::TrafficPolicy>>, ResolveError> {
+        let tls = tls_for(state, self.host, self.namespace, self.port)?;
+        let rule = self.rule(state);
+        if let Some(rule) = rule
+            && !rule.block_reason.is_empty()
+        {
+            let message = format!(
+                "the DestinationRule of {} cannot be applied: {}",
+                self.host, rule.block_reason
+            );
+            return Err(ResolveError::new(ResolveError::PROTOCOL, message));
+        }
+
+        // A BackendTLSPolicy wins over the rule's TLS settings.
+        let mut policy = rule.and_then(|rule| rule.policy(self.port));
+        if tls.is_some() {
+            policy.get_or_insert_default().tls = tls;
+        }
+        self.with_mesh_locality(state, policy)
+            .map(|policy| self.with_server_name(state, policy))
+            .transpose()
+    }
+
+    /// # Errors
+    /// If the subset does not exist, or an invalid policy forbids sending traffic there.
+    pub(crate) fn subset_policy(
+        self,
+        state: &State,
+        subset: &str,
+    ) -> Result<Box<wire::TrafficPolicy>, ResolveError> {
+        self.traffic_policy(state)?;
+        let Some((labels, policy)) = self
+            .rule(state)
+            .and_then(|rule| rule.subset(subset, self.port))
+        else {
+            let message = format!(
+                "no DestinationRule of {} has a subset {subset:?}",
+                self.host
+            );
+            return Err(ResolveError::new(ResolveError::SUBSET, message));
+        };
+
+        let policy = wire::TrafficPolicy {
+            tls: tls_for(state, self.host, self.namespace, self.port)?.or(policy.tls),
+            members: Some(wire::Members {
+                name: subset.to_owned(),
+                workloads: self.subset_members(state, labels),
+            }),
+            ..policy
+        };
+        let policy = self.with_mesh_locality(state, Some(policy));
+        self.with_server_name(state, policy.unwrap_or_default())
+    }
+
+    /// Searches the client's namespace, the host's and the root namespace for a rule that is exported to the client.
+    /// Within a namespace the most specific host wins, then the oldest rule.
+    fn rule(self, state: &State) -> Option<&DestinationRule> {
+        let rules = &state.routes.destination_rules;
+        let names: Vec<_> = matching_names(self.host).collect();
+        for namespace in [self.client, self.namespace, state.root_namespace()] {
+            for host in &names {
+                let own = rules
+                    .by_host
+                    .get(&**host)
+                    .filter(|name| *name.namespace == *namespace);
+                let own = own.filter_map(|name| rules.get(name));
+                let exported =
+                    own.filter(|rule| is_exported(&rule.export_to, namespace, self.client));
+                if let Some(rule) = exported.min_by_key(|rule| rule.created) {
+                    return Some(rule);
+                }
+            }
+        }
+        None
+    }
+
+    /// The name of the Service that would have the host, if that is in the host's namespace.
+    fn service_name(self, state: &State) -> Option<NamespacedName> {
+        state
+            .mesh()
+            .parse_hostname(self.host)
+            .filter(|name| *name.namespace == *self.namespace)
+    }
+
+    /// Adds the mesh's locality setting, unless the policy or the service's traffic distribution has its own.
+    fn with_mesh_locality(
+        self,
+        state: &State,
+        mut policy: Option<wire::TrafficPolicy>,
+    ) -> Option<wire::TrafficPolicy> {
+        if let Some(locality) = state.mesh_defaults().locality(policy.as_ref())
+            && self.distribution(state) == Distribution::Any
+        {
+            let balancer = policy
+                .get_or_insert_default()
+                .load_balancer
+                .get_or_insert_default();
+            balancer.locality = Some(locality.clone());
+        }
+        policy
+    }
+
+    fn distribution(self, state: &State) -> Distribution {
+        let workloads = &state.workloads;
+        let namespace = workloads.namespaces.get(self.namespace);
+        if let Some(own) = self
+            .service_name(state)
+            .and_then(|name| workloads.services.get(&name))
+        {
+            service::effective_distribution(own.distribution, own.distribution_explicit, namespace)
+        } else if let Some((_, own)) = workloads
+            .entries
+            .claimants_in(self.host, self.namespace)
+            .next()
+        {
+            service::effective_distribution(own.distribution, own.distribution_explicit, namespace)
+        } else {
+            Distribution::Any
+        }
+    }
+
+    /// Sets the default SNI if the policy has TLS without one: the host, or for a DYNAMIC_DNS wildcard the name that the
+    /// client requests.
+    fn with_server_name(
+        self,
+        state: &State,
+        mut policy: wire::TrafficPolicy,
+    ) -> Result<Box<wire::TrafficPolicy>, ResolveError> {
+        let host = self.host;
+        if let Some(tls) = &mut policy.tls
+            && tls.server_name.is_empty()
+        {
+            let mut entries = state.workloads.entries.claimants_in(host, self.namespace);
+            let is_dynamic = entries.any(|(_, entry)| entry.resolution == Resolution::DynamicDns);
+            let domain = host.strip_prefix("*.").filter(|_| is_dynamic);
+            let name = domain.unwrap_or(host);
+            if !is_server_name(name) {
+                let message = format!(
+                    "the DestinationRule of {host} must set tls.sni to a valid server name"
+                );
+                return Err(ResolveError::new(ResolveError::PROTOCOL, message));
+            }
+
+            name.clone_into(&mut tls.server_name);
+            tls.server_name_from_request = domain.is_some();
+        }
+        Ok(Box::new(policy))
+    }
+
+    /// The UIDs of the host's workloads that have these labels.
+    fn subset_members(self, state: &State, subset: &Labels) -> Vec<String> {
+        let workloads = &state.workloads;
+        let mesh = state.mesh();
+        let service_name = self.service_name(state);
+        let mut uids = service_name
+            .as_ref()
+            .map_or_else(Vec::new, |name| remote_subset(state, name, subset));
+
+        let selector =
+            if let Some(service) = service_name.and_then(|name| workloads.services.get(&name)) {
+                &service.selector
+            } else if let Some((name, entry)) = workloads
+                .entries
+                .claimants_in(self.host, self.namespace)
+                .next()
+            {
+                // Inline endpoints match by their own labels.
+                for endpoint in entry
+                    .endpoints
+                    .iter()
+                    .filter(|endpoint| selects(subset, &endpoint.labels))
+                {
+                    uids.push(workload::endpoint_uid(
+                        mesh,
+                        EndpointSource::ServiceEntry(name),
+                        &endpoint.address,
+                    ));
+                }
+
+                &entry.selector
+            } else {
+                return uids;
+            };
+        if selector.is_empty() {
+            return uids;
+        }
+
+        // Only the labels of pods are read, so a change of their readiness derives no route.
+        for (name, labels) in workloads.pods.labels().selected(self.namespace, selector) {
+            if selects(subset, labels) {
+                uids.push(workload::pod_uid(mesh, name));
+            }
+        }
+
+        for (name, entry) in workloads
+            .workload_entries
+            .selected(self.namespace, selector)
+        {
+            if selects(subset, &entry.endpoint.labels) {
+                uids.push(workload::endpoint_uid(
+                    mesh,
+                    EndpointSource::WorkloadEntry(name),
+                    &entry.endpoint.address,
+                ));
+            }
+        }
+        uids.sort_unstable();
+        uids
+    }
+}

@@ -1,0 +1,256 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The Gateway API's routes, and the status of a route of any kind. A route's rules for waypoints are derived with its
+//! parent services, and those for ingress gateways with its status.
+
+use std::borrow::Cow;
+
+use kinds::{Kind, Object, ObjectKey};
+
+use super::backends::backend_host;
+use super::siblings::{MAX_ROUTES, Siblings, attached_routes};
+use super::virtual_service::derive_virtual_service;
+use crate::index::derived::Derived;
+use crate::index::engine::{Derivation, Links, Table, Work};
+use crate::index::ingress::routes::{GatewayUse, derive_gateway_route};
+use crate::index::linkerd::egress::{egress_binding, egress_ports};
+use crate::index::linkerd::policy::report::server_parents;
+use crate::index::linkerd::routes::NEEDS_WAYPOINT;
+use crate::index::state::{Change, Component, State};
+use crate::index::workloads::binding::parent_service;
+use crate::input::gateway_api::routes;
+use crate::input::kubernetes::service::ServicePort;
+use crate::input::linkerd;
+use crate::input::route::status::{ParentService, ParentStatus};
+use crate::input::route::{Host, Parent, ParentKey, ResolveError, Route, RouteId, status, tables};
+use crate::input::waypoint::binding::Binding;
+use crate::object::Problem;
+use crate::status::Verdict;
+
+/// HTTPRoutes, GRPCRoutes, TLSRoutes, TCPRoutes and Linkerd's HTTPRoutes.
+#[derive(Debug, Default)]
+pub(crate) struct GatewayApiRoutes {
+    objects: Table<RouteId, Route>,
+    by_parent: Links<ParentKey, RouteId>,
+}
+
+impl GatewayApiRoutes {
+    pub(crate) fn of_parent(&self, parent: &ParentKey) -> impl Iterator<Item = &RouteId> {
+        self.by_parent.get(parent)
+    }
+}
+
+impl Component for GatewayApiRoutes {
+    const KINDS: &[Kind] = &[
+        Kind::HTTPRoute,
+        Kind::LinkerdHTTPRoute,
+        Kind::GRPCRoute,
+        Kind::TLSRoute,
+        Kind::TCPRoute,
+    ];
+
+    fn apply(&mut self, change: &mut Change<'_>) {
+        let id = RouteId {
+            kind: change.kind,
+            name: change.name.clone(),
+        };
+        let after = change.object.and_then(|object| match object {
+            _ if change.settings.linkerd().is_some() => linkerd::route::parse(object),
+            Object::HTTPRoute(route) => Some(routes::http(route)),
+            Object::GRPCRoute(route) => Some(routes::grpc(route)),
+            Object::TLSRoute(route) => Some(routes::tls(route)),
+            Object::TCPRoute(route) => Some(routes::tcp(route)),
+            _ => None,
+        });
+        change
+            .problems
+            .extend(after.iter().flat_map(route_problems));
+
+        let parents = after
+            .iter()
+            .flat_map(|route| &route.parents)
+            .map(|parent| parent.object.clone());
+        for parent in parents.clone() {
+            change.work.ensure(Siblings(parent));
+        }
+        self.by_parent.set(&id, parents, change.work);
+        self.objects.set(&id, after, change.work);
+        change.work.ensure(RouteStatus(id));
+    }
+}
+
+/// The hosts that routes send traffic to, including the targets of ExternalName Services.
+#[derive(Debug, Default)]
+pub(crate) struct RouteBackends {
+    routes: Links<Host, RouteId>,
+}
+
+impl RouteBackends {
+    pub(crate) fn contains(&self, host: &str) -> bool {
+        self.routes.contains_key(host)
+    }
+}
+
+impl Component for RouteBackends {}
+
+/// Looks up a route of any kind.
+pub(crate) fn find_route<'s>(state: &'s State, id: &RouteId) -> Option<&'s Route> {
+    match id.kind {
+        Kind::VirtualService => state.routes.virtual_services.get(id),
+        Kind::ServiceProfile => state.linkerd.outbound.profile_route(id),
+        _ => state.routes.gateway_api.objects.get(id),
+    }
+}
+
+/// A route's invalid or unsupported fields.
+pub(crate) fn route_problems(route: &Route) -> impl Iterator<Item = Problem> {
+    route
+        .errors
+        .iter()
+        .map(|error| Problem::new(&error.field, &error.message))
+}
+
+/// The status of a route, and its resources for ingress gateways.
+#[derive(Debug, PartialEq, Eq, Hash)]
+pub(crate) struct RouteStatus(pub(crate) RouteId);
+
+/// What a route uses. The status of other objects depends on it.
+#[derive(Debug, Default)]
+pub(crate) struct RouteUse {
+    backends: Vec<Host>,
+    pub(crate) at_gateways: GatewayUse,
+}
+
+impl Derivation for RouteStatus {
+    type Stored = RouteUse;
+
+    fn object(&self) -> Option<ObjectKey> {
+        Some(self.0.name.key(self.0.kind))
+    }
+
+    fn derive(&self, state: &State) -> Option<Derived<RouteUse>> {
+        let id = &self.0;
+        let route = find_route(state, id)?;
+        let unresolved = tables::unresolved(id, route, state);
+        let mut derived = Derived::<RouteUse>::default();
+        derived.stored.backends = backends_with_aliases(state, route);
+
+        match id.kind {
+            // It has no status.
+            Kind::ServiceProfile => {
+                let problems = unresolved
+                    .into_iter()
+                    .map(|(field, error)| Problem::new(field, error.message));
+                derived.problems.extend(problems);
+            }
+            Kind::VirtualService => {
+                derive_virtual_service(state, id, route, &unresolved, &mut derived)
+            }
+            _ => {
+                if let Some(excess @ 1..) = route.parents.len().checked_sub(status::MAX_PARENTS) {
+                    let message = format!("exceeds the status size limit by {excess} entries");
+                    derived
+                        .problems
+                        .push(Problem::new("spec.parentRefs", message));
+                }
+
+                for parent in &route.parents {
+                    self.add_service_parent(state, route, parent, &unresolved, &mut derived);
+                }
+                derived.parents.extend(server_parents(state, id, route));
+                derive_gateway_route(state, id, route, &mut derived);
+            }
+        }
+        Some(derived)
+    }
+
+    fn store(&self, used: RouteUse, state: &mut State, work: &mut Work) {
+        state
+            .routes
+            .backends
+            .routes
+            .set(&self.0, used.backends, work);
+        state
+            .ingress
+            .routes
+            .set_use(&self.0, used.at_gateways, work);
+    }
+}
+
+impl RouteStatus {
+    /// Adds the status for one parent that is a service.
+    fn add_service_parent(
+        &self,
+        state: &State,
+        route: &Route,
+        parent: &Parent,
+        unresolved: &[(String, ResolveError)],
+        derived: &mut Derived<RouteUse>,
+    ) {
+        let id = &self.0;
+        let siblings = state.routes.siblings.get(&parent.object);
+        let competing = attached_routes(
+            state,
+            siblings
+                .into_iter()
+                .flat_map(|all| all.first_of(&id.name.namespace)),
+            &parent.object,
+        );
+
+        let service = ports_and_binding(state, &parent.object);
+        let service = service.as_ref().map(|(ports, binding)| ParentService {
+            namespace: &parent.object.name().namespace,
+            ports,
+            binding,
+            routes: &competing,
+        });
+        let mut conditions = status::conditions(id, route, parent, service, unresolved);
+
+        // A Linkerd sidecar applies routes without a waypoint.
+        if state.linkerd().is_some() {
+            for condition in &mut conditions {
+                if condition.kind == status::RESOLVED_WAYPOINTS && condition.is_negative() {
+                    condition.message = format!("{NEEDS_WAYPOINT}: {}", condition.message);
+                }
+            }
+        }
+
+        if siblings.is_some_and(|all| all.is_excess(id)) {
+            let service = parent.object.name();
+            let message = format!(
+                "a namespace may attach {MAX_ROUTES} routes to service {service}; this one is left out"
+            );
+            derived
+                .problems
+                .push(Problem::new("spec.parentRefs", &message));
+            conditions = vec![status::accepted(Verdict::False, "TooManyRoutes", message)];
+        }
+        derived.parents.push(ParentStatus {
+            reference: parent.reference.clone(),
+            conditions,
+        });
+    }
+}
+
+/// The ports and the waypoint binding of a route's parent, if it exists.
+pub(crate) fn ports_and_binding<'s>(
+    state: &'s State,
+    parent: &ParentKey,
+) -> Option<(Cow<'s, [ServicePort]>, Binding)> {
+    if let ParentKey::EgressNetwork(name) = parent {
+        let binding = egress_binding(state, name)?;
+        return Some((egress_ports(state, name).into(), binding));
+    }
+    let (ports, binding) = parent_service(state, parent)?;
+    Some((ports.into(), binding))
+}
+
+fn backends_with_aliases(state: &State, route: &Route) -> Vec<Host> {
+    let mut hosts = Vec::new();
+    for (_, target) in route.targets() {
+        if let Some(host) = backend_host(state, &target.reference) {
+            hosts.extend(state.workloads.services.alias_targets(&host).cloned());
+            hosts.push(host);
+        }
+    }
+    hosts
+}

@@ -1,0 +1,269 @@
+// SPDX-License-Identifier: Apache-2.0
+//! VirtualServices: the ones that apply to a service, the merging of delegates, and their condition.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use kinds::{Kind, ObjectKey};
+
+use super::route::{RouteStatus, RouteUse, route_problems};
+use super::unapplied::{amend_condition, check_host};
+use crate::index::derived::Derived;
+use crate::index::engine::{Derivation, Links, Priority, Table, Work};
+use crate::index::findings::{Findings, add_finding};
+use crate::index::ingress::istio_routes::derive_gateway_routes;
+use crate::index::state::{Change, Component, State};
+use crate::index::statuses::Origin;
+use crate::input::istio::virtual_service;
+use crate::input::route::tables::{AttachedRoute, Resolver};
+use crate::input::route::{
+    Host, Reference, ResolveError, Route, RouteId, Rules, is_exported, matching_names,
+};
+use crate::input::waypoint::binding::Binding;
+use crate::mesh::Mesh;
+use crate::object::{NamespacedName, Problem};
+use crate::status::{self, Condition, Verdict, summarize};
+
+const NO_EFFECT_MESSAGE: &str =
+    "it names no hosts, and no other VirtualService delegates to it: it has no effect";
+
+/// The VirtualServices, with their delegates merged in.
+#[derive(Debug, Default)]
+pub(crate) struct VirtualServices {
+    objects: Table<RouteId, Route>,
+    /// By their `spec.hosts`, which may be wildcards.
+    by_host: Links<Host, RouteId>,
+    /// The original objects of those that delegate or may be delegates.
+    sources: Table<NamespacedName, Arc<kinds::VirtualService>>,
+    /// Those that delegate to each delegate.
+    delegated_by: Links<NamespacedName, NamespacedName>,
+}
+
+impl VirtualServices {
+    pub(crate) fn get(&self, id: &RouteId) -> Option<&Route> {
+        self.objects.get(id)
+    }
+
+    fn translate(&self, object: &kinds::VirtualService, mesh: &Mesh) -> Route {
+        virtual_service::translate(
+            object,
+            |name| self.sources.get(name).map(|source| &**source),
+            mesh,
+        )
+    }
+
+    fn set(&mut self, name: &NamespacedName, after: Option<Route>, work: &mut Work) {
+        let id = RouteId {
+            kind: Kind::VirtualService,
+            name: name.clone(),
+        };
+        self.by_host.set(
+            &id,
+            after.iter().flat_map(|route| &route.hosts).cloned(),
+            work,
+        );
+        self.objects.set(&id, after, work);
+        work.ensure(RouteStatus(id));
+    }
+}
+
+impl Component for VirtualServices {
+    const KINDS: &[Kind] = &[Kind::VirtualService];
+
+    fn apply(&mut self, change: &mut Change<'_>) {
+        let name = change.name;
+        let object = change.object::<kinds::VirtualService>();
+        let delegates: Vec<_> = object
+            .into_iter()
+            .flat_map(|object| virtual_service::delegates(object))
+            .collect();
+        let has_delegates = !delegates.is_empty();
+
+        let source = object.filter(|object| has_delegates || object.spec.hosts.is_empty());
+        self.sources.set(name, source.cloned(), change.work);
+        self.delegated_by.set(name, delegates, change.work);
+
+        if has_delegates {
+            change.work.ensure(TranslationWithDelegates(name.clone()));
+        } else {
+            let after = object.map(|object| self.translate(object, &change.settings.mesh));
+            change
+                .problems
+                .extend(after.iter().flat_map(route_problems));
+            self.set(name, after, change.work);
+        }
+    }
+
+    /// Reports the subsets that are used but have no endpoint.
+    fn check(&self, state: &State, findings: &mut Findings) {
+        for (id, route) in self
+            .objects
+            .iter()
+            .filter(|(_, route)| !route.hosts.is_empty())
+        {
+            for (traffic, target) in route.targets() {
+                if let Reference::Destination {
+                    host,
+                    subset: Some(subset),
+                    ..
+                } = &target.reference
+                    && let Ok(backend) =
+                        Resolver::resolve(state, id, &target.reference, (None, traffic))
+                    && let Some(members) = backend.traffic_policy.and_then(|policy| policy.members)
+                    && members.workloads.is_empty()
+                {
+                    let reason = format!("no pod of {host} has the labels of subset {subset:?}");
+                    add_finding(
+                        findings,
+                        id.name.key(id.kind),
+                        Problem::new(&target.field, reason),
+                    );
+                }
+            }
+        }
+    }
+}
+
+/// The translation of a VirtualService that delegates.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct TranslationWithDelegates(NamespacedName);
+
+impl Derivation for TranslationWithDelegates {
+    type Stored = Option<Route>;
+
+    const PRIORITY: Priority = Priority::Early;
+    const ORIGIN: Origin = Origin::Translation;
+
+    fn object(&self) -> Option<ObjectKey> {
+        Some(self.0.key(Kind::VirtualService))
+    }
+
+    fn derive(&self, state: &State) -> Option<Derived<Option<Route>>> {
+        let all = &state.routes.virtual_services;
+        let source = all.sources.get(&self.0)?;
+        virtual_service::delegates(source).next()?;
+
+        let route = all.translate(source, state.mesh());
+        let problems = route_problems(&route).collect();
+        Some(Derived {
+            problems,
+            ..Derived::from_stored(Some(route))
+        })
+    }
+
+    fn store(&self, route: Option<Route>, state: &mut State, work: &mut Work) {
+        // Otherwise it is deleted or has no delegates any more, and is already replaced.
+        if route.is_some() {
+            state.routes.virtual_services.set(&self.0, route, work);
+        }
+    }
+}
+
+/// The VirtualServices for a host of a service in `namespace`.
+pub(crate) fn virtual_services_for<'s>(
+    state: &'s State,
+    host: &str,
+    namespace: &str,
+    binding: &Binding,
+) -> Vec<AttachedRoute<'s>> {
+    let all = &state.routes.virtual_services;
+    // A VirtualService may match the host more than once.
+    let mut ids = BTreeSet::new();
+    for name in matching_names(host) {
+        ids.extend(
+            all.by_host
+                .get(&*name)
+                .filter(|id| is_in_reach(id, namespace, binding)),
+        );
+    }
+
+    let attached = ids.into_iter().filter_map(|id| {
+        let route = all
+            .get(id)
+            .filter(|route| is_exported_to_waypoint(id, route, binding))?;
+        Some(AttachedRoute {
+            id,
+            route,
+            parents: Vec::new(),
+        })
+    });
+    attached.collect()
+}
+
+/// Whether a VirtualService is in the namespace of a service or of one of its waypoints.
+fn is_in_reach(id: &RouteId, service_namespace: &str, binding: &Binding) -> bool {
+    *id.name.namespace == *service_namespace
+        || binding
+            .gateways()
+            .any(|gateway| gateway.namespace == id.name.namespace)
+}
+
+fn is_exported_to_waypoint(id: &RouteId, route: &Route, binding: &Binding) -> bool {
+    let Rules::VirtualService(rules) = &route.rules else {
+        return false;
+    };
+    binding
+        .gateways()
+        .any(|gateway| is_exported(&rules.export_to, &id.name.namespace, &gateway.namespace))
+}
+
+/// Adds the conditions of a VirtualService, and its routes at gateways.
+pub(crate) fn derive_virtual_service(
+    state: &State,
+    id: &RouteId,
+    route: &Route,
+    unresolved: &[(String, ResolveError)],
+    derived: &mut Derived<RouteUse>,
+) {
+    let validity = validity(state, id, route, unresolved);
+
+    let applies = |service: &NamespacedName, binding: &Binding| {
+        is_in_reach(id, &service.namespace, binding) && is_exported_to_waypoint(id, route, binding)
+    };
+    let unapplied: Vec<_> = route
+        .hosts
+        .iter()
+        .filter_map(|host| check_host(state, host, applies))
+        .collect();
+    derived.conditions.push(amend_condition(
+        validity.clone(),
+        "spec.hosts",
+        &unapplied,
+        route.hosts.len(),
+    ));
+
+    derive_gateway_routes(state, id, &validity, derived);
+}
+
+/// The condition of a VirtualService, regardless of where it applies.
+fn validity(
+    state: &State,
+    id: &RouteId,
+    route: &Route,
+    unresolved: &[(String, ResolveError)],
+) -> Condition {
+    let mut errors: Vec<_> = route.errors.iter().map(ToString::to_string).collect();
+    errors.extend(
+        unresolved
+            .iter()
+            .map(|(field, error)| format!("{field}: {}", error.message)),
+    );
+
+    if errors.is_empty() {
+        let is_unused = route.hosts.is_empty()
+            && !state
+                .routes
+                .virtual_services
+                .delegated_by
+                .contains_key(&id.name);
+        let message = if is_unused { NO_EFFECT_MESSAGE } else { "" };
+        return status::waypoint_accepted(Verdict::True, "Accepted", message.to_owned());
+    }
+
+    let (invalid, total) = route.count_invalid_rules();
+    if invalid > 0 && invalid == total {
+        status::waypoint_accepted(Verdict::False, "UnsupportedValue", summarize(&errors))
+    } else {
+        status::waypoint_accepted(Verdict::True, "PartiallyInvalid", summarize(&errors))
+    }
+}

@@ -1,0 +1,32 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Workloads and services: their Address resources, their waypoints, and their claims on hosts and IP addresses.
+
+pub(crate) mod addresses;
+pub(crate) mod binding;
+pub(crate) mod gateway;
+pub(crate) mod hosts;
+pub(crate) mod namespace;
+mod network_policy;
+pub(crate) mod networks;
+pub(crate) mod pod;
+pub(crate) mod service;
+pub(crate) mod service_entry;
+pub(crate) mod slice;
+pub(crate) mod workload_entry;
+
+use super::state::area;
+
+area! {
+    /// The objects that Address resources are derived from.
+    Workloads {
+        namespaces: namespace::Namespaces,
+        nodes: namespace::Nodes,
+        pods: pod::Pods,
+        services: service::Services,
+        slices: slice::Slices,
+        entries: service_entry::ServiceEntries,
+        workload_entries: workload_entry::WorkloadEntries,
+        gateways: gateway::Gateways,
+        network_policies: network_policy::NetworkPolicies,
+    }
+}

@@ -1,0 +1,195 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Resolves conflicts between objects that claim the same IP address.
+//!
+//! A pod or Service owns the address that Kubernetes assigned to it. Among ServiceEntries and WorkloadEntries of
+//! different namespaces, the oldest owns it. The losing object gets a condition. Proxies apply the same order
+//! (`mesh::Store::find`); claims that they could not rank, or that other proxies would rank wrongly, are not sent.
+
+use std::net::IpAddr;
+use std::{fmt, iter};
+
+use ipnet::IpNet;
+use kinds::Kind;
+
+use super::hosts::is_public;
+use super::networks::remote_network;
+use super::service_entry::ByAge;
+use crate::index::state::State;
+use crate::input::istio::endpoint::Endpoint;
+use crate::input::istio::service_entry::ServiceEntry;
+use crate::object::NamespacedName;
+
+/// An object of this cluster that claims an address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Claimant<'a> {
+    pub(crate) kind: Kind,
+    pub(crate) name: &'a NamespacedName,
+}
+
+impl Claimant<'_> {
+    fn is_assigned(self) -> bool {
+        matches!(self.kind, Kind::Pod | Kind::Service)
+    }
+
+    /// Whether its claim applies to all clients of this network.
+    pub(crate) fn is_universal(self, state: &State) -> bool {
+        match self.kind {
+            Kind::ServiceEntry => state
+                .workloads
+                .entries
+                .get(self.name)
+                .is_some_and(|entry| is_public(state, self.name, entry)),
+            Kind::WorkloadEntry => {
+                let entry = state.workloads.workload_entries.get(self.name);
+                entry.is_some_and(|entry| remote_network(state, &entry.endpoint).is_none())
+            }
+            _ => true,
+        }
+    }
+}
+
+impl fmt::Display for Claimant<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.kind, self.name)
+    }
+}
+
+/// The claimants of an address, the strongest first.
+pub(crate) fn address_claimants(state: &State, ip: IpAddr) -> impl Iterator<Item = Claimant<'_>> {
+    let workloads = &state.workloads;
+    let pods = workloads
+        .pods
+        .by_address()
+        .get(ip)
+        .iter()
+        .map(|name| Claimant {
+            kind: Kind::Pod,
+            name,
+        });
+    let services = workloads
+        .services
+        .by_address()
+        .get(ip)
+        .iter()
+        .map(|name| Claimant {
+            kind: Kind::Service,
+            name,
+        });
+
+    // Both lists are sorted by age. Most callers stop at the first claimant, so they are merged lazily.
+    let mut entries = workloads.entries.by_address().get(ip).iter().peekable();
+    let mut machines = workloads
+        .workload_entries
+        .by_address()
+        .get(ip)
+        .iter()
+        .peekable();
+    let declared = iter::from_fn(move || {
+        let is_older =
+            |(created, _): &&ByAge| machines.peek().is_none_or(|(other, _)| created <= other);
+        match entries.next_if(is_older) {
+            Some((_, name)) => Some(Claimant {
+                kind: Kind::ServiceEntry,
+                name,
+            }),
+            None => machines.next().map(|(_, name)| Claimant {
+                kind: Kind::WorkloadEntry,
+                name,
+            }),
+        }
+    });
+    pods.chain(services).chain(declared)
+}
+
+/// The first claim on `ip` that applies to all clients, if it ranks before `own`.
+fn stronger_claim<'s>(state: &'s State, own: Claimant<'_>, ip: IpAddr) -> Option<Claimant<'s>> {
+    let mut earlier = address_claimants(state, ip).take_while(|other| *other != own);
+    earlier.find(|other| other.is_universal(state))
+}
+
+pub(crate) fn single_ip(address: &IpNet) -> Option<IpAddr> {
+    (address.prefix_len() == address.max_prefix_len()).then(|| address.addr())
+}
+
+/// The VIPs of a ServiceEntry that are sent to proxies, and a message for each conflict.
+#[derive(Debug, Default)]
+pub(crate) struct ResolvedVips {
+    pub(crate) vips: Vec<IpNet>,
+    pub(crate) conflicts: Vec<String>,
+}
+
+/// Resolves the conflicts of a ServiceEntry's VIPs.
+pub(crate) fn resolve_vips(
+    state: &State,
+    name: &NamespacedName,
+    entry: &ServiceEntry,
+) -> ResolvedVips {
+    let own = Claimant {
+        kind: Kind::ServiceEntry,
+        name,
+    };
+
+    let mut resolved = ResolvedVips::default();
+    for vip in &entry.vips {
+        let Some(ip) = single_ip(vip) else {
+            let assigned = [
+                state.workloads.pods.by_address(),
+                state.workloads.services.by_address(),
+            ];
+            if assigned.iter().any(|addresses| addresses.has_any_in(*vip)) {
+                resolved.conflicts.push(format!(
+                    "{vip} includes addresses of pods or Services: connections to those go there"
+                ));
+            }
+            resolved.vips.push(*vip);
+            continue;
+        };
+
+        let is_foreign = |owner: &Claimant<'_>| owner.name.namespace != name.namespace;
+        let owner = stronger_claim(state, own, ip).filter(|owner| {
+            owner.is_assigned() || (is_foreign(owner) && is_public(state, name, entry))
+        });
+        match owner {
+            None => resolved.vips.push(*vip),
+            // Proxies rank entries themselves, for each client.
+            Some(owner) if owner.kind == Kind::ServiceEntry => {
+                resolved.conflicts.push(format!(
+                    "{ip} belongs to {owner}: only clients of this namespace reach this entry there"
+                ));
+                resolved.vips.push(*vip);
+            }
+            Some(owner) => {
+                resolved.conflicts.push(format!(
+                    "{ip} belongs to {owner}: connections to it go there"
+                ));
+
+                if !is_foreign(&owner) {
+                    resolved.vips.push(*vip);
+                }
+            }
+        }
+    }
+    resolved
+}
+
+/// A conflict message if another object owns a WorkloadEntry's address.
+pub(crate) fn address_conflict(
+    state: &State,
+    name: &NamespacedName,
+    endpoint: &Endpoint,
+) -> Option<String> {
+    if remote_network(state, endpoint).is_some() {
+        return None;
+    }
+    let ip = endpoint.ip()?;
+    let owner = stronger_claim(
+        state,
+        Claimant {
+            kind: Kind::WorkloadEntry,
+            name,
+        },
+        ip,
+    )?;
+    (owner.is_assigned() || owner.name.namespace != name.namespace)
+        .then(|| format!("{ip} belongs to {owner}: connections to it go there"))
+}

@@ -1,0 +1,153 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Resolves conflicts between objects that claim the same hostname.
+//!
+//! Within a namespace, a Service wins over any ServiceEntry, and an older entry over a newer one. Clients use their own
+//! namespace's definition if there is one. Otherwise they use the canonical one: the Service, or else the oldest entry
+//! that is visible to them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::index::state::State;
+use crate::input::istio::mesh_config::Visibility;
+use crate::input::istio::service_entry::ServiceEntry;
+use crate::input::kubernetes::service::ServicePort;
+use crate::input::linkerd::egress;
+use crate::input::route::{Host, ParentKey};
+use crate::object::{NamespacedName, Problem};
+use crate::output::xds::service::Canonical;
+
+/// The visibility of a namespace's ServiceEntries.
+pub(crate) fn entry_visibility(state: &State, namespace: &str) -> Visibility {
+    state
+        .mesh_config()
+        .visibility(&state.workloads.namespaces.labels(namespace))
+}
+
+/// Whether clients of all namespaces see an entry.
+pub(crate) fn is_public(state: &State, name: &NamespacedName, entry: &ServiceEntry) -> bool {
+    entry.export_to.is_none() && entry_visibility(state, &name.namespace) == Visibility::Public
+}
+
+/// The existing Service with this hostname.
+pub(crate) fn service_of_host(state: &State, host: &str) -> Option<NamespacedName> {
+    let name = state.mesh().parse_hostname(host)?;
+    state
+        .workloads
+        .services
+        .objects()
+        .contains_key(&name)
+        .then_some(name)
+}
+
+/// The hostnames of a service.
+pub(crate) fn hostnames_of(state: &State, key: &ParentKey) -> Vec<Host> {
+    match key {
+        ParentKey::Service(name) => vec![state.mesh().hostname(&name.namespace, &name.name).into()],
+        ParentKey::ServiceEntry(name) => state
+            .workloads
+            .entries
+            .get(name)
+            .map_or_else(Vec::new, |entry| entry.hosts.clone()),
+        ParentKey::EgressNetwork(name) => vec![egress::hostname(name).into()],
+    }
+}
+
+/// The hosts that an entry owns, out of those that it claims.
+pub(crate) fn owned_hosts<'e>(
+    state: &State,
+    name: &NamespacedName,
+    entry: &'e ServiceEntry,
+) -> Vec<&'e Host> {
+    if entry_visibility(state, &name.namespace) == Visibility::None
+        || entry.export_to.as_ref().is_some_and(BTreeSet::is_empty)
+    {
+        return Vec::new();
+    }
+    let is_owned = |host: &&Host| {
+        service_of_host(state, host).is_none_or(|service| service.namespace != name.namespace)
+            && state
+                .workloads
+                .entries
+                .oldest_claimant(host, &name.namespace)
+                == Some(name)
+    };
+    entry.hosts.iter().filter(is_owned).collect()
+}
+
+/// Whether this entry is the canonical definition of `host`, used by namespaces that have none of their own.
+pub(crate) fn canonical(
+    state: &State,
+    name: &NamespacedName,
+    entry: &ServiceEntry,
+    host: &str,
+) -> Canonical {
+    if !is_public(state, name, entry) || service_of_host(state, host).is_some() {
+        return Canonical::No;
+    }
+    let first = state
+        .workloads
+        .entries
+        .claimants(host)
+        .find(|(other, entry)| is_public(state, other, entry));
+    match first {
+        Some((first, _)) if first == name => Canonical::Yes,
+        _ => Canonical::No,
+    }
+}
+
+/// The problem for a host that an entry claims but does not own.
+pub(crate) fn host_conflict(state: &State, name: &NamespacedName, host: &str) -> Problem {
+    let service = service_of_host(state, host);
+    let service = service.filter(|service| service.namespace == name.namespace);
+    let older = || {
+        let other = state
+            .workloads
+            .entries
+            .oldest_claimant(host, &name.namespace)?;
+        Some(format!("the older ServiceEntry {other}"))
+    };
+    let owner = service
+        .map(|service| format!("Service {service}"))
+        .or_else(older);
+    let owner = owner.unwrap_or_default();
+    Problem::new(
+        "spec.hosts",
+        format!("{host} belongs to {owner}; it is left out here"),
+    )
+}
+
+/// Resolves a host for clients in `namespace` to the namespace and ports of its Service or ServiceEntry.
+pub(crate) fn resolve_host<'s>(
+    state: &'s State,
+    host: &str,
+    namespace: &str,
+) -> Option<(&'s Arc<str>, &'s [ServicePort])> {
+    let service = state.mesh().parse_hostname(host);
+    let service = service.and_then(|name| state.workloads.services.objects().get_key_value(&name));
+    let service = service.map(|(name, service)| (&name.namespace, &service.ports[..]));
+    if service.is_some_and(|(own, _)| **own == *namespace) {
+        return service;
+    }
+
+    let entries = &state.workloads.entries;
+    let own = entries
+        .claimants_in(host, namespace)
+        .find(|(_, entry)| entry.is_exported_to(namespace));
+    if let Some((name, entry)) = own
+        && entry_visibility(state, namespace) != Visibility::None
+    {
+        return Some((&name.namespace, &entry.ports));
+    }
+    if service.is_some() {
+        return service;
+    }
+
+    // An entry that is exported to all namespaces wins over an older one that is exported to some.
+    let visible = entries.claimants(host).filter(|(name, entry)| {
+        entry.is_exported_to(namespace)
+            && entry_visibility(state, &name.namespace) == Visibility::Public
+    });
+    let (name, entry) = visible.min_by_key(|(_, entry)| entry.export_to.is_some())?;
+    Some((&name.namespace, &entry.ports))
+}

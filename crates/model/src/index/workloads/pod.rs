@@ -1,0 +1,301 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Pods, and the Workload that is derived from each.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use kinds::Kind;
+use proto::workload as wire;
+
+use super::binding::{bind_workload, check_waypoint_label, instance_of};
+use super::networks::with_network_gateway;
+use super::service_entry::entries_selecting;
+use crate::index::derived::{Derived, Resource};
+use crate::index::engine::{AddressIndex, Derivation, LabelIndex, Table, Work};
+use crate::index::findings::Findings;
+use crate::index::intern::Interner;
+use crate::index::linkerd;
+use crate::index::linkerd::workload::linkerd_of_pod;
+use crate::index::policy::authorization::policy_names;
+use crate::index::policy::bypass::required_waypoints;
+use crate::index::remote::derive::add_shared_names;
+use crate::index::state::{Change, Component, State};
+use crate::input::kubernetes::pod::{self, Pod, PodNetwork, PodPhase};
+use crate::input::kubernetes::service::Service;
+use crate::input::waypoint::WaypointChoice;
+use crate::input::waypoint::binding::Binding;
+use crate::object::{Labels, NamespacedName};
+use crate::output::xds::{bypass, ports, workload};
+use crate::wellknown;
+
+/// The pods in all phases, and their indexes.
+#[derive(Debug, Default)]
+pub(crate) struct Pods {
+    objects: Table<NamespacedName, Pod>,
+    labels: LabelIndex,
+    by_address: AddressIndex<NamespacedName>,
+    /// Pairs of a node and a pod. No derivation reads them.
+    by_node: BTreeSet<(Arc<str>, NamespacedName)>,
+    interner: Interner,
+}
+
+impl Pods {
+    pub(crate) fn get(&self, name: &NamespacedName) -> Option<&Pod> {
+        self.objects.get(name)
+    }
+
+    pub(crate) fn objects(&self) -> &Table<NamespacedName, Pod> {
+        &self.objects
+    }
+
+    pub(crate) fn labels(&self) -> &LabelIndex {
+        &self.labels
+    }
+
+    /// The active pods by the addresses that are their own.
+    pub(crate) fn by_address(&self) -> &AddressIndex<NamespacedName> {
+        &self.by_address
+    }
+
+    /// The pods of a namespace that a selector matches. An empty selector matches none.
+    pub(crate) fn selected(
+        &self,
+        namespace: &str,
+        selector: &Labels,
+    ) -> Vec<(&NamespacedName, &Pod)> {
+        let names = self.labels.selected(namespace, selector);
+        names
+            .filter_map(|(name, _)| self.objects.get_key_value(name))
+            .collect()
+    }
+
+    /// The pods that have the label of a Gateway.
+    pub(crate) fn of_gateway(&self, gateway: &NamespacedName) -> Vec<(&NamespacedName, &Pod)> {
+        let label = (wellknown::GATEWAY_NAME.to_owned(), gateway.name.to_string());
+        self.selected(&gateway.namespace, &Labels::from([label]))
+    }
+
+    /// The service accounts of a Gateway's active pods, each with its namespace.
+    pub(crate) fn gateway_accounts(&self, gateway: &NamespacedName) -> Vec<(&str, &str)> {
+        let active = self
+            .of_gateway(gateway)
+            .into_iter()
+            .filter(|(_, pod)| pod.phase == PodPhase::Active);
+        active
+            .map(|(name, pod)| (&*name.namespace, &*pod.service_account))
+            .collect()
+    }
+
+    /// The pods of one namespace on a node. Not for derivations.
+    pub(crate) fn on_node(&self, node: &str, namespace: &str) -> impl Iterator<Item = &Pod> {
+        let first = (Arc::from(node), NamespacedName::new(namespace, ""));
+        let pairs = self.by_node.range(first..);
+        let pairs = pairs
+            .take_while(move |(other, name)| **other == *node && *name.namespace == *namespace);
+        pairs.filter_map(|(_, name)| self.get(name))
+    }
+}
+
+impl Component for Pods {
+    const KINDS: &[Kind] = &[Kind::Pod];
+
+    fn apply(&mut self, change: &mut Change<'_>) {
+        let name = change.name;
+        let after = change.object::<kinds::Pod>().map(|object| {
+            let mut pod = change.accept(pod::parse(object));
+            if change.settings.linkerd().is_some() {
+                pod.read_linkerd(object);
+            }
+            self.interner.intern_pod(pod)
+        });
+        let before = self.objects.get(name);
+        if before == after.as_ref() {
+            return;
+        }
+
+        if let Some(before) = before {
+            self.by_node.remove(&(before.node.clone(), name.clone()));
+        }
+        if let Some(after) = &after {
+            self.by_node.insert((after.node.clone(), name.clone()));
+        }
+        self.by_address.replace(
+            name,
+            own_addresses(before),
+            own_addresses(after.as_ref()),
+            change.work,
+        );
+        self.labels.set(
+            name,
+            after.as_ref().map(|pod| pod.labels.clone()),
+            change.work,
+        );
+        self.objects.set(name, after, change.work);
+        change.work.ensure(PodResource(name.clone()));
+    }
+
+    fn check(&self, state: &State, findings: &mut Findings) {
+        for (name, pod) in self.objects.iter() {
+            let choice = WaypointChoice::parse(&pod.labels);
+            let is_gateway = pod.labels.contains_key(wellknown::GATEWAY_NAME);
+            if choice != WaypointChoice::Unset && pod.phase == PodPhase::Active && !is_gateway {
+                check_waypoint_label(state, &name.key(Kind::Pod), &choice, findings);
+            }
+        }
+    }
+}
+
+fn own_addresses(pod: Option<&Pod>) -> &[IpAddr] {
+    match pod {
+        Some(pod) if pod.phase == PodPhase::Active && pod.network == PodNetwork::Own => {
+            &pod.addresses
+        }
+        _ => &[],
+    }
+}
+
+/// The Address resource of a pod.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct PodResource(NamespacedName);
+
+/// The generated policies that a pod refers to. Each exists while any pod does.
+#[derive(Debug, Default)]
+pub(crate) struct SharedPolicies {
+    /// If set, the pod accepts traffic only from these waypoints.
+    required_waypoints: Option<Arc<[NamespacedName]>>,
+    linkerd: linkerd::policy::PodPolicies,
+}
+
+impl Derivation for PodResource {
+    type Stored = SharedPolicies;
+
+    fn derive(&self, state: &State) -> Option<Derived<SharedPolicies>> {
+        let pod = state.workloads.pods.get(&self.0)?;
+        let Some((message, stored)) = pod_workload(state, &self.0, pod) else {
+            return Some(Derived::default());
+        };
+        Some(Derived {
+            resources: vec![Resource::workload(message)],
+            ..Derived::from_stored(stored)
+        })
+    }
+
+    fn store(&self, stored: SharedPolicies, state: &mut State, work: &mut Work) {
+        state
+            .policy
+            .required_waypoints
+            .set(&self.0, stored.required_waypoints, work);
+        state
+            .linkerd
+            .policies
+            .set_pod_policies(&self.0, stored.linkerd, work);
+    }
+}
+
+/// The Workload of a pod. `None` if the pod has terminated, or is without an address and will not be captured.
+pub(crate) fn pod_workload(
+    state: &State,
+    name: &NamespacedName,
+    pod: &Pod,
+) -> Option<(wire::Workload, SharedPolicies)> {
+    if pod.phase == PodPhase::Terminated || (pod.addresses.is_empty() && !pod.awaits_addresses) {
+        return None;
+    }
+    let services = services_of_pod(state, name, pod);
+
+    // A waypoint's own pods never go through a waypoint.
+    let own_gateway = instance_of(state, &pod.labels, name);
+    let mut waypoint = Binding::Unbound;
+    let mut shared = SharedPolicies::default();
+    if own_gateway.is_none() {
+        waypoint = bind_workload(state, &WaypointChoice::parse(&pod.labels), name);
+        shared.required_waypoints = required_waypoints(state, name, pod, &services);
+    }
+    shared.linkerd = linkerd::policy::pod_policies(state, name, pod);
+
+    let mut policies = policy_names(state, &name.namespace, &pod.labels);
+    if let Some(waypoints) = &shared.required_waypoints {
+        policies.push(bypass::name(state.root_namespace(), waypoints).to_string());
+    }
+    policies.extend(shared.linkerd.names(&name.namespace));
+
+    // A pod without an address can only be a client. A Service and a ServiceEntry of one namespace never own the same
+    // host, so the keys are unique.
+    let mut memberships = BTreeMap::new();
+    if !pod.awaits_addresses {
+        for backed in services {
+            memberships.insert(
+                workload::service_key(state.mesh(), backed.name),
+                backed.ports,
+            );
+        }
+        for (key, entry) in entries_selecting(state, &name.namespace, &pod.labels) {
+            memberships.insert(key, ports::entry_at_pod(entry, pod));
+        }
+    }
+
+    let input = workload::PodInput {
+        name,
+        pod,
+        network: state.network(),
+        locality: state.workloads.nodes.get(&pod.node),
+        services: memberships.into_iter().collect(),
+        policies,
+        waypoint,
+        application_tunnel: own_gateway.and_then(|gateway| gateway.application_tunnel()),
+    };
+    let mut message = with_network_gateway(state, workload::pod(state.mesh(), input));
+    message.linkerd = linkerd_of_pod(state, name, pod);
+
+    if state.is_multi_cluster() {
+        let manager = pod.labels.get(wellknown::GATEWAY_MANAGED);
+        message.east_west_gateway =
+            manager.is_some_and(|manager| manager == wellknown::EAST_WEST_MANAGED);
+        for slice in state.workloads.slices.referencing(name, pod) {
+            let service = NamespacedName::new(name.namespace.clone(), slice.service.as_str());
+            add_shared_names(state, &service, &mut message);
+        }
+    }
+    Some((message, shared))
+}
+
+/// A Service that a pod is an endpoint of.
+pub(crate) struct BackedService<'a> {
+    pub(crate) name: &'a NamespacedName,
+    pub(crate) service: &'a Service,
+    /// Its ports at that pod.
+    pub(crate) ports: Vec<wire::Port>,
+}
+
+/// The Services that select a pod, and those whose slices refer to it by name and UID. Sorted by name.
+pub(crate) fn services_of_pod<'s>(
+    state: &'s State,
+    name: &NamespacedName,
+    pod: &Pod,
+) -> Vec<BackedService<'s>> {
+    let services = &state.workloads.services;
+    let slices = state.workloads.slices.referencing(name, pod);
+
+    let mut backed = BTreeMap::from_iter(services.selecting(&name.namespace, &pod.labels));
+    for slice in &slices {
+        let service = NamespacedName::new(name.namespace.clone(), slice.service.as_str());
+        backed.extend(services.objects().get_key_value(&service));
+    }
+
+    let with_ports = |(name, service): (&'s NamespacedName, &'s Service)| {
+        let ports = if service.selector.is_empty() {
+            let own = slices.iter().filter(|slice| *slice.service == *name.name);
+            own.flat_map(|slice| ports::slice_of_service(service, slice))
+                .collect()
+        } else {
+            ports::service_at_pod(service, pod)
+        };
+        BackedService {
+            name,
+            service,
+            ports,
+        }
+    };
+    backed.into_iter().map(with_ports).collect()
+}

@@ -1,0 +1,221 @@
+// SPDX-License-Identifier: Apache-2.0
+//! WorkloadEntries, and Linkerd's ExternalWorkloads in the same form: their Workloads and conditions.
+
+use std::sync::Arc;
+
+use kinds::{Kind, ObjectKey};
+use proto::workload as wire;
+
+use super::addresses::address_conflict;
+use super::binding::{bind_workload, instance_of};
+use super::networks::{missing_gateway, with_network_gateway};
+use super::service_entry::{ByAge, entries_selecting};
+use crate::index::derived::{Derived, Resource};
+use crate::index::engine::{AddressIndex, Derivation, LabelIndex, Table};
+use crate::index::linkerd::workload::complete_external;
+use crate::index::policy::authorization::policy_names;
+use crate::index::state::{Change, Component, State};
+use crate::input::istio::workload_entry::{self, WorkloadEntry};
+use crate::input::linkerd::external_workload;
+use crate::input::waypoint::WaypointChoice;
+use crate::input::waypoint::binding::{Binding, DestinationKind};
+use crate::input::waypoint::status::waypoint_bound;
+use crate::object::{Labels, NamespacedName, Problem};
+use crate::output::xds::workload::{EndpointInput, EndpointSource};
+use crate::output::xds::{ports, workload};
+use crate::status;
+
+/// The WorkloadEntries and ExternalWorkloads.
+#[derive(Debug, Default)]
+pub(crate) struct WorkloadEntries {
+    objects: Table<NamespacedName, WorkloadEntry>,
+    labels: LabelIndex,
+    by_address: AddressIndex<ByAge>,
+}
+
+impl WorkloadEntries {
+    pub(crate) fn get(&self, name: &NamespacedName) -> Option<&WorkloadEntry> {
+        self.objects.get(name)
+    }
+
+    pub(crate) fn objects(&self) -> &Table<NamespacedName, WorkloadEntry> {
+        &self.objects
+    }
+
+    pub(crate) fn labels(&self) -> &LabelIndex {
+        &self.labels
+    }
+
+    pub(crate) fn by_address(&self) -> &AddressIndex<ByAge> {
+        &self.by_address
+    }
+
+    /// The entries of a namespace that a selector matches. An empty selector matches none.
+    pub(crate) fn selected<'s>(
+        &'s self,
+        namespace: &'s str,
+        selector: &'s Labels,
+    ) -> impl Iterator<Item = (&'s NamespacedName, &'s WorkloadEntry)> {
+        let names = self.labels.selected(namespace, selector);
+        names.filter_map(|(name, _)| self.objects.get_key_value(name))
+    }
+}
+
+impl Component for WorkloadEntries {
+    const KINDS: &[Kind] = &[Kind::WorkloadEntry, Kind::ExternalWorkload];
+
+    fn apply(&mut self, change: &mut Change<'_>) {
+        let (name, after) = if change.kind == Kind::ExternalWorkload {
+            let object = change
+                .object::<kinds::linkerd::ExternalWorkload>()
+                .zip(change.settings.linkerd());
+            let entry = object.and_then(|(object, settings)| {
+                external_workload::parse(object, settings, &mut change.problems)
+            });
+            (external_workload::entry_name(change.name), entry)
+        } else {
+            (
+                change.name.clone(),
+                change.parse(workload_entry::parse).flatten(),
+            )
+        };
+        let before = self.objects.get(&name);
+        if before == after.as_ref() {
+            return;
+        }
+        let work = &mut *change.work;
+
+        if let Some(before) = before {
+            self.by_address.replace(
+                &(before.created, name.clone()),
+                before.endpoint.ip().as_slice(),
+                &[],
+                work,
+            );
+        }
+
+        if let Some(after) = &after {
+            self.by_address.replace(
+                &(after.created, name.clone()),
+                &[],
+                after.endpoint.ip().as_slice(),
+                work,
+            );
+        }
+        self.labels.set(
+            &name,
+            after
+                .as_ref()
+                .map(|entry| Arc::new(entry.endpoint.labels.clone())),
+            work,
+        );
+        self.objects.set(&name, after, work);
+        work.ensure(WorkloadEntryResource(name));
+    }
+}
+
+/// Whether a selector matches any pod or WorkloadEntry of a namespace.
+pub(crate) fn has_workload(state: &State, namespace: &str, selector: &Labels) -> bool {
+    let indexes = [
+        state.workloads.pods.labels(),
+        state.workloads.workload_entries.labels(),
+    ];
+    indexes
+        .iter()
+        .any(|labels| labels.selected(namespace, selector).next().is_some())
+}
+
+/// The Address resource and the conditions of a WorkloadEntry.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct WorkloadEntryResource(NamespacedName);
+
+impl Derivation for WorkloadEntryResource {
+    type Stored = ();
+
+    fn object(&self) -> Option<ObjectKey> {
+        let (kind, own_name) = external_workload::origin(&self.0.name);
+        Some(ObjectKey::namespaced(kind, &*self.0.namespace, own_name))
+    }
+
+    fn derive(&self, state: &State) -> Option<Derived> {
+        let name = &self.0;
+        let entry = state.workloads.workload_entries.get(name)?;
+        let mut derived =
+            Derived::from_resources([Resource::workload(entry_workload(state, name, entry))]);
+
+        let waypoint = bind_entry(state, name, entry);
+        let conflict = address_conflict(state, name, &entry.endpoint);
+        derived
+            .conditions
+            .extend(waypoint_bound(&waypoint, None, DestinationKind::Workload));
+        derived
+            .conditions
+            .extend(status::address_conflict(conflict.as_slice()));
+
+        let address_field = if entry.external.is_some() {
+            "spec.workloadIPs"
+        } else {
+            "spec.address"
+        };
+        derived
+            .problems
+            .extend(missing_gateway(state, "spec.network", &entry.endpoint));
+        derived
+            .problems
+            .extend(conflict.map(|reason| Problem::new(address_field, reason)));
+        Some(derived)
+    }
+}
+
+/// An instance of a waypoint never goes through a waypoint.
+fn bind_entry(state: &State, name: &NamespacedName, entry: &WorkloadEntry) -> Binding {
+    let labels = &entry.endpoint.labels;
+    match instance_of(state, labels, name) {
+        Some(_) => Binding::Unbound,
+        None => bind_workload(state, &WaypointChoice::parse(labels), name),
+    }
+}
+
+/// The Workload of a WorkloadEntry.
+pub(crate) fn entry_workload(
+    state: &State,
+    name: &NamespacedName,
+    entry: &WorkloadEntry,
+) -> wire::Workload {
+    let endpoint = &entry.endpoint;
+    let labels = &endpoint.labels;
+
+    let services = state.workloads.services.selecting(&name.namespace, labels);
+    let services = services.map(|(name, service)| {
+        (
+            workload::service_key(state.mesh(), name),
+            ports::service_at_endpoint(service, endpoint),
+        )
+    });
+    let entries = entries_selecting(state, &name.namespace, labels).into_iter();
+    let entries = entries.map(|(key, entry)| (key, ports::entry_at_endpoint(entry, endpoint)));
+
+    let input = EndpointInput {
+        source: EndpointSource::WorkloadEntry(name),
+        endpoint,
+        labels,
+        workload_name: &entry.workload_name,
+        tunnel: entry.tunnel,
+        network: state.network(),
+        services: services.chain(entries).collect(),
+        policies: policy_names(state, &name.namespace, labels),
+        waypoint: bind_entry(state, name, entry),
+        application_tunnel: instance_of(state, labels, name)
+            .and_then(|gateway| gateway.application_tunnel()),
+    };
+    let mut message = with_network_gateway(state, workload::endpoint(state.mesh(), input));
+    if let Some(external) = &entry.external {
+        complete_external(state, external, &mut message);
+    }
+
+    // It stays an endpoint of its services, but no proxy finds it by an address that another object owns.
+    if address_conflict(state, name, endpoint).is_some() {
+        message.set_network_mode(wire::NetworkMode::HostNetwork);
+    }
+    message
+}
