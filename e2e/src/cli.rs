@@ -23,7 +23,7 @@ use nix::unistd::Pid;
 use self::args::{Cli, CliCommand, UpArgs};
 use self::dashboard::Dashboard;
 use crate::control_plane::conformance;
-use crate::handle::{Lab, LabHandle, LabVariant, StartOptions, status};
+use crate::handle::{ImpairedLink, Lab, LabHandle, LabVariant, StartOptions, status};
 use crate::host::binaries;
 use crate::host::environment::Environment;
 use crate::isolation::namespaces;
@@ -289,7 +289,7 @@ fn start(environment: &Environment, name: &str, up: &UpArgs) -> Result<ExitCode>
     let _link = up
         .link
         .as_ref()
-        .map(|settings| lab.link(settings))
+        .map(|settings| ImpairedLink::start(&lab, settings))
         .transpose()?;
     let results = match up.no_tour || up.layout != Layout::OneCluster {
         true => None,

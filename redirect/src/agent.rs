@@ -312,7 +312,7 @@ impl Agent {
         self.take_over_host().await;
         self.parts.ready.ready();
         self.complete_adds();
-        self.complete_dels();
+        cni_del::complete(&mut self.pending_dels, &self.parts.acks.borrow());
     }
 
     async fn execute(&mut self, step: Step) {

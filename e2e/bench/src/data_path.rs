@@ -27,6 +27,7 @@ use clap::Args;
 use self::cases::{BenchCase, CASES};
 use self::fixture::{Fixture, NodeProxy, Runner, VARIANTS};
 use self::results::{Machine, Memory, Results, Sample};
+use e2e::handle::ImpairedLink;
 use e2e::host::binaries;
 use e2e::host::environment::Environment;
 use e2e::network::link::LinkConfig;
@@ -162,7 +163,7 @@ fn measure(args: &DataPathArgs, environment: &Environment) -> Result<Results> {
     let mut links = Vec::new();
     if let Some(terms) = &args.link {
         for fixture in &fixtures {
-            links.push(fixture.lab.link(terms)?);
+            links.push(ImpairedLink::start(&fixture.lab, terms)?);
         }
     }
     for runner in &runners {

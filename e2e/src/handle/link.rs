@@ -17,30 +17,28 @@ pub struct ImpairedLink {
     output: BufReader<ChildStdout>,
 }
 
-impl LabHandle {
+impl ImpairedLink {
     /// Routes the traffic between the nodes, and to the control plane, over a link with these impairments.
-    pub fn link(&self, settings: &LinkConfig) -> Result<ImpairedLink> {
+    pub fn start(lab: &LabHandle, settings: &LinkConfig) -> Result<Self> {
         ensure!(
-            self.state().read_record()?.layout == Layout::OneCluster,
+            lab.state().read_record()?.layout == Layout::OneCluster,
             "link impairment requires the one-cluster layout; `e2e partition` cuts two clusters off from each other"
         );
-        let mut process = self
+        let mut process = lab
             .command(&["link", &settings.to_string()])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
             .context("cannot run e2e link")?;
         let output = process.stdout.take().context("the link's output")?;
-        let mut link = ImpairedLink {
+        let mut link = Self {
             process,
             output: BufReader::new(output),
         };
         link.expect_line("linked")?;
         Ok(link)
     }
-}
 
-impl ImpairedLink {
     /// Changes the impairments. They are active when this returns.
     pub fn change(&mut self, settings: &LinkConfig) -> Result<()> {
         let input = self.process.stdin.as_mut().context("the link's input")?;

@@ -25,7 +25,8 @@ pub(crate) struct LinkFixture {
 
 pub(crate) fn with_link(impairments: &str) -> LinkFixture {
     let lab = SHARED.lab();
-    let link = LINK.get_or_init(|| Mutex::new(lab.link(&LinkConfig::default()).unwrap()));
+    let link =
+        LINK.get_or_init(|| Mutex::new(ImpairedLink::start(lab, &LinkConfig::default()).unwrap()));
     let mut link = link.lock().unwrap_or_else(PoisonError::into_inner);
     link.change(&impairments.parse().unwrap()).unwrap();
     LinkFixture { lab, link }

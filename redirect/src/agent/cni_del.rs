@@ -7,8 +7,8 @@ use std::time::Instant;
 use tokio::sync::oneshot;
 use tracing::debug;
 
-use super::Agent;
 use crate::cni::api::del_timeout;
+use crate::zds::server::PodAcks;
 
 /// A CNI DEL call that waits for ztunnel.
 #[derive(Debug)]
@@ -37,22 +37,20 @@ impl PendingDel {
     }
 }
 
-impl Agent {
-    /// Responds to the DEL calls whose pods ztunnel has removed or that have reached their deadline.
-    pub(super) fn complete_dels(&mut self) {
-        let acks = self.parts.acks.borrow().clone();
-        let now = Instant::now();
-        for pending in std::mem::take(&mut self.pending_dels) {
-            let served = pending.uids.iter().any(|uid| acks.contains_key(uid));
-            if served && now < pending.deadline() {
-                self.pending_dels.push(pending);
-                continue;
-            }
-            if served {
-                debug!(uids = ?pending.uids, "timed out waiting for ztunnel to remove the pod");
-            }
-            // The plugin may have disconnected already.
-            let _ = pending.reply.send(());
+/// Responds to the DEL calls whose pods ztunnel has removed or that have reached their deadline. The others stay pending.
+pub(super) fn complete(pending_dels: &mut Vec<PendingDel>, acks: &PodAcks) {
+    let now = Instant::now();
+    for pending in std::mem::take(pending_dels) {
+        let served = pending.uids.iter().any(|uid| acks.contains_key(uid));
+        if served && now < pending.deadline() {
+            pending_dels.push(pending);
+            continue;
         }
+
+        if served {
+            debug!(uids = ?pending.uids, "timed out waiting for ztunnel to remove the pod");
+        }
+        // The plugin may have disconnected already.
+        let _ = pending.reply.send(());
     }
 }

@@ -1,7 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Istio's Gateways, and their status.
 
-
 use kinds::{Kind, ObjectKey};
 
 use super::policies::served_by;

@@ -1,7 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The status and findings of HTTPLocalRateLimitPolicies. The limits themselves are part of a Server's inbound policy.
 
-
 use kinds::{Kind, ObjectKey};
 use linkerd_policy::Resource;
 

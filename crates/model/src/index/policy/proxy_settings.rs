@@ -1,7 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The configuration that applies to all traffic of a waypoint or an ingress gateway.
 
-
 use proto::waypoint as wire;
 
 use super::authorization::policies_for;

@@ -1,7 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! DestinationRules: the traffic policy and subsets of a service port, and the condition of a rule.
 
-
 use kinds::{Kind, ObjectKey};
 use proto::waypoint as wire;
 
