@@ -1,9 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Architecture rules as tests: allowed dependencies between crates, import cycles, feature unification, `unsafe` and
-//! licence headers.
+//! Architecture rules as tests: allowed dependencies between crates, import cycles, the size of types, feature
+//! unification, `unsafe` and licence headers.
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
+mod impl_blocks;
 mod import_cycles;
 
 use std::collections::{BTreeMap, BTreeSet};
