@@ -263,14 +263,14 @@ pathNormalization: {normalization: SOME}";
 }
 
 #[tokio::test]
-async fn an_invalid_discovery_selector_selects_no_namespace_at_startup() {
+async fn an_invalid_discovery_selector_at_startup_hides_no_namespace() {
     for selectors in [
         "[{matchExpressions: [{key: mesh, operator: NotIn, values: []}]}]",
         "[{matchLabels: mesh}]",
     ] {
         let mesh = format!("discoverySelectors: {selectors}");
         let fixture = Fixture::start(&[SHOP, &config_map("istio", &mesh)]).await;
-        assert!(!fixture.index.discovers("shop"), "{selectors}");
+        assert!(fixture.index.discovers("shop"), "{selectors}");
     }
 }
 

@@ -7,15 +7,15 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use kinds::{Event, Events, Kind, LabelSelector, Object, ObjectKey};
+use kinds::labels::Selector;
+use kinds::{Event, Events, Kind, Object, ObjectKey};
 
-use crate::input::gateway_api::gateway::selector_matches;
 use crate::object::Labels;
 
 #[derive(Debug)]
 pub(super) struct DiscoveryFilter {
     /// At least one must match. Empty selects every namespace.
-    selectors: Vec<LabelSelector>,
+    selectors: Vec<Selector>,
     /// Namespaces selected regardless of labels: otherwise proxies get no certificate, or mesh-wide policies are lost.
     always: [String; 2],
     labels: HashMap<String, Labels>,
@@ -24,7 +24,7 @@ pub(super) struct DiscoveryFilter {
 }
 
 impl DiscoveryFilter {
-    pub(super) fn new(selectors: Vec<LabelSelector>, always: [String; 2]) -> Self {
+    pub(super) fn new(selectors: Vec<Selector>, always: [String; 2]) -> Self {
         Self {
             selectors,
             always,
@@ -65,7 +65,7 @@ impl DiscoveryFilter {
     }
 
     /// Replaces the selectors, and returns the events for namespaces that enter or leave the selection.
-    pub(super) fn set_selectors(&mut self, selectors: &[LabelSelector]) -> Vec<Event> {
+    pub(super) fn set_selectors(&mut self, selectors: &[Selector]) -> Vec<Event> {
         if self.selectors == selectors {
             return Vec::new();
         }
@@ -104,11 +104,7 @@ impl DiscoveryFilter {
 }
 
 /// Whether the selectors include a namespace with these labels. `None` stands for one without a Namespace object.
-pub(super) fn matches(selectors: &[LabelSelector], labels: Option<&Labels>) -> bool {
-    let has_match = |labels| {
-        selectors
-            .iter()
-            .any(|selector| selector_matches(selector, labels))
-    };
+pub(super) fn matches(selectors: &[Selector], labels: Option<&Labels>) -> bool {
+    let has_match = |labels| selectors.iter().any(|selector| selector.matches(labels));
     selectors.is_empty() || labels.is_some_and(has_match)
 }

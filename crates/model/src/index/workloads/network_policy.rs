@@ -10,7 +10,6 @@ use super::binding::instance_of;
 use crate::index::findings::{Findings, add_finding};
 use crate::index::linkerd::workload::is_enrolled;
 use crate::index::state::{Change, Component, State};
-use crate::input::gateway_api::gateway::selector_matches;
 use crate::input::kubernetes::network_policy::{self, NetworkPolicy};
 use crate::input::kubernetes::pod::{Pod, PodNetwork, PodPhase, Tunnel};
 use crate::input::waypoint::binding::HBONE_PORT;
@@ -29,7 +28,7 @@ impl Component for NetworkPolicies {
     fn apply(&mut self, change: &mut Change<'_>) {
         match change
             .object::<kinds::NetworkPolicy>()
-            .and_then(|object| network_policy::parse(object))
+            .and_then(|object| network_policy::parse(object, &mut change.problems))
         {
             Some(policy) => self.objects.insert(change.name.clone(), policy),
             None => self.objects.remove(change.name),
@@ -94,11 +93,12 @@ fn selected_pods<'s>(
     policy: &NetworkPolicy,
 ) -> Vec<(&'s NamespacedName, &'s Pod)> {
     let pods = &state.workloads.pods;
-    let mut candidates = match &policy.selector.match_labels {
-        Some(labels) if !labels.is_empty() => pods.selected(namespace, labels),
-        _ => pods.objects().in_namespace(namespace).collect(),
+    let mut candidates = if policy.match_labels.is_empty() {
+        pods.objects().in_namespace(namespace).collect()
+    } else {
+        pods.selected(namespace, &policy.match_labels)
     };
-    candidates.retain(|(_, pod)| selector_matches(&policy.selector, &pod.labels));
+    candidates.retain(|(_, pod)| policy.selector.matches(&pod.labels));
     candidates
 }
 

@@ -283,11 +283,6 @@ pub(crate) enum SameNamespace {
     No,
 }
 
-/// Whether a label selector matches `labels`. An invalid one matches nothing.
-pub(crate) fn selector_matches(selector: &kinds::LabelSelector, labels: &Labels) -> bool {
-    Selector::parse(selector).is_ok_and(|selector| selector.matches(labels))
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::{from_value, json};

@@ -7,7 +7,7 @@ pub(crate) mod service_scope;
 mod settings;
 
 use k8s_openapi::api::core::v1 as core;
-use kinds::labels::Selector;
+use kinds::labels::{Selector, SelectorError};
 use proto::waypoint as wire;
 use proto::waypoint::PathNormalization;
 use serde::Deserialize;
@@ -36,7 +36,7 @@ pub struct MeshConfig {
     /// The extension providers that policies and telemetry refer to.
     pub(crate) providers: Vec<Provider>,
     /// Only namespaces that match one of these are indexed. Empty means all.
-    pub(crate) discovery_selectors: Vec<kinds::LabelSelector>,
+    pub(crate) discovery_selectors: Vec<Selector>,
     /// Which Services are global.
     pub(crate) service_scope: ServiceScope,
     /// The other keys.
@@ -144,11 +144,8 @@ pub(crate) fn parse(config: &core::ConfigMap) -> Result<MeshConfig, Problem> {
     let normalization = raw.path_normalization.and_then(|raw| raw.normalization);
     let normalization = path_normalization(normalization.as_deref())
         .map_err(|reason| problem(".pathNormalization.normalization", reason))?;
-    let discovery_selectors = raw.discovery_selectors.unwrap_or_default();
-    for selector in &discovery_selectors {
-        Selector::parse(selector)
-            .map_err(|error| problem(".discoverySelectors", error.to_string()))?;
-    }
+    let discovery_selectors = parse_selectors(&raw.discovery_selectors.unwrap_or_default())
+        .map_err(|error| problem(".discoverySelectors", error.to_string()))?;
     let service_scope = raw
         .service_scope_configs
         .map(ServiceScope::parse)
@@ -193,15 +190,12 @@ pub fn parse_startup_keys(config: &core::ConfigMap) -> Option<MeshConfig> {
         .ok()?
         .unwrap_or_default();
     let selectors = keys.remove("discoverySelectors").unwrap_or_default();
-    // An invalid selector stays in the list, where it matches nothing: an empty list would select every namespace.
-    let selectors = serde_json::from_value(selectors).unwrap_or_else(|_| {
-        Some(vec![kinds::LabelSelector {
-            match_labels: None,
-            match_expressions: Some(vec![kinds::LabelSelectorRequirement::default()]),
-        }])
-    });
+    let selectors: Vec<kinds::LabelSelector> =
+        serde_json::from_value(selectors).unwrap_or_default();
+
+    // With an invalid selector all namespaces are read, as in Istio. Hiding one would remove its policies.
     Some(MeshConfig {
-        discovery_selectors: selectors.unwrap_or_default(),
+        discovery_selectors: parse_selectors(&selectors).unwrap_or_default(),
         settings: settings::parse(keys, Keys::new()),
         ..MeshConfig::default()
     })
@@ -306,6 +300,10 @@ fn parse_visibility(text: Option<&str>) -> Result<Visibility, String> {
         Some("NONE") => Ok(Visibility::None),
         Some(other) => Err(format!("{other:?} is not one of PUBLIC, NAMESPACE, NONE")),
     }
+}
+
+fn parse_selectors(selectors: &[kinds::LabelSelector]) -> Result<Vec<Selector>, SelectorError> {
+    selectors.iter().map(Selector::parse).collect()
 }
 
 fn first_line(text: &str) -> String {

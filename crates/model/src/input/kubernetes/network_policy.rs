@@ -5,14 +5,18 @@ use std::ops::RangeInclusive;
 
 use k8s_openapi::api::networking::v1::NetworkPolicyPort;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use kinds::labels::Selector;
 
 use crate::input::kubernetes::pod::Pod;
+use crate::object::{Labels, Problem};
 
 /// The ingress part of a NetworkPolicy.
 #[derive(Debug, Clone)]
 pub(crate) struct NetworkPolicy {
     /// The pods of its namespace that it isolates.
-    pub selector: kinds::LabelSelector,
+    pub selector: Selector,
+    /// The selector's `matchLabels`, by which an index finds the candidates.
+    pub match_labels: Labels,
     /// The ports that its rules allow, regardless of source.
     ports: Vec<Ports>,
 }
@@ -25,20 +29,37 @@ enum Ports {
 
 const ALL_PORTS: Ports = Ports::Range(0..=65535);
 
-/// Parses a NetworkPolicy. Returns `None` if it restricts only egress.
-pub(crate) fn parse(policy: &kinds::NetworkPolicy) -> Option<NetworkPolicy> {
+/// Parses a NetworkPolicy. Returns `None` if it restricts only egress, or if its selector is invalid.
+pub(crate) fn parse(
+    policy: &kinds::NetworkPolicy,
+    problems: &mut Vec<Problem>,
+) -> Option<NetworkPolicy> {
     let spec = policy.spec.as_ref()?;
     let types = spec.policy_types.as_deref().unwrap_or_default();
     if !types.is_empty() && !types.iter().any(|kind| kind == "Ingress") {
         return None;
     }
+
+    let written = spec.pod_selector.clone().unwrap_or_default();
+    let selector = match Selector::parse(&written) {
+        Ok(selector) => selector,
+        Err(error) => {
+            problems.push(Problem::new(
+                "spec.podSelector",
+                format!("{error}; the policy is not checked"),
+            ));
+            return None;
+        }
+    };
+
     let rules = spec.ingress.iter().flatten();
     let ports = rules.flat_map(|rule| match rule.ports.as_deref().unwrap_or_default() {
         [] => vec![ALL_PORTS],
         listed => listed.iter().filter_map(tcp_ports).collect(),
     });
     Some(NetworkPolicy {
-        selector: spec.pod_selector.clone().unwrap_or_default(),
+        selector,
+        match_labels: written.match_labels.unwrap_or_default(),
         ports: ports.collect(),
     })
 }
