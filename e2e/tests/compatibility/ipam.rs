@@ -22,21 +22,31 @@ use crate::compatibility::{cli_json, metrics, programs};
 
 #[test]
 fn the_agent_keeps_its_rest_api() -> Result<()> {
-    let agent = Agent::start()?;
+    // The agent's own addresses are random, and must not include the one that is requested below.
+    let mut agent = Agent::start()?;
+    while agent
+        .rest("GET /v1/healthz", &Value::Null)?
+        .body
+        .contains("10.7.0.200")
+    {
+        agent = Agent::start()?;
+    }
+
     let key = json!({"network": "test", "container-id": "c1", "interface": "eth0"});
     let add = json!({"key": key, "owner": "shop/web", "pod-uid": "u1", "expiration": true});
 
     let mut names = Names::default();
     for (route, body) in [
         ("GET /v1/config", Value::Null),
+        // Before the other requests, which get random addresses.
+        ("POST /v1/ipam/10.7.0.200?owner=b&pool=default", Value::Null),
+        ("DELETE /v1/ipam/10.7.0.200?pool=default", Value::Null),
         (
             "POST /v1/ipam?family=ipv4&owner=a&pool=default",
             Value::Null,
         ),
         ("POST /v1/ipam?family=ipv6&owner=a", Value::Null),
         ("POST /v1/ipam?family=invalid", Value::Null),
-        ("POST /v1/ipam/10.7.0.200?owner=b&pool=default", Value::Null),
-        ("DELETE /v1/ipam/10.7.0.200?pool=default", Value::Null),
         ("POST /v1/attachments/add", add.clone()),
         ("POST /v1/attachments/confirm", key.clone()),
         ("POST /v1/attachments/lookup", key.clone()),

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The commands that show live traffic: JSON keys of `ambient stat`, `edges`, `tap` and `top`, and of the dashboard's API.
 
+use std::cell::Cell;
 use std::io::{BufRead as _, BufReader};
 use std::net::TcpStream;
 use std::process::{Command, Output, Stdio};
@@ -28,15 +29,15 @@ const PROXIES: [Proxy; 2] = [
     },
 ];
 
-/// Each runs for a short time. One that sees too little traffic in that time is repeated.
+/// Each ends with the flag for how long it runs.
 const VIEWS: [&str; 7] = [
-    "edges --window 2s",
-    "stat namespaces --window 2s",
-    "stat routes --window 2s",
-    "stat services --window 2s",
-    "stat workloads --window 2s",
-    "tap --headers --duration 2s",
-    "top --duration 2s",
+    "edges --window",
+    "stat namespaces --window",
+    "stat routes --window",
+    "stat services --window",
+    "stat workloads --window",
+    "tap --headers --duration",
+    "top --duration",
 ];
 
 const DASHBOARD_PAGES: [&str; 5] = [
@@ -49,14 +50,18 @@ const DASHBOARD_PAGES: [&str; 5] = [
 
 #[test]
 fn traffic_views_keep_their_json_keys_and_exit_codes() {
+    // A view may see too little traffic on a slow machine, so each attempt runs twice as long as the one before.
+    let next_seconds = Cell::new(2);
     lab::check("traffic-json", |names| {
+        let seconds = next_seconds.replace(next_seconds.get() * 2);
+
         let mut subjects = Vec::new();
         let mut commands = Vec::new();
         for Proxy { location, flag } in PROXIES {
             for view in VIEWS {
                 let name = view.split(" --").next().unwrap();
                 subjects.push(format!("{name} {flag}"));
-                let line = format!("{view} {flag} 127.0.0.1:15000 -o json");
+                let line = format!("{view} {seconds}s {flag} 127.0.0.1:15000 -o json");
                 commands.push(lab::ambient_in(location, &line));
             }
         }
