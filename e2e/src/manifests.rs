@@ -227,7 +227,7 @@ pub fn store(path: &Path, document: &Value) -> Result<()> {
 }
 
 /// Reads all objects of a directory once, with the problems found.
-pub(crate) async fn read_all(directory: &Path) -> Result<(Vec<Object>, Vec<cluster::Problem>)> {
+pub(crate) async fn read_all(directory: &Path) -> Result<(Vec<Object>, Vec<cluster::Diagnostic>)> {
     let mut source = Directory::open(directory).context("cannot read the manifests")?;
     let batch = source.next().await;
     let objects = batch.events.into_iter().filter_map(|event| match event {

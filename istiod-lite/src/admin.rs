@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use admin_api::istiod::resources::Entry;
 use admin_api::istiod::{AffectedTraffic, Problems};
-use cluster::{Problem, Severity};
+use cluster::{Diagnostic, Severity};
 use http::StatusCode;
 use model::output::xds::{ResourceType, describe};
 use ops::admin::{AdminRequest, AdminResponse, Routes, json, text};
@@ -111,7 +111,7 @@ fn problems(state: &SharedState) -> Problems {
     let mut source_problems = state.source_problems.read().clone();
     source_problems.extend(remote::problems(state));
     // A kind that the cluster lacks is a note, not an error. Other `Info` problems name a file.
-    let is_note = |problem: &&Problem| {
+    let is_note = |problem: &&Diagnostic| {
         problem.severity == Severity::Info && problem.file.as_os_str().is_empty()
     };
     let (notes, source): (Vec<_>, Vec<_>) = source_problems.iter().partition(is_note);

@@ -74,7 +74,7 @@ pub struct SharedState {
     /// The resources served over xDS.
     pub xds_cache: Arc<XdsCache>,
     /// The current problems of the event source, such as invalid manifests.
-    pub source_problems: Arc<RwLock<Vec<cluster::Problem>>>,
+    pub source_problems: Arc<RwLock<Vec<cluster::Diagnostic>>>,
     /// The open xDS streams.
     pub connections: Arc<Connections>,
     /// Signals that the index has a new report on an ingress Gateway.
@@ -273,7 +273,7 @@ impl Controller {
     async fn with_remotes(
         &mut self,
         mut changes: Changes,
-        problems: &mut Vec<cluster::Problem>,
+        problems: &mut Vec<cluster::Diagnostic>,
         drain: &DrainSignal,
     ) -> Option<Changes> {
         let Some(mut clusters) = self.state.remotes.clone() else {
@@ -427,7 +427,7 @@ impl Controller {
         batch
     }
 
-    fn publish(&mut self, changes: Changes, source_problems: Vec<cluster::Problem>) {
+    fn publish(&mut self, changes: Changes, source_problems: Vec<cluster::Diagnostic>) {
         tracing::debug!(
             resources = changes.resources.len(),
             "applied cluster changes"
@@ -449,7 +449,7 @@ impl Controller {
     }
 
     /// Logs each problem once, when it appears, and updates the gauge.
-    fn report(&mut self, mut problems: BTreeSet<String>, source_problems: &[cluster::Problem]) {
+    fn report(&mut self, mut problems: BTreeSet<String>, source_problems: &[cluster::Diagnostic]) {
         let serious = source_problems
             .iter()
             .filter(|p| p.severity != cluster::Severity::Info);

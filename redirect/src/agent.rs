@@ -34,7 +34,7 @@ use std::time::{Duration, Instant};
 
 use capture::Netns;
 use cluster::kinds::linkerd::annotations::Annotations;
-use cluster::{Batch, Event, Kind, Object, ObjectKey, Problem, Severity, Source, StatusWriter};
+use cluster::{Batch, Diagnostic, Event, Kind, Object, ObjectKey, Severity, Source, StatusWriter};
 use ops::health::ReadyHandle;
 use ops::shutdown::DrainSignal;
 use tokio::sync::{mpsc, watch};
@@ -89,7 +89,7 @@ struct Agent {
     /// The last process scan for unknown sandboxes.
     last_scan: Option<SandboxScan>,
     /// Problems with cluster objects that have already been logged.
-    logged_problems: BTreeSet<Problem>,
+    logged_problems: BTreeSet<Diagnostic>,
     initial_sync: InitialSync,
     takeover: Takeover,
     /// When the state was last polled for steps.
@@ -180,11 +180,11 @@ impl Agent {
     }
 
     /// Logs each problem once for as long as it lasts.
-    fn log_problems(&mut self, problems: Vec<Problem>) {
+    fn log_problems(&mut self, problems: Vec<Diagnostic>) {
         let serious = problems
             .into_iter()
             .filter(|problem| problem.severity != Severity::Info);
-        let problems: BTreeSet<Problem> = serious.collect();
+        let problems: BTreeSet<Diagnostic> = serious.collect();
         for problem in problems.difference(&self.logged_problems) {
             warn!(%problem, "invalid object");
         }

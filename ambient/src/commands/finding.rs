@@ -4,7 +4,7 @@
 use std::fmt;
 use std::process::ExitCode;
 
-use cluster::{Document, Documents, Problem};
+use cluster::{Diagnostic, Document, Documents};
 use serde_json::{Value, json};
 
 use crate::json::extended;
@@ -38,7 +38,7 @@ impl<E> Finding<E> {
         }
     }
 
-    pub(crate) fn from_problem(effect: E, problem: &Problem) -> Self {
+    pub(crate) fn from_problem(effect: E, problem: &Diagnostic) -> Self {
         Self {
             effect,
             object: problem.object.as_ref().map(ToString::to_string),

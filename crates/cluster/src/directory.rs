@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use crate::overlay::STATUS_DIRECTORY;
 use crate::source::{OpenError, Origin, Source};
 use kinds::parse::{MAX_DIRECTORY_DEPTH, MAX_FILE_BYTES};
-use kinds::{Batch, Problem, Severity};
+use kinds::{Batch, Diagnostic, Severity};
 use manifests::{FileContents, ManifestStore, SnapshotStore};
 use watch::{Changes, DirectoryWatcher, EntryKind, WakeReason, classify, sleep_unless_closed};
 
@@ -105,14 +105,14 @@ struct DirectoryScanner {
 /// Directories that currently cannot be read or watched.
 #[derive(Default)]
 struct DirectoryErrors {
-    problems: BTreeMap<PathBuf, Problem>,
+    problems: BTreeMap<PathBuf, Diagnostic>,
     /// Directories that may hold manifests and cannot be listed.
     unlisted: BTreeSet<PathBuf>,
 }
 
 impl DirectoryErrors {
     fn record(&mut self, path: &Path, severity: Severity, reason: String) {
-        let problem = Problem::new(severity, path, reason);
+        let problem = Diagnostic::new(severity, path, reason);
         self.problems.insert(path.to_owned(), problem);
     }
 

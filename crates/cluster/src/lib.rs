@@ -2,7 +2,7 @@
 //! Watches Kubernetes objects as typed events, and writes their status back. The types are in [`kinds`].
 //!
 //! A [`Source`] yields [`Batch`]es. The first is the full state and each later one a delta, with the current set of
-//! [`Problem`]s. It is backed by a [`Directory`] of manifests or by the [`Api`] server; consumers need not know which.
+//! [`Diagnostic`]s. It is backed by a [`Directory`] of manifests or by the [`Api`] server; consumers need not know which.
 //!
 //! | module | job |
 //! |---|---|
@@ -33,7 +33,7 @@ pub use api::{Api, Key, Resource, Store, Watch, WatchSpec, WatchUpdate, percent_
 pub use client::{Client, Connection, ConnectionError, Credentials, RequestError};
 pub use directory::Directory;
 pub use kinds::{
-    self, Batch, Document, Documents, Event, Events, Kind, Object, ObjectKey, Problem, Severity,
+    self, Batch, Diagnostic, Document, Documents, Event, Events, Kind, Object, ObjectKey, Severity,
     StatusPatch, check_subdomain, check_yaml, k8s_openapi, read_object,
 };
 pub use source::{OpenError, Source};

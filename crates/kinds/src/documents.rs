@@ -15,9 +15,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use crate::diagnostic::{Diagnostic, Severity};
 use crate::object::{Object, with_type};
 use crate::parse::{self, Format, MAX_DIRECTORY_DEPTH, MAX_FILE_BYTES, ParsedItem, known};
-use crate::problem::{Problem, Severity};
 use crate::tree::{self, Node, Step, decode, decode_with_ignored, field_path};
 
 /// One object as it was written.
@@ -79,14 +79,14 @@ impl Document {
     }
 
     /// The typed object, if its kind is supported and it is valid, and the problems that a source would report for it.
-    pub fn object(&self) -> (Option<Object>, Vec<Problem>) {
+    pub fn object(&self) -> (Option<Object>, Vec<Diagnostic>) {
         let (mut typed, mut problems) = (None, Vec::new());
         for item in parse::parse(&self.value.to_string(), Format::Json) {
             match item {
                 ParsedItem::Object { object, .. } => typed = Some(object),
                 ParsedItem::Finding(finding) => {
                     let line = self.line(finding.field.as_deref().unwrap_or_default());
-                    problems.push(finding.to_problem(&self.file, line));
+                    problems.push(finding.to_diagnostic(&self.file, line));
                 }
             }
         }
@@ -94,7 +94,7 @@ impl Document {
     }
 
     /// Validates an object against `T`, for kinds that sources do not read. Unknown fields are warnings.
-    pub fn check<T: DeserializeOwned>(&self) -> Vec<Problem> {
+    pub fn check<T: DeserializeOwned>(&self) -> Vec<Diagnostic> {
         let text = self.value.to_string();
         let errors = match tree::from_json(&text).map(|node| decode_with_ignored::<T>(&node)) {
             Err(error) => vec![(Severity::Error, None, error.reason)],
@@ -107,10 +107,10 @@ impl Document {
                 fields.map(unknown).collect()
             }
         };
-        let problem = |(severity, field, reason): (_, Option<String>, _)| Problem {
+        let problem = |(severity, field, reason): (_, Option<String>, _)| Diagnostic {
             line: self.line(field.as_deref().unwrap_or_default()),
             field,
-            ..Problem::new(severity, &self.file, reason)
+            ..Diagnostic::new(severity, &self.file, reason)
         };
         errors.into_iter().map(problem).collect()
     }
@@ -141,7 +141,7 @@ fn normalize_scalars<T: DeserializeOwned + Serialize>(raw: &mut Value, node: &No
 #[derive(Debug, Default)]
 pub struct Documents {
     pub objects: Vec<Document>,
-    pub problems: Vec<Problem>,
+    pub problems: Vec<Diagnostic>,
 }
 
 impl Documents {
@@ -280,8 +280,8 @@ impl Documents {
     }
 
     fn reject(&mut self, file: &Path, line: Option<u32>, reason: String) {
-        let problem = Problem::new(Severity::Error, file, reason);
-        self.problems.push(Problem { line, ..problem });
+        let problem = Diagnostic::new(Severity::Error, file, reason);
+        self.problems.push(Diagnostic { line, ..problem });
     }
 }
 
@@ -342,7 +342,7 @@ mod tests {
         ];
         for (name, contents, objects, expected) in cases {
             let read = Documents::parse(name, &contents);
-            let problems: Vec<_> = read.problems.iter().map(Problem::to_string).collect();
+            let problems: Vec<_> = read.problems.iter().map(Diagnostic::to_string).collect();
             assert_eq!(
                 (read.objects.len(), problems.len()),
                 (objects, 1),

@@ -1,9 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Changes to objects, and the batches in which a source publishes them.
 
+use crate::diagnostic::Diagnostic;
 use crate::object::{Object, ObjectKey};
 use crate::packed::PackedObject;
-use crate::problem::Problem;
 
 /// A change to one object.
 #[derive(Clone, Debug, PartialEq)]
@@ -109,7 +109,7 @@ pub struct Batch {
     /// At most one per object: first the deletions, then the additions and updates, each ordered by [`ObjectKey`].
     pub events: Events,
     /// All current problems, not only new ones.
-    pub problems: Vec<Problem>,
+    pub problems: Vec<Diagnostic>,
     /// Whether a security resource of unknown scope may be missing, because a file cannot be read and has no previous
     /// valid version. That file is listed in `problems`.
     pub incomplete: bool,

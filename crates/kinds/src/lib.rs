@@ -12,7 +12,7 @@
 //! | [`labels`] | label selectors: validation and matching |
 //! | `open_enum`, `defect` | how those types keep unknown values, and record what was dropped |
 //! | `object`, `packed` | the table of kinds, keys, and an object of any kind, typed or compact |
-//! | `event`, [`problem`], `status_patch` | what a source publishes, and what a controller writes back |
+//! | `event`, `problem`, [`diagnostic`], `status_patch` | what a source publishes, and what a controller writes back |
 //! | `tree`, [`parse`] | YAML and JSON to a tree with line numbers, and the tree to objects |
 //! | `documents` | one-shot loader of manifest files for CLI commands |
 //! | `schema`, `crds` | tests that generate the CRDs of `deploy/base` from the types |
@@ -21,6 +21,7 @@ mod cilium;
 #[cfg(test)]
 mod crds;
 mod defect;
+pub mod diagnostic;
 mod documents;
 mod event;
 mod gateway_api;
@@ -32,7 +33,7 @@ mod object;
 mod open_enum;
 mod packed;
 pub mod parse;
-pub mod problem;
+mod problem;
 mod schema;
 mod secret;
 pub mod slim;
@@ -41,6 +42,7 @@ mod tree;
 
 pub use cilium::{CIDRGroupSpec, CiliumCIDRGroup};
 pub use defect::{Defect, Loss, UnknownFields};
+pub use diagnostic::{Diagnostic, Severity};
 pub use documents::{Document, Documents};
 pub use event::{Batch, Event, Events};
 pub use gateway_api::*;
@@ -55,6 +57,6 @@ pub use linkerd::{
 pub use object::{Kind, Object, ObjectKey, Resource, Scope};
 pub use packed::{Fingerprint, PackedObject};
 pub use parse::{check_subdomain, check_yaml, read_object};
-pub use problem::{Problem, Severity};
+pub use problem::Problem;
 pub use secret::Secret;
 pub use status_patch::StatusPatch;

@@ -17,10 +17,10 @@ use std::path::Path;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
 use crate::defect::{Defect, Loss};
+use crate::diagnostic::{Diagnostic, Severity};
 use crate::linkerd::POLICY_GROUP;
 use crate::object::{Kind, Object, ObjectKey, with_type};
 use crate::packed::PackedObject;
-use crate::problem::{Problem, Severity};
 use crate::secret::{Secret, USED_KEYS};
 use crate::tree::{self, DecodeError, Documents, Node, Step, SyntaxError, Value, decode};
 
@@ -77,12 +77,12 @@ impl Finding {
     }
 
     /// The finding as a problem at this line of a file.
-    pub fn to_problem(&self, file: impl AsRef<Path>, line: Option<u32>) -> Problem {
-        Problem {
+    pub fn to_diagnostic(&self, file: impl AsRef<Path>, line: Option<u32>) -> Diagnostic {
+        Diagnostic {
             line,
             object: self.object.clone(),
             field: self.field.clone(),
-            ..Problem::new(self.severity, file.as_ref(), self.reason.clone())
+            ..Diagnostic::new(self.severity, file.as_ref(), self.reason.clone())
         }
     }
 }

@@ -1,81 +1,39 @@
 // SPDX-License-Identifier: Apache-2.0
-//! User-facing diagnostics for the input: file, line, object, field and cause.
+//! A problem with an object, as every parser and check reports it.
 
 use std::fmt;
-use std::path::PathBuf;
 
-use crate::object::ObjectKey;
+use serde::Serialize;
 
-/// The severity of a problem.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Severity {
-    /// Not an error: the input was skipped on purpose.
-    Info,
-    /// The input was accepted, but is probably not what its author intended.
-    Warning,
-    /// The input was rejected, and the previous state stays active.
-    Error,
-}
+use crate::defect::Defect;
 
-/// One diagnostic. It is included in every batch until it is resolved.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+/// An invalid or unsupported field of an object.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Problem {
-    pub severity: Severity,
-    /// Relative to the manifest directory; empty if the problem is not about one file.
-    pub file: PathBuf,
-    /// Counted from 1.
-    pub line: Option<u32>,
-    pub object: Option<ObjectKey>,
-    /// As in `spec.rules[0].from`.
-    pub field: Option<String>,
+    /// The field path, such as `spec.rules[0].from[1].source.ipBlocks[0]`.
+    pub field: String,
+    /// The cause and its effect.
     pub reason: String,
 }
 
 impl Problem {
-    /// A problem without a line, an object or a field.
-    pub fn new(severity: Severity, file: impl Into<PathBuf>, reason: String) -> Self {
+    /// Creates a problem for a field.
+    pub fn new(field: impl Into<String>, reason: impl Into<String>) -> Self {
         Self {
-            severity,
-            file: file.into(),
-            line: None,
-            object: None,
-            field: None,
-            reason,
+            field: field.into(),
+            reason: reason.into(),
         }
     }
 }
 
-/// Problems beyond these are counted, not listed.
-pub const MAX_LISTED: usize = 1000;
-
-/// Sorts by descending severity and truncates to `MAX_LISTED`.
-pub fn sort_and_truncate(mut problems: Vec<Problem>) -> Vec<Problem> {
-    problems.sort_by(|a, b| b.severity.cmp(&a.severity).then_with(|| a.cmp(b)));
-    if problems.len() > MAX_LISTED {
-        let more = problems.len() - MAX_LISTED;
-        problems.truncate(MAX_LISTED);
-        let reason = format!("{more} more problems are not listed");
-        problems.push(Problem::new(Severity::Error, "", reason));
+impl From<&Defect> for Problem {
+    fn from(defect: &Defect) -> Self {
+        Self::new(&defect.field, &defect.reason)
     }
-    problems
 }
 
-/// Prints `web.yaml:12: Service default/web: spec.ports[0].port: expected an integer`.
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if !self.file.as_os_str().is_empty() {
-            write!(f, "{}", self.file.display())?;
-            if let Some(line) = self.line {
-                write!(f, ":{line}")?;
-            }
-            f.write_str(": ")?;
-        }
-        if let Some(object) = &self.object {
-            write!(f, "{object}: ")?;
-        }
-        if let Some(field) = &self.field {
-            write!(f, "{field}: ")?;
-        }
-        f.write_str(&self.reason)
+        write!(f, "{}: {}", self.field, self.reason)
     }
 }

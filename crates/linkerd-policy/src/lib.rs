@@ -25,7 +25,6 @@ pub use inbound::{
 };
 pub use policies::{NamespacePolicies, Policies, Source};
 pub use ports::complement;
-pub use problem::Problem;
 pub use resource::{Resource, ServerRoute};
 pub use settings::{DefaultPolicy, Settings, parse_ports};
 pub use workload::{Defaults, Workload, WorkloadKind};

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use kinds::linkerd::PortSet;
 use kinds::{
-    GRPCRouteMatch, GRPCRouteRule, HTTPRouteMatch, HTTPRouteRule, Kind, PathMatchType,
+    GRPCRouteMatch, GRPCRouteRule, HTTPRouteMatch, HTTPRouteRule, Kind, PathMatchType, Problem,
     RoutePathMatch,
 };
 
@@ -14,7 +14,7 @@ use crate::inbound::{
     Route, Rules,
 };
 use crate::ports::{complement, difference, union};
-use crate::problem::{Problem, Problems};
+use crate::problem::Problems;
 use crate::resource::{AuthorizationPolicy, PortReference, Resource, Server, ServerRoute};
 use crate::settings::{DefaultPolicy, Settings};
 use crate::workload::{Defaults, Workload, WorkloadKind};

@@ -1,14 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Invalid fields of an object.
+//! Collects the invalid fields of an object.
 
-use kinds::{Defect, Loss};
-
-/// An invalid field, with the cause and its effect.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Problem {
-    pub field: String,
-    pub reason: String,
-}
+use kinds::{Defect, Loss, Problem};
 
 /// Collects the problems of one object.
 #[derive(Debug, Default)]
@@ -25,8 +18,7 @@ impl Problems {
     }
 
     pub(crate) fn add(&mut self, field: impl Into<String>, reason: impl Into<String>) {
-        let (field, reason) = (field.into(), reason.into());
-        self.0.push(Problem { field, reason });
+        self.0.push(Problem::new(field, reason));
     }
 
     /// Appends `effect` to each problem. Returns whether there is any.

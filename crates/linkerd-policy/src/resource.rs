@@ -6,14 +6,14 @@
 use kinds::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kinds::labels::Selector;
 use kinds::linkerd as api;
-use kinds::{Kind, Object, ParentReference};
+use kinds::{Kind, Object, ParentReference, Problem};
 
 use crate::clients::{self, CORE, is_kind, wrong_kind};
 use crate::inbound::{
     Authentication, IdentityMatch, Network, Protocol, RateLimit, RateLimitOverride, Reference,
     Rules,
 };
-use crate::problem::{Problem, Problems};
+use crate::problem::Problems;
 use crate::selector::{self, Labels};
 use crate::settings::{DefaultPolicy, Settings};
 

@@ -7,9 +7,8 @@ use kinds::k8s_openapi::api::core::v1::{Container, Probe};
 use kinds::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kinds::linkerd::annotations::{DEFAULT_INBOUND_POLICY, OPAQUE_PORTS};
 use kinds::linkerd::{ExternalWorkload, PortSet};
-use kinds::{ObjectMeta, Pod};
+use kinds::{ObjectMeta, Pod, Problem};
 
-use crate::problem::Problem;
 use crate::selector::Labels;
 use crate::settings::DefaultPolicy;
 

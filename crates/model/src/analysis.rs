@@ -5,7 +5,7 @@ mod simulate;
 
 use std::collections::BTreeMap;
 
-use kinds::{Document, Event, Kind, Object, ObjectKey, Problem, Severity};
+use kinds::{Diagnostic, Document, Event, Kind, Object, ObjectKey, Severity};
 
 pub use self::simulate::set_default_namespace;
 use crate::index::{Index, Startup};
@@ -20,7 +20,7 @@ use crate::status::{Condition, Verdict};
 pub struct Analysis<'d> {
     index: Index,
     documents: BTreeMap<ObjectKey, &'d Document>,
-    parse_problems: Vec<Problem>,
+    parse_problems: Vec<Diagnostic>,
 }
 
 /// A misconfiguration and the manifest that contains it.
@@ -72,7 +72,7 @@ pub fn findings(manifests: &[Document], installation: Installation) -> Vec<Manif
 }
 
 /// Parses a manifest into its object and any parse problems.
-fn parse(document: &Document) -> (Option<Object>, Vec<Problem>) {
+fn parse(document: &Document) -> (Option<Object>, Vec<Diagnostic>) {
     let (object, mut problems) = document.object();
     let mut kinds = Kind::ALL.iter().filter(|kind| kind.is_istio());
     let group = document.group();
@@ -140,7 +140,7 @@ impl<'d> Analysis<'d> {
     }
 
     /// The fields that are invalid or not supported.
-    pub fn problems(&self) -> Vec<Problem> {
+    pub fn problems(&self) -> Vec<Diagnostic> {
         let field_problems = self.index.problems();
         let field_problems = field_problems
             .map(|(object, problem)| self.locate(object, &problem.field, &problem.reason));
@@ -158,7 +158,7 @@ impl<'d> Analysis<'d> {
     }
 
     /// The L4 policies that Istio's ztunnel evaluates differently, because their pods are behind a waypoint.
-    pub fn caller_dependent_policies(&self) -> Vec<Problem> {
+    pub fn caller_dependent_policies(&self) -> Vec<Diagnostic> {
         let policies = self.index.caller_dependent_policies().into_iter();
         let located = policies.map(|(name, reason)| {
             self.locate(&name.key(Kind::AuthorizationPolicy), "spec.rules", &reason)
@@ -166,9 +166,9 @@ impl<'d> Analysis<'d> {
         located.collect()
     }
 
-    fn locate(&self, object: &ObjectKey, field: &str, reason: &str) -> Problem {
+    fn locate(&self, object: &ObjectKey, field: &str, reason: &str) -> Diagnostic {
         let document = self.documents.get(object);
-        Problem {
+        Diagnostic {
             severity: Severity::Warning,
             file: document
                 .map(|document| document.file.clone())

@@ -95,7 +95,7 @@ pub struct Startup {
 /// The control plane's view of the cluster, and the state derived from it.
 #[derive(Debug)]
 pub struct Index {
-    state: State,
+    state: Box<State>,
     engine: Engine,
     work: Work,
     statuses: Statuses,
@@ -109,7 +109,7 @@ impl Index {
     /// Creates an empty index. The methods named `with…` must precede its first event.
     pub fn new(mesh: Mesh) -> Self {
         Self {
-            state: State::new(Settings::new(mesh)),
+            state: Box::new(State::new(Settings::new(mesh))),
             engine: Engine::default(),
             work: Work::default(),
             statuses: Statuses::default(),

@@ -6,6 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+pub use kinds::Problem;
 
 /// Labels, or a selector over them.
 pub type Labels = BTreeMap<String, String>;
@@ -35,37 +36,6 @@ impl NamespacedName {
 impl fmt::Display for NamespacedName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.namespace, self.name)
-    }
-}
-
-/// An invalid or unsupported field of an object.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
-pub struct Problem {
-    /// The field path, such as `spec.rules[0].from[1].source.ipBlocks[0]`.
-    pub field: String,
-    /// The cause and its effect.
-    pub reason: String,
-}
-
-impl Problem {
-    /// Creates a problem for a field.
-    pub fn new(field: impl Into<String>, reason: impl Into<String>) -> Self {
-        Self {
-            field: field.into(),
-            reason: reason.into(),
-        }
-    }
-}
-
-impl From<&kinds::Defect> for Problem {
-    fn from(defect: &kinds::Defect) -> Self {
-        Self::new(&defect.field, &defect.reason)
-    }
-}
-
-impl fmt::Display for Problem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.field, self.reason)
     }
 }
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use admin_api::istiod::clusters::{ClusterStatus, SyncStatus};
-use cluster::{Connection, Problem, Severity};
+use cluster::{Connection, Diagnostic, Severity};
 use tokio::sync::watch;
 
 use crate::secrets::Link;
@@ -89,7 +89,7 @@ impl Clusters {
     }
 
     /// The refused Secrets, and the clusters that cannot be read.
-    pub fn problems(&self) -> Vec<Problem> {
+    pub fn problems(&self) -> Vec<Diagnostic> {
         let mut reasons = Vec::from_iter(self.secrets_error());
         for status in self.statuses() {
             let about = format!(
@@ -111,8 +111,8 @@ impl Clusters {
         }
         let problems = reasons
             .into_iter()
-            .map(|reason| Problem::new(Severity::Error, "", reason));
-        cluster::kinds::problem::sort_and_truncate(problems.collect())
+            .map(|reason| Diagnostic::new(Severity::Error, "", reason));
+        cluster::kinds::diagnostic::sort_and_truncate(problems.collect())
     }
 
     /// Waits until the Secrets are listed, and each cluster is synced or has timed out.

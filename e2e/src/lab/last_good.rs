@@ -72,9 +72,9 @@ impl LastGoodCache {
 pub(crate) async fn stale_objects(
     dir: &Path,
     valid: &[Object],
-    problems: &[cluster::Problem],
+    problems: &[cluster::Diagnostic],
 ) -> Result<Vec<(Object, String)>> {
-    let broken: Vec<&cluster::Problem> = problems
+    let broken: Vec<&cluster::Diagnostic> = problems
         .iter()
         .filter(|problem| is_broken(problem))
         .collect();
@@ -94,13 +94,13 @@ pub(crate) async fn stale_objects(
 }
 
 /// The errors of the object, or else those of its file, or else those that belong to no known object.
-fn error_for(key: &ObjectKey, broken: &[&cluster::Problem]) -> String {
+fn error_for(key: &ObjectKey, broken: &[&cluster::Diagnostic]) -> String {
     let own_file = manifests::object_path(Path::new(""), key);
-    let join = |problems: Vec<&&cluster::Problem>| -> Option<String> {
+    let join = |problems: Vec<&&cluster::Diagnostic>| -> Option<String> {
         let texts: Vec<String> = problems.iter().map(ToString::to_string).collect();
         (!texts.is_empty()).then(|| texts.join("; "))
     };
-    let matching = |predicate: &dyn Fn(&cluster::Problem) -> bool| {
+    let matching = |predicate: &dyn Fn(&cluster::Diagnostic) -> bool| {
         join(broken.iter().filter(|problem| predicate(problem)).collect())
     };
     matching(&|problem| problem.object.as_ref() == Some(key))
@@ -109,7 +109,7 @@ fn error_for(key: &ObjectKey, broken: &[&cluster::Problem]) -> String {
         .unwrap_or_else(|| "its file can't be read".to_owned())
 }
 
-fn is_broken(problem: &cluster::Problem) -> bool {
+fn is_broken(problem: &cluster::Diagnostic) -> bool {
     problem.severity == Severity::Error
 }
 

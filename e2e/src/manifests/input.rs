@@ -12,7 +12,7 @@ use cluster::k8s_openapi::ByteString;
 use cluster::k8s_openapi::api::apps::v1::{DaemonSet, StatefulSet};
 use cluster::k8s_openapi::api::core::v1::Secret;
 use cluster::k8s_openapi::api::networking::v1::NetworkPolicy;
-use cluster::{Document, Documents, Problem, Severity};
+use cluster::{Diagnostic, Document, Documents, Severity};
 use serde_json::{Value, json};
 
 use super::key::{Key, StoredKind};
@@ -36,7 +36,7 @@ impl Input {
         let mut checker = Checker::default();
         checker
             .errors
-            .extend(documents.problems.iter().map(Problem::to_string));
+            .extend(documents.problems.iter().map(Diagnostic::to_string));
         for document in documents.objects {
             checker.add(document, namespace);
         }
@@ -51,7 +51,11 @@ impl Input {
 
 /// The keys of the objects that the lab would store. Their contents are not validated.
 pub fn keys(documents: &Documents, namespace: Option<&str>) -> Result<Vec<Key>> {
-    let errors: Vec<String> = documents.problems.iter().map(Problem::to_string).collect();
+    let errors: Vec<String> = documents
+        .problems
+        .iter()
+        .map(Diagnostic::to_string)
+        .collect();
     ensure!(errors.is_empty(), "{}", errors.join("\n  "));
     let keys = documents
         .objects
@@ -146,7 +150,7 @@ impl Checker {
         let errors = problems
             .iter()
             .filter(|problem| problem.severity == Severity::Error);
-        self.errors.extend(errors.map(Problem::to_string));
+        self.errors.extend(errors.map(Diagnostic::to_string));
         self.input.notes.push(format!(
             "{}: {} {} skipped: the lab does not use this kind of {}",
             location(document, ""),
@@ -181,7 +185,7 @@ impl Checker {
         let errors = problems
             .iter()
             .filter(|problem| problem.severity != Severity::Info);
-        self.errors.extend(errors.map(Problem::to_string));
+        self.errors.extend(errors.map(Diagnostic::to_string));
         // The control plane accepts these and fails closed, as it would in a cluster.
         for defect in object.iter().flat_map(|object| object.defects()) {
             let at = location(document, &defect.field);

@@ -2,7 +2,7 @@
 //! Remote clusters in the control plane: applies their changes to the index, and reports their state.
 
 use admin_api::istiod::clusters::{ClusterStatus, GatewayStatus, SyncStatus};
-use cluster::{Problem, Severity};
+use cluster::{Diagnostic, Severity};
 use model::index::remote::Summary;
 use model::index::{Changes, Index};
 use multicluster::{RemoteChange, RemoteClusters};
@@ -104,9 +104,9 @@ fn add_summary(status: &mut ClusterStatus, summary: Summary) {
 }
 
 /// Refused Secrets, clusters that cannot be read, and a network label that contradicts the settings.
-pub(crate) fn problems(state: &SharedState) -> Vec<Problem> {
+pub(crate) fn problems(state: &SharedState) -> Vec<Diagnostic> {
     let network = state.own_cluster.check_network(&state.index.read());
-    let network = network.map(|reason| Problem::new(Severity::Error, "", reason));
+    let network = network.map(|reason| Diagnostic::new(Severity::Error, "", reason));
     let remotes = state.remotes.iter().flat_map(|remotes| remotes.problems());
     network.into_iter().chain(remotes).collect()
 }

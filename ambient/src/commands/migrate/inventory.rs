@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use cluster::{Document, Documents, Kind, Problem, Severity};
+use cluster::{Diagnostic, Document, Documents, Kind, Severity};
 use kinds::BackendTLSPolicy;
 use serde_json::json;
 
@@ -88,7 +88,7 @@ pub(super) fn add(documents: &mut Documents, listed: Result<Vec<serde_json::Valu
         Ok(objects) => documents
             .objects
             .extend(objects.into_iter().map(Document::from)),
-        Err(error) => documents.problems.push(Problem {
+        Err(error) => documents.problems.push(Diagnostic {
             severity: Severity::Error,
             file: Default::default(),
             line: None,

@@ -7,8 +7,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use kinds::diagnostic::{self, Diagnostic, Severity};
 use kinds::parse::{Finding, SecurityImpact};
-use kinds::problem::{self, Problem, Severity};
 use kinds::{Batch, Events, Fingerprint, Kind, ObjectKey, PackedObject};
 
 /// An update from the watcher of one kind.
@@ -30,9 +30,9 @@ pub(crate) struct ObjectCache {
     kinds: BTreeMap<Kind, KindCache>,
     /// Unpublished changes; None is a deletion.
     pending: BTreeMap<ObjectKey, Option<PackedObject>>,
-    invalid: BTreeMap<ObjectKey, Problem>,
-    kind_problems: BTreeMap<Kind, Problem>,
-    published_problems: Option<Vec<Problem>>,
+    invalid: BTreeMap<ObjectKey, Diagnostic>,
+    kind_problems: BTreeMap<Kind, Diagnostic>,
+    published_problems: Option<Vec<Diagnostic>>,
     /// Whether the problems may have changed since the last commit.
     problems_dirty: bool,
 }
@@ -80,7 +80,7 @@ impl ObjectCache {
                 match kind_problem {
                     None => self.kind_problems.remove(&kind),
                     Some((severity, reason)) => {
-                        let problem = Problem::new(severity, "", format!("{kind}: {reason}"));
+                        let problem = Diagnostic::new(severity, "", format!("{kind}: {reason}"));
                         self.kind_problems.insert(kind, problem)
                     }
                 };
@@ -117,7 +117,7 @@ impl ObjectCache {
 
     fn on_invalid(&mut self, kind: Kind, finding: Finding) {
         self.problems_dirty = true;
-        let problem = finding.to_problem("", None);
+        let problem = finding.to_diagnostic("", None);
         let Some(key) = finding.object else {
             // Not expected: the server stores no object without a name.
             let Finding { field, reason, .. } = finding;
@@ -191,7 +191,7 @@ impl ObjectCache {
         }
         events.append(applied);
         let all = self.kind_problems.values().chain(self.invalid.values());
-        let problems = problem::sort_and_truncate(all.cloned().collect());
+        let problems = diagnostic::sort_and_truncate(all.cloned().collect());
         if events.is_empty() && self.published_problems.as_ref() == Some(&problems) {
             return None;
         }

@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::overlay::{self, STATUS_DIRECTORY, StatusFileKey, StatusFiles};
-use kinds::problem::{self, Problem, Severity};
+use kinds::diagnostic::{self, Diagnostic, Severity};
 use kinds::{Batch, Events, Fingerprint, ObjectKey, PackedObject};
 
 use file::{ManifestFile, duplicate_problem};
@@ -38,17 +38,17 @@ pub(crate) struct ManifestStore {
     files: BTreeMap<Arc<Path>, ManifestFile>,
     objects: HashMap<Arc<ObjectKey>, ObjectState>,
     status_files: HashMap<ObjectKey, StatusFiles>,
-    status_problems: BTreeMap<PathBuf, Problem>,
+    status_problems: BTreeMap<PathBuf, Diagnostic>,
     /// Problems from merging status files, by object.
-    merge_problems: BTreeMap<ObjectKey, Vec<Problem>>,
+    merge_problems: BTreeMap<ObjectKey, Vec<Diagnostic>>,
     /// Problems of the directory itself.
-    directory_problems: Vec<Problem>,
+    directory_problems: Vec<Diagnostic>,
     /// Objects defined more than once.
     duplicates: BTreeSet<Arc<ObjectKey>>,
     /// Objects to re-evaluate in the next commit.
     dirty: BTreeSet<Arc<ObjectKey>>,
     /// The problems of the last batch, and whether it was incomplete.
-    published_problems: Option<(Vec<Problem>, bool)>,
+    published_problems: Option<(Vec<Diagnostic>, bool)>,
     /// Whether a directory cannot be listed.
     unlisted: bool,
     snapshots: Option<SnapshotStore>,
@@ -57,7 +57,7 @@ pub(crate) struct ManifestStore {
     /// Files whose snapshot is out of date.
     unsaved: BTreeSet<Arc<Path>>,
     /// Why the last attempt to save failed.
-    save_problem: Option<Problem>,
+    save_problem: Option<Diagnostic>,
 }
 
 /// Bookkeeping for one object.
@@ -140,7 +140,7 @@ impl ManifestStore {
     }
 
     /// Replaces the problems of the directory itself.
-    pub(crate) fn set_directory_problems(&mut self, problems: Vec<Problem>) {
+    pub(crate) fn set_directory_problems(&mut self, problems: Vec<Diagnostic>) {
         self.directory_problems = problems;
     }
 
@@ -217,17 +217,17 @@ impl ManifestStore {
 
     fn read_status(&mut self, path: &Path, contents: FileContents) {
         let result = match StatusFileKey::from_path(path) {
-            Err(reason) => Err(Problem::new(Severity::Info, path, reason)),
+            Err(reason) => Err(Diagnostic::new(Severity::Info, path, reason)),
             Ok(file_key) => contents
                 .and_then(decode_text)
                 .map_err(|reason| (None, None, reason))
                 .and_then(|text| overlay::parse(&text, file_key.object.kind))
                 .map(|patch| (file_key.clone(), patch))
-                .map_err(|(line, field, reason)| Problem {
+                .map_err(|(line, field, reason)| Diagnostic {
                     line,
                     object: Some(file_key.object),
                     field,
-                    ..Problem::new(Severity::Error, path, reason)
+                    ..Diagnostic::new(Severity::Error, path, reason)
                 }),
         };
         match result {
@@ -362,7 +362,7 @@ impl ManifestStore {
         });
         self.save_problem = failure.map(|error| {
             let reason = format!("failed to save the last valid version of the manifests: {error}");
-            Problem::new(Severity::Warning, "", reason)
+            Diagnostic::new(Severity::Warning, "", reason)
         });
     }
 
@@ -374,10 +374,10 @@ impl ManifestStore {
             self.merge_problems.remove(key);
             return Some(base.clone());
         };
-        let problem = |file: PathBuf, field, reason| Problem {
+        let problem = |file: PathBuf, field, reason| Diagnostic {
             object: Some(key.clone()),
             field: Some(field),
-            ..Problem::new(Severity::Error, file, reason)
+            ..Diagnostic::new(Severity::Error, file, reason)
         };
         let (effective, problems) = match overlay::merge(&base.unpack(), &patches.read()) {
             Ok(merged) => {
@@ -403,7 +403,7 @@ impl ManifestStore {
         Some(effective)
     }
 
-    fn problems(&self) -> Vec<Problem> {
+    fn problems(&self) -> Vec<Diagnostic> {
         let mut problems = self.directory_problems.clone();
         problems.extend(self.save_problem.clone());
         for key in &self.duplicates {
@@ -412,10 +412,10 @@ impl ManifestStore {
         problems.extend(self.merge_problems.values().flatten().cloned());
         problems.extend(self.status_problems.values().cloned());
         problems.extend(self.files.values().flat_map(|file| &file.problems).cloned());
-        problem::sort_and_truncate(problems)
+        diagnostic::sort_and_truncate(problems)
     }
 
-    fn duplicate_problems(&self, key: &ObjectKey) -> Vec<Problem> {
+    fn duplicate_problems(&self, key: &ObjectKey) -> Vec<Diagnostic> {
         let Some([winner, losers @ ..]) = self.objects.get(key).map(|state| &*state.sources) else {
             return Vec::new();
         };

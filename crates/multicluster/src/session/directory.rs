@@ -4,7 +4,7 @@
 use std::error::Error as _;
 use std::path::{Path, PathBuf};
 
-use cluster::{Batch, Directory, Event, Problem, Severity, Source};
+use cluster::{Batch, Diagnostic, Directory, Event, Severity, Source};
 use model::index::remote::{KINDS, Reducer};
 
 use super::{Failure, MAX_PROBLEMS, take_relists};
@@ -28,7 +28,7 @@ impl DirectorySession {
 
     pub(super) async fn advance(&mut self, reducer: &mut Reducer) -> Result<(), Failure> {
         let batch = next_batch(&mut self.source).await?;
-        let is_relevant = |problem: &&Problem| {
+        let is_relevant = |problem: &&Diagnostic| {
             problem.severity == Severity::Error
                 && problem
                     .object
@@ -72,7 +72,7 @@ fn open(path: &Path) -> Result<Source, Failure> {
 
 async fn next_batch(source: &mut Source) -> Result<Batch, Failure> {
     let batch = source.next().await;
-    let is_about_root = |problem: &&Problem| {
+    let is_about_root = |problem: &&Diagnostic| {
         batch.incomplete
             && problem.severity == Severity::Error
             && problem.file.as_os_str().is_empty()

@@ -121,7 +121,7 @@ impl ServerSession {
                     self.mark_seen(key);
                     if self.invalid.len() < MAX_PROBLEMS {
                         self.invalid
-                            .insert(key.clone(), finding.to_problem("", None).to_string());
+                            .insert(key.clone(), finding.to_diagnostic("", None).to_string());
                     }
                 }
             }

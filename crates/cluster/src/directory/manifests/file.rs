@@ -9,8 +9,8 @@ use std::sync::Arc;
 use xxhash_rust::xxh64::xxh64;
 
 use super::FileContents;
+use kinds::diagnostic::{Diagnostic, Severity};
 use kinds::parse::{self, Finding, Format, MAX_COPIED_BYTES, ParsedItem, SecurityImpact};
-use kinds::problem::{Problem, Severity};
 use kinds::{Kind, ObjectKey, PackedObject};
 
 /// Problems beyond these are counted, not listed.
@@ -21,7 +21,7 @@ pub(super) const MAX_PROBLEMS_PER_FILE: usize = 100;
 #[derive(Debug, Default)]
 pub(super) struct ManifestFile {
     objects: Box<[(Arc<ObjectKey>, Definition)]>,
-    pub(super) problems: Vec<Problem>,
+    pub(super) problems: Vec<Diagnostic>,
     /// Parse cache, keyed by the hash of a document's text, so that changing one pod in a file of thousands parses only
     /// that pod.
     parsed: Box<[(u64, ParsedDocument)]>,
@@ -120,7 +120,7 @@ impl ManifestFile {
         let retained = match contents.and_then(parse::decode_text) {
             Ok(text) => parser.add_documents(&text, parse::detect_format(path, &text)),
             Err(reason) => {
-                parser.report(Problem::new(Severity::Error, path, reason));
+                parser.report(Diagnostic::new(Severity::Error, path, reason));
                 parser.parsed.extend(old.parsed.iter().cloned());
                 parser.unknown_scope = true;
                 Retained::All
@@ -197,7 +197,7 @@ struct FileParser<'a> {
     placeholders: Vec<(ObjectKey, Definition)>,
     unknown_scope: bool,
     path: &'a Path,
-    problems: Vec<Problem>,
+    problems: Vec<Diagnostic>,
     omitted_problems: usize,
 }
 
@@ -215,7 +215,7 @@ impl FileParser<'_> {
                     }
                     PackedItem::Finding(finding) => {
                         let line = finding.line.map(|line| line + document.lines_before);
-                        self.report(finding.to_problem(self.path, line));
+                        self.report(finding.to_diagnostic(self.path, line));
                         if finding.severity == Severity::Error {
                             unattributed |= finding.object.is_none();
                             retained.extend(finding.object.clone());
@@ -278,7 +278,7 @@ impl FileParser<'_> {
         }
     }
 
-    fn report(&mut self, problem: Problem) {
+    fn report(&mut self, problem: Diagnostic) {
         if self.problems.len() < MAX_PROBLEMS_PER_FILE {
             self.problems.push(problem);
         } else {
@@ -299,7 +299,7 @@ impl FileParser<'_> {
         if self.omitted_problems > 0 {
             let reason = format!("{} more problems are not listed", self.omitted_problems);
             self.problems
-                .push(Problem::new(Severity::Error, self.path, reason));
+                .push(Diagnostic::new(Severity::Error, self.path, reason));
         }
         let mut objects: Box<[_]> = self.objects.into_iter().collect();
         objects.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
@@ -331,15 +331,15 @@ pub(super) fn duplicate_problem(
     key: &ObjectKey,
     winner: Location<'_>,
     (file, line): Location<'_>,
-) -> Problem {
+) -> Diagnostic {
     let winner = match winner {
         (file, Some(line)) => format!("{}:{line}", file.display()),
         (file, None) => file.display().to_string(),
     };
     let reason = format!("is already defined in {winner}, which takes precedence");
-    Problem {
+    Diagnostic {
         line,
         object: Some(key.clone()),
-        ..Problem::new(Severity::Error, file, reason)
+        ..Diagnostic::new(Severity::Error, file, reason)
     }
 }

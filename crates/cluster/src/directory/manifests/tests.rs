@@ -295,7 +295,7 @@ fn problems_are_bounded() {
         fixture.read(&format!("{file}.yaml"), &broken);
     }
     let batch = fixture.batch();
-    assert_eq!(batch.len(), problem::MAX_LISTED + 1);
+    assert_eq!(batch.len(), diagnostic::MAX_LISTED + 1);
 }
 
 #[test]
@@ -344,7 +344,7 @@ proptest! {
         fixture.read(path, known).batch();
         fixture.manifests.read(Path::new(path), Ok(bytes.clone()));
         let _batch = fixture.manifests.commit();
-        let is_not_error = |problem: &Problem| problem.severity != Severity::Error;
+        let is_not_error = |problem: &Diagnostic| problem.severity != Severity::Error;
         if !fixture.manifests.problems().iter().all(is_not_error) {
             let key = ObjectKey::namespaced(crate::Kind::Pod, "default", "a");
             prop_assert!(fixture.manifests.objects[&key].published.is_some());

@@ -138,7 +138,7 @@ impl InboundPolicies {
         }
     }
 
-    fn apply_resource(&mut self, change: &mut Change<'_>) -> Vec<linkerd_policy::Problem> {
+    fn apply_resource(&mut self, change: &mut Change<'_>) -> Vec<Problem> {
         let Change { kind, name, .. } = *change;
         if let Some(server) = change.object::<kinds::linkerd::LinkerdServer>() {
             self.servers.insert(name.clone(), server.spec.clone());
@@ -217,11 +217,7 @@ impl Component for InboundPolicies {
             _ => found = self.apply_resource(change),
         }
 
-        change.problems.extend(
-            found
-                .into_iter()
-                .map(|problem| Problem::new(problem.field, problem.reason)),
-        );
+        change.problems.append(&mut found);
     }
 
     fn check(&self, state: &State, findings: &mut Findings) {

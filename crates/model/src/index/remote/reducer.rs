@@ -44,7 +44,7 @@ pub struct Relist {
 /// Tracks the exports of one remote cluster. Does no I/O.
 #[derive(Debug)]
 pub struct Reducer {
-    state: State,
+    state: Box<State>,
     engine: Engine,
     work: Work,
     namespace_names: Pool<str>,
@@ -70,7 +70,7 @@ impl Reducer {
         state.remote.exporter.set_scope(scope, &mut work);
 
         Self {
-            state,
+            state: Box::new(state),
             engine: Engine::default(),
             work,
             namespace_names: Pool::default(),

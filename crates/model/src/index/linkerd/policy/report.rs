@@ -89,11 +89,7 @@ pub(crate) fn check_linkerd_policies(state: &State, findings: &mut Findings) {
         for kind in [Kind::LinkerdAuthorizationPolicy, Kind::ServerAuthorization] {
             for (name, resource) in policies.list(kind) {
                 let problems = policies.unresolved(resource).into_iter();
-                found.extend(
-                    problems.map(|problem| {
-                        (key(kind, name), Problem::new(problem.field, problem.reason))
-                    }),
-                );
+                found.extend(problems.map(|problem| (key(kind, name), problem)));
             }
         }
 
