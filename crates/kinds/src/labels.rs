@@ -13,7 +13,8 @@ use crate::parse::check_subdomain;
 
 /// A validated label selector. The default has no requirement, and so selects everything.
 ///
-/// It deserializes from a `LabelSelector`. An unknown field is an error, because a misspelt one would select everything.
+/// It deserializes from a `LabelSelector`, with [`Validation::Structure`]. An unknown field is an error, because a misspelt
+/// one would select everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "StrictSelector")]
 pub struct Selector(Vec<Requirement>);
@@ -31,6 +32,20 @@ enum Operator {
     NotIn(Vec<String>),
     Exists,
     DoesNotExist,
+}
+
+/// How much of a selector is checked. Each level includes the one before it.
+///
+/// The API server validates only the selectors of its own kinds. Others are in use with a value such as `team-*`, which
+/// equals no label and leaves the rest of the selector meaningful.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Validation {
+    /// The operators are known. Missing values are an empty list, and `Exists` and `DoesNotExist` ignore theirs.
+    Operators,
+    /// `In` and `NotIn` have values, and the other operators have none.
+    Structure,
+    /// Keys and values have the syntax of labels.
+    Full,
 }
 
 /// Why a selector is invalid.
@@ -58,14 +73,36 @@ impl Selector {
     /// # Errors
     /// The first invalid requirement.
     pub fn parse(selector: &LabelSelector) -> Result<Self, SelectorError> {
-        let labels = selector.match_labels.iter().flatten();
-        let labels = labels.map(|(key, value)| Ok(Requirement::equals(key, value)));
-        let expressions = selector.match_expressions.iter().flatten();
+        Self::parse_with(selector, Validation::Full)
+    }
 
-        labels
-            .chain(expressions.map(Requirement::from_expression))
-            .map(|requirement| requirement?.validate())
-            .collect()
+    /// Parses a selector with the given checks.
+    ///
+    /// # Errors
+    /// The first requirement that fails them.
+    pub fn parse_with(
+        selector: &LabelSelector,
+        validation: Validation,
+    ) -> Result<Self, SelectorError> {
+        let labels = selector.match_labels.iter().flatten();
+        let mut requirements: Vec<_> = labels
+            .map(|(key, value)| Requirement::equals(key, value))
+            .collect();
+
+        for expression in selector.match_expressions.iter().flatten() {
+            let requirement = Requirement::read(expression)?;
+            let has_values = expression.values.iter().flatten().next().is_some();
+            if validation >= Validation::Structure && has_values != requirement.takes_values() {
+                return Err(SelectorError::Values(requirement.key));
+            }
+            requirements.push(requirement);
+        }
+
+        if validation == Validation::Full {
+            let requirements = requirements.into_iter();
+            return requirements.map(Requirement::check_syntax).collect();
+        }
+        Ok(Self(requirements))
     }
 
     /// Whether the labels meet every requirement.
@@ -95,7 +132,7 @@ impl FromStr for Selector {
             c == ',' && !in_list
         });
         terms
-            .map(|term| Requirement::from_term(term.trim()).validate())
+            .map(|term| Requirement::from_term(term.trim()).check_syntax())
             .collect()
     }
 }
@@ -111,10 +148,11 @@ impl TryFrom<StrictSelector> for Selector {
     type Error = SelectorError;
 
     fn try_from(selector: StrictSelector) -> Result<Self, SelectorError> {
-        Self::parse(&LabelSelector {
+        let selector = LabelSelector {
             match_labels: selector.match_labels,
             match_expressions: selector.match_expressions,
-        })
+        };
+        Self::parse_with(&selector, Validation::Structure)
     }
 }
 
@@ -135,17 +173,16 @@ impl Requirement {
     /// # Errors
     /// If the expression has no defined meaning.
     pub fn from_expression(expression: &LabelSelectorRequirement) -> Result<Self, SelectorError> {
-        let operator = match (expression.operator.as_str(), expression.values.as_deref()) {
-            ("In", Some(values)) => Operator::In(values.to_vec()),
-            ("NotIn", Some(values)) => Operator::NotIn(values.to_vec()),
-            ("Exists", None | Some([])) => Operator::Exists,
-            ("DoesNotExist", None | Some([])) => Operator::DoesNotExist,
-            ("In" | "NotIn" | "Exists" | "DoesNotExist", _) => {
-                return Err(SelectorError::Values(expression.key.clone()));
-            }
-            (unknown, _) => return Err(SelectorError::Operator(unknown.to_owned())),
+        let requirement = Self::read(expression)?;
+        let is_defined = match expression.values.as_deref() {
+            None => !requirement.takes_values(),
+            Some([]) => true,
+            Some(_) => requirement.takes_values(),
         };
-        Ok(Self::new(&expression.key, operator))
+        if !is_defined {
+            return Err(SelectorError::Values(requirement.key));
+        }
+        Ok(requirement)
     }
 
     /// Whether the labels meet the requirement. An absent label is in no list.
@@ -162,6 +199,22 @@ impl Requirement {
     fn new(key: &str, operator: Operator) -> Self {
         let key = key.to_owned();
         Self { key, operator }
+    }
+
+    fn read(expression: &LabelSelectorRequirement) -> Result<Self, SelectorError> {
+        let values = || expression.values.clone().unwrap_or_default();
+        let operator = match expression.operator.as_str() {
+            "In" => Operator::In(values()),
+            "NotIn" => Operator::NotIn(values()),
+            "Exists" => Operator::Exists,
+            "DoesNotExist" => Operator::DoesNotExist,
+            unknown => return Err(SelectorError::Operator(unknown.to_owned())),
+        };
+        Ok(Self::new(&expression.key, operator))
+    }
+
+    fn takes_values(&self) -> bool {
+        matches!(self.operator, Operator::In(_) | Operator::NotIn(_))
     }
 
     /// Text that has none of the known forms becomes a key, which validation then refuses.
@@ -188,7 +241,7 @@ impl Requirement {
         }
     }
 
-    fn validate(self) -> Result<Self, SelectorError> {
+    fn check_syntax(self) -> Result<Self, SelectorError> {
         let is_valid_key = match self.key.split_once('/') {
             Some((prefix, name)) => check_subdomain(prefix).is_ok() && is_label_name(name),
             None => is_label_name(&self.key),
@@ -198,9 +251,6 @@ impl Requirement {
         }
 
         if let Operator::In(values) | Operator::NotIn(values) = &self.operator {
-            if values.is_empty() {
-                return Err(SelectorError::Values(self.key));
-            }
             let is_invalid = |value: &&String| !value.is_empty() && !is_label_name(value);
             if let Some(value) = values.iter().find(is_invalid) {
                 return Err(SelectorError::Value(value.clone()));
@@ -300,6 +350,16 @@ mod tests {
             let selector = from_value(json!({"matchExpressions": [expression]})).unwrap();
             assert_eq!(Selector::parse(&selector), Err(expected));
         }
+    }
+
+    #[test]
+    fn a_deserialized_selector_may_list_a_value_that_no_label_can_have() {
+        let expression = json!({"key": "team", "operator": "In", "values": ["a", "team-*"]});
+        let selector: Selector = from_value(json!({"matchExpressions": [expression]})).unwrap();
+
+        let team = |name: &str| BTreeMap::from([("team".to_owned(), name.to_owned())]);
+        assert!(selector.matches(&team("a")));
+        assert!(!selector.matches(&team("team-b")));
     }
 
     #[test]

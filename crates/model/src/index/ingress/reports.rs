@@ -49,7 +49,11 @@ impl Component for Reports {
         for (name, report) in &self.current {
             let fields = gateways.objects().get(name).map(|spec| &spec.problems);
             for problem in problems(fields, &report.conditions, &report.listeners) {
-                add_finding(findings, name.key(Kind::Gateway), problem);
+                // Every Gateway is also parsed as a waypoint, which reports the fields that both read.
+                let reported = findings.entry(name.key(Kind::Gateway)).or_default();
+                if !reported.contains(&problem) {
+                    reported.push(problem);
+                }
             }
 
             for set in &report.listener_sets {

@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use kinds::labels::Selector;
+use kinds::labels::{Selector, Validation};
 use proto::workload::ApplicationTunnel;
 use proto::workload::application_tunnel::Protocol;
 
@@ -86,7 +86,7 @@ pub(crate) enum AllowedNamespaces {
     All,
     /// Those with matching labels.
     Selected(Selector),
-    /// None, because the selector is invalid.
+    /// None, because the selector has an unknown operator.
     InvalidSelector,
 }
 
@@ -238,15 +238,27 @@ impl AllowedNamespaces {
         match spec.from.as_deref()? {
             "Same" => Some(Self::Same),
             "All" => Some(Self::All),
-            "Selector" => match Selector::parse(spec.selector.as_ref()?) {
-                Ok(selector) => Some(Self::Selected(selector)),
-                Err(error) => {
-                    let reason = format!("{error}; no namespace is selected");
-                    problems.push(Problem::new(format!("{at}.selector"), reason));
-                    Some(Self::InvalidSelector)
-                }
-            },
+            "Selector" => Some(Self::selected_by(spec.selector.as_ref()?, at, problems)),
             _ => None,
+        }
+    }
+
+    /// The CRD admits selectors that Kubernetes' own kinds do not. One that still has a meaning is reported, and keeps its
+    /// routes attached.
+    fn selected_by(spec: &kinds::LabelSelector, at: &str, problems: &mut Vec<Problem>) -> Self {
+        let mut report = |reason| problems.push(Problem::new(format!("{at}.selector"), reason));
+
+        match Selector::parse_with(spec, Validation::Operators) {
+            Ok(selector) => {
+                if let Err(error) = Selector::parse(spec) {
+                    report(format!("{error}; the selector is matched as written"));
+                }
+                Self::Selected(selector)
+            }
+            Err(error) => {
+                report(format!("{error}; no namespace is selected"));
+                Self::InvalidSelector
+            }
         }
     }
 
@@ -289,26 +301,37 @@ mod tests {
 
     use super::*;
 
-    /// A Gateway whose selector would match every namespace, if it were valid.
-    fn with_invalid_selector() -> Parsed<Gateway> {
-        let selector =
-            json!({"matchExpressions": [{"key": "a", "operator": "NotIn", "values": []}]});
+    fn with_expression(key: &str, operator: &str, values: &[&str]) -> Parsed<Gateway> {
+        let expression = json!({"key": key, "operator": operator, "values": values});
+        let selector = json!({"matchExpressions": [expression]});
         let routes = json!({"namespaces": {"from": "Selector", "selector": selector}});
         let gateway = json!({"metadata": {}, "spec": {"listeners": [{"allowedRoutes": routes}]}});
         parse(&from_value(gateway).unwrap())
     }
 
     #[test]
-    fn an_invalid_namespace_selector_allows_no_namespace() {
-        let allowed = &with_invalid_selector().value.listeners[0].allowed_namespaces;
-        assert!(!allowed.allows(SameNamespace::Yes, &Labels::new()));
-    }
+    fn an_invalid_namespace_selector_is_reported_and_selects_if_it_has_a_meaning() {
+        let labels = Labels::from([("team".to_owned(), "a".to_owned())]);
 
-    #[test]
-    fn an_invalid_namespace_selector_is_reported() {
-        assert_eq!(
-            with_invalid_selector().problems[0].field,
-            "spec.listeners[0].allowedRoutes.namespaces.selector"
-        );
+        for (key, operator, values, is_selected) in [
+            ("team", "In", &["a", "team-*"][..], true),
+            ("team", "In", &["b", "team-*"], false),
+            ("team", "NotIn", &["b", "kube-*"], true),
+            ("team", "NotIn", &[], true),
+            ("team", "In", &[], false),
+            ("team", "Exists", &["b"], true),
+            ("a/b/c", "DoesNotExist", &[], true),
+            ("team", "Is", &["a"], false),
+        ] {
+            let gateway = with_expression(key, operator, values);
+            let allowed = &gateway.value.listeners[0].allowed_namespaces;
+
+            let selected = allowed.allows(SameNamespace::Yes, &labels);
+            assert_eq!(selected, is_selected, "{key} {operator} {values:?}");
+            assert_eq!(
+                gateway.problems[0].field,
+                "spec.listeners[0].allowedRoutes.namespaces.selector"
+            );
+        }
     }
 }

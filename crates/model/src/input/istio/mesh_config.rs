@@ -7,7 +7,7 @@ pub(crate) mod service_scope;
 mod settings;
 
 use k8s_openapi::api::core::v1 as core;
-use kinds::labels::{Selector, SelectorError};
+use kinds::labels::{Selector, SelectorError, Validation};
 use proto::waypoint as wire;
 use proto::waypoint::PathNormalization;
 use serde::Deserialize;
@@ -282,7 +282,7 @@ fn parse_visibility_rules(raw: RawVisibility) -> Result<VisibilityRules, (String
             .map_err(|reason| (path(".visibility".to_owned()), reason))?;
         let mut rules = Vec::with_capacity(policy.matching_rules.len());
         for (rule_index, rule) in policy.matching_rules.into_iter().enumerate() {
-            let selector = rule.namespace_selector.as_ref().map(Selector::parse);
+            let selector = rule.namespace_selector.as_ref().map(parse_selector);
             rules.push(selector.transpose().map_err(|error| {
                 let field = format!(".matchingRules[{rule_index}].namespaceSelector");
                 (path(field), error.to_string())
@@ -303,7 +303,11 @@ fn parse_visibility(text: Option<&str>) -> Result<Visibility, String> {
 }
 
 fn parse_selectors(selectors: &[kinds::LabelSelector]) -> Result<Vec<Selector>, SelectorError> {
-    selectors.iter().map(Selector::parse).collect()
+    selectors.iter().map(parse_selector).collect()
+}
+
+fn parse_selector(selector: &kinds::LabelSelector) -> Result<Selector, SelectorError> {
+    Selector::parse_with(selector, Validation::Structure)
 }
 
 fn first_line(text: &str) -> String {
@@ -319,6 +323,15 @@ mod tests {
             data: Some([("mesh".to_owned(), mesh.to_owned())].into()),
             ..core::ConfigMap::default()
         })
+    }
+
+    #[test]
+    fn a_discovery_selector_may_list_a_value_that_no_label_can_have() {
+        let mesh = "discoverySelectors: [{matchExpressions: [{key: team, operator: In, values: [a, 'team-*']}]}]";
+        let selectors = config(mesh).unwrap().discovery_selectors;
+
+        assert!(selectors[0].matches(&labels(&[("team", "a")])));
+        assert!(!selectors[0].matches(&labels(&[("team", "b")])));
     }
 
     fn labels(pairs: &[(&str, &str)]) -> Labels {
