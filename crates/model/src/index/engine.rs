@@ -13,6 +13,7 @@
 mod addresses;
 mod labels;
 mod links;
+mod readers;
 mod table;
 mod tracking;
 
@@ -26,6 +27,7 @@ use std::sync::Arc;
 use kinds::ObjectKey;
 use slab::Slab;
 
+use self::readers::Readers;
 use self::tracking::Token;
 use super::changes::ChangeCollector;
 use super::derived::{Derived, Resource};
@@ -95,7 +97,7 @@ impl Work {
 pub(crate) struct Engine {
     nodes: Slab<Node>,
     ids: HashMap<Key, NodeId>,
-    readers: BTreeSet<(Token, NodeId)>,
+    readers: Readers,
     early: VecDeque<NodeId>,
     normal: VecDeque<NodeId>,
 }
@@ -160,8 +162,7 @@ impl Engine {
         written.dedup();
         let mut affected = BTreeSet::new();
         for token in written {
-            let readers = self.readers.range((token, 0)..=(token, NodeId::MAX));
-            affected.extend(readers.map(|(_, id)| *id));
+            affected.extend(self.readers.of(token));
         }
         for id in affected {
             self.enqueue(id);
@@ -201,13 +202,13 @@ impl Engine {
             .iter()
             .filter(|token| after.binary_search(token).is_err())
         {
-            self.readers.remove(&(*token, id));
+            self.readers.remove(*token, id);
         }
         for token in after
             .iter()
             .filter(|token| before.binary_search(token).is_err())
         {
-            self.readers.insert((*token, id));
+            self.readers.insert(*token, id);
         }
         *before = after;
     }

@@ -4,7 +4,7 @@
 //! Each keeps the labels or the selector itself. A match therefore needs no scan, and does not depend on the other
 //! fields of an object.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::iter;
 use std::sync::Arc;
 
@@ -13,24 +13,38 @@ use super::tracking::{Part, Token, Tracker};
 use crate::object::{Labels, NamespacedName, selects};
 
 /// Object names by the token of a namespace and a label. Labels may share a token, so these are only candidates.
+///
+/// Each list is sorted. Most are as short as a workload has replicas, and a tree would take twice the memory for them.
 #[derive(Debug, Default)]
-struct Candidates(HashMap<Token, BTreeSet<NamespacedName>>);
+struct Candidates(HashMap<Token, Vec<NamespacedName>>);
 
 impl Candidates {
-    fn get(&self, token: Token) -> impl ExactSizeIterator<Item = &NamespacedName> {
-        self.0.get(&token).map(BTreeSet::iter).unwrap_or_default()
+    fn get(&self, token: Token) -> &[NamespacedName] {
+        self.0.get(&token).map_or(&[], Vec::as_slice)
     }
 
     fn insert(&mut self, token: Token, name: &NamespacedName) {
-        self.0.entry(token).or_default().insert(name.clone());
+        let names = self.0.entry(token).or_default();
+        let Err(position) = names.binary_search(name) else {
+            return;
+        };
+
+        // Grows by a quarter, where `Vec` would double.
+        if names.len() == names.capacity() {
+            names.reserve_exact(names.len() / 4 + 1);
+        }
+        names.insert(position, name.clone());
     }
 
     fn remove(&mut self, token: Token, name: &NamespacedName) {
-        if let Some(names) = self.0.get_mut(&token) {
-            names.remove(name);
-            if names.is_empty() {
-                self.0.remove(&token);
-            }
+        let Some(names) = self.0.get_mut(&token) else {
+            return;
+        };
+        if let Ok(position) = names.binary_search(name) {
+            names.remove(position);
+        }
+        if names.is_empty() {
+            self.0.remove(&token);
         }
     }
 }
