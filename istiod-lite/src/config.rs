@@ -3,7 +3,7 @@
 
 mod variables;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::net::{Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use ca::authenticate::NodeAccount;
 use ca::signing::{CertLifetimes, ServingName};
+use model::consent::{ALL_NAMESPACES, Consent, IstioGatewayScope};
 use model::deployment::PodSettings;
 use model::installation::Installation;
 use model::{Mesh, VipRanges};
@@ -154,6 +155,7 @@ impl Config {
         let installation = Installation {
             linkerd: linkerd(&mut reader),
             cidr_groups: reader.parse("CIDR_GROUPS_ENABLED"),
+            consent: consent(&mut reader, &mesh.root_namespace),
             ..Installation::new(mesh.root_namespace.clone(), &revisions)
         };
         let ztunnels = installation.names(&format!("{}/ztunnel", mesh.root_namespace));
@@ -228,6 +230,36 @@ fn mesh(reader: &mut Reader<'_>) -> Mesh {
         auto_allocate: reader.select_by_bool("PILOT_ENABLE_IP_AUTOALLOCATE", Some(ranges), None),
         dry_run_at_ztunnels: reader.parse("AMBIENT_ENABLE_DRY_RUN_AUTHORIZATION_POLICY"),
     }
+}
+
+fn consent(reader: &mut Reader<'_>, own_namespace: &str) -> Consent {
+    let is_scoped: bool = reader.parse("PILOT_SCOPE_GATEWAY_TO_NAMESPACE");
+    let is_strict: bool = reader.parse("PILOT_ENABLE_STRICT_GATEWAY_MERGING");
+    let istio_gateways = if is_scoped {
+        IstioGatewayScope::OwnNamespace
+    } else if is_strict {
+        IstioGatewayScope::Unmanaged
+    } else {
+        IstioGatewayScope::All
+    };
+
+    Consent {
+        operator_namespaces: [own_namespace.to_owned()].into(),
+        network_gateways: namespaces(reader, "NETWORK_GATEWAY_NAMESPACES"),
+        privileged_gateways: namespaces(reader, "PRIVILEGED_GATEWAY_NAMESPACES"),
+        istio_gateways,
+    }
+}
+
+/// Parses a list of namespaces that may be empty.
+fn namespaces(reader: &mut Reader<'_>, variable: &str) -> BTreeSet<String> {
+    let names = BTreeSet::<String>::from_iter(reader.list(variable));
+    for name in &names {
+        if name != ALL_NAMESPACES && cluster::check_subdomain(name).is_err() {
+            reader.add_error(variable, &format!("{name:?} is neither a namespace nor *"));
+        }
+    }
+    names
 }
 
 fn linkerd(reader: &mut Reader<'_>) -> Option<linkerd_policy::Settings> {

@@ -42,6 +42,7 @@ use self::intern::Pool;
 use self::state::{Settings, State};
 use self::statuses::{Origin, Status, Statuses};
 use self::workloads::hosts::service_of_host;
+use crate::consent::Consent;
 use crate::input::istio::mesh_config::MeshConfig;
 use crate::input::istio::request_authentication::JwksSource;
 use crate::input::lints;
@@ -133,10 +134,12 @@ impl Index {
 
     /// Applies the root namespace and the discovery selectors of the mesh configuration read at startup.
     #[must_use]
-    pub fn with_startup(mut self, startup: Startup) -> Self {
+    pub fn with_startup(mut self, mut startup: Startup) -> Self {
         let settings = &mut self.state.settings;
         if let Some(root) = &startup.config.settings.root_namespace {
             settings.mesh.root_namespace.clone_from(root);
+            let consent = &mut startup.installation.consent;
+            consent.operator_namespaces.insert(root.clone());
         }
 
         let selectors = &startup.config.discovery_selectors;
@@ -153,6 +156,11 @@ impl Index {
 
         settings.startup = startup;
         self
+    }
+
+    /// The operator's consent, with the root namespace that the mesh configuration names.
+    pub fn consent(&self) -> &Consent {
+        self.state.settings.consent()
     }
 
     /// Turns multi-cluster support on or off.

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The control plane's namespace and revision, and the object names derived from them.
 
+use crate::consent::Consent;
 use crate::wellknown;
 
 /// The revision used when none is set.
@@ -18,6 +19,7 @@ pub struct Installation {
     pub linkerd: Option<linkerd_policy::Settings>,
     /// Whether AuthorizationPolicies may refer to CiliumCIDRGroups.
     pub cidr_groups: bool,
+    pub consent: Consent,
 }
 
 impl Installation {
@@ -25,6 +27,10 @@ impl Installation {
     pub fn new(namespace: String, revisions: &[String]) -> Self {
         let revision = revisions.first().filter(|name| *name != DEFAULT_REVISION);
         Self {
+            consent: Consent {
+                operator_namespaces: [namespace.clone()].into(),
+                ..Consent::default()
+            },
             namespace,
             revision: revision.cloned(),
             linkerd: None,

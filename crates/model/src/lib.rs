@@ -13,13 +13,14 @@
 //! | [`output`] | The xDS resources that combine several kinds. |
 //! | [`deployment`] | The Kubernetes objects and the status of each waypoint and ingress Gateway. |
 //! | [`analysis`] | Runs the index offline, over manifests. |
-//! | `object`, `mesh`, `status`, [`installation`], [`wellknown`] | The types and names that all of these use. |
+//! | `object`, `mesh`, `status`, [`installation`], [`consent`], [`wellknown`] | The types and names that all of these use. |
 //!
 //! `deployment` reads `index`, which calls `output`, and all call `input`; never the reverse.
 //!
 //! `ARCHITECTURE.md` shows how to add a kind.
 
 pub mod analysis;
+pub mod consent;
 pub mod deployment;
 pub mod index;
 pub mod input;

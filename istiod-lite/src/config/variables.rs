@@ -93,6 +93,19 @@ const VARIABLES: &[Variable] = &[
     variable("ENABLE_INGRESS", "true",
         "Whether to deploy and configure ingress gateways, and to read the Secrets that their listeners reference")
         .flag("ingress").syntax(Syntax::BOOLEAN),
+    variable("PILOT_ENABLE_STRICT_GATEWAY_MERGING", "true",
+        "Whether a gateway that the control plane deploys ignores the Istio Gateways of other namespaces")
+        .flag("strict-gateway-merging").syntax(Syntax::BOOLEAN),
+    variable("PILOT_SCOPE_GATEWAY_TO_NAMESPACE", "false",
+        "Whether every gateway ignores the Istio Gateways of other namespaces")
+        .flag("scope-gateway-to-namespace").syntax(Syntax::BOOLEAN),
+    variable("NETWORK_GATEWAY_NAMESPACES", "",
+        "Namespaces besides the root namespace whose Gateways of class istio-remote and istio-east-west count; `*` for all")
+        .flag("network-gateway-namespaces"),
+    variable("PRIVILEGED_GATEWAY_NAMESPACES", "",
+        "Namespaces besides the root namespace whose Gateways may ask for privileged pods, host access, another service \
+         account or external IPs; `*` for all")
+        .flag("privileged-gateway-namespaces"),
     variable("WAYPOINT_IMAGE", "",
         "Container image of deployed waypoints and ingress gateways; by default culvert/waypoint of this version")
         .flag("waypoint-image"),

@@ -19,6 +19,7 @@ use super::policy::Policies;
 use super::remote::Remote;
 use super::routes::Routes;
 use super::workloads::Workloads;
+use crate::consent::Consent;
 use crate::input::istio::mesh_config::MeshConfig;
 use crate::input::istio::mesh_config::defaults::MeshDefaults;
 use crate::installation::Installation;
@@ -48,6 +49,10 @@ impl Settings {
             is_multi_cluster: false,
             serves_ingress: true,
         }
+    }
+
+    pub(crate) fn consent(&self) -> &Consent {
+        &self.startup.installation.consent
     }
 
     /// The settings of the Linkerd installation. `None` if Linkerd support is off.
