@@ -47,6 +47,8 @@ const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 /// Small, because each reconnecting client can fill it with its resource versions.
 const STREAM_WINDOW: u32 = 64 * 1024;
 const MAX_STREAMS: u32 = 100;
+/// A certificate request is read before its caller is authenticated. The CA accepts a CSR of half this size.
+const MAX_CA_REQUEST_BYTES: usize = 128 << 10;
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// Longer than the maximum stream age, so it only closes connections without streams.
@@ -153,8 +155,7 @@ pub async fn start(
         Arc::clone(&state.index),
         Arc::clone(&callers),
         Arc::clone(&state.connections),
-        &config.replica,
-        &config.tokens.node_accounts,
+        &config,
         drain.clone(),
     );
     let connections = Arc::clone(&state.connections);
@@ -282,7 +283,10 @@ pub async fn start(
         .max_connection_age(MAX_CONNECTION_AGE)
         .max_connection_age_grace(MAX_CONNECTION_AGE_GRACE)
         .add_service(discovery)
-        .add_service(IstioCertificateServiceServer::new(certificates))
+        .add_service(
+            IstioCertificateServiceServer::new(certificates)
+                .max_decoding_message_size(MAX_CA_REQUEST_BYTES),
+        )
         .serve_with_incoming_shutdown(incoming, async move { draining.requested().await });
     spawn_expiry(metrics.clone());
     let monitoring = admin::monitoring(&state, readiness, metrics);

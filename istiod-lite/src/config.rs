@@ -22,6 +22,7 @@ use ops::logging::LogConfig;
 pub use self::variables::COMMAND_LINE;
 use crate::certificates::replica_sync;
 use crate::controllers::leader::LeaseTimes;
+use crate::xds::budget::MemoryLimits;
 
 /// The validated configuration of istiod-lite.
 #[derive(Debug, Clone)]
@@ -66,6 +67,8 @@ pub struct Config {
     pub ca: CaConfig,
     /// Client authentication.
     pub tokens: TokenConfig,
+    /// The memory budgets of xDS clients.
+    pub xds_memory: MemoryLimits,
     /// Extra root certificates for fetching JWKS. The file is optional.
     pub jwks_roots: PathBuf,
     /// The forward proxies for fetching JWKS.
@@ -193,6 +196,10 @@ impl Config {
                     "CA_TRUSTED_NODE_ACCOUNTS",
                     Some(ztunnels.join(",")),
                 ),
+            },
+            xds_memory: MemoryLimits {
+                client: reader.parse("XDS_MAX_CLIENT_BYTES"),
+                namespace: reader.parse("XDS_MAX_NAMESPACE_BYTES"),
             },
             jwks_roots: reader.parse("JWKS_EXTRA_ROOTS"),
             proxies: http_client::Proxies::read(&mut reader),

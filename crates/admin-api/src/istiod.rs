@@ -59,6 +59,8 @@ pub struct Stream {
     pub in_flight: Vec<Cow<'static, str>>,
     /// The namespace of its token.
     pub namespace: String,
+    /// The bytes that all streams of its pod or machine count towards their budget.
+    pub client_bytes: usize,
 }
 
 /// The state of one type's subscription.

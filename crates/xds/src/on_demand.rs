@@ -25,6 +25,8 @@ pub const MAX_KEYS: usize = 16_384;
 const EVICTION_BATCH: usize = MAX_KEYS / 8;
 /// Maximum number of keys in one request.
 const MAX_KEYS_PER_REQUEST: usize = 1_000;
+/// The control plane ends a stream that subscribes to a longer name.
+const MAX_KEY_BYTES: usize = 1024;
 
 /// The on-demand subscription of one resource type. Clones share their state.
 #[derive(Debug, Clone, Default)]
@@ -133,6 +135,11 @@ impl KeyTable {
     }
 
     fn request(&mut self, name: &str, now: Instant) -> Result<oneshot::Receiver<()>, TooManyKeys> {
+        // A peer can choose a host name, and must not end the stream with it. The dropped sender ends the wait.
+        if name.len() > MAX_KEY_BYTES {
+            return Ok(oneshot::channel().1);
+        }
+
         let (sender, receiver) = oneshot::channel();
         if let Some(key) = self.entries.get_mut(name) {
             key.last_used = now;
@@ -339,5 +346,14 @@ mod tests {
         );
         assert!(keys.entries.contains_key("000000") && keys.entries.contains_key("000001"));
         assert_eq!(keys.entries.len(), MAX_KEYS - EVICTION_BATCH + 1);
+    }
+
+    #[test]
+    fn a_key_that_the_control_plane_would_refuse_is_not_sent() {
+        let mut keys = KeyTable::default();
+        let key = "x".repeat(MAX_KEY_BYTES + 1);
+        let mut wait = keys.request(&key, Instant::now()).unwrap();
+        assert_eq!(wait.try_recv(), Err(oneshot::error::TryRecvError::Closed));
+        assert_eq!(keys.next(), None);
     }
 }

@@ -84,6 +84,11 @@ const VARIABLES: &[Variable] = &[
     variable("CA_ROOT_SETTLE_TIME", "10s",
         "During a root rotation, how long after a push of new roots a proxy is assumed to have them")
         .flag("root-settle-time"),
+    variable("XDS_MAX_CLIENT_BYTES", "67108864",
+        "Memory that the xDS streams of one pod or machine can make a replica hold").flag("xds-max-client-bytes"),
+    variable("XDS_MAX_NAMESPACE_BYTES", "134217728",
+        "Memory that the xDS clients of one namespace can make a replica hold; the ztunnels of nodes do not count")
+        .flag("xds-max-namespace-bytes"),
     variable("JWKS_EXTRA_ROOTS", "/cacerts/extra.pem",
         "File of CA certificates to trust, besides the system roots, when fetching JWKS; it need not exist")
         .flag("jwks-roots"),

@@ -31,7 +31,7 @@ pub struct Connections {
     /// By stream.
     rejections: Mutex<BTreeMap<u64, Rejections>>,
     rejections_changed: Notify,
-    /// Clients that requested a type that is not served.
+    /// Clients that exceeded a limit, or requested a type that is not served.
     pub unserved: UnservedClients,
     /// What the proxies report about their plugins.
     pub(crate) plugins: PluginStates,
@@ -127,6 +127,7 @@ impl Connections {
             types: BTreeMap::new(),
             in_flight: Vec::new(),
             namespace: caller.namespace.clone(),
+            client_bytes: 0,
         };
         let report = StreamReport {
             state,
@@ -187,8 +188,9 @@ impl Connection {
     }
 
     /// Updates the stream's report from the session.
-    pub fn update(&self, session: &Session) {
+    pub fn update(&self, session: &Session, client_bytes: usize) {
         if let Some(report) = self.connections.open.lock().get_mut(&self.id) {
+            report.state.client_bytes = client_bytes;
             let types = session.report().into_iter();
             report.state.types = types.map(|(kind, state)| (kind.into(), state)).collect();
             report.state.in_flight = session

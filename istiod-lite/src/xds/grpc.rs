@@ -14,6 +14,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tonic::Status;
 use tonic::body::Body;
 
+use super::budget::Charge;
+
 /// With its 9-byte HTTP/2 frame header, a chunk fills one TLS record.
 const CHUNK_BYTES: usize = 16 * 1024 - 9;
 /// How many chunks of a stream may wait to be written, besides those in TLS and the socket. hyper alone would buffer
@@ -27,6 +29,7 @@ pub(super) struct OutgoingMessage {
     remaining: usize,
     part: Bytes,
     parts: Box<dyn Iterator<Item = Bytes> + Send>,
+    _charge: Option<Charge>,
 }
 
 impl OutgoingMessage {
@@ -40,6 +43,15 @@ impl OutgoingMessage {
             remaining: prefix.len() + len,
             part: prefix,
             parts: Box::new(parts),
+            _charge: None,
+        }
+    }
+
+    /// Keeps `charge` until the message is written or its stream is gone.
+    pub(super) fn with_charge(self, charge: Charge) -> Self {
+        Self {
+            _charge: Some(charge),
+            ..self
         }
     }
 

@@ -63,6 +63,20 @@ impl NodeMetadata {
         })
     }
 
+    /// All of its texts.
+    pub(super) fn texts(&self) -> impl Iterator<Item = &String> {
+        let optional = [
+            &self.namespace,
+            &self.service_account,
+            &self.node_name,
+            &self.gateway,
+            &self.cluster_id,
+            &self.istio_version,
+            &self.culvert_version,
+        ];
+        optional.into_iter().flatten().chain([&self.id])
+    }
+
     /// The first part of the id: `ztunnel`, `waypoint`, `sidecar` or `router`.
     pub fn proxy_type(&self) -> &str {
         self.id.split('~').next().unwrap_or_default()

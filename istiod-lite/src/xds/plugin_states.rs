@@ -13,6 +13,7 @@ use proto::ads::resource_state::State;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::budget::text_bytes;
 use super::cache::ResourceTable;
 use super::session::{KeyAccess, Session};
 
@@ -36,6 +37,14 @@ impl ClientStates {
             (std::mem::take(&mut state.name), state)
         };
         Self(states.map(entry).collect())
+    }
+
+    /// Counts each reason twice, because the summary has a copy.
+    pub(super) fn held_bytes(&self) -> usize {
+        let of_state = |(name, state): (&String, &ResourceState)| {
+            text_bytes(name) + text_bytes(&state.version) + 2 * text_bytes(&state.reason)
+        };
+        self.0.iter().map(of_state).sum()
     }
 
     /// The state of each of `plugins`, which are those of the proxy's gateway. Its reports on others do not count. `None`

@@ -5,6 +5,9 @@
 pub(super) enum Refusal {
     UnservedType,
     StreamLimit,
+    /// Too many names, or too long a name.
+    NameLimit,
+    MemoryBudget,
     Debug,
     /// Authentication failed, for this reason.
     Caller(&'static str),
@@ -18,6 +21,8 @@ impl Refusal {
         let reason = match self {
             Self::UnservedType => "type",
             Self::StreamLimit => "stream_limit",
+            Self::NameLimit => "name_limit",
+            Self::MemoryBudget => "memory_budget",
             Self::Debug => "debug",
             Self::Caller(reason) => reason,
             Self::Identity => "identity",

@@ -5,6 +5,7 @@
 
 use model::output::xds::{Rejections, ResourceType};
 
+use super::budget::text_bytes;
 use super::response::Response;
 
 /// Limits on the rejections stored for one stream.
@@ -28,6 +29,13 @@ pub(super) fn add(
             rejections.insert((kind, name.to_owned()), reason);
         }
     }
+}
+
+/// The memory of a stream's rejections, and of their copy in the registry of connections.
+pub(super) fn held_bytes(rejections: &Rejections) -> usize {
+    let entries = rejections.iter();
+    let sizes = entries.map(|((_, name), reason)| text_bytes(name) + text_bytes(reason));
+    2 * sizes.sum::<usize>()
 }
 
 /// Clears the rejections of the resources that a response replaces or removes.

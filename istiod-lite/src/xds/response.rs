@@ -12,6 +12,7 @@ use model::output::xds::ResourceType;
 use prost::Message as _;
 use proto::ads::DeltaDiscoveryResponse;
 
+use super::budget::text_bytes;
 use super::cache::pages::Selection;
 use super::cache::{CachedResource, encode_resource};
 use super::grpc::OutgoingMessage;
@@ -35,6 +36,14 @@ impl Response {
         let removed = self.fields.removed_resources.iter().map(String::as_str);
         let tombstones = self.tombstones.iter().map(|(name, _)| &**name);
         updated.chain(removed).chain(tombstones)
+    }
+
+    /// The memory that it does not share with the cache.
+    pub(super) fn held_bytes(&self) -> usize {
+        let aliases = self.aliases.values().flatten();
+        let names = self.fields.removed_resources.iter().chain(aliases);
+        let selections = self.updated.held_bytes() + self.tombstones.held_bytes();
+        selections + names.map(|name| text_bytes(name)).sum::<usize>()
     }
 
     pub(super) fn into_message(self) -> OutgoingMessage {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
-use ca::authenticate::{AUTH_FAILURE_MESSAGE, NodeAccount, REVIEW_OUTAGE_MESSAGE};
+use ca::authenticate::{AUTH_FAILURE_MESSAGE, REVIEW_OUTAGE_MESSAGE};
 use http::{HeaderMap, Request, Response};
 use model::index::Index;
 use ops::shutdown::DrainSignal;
@@ -25,26 +25,33 @@ use tonic::server::NamedService;
 use tonic::{Status, Streaming};
 use tonic_prost::ProstDecoder;
 
+use super::budget::{Account, Budgets, Charge};
 use super::cache::XdsCache;
-use super::connections::{Connections, MAX_STREAMS_PER_POD, StreamSlot};
+use super::connections::{ClientRole, Connections, MAX_STREAMS_PER_POD, StreamSlot};
 use super::grpc::{OutgoingMessage, streaming_response};
 use super::istioctl::{self, DebugScope};
 use super::node::NodeMetadata;
 use super::refusal::Refusal;
+use super::request::MAX_NODE_BYTES;
 use super::stream::{ClientStream, StreamContext};
 use crate::bearer;
 use crate::certificates::authenticator::{Authenticator, CallerError};
+use crate::config::Config;
 use crate::serving::TlsPeer;
 
 /// How many responses may be queued for a slow client.
 const RESPONSE_QUEUE_SIZE: usize = 4;
 /// How long a state-of-the-world stream may take for its request, and then stays open.
 const DEBUG_STREAM_TIMEOUT: Duration = Duration::from_secs(10);
+/// What an open stream counts towards its client's budget: its task, a chunk of a response, and a partly filled receive
+/// window.
+const STREAM_BYTES: usize = 64 << 10;
 
 /// The aggregated discovery service (ADS).
 #[derive(Debug, Clone)]
 pub(crate) struct XdsService {
     context: StreamContext,
+    budgets: Arc<Budgets>,
     replica: Arc<str>,
 }
 
@@ -55,8 +62,7 @@ impl XdsService {
         index: Arc<RwLock<Index>>,
         callers: Arc<Authenticator>,
         connections: Arc<Connections>,
-        replica: &str,
-        node_accounts: &[NodeAccount],
+        config: &Config,
         drain: DrainSignal,
     ) -> Self {
         Self {
@@ -64,11 +70,12 @@ impl XdsService {
                 cache,
                 index,
                 connections,
-                node_accounts: node_accounts.into(),
+                node_accounts: config.tokens.node_accounts.as_slice().into(),
                 callers,
                 drain,
             },
-            replica: replica.into(),
+            budgets: Budgets::new(config.xds_memory),
+            replica: config.replica.as_str().into(),
         }
     }
 
@@ -78,10 +85,19 @@ impl XdsService {
         let peer = head.extensions.get::<TlsPeer>();
         let caller = self.context.callers.authenticate(&metadata, peer).await;
         let caller = caller.map_err(|error| unauthenticated(&error))?;
+
+        // Node proxies grow with the cluster, and only the operator can add one.
+        let namespace = match self.context.role(&caller) {
+            ClientRole::NodeProxy => None,
+            ClientRole::Other => Some(caller.namespace.as_str()),
+        };
+        let account = self.budgets.account(&caller.key(), namespace);
         let slot = self.reserve(&caller.key(), &caller)?;
-        let (responses, response) = streaming_response(RESPONSE_QUEUE_SIZE, slot);
+        let charge = self.charge(&account, STREAM_BYTES, &caller)?;
+
+        let (responses, response) = streaming_response(RESPONSE_QUEUE_SIZE, (slot, charge));
         let peer = peer.map(|peer| peer.address);
-        let stream = ClientStream::new(self.context, caller, peer, responses);
+        let stream = ClientStream::new(self.context, caller, peer, account, responses);
         tokio::spawn(Box::pin(stream.run(body)));
         Ok(response)
     }
@@ -93,15 +109,27 @@ impl XdsService {
         let tokens = &self.context.callers.tokens;
         let namespace = tokens.namespace(&token, SystemTime::now()).await;
         let namespace = namespace.map_err(|error| unauthenticated(&error.into()))?;
-        let slot = self.reserve(&format!("namespace/{namespace}"), &namespace)?;
-        let (responses, response) = streaming_response(1, slot);
+
+        let owner = format!("namespace/{namespace}");
+        let account = self.budgets.account(&owner, Some(&namespace));
+        let slot = self.reserve(&owner, &owner)?;
+        let charge = self.charge(&account, STREAM_BYTES + MAX_NODE_BYTES, &owner)?;
+
+        let (responses, response) = streaming_response(1, (slot, charge));
         let decoder = ProstDecoder::<DiscoveryRequest>::new(BufferSettings::default());
-        let mut requests = Streaming::new_request(decoder, body, None, None);
+        let mut requests = Streaming::new_request(decoder, body, None, Some(MAX_NODE_BYTES));
         tokio::spawn(Box::pin(async move {
             let first = tokio::time::timeout(DEBUG_STREAM_TIMEOUT, requests.message()).await;
             let Ok(Ok(Some(first))) = first else { return };
             let page = self.debug(&first, &namespace);
-            let message = page.map(|page| OutgoingMessage::encode(&page));
+            // The decoded request can be much larger than what is charged for it.
+            drop(first);
+
+            let message = page.and_then(|page| {
+                let message = OutgoingMessage::encode(&page);
+                let charge = self.charge(&account, message.encoded_len(), &owner)?;
+                Ok(message.with_charge(charge))
+            });
             let _ = responses.send(message).await;
             // istioctl can lose a response that the end of the stream follows at once.
             tokio::select! {
@@ -114,12 +142,23 @@ impl XdsService {
     }
 
     fn reserve(&self, owner: &str, caller: &impl Display) -> Result<StreamSlot, Status> {
-        self.context.connections.reserve(owner).ok_or_else(|| {
-            Refusal::StreamLimit.count();
-            tracing::warn!(%caller, limit = MAX_STREAMS_PER_POD, "too many discovery streams from one pod");
-            Status::resource_exhausted(format!(
-                "a pod may have {MAX_STREAMS_PER_POD} discovery streams open"
-            ))
+        let connections = &self.context.connections;
+        connections.reserve(owner).ok_or_else(|| {
+            let reason = format!("a pod may have {MAX_STREAMS_PER_POD} discovery streams open");
+            let unserved = &connections.unserved;
+            unserved.report_limit(caller, Refusal::StreamLimit, &reason)
+        })
+    }
+
+    fn charge(
+        &self,
+        account: &Account,
+        bytes: usize,
+        caller: &impl Display,
+    ) -> Result<Charge, Status> {
+        account.charge(bytes).map_err(|error| {
+            let unserved = &self.context.connections.unserved;
+            unserved.report_limit(caller, Refusal::MemoryBudget, &error)
         })
     }
 

@@ -19,6 +19,7 @@
 
 mod delta;
 mod interest;
+mod names;
 mod on_demand;
 mod subscription;
 
@@ -289,6 +290,14 @@ impl Session {
 
     fn subscription(&mut self, kind: ResourceType) -> &mut Subscription {
         &mut self.subscriptions[kind as usize]
+    }
+
+    /// The memory that the client's requests make the session hold.
+    pub(super) fn held_bytes(&self) -> usize {
+        self.subscriptions
+            .iter()
+            .map(Subscription::held_bytes)
+            .sum()
     }
 
     /// The state of each subscription.

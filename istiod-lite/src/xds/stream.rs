@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 
+use super::budget::{Account, Charge, OverBudget, text_bytes};
 use super::cache::XdsCache;
 use super::connections::{ClientRole, Connection, Connections};
 use super::grpc::{MessageSender, OutgoingMessage};
@@ -50,6 +51,20 @@ pub(super) struct StreamContext {
     pub(super) drain: DrainSignal,
 }
 
+impl StreamContext {
+    pub(super) fn role(&self, caller: &Caller) -> ClientRole {
+        let is_caller = |account: &NodeAccount| {
+            account.namespace == caller.namespace
+                && account.service_account == caller.service_account
+        };
+        if caller.pod().is_some() && self.node_accounts.iter().any(is_caller) {
+            ClientRole::NodeProxy
+        } else {
+            ClientRole::Other
+        }
+    }
+}
+
 /// One client's stream.
 pub(super) struct ClientStream {
     context: StreamContext,
@@ -62,6 +77,8 @@ pub(super) struct ClientStream {
     responses: MessageSender,
     rejections: Rejections,
     plugins: ClientStates,
+    account: Account,
+    charge: Charge,
 }
 
 /// Why a stream ended.
@@ -70,6 +87,17 @@ enum StreamEnd {
     Closed,
     /// The client is sent this status.
     Error(Status),
+    /// The client exceeded a limit.
+    Limit { refusal: Refusal, reason: String },
+}
+
+impl From<OverBudget> for StreamEnd {
+    fn from(error: OverBudget) -> Self {
+        Self::Limit {
+            refusal: Refusal::MemoryBudget,
+            reason: error.to_string(),
+        }
+    }
 }
 
 impl ClientStream {
@@ -77,6 +105,7 @@ impl ClientStream {
         context: StreamContext,
         caller: Caller,
         peer: Option<PeerAddr>,
+        account: Account,
         responses: MessageSender,
     ) -> Self {
         Self {
@@ -89,22 +118,26 @@ impl ClientStream {
             responses,
             rejections: Rejections::new(),
             plugins: ClientStates::default(),
+            charge: account.empty_charge(),
+            account,
         }
     }
 
     pub(super) async fn run(mut self, body: Body) {
         let mut requests = RequestReader {
             body,
-            decoder: RequestDecoder::default(),
+            decoder: RequestDecoder::new(&self.account),
             cache: Arc::clone(&self.context.cache),
         };
         let end = match self.first_request(&mut requests).await {
             Ok((node, waypoint, request)) => {
                 self.session = Session::new(node.node_name.clone(), waypoint);
-                let connection =
-                    self.context
-                        .connections
-                        .open(&node, &self.caller, self.role(), self.peer);
+                let connection = self.context.connections.open(
+                    &node,
+                    &self.caller,
+                    self.context.role(&self.caller),
+                    self.peer,
+                );
                 self.node.clone_from(&node);
                 tracing::info!(node = %node.id, connection = connection.id(), "discovery stream opened");
                 let end = match self.serve(request, &mut requests, &connection).await {
@@ -116,22 +149,26 @@ impl ClientStream {
             }
             Err(end) => end,
         };
-        if let StreamEnd::Error(status) = end {
-            tracing::warn!(%status, "discovery stream refused");
-            // If the queue is full, the client is not reading: just close the stream.
-            let _ = self.responses.try_send(Err(status));
-        }
+
+        let status = match end {
+            StreamEnd::Closed => return,
+            StreamEnd::Error(status) => status,
+            StreamEnd::Limit { refusal, reason } => {
+                let unserved = &self.context.connections.unserved;
+                unserved.report_limit(&self.caller, refusal, &reason)
+            }
+        };
+        tracing::warn!(caller = %self.caller, %status, "discovery stream refused");
+        // If the queue is full, the client is not reading: just close the stream.
+        let _ = self.responses.try_send(Err(status));
     }
 
-    fn role(&self) -> ClientRole {
-        let is_caller = |account: &NodeAccount| {
-            account.namespace == self.caller.namespace
-                && account.service_account == self.caller.service_account
-        };
-        match self.caller.pod().is_some() && self.context.node_accounts.iter().any(is_caller) {
-            true => ClientRole::NodeProxy,
-            false => ClientRole::Other,
-        }
+    /// Charges what the stream holds between requests.
+    fn update_charge(&mut self) -> Result<(), OverBudget> {
+        // The stream, its session and the registry of connections each have a copy.
+        let node: usize = self.node.texts().map(|text| 3 * text_bytes(text)).sum();
+        let reports = rejections::held_bytes(&self.rejections) + self.plugins.held_bytes();
+        self.charge.set(node + self.session.held_bytes() + reports)
     }
 
     /// Reads the first request, which must identify the client.
@@ -148,8 +185,8 @@ impl ClientStream {
             () = self.responses.closed() => return Err(StreamEnd::Closed),
             () = self.context.drain.requested() => return Err(StreamEnd::Closed),
         }
-        let request = requests.next().await?;
-        let node = NodeMetadata::from_proto(request.fields.node.as_ref()).ok_or_else(|| {
+        let mut request = requests.next().await?;
+        let node = request.node.take().ok_or_else(|| {
             StreamEnd::Error(Status::invalid_argument("the first request has no node id"))
         })?;
         if let Err(reason) = node.verify(&self.caller) {
@@ -204,7 +241,7 @@ impl ClientStream {
                 age_deadline = age_deadline.min(Instant::now() + REMOVAL_GRACE);
             }
             self.push().await?;
-            connection.update(&self.session);
+            connection.update(&self.session, self.account.held_bytes());
             connection.set_rejections(&self.rejections);
             self.report_plugins(connection);
             tokio::select! {
@@ -241,8 +278,10 @@ impl ClientStream {
             }
         }
         let outcome = self.session.handle_request(request);
-        let outcome =
-            outcome.map_err(|e| StreamEnd::Error(Status::resource_exhausted(e.to_string())))?;
+        let outcome = outcome.map_err(|error| StreamEnd::Limit {
+            refusal: Refusal::NameLimit,
+            reason: error.to_string(),
+        })?;
         match outcome {
             RequestOutcome::Subscription | RequestOutcome::Ignored | RequestOutcome::Ack(_) => {}
             RequestOutcome::StaleNonce(kind) => count("pilot_xds_expired_nonce", kind),
@@ -269,7 +308,11 @@ impl ClientStream {
                 {
                     return Err(StreamEnd::Error(status));
                 }
-                self.send(OutgoingMessage::encode(&*response)).await?;
+
+                let message = OutgoingMessage::encode(&*response);
+                drop(response);
+                let charge = self.account.charge(message.encoded_len())?;
+                self.send(message.with_charge(charge)).await?;
             }
         }
         Ok(())
@@ -310,13 +353,21 @@ impl ClientStream {
                 StreamEnd::Error(Status::unavailable("too far behind: reconnect to resync"))
             })?
         };
+        // Each request is followed by a push, so this covers what it has added.
+        self.update_charge()?;
         if responses.is_empty() {
             return Ok(());
         }
-        for response in responses {
+
+        // All are charged before the first is sent, which a client can delay.
+        let charges: Result<Vec<_>, _> = responses
+            .iter()
+            .map(|response| self.account.charge(response.held_bytes()))
+            .collect();
+        for (response, charge) in responses.into_iter().zip(charges?) {
             let kind = response.kind;
             rejections::clear(&mut self.rejections, &response);
-            let message = response.into_message();
+            let message = response.into_message().with_charge(charge);
             count("pilot_xds_pushes", kind);
             pilot_metrics::observe(kind, message.encoded_len(), started.elapsed());
             self.send(message).await?;
@@ -415,13 +466,13 @@ impl RequestReader {
     /// Cancel safe.
     async fn next(&mut self) -> Result<DeltaRequest, StreamEnd> {
         loop {
-            if let Some(request) = self.decoder.next(&self.cache).map_err(malformed)? {
+            if let Some(request) = self.decoder.next(&self.cache)? {
                 return Ok(request);
             }
             match self.body.frame().await {
                 Some(Ok(frame)) => self.decoder.push(&frame.into_data().unwrap_or_default()),
                 None if !self.decoder.is_at_boundary() => {
-                    return Err(malformed(RequestError::Truncated));
+                    return Err(RequestError::Truncated.into());
                 }
                 // After a transport error, no status can be sent.
                 Some(Err(_)) | None => return Err(StreamEnd::Closed),
@@ -430,8 +481,19 @@ impl RequestReader {
     }
 }
 
-fn malformed(error: RequestError) -> StreamEnd {
-    Refusal::Malformed.count();
-    let message = format!("the request can't be read: {error}");
-    StreamEnd::Error(Status::invalid_argument(message))
+impl From<RequestError> for StreamEnd {
+    fn from(error: RequestError) -> Self {
+        match error {
+            RequestError::OverBudget(error) => error.into(),
+            RequestError::NameTooLong(_) | RequestError::NodeTooLarge(_) => Self::Limit {
+                refusal: Refusal::NameLimit,
+                reason: error.to_string(),
+            },
+            _ => {
+                Refusal::Malformed.count();
+                let message = format!("the request can't be read: {error}");
+                Self::Error(Status::invalid_argument(message))
+            }
+        }
+    }
 }

@@ -1,7 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Clients that request an xDS type that is not served, such as Envoy: logged, counted, and listed for `/debug/problems`.
+//! Clients that are not served, because they exceed a limit or request a type that is not served, as Envoy does. They
+//! are logged, counted, and listed for `/debug/problems`.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -17,40 +19,61 @@ const MAX_TEXT_CHARS: usize = 256;
 /// How long a client stays listed after its last such request.
 const RETENTION: Duration = Duration::from_secs(10 * 60);
 
-/// The latest request of each client, by `namespace/node id`.
+/// The latest refusal of each client.
 #[derive(Debug, Default)]
 pub struct UnservedClients(Mutex<BTreeMap<String, (Instant, String)>>);
 
 impl UnservedClients {
-    /// Records a request, and returns the status that rejects it.
+    /// Records a request for a type that is not served, and returns the status that rejects it.
     pub(super) fn report(&self, namespace: &str, node: &NodeMetadata, type_url: &str) -> Status {
-        let truncate = |text: &str| text.chars().take(MAX_TEXT_CHARS).collect::<String>();
         let client = format!("{namespace}/{}", truncate(&node.id));
         let reason = format!(
             "{} is not served: this control plane configures ztunnel and Culvert's waypoint, over delta xDS; Envoy needs istiod",
             truncate(type_url)
         );
+
         Refusal::UnservedType.count();
-        let now = Instant::now();
-        let mut clients = self.0.lock();
-        clients.retain(|_, (seen, _)| now - *seen < RETENTION);
-        if clients
-            .insert(client.clone(), (now, reason.clone()))
-            .is_none()
-        {
+        if self.insert(&client, &reason) {
             tracing::warn!(
                 client,
                 reason,
                 "client requests an xDS type that is not served"
             );
         }
+        Status::unimplemented(reason)
+    }
+
+    /// Records that a client exceeds a limit, and returns the status that ends its stream.
+    pub(super) fn report_limit(
+        &self,
+        client: &impl Display,
+        refusal: Refusal,
+        reason: &impl Display,
+    ) -> Status {
+        let client = client.to_string();
+        let reason = reason.to_string();
+
+        refusal.count();
+        if self.insert(&client, &reason) {
+            tracing::warn!(client, reason, "discovery client exceeds a limit");
+        }
+        Status::resource_exhausted(reason)
+    }
+
+    /// Lists a client. Returns whether it was not listed yet.
+    fn insert(&self, client: &str, reason: &str) -> bool {
+        let now = Instant::now();
+        let mut clients = self.0.lock();
+        clients.retain(|_, (seen, _)| now - *seen < RETENTION);
+        let previous = clients.insert(client.to_owned(), (now, reason.to_owned()));
+
         if clients.len() > MAX_CLIENTS {
             let oldest = clients.iter().min_by_key(|(_, (seen, _))| *seen);
             if let Some(oldest) = oldest.map(|(client, _)| client.clone()) {
                 clients.remove(&oldest);
             }
         }
-        Status::unimplemented(reason)
+        previous.is_none()
     }
 
     /// The reason for each recently seen client.
@@ -62,6 +85,10 @@ impl UnservedClients {
             .map(|(client, (_, reason))| (client.clone(), reason.clone()))
             .collect()
     }
+}
+
+fn truncate(text: &str) -> String {
+    text.chars().take(MAX_TEXT_CHARS).collect()
 }
 
 #[cfg(test)]

@@ -9,3 +9,4 @@ mod fail_closed;
 mod findings;
 mod istio_clients;
 mod mesh_config;
+mod xds_budgets;

@@ -122,24 +122,31 @@ impl AddressIndex {
         self.keys.get(name)
     }
 
-    /// The names of the resources that a key matches; empty if there are none.
-    pub fn resolve(&self, key: &str) -> BTreeSet<&Arc<str>> {
-        let mut names = BTreeSet::new();
+    /// The names of the resources that a key matches, without the backends of services.
+    pub fn matches(&self, key: &str) -> BTreeSet<&Arc<str>> {
         if let Some((name, _)) = self.keys.get_key_value(key) {
-            self.add_with_members(name, &mut names);
-            return names;
+            return BTreeSet::from([name]);
         }
-        for name in self.by_address.get(key).into_iter().flatten() {
-            self.add_with_members(name, &mut names);
-        }
+
+        let mut names: BTreeSet<_> = self.by_address.get(key).into_iter().flatten().collect();
         if let Some((network, ip)) = parse_address(key) {
-            for (range, name) in self.ranges.get(network).into_iter().flatten() {
-                if range.contains(&ip) {
-                    self.add_with_members(name, &mut names);
-                }
-            }
+            let ranges = self.ranges.get(network).into_iter().flatten();
+            let containing = ranges.filter(|(range, _)| range.contains(&ip));
+            names.extend(containing.map(|(_, name)| name));
         }
         names
+    }
+
+    /// The names of the resources that any of the keys matches, and of their backends.
+    pub fn resolve(&self, keys: &BTreeSet<String>) -> BTreeSet<&Arc<str>> {
+        // Many keys can match one service, whose backends are visited only once.
+        let mut matches = BTreeSet::new();
+        for key in keys {
+            matches.extend(self.matches(key));
+        }
+
+        let backends = matches.iter().flat_map(|name| self.members(name));
+        backends.chain(matches.iter().copied()).collect()
     }
 
     /// The workloads that back a service.
@@ -150,11 +157,6 @@ impl AddressIndex {
     /// The workloads on a node.
     pub fn on_node(&self, node: &str) -> impl Iterator<Item = &Arc<str>> {
         self.by_node.get(node).into_iter().flatten()
-    }
-
-    fn add_with_members<'a>(&'a self, name: &'a Arc<str>, names: &mut BTreeSet<&'a Arc<str>>) {
-        names.insert(name);
-        names.extend(self.members(name));
     }
 }
 
@@ -298,7 +300,8 @@ mod tests {
 
     #[track_caller]
     fn check(lookup: &AddressIndex, key: &str, expected: &[&str]) {
-        let names: Vec<_> = lookup.resolve(key).iter().map(|name| &***name).collect();
+        let keys = BTreeSet::from([key.to_owned()]);
+        let names: Vec<_> = lookup.resolve(&keys).iter().map(|name| &***name).collect();
         assert_eq!(names, expected, "{key}");
     }
 

@@ -159,6 +159,11 @@ impl<V: Clone> PagedMap<V> {
 }
 
 impl<V> Selection<V> {
+    /// The memory that it does not share with the map.
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.masks.len() * size_of::<(Page<V>, u64)>()
+    }
+
     /// The selected entries of one page.
     fn page(&self, at: usize) -> impl Iterator<Item = (&Arc<str>, &V)> {
         let mask = self.masks.get(at).copied().unwrap_or(u64::MAX);

@@ -1,10 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
 //! A client's subscription to one type: the wildcard, or individual names.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::delta::Delta;
+use super::names::Names;
 use crate::xds::cache::{CachedResource, ResourceTable, TooFarBehind};
 use crate::xds::request::ClientVersions;
 
@@ -15,7 +16,7 @@ pub(super) const WILDCARD: &str = "*";
 #[derive(Debug, Default)]
 pub(super) struct Interest {
     pub(super) wildcard: Wildcard,
-    pub(super) names: BTreeSet<String>,
+    pub(super) names: Names,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -34,7 +35,7 @@ pub(super) enum PendingResponse {
     /// All subscribed resources, except those that the client has at these versions.
     Initial(Box<ClientVersions>),
     /// The current state of these names.
-    Names(BTreeSet<String>),
+    Names(Names),
 }
 
 impl Interest {
@@ -46,10 +47,8 @@ impl Interest {
     ) -> Self {
         let wants_all = subscribe.is_empty() || subscribe.iter().any(|name| name == WILDCARD);
         let drops_wildcard = unsubscribe.iter().any(|name| name == WILDCARD);
-        let mut names: BTreeSet<String> = subscribe
-            .into_iter()
-            .filter(|name| name != WILDCARD)
-            .collect();
+        let mut names = Names::default();
+        names.extend(subscribe.into_iter().filter(|name| name != WILDCARD));
         let wildcard = if wants_all && !drops_wildcard {
             Wildcard::Subscribed
         } else {
@@ -72,7 +71,7 @@ impl Interest {
         if unsubscribe.iter().any(|name| name == WILDCARD) {
             self.wildcard = Wildcard::Unsubscribed;
         }
-        let mut added = BTreeSet::new();
+        let mut added = Names::default();
         let mut new_wildcard = false;
         for name in subscribe {
             if name == WILDCARD {

@@ -13,6 +13,9 @@ use crate::xds::cache::lookup::{AddressIndex, KindKeys, parse_address};
 use crate::xds::cache::{CachedResource, ResourceTable, TooFarBehind};
 use crate::xds::request::ClientVersions;
 
+/// How many of the services that a key matches get it as an alias. One is enough to end the client's wait.
+const MAX_ALIASED_SERVICES: usize = 4;
+
 /// The names of the resources that were sent to a client.
 #[derive(Debug, Default)]
 pub(super) struct SentNames(BTreeSet<Arc<str>>);
@@ -33,8 +36,7 @@ impl<'a> OnDemandView<'a, '_> {
             .node
             .into_iter()
             .flat_map(|node| self.lookup.on_node(node));
-        let subscribed = self.keys.iter().flat_map(|key| self.lookup.resolve(key));
-        local.chain(subscribed).collect()
+        local.chain(self.lookup.resolve(self.keys)).collect()
     }
 
     /// Adds a resource to the delta, with its addresses as aliases.
@@ -76,6 +78,11 @@ impl<'a> OnDemandView<'a, '_> {
 }
 
 impl SentNames {
+    /// The names are shared with the cache. Nodes of the tree are at least half full.
+    pub(super) fn held_bytes(&self) -> usize {
+        self.0.len() * 2 * size_of::<Arc<str>>()
+    }
+
     /// The state of a client that was sent all resources.
     pub(super) fn from_table(table: &ResourceTable) -> Self {
         Self(table.iter().map(|(name, _)| name.clone()).collect())
@@ -113,13 +120,13 @@ impl SentNames {
         keys: &BTreeSet<String>,
         delta: &mut Delta<'a>,
     ) {
+        let matches = view.lookup.resolve(keys);
+        for (name, entry) in matches.iter().filter_map(|name| view.table.get(name)) {
+            self.0.insert(name.clone());
+            view.add(name, entry, delta);
+        }
+
         for key in keys {
-            let matches = view.lookup.resolve(key);
-            let entries = matches.iter().filter_map(|name| view.table.get(name));
-            for (name, entry) in entries {
-                self.0.insert(name.clone());
-                view.add(name, entry, delta);
-            }
             self.report_key(view, key, delta);
         }
     }
@@ -174,7 +181,7 @@ impl SentNames {
 
     /// Reports a key without a match as removed, or adds it as an alias of the services that it matches.
     fn report_key(&self, view: OnDemandView<'_, '_>, key: &str, delta: &mut Delta<'_>) {
-        let matches = view.lookup.resolve(key);
+        let matches = view.lookup.matches(key);
         if matches.is_empty() {
             delta.removed.push(key.to_owned());
         }
@@ -186,6 +193,7 @@ impl SentNames {
             .iter()
             .filter(is_service)
             .filter(|name| ****name != *key)
+            .take(MAX_ALIASED_SERVICES)
         {
             let aliases = delta.aliases.entry((*name).clone()).or_default();
             aliases.insert(key.to_owned());

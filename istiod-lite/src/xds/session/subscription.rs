@@ -48,7 +48,9 @@ pub(crate) enum SessionError {
 impl Subscription {
     /// Applies the subscribed and unsubscribed names of a request.
     pub(super) fn update(&mut self, request: DeltaRequest) -> Result<(), SessionError> {
-        let DeltaRequest { fields, versions } = request;
+        let DeltaRequest {
+            fields, versions, ..
+        } = request;
         let subscribe = fields.resource_names_subscribe;
         let unsubscribe = fields.resource_names_unsubscribe;
         match &mut self.interest {
@@ -78,12 +80,25 @@ impl Subscription {
         }
     }
 
+    pub(super) fn held_bytes(&self) -> usize {
+        let interest = self.interest.as_ref();
+        let subscribed = interest.map_or(0, |interest| interest.names.held_bytes());
+        let pending = match &self.pending {
+            PendingResponse::None => 0,
+            PendingResponse::Initial(versions) => versions.held_bytes(),
+            PendingResponse::Names(names) => names.held_bytes(),
+        };
+        // The registry of connections has a copy of the report.
+        let rejected = 2 * self.report.rejected.as_ref().map_or(0, String::len);
+        subscribed + pending + self.sent.held_bytes() + rejected
+    }
+
     fn add_pending(&mut self, requested: PendingResponse) {
         match (&mut self.pending, requested) {
             (_, PendingResponse::None)
             | (PendingResponse::Initial(_), PendingResponse::Names(_)) => {}
             (PendingResponse::Names(pending), PendingResponse::Names(requested)) => {
-                pending.extend(requested)
+                pending.extend(requested.into_set())
             }
             (pending, requested) => *pending = requested,
         }
@@ -147,7 +162,7 @@ impl Subscription {
                 }
                 if let PendingResponse::Names(names) = pending {
                     delta.must_respond = true;
-                    delta.add_named(table, names);
+                    delta.add_named(table, names.into_set());
                 }
             }
         }

@@ -9,6 +9,7 @@ use proto::ads;
 
 use super::subscription::MAX_NAMES;
 use super::*;
+use crate::xds::budget::Account;
 use crate::xds::cache::XdsCache;
 use crate::xds::grpc::OutgoingMessage;
 use crate::xds::request::RequestDecoder;
@@ -48,8 +49,8 @@ impl Client {
     }
 
     fn request(&mut self, request: DeltaDiscoveryRequest) -> RequestOutcome {
-        let (mut message, mut decoder) =
-            (OutgoingMessage::encode(&request), RequestDecoder::default());
+        let mut message = OutgoingMessage::encode(&request);
+        let mut decoder = RequestDecoder::new(&Account::with_limit(usize::MAX));
         while let Some(chunk) = message.next_chunk() {
             decoder.push(&chunk);
         }
@@ -324,6 +325,30 @@ fn an_unknown_type_gets_one_empty_response() {
         client.request(reply(&response, None)),
         RequestOutcome::Ignored
     );
+}
+
+#[test]
+fn names_that_wait_for_an_ack_are_counted_even_after_an_unsubscribe() {
+    let mut client = Client::new(&[(POLICY, "p")]);
+    client.subscribe(POLICY);
+    let in_flight = client.push();
+    for number in 0..100 {
+        let name = vec![format!("{number:0100}")];
+        client.request(DeltaDiscoveryRequest {
+            resource_names_subscribe: name.clone(),
+            ..wildcard(POLICY)
+        });
+        client.request(DeltaDiscoveryRequest {
+            resource_names_unsubscribe: name,
+            ..wildcard(POLICY)
+        });
+    }
+    assert!(client.session.held_bytes() >= 100 * 100);
+
+    client.acknowledge(&in_flight);
+    let responses = client.session.push(&client.cache.read()).unwrap();
+    assert!(responses[0].held_bytes() >= 100 * 100);
+    assert_eq!(client.session.held_bytes(), 0);
 }
 
 #[test]
