@@ -17,7 +17,7 @@ use cluster::{Batch, Client, Event, Events, Kind, ObjectKey, Source, StatusWrite
 use futures_util::{StreamExt as _, stream};
 use model::index::status::compute_updates;
 use model::index::{Changes, Index};
-use model::input::istio::request_authentication::JwksSource;
+use model::input::istio::request_authentication::{JwksSource, JwksSources};
 use model::output::xds::ResourceType;
 use multicluster::{Clusters, RemoteClusters};
 use ops::health::ReadyHandle;
@@ -97,11 +97,11 @@ pub struct Controller {
     remote_timeout: Duration,
     state: SharedState,
     reported: BTreeSet<String>,
-    jwks_sources: watch::Sender<BTreeSet<JwksSource>>,
+    jwks_sources: watch::Sender<JwksSources>,
     jwks_rx: mpsc::Receiver<JwksUpdate>,
     /// The objects to poll. Without an API server, it has no receiver.
-    referenced: watch::Sender<BTreeSet<ObjectKey>>,
-    references: mpsc::Receiver<references::Update>,
+    referenced: watch::Sender<references::Wanted>,
+    references: mpsc::Receiver<references::Updates>,
     /// The control plane's own namespace.
     namespace: String,
 }
@@ -124,13 +124,13 @@ impl Controller {
         ready: ReadyHandle,
         drain: DrainSignal,
     ) {
-        let (jwks_sources, sources_rx) = watch::channel(BTreeSet::new());
+        let (jwks_sources, sources_rx) = watch::channel(JwksSources::new());
         // The controller drains this quickly, and a fetcher can wait.
         let (jwks_tx, jwks_rx) = mpsc::channel(16);
         let fetch = jwks::run(sources_rx, jwks_tx, fetcher, drain.clone());
         task::spawn("JWKS fetcher", fetch);
-        let (referenced, wanted) = watch::channel(BTreeSet::new());
-        let (updates, references) = mpsc::channel(16);
+        let (referenced, wanted) = watch::channel(references::Wanted::default());
+        let (updates, references) = mpsc::channel(1);
         // Status files of different objects share directories, which a concurrent removal could delete.
         let concurrency = client.as_ref().map_or(1, |_| CONCURRENT_STATUS_WRITES);
         if let Some(client) = client {
@@ -211,8 +211,8 @@ impl Controller {
                     self.publish(changes, problems);
                     continue;
                 }
-                Some(update) = self.references.recv() => {
-                    let changes = update.apply(&mut self.state.index.write());
+                Some(updates) = self.references.recv() => {
+                    let changes = updates.apply(&mut self.state.index.write());
                     let changes = self.with_references(changes, REFERENCE_TIMEOUT).await;
                     let problems = self.state.source_problems.read().clone();
                     self.publish(changes, problems);
@@ -360,7 +360,7 @@ impl Controller {
             }
             changed
         });
-        sources
+        sources.into_values().flatten().collect()
     }
 
     /// Waits until each JWKS fetch has succeeded or failed, for at most [`INITIAL_FETCH_TIMEOUT`].
@@ -386,19 +386,26 @@ impl Controller {
         if self.referenced.is_closed() {
             return changes;
         }
-        let wanted = references::wanted(&self.state.index.read(), &self.namespace);
+        let wanted = references::Wanted::from_index(&self.state.index.read(), &self.namespace);
         let mut missing = BTreeSet::new();
         self.referenced.send_if_modified(|current| {
-            missing = &wanted - current;
-            mem::replace(current, wanted) != *current
+            if *current == wanted {
+                return false;
+            }
+            let new = &wanted.objects() - &current.objects();
+            missing = new.into_iter().cloned().collect();
+            *current = wanted;
+            true
         });
         let deadline = Instant::now() + timeout;
         while !missing.is_empty()
-            && let Ok(Some(update)) =
+            && let Ok(Some(updates)) =
                 tokio::time::timeout_at(deadline, self.references.recv()).await
         {
-            missing.remove(&update.object);
-            changes = changes.merge(update.apply(&mut self.state.index.write()));
+            for object in updates.objects() {
+                missing.remove(object);
+            }
+            changes = changes.merge(updates.apply(&mut self.state.index.write()));
         }
         changes
     }

@@ -5,7 +5,7 @@
 //! the name again, so there the guard covers only what this process can resolve, and the proxy must enforce its own rules.
 
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use http::{Request, Uri};
 use hyper_util::rt::TokioIo;
 use rustls::RootCertStore;
 use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use crate::error::{Error, StepError, timed};
@@ -42,6 +43,8 @@ pub struct Connector {
     pub max_addresses: usize,
     /// The longest wait for a lookup, a connection, a response, or the next part of its body.
     pub timeout: Duration,
+    /// Limits the lookups in progress. Each blocks a thread of the runtime until it ends, even after its timeout.
+    pub lookups: Option<Arc<Semaphore>>,
     /// Replaces DNS.
     #[cfg(test)]
     pub(crate) hosts: Vec<(&'static str, IpAddr)>,
@@ -63,6 +66,7 @@ impl Connector {
             insecure_hosts: Vec::new(),
             max_addresses: 32,
             timeout,
+            lookups: None,
             #[cfg(test)]
             hosts: Vec::new(),
         }
@@ -192,7 +196,20 @@ impl Connector {
             return Ok(known.map(|(_, ip)| (*ip, port(url)).into()).collect());
         }
 
-        Ok(tokio::net::lookup_host((host, port(url))).await?.collect())
+        if let Ok(ip) = host.parse::<IpAddr>() {
+            return Ok(vec![(ip, port(url)).into()]);
+        }
+
+        let permit = match &self.lookups {
+            Some(lookups) => Arc::clone(lookups).acquire_owned().await.ok(),
+            None => None,
+        };
+        let name = (host.to_owned(), port(url));
+        let lookup = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            name.to_socket_addrs()
+        });
+        Ok(lookup.await??.collect())
     }
 
     fn check(&self, url: &Uri, address: SocketAddr) -> Result<(), Error> {

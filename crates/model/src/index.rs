@@ -44,7 +44,7 @@ use self::statuses::{Origin, Status, Statuses};
 use self::workloads::hosts::service_of_host;
 use crate::consent::Consent;
 use crate::input::istio::mesh_config::MeshConfig;
-use crate::input::istio::request_authentication::JwksSource;
+use crate::input::istio::request_authentication::{JwksSource, JwksSources};
 use crate::input::lints;
 use crate::installation::Installation;
 use crate::mesh::Mesh;
@@ -200,7 +200,7 @@ impl Index {
         self.derive()
     }
 
-    /// Applies the result of a JWKS fetch.
+    /// Applies the result of a JWKS fetch. A failure is reported, and keeps the previous JWKS.
     pub fn set_jwks(&mut self, source: JwksSource, jwks: Result<String, String>) -> Changes {
         self.state
             .policy
@@ -209,8 +209,8 @@ impl Index {
         self.derive()
     }
 
-    /// Returns the JWKS sources in use, and evicts the cached JWKS of all others.
-    pub fn jwks_sources(&mut self) -> BTreeSet<JwksSource> {
+    /// Returns the JWKS sources to fetch, and evicts the cached JWKS of all others.
+    pub fn jwks_sources(&mut self) -> JwksSources {
         self.state
             .policy
             .authentications
@@ -224,6 +224,22 @@ impl Index {
         bundle: Option<Result<String, String>>,
     ) -> Changes {
         self.state.routes.bundles.set(name, bundle, &mut self.work);
+        self.derive()
+    }
+
+    /// Sets why referenced Secrets and ConfigMaps are not read, or with `None` that they are.
+    pub fn set_unread(
+        &mut self,
+        objects: impl IntoIterator<Item = (ObjectKey, Option<String>)>,
+    ) -> Changes {
+        for (object, reason) in objects {
+            let name = NamespacedName::new(object.namespace.unwrap_or_default(), object.name);
+            let unread = match object.kind {
+                Kind::Secret => &mut self.state.ingress.secrets.unread,
+                _ => &mut self.state.routes.bundles.unread,
+            };
+            unread.set(&name, reason, &mut self.work);
+        }
         self.derive()
     }
 

@@ -6,47 +6,47 @@
 //!  index: wanted sources ─► schedule (pure) ─► fetch (address: SSRF check) ─► controller ─► index
 //! ```
 //!
-//! A fetched JWKS is kept until a newer one replaces it. A failed fetch is retried with exponential backoff.
+//! A fetched JWKS is kept until a newer one replaces it. A failed fetch is retried with exponential backoff. Namespaces
+//! share no limit on fetches in progress, so silent issuers delay only their own namespace.
 
 mod address;
 mod fetch;
 mod schedule;
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use futures_util::FutureExt as _;
-use model::input::istio::request_authentication::JwksSource;
+use model::input::istio::request_authentication::{JwksSource, JwksSources};
 use ops::shutdown::DrainSignal;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 pub(crate) use self::fetch::JwksFetcher;
 use self::schedule::FetchSchedule;
 
-const MAX_CONCURRENT_FETCHES: usize = 16;
+/// How many DNS lookups one namespace can have in progress. They outlast their fetches, on threads that all share.
+const LOOKUPS_PER_NAMESPACE: usize = 8;
 
 /// A fetched JWKS, or why the fetch failed.
 pub(crate) type JwksUpdate = (JwksSource, Result<String, String>);
 
-/// Fetches and refreshes the wanted JWKS. Sends every success, and a failure only if the source has never been fetched.
+/// Fetches and refreshes the wanted JWKS, and sends the result of each fetch.
 pub(crate) async fn run(
-    mut wanted: watch::Receiver<BTreeSet<JwksSource>>,
+    mut wanted: watch::Receiver<JwksSources>,
     updates: mpsc::Sender<JwksUpdate>,
     fetcher: JwksFetcher,
     drain: DrainSignal,
 ) {
-    let fetcher = Arc::new(fetcher);
+    let mut lookups = LookupLimits::default();
     let mut schedule = FetchSchedule::default();
     let mut running = JoinSet::new();
+    wanted.mark_changed();
     loop {
-        schedule.set_wanted(&wanted.borrow_and_update(), Instant::now());
-        while running.len() < MAX_CONCURRENT_FETCHES
-            && let Some(source) = schedule.take_due(Instant::now())
-        {
-            let fetcher = Arc::clone(&fetcher);
+        for source in schedule.take_due(Instant::now()) {
+            let fetcher = fetcher.with_lookups(lookups.of(schedule.namespace_of(&source)));
             running.spawn(async move {
                 // A panic must count as a failure, or the source would never be scheduled again.
                 let fetched = AssertUnwindSafe(fetcher.fetch(&source))
@@ -56,9 +56,7 @@ pub(crate) async fn run(
                 (source, fetched)
             });
         }
-        let next = schedule
-            .next_deadline()
-            .filter(|_| running.len() < MAX_CONCURRENT_FETCHES);
+        let next = schedule.next_deadline();
         let timer = async {
             match next {
                 Some(at) => sleep_until(at).await,
@@ -66,7 +64,10 @@ pub(crate) async fn run(
             }
         };
         tokio::select! {
-            changed = wanted.changed() => if changed.is_err() { return },
+            changed = wanted.changed() => match changed {
+                Ok(()) => schedule.set_wanted(wanted.borrow_and_update().clone(), Instant::now()),
+                Err(_) => return,
+            },
             () = drain.requested() => return,
             () = timer => {}
             Some(joined) = running.join_next() => {
@@ -78,15 +79,30 @@ pub(crate) async fn run(
                     tracing::warn!(%source, reason, "failed to fetch an issuer's JWKS");
                 }
                 let max_age = fetched.as_ref().map(|jwks| jwks.max_age).map_err(|_| ());
-                let never_fetched = schedule.record(&source, max_age, Instant::now(), rand::random());
-                if fetched.is_err() && !never_fetched {
-                    continue;
-                }
+                schedule.record(&source, max_age, Instant::now(), rand::random());
                 let keys = fetched.map(|jwks| jwks.keys);
                 if updates.send((source, keys)).await.is_err() {
                     return;
                 }
             }
         }
+    }
+}
+
+/// The permits of each namespace that has a fetch or a lookup in progress.
+#[derive(Debug, Default)]
+struct LookupLimits(BTreeMap<String, Weak<Semaphore>>);
+
+impl LookupLimits {
+    fn of(&mut self, namespace: &str) -> Arc<Semaphore> {
+        if let Some(permits) = self.0.get(namespace).and_then(Weak::upgrade) {
+            return permits;
+        }
+
+        self.0.retain(|_, permits| permits.strong_count() > 0);
+        let permits = Arc::new(Semaphore::new(LOOKUPS_PER_NAMESPACE));
+        self.0
+            .insert(namespace.to_owned(), Arc::downgrade(&permits));
+        permits
     }
 }

@@ -3,146 +3,138 @@
 //!
 //! A watch, even for one name, would need a permission that also reveals all other objects of the kind. With `get` alone
 //! they cannot be enumerated.
+//!
+//! ```text
+//!  index ─► wanted: by namespace, within its limit ─► schedule (pure) ─► read ─► contents (pure) ─► index
+//! ```
+
+mod contents;
+mod schedule;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::kinds::linkerd::ISSUER_SECRET;
-use cluster::{Client, Event, Kind, Object, ObjectKey, RequestError, WatchSpec, kinds};
-use futures_util::{StreamExt as _, stream};
+use cluster::{Client, Kind, ObjectKey, RequestError, WatchSpec};
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use model::NamespacedName;
-use model::index::{Changes, Index};
-use model::input::gateway_api::backend_tls;
+use model::index::Index;
 use ops::shutdown::DrainSignal;
 use serde_json::Value;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
+use self::contents::Contents;
+pub(crate) use self::contents::Updates;
+use self::schedule::PollSchedule;
 use crate::api_reads::get;
 
-/// The longest time between two reads of an object, unless [`TIME_PER_OBJECT`] requires more.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Limits polling to 100 requests per second.
-const TIME_PER_OBJECT: Duration = Duration::from_millis(10);
-const CONCURRENT_READS: usize = 8;
+/// How many objects are read for one namespace. Those that come later by kind and name are refused.
+const MAX_OBJECTS_PER_NAMESPACE: usize = 2048;
 /// The Secrets of the root namespace that hold the CA's key. No proxy may have them.
 const CA_SECRETS: [&str; 2] = ["cacerts", "istio-ca-secret"];
 
-/// The content of an object. `None` if it does not exist or is no longer referenced.
-pub(crate) struct Update {
-    pub(crate) object: ObjectKey,
-    content: Option<Value>,
+/// Objects by the namespace that answers for the reference.
+type ByNamespace = BTreeMap<Arc<str>, BTreeSet<ObjectKey>>;
+
+/// The objects that the index references.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct Wanted {
+    admitted: ByNamespace,
+    /// The objects that are over the limit of each namespace that references them, with one of those.
+    refused: BTreeMap<ObjectKey, Arc<str>>,
 }
 
-impl Update {
-    pub(crate) fn apply(self, index: &mut Index) -> Changes {
-        let Self { object, content } = self;
-        if object.kind == Kind::Secret {
-            let secret = content.and_then(|json| serde_json::from_value(json).ok());
-            return index.apply([match secret {
-                Some(secret) => Event::Applied(Object::Secret(std::sync::Arc::new(secret))),
-                None => Event::Deleted(object),
-            }]);
+impl Wanted {
+    /// `ca_namespace` has the CA's Secrets.
+    pub(crate) fn from_index(index: &Index, ca_namespace: &str) -> Self {
+        let key = |kind, name: &NamespacedName| {
+            ObjectKey::namespaced(kind, &*name.namespace, &*name.name)
+        };
+        let is_ca = |name: &NamespacedName| {
+            let in_linkerd = index
+                .linkerd()
+                .is_some_and(|linkerd| *name.namespace == linkerd.namespace);
+            (*name.namespace == *ca_namespace && CA_SECRETS.contains(&&*name.name))
+                || (in_linkerd && *name.name == *ISSUER_SECRET)
+        };
+
+        let mut referenced = ByNamespace::new();
+        for (namespace, secrets) in index.secret_references() {
+            let secrets = secrets.iter().filter(|name| !is_ca(name));
+            let keys = secrets.map(|name| key(Kind::Secret, name));
+            referenced.insert(namespace, keys.collect());
         }
-        let bundle = content.map(
-            |json| match serde_json::from_value::<kinds::ConfigMap>(json) {
-                Ok(map) => backend_tls::certificates(&map),
-                Err(error) => Err(format!("failed to parse it: {error}")),
-            },
-        );
-        let name = NamespacedName::new(object.namespace.unwrap_or_default(), object.name);
-        index.set_bundle(&name, bundle)
+        for name in index.referenced_bundles() {
+            let objects = referenced.entry(Arc::clone(&name.namespace)).or_default();
+            objects.insert(key(Kind::ConfigMap, &name));
+        }
+        Self::within_limits(referenced)
     }
-}
 
-/// The objects that the index references. `ca_namespace` has the CA's Secrets.
-pub(crate) fn wanted(index: &Index, ca_namespace: &str) -> BTreeSet<ObjectKey> {
-    let key =
-        |kind, name: NamespacedName| ObjectKey::namespaced(kind, &*name.namespace, &*name.name);
-    let is_ca = |name: &NamespacedName| {
-        let in_linkerd = index
-            .linkerd()
-            .is_some_and(|linkerd| *name.namespace == linkerd.namespace);
-        (*name.namespace == *ca_namespace && CA_SECRETS.contains(&&*name.name))
-            || (in_linkerd && *name.name == *ISSUER_SECRET)
-    };
-    let secrets = index
-        .referenced_secrets()
-        .into_iter()
-        .filter(|name| !is_ca(name));
-    let bundles = index.referenced_bundles().into_iter();
-    let bundles = bundles.map(|name| key(Kind::ConfigMap, name));
-    bundles
-        .chain(secrets.map(|name| key(Kind::Secret, name)))
-        .collect()
+    fn within_limits(mut admitted: ByNamespace) -> Self {
+        let mut refused = BTreeMap::new();
+        for (namespace, objects) in &mut admitted {
+            if let Some(first) = objects.iter().nth(MAX_OBJECTS_PER_NAMESPACE).cloned() {
+                let rest = objects.split_off(&first).into_iter();
+                refused.extend(rest.map(|object| (object, Arc::clone(namespace))));
+            }
+        }
+
+        for object in admitted.values().flatten() {
+            refused.remove(object);
+        }
+        Self { admitted, refused }
+    }
+
+    /// The objects that are read.
+    pub(crate) fn objects(&self) -> BTreeSet<&ObjectKey> {
+        self.admitted.values().flatten().collect()
+    }
 }
 
 /// Sends the content of each wanted object whenever it changes. A failed request keeps the previous content. An object
 /// is read at once when it is first wanted.
 pub(crate) async fn run(
-    mut wanted: watch::Receiver<BTreeSet<ObjectKey>>,
-    updates: mpsc::Sender<Update>,
+    mut wanted: watch::Receiver<Wanted>,
+    updates: mpsc::Sender<Updates>,
     client: Client,
     poll_interval: Duration,
     drain: DrainSignal,
 ) {
-    // The resource version that was last sent, which is null for a missing object.
-    let mut versions: BTreeMap<ObjectKey, Value> = BTreeMap::new();
-    let mut failing = BTreeSet::new();
-    let mut next_poll = Instant::now();
+    let mut schedule = PollSchedule::new(poll_interval);
+    let mut contents = Contents::default();
+    let mut reads = FuturesUnordered::new();
+    let mut next_round = None;
+    wanted.mark_changed();
     loop {
-        let mut objects = wanted.borrow_and_update().clone();
-        failing.retain(|object| objects.contains(object));
-        let unused: Vec<_> = versions
-            .extract_if(.., |object, _| !objects.contains(object))
-            .collect();
-        for (object, _) in unused {
-            if updates
-                .send(Update {
-                    object,
-                    content: None,
-                })
-                .await
-                .is_err()
-            {
-                return;
-            }
-        }
-        let count = u32::try_from(objects.len()).unwrap_or(u32::MAX);
-        if Instant::now() >= next_poll {
-            next_poll = Instant::now()
-                + poll_interval
-                    .min(POLL_INTERVAL)
-                    .max(TIME_PER_OBJECT * count);
-        } else {
-            objects.retain(|object| !versions.contains_key(object));
-        }
-        let reads = stream::iter(objects).map(|object| read(client.clone(), object));
-        let mut reads = reads.buffer_unordered(CONCURRENT_READS);
-        while let Some((object, result)) = reads.next().await {
-            let content = match result {
-                Ok(content) => content,
-                Err(error) => {
-                    if failing.insert(object.clone()) {
-                        tracing::warn!(%object, %error, "failed to read a referenced object");
-                    }
-                    continue;
-                }
-            };
-            failing.remove(&object);
-            let version = content
-                .as_ref()
-                .map(|json| json["metadata"]["resourceVersion"].clone());
-            let version = version.unwrap_or_default();
-            if versions.insert(object.clone(), version.clone()) != Some(version)
-                && updates.send(Update { object, content }).await.is_err()
-            {
-                return;
-            }
-        }
+        let due = schedule.take_ready().into_iter();
+        reads.extend(due.map(|object| read(client.clone(), object)));
+
         tokio::select! {
-            changed = wanted.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep_until(next_poll), if count > 0 => {}
+            changed = wanted.changed() => {
+                if changed.is_err() {
+                    return;
+                }
+                let wanted = wanted.borrow_and_update().clone();
+                contents.set_wanted(&wanted);
+                schedule.set_wanted(wanted.admitted, Instant::now());
+                next_round = schedule.start_rounds(Instant::now());
+            }
+            () = tokio::time::sleep_until(next_round.unwrap_or_else(Instant::now)), if next_round.is_some() => {
+                next_round = schedule.start_rounds(Instant::now());
+            }
+            Some((object, result)) = reads.next() => {
+                schedule.finish(&object);
+                contents.record(object, result);
+            }
+            // While the controller is busy, changes collect into one batch.
+            permit = updates.reserve(), if contents.has_updates() => match permit {
+                Ok(permit) => permit.send(contents.take_updates()),
+                Err(_) => return,
+            },
             () = drain.requested() => return,
         }
     }
@@ -162,3 +154,6 @@ async fn read(
     let result = get(&client, &path).await;
     (object, result)
 }
+
+#[cfg(test)]
+mod tests;

@@ -196,18 +196,33 @@ impl Index {
     /// The Secrets that ingress gateways are permitted to use and refer to, and the pull Secrets of plugins. No other
     /// Secret has to be read.
     pub fn referenced_secrets(&self) -> BTreeSet<NamespacedName> {
+        self.secret_references().into_values().flatten().collect()
+    }
+
+    /// The same Secrets, by the namespace that answers for the reference. That is the Secret's own namespace, which has
+    /// permitted the reference, except that an Istio Gateway needs no permission to name one of its gateway's Secrets.
+    pub fn secret_references(&self) -> BTreeMap<Arc<str>, BTreeSet<NamespacedName>> {
+        let mut by_namespace: BTreeMap<Arc<str>, BTreeSet<NamespacedName>> = BTreeMap::new();
+        let mut add = |namespace: &Arc<str>, secret: &NamespacedName| {
+            let secrets = by_namespace.entry(Arc::clone(namespace)).or_default();
+            secrets.insert(secret.clone());
+        };
+
         let ingress = &self.state.ingress;
-        let mut secrets: BTreeSet<_> = ingress.workloads.secrets().cloned().collect();
-        secrets.extend(
-            ingress
-                .gateways
-                .references()
-                .flat_map(|referenced| referenced.secrets.iter().cloned()),
-        );
-        if self.state.settings.serves_ingress {
-            secrets.extend(self.state.plugins.objects.pull_secrets().cloned());
+        for (namespace, secrets) in ingress.workloads.secrets() {
+            secrets.iter().for_each(|secret| add(namespace, secret));
         }
-        secrets
+        for referenced in ingress.gateways.references() {
+            for secret in &referenced.secrets {
+                add(&secret.namespace, secret);
+            }
+        }
+        if self.state.settings.serves_ingress {
+            for secret in self.state.plugins.objects.pull_secrets() {
+                add(&secret.namespace, secret);
+            }
+        }
+        by_namespace
     }
 
     /// The ConfigMaps that policies and ingress gateways reference.

@@ -12,12 +12,14 @@ use http::{HeaderMap, StatusCode, header};
 use http_client::{Client, Connector, Get, Proxies, Response, url};
 use model::input::istio::request_authentication::{JwksLocation, JwksSource};
 use rustls::RootCertStore;
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::address;
 
 /// A JWKS is typically a few kilobytes.
 const MAX_BODY_BYTES: usize = 256 << 10;
+const MAX_ERROR_CHARS: usize = 500;
 const MAX_REDIRECTS: usize = 3;
 /// How many addresses of one host are tried.
 const MAX_ADDRESSES: usize = 4;
@@ -32,8 +34,13 @@ pub struct FetchedJwks {
 }
 
 /// An HTTP client for JWKS.
-#[derive(Debug)]
-pub struct JwksFetcher(Client);
+#[derive(Debug, Clone)]
+pub struct JwksFetcher {
+    roots: Arc<RootCertStore>,
+    forbidden: fn(IpAddr) -> Option<&'static str>,
+    proxies: Proxies,
+    lookups: Option<Arc<Semaphore>>,
+}
 
 /// Why a fetch failed.
 #[derive(Debug, thiserror::Error)]
@@ -64,29 +71,50 @@ impl JwksFetcher {
             http_client::system_roots()
         };
 
-        let mut fetcher = Self::with_roots(roots, address::forbidden);
-        fetcher.0.connector.proxies = proxies;
-        Ok(fetcher)
+        Ok(Self {
+            proxies,
+            ..Self::with_roots(roots, address::forbidden)
+        })
     }
 
     fn with_roots(
         roots: Arc<RootCertStore>,
         forbidden: fn(IpAddr) -> Option<&'static str>,
     ) -> Self {
+        Self {
+            roots,
+            forbidden,
+            proxies: Proxies::default(),
+            lookups: None,
+        }
+    }
+
+    /// A fetcher whose DNS lookups each take one of these permits.
+    pub(super) fn with_lookups(&self, lookups: Arc<Semaphore>) -> Self {
+        Self {
+            lookups: Some(lookups),
+            ..self.clone()
+        }
+    }
+
+    fn client(&self) -> Client {
+        let forbidden = self.forbidden;
         let guard = move |ip| {
             forbidden(ip).map(|reason| format!("{ip} {reason}, so fetching from it is forbidden"))
         };
 
-        Self(Client {
+        Client {
             connector: Connector {
                 guard: Box::new(guard),
-                roots: Some(roots),
+                roots: Some(Arc::clone(&self.roots)),
+                proxies: self.proxies.clone(),
+                lookups: self.lookups.clone(),
                 max_addresses: MAX_ADDRESSES,
                 // Each source has its own timeout, for the whole fetch.
                 ..Connector::direct(Duration::MAX)
             },
             max_redirects: MAX_REDIRECTS,
-        })
+        }
     }
 
     /// Fetches a JWKS within the source's timeout.
@@ -97,7 +125,7 @@ impl JwksFetcher {
         let fetching = Box::pin(self.fetch_from(&source.location));
         let fetched = timeout(source.timeout, fetching).await;
         let fetched = fetched.unwrap_or(Err(FetchError::Timeout(source.timeout)));
-        fetched.map_err(|error| error.to_string())
+        fetched.map_err(|error| describe(&error))
     }
 
     async fn fetch_from(&self, location: &JwksLocation) -> Result<FetchedJwks, FetchError> {
@@ -137,6 +165,9 @@ impl JwksFetcher {
             (Some(claimed), _) if !same(claimed) => {
                 Err(content(format!("is for another issuer, {claimed:?}")))
             }
+            (_, Some(jwks_uri)) if is_https(issuer) && !is_https(jwks_uri) => {
+                Err(content(format!("has a jwks_uri without TLS, {jwks_uri:?}")))
+            }
             (_, Some(jwks_uri)) => Ok(jwks_uri.to_owned()),
             (_, None) => Err(content("has no jwks_uri".into())),
         }
@@ -154,7 +185,7 @@ impl JwksFetcher {
             authorization: None,
             limit: MAX_BODY_BYTES,
         };
-        let response = self.0.get(get).await?;
+        let response = self.client().get(get).await?;
 
         match response.status {
             StatusCode::OK => Ok(response),
@@ -164,6 +195,16 @@ impl JwksFetcher {
             }
         }
     }
+}
+
+fn is_https(uri: &str) -> bool {
+    url::parse(uri).is_some_and(|url| url.scheme() == Some(&http::uri::Scheme::HTTPS))
+}
+
+/// The message goes into a status, and can quote the issuer. Findings are split at semicolons, so it has none.
+fn describe(error: &FetchError) -> String {
+    let message = error.to_string().replace(';', ",");
+    message.chars().take(MAX_ERROR_CHARS).collect()
 }
 
 /// `max-age` (RFC 9111 §5.2.2.1).

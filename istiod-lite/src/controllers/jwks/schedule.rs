@@ -1,12 +1,18 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The refresh and retry schedule for JWKS fetches. No I/O: the caller passes the time.
+//!
+//! A source that several namespaces use is fetched once, in a free slot of any of them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
-use model::input::istio::request_authentication::JwksSource;
+use model::input::istio::request_authentication::{JwksSource, JwksSources};
 use tokio::time::Instant;
+
+/// How many fetches one namespace can have in progress.
+const SLOTS_PER_NAMESPACE: usize = 8;
 
 /// The refresh interval without a `max-age`, and the bounds on `max-age`.
 const DEFAULT_TTL: Duration = Duration::from_secs(5 * 60);
@@ -20,60 +26,80 @@ const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .without_max_times();
 
 #[derive(Debug, Default)]
-pub(super) struct FetchSchedule(BTreeMap<JwksSource, SourceState>);
+pub(super) struct FetchSchedule {
+    wanted: JwksSources,
+    sources: BTreeMap<JwksSource, SourceState>,
+    /// The fetches in progress, with the namespace whose slot each has. One keeps its slot when it is no longer wanted.
+    running: BTreeMap<JwksSource, Arc<str>>,
+}
 
 #[derive(Debug)]
 struct SourceState {
-    /// None while it is being fetched.
-    next_fetch: Option<Instant>,
+    next_fetch: Instant,
     backoff: ExponentialBackoff,
-    fetched: bool,
 }
 
 impl FetchSchedule {
     /// Schedules new sources at once, and drops those that are no longer wanted.
-    pub(super) fn set_wanted(&mut self, wanted: &BTreeSet<JwksSource>, now: Instant) {
-        self.0.retain(|source, _| wanted.contains(source));
-        for source in wanted {
-            if !self.0.contains_key(source) {
-                let entry = SourceState {
-                    next_fetch: Some(now),
-                    backoff: BACKOFF.build(),
-                    fetched: false,
-                };
-                self.0.insert(source.clone(), entry);
+    pub(super) fn set_wanted(&mut self, wanted: JwksSources, now: Instant) {
+        let all: BTreeSet<_> = wanted.values().flatten().collect();
+        self.sources.retain(|source, _| all.contains(source));
+        for source in all {
+            let new = || SourceState {
+                next_fetch: now,
+                backoff: BACKOFF.build(),
+            };
+            self.sources.entry(source.clone()).or_insert_with(new);
+        }
+        self.wanted = wanted;
+    }
+
+    /// The time of the next fetch that has a free slot.
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        let with_slots = self.free_slots().filter(|(_, free)| *free > 0);
+        let waiting = with_slots.flat_map(|(namespace, _)| self.waiting(namespace));
+        waiting.map(|(at, _)| at).min()
+    }
+
+    /// Takes the sources that are due now and have a free slot, the most overdue of each namespace first.
+    pub(super) fn take_due(&mut self, now: Instant) -> Vec<JwksSource> {
+        let slots = self.free_slots();
+        let slots: Vec<_> = slots
+            .map(|(namespace, free)| (Arc::clone(namespace), free))
+            .collect();
+
+        let mut taken = Vec::new();
+        for (namespace, free) in slots {
+            let due = self.waiting(&namespace).filter(|(at, _)| *at <= now);
+            let mut due: Vec<_> = due.map(|(at, source)| (at, source.clone())).collect();
+            due.sort_unstable();
+            for (_, source) in due.into_iter().take(free) {
+                self.running.insert(source.clone(), Arc::clone(&namespace));
+                taken.push(source);
             }
         }
+        taken
     }
 
-    /// The time of the next fetch.
-    pub(super) fn next_deadline(&self) -> Option<Instant> {
-        self.0.values().filter_map(|entry| entry.next_fetch).min()
-    }
-
-    /// Takes a source that is due now, the most overdue first.
-    pub(super) fn take_due(&mut self, now: Instant) -> Option<JwksSource> {
-        let due = self.0.iter_mut().filter_map(|(source, entry)| {
-            let at = entry.next_fetch.filter(|at| *at <= now)?;
-            Some((at, source, entry))
-        });
-        let (_, source, entry) = due.min_by_key(|(at, ..)| *at)?;
-        entry.next_fetch = None;
-        Some(source.clone())
+    /// The namespace whose slot a fetch in progress has.
+    pub(super) fn namespace_of(&self, source: &JwksSource) -> &str {
+        self.running.get(source).map_or("", |namespace| namespace)
     }
 
     /// Records a fetch's result (its `max-age` on success) and schedules the next fetch. `jitter`, a random number
-    /// below 1, spreads out fetches that started together. Returns whether the source had never been fetched before.
+    /// below 1, spreads out fetches that started together.
     pub(super) fn record(
         &mut self,
         source: &JwksSource,
         result: Result<Option<Duration>, ()>,
         now: Instant,
         jitter: f64,
-    ) -> bool {
-        let Some(entry) = self.0.get_mut(source) else {
-            return false;
+    ) {
+        self.running.remove(source);
+        let Some(entry) = self.sources.get_mut(source) else {
+            return;
         };
+
         let delay = match result {
             Ok(max_age) => {
                 entry.backoff = BACKOFF.build();
@@ -81,10 +107,27 @@ impl FetchSchedule {
             }
             Err(()) => entry.backoff.next().unwrap_or(MAX_BACKOFF),
         };
-        entry.next_fetch = Some(now + delay.mul_f64(0.75 + jitter / 4.0));
-        let was_fetched = entry.fetched;
-        entry.fetched |= result.is_ok();
-        !was_fetched
+        entry.next_fetch = now + delay.mul_f64(0.75 + jitter / 4.0);
+    }
+
+    /// Each namespace, with how many more fetches it may start.
+    fn free_slots(&self) -> impl Iterator<Item = (&Arc<str>, usize)> {
+        let mut used: BTreeMap<&Arc<str>, usize> = BTreeMap::new();
+        for namespace in self.running.values() {
+            *used.entry(namespace).or_default() += 1;
+        }
+
+        self.wanted.keys().map(move |namespace| {
+            let used = used.get(namespace).copied().unwrap_or_default();
+            (namespace, SLOTS_PER_NAMESPACE - used)
+        })
+    }
+
+    /// The sources of a namespace that are not being fetched, with the time of their next fetch.
+    fn waiting(&self, namespace: &str) -> impl Iterator<Item = (Instant, &JwksSource)> {
+        let sources = self.wanted.get(namespace).into_iter().flatten();
+        let waiting = sources.filter(|source| !self.running.contains_key(source));
+        waiting.filter_map(|source| Some((self.sources.get(source)?.next_fetch, source)))
     }
 }
 
@@ -96,25 +139,36 @@ mod tests {
         JwksSource::uri(name, Duration::from_secs(5))
     }
 
+    fn of_shop<const N: usize>(sources: [&JwksSource; N]) -> JwksSources {
+        [("shop".into(), sources.into_iter().cloned().collect())].into()
+    }
+
+    /// More sources than a namespace has slots.
+    fn many(prefix: &str) -> BTreeSet<JwksSource> {
+        (0..64)
+            .map(|number| source(&format!("{prefix}{number}")))
+            .collect()
+    }
+
     #[test]
     fn a_source_is_fetched_at_once_and_refreshed_while_wanted() {
         let now = Instant::now();
         let mut schedule = FetchSchedule::default();
         let (a, b) = (source("a"), source("b"));
-        schedule.set_wanted(&BTreeSet::from([a.clone(), b.clone()]), now);
-        assert_eq!(schedule.take_due(now), Some(a.clone()));
-        assert_eq!(schedule.take_due(now), Some(b.clone()));
+        schedule.set_wanted(of_shop([&a, &b]), now);
+        assert_eq!(schedule.take_due(now), [a.clone(), b.clone()]);
         assert_eq!(
             (schedule.take_due(now), schedule.next_deadline()),
-            (None, None)
+            (vec![], None)
         );
-        assert!(schedule.record(&a, Ok(None), now, 0.999));
+
+        schedule.record(&a, Ok(None), now, 0.999);
         let next = schedule.next_deadline().map(|at| at - now);
         assert!(next.is_some_and(|delay| delay <= DEFAULT_TTL && delay > DEFAULT_TTL * 9 / 10));
-        assert!(!schedule.record(&a, Ok(None), now, 0.0), "already fetched");
-        schedule.set_wanted(&BTreeSet::from([a.clone()]), now);
-        assert!(!schedule.record(&b, Ok(None), now, 0.0), "no longer wanted");
-        assert_eq!(schedule.take_due(now + DEFAULT_TTL), Some(a));
+
+        schedule.set_wanted(of_shop([&a]), now);
+        schedule.record(&b, Ok(None), now, 0.0);
+        assert_eq!(schedule.take_due(now + DEFAULT_TTL), [a]);
     }
 
     #[test]
@@ -126,7 +180,7 @@ mod tests {
             schedule.next_deadline().map(|at| (at - start).as_secs())
         };
         let mut schedule = FetchSchedule::default();
-        schedule.set_wanted(&BTreeSet::from([a.clone()]), start);
+        schedule.set_wanted(of_shop([&a]), start);
         for (seconds, expected) in [(0, 60), (90, 90), (86_400, 1200)] {
             let max_age = Some(Duration::from_secs(seconds));
             assert_eq!(delay(&mut schedule, Ok(max_age)), Some(expected));
@@ -140,15 +194,34 @@ mod tests {
     }
 
     #[test]
-    fn failures_are_reported_until_the_first_success() {
+    fn silent_issuers_of_many_namespaces_delay_no_other() {
         let now = Instant::now();
-        let a = source("a");
         let mut schedule = FetchSchedule::default();
-        schedule.set_wanted(&BTreeSet::from([a.clone()]), now);
-        let reported: Vec<bool> = [Err(()), Err(()), Ok(None), Err(()), Ok(None)]
-            .into_iter()
-            .map(|result| schedule.record(&a, result, now, 0.0))
+        let tenants = (0..20).map(|number| format!("tenant{number}"));
+        let mut wanted: JwksSources = tenants
+            .map(|name| (name.as_str().into(), many(&format!("{name}/"))))
             .collect();
-        assert_eq!(reported, [true, true, true, false, false]);
+        schedule.set_wanted(wanted.clone(), now);
+        assert_eq!(schedule.take_due(now).len(), 20 * SLOTS_PER_NAMESPACE);
+        assert_eq!(schedule.next_deadline(), None);
+
+        // The second source also waits for a slot of a tenant.
+        let (own, shared) = (source("own"), source("tenant0/9"));
+        wanted.extend(of_shop([&own, &shared]));
+        schedule.set_wanted(wanted, now);
+        assert_eq!(schedule.take_due(now), [own, shared]);
+    }
+
+    #[test]
+    fn replacing_its_sources_gives_a_namespace_no_more_slots() {
+        let now = Instant::now();
+        let mut schedule = FetchSchedule::default();
+        schedule.set_wanted([("shop".into(), many("a"))].into(), now);
+        let running = schedule.take_due(now);
+        schedule.set_wanted([("shop".into(), many("b"))].into(), now);
+        assert_eq!(schedule.take_due(now), []);
+
+        schedule.record(&running[0], Err(()), now, 0.0);
+        assert_eq!(schedule.take_due(now).len(), 1);
     }
 }

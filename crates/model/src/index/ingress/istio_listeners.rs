@@ -4,6 +4,7 @@
 //! Servers that terminate no TLS share a listener. Otherwise the older Gateway keeps the port or host.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
 
 use proto::waypoint as wire;
 use proto::waypoint::listener::Kind;
@@ -23,8 +24,8 @@ pub(crate) struct Listeners {
     pub(crate) messages: Vec<wire::Listener>,
     /// The servers of each Istio Gateway that selects the gateway.
     pub(crate) objects: BTreeMap<NamespacedName, Vec<PlacedServer>>,
-    /// The Secrets that the servers refer to, whether they exist or not.
-    pub(crate) secrets: BTreeSet<NamespacedName>,
+    /// The Secrets that the servers refer to, whether they exist or not, by the namespace of their Istio Gateway.
+    pub(crate) secrets: BTreeMap<Arc<str>, BTreeSet<NamespacedName>>,
 }
 
 /// A server at one gateway.
@@ -99,7 +100,7 @@ pub(crate) fn plan_listeners(
                 hosts.clear();
             }
             let tls = server.tls.as_ref().map(|tls| {
-                let secrets = &mut plan.secrets;
+                let secrets = plan.secrets.entry(name.namespace.clone()).or_default();
                 server_tls(state, gateway, tls, secrets, &mut errors)
             });
 

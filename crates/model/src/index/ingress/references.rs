@@ -19,6 +19,8 @@ pub(crate) const NOT_PERMITTED: &str = "RefNotPermitted";
 #[derive(Debug, Default)]
 pub(crate) struct Secrets {
     objects: Table<NamespacedName, Secret>,
+    /// Why a referenced Secret is not read.
+    pub(crate) unread: Table<NamespacedName, String>,
 }
 
 /// A Secret and the result of its validation.
@@ -33,12 +35,20 @@ impl Secrets {
         Some(&self.objects.get(name)?.object)
     }
 
+    /// Why [`Self::get`] does not find a Secret.
+    pub(crate) fn describe_missing(&self, name: &NamespacedName) -> String {
+        match self.unread.get(name) {
+            Some(reason) => format!("Secret {name} is not read: {reason}"),
+            None => format!("there is no Secret {name}"),
+        }
+    }
+
     /// The certificate and key in a Secret, or why there are none.
     pub(crate) fn key_pair(&self, name: &NamespacedName) -> Result<&KeyPair, String> {
         let secret = self
             .objects
             .get(name)
-            .ok_or_else(|| format!("there is no Secret {name}"))?;
+            .ok_or_else(|| self.describe_missing(name))?;
         secret
             .key_pair
             .as_ref()

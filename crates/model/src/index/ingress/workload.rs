@@ -96,8 +96,8 @@ impl GatewayWorkloads {
         })
     }
 
-    /// The Secrets that Istio Gateways refer to.
-    pub(crate) fn secrets(&self) -> impl Iterator<Item = &NamespacedName> {
+    /// The Secrets that Istio Gateways refer to, by the namespace of the Istio Gateway.
+    pub(crate) fn secrets(&self) -> impl Iterator<Item = (&Arc<str>, &BTreeSet<NamespacedName>)> {
         self.workloads
             .values()
             .flat_map(|workload| &workload.listeners.secrets)

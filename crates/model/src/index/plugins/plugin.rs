@@ -280,6 +280,6 @@ fn pull_credentials(
         .ingress
         .secrets
         .get(name)
-        .ok_or_else(|| format!("there is no Secret {name}"))?;
+        .ok_or_else(|| state.ingress.secrets.describe_missing(name))?;
     pull_secret::credentials(secret, url).map_err(|error| format!("Secret {name}: {error}"))
 }

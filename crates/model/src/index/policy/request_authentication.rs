@@ -2,29 +2,39 @@
 //! RequestAuthentications and their JWKS: the JWT rules of a waypoint or service, and their conditions.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use kinds::{Kind, ObjectKey};
 use proto::waypoint as wire;
 
 use super::targets::{join_problems, resolve_targets};
 use crate::index::derived::Derived;
-use crate::index::engine::{Derivation, Links, Table, Work};
+use crate::index::engine::{Derivation, Links, Priority, Table, Work};
 use crate::index::ingress::policies::gateway_accepted;
 use crate::index::state::{Change, Component, State};
 use crate::input::istio::authorization_policy::status::{unless_invalid, waypoint_accepted};
-use crate::input::istio::request_authentication::{self, Authentication, JwksSource, JwtRule};
+use crate::input::istio::request_authentication::{
+    self, Authentication, JwksSource, JwksSources, JwtRule,
+};
 use crate::input::istio::selector::WorkloadScope;
 use crate::input::istio::target_refs::{TargetKey, valid_keys};
 use crate::object::{NamespacedName, Problem};
 use crate::status::{self, Verdict};
+
+/// How many JWKS are fetched for one namespace. Each has at most 256 KiB.
+const MAX_SOURCES_PER_NAMESPACE: usize = 128;
 
 /// The RequestAuthentications and their JWKS.
 #[derive(Debug, Default)]
 pub(crate) struct RequestAuthentications {
     objects: Table<NamespacedName, Authentication>,
     by_target: Links<TargetKey, NamespacedName>,
-    /// The fetched JWKS of each source, or the fetch error.
-    jwks: Table<JwksSource, Result<String, String>>,
+    /// The sources of a namespace that are over its limit.
+    refused: Table<Arc<str>, BTreeSet<JwksSource>>,
+    /// The JWKS that was last fetched from each source.
+    jwks: Table<JwksSource, String>,
+    /// Why the last fetch from a source failed.
+    failures: Table<JwksSource, String>,
 }
 
 impl RequestAuthentications {
@@ -43,51 +53,105 @@ impl RequestAuthentications {
     /// A rule with its fetched JWKS, or with the reason why it has none.
     pub(crate) fn with_jwks(&self, rule: &JwtRule) -> wire::TokenRule {
         let mut message = rule.message.clone();
-        if let Some(source) = &rule.jwks_source
-            && message.no_keys.is_empty()
-        {
-            match self.jwks.get(source) {
-                Some(Ok(jwks)) => message.keys.clone_from(jwks),
-                Some(Err(reason)) => message.no_keys.clone_from(reason),
-                None => message.no_keys = format!("{source}: not fetched yet"),
+        if let Some(source) = &rule.jwks_source {
+            match self.keys(rule, source) {
+                Some(jwks) => message.keys.clone_from(jwks),
+                None => {
+                    let failure = self.failure(rule, source);
+                    message.no_keys =
+                        failure.unwrap_or_else(|| format!("{source}: not fetched yet"));
+                }
             }
         }
         message
     }
 
-    /// The result of a fetch that no rule needs any more is dropped.
+    fn is_refused(&self, rule: &JwtRule, source: &JwksSource) -> bool {
+        let refused = self.refused.get(rule.namespace());
+        refused.is_some_and(|refused| refused.contains(source))
+    }
+
+    fn keys(&self, rule: &JwtRule, source: &JwksSource) -> Option<&String> {
+        self.jwks
+            .get(source)
+            .filter(|_| !self.is_refused(rule, source))
+    }
+
+    /// Why a source is not fetched, or why its last fetch failed.
+    fn failure(&self, rule: &JwtRule, source: &JwksSource) -> Option<String> {
+        if self.is_refused(rule, source) {
+            return Some(format!(
+                "namespace {} has more than {MAX_SOURCES_PER_NAMESPACE} JWKS sources",
+                rule.namespace()
+            ));
+        }
+        self.failures.get(source).cloned()
+    }
+
+    /// The rules whose JWKS is refused or failed to be fetched.
+    fn fetch_problems(&self, authentication: &Authentication) -> Vec<Problem> {
+        let problem = |(index, rule): (usize, &JwtRule)| {
+            let source = rule.jwks_source.as_ref()?;
+            let failure = self.failure(rule, source)?;
+            let effect = match self.keys(rule, source) {
+                Some(_) => "the keys that were fetched last stay in use",
+                None => "tokens of this issuer are rejected",
+            };
+            Some(Problem::new(
+                format!("spec.jwtRules[{index}].{}", source.location.field()),
+                format!("the keys are not fetched: {failure}, so {effect}"),
+            ))
+        };
+        let rules = authentication.rules.iter().enumerate();
+        rules.filter_map(problem).collect()
+    }
+
+    /// A failure keeps the previous JWKS. The result of a fetch that no rule needs any more is dropped.
     pub(crate) fn set_jwks(
         &mut self,
         source: &JwksSource,
         jwks: Result<String, String>,
         work: &mut Work,
     ) {
-        if self.sources().any(|used| used == source) {
-            self.jwks.set(source, Some(jwks), work);
+        if !self.sources().any(|(_, used)| used == source) {
+            return;
+        }
+
+        match jwks {
+            Ok(jwks) => {
+                self.jwks.set(source, Some(jwks), work);
+                self.failures.set(source, None, work);
+            }
+            Err(reason) => self.failures.set(source, Some(reason), work),
         }
     }
 
-    /// Returns the JWKS sources in use, and evicts the JWKS of all others.
-    pub(crate) fn retain_used_jwks(&mut self, work: &mut Work) -> BTreeSet<JwksSource> {
-        let used: BTreeSet<_> = self.sources().cloned().collect();
-        let unused: Vec<_> = self
-            .jwks
-            .keys()
-            .filter(|source| !used.contains(source))
-            .cloned()
-            .collect();
-        for source in unused {
-            self.jwks.set(&source, None, work);
+    /// Returns the JWKS sources to fetch, and evicts the results of all others.
+    pub(crate) fn retain_used_jwks(&mut self, work: &mut Work) -> JwksSources {
+        let mut by_namespace = JwksSources::new();
+        for (namespace, source) in self.sources() {
+            let sources = by_namespace.entry(Arc::clone(namespace)).or_default();
+            sources.insert(source.clone());
         }
-        used
+
+        let used: BTreeSet<_> = by_namespace.values().flatten().collect();
+        for results in [&mut self.jwks, &mut self.failures] {
+            let unused = results.keys().filter(|source| !used.contains(source));
+            for source in unused.cloned().collect::<Vec<_>>() {
+                results.set(&source, None, work);
+            }
+        }
+        by_namespace
     }
 
-    fn sources(&self) -> impl Iterator<Item = &JwksSource> {
-        let rules = self
-            .objects
-            .values()
-            .flat_map(|authentication| &authentication.rules);
-        rules.filter_map(|rule| rule.jwks_source.as_ref())
+    /// Each use of a source that is within the limit, with its namespace.
+    fn sources(&self) -> impl Iterator<Item = (&Arc<str>, &JwksSource)> {
+        self.objects.iter().flat_map(move |(name, authentication)| {
+            authentication.rules.iter().filter_map(move |rule| {
+                let source = rule.jwks_source.as_ref()?;
+                (!self.is_refused(rule, source)).then_some((&name.namespace, source))
+            })
+        })
     }
 }
 
@@ -107,6 +171,43 @@ impl Component for RequestAuthentications {
         change
             .work
             .ensure(AuthenticationStatus(change.name.clone()));
+        change
+            .work
+            .ensure(RefusedSources(Arc::clone(&change.name.namespace)));
+    }
+}
+
+/// The JWKS sources of a namespace that are over its limit: the last ones, by the name of their object.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct RefusedSources(Arc<str>);
+
+impl Derivation for RefusedSources {
+    type Stored = BTreeSet<JwksSource>;
+
+    const PRIORITY: Priority = Priority::Early;
+
+    fn derive(&self, state: &State) -> Option<Derived<Self::Stored>> {
+        let objects = &state.policy.authentications.objects;
+        let mut objects = objects.in_namespace(&self.0).peekable();
+        objects.peek()?;
+
+        let mut admitted = BTreeSet::new();
+        let mut refused = BTreeSet::new();
+        let rules = objects.flat_map(|(_, authentication)| &authentication.rules);
+        for source in rules.filter_map(|rule| rule.jwks_source.as_ref()) {
+            if admitted.len() < MAX_SOURCES_PER_NAMESPACE {
+                admitted.insert(source);
+            } else if !admitted.contains(source) {
+                refused.insert(source.clone());
+            }
+        }
+        Some(Derived::from_stored(refused))
+    }
+
+    fn store(&self, refused: Self::Stored, state: &mut State, work: &mut Work) {
+        let refused = Some(refused).filter(|refused| !refused.is_empty());
+        let authentications = &mut state.policy.authentications;
+        authentications.refused.set(&self.0, refused, work);
     }
 }
 
@@ -135,15 +236,15 @@ impl Derivation for AuthenticationStatus {
     fn derive(&self, state: &State) -> Option<Derived> {
         let config = state.policy.authentications.get(&self.0)?;
         let targets = resolve_targets(state, &config.targets);
-        let warning = join_problems(&config.problems);
+        let mut problems = state.policy.authentications.fetch_problems(config);
+        let warning = join_problems(problems.iter().chain(&config.problems));
         let at_gateways =
             gateway_accepted(state, &self.0, config.scope.as_ref(), warning.as_deref());
 
         let is_for_workloads =
             targets.is_empty() || matches!(config.scope, Some(WorkloadScope::Selected(_)));
-        let mut problems = Vec::new();
         if is_for_workloads && at_gateways.is_none() {
-            problems.push(Problem::new("spec", NOT_ENFORCED));
+            problems.insert(0, Problem::new("spec", NOT_ENFORCED));
         }
 
         let message = join_problems(problems.iter().chain(&config.problems));
@@ -168,3 +269,86 @@ impl Derivation for AuthenticationStatus {
 
 const NOT_ENFORCED: &str = "applies to workloads, but ztunnel cannot see JWTs, so it is not enforced; \
                             use targetRefs to attach it to a waypoint";
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use kinds::{Event, Resource as _};
+    use serde_json::json;
+
+    use super::*;
+    use crate::index::Index;
+    use crate::mesh::Mesh;
+
+    fn index() -> Index {
+        Index::new(Mesh {
+            cluster_id: "one".to_owned(),
+            cluster_domain: "cluster.local".to_owned(),
+            trust_domain: spiffe::TrustDomain::default(),
+            root_namespace: "istio-system".to_owned(),
+            auto_allocate: None,
+            dry_run_at_ztunnels: true,
+        })
+    }
+
+    fn uri(number: usize) -> String {
+        format!("https://issuer.invalid/{number}")
+    }
+
+    fn applied(namespace: &str, sources: usize) -> Event {
+        let rule = |number| json!({"issuer": "i", "jwksUri": uri(number)});
+        let object = json!({
+            "metadata": {"namespace": namespace, "name": "app"},
+            "spec": {
+                "targetRefs": [{"group": "", "kind": "Service", "name": "app"}],
+                "jwtRules": (0..sources).map(rule).collect::<Vec<_>>(),
+            },
+        });
+        let object: kinds::RequestAuthentication = serde_json::from_value(object).unwrap();
+        Event::Applied(object.into_object())
+    }
+
+    fn problems(index: &Index) -> Vec<String> {
+        let problems = index.problems();
+        problems.map(|(_, problem)| problem.to_string()).collect()
+    }
+
+    #[test]
+    fn sources_over_the_limit_are_refused_in_their_own_namespace() {
+        let mut index = index();
+        index.apply([
+            applied("many", MAX_SOURCES_PER_NAMESPACE + 1),
+            applied("shop", 1),
+        ]);
+        let sources = index.jwks_sources();
+        assert_eq!(sources["many"].len(), MAX_SOURCES_PER_NAMESPACE);
+        assert_eq!(sources["shop"].len(), 1);
+        assert_eq!(
+            problems(&index),
+            [
+                "spec.jwtRules[128].jwksUri: the keys are not fetched: namespace many has more than 128 JWKS sources, \
+              so tokens of this issuer are rejected"
+            ]
+        );
+
+        index.apply([applied("many", 1)]);
+        assert!(problems(&index).is_empty());
+    }
+
+    #[test]
+    fn a_failed_fetch_is_reported_until_one_succeeds() {
+        let mut index = index();
+        index.apply([applied("shop", 1)]);
+        let mut fetch = |result: Result<&str, &str>| {
+            let source = JwksSource::uri(uri(0), Duration::from_secs(5));
+            index.set_jwks(source, result.map(Into::into).map_err(Into::into));
+            problems(&index).concat()
+        };
+        assert!(fetch(Err("silent")).ends_with("silent, so tokens of this issuer are rejected"));
+        assert_eq!(fetch(Ok("keys")), "");
+        assert!(
+            fetch(Err("gone")).ends_with("gone, so the keys that were fetched last stay in use")
+        );
+    }
+}

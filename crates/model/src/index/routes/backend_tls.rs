@@ -76,6 +76,8 @@ impl Component for TlsPolicies {
 #[derive(Debug, Default)]
 pub(crate) struct Bundles {
     objects: Table<NamespacedName, Result<String, String>>,
+    /// Why a referenced ConfigMap is not read.
+    pub(crate) unread: Table<NamespacedName, String>,
 }
 
 impl Bundles {
@@ -84,7 +86,10 @@ impl Bundles {
         match self.objects.get(name) {
             Some(Ok(pem)) => Ok(pem),
             Some(Err(error)) => Err(format!("ConfigMap {name}: {error}")),
-            None => Err(format!("there is no ConfigMap {name}")),
+            None => Err(match self.unread.get(name) {
+                Some(reason) => format!("ConfigMap {name} is not read: {reason}"),
+                None => format!("there is no ConfigMap {name}"),
+            }),
         }
     }
 

@@ -5,7 +5,9 @@
 //! rule rejects the tokens of its issuer. A misspelt or misplaced key or an invalid value denies every request to the
 //! targets: otherwise the waypoint might miss a token that it should reject, or forward a forged claim header.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::HeaderName;
@@ -43,6 +45,13 @@ pub struct JwtRule {
     pub message: wire::TokenRule,
     /// The source of the JWKS, if it is remote.
     pub(crate) jwks_source: Option<JwksSource>,
+}
+
+impl JwtRule {
+    /// The namespace of its RequestAuthentication.
+    pub(crate) fn namespace(&self) -> &str {
+        self.message.of.split('/').next().unwrap_or_default()
+    }
 }
 
 /// Where and how to fetch a remote JWKS.
@@ -84,6 +93,19 @@ impl JwksSource {
         }
     }
 }
+
+impl JwksLocation {
+    /// The field of a rule that it comes from.
+    pub(crate) fn field(&self) -> &'static str {
+        match self {
+            Self::Uri(_) => "jwksUri",
+            Self::Issuer(_) => "issuer",
+        }
+    }
+}
+
+/// The JWKS sources that each namespace uses.
+pub type JwksSources = BTreeMap<Arc<str>, BTreeSet<JwksSource>>;
 
 impl fmt::Display for JwksSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

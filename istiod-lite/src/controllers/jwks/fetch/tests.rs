@@ -126,7 +126,7 @@ async fn each_fetch_returns_the_current_jwks() {
 }
 
 #[tokio::test]
-async fn https_requires_a_trusted_ca() {
+async fn keys_of_an_https_source_come_only_from_a_trusted_server() {
     let key = rcgen::KeyPair::generate().unwrap();
     let names = vec!["127.0.0.1".to_owned()];
     let certificate = rcgen::CertificateParams::new(names)
@@ -148,6 +148,12 @@ async fn https_requires_a_trusted_ca() {
         |address, path| match path {
             "/down" => redirect(&format!("http://{address}/keys")),
             "/on" => redirect("/keys"),
+            "/safe/.well-known/openid-configuration" => ok(&format!(
+                r#"{{"issuer": "https://{address}/safe", "jwks_uri": "https://{address}/keys"}}"#
+            )),
+            "/plain/.well-known/openid-configuration" => ok(&format!(
+                r#"{{"issuer": "https://{address}/plain", "jwks_uri": "http://{address}/keys"}}"#
+            )),
             _ => ok(KEYS),
         },
     )
@@ -163,6 +169,14 @@ async fn https_requires_a_trusted_ca() {
     }
     let error = fetch(&trusting, &uri("/down")).await.unwrap_err();
     assert!(error.contains("a URL without TLS"), "{error}");
+
+    let issuer = |path: &str| JwksSource {
+        location: JwksLocation::Issuer(uri(path)),
+        timeout: Duration::from_secs(60),
+    };
+    assert_eq!(trusting.fetch(&issuer("/safe")).await.unwrap().keys, KEYS);
+    let error = trusting.fetch(&issuer("/plain")).await.unwrap_err();
+    assert!(error.contains("has a jwks_uri without TLS"), "{error}");
 
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), certificate.pem()).unwrap();
@@ -322,7 +336,8 @@ async fn a_failed_fetch_is_retried_until_it_succeeds() {
     })
     .await;
     let source = JwksSource::uri(server.uri("/"), Duration::from_secs(60));
-    let (wanted, wanted_rx) = tokio::sync::watch::channel([source.clone()].into());
+    let (wanted, wanted_rx) =
+        tokio::sync::watch::channel([("shop".into(), [source.clone()].into())].into());
     let (sender, mut updates) = tokio::sync::mpsc::channel(1);
     let (_shutdown, drain) = ops::shutdown::channel();
     let task = tokio::spawn(super::super::run(wanted_rx, sender, fetcher(), drain));
@@ -351,7 +366,8 @@ async fn a_fetch_that_panics_is_retried() {
     let fetcher = JwksFetcher::with_roots(RootCertStore::empty().into(), panics_once);
     let server = Server::start(None, |_, _| ok(KEYS)).await;
     let source = JwksSource::uri(server.uri("/"), Duration::from_secs(60));
-    let (_wanted, wanted_rx) = tokio::sync::watch::channel([source.clone()].into());
+    let (_wanted, wanted_rx) =
+        tokio::sync::watch::channel([("shop".into(), [source.clone()].into())].into());
     let (sender, mut updates) = tokio::sync::mpsc::channel(1);
     let (_shutdown, drain) = ops::shutdown::channel();
     tokio::spawn(super::super::run(wanted_rx, sender, fetcher, drain));
@@ -359,4 +375,32 @@ async fn a_fetch_that_panics_is_retried() {
         let update = timeout(Duration::from_secs(60), updates.recv()).await;
         assert_eq!(update.unwrap(), Some((source.clone(), expected)));
     }
+}
+
+#[tokio::test]
+async fn a_namespace_whose_lookups_hang_takes_no_lookups_of_another() {
+    let server = Server::start(None, |_, _| ok(KEYS)).await;
+    let uri = format!("http://localhost:{}/", server.address.port());
+    let mut limits = super::super::LookupLimits::default();
+    let all = limits.of("many").available_permits() as u32;
+    let _hanging = limits.of("many").try_acquire_many_owned(all).unwrap();
+
+    let source = JwksSource::uri(&uri, Duration::from_millis(50));
+    let blocked = fetcher().with_lookups(limits.of("many"));
+    assert!(
+        blocked
+            .fetch(&source)
+            .await
+            .unwrap_err()
+            .contains("timed out")
+    );
+
+    let other = JwksFetcher::with_roots(RootCertStore::empty().into(), address::forbidden);
+    let error = fetch(&other.with_lookups(limits.of("shop")), &uri)
+        .await
+        .unwrap_err();
+    assert!(
+        error.contains("is a loopback address"),
+        "it was looked up: {error}"
+    );
 }
