@@ -25,7 +25,7 @@ pub use ca_client::{CaClient, CsrRequest, IMPERSONATED_IDENTITY, IstioCa};
 mod rotation;
 pub use rotation::{
     CertificateSource, CertificateState, CertificateStatus, Certificates, Clock, Config,
-    FixedCertificates,
+    FixedCertificates, Supervise,
 };
 
 mod cert_path;

@@ -53,7 +53,12 @@ pub struct Config {
     pub backoff_max_urgent: Duration,
     /// CRLs that the workloads' peers are checked against.
     pub revocation: Option<RevocationChecker>,
+    /// Wraps each background task, so that the program notices its panic.
+    pub supervise: Supervise,
 }
+
+/// Wraps a background task, given its name.
+pub type Supervise = fn(&'static str, BoxFuture<'static, ()>) -> BoxFuture<'static, ()>;
 
 impl Default for Config {
     fn default() -> Self {
@@ -65,6 +70,7 @@ impl Default for Config {
             backoff_max: Duration::from_secs(30),
             backoff_max_urgent: Duration::from_secs(5),
             revocation: None,
+            supervise: |_, task| task,
         }
     }
 }
@@ -207,7 +213,7 @@ impl Certificates {
         let clock = Arc::clone(&self.context.clock);
         let spread = self.renewal_window(CLOCK_STEP_RENEWAL_WINDOW);
         let entries = Arc::downgrade(&self.entries);
-        self.runtime.spawn(async move {
+        self.spawn("clock steps", async move {
             let mut detector = clock::StepDetector::new(clock());
             loop {
                 tokio::time::sleep(clock::POLL_INTERVAL).await;
@@ -337,6 +343,15 @@ impl Certificates {
         state
     }
 
+    fn spawn(
+        &self,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) -> AbortHandle {
+        let supervised = (self.context.config.supervise)(name, Box::pin(task));
+        self.runtime.spawn(supervised).abort_handle()
+    }
+
     fn start(&self, identity: SpiffeId) -> Entry {
         let (publish, state) = watch::channel(CertificateState::Initializing);
         let waiting = Arc::new(Notify::new());
@@ -348,7 +363,7 @@ impl Certificates {
             renewal,
             publish,
         };
-        let task = self.runtime.spawn(renewer.run()).abort_handle();
+        let task = self.spawn("certificate renewal", renewer.run());
         Entry {
             state,
             waiting,

@@ -42,7 +42,7 @@ pub fn start_certificates(
     let settings = identity::Config {
         ttl: config.ttl,
         revocation: crl.as_ref().map(CrlWatcher::revocation),
-        ..identity::Config::default()
+        ..supervised_renewals()
     };
     let certificates = Certificates::new(Arc::new(ca_client(ca)), settings, Handle::current());
     certificate_metrics::register(metrics, certificates.clone());
@@ -54,6 +54,14 @@ pub fn start_certificates(
         task::spawn("root certificates", watcher);
     }
     Ok(certificates)
+}
+
+/// The default settings, with which a panic in a renewal ends the program.
+fn supervised_renewals() -> identity::Config {
+    identity::Config {
+        supervise: |name, renewing| Box::pin(task::supervised(name, renewing)),
+        ..identity::Config::default()
+    }
 }
 
 /// Starts the xDS client. The returned channel becomes true after the initial sync.
@@ -80,4 +88,39 @@ pub fn spawn_xds_client(
     let synced = client.synced();
     task::spawn("xDS client", client.run());
     synced
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use identity::{BoxFuture, CaClient, CertificateError, CsrRequest};
+
+    use super::*;
+
+    struct PanickingCa;
+
+    impl CaClient for PanickingCa {
+        fn sign(&self, _: CsrRequest) -> BoxFuture<'_, Result<Vec<String>, CertificateError>> {
+            panic!("on purpose")
+        }
+    }
+
+    #[tokio::test]
+    async fn a_panic_in_a_renewal_is_reported_to_the_program() {
+        let certificates = Certificates::new(
+            Arc::new(PanickingCa),
+            supervised_renewals(),
+            Handle::current(),
+        );
+        certificates.prefetch("spiffe://cluster.local/ns/shop/sa/web".parse().unwrap());
+
+        let panicked = tokio::time::timeout(Duration::from_secs(60), task::panicked()).await;
+        assert!(
+            panicked
+                .unwrap()
+                .to_string()
+                .contains("certificate renewal")
+        );
+    }
 }

@@ -122,12 +122,14 @@ impl Ports {
         let limit = 2 * (gateway.proxy.limits.connections + gateway.config.handshakes);
         let gateway = Arc::clone(gateway);
         let accept = move |socket, peer| connection::serve(Arc::clone(&gateway), socket, peer);
-        self.tasks.spawn(async move {
+        let listening = async move {
             let served = ops::serve::serve(socket, "gateway", limit, closed, accept).await;
             let error = served.err()?;
             warn!(port, %error, "listening socket failed");
             Some(port)
-        });
+        };
+        self.tasks
+            .spawn(ops::task::supervised("gateway listener", listening));
         Ok(())
     }
 }

@@ -283,7 +283,7 @@ impl HotRestart {
         on_first: impl Fn(&DrainReport) + Send + 'static,
     ) {
         let (predecessors, replaced) = (Arc::clone(&self.predecessors), self.replaced());
-        tokio::spawn(async move {
+        ops::task::spawn("predecessor reports", async move {
             tokio::select! {
                 () = predecessors.watch(channel, on_first) => {}
                 () = replaced.requested() => {}

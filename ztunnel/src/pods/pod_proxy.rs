@@ -58,6 +58,7 @@ impl PodProxy {
             let span = info_span!("proxy", wl = %pod.info);
             let pod = Arc::clone(&context);
             let accepting = Listener { pod, kind, socket }.run(accept_switch.subscribe());
+            let accepting = ops::task::supervised("pod listener", accepting);
             let task = context.tasks.track_future(accepting.instrument(span));
             shared.workers.spawn(context.home, task);
         }

@@ -103,11 +103,11 @@ pub(crate) fn serve(pod: &Arc<PodContext>, proxy: &Arc<DnsProxy>, listeners: Lis
     });
     let span = || info_span!("dns_proxy", wl = %pod.info);
     for socket in listeners.udp {
-        let served = Arc::clone(&server).serve_udp(socket);
+        let served = ops::task::supervised("DNS listener", Arc::clone(&server).serve_udp(socket));
         pod.spawn(served.instrument(span()));
     }
     for listener in listeners.tcp {
-        let served = Arc::clone(&server).serve_tcp(listener);
+        let served = ops::task::supervised("DNS listener", Arc::clone(&server).serve_tcp(listener));
         pod.spawn(served.instrument(span()));
     }
 }
