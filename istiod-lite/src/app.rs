@@ -35,6 +35,7 @@ use crate::config::{CaConfig, Config, LinkerdAddresses, TokenVerifier};
 use crate::controllers::istiod_detector::IstiodDetector;
 use crate::controllers::jwks::JwksFetcher;
 use crate::controllers::plugin_sync::PluginSync;
+use crate::controllers::root_configmaps::{REVOCATION_LISTS, ROOTS};
 use crate::controllers::{gateways, root_configmaps};
 use crate::linkerd;
 use crate::serving::{ListenerLimits, ServingCertResolver};
@@ -92,6 +93,7 @@ pub async fn start(
     let settle_time = config.ca.root_settle_time;
     let ca = ReloadableCa::open(&material, lifetimes, settle_time, SystemTime::now())?;
     let ca = Arc::new(ca.with_linkerd(linkerd::domain(&config)?));
+    load_revocations(&config, &cluster, &ca, &material).await;
     let tokens = open_tokens(&config.tokens.verifier, &config.tokens.audiences, &cluster)?;
     let listener = bind(config.listen)?;
     let admin_listener = bind(config.admin)?;
@@ -176,6 +178,7 @@ pub async fn start(
         context: ca_context.clone(),
         source: ca_source,
         roots_path: config.ca.roots_path(),
+        crl_path: config.ca.crl_path(),
         resolver: Arc::clone(&serving_cert),
         names: config.ca.serving_names.clone(),
         ready: ca_ready,
@@ -203,22 +206,22 @@ pub async fn start(
         task::spawn("plugin states", running)
     });
     ca_task.start();
-    if let Some(((source, client), istiod)) = cluster
-        .watch(root_configmaps::watches())?
-        .zip(istiod.clone())
-    {
-        let ca = Arc::clone(&ca_context.ca);
-        let leadership = leadership.clone();
-        let index = Arc::clone(&state.index);
+    let lists = config.ca.reads_crl.then_some(REVOCATION_LISTS);
+    for map in [ROOTS].into_iter().chain(lists) {
+        let watched = cluster.watch(root_configmaps::watches(map))?;
+        let Some(((source, client), istiod)) = watched.zip(istiod.clone()) else {
+            break;
+        };
         let controller = root_configmaps::run(
+            map,
             source,
             client,
-            ca,
-            (leadership, istiod),
-            index,
+            Arc::clone(&ca_context.ca),
+            (leadership.clone(), istiod),
+            Arc::clone(&state.index),
             drain.clone(),
         );
-        task::spawn("root ConfigMaps", controller);
+        task::spawn(map.name, controller);
     }
     if let Some(((source, client), istiod)) =
         cluster.watch(gateways::watch_specs(namespace))?.zip(istiod)
@@ -395,6 +398,39 @@ async fn open_ca_source(
             CaSource::directory(signing::open_or_create(state, trust_domain, now)?)?
         }
     })
+}
+
+/// Loads the CA's revocation lists. If they are invalid, those that were last distributed stay in force.
+async fn load_revocations(
+    config: &Config,
+    cluster: &ClusterBackend,
+    ca: &ReloadableCa,
+    material: &CaMaterial,
+) {
+    let Some(path) = config.ca.crl_path() else {
+        return;
+    };
+    ca.revocations().load(material);
+    if ca.revocations().pem().is_some() {
+        return;
+    }
+
+    let distributed = match cluster.client() {
+        None => std::fs::read_to_string(path).ok(),
+        Some(client) => {
+            let map = api_reads::read(
+                &config.installation,
+                &client,
+                "configmaps",
+                REVOCATION_LISTS.name,
+            )
+            .await;
+            map.and_then(|map| Some(map["data"][REVOCATION_LISTS.key].as_str()?.to_owned()))
+        }
+    };
+    if let Some(pem) = distributed {
+        ca.revocations().restore(&pem);
+    }
 }
 
 fn open_tokens(

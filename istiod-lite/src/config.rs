@@ -111,12 +111,20 @@ pub struct CaConfig {
     pub lifetimes: CertLifetimes,
     /// How long after a push of new roots a proxy is assumed to have them.
     pub root_settle_time: Duration,
+    /// Whether the CA's revocation lists are enforced and distributed.
+    pub reads_crl: bool,
 }
 
 impl CaConfig {
     /// The file that the root bundle is published to.
     pub(crate) fn roots_path(&self) -> PathBuf {
         self.state_dir.join("root-cert.pem")
+    }
+
+    /// The file that the revocation lists are published to, if they are read.
+    pub(crate) fn crl_path(&self) -> Option<PathBuf> {
+        self.reads_crl
+            .then(|| self.state_dir.join(ca::revocation::CRL_FILE))
     }
 }
 
@@ -187,6 +195,7 @@ impl Config {
                 ),
                 lifetimes: lifetimes(&mut reader),
                 root_settle_time: duration(&mut reader, "CA_ROOT_SETTLE_TIME"),
+                reads_crl: reader.parse("PILOT_ENABLE_CA_CRL"),
             },
             tokens: TokenConfig {
                 verifier: token_verifier(&mut reader, &source),

@@ -68,10 +68,15 @@ pub(crate) async fn open_issuer(
     let (source, material) = CaSource::linkerd(objects, namespace).await;
     let (own, published) = match cluster.client() {
         Some(client) => {
-            let roots =
-                api_reads::read(installation, &client, "configmaps", root_configmaps::NAME).await;
+            let roots = api_reads::read(
+                installation,
+                &client,
+                "configmaps",
+                root_configmaps::ROOTS.name,
+            )
+            .await;
             let roots = roots.unwrap_or_default();
-            let published = roots["data"][root_configmaps::KEY]
+            let published = roots["data"][root_configmaps::ROOTS.key]
                 .as_str()
                 .unwrap_or_default();
             let own = SecretPoller::new(

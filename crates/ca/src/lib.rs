@@ -7,6 +7,7 @@
 //! | [`signing`] | Validates the CA's certificates and key, creates a self-managed root, and signs CSRs. |
 //! | `rotation` | Decides which step of a root rotation is safe, from the certificates that all replicas have issued. |
 //! | `source` | Loads the CA's certificates and key from files, Istio's Secrets or Linkerd's issuer. |
+//! | [`revocation`] | Keeps the last valid revocation list of the CA's source. |
 //! | `reload` | Keeps the active CA while its source changes. |
 
 pub mod authenticate;
@@ -15,6 +16,7 @@ mod format_v1;
 #[cfg(test)]
 mod format_v2;
 mod reload;
+pub mod revocation;
 mod rotation;
 pub mod signing;
 mod source;

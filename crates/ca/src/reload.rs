@@ -17,6 +17,7 @@ use spiffe::{LinkerdDomain, SpiffeId};
 use time::OffsetDateTime;
 
 use crate::authenticate::Caller;
+use crate::revocation::Revocations;
 use crate::rotation;
 use crate::rotation::issued::{Issuance, IssuedCertificates};
 use crate::rotation::replicas::{ReplicaCache, ReplicaRecord};
@@ -40,6 +41,7 @@ pub struct ReloadableCa {
     desired: Mutex<DesiredCa>,
     issued: IssuedCertificates,
     replicas: Mutex<ReplicaCache>,
+    revocations: Revocations,
 }
 
 /// The desired state, from the files or the Secret.
@@ -94,6 +96,7 @@ impl ReloadableCa {
             }),
             issued: IssuedCertificates::new(settle_time),
             replicas: Mutex::new(ReplicaCache::single_replica()),
+            revocations: Revocations::default(),
         })
     }
 
@@ -101,6 +104,11 @@ impl ReloadableCa {
     #[must_use]
     pub fn with_linkerd(self, linkerd: Option<LinkerdDomain>) -> Self {
         Self { linkerd, ..self }
+    }
+
+    /// The revocation lists. They are empty until they are loaded.
+    pub fn revocations(&self) -> &Revocations {
+        &self.revocations
     }
 
     /// The domain of Linkerd's names, while Linkerd support is on.
@@ -316,6 +324,7 @@ impl ReloadableCa {
         CaReport {
             problem: desired.problem.clone(),
             blocked_steps: blocked,
+            revocation: self.revocations.report(),
             linkerd: (self.linkerd.as_ref())
                 .map(|_| report::of_linkerd(&active, &desired.sidecars)),
             ..report::of_ca(&active, &certs, &replicas, now)

@@ -24,7 +24,7 @@ use tokio::sync::mpsc;
 
 use self::linkerd::IssuerReader;
 pub use self::linkerd::LinkerdObjects;
-use crate::signing::material::CaMaterial;
+use crate::signing::material::{CRL_FILE, CaMaterial};
 use crate::signing::{CaError, chain, store};
 
 /// The field manager of the Secret that the CA creates.
@@ -54,7 +54,8 @@ impl CaSource {
     /// A file exists but is unreadable.
     pub fn directory(directory: PathBuf) -> Result<(Self, CaMaterial), CaError> {
         // Created before the first read, so that no change is missed.
-        let files = FileWatcher::new(chain::files(&directory));
+        let paths = chain::files(&directory).into_iter();
+        let files = FileWatcher::new(paths.chain([directory.join(CRL_FILE)]));
         let material = CaMaterial::from_directory(&directory)?;
         Ok((Self::Directory { directory, files }, material))
     }

@@ -11,6 +11,7 @@
 //! the file and closing the connection are up to the callers. A certificate that no CRL lists is accepted.
 
 mod list;
+mod recent;
 
 pub use list::{MAX_LIST_BYTES, RevocationList, RevocationListError, RevokedCertificate};
 
@@ -25,6 +26,7 @@ use std::time::SystemTime;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::oneshot;
 
+use self::recent::RecentPaths;
 use crate::cert_path::{CertPath, Issuer, PathEntry};
 
 /// The peer's role in the TLS connection.
@@ -59,6 +61,7 @@ pub struct RevocationChecker(Arc<Inner>);
 struct Inner {
     list: RwLock<Arc<RevocationList>>,
     peers: Mutex<HashMap<u64, TrackedPeer>>,
+    recent_paths: RecentPaths,
     next_id: AtomicU64,
     observer: Box<dyn RevocationObserver>,
 }
@@ -75,6 +78,7 @@ impl RevocationChecker {
         Self(Arc::new(Inner {
             list: RwLock::default(),
             peers: Mutex::default(),
+            recent_paths: RecentPaths::default(),
             next_id: AtomicU64::new(0),
             observer: Box::new(observer),
         }))
@@ -118,6 +122,10 @@ impl RevocationChecker {
         });
         let path = CertPath(entries.collect());
         self.register(role, Some(path).filter(|path| !path.0.is_empty()))
+    }
+
+    pub(crate) fn recent_paths(&self) -> &RecentPaths {
+        &self.0.recent_paths
     }
 
     /// Counts a peer that was rejected in the handshake.

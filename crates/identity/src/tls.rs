@@ -204,14 +204,14 @@ pub fn register_peer(
     let Some(revocation) = certificate.revocation() else {
         return PeerValidity::unconditional().until(expiry);
     };
-    // The handshake verified a path but does not expose it, so build it again.
-    let path = connection
-        .peer_certificates()
-        .and_then(PeerChain::new)
-        .and_then(|chain| {
-            let verifier = ChainVerifier::new(certificate);
-            path_validation::build(chain, &verifier.options(peer, None), UnixTime::now()).ok()
-        });
+
+    let chain = connection.peer_certificates().unwrap_or_default();
+    let recent = revocation.recent_paths().take(chain, certificate.roots());
+    let path = recent.or_else(|| {
+        let verifier = ChainVerifier::new(certificate);
+        let options = verifier.options(peer, None);
+        path_validation::build(PeerChain::new(chain)?, &options, UnixTime::now()).ok()
+    });
     revocation.register(peer, path).until(expiry)
 }
 
@@ -291,11 +291,17 @@ impl ChainVerifier {
             return path_validation::verify(chain, &self.options(role, None), now);
         };
         let list = revocation.list();
-        let verified = path_validation::verify(chain, &self.options(role, Some(&list)), now);
+        let verified = path_validation::build(chain, &self.options(role, Some(&list)), now);
         if let Err(Error::InvalidCertificate(rustls::CertificateError::Revoked)) = verified {
             revocation.rejected(role);
         }
-        verified
+
+        let path = verified?;
+        let certificates = std::iter::once(chain.leaf).chain(chain.intermediates);
+        let chain = certificates.map(|der| der.clone().into_owned()).collect();
+        let roots = Arc::clone(&self.roots);
+        revocation.recent_paths().insert(chain, roots, path);
+        Ok(())
     }
 
     fn verify_tls13_signature(

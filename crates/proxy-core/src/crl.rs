@@ -116,7 +116,12 @@ impl CrlWatcher {
                 info!(%path, issuers, certificates, ended, "revocation lists loaded");
             }
             Err(LoadError::Io(error)) if error.kind() == io::ErrorKind::NotFound => {
-                warn!(%path, "CRL_PATH: file not found; keeping the previous CRLs");
+                // The default manifests name a file that exists only once the CA has a list.
+                if self.revocation.list().is_empty() {
+                    info!(%path, "CRL_PATH: file not found; nothing is revoked");
+                } else {
+                    warn!(%path, "CRL_PATH: file not found; keeping the previous CRLs");
+                }
                 self.loaded_ready.ready();
             }
             Err(error) => {

@@ -11,7 +11,9 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use super::certificates::identity;
-use super::fixture::{Fixture, Replica, cluster_with, pod, replica, wait_for_page};
+use super::fixture::{
+    Fixture, Replica, cluster_with, lease, pod, replica, wait_for, wait_for_page,
+};
 
 fn secret(name: &str) -> Value {
     json!({
@@ -207,4 +209,45 @@ async fn root_rotation_waits_for_clients_of_other_replicas() -> Result<()> {
         .merge(&config_map, &json!({ "data": removals }))
         .await?;
     wait_for_page(&second, "/debug/ca", |page| roots(page) == 1).await
+}
+
+fn revocation_lists(namespace: &str) -> Value {
+    json!({
+        "apiVersion": "v1", "kind": "ConfigMap",
+        "metadata": {"namespace": namespace, "name": "istio-ca-crl"},
+    })
+}
+
+#[tokio::test]
+async fn the_last_valid_revocation_list_is_distributed() -> Result<()> {
+    let cluster = cluster_with(&[pod("web", "10.1.0.1")]).await?;
+    let plane = replica(&cluster, Replica::A, "a").await?;
+    let store = async |list: &str| {
+        let patch = json!({"stringData": {"ca-crl.pem": list}});
+        cluster.merge(&secret("istio-ca-secret"), &patch).await
+    };
+    let wait_for_list = async |namespace: &str, list: &str| {
+        let has_list = |map: &Value| map["data"]["ca-crl.pem"] == list;
+        wait_for(&cluster, &revocation_lists(namespace), has_list).await
+    };
+
+    let list = ::identity::testing::TestCa::new("root").crl(&[vec![7]]);
+    store(&list).await?;
+    wait_for_list("shop", &list).await?;
+    wait_for_list("istio-system", &list).await?;
+
+    // A fresh state directory, so that the list can only come from the cluster.
+    store("not a list").await?;
+    plane.stop().await?;
+    cluster.delete(&lease()).await?;
+    let plane = replica(&cluster, Replica::A, "b").await?;
+    let report = plane.admin_page("/debug/ca").await?;
+    assert_eq!(report["revocation"]["certificates"], 1);
+    assert!(report["revocation"]["problem"].is_string(), "{report}");
+    cluster.delete(&revocation_lists("shop")).await?;
+    wait_for_list("shop", &list).await?;
+
+    store("").await?;
+    wait_for_list("shop", "").await?;
+    Ok(())
 }

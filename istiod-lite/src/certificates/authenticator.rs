@@ -2,7 +2,8 @@
 //! Authenticates the callers of the CA and of the xDS server.
 //!
 //! A pod sends a token that is bound to it. A machine names its WorkloadEntry in a header, and proves that entry's
-//! identity with its client certificate or, if it has no valid one, with a token that is bound to no pod.
+//! identity with its client certificate or, if it has no valid one, with a token that is bound to no pod. A revoked
+//! certificate is not valid.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -11,6 +12,8 @@ use ca::authenticate::{
     AuthenticationError, Caller, CallerWorkload, IdentityDenial, TokenSource,
     WORKLOAD_ENTRY_HEADER, verify_client,
 };
+use identity::PeerValidity;
+use rustls::CertificateError;
 use spiffe::SpiffeId;
 use tonic::metadata::MetadataMap;
 
@@ -27,6 +30,8 @@ pub(crate) enum CallerError {
     Token(#[from] AuthenticationError),
     #[error("client certificate: {0}")]
     Certificate(String),
+    #[error("client certificate: WorkloadEntry {0:?}: it is revoked")]
+    Revoked(String),
     #[error("{caller}: {denial}")]
     Entry {
         caller: Box<Caller>,
@@ -47,9 +52,18 @@ impl CallerError {
             Self::Token(_) if self.is_outage() => "token_review",
             Self::Token(_) => "token",
             Self::Certificate(_) => "certificate",
+            Self::Revoked(_) => "revoked",
             Self::Entry { .. } => "no_entry",
         }
     }
+}
+
+/// A caller that has proved its identity.
+#[derive(Debug)]
+pub(crate) struct Authenticated {
+    pub caller: Caller,
+    /// Reports the revocation of its certificate, if it has authenticated with one.
+    pub validity: PeerValidity,
 }
 
 #[derive(Debug)]
@@ -67,7 +81,7 @@ impl Authenticator {
         &self,
         metadata: &MetadataMap,
         peer: Option<&TlsPeer>,
-    ) -> Result<Caller, CallerError> {
+    ) -> Result<Authenticated, CallerError> {
         let entry = metadata.get(WORKLOAD_ENTRY_HEADER);
         let entry = entry.and_then(|name| name.to_str().ok());
         let peer = peer.filter(|peer| !peer.certificates.is_empty());
@@ -92,29 +106,40 @@ impl Authenticator {
         &self,
         metadata: &MetadataMap,
         entry: Option<&str>,
-    ) -> Result<Caller, CallerError> {
+    ) -> Result<Authenticated, CallerError> {
         let token = bearer::token(metadata).ok_or(CallerError::NoToken)?;
-        let error = match self.tokens.authenticate(token, SystemTime::now()).await {
-            Ok(pod) => return Ok(pod),
-            Err(error) => error,
+        let caller = match self.tokens.authenticate(token, SystemTime::now()).await {
+            Ok(pod) => pod,
+            Err(error) => match error.unbound_account().zip(entry) {
+                Some((account, entry)) => self.machine(account, entry)?.0,
+                None => return Err(error.into()),
+            },
         };
-        match error.unbound_account().zip(entry) {
-            Some((account, entry)) => Ok(self.machine(account, entry)?.0),
-            None => Err(error.into()),
-        }
+        let validity = PeerValidity::unconditional();
+        Ok(Authenticated { caller, validity })
     }
 
-    fn by_certificate(&self, peer: &TlsPeer, entry: &str) -> Result<Caller, CallerError> {
+    fn by_certificate(&self, peer: &TlsPeer, entry: &str) -> Result<Authenticated, CallerError> {
         let ca = self.context.ca.active();
-        let presented = verify_client(&peer.certificates, ca.root_bundle_pem(), SystemTime::now())
-            .map_err(|error| {
-                CallerError::Certificate(format!("WorkloadEntry {entry:?}: {error}"))
-            })?;
+        let revocation = self.context.ca.revocations().checker();
+        let verified = verify_client(
+            &peer.certificates,
+            ca.root_bundle_pem(),
+            revocation,
+            SystemTime::now(),
+        );
+        let (presented, validity) = verified.map_err(|error| match error {
+            rustls::Error::InvalidCertificate(CertificateError::Revoked) => {
+                CallerError::Revoked(entry.to_owned())
+            }
+            _ => CallerError::Certificate(format!("WorkloadEntry {entry:?}: {error}")),
+        })?;
+
         let account = (presented.namespace(), presented.service_account());
         let (caller, identity) = self.machine(account, entry)?;
         // They differ if the certificate is of another trust domain under the same root.
         match identity == presented {
-            true => Ok(caller),
+            true => Ok(Authenticated { caller, validity }),
             false => Err(CallerError::Certificate(format!(
                 "is for {presented}, not for {identity}"
             ))),

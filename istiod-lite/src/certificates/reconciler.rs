@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The CA's reconcile loop. Reloads the CA and updates what depends on it: the published root bundle, the serving
-//! certificate and readiness.
+//! The CA's reconcile loop. Reloads the CA and updates what depends on it: the published root bundle and
+//! revocation lists, the serving certificate and readiness.
 //!
 //! Once a second it checks the files or the Secret, the progress of a root rotation, and the clock, which may have
 //! jumped.
@@ -70,6 +70,8 @@ pub(crate) struct CaReconciler {
     pub source: CaSource,
     /// The file that the root bundle is published to.
     pub roots_path: PathBuf,
+    /// The file that the revocation lists are published to. None if they are not read.
+    pub crl_path: Option<PathBuf>,
     pub resolver: Arc<ServingCertResolver>,
     pub names: Vec<ServingName>,
     pub ready: ReadyHandle,
@@ -88,12 +90,19 @@ impl CaReconciler {
             .check_validity(SystemTime::now())
             .is_ok();
         let mut unpublished = valid && !self.publish();
+        let mut crl_unpublished = !self.publish_crl();
         self.renew_serving(&mut renewal, false);
         ops::task::spawn("CA reconciler", async move {
             loop {
                 if let Some(material) = self.source.poll().await {
+                    if let (Ok(material), Some(_)) = (&material, &self.crl_path) {
+                        self.context.ca.revocations().load(material);
+                        crl_unpublished = true;
+                    }
                     self.context.ca.set_desired(material);
                 }
+                crl_unpublished = crl_unpublished && !self.publish_crl();
+
                 let changes = self.advance();
                 // Retry until it succeeds: the disk may be full temporarily.
                 unpublished |= changes.roots;
@@ -117,10 +126,27 @@ impl CaReconciler {
     /// Writes the active root bundle. Logs a failure and returns false.
     fn publish(&self) -> bool {
         let path = &self.roots_path;
-        let written = publish_roots(path, self.context.ca.active().root_bundle_pem());
+        let written = write_if_changed(path, self.context.ca.active().root_bundle_pem());
         if let Err(error) = &written {
             let path = path.display();
             tracing::error!(%path, %error, "the root certificates can't be written: clients will not see them");
+        }
+        written.is_ok()
+    }
+
+    /// Writes the revocation lists, unless there have never been any. Logs a failure and returns false.
+    fn publish_crl(&self) -> bool {
+        let (Some(path), Some(pem)) = (&self.crl_path, self.context.ca.revocations().pem()) else {
+            return true;
+        };
+        if pem.is_empty() && !path.exists() {
+            return true;
+        }
+
+        let written = write_if_changed(path, &pem);
+        if let Err(error) = &written {
+            let path = path.display();
+            tracing::error!(%path, %error, "the revocation list can't be written");
         }
         written.is_ok()
     }
@@ -182,8 +208,8 @@ impl ServingRenewal {
     }
 }
 
-/// Writes the root bundle atomically, and only if it has changed.
-fn publish_roots(path: &Path, pem: &str) -> io::Result<()> {
+/// Writes a file atomically, and only if it has changed.
+fn write_if_changed(path: &Path, pem: &str) -> io::Result<()> {
     // The usual case on a restart, which must also work on a full disk.
     if fs::read(path).is_ok_and(|current| current == pem.as_bytes()) {
         return Ok(());

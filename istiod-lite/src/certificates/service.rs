@@ -131,7 +131,7 @@ impl CaService {
         request: &IstioCertificateRequest,
     ) -> Result<Vec<String>, CsrError> {
         let now = SystemTime::now();
-        let caller = self.callers.authenticate(metadata, peer).await?;
+        let caller = self.callers.authenticate(metadata, peer).await?.caller;
         let cluster = self.check_cluster(metadata)?;
         let identity = match impersonated(request) {
             Some(text) => {

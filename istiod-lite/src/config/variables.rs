@@ -84,6 +84,9 @@ const VARIABLES: &[Variable] = &[
     variable("CA_ROOT_SETTLE_TIME", "10s",
         "During a root rotation, how long after a push of new roots a proxy is assumed to have them")
         .flag("root-settle-time"),
+    variable("PILOT_ENABLE_CA_CRL", "true",
+        "Whether to enforce the revocation lists in the CA's ca-crl.pem, and to distribute them as the ConfigMap \
+         istio-ca-crl").flag("ca-crl").syntax(Syntax::BOOLEAN),
     variable("XDS_MAX_CLIENT_BYTES", "67108864",
         "Memory that the xDS streams of one pod or machine can make a replica hold").flag("xds-max-client-bytes"),
     variable("XDS_MAX_NAMESPACE_BYTES", "134217728",

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Distributes the mesh's root certificates to every namespace, as the ConfigMap `istio-ca-root-cert` that pods mount
-//! to trust the control plane. The leader restores edited or deleted ones. While an istiod is live, only missing
-//! ConfigMaps are written.
+//! Distributes the mesh's root certificates and revocation lists to every namespace, as the ConfigMaps
+//! `istio-ca-root-cert` and `istio-ca-crl` that pods mount. The leader restores edited or deleted ones. While an istiod
+//! is live, only missing ConfigMaps are written.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,25 +18,45 @@ use serde_json::json;
 use crate::controllers::istiod_detector::IstiodDetector;
 use crate::controllers::leader::Leadership;
 
-pub(crate) const NAME: &str = "istio-ca-root-cert";
-pub(crate) const KEY: &str = "root-cert.pem";
+/// A ConfigMap with one key, which every namespace gets.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Distributed {
+    pub name: &'static str,
+    pub key: &'static str,
+    /// The key's value. `None` while it is unknown.
+    content: fn(&ReloadableCa) -> Option<Arc<str>>,
+}
+
+pub(crate) const ROOTS: Distributed = Distributed {
+    name: "istio-ca-root-cert",
+    key: "root-cert.pem",
+    content: |ca| Some(ca.active().root_bundle_pem().into()),
+};
+
+pub(crate) const REVOCATION_LISTS: Distributed = Distributed {
+    name: "istio-ca-crl",
+    key: ca::revocation::CRL_FILE,
+    content: |ca| ca.revocations().pem(),
+};
+
 /// Marks the ConfigMap as mesh configuration for Istio's own tools.
 const LABEL: (&str, &str) = ("istio.io/config", "true");
 /// Namespaces that run no mesh workloads.
 const IGNORED_NAMESPACES: [&str; 3] = ["kube-public", "kube-node-lease", "local-path-storage"];
-/// How often to check for new roots and retry failed writes.
+/// How often to check for new content and retry failed writes.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The watches that [`run`] needs.
-pub(crate) fn watches() -> [WatchSpec; 2] {
+pub(crate) fn watches(map: Distributed) -> [WatchSpec; 2] {
     [
         WatchSpec::metadata(Kind::Namespace),
-        WatchSpec::all(Kind::ConfigMap).with_fields(format!("metadata.name={NAME}")),
+        WatchSpec::all(Kind::ConfigMap).with_fields(format!("metadata.name={}", map.name)),
     ]
 }
 
 /// Reconciles the ConfigMap in every namespace until the drain. `source` yields the events of [`watches`].
 pub(crate) async fn run(
+    map: Distributed,
     mut source: Source,
     client: Client,
     ca: Arc<ReloadableCa>,
@@ -44,30 +64,34 @@ pub(crate) async fn run(
     index: Arc<RwLock<Index>>,
     drain: DrainSignal,
 ) {
-    let mut distribution = Distribution::default();
+    let mut distribution = Distribution::new(map);
     distribution.apply_batch(source.next().await);
     let mut failing = BTreeSet::new();
     loop {
-        let roots = ca.active().root_bundle_pem().to_owned();
-        for namespace in distribution.outdated(&roots) {
+        let content = (map.content)(&ca);
+        let outdated = content.iter().flat_map(|content| {
+            let namespaces = distribution.outdated(content).into_iter();
+            namespaces.map(move |namespace| (namespace, content))
+        });
+        for (namespace, content) in outdated.collect::<Vec<_>>() {
             if !leadership.is_held() {
                 break;
             }
             let owned_by_istiod =
-                distribution.roots.contains_key(&namespace) && istiod.presence().is_live();
+                distribution.contents.contains_key(&namespace) && istiod.presence().is_live();
             if owned_by_istiod || !index.read().discovers(&namespace) {
                 continue;
             }
-            match write(&client, &namespace, &roots).await {
+            match write(&client, map, &namespace, content).await {
                 Ok(()) => {
                     failing.remove(&namespace);
-                    distribution.record_write(namespace, &roots);
+                    distribution.record_write(namespace, content);
                 }
                 Err(error) => {
                     metrics::counter!("culvert_root_configmap_write_failures_total").increment(1);
                     // Log only the first of consecutive failures.
                     if failing.insert(namespace.clone()) {
-                        tracing::warn!(namespace, %error, "failed to write the root certificates to ConfigMap {NAME}");
+                        tracing::warn!(namespace, %error, "failed to write {} to ConfigMap {}", map.key, map.name);
                     }
                 }
             }
@@ -80,25 +104,39 @@ pub(crate) async fn run(
     }
 }
 
-async fn write(client: &Client, namespace: &str, roots: &str) -> Result<(), cluster::RequestError> {
-    let path = format!("/api/v1/namespaces/{namespace}/configmaps/{NAME}");
+async fn write(
+    client: &Client,
+    map: Distributed,
+    namespace: &str,
+    content: &str,
+) -> Result<(), cluster::RequestError> {
+    let path = format!("/api/v1/namespaces/{namespace}/configmaps/{}", map.name);
     let object = json!({
         "apiVersion": "v1", "kind": "ConfigMap",
-        "metadata": {"name": NAME, "namespace": namespace, "labels": {LABEL.0: LABEL.1}},
-        "data": {KEY: roots},
+        "metadata": {"name": map.name, "namespace": namespace, "labels": {LABEL.0: LABEL.1}},
+        "data": {map.key: content},
     });
     client.apply(&path, FIELD_MANAGER, &object).await.map(drop)
 }
 
-/// The namespaces, and the roots that each currently has. No I/O.
-#[derive(Debug, Default)]
+/// The namespaces, and the content that each currently has. No I/O.
+#[derive(Debug)]
 struct Distribution {
+    map: Distributed,
     namespaces: BTreeSet<String>,
-    /// By namespace, the roots in its ConfigMap, if that has the right label.
-    roots: BTreeMap<String, String>,
+    /// By namespace, the content of its ConfigMap, if that has the right label.
+    contents: BTreeMap<String, String>,
 }
 
 impl Distribution {
+    fn new(map: Distributed) -> Self {
+        Self {
+            map,
+            namespaces: BTreeSet::new(),
+            contents: BTreeMap::new(),
+        }
+    }
+
     fn apply_batch(&mut self, batch: Batch) {
         batch.events.into_iter().for_each(|event| self.apply(event));
     }
@@ -119,7 +157,7 @@ impl Distribution {
                 self.namespaces.remove(&key.name);
             }
             Event::Deleted(key) => {
-                self.roots
+                self.contents
                     .remove(key.namespace.as_deref().unwrap_or_default());
             }
         }
@@ -133,24 +171,25 @@ impl Distribution {
             .labels()
             .get(LABEL.0)
             .is_some_and(|value| value == LABEL.1);
-        let roots = config.data.as_ref().and_then(|data| data.get(KEY));
-        match roots.filter(|_| labelled) {
-            Some(roots) => self
-                .roots
-                .insert(object.namespace().to_owned(), roots.clone()),
-            None => self.roots.remove(object.namespace()),
+        let content = config.data.as_ref().and_then(|data| data.get(self.map.key));
+        match content.filter(|_| labelled) {
+            Some(content) => self
+                .contents
+                .insert(object.namespace().to_owned(), content.clone()),
+            None => self.contents.remove(object.namespace()),
         };
     }
 
     /// Records our own write before its watch event arrives.
-    fn record_write(&mut self, namespace: String, roots: &str) {
-        self.roots.insert(namespace, roots.to_owned());
+    fn record_write(&mut self, namespace: String, content: &str) {
+        self.contents.insert(namespace, content.to_owned());
     }
 
-    /// The namespaces that do not have these roots.
-    fn outdated(&self, roots: &str) -> Vec<String> {
+    /// The namespaces that do not have this content. No ConfigMap is created for empty content, but an existing one is
+    /// emptied: a proxy keeps its revocation lists if the file disappears.
+    fn outdated(&self, content: &str) -> Vec<String> {
         let is_outdated =
-            |name: &&String| self.roots.get(*name).is_none_or(|current| current != roots);
+            |name: &&String| self.contents.get(*name).map_or("", String::as_str) != content;
         self.namespaces
             .iter()
             .filter(is_outdated)
@@ -174,8 +213,8 @@ mod tests {
 
     fn config(namespace: &str, label: &str, roots: &str) -> Event {
         let config = json!({
-            "metadata": {"name": NAME, "namespace": namespace, "labels": {LABEL.0: label}},
-            "data": {KEY: roots},
+            "metadata": {"name": ROOTS.name, "namespace": namespace, "labels": {LABEL.0: label}},
+            "data": {ROOTS.key: roots},
         });
         let config: kinds::ConfigMap = serde_json::from_value(config).expect("a ConfigMap");
         Event::Applied(config.into_object())
@@ -191,7 +230,7 @@ mod tests {
 
     #[test]
     fn a_namespace_without_the_current_roots_is_outdated() {
-        let mut distribution = Distribution::default();
+        let mut distribution = Distribution::new(ROOTS);
         check(
             &mut distribution,
             vec![namespace("shop"), namespace("kube-public")],
@@ -210,9 +249,18 @@ mod tests {
             &["shop"],
         );
         check(&mut distribution, vec![config("shop", "true", "r2")], &[]);
-        let deleted = ObjectKey::namespaced(Kind::ConfigMap, "shop", NAME);
+        let deleted = ObjectKey::namespaced(Kind::ConfigMap, "shop", ROOTS.name);
         check(&mut distribution, vec![Event::Deleted(deleted)], &["shop"]);
         let deleted = ObjectKey::cluster_scoped(Kind::Namespace, "shop");
         check(&mut distribution, vec![Event::Deleted(deleted)], &[]);
+    }
+
+    #[test]
+    fn empty_content_creates_no_config_map_but_empties_an_existing_one() {
+        let mut distribution = Distribution::new(REVOCATION_LISTS);
+        distribution.apply(namespace("bank"));
+        distribution.apply(namespace("shop"));
+        distribution.record_write("shop".to_owned(), "list");
+        assert_eq!(distribution.outdated(""), ["shop"]);
     }
 }

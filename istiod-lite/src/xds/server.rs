@@ -35,7 +35,7 @@ use super::refusal::Refusal;
 use super::request::MAX_NODE_BYTES;
 use super::stream::{ClientStream, StreamContext};
 use crate::bearer;
-use crate::certificates::authenticator::{Authenticator, CallerError};
+use crate::certificates::authenticator::{Authenticated, Authenticator, CallerError};
 use crate::config::Config;
 use crate::serving::TlsPeer;
 
@@ -83,8 +83,9 @@ impl XdsService {
         let (head, body) = request.into_parts();
         let metadata = MetadataMap::from_headers(head.headers);
         let peer = head.extensions.get::<TlsPeer>();
-        let caller = self.context.callers.authenticate(&metadata, peer).await;
-        let caller = caller.map_err(|error| unauthenticated(&error))?;
+        let authenticated = self.context.callers.authenticate(&metadata, peer).await;
+        let Authenticated { caller, validity } =
+            authenticated.map_err(|error| unauthenticated(&error))?;
 
         // Node proxies grow with the cluster, and only the operator can add one.
         let namespace = match self.context.role(&caller) {
@@ -98,7 +99,7 @@ impl XdsService {
         let (responses, response) = streaming_response(RESPONSE_QUEUE_SIZE, (slot, charge));
         let peer = peer.map(|peer| peer.address);
         let stream = ClientStream::new(self.context, caller, peer, account, responses);
-        tokio::spawn(Box::pin(stream.run(body)));
+        tokio::spawn(Box::pin(stream.run(body, validity)));
         Ok(response)
     }
 

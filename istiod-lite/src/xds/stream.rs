@@ -4,11 +4,13 @@
 //! The client's node metadata must match its token. A slow client stalls only its own task: changes in the meantime
 //! are merged into its next push.
 
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ca::authenticate::{Caller, NodeAccount};
+use ca::authenticate::{AUTH_FAILURE_MESSAGE, Caller, NodeAccount};
 use http_body_util::BodyExt as _;
+use identity::PeerValidity;
 use model::NamespacedName;
 use model::index::Index;
 use model::output::xds::{Rejections, ResourceType};
@@ -123,31 +125,14 @@ impl ClientStream {
         }
     }
 
-    pub(super) async fn run(mut self, body: Body) {
-        let mut requests = RequestReader {
-            body,
-            decoder: RequestDecoder::new(&self.account),
-            cache: Arc::clone(&self.context.cache),
-        };
-        let end = match self.first_request(&mut requests).await {
-            Ok((node, waypoint, request)) => {
-                self.session = Session::new(node.node_name.clone(), waypoint);
-                let connection = self.context.connections.open(
-                    &node,
-                    &self.caller,
-                    self.context.role(&self.caller),
-                    self.peer,
-                );
-                self.node.clone_from(&node);
-                tracing::info!(node = %node.id, connection = connection.id(), "discovery stream opened");
-                let end = match self.serve(request, &mut requests, &connection).await {
-                    Ok(never) => match never {},
-                    Err(end) => end,
-                };
-                tracing::info!(node = %node.id, connection = connection.id(), "discovery stream closed");
-                end
+    pub(super) async fn run(mut self, body: Body, mut validity: PeerValidity) {
+        let end = tokio::select! {
+            end = self.open_and_serve(body) => end,
+            reason = poll_fn(|cx| validity.poll_revoked(cx)) => {
+                Refusal::Caller("revoked").count();
+                tracing::warn!(caller = %self.caller, %reason, "discovery client's certificate is revoked");
+                StreamEnd::Error(Status::unauthenticated(AUTH_FAILURE_MESSAGE))
             }
-            Err(end) => end,
         };
 
         let status = match end {
@@ -161,6 +146,31 @@ impl ClientStream {
         tracing::warn!(caller = %self.caller, %status, "discovery stream refused");
         // If the queue is full, the client is not reading: just close the stream.
         let _ = self.responses.try_send(Err(status));
+    }
+
+    async fn open_and_serve(&mut self, body: Body) -> StreamEnd {
+        let mut requests = RequestReader {
+            body,
+            decoder: RequestDecoder::new(&self.account),
+            cache: Arc::clone(&self.context.cache),
+        };
+        let (node, waypoint, request) = match self.first_request(&mut requests).await {
+            Ok(first) => first,
+            Err(end) => return end,
+        };
+
+        let role = self.context.role(&self.caller);
+        let connection = self
+            .context
+            .connections
+            .open(&node, &self.caller, role, self.peer);
+        self.session = Session::new(node.node_name.clone(), waypoint);
+        self.node = node;
+
+        tracing::info!(node = %self.node.id, connection = connection.id(), "discovery stream opened");
+        let Err(end) = self.serve(request, &mut requests, &connection).await;
+        tracing::info!(node = %self.node.id, connection = connection.id(), "discovery stream closed");
+        end
     }
 
     /// Charges what the stream holds between requests.

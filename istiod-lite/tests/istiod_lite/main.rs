@@ -9,4 +9,5 @@ mod fail_closed;
 mod findings;
 mod istio_clients;
 mod mesh_config;
+mod revocation;
 mod xds_budgets;

@@ -15,7 +15,10 @@ pub(crate) fn ca_status(replicas: &[QueryResult<CaReport>]) -> Vec<Finding> {
     let check = |QueryResult { target, result }: &QueryResult<CaReport>| {
         let (level, message) = match result {
             Err(error) => (Level::Warning, format!("can't be queried: {error}")),
-            Ok(ca) => match (ca.can_sign, ca.problem.as_deref()) {
+            Ok(ca) => match (
+                ca.can_sign,
+                ca.problem.as_deref().or(ca.revocation.problem.as_deref()),
+            ) {
                 (true, None) => (Level::Ok, format!("signs until {}", ca.signer.not_after)),
                 (true, Some(problem)) => (Level::Warning, format!("signs, but: {problem}")),
                 (false, problem) => (
@@ -175,6 +178,12 @@ mod tests {
             let output = table(&sync(&replicas, &[pod.to_owned()]));
             assert!(output.contains(line), "{line} is not in {output}");
         }
+    }
+
+    #[test]
+    fn an_invalid_revocation_list_is_a_warning() {
+        let report = json!({"signs": true, "revocation": {"problem": "p"}});
+        assert_eq!(ca_status(&[response(report)])[0].level, Level::Warning);
     }
 
     #[test]

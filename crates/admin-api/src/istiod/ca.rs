@@ -26,8 +26,21 @@ pub struct CaReport {
     pub certificates: usize,
     /// For each other replica, how many of its certificates may be in use. `None` if unknown.
     pub replicas: Option<BTreeMap<String, usize>>,
+    pub revocation: RevocationReport,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub linkerd: Option<LinkerdReport>,
+}
+
+/// The revocation lists that are enforced and distributed.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct RevocationReport {
+    /// The issuer of each list.
+    pub issuers: Vec<String>,
+    /// How many certificates they revoke.
+    pub certificates: usize,
+    /// Why the stored lists are not the ones in use.
+    pub problem: Option<String>,
 }
 
 /// Linkerd's issuer and trust anchors.

@@ -3,7 +3,9 @@
 
 use std::time::{Instant, SystemTime};
 
-use admin_api::istiod::ca::{CaReport, CertificateReport, LinkerdReport, RootReport, SignerReport};
+use admin_api::istiod::ca::{
+    CaReport, CertificateReport, LinkerdReport, RevocationReport, RootReport, SignerReport,
+};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 use time::OffsetDateTime;
@@ -40,7 +42,7 @@ fn describe(der: &[u8]) -> Option<CertificateReport> {
     })
 }
 
-/// The report without the state of a rotation and of Linkerd.
+/// The report without the state of a rotation, of revocation and of Linkerd.
 pub(super) fn of_ca(
     ca: &Ca,
     certs: &[IssuedCert],
@@ -85,6 +87,7 @@ pub(super) fn of_ca(
             PeerReplicas::Known(peers) => Some(peers.iter().map(count).collect()),
             PeerReplicas::Unknown => None,
         },
+        revocation: RevocationReport::default(),
         linkerd: None,
     }
 }

@@ -14,6 +14,8 @@ use zeroize::Zeroizing;
 use super::{CaError, chain};
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
+/// The file or Secret key of the revocation lists, as in Istio.
+pub const CRL_FILE: &str = "ca-crl.pem";
 
 /// Where a CA's material is stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,6 +62,8 @@ impl fmt::Display for CaLocation {
 pub struct CaMaterial {
     pub(crate) location: CaLocation,
     files: BTreeMap<String, Zeroizing<Vec<u8>>>,
+    /// Why [`CRL_FILE`] cannot be read. That does not make the CA unusable.
+    pub(crate) crl_error: Option<String>,
 }
 
 /// Omits the contents, which are secret.
@@ -77,25 +81,21 @@ impl CaMaterial {
     pub fn from_directory(directory: &Path) -> Result<Self, CaError> {
         let mut files = BTreeMap::new();
         for path in chain::files(directory) {
-            let io_error = |error| CaError::Io {
+            let bytes = read(&path).map_err(|error| CaError::Io {
                 location: path.display().to_string(),
                 error,
-            };
-            match fs::metadata(&path) {
-                Ok(metadata) if metadata.len() > MAX_FILE_BYTES => {
-                    return Err(io_error(io::Error::other("larger than 1 MiB")));
-                }
-                Ok(_) => {}
-                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                Err(error) => return Err(io_error(error)),
-            }
+            })?;
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            let bytes = fs::read(&path).map_err(io_error)?;
-            files.insert(name.into_owned(), Zeroizing::new(bytes));
+            files.extend(bytes.map(|bytes| (name.into_owned(), bytes)));
         }
+
+        let crl = read(&directory.join(CRL_FILE));
+        let crl_error = crl.as_ref().err().map(ToString::to_string);
+        files.extend(crl.ok().flatten().map(|bytes| (CRL_FILE.to_owned(), bytes)));
         Ok(Self {
             location: CaLocation::Directory(directory.to_owned()),
             files,
+            crl_error,
         })
     }
 
@@ -109,6 +109,7 @@ impl CaMaterial {
                 name: name.to_owned(),
             },
             files: files.filter(|(_, bytes)| !bytes.is_empty()).collect(),
+            crl_error: None,
         }
     }
 
@@ -123,6 +124,7 @@ impl CaMaterial {
                 namespace: namespace.to_owned(),
             },
             files: files.collect(),
+            crl_error: None,
         }
     }
 
@@ -142,6 +144,18 @@ impl CaMaterial {
 
     pub(crate) fn file(&self, name: &str) -> Option<&[u8]> {
         self.files.get(name).map(|bytes| bytes.as_slice())
+    }
+}
+
+/// Reads a file, if it exists.
+fn read(path: &Path) -> io::Result<Option<Zeroizing<Vec<u8>>>> {
+    match fs::metadata(path) {
+        Ok(metadata) if metadata.len() > MAX_FILE_BYTES => {
+            Err(io::Error::other("larger than 1 MiB"))
+        }
+        Ok(_) => Ok(Some(Zeroizing::new(fs::read(path)?))),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
     }
 }
 

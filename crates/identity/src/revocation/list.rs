@@ -126,6 +126,18 @@ impl RevocationList {
         self.lists.iter().map(|list| &*list.issuer)
     }
 
+    /// The lists in PEM, without anything else that their file has.
+    pub fn to_pem(&self) -> String {
+        let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
+        let blocks = self
+            .lists
+            .iter()
+            .map(|list| pem::Pem::new("X509 CRL", &*list.der));
+        blocks
+            .map(|block| pem::encode_config(&block, config))
+            .collect()
+    }
+
     fn add(&mut self, der: &[u8]) -> Result<(), RevocationListError> {
         let number = self.lists.len() + 1;
         let invalid = |reason: String| RevocationListError::List { number, reason };

@@ -60,7 +60,7 @@ pub fn required_client_auth(
     roots_pem: impl Fn() -> String + Send + Sync + 'static,
 ) -> Arc<dyn ClientCertVerifier> {
     KeyPossession::requiring(Box::new(move |chain, now| {
-        verify_chain(chain, &roots_pem(), now)?;
+        verify_chain(chain, &roots_pem(), None, now)?;
         match peer_identity(std::slice::from_ref(chain.leaf), &domain) {
             Some(_) => Ok(()),
             None => Err(Error::General(format!(

@@ -16,8 +16,9 @@ use rustls::{DigitallySignedStruct, DistinguishedName, Error, RootCertStore, Sig
 use spiffe::SpiffeId;
 
 use super::{peer_identity, provider};
-use crate::PeerRole;
+use crate::cert_path::CertPath;
 use crate::path_validation::{self, PeerChain, VerifyOptions};
+use crate::{PeerRole, PeerValidity, RevocationChecker, RevocationList};
 
 /// Requests a client certificate, and accepts any or none.
 pub fn optional_client_auth() -> Arc<dyn ClientCertVerifier> {
@@ -27,36 +28,41 @@ pub fn optional_client_auth() -> Arc<dyn ClientCertVerifier> {
     })
 }
 
-/// The identity of a client's chain, leaf first, if it is valid at `now` under one of the roots.
+/// The identity of a client's chain, leaf first, if it is valid at `now` under one of the roots. The validity reports a
+/// later revocation.
 ///
 /// # Errors
-/// The chain is invalid, or the leaf does not have exactly one SPIFFE ID.
+/// The chain is invalid or revoked, or the leaf does not have exactly one SPIFFE ID.
 pub fn verify_client(
     chain: &[CertificateDer<'_>],
     roots_pem: &str,
+    revocation: &RevocationChecker,
     now: SystemTime,
-) -> Result<SpiffeId, Error> {
+) -> Result<(SpiffeId, PeerValidity), Error> {
     let now = UnixTime::since_unix_epoch(now.duration_since(UNIX_EPOCH).unwrap_or_default());
     let presented = PeerChain::new(chain).ok_or(Error::NoCertificatesPresented)?;
-    verify_chain(presented, roots_pem, now)?;
-    peer_identity(chain)
-        .ok_or_else(|| Error::General("the certificate does not have exactly one SPIFFE ID".into()))
+    let path = verify_chain(presented, roots_pem, Some(&revocation.list()), now)?;
+    let identity = peer_identity(chain).ok_or_else(|| {
+        Error::General("the certificate does not have exactly one SPIFFE ID".into())
+    })?;
+    Ok((identity, revocation.register(PeerRole::Client, Some(path))))
 }
 
 pub(super) fn verify_chain(
     chain: PeerChain<'_>,
     roots_pem: &str,
+    crls: Option<&RevocationList>,
     now: UnixTime,
-) -> Result<(), Error> {
+) -> Result<CertPath, Error> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(CertificateDer::pem_slice_iter(roots_pem.as_bytes()).flatten());
     let options = VerifyOptions {
         roots: &roots,
         role: PeerRole::Client,
         algorithms: provider().signature_verification_algorithms.all,
-        crls: None,
+        crls,
     };
-    path_validation::verify(chain, &options, now)
+    path_validation::build(chain, &options, now)
 }
 
 type ChainCheck = Box<dyn Fn(PeerChain<'_>, UnixTime) -> Result<(), Error> + Send + Sync>;

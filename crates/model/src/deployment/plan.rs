@@ -30,6 +30,7 @@ const HBONE_PORT: i32 = 15008;
 const STATUS_PORT: i32 = 15021;
 const METRICS_PORT: i32 = 15020;
 const ROOTS_DIR: &str = "/var/run/secrets/istio";
+const CRL_DIR: &str = "/var/run/secrets/istio/crl";
 const TOKENS_DIR: &str = "/var/run/secrets/tokens";
 const GRACE_PERIOD_SECS: u32 = 30;
 
@@ -385,6 +386,7 @@ fn deployment(common: &CommonMetadata, settings: &WaypointSettings, names: &Obje
                     "containers": [container(common, settings)],
                     "volumes": [
                         {"name": "roots", "configMap": {"name": "istio-ca-root-cert"}},
+                        {"name": "ca-crl", "configMap": {"name": "istio-ca-crl", "optional": true}},
                         {"name": "token", "projected": {"sources": [{"serviceAccountToken": {
                             "audience": "istio-ca", "expirationSeconds": 43200, "path": "istio-token",
                         }}]}},
@@ -412,6 +414,7 @@ fn container(common: &CommonMetadata, settings: &WaypointSettings) -> Value {
         ("XDS_ADDRESS", &settings.control_plane),
         ("CA_ROOT_CA", &format!("{ROOTS_DIR}/root-cert.pem")),
         ("XDS_ROOT_CA", &format!("{ROOTS_DIR}/root-cert.pem")),
+        ("CRL_PATH", &format!("{CRL_DIR}/ca-crl.pem")),
         ("AUTH_TOKEN", &format!("{TOKENS_DIR}/istio-token")),
         ("TRUST_DOMAIN", &settings.trust_domain),
         ("NETWORK", &common.network),
@@ -453,6 +456,7 @@ fn container(common: &CommonMetadata, settings: &WaypointSettings) -> Value {
         },
         "volumeMounts": [
             {"name": "roots", "mountPath": ROOTS_DIR, "readOnly": true},
+            {"name": "ca-crl", "mountPath": CRL_DIR, "readOnly": true},
             {"name": "token", "mountPath": TOKENS_DIR, "readOnly": true},
         ],
     })
