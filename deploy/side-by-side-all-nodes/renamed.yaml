@@ -118,11 +118,11 @@ rules:
   verbs: [get]
 - apiGroups: [""]
   resources: [configmaps]
-  resourceNames: [istio, istio-ca-root-cert]
+  resourceNames: [istio, istio-ca-root-cert, istio-ca-crl]
   verbs: [list, watch]
 - apiGroups: [""]
   resources: [configmaps]
-  resourceNames: [istio-ca-root-cert]
+  resourceNames: [istio-ca-root-cert, istio-ca-crl]
   verbs: [create, patch]
 - apiGroups: [""]
   resources: [secrets]
@@ -555,6 +555,7 @@ spec:
         - {name: XDS_ADDRESS, value: "istiod-culvert.istio-system.svc:15012"}
         - {name: CA_ROOT_CA, value: /var/run/secrets/istio/root-cert.pem}
         - {name: XDS_ROOT_CA, value: /var/run/secrets/istio/root-cert.pem}
+        - {name: CRL_PATH, value: /var/run/secrets/istio/crl/ca-crl.pem}
         - {name: AUTH_TOKEN, value: /var/run/secrets/tokens/istio-token}
         - {name: INPOD_UDS, value: /var/run/ztunnel/ztunnel.sock}
         - {name: ISTIO_META_CLUSTER_ID, value: "Kubernetes"}
@@ -586,12 +587,15 @@ spec:
           capabilities: {drop: [ALL], add: [NET_ADMIN, SYS_ADMIN, NET_RAW]}
         volumeMounts:
         - {name: roots, mountPath: /var/run/secrets/istio, readOnly: true}
+        - {name: ca-crl, mountPath: /var/run/secrets/istio/crl, readOnly: true}
         - {name: token, mountPath: /var/run/secrets/tokens, readOnly: true}
         - {name: sockets, mountPath: /var/run/ztunnel}
         - {name: tmp, mountPath: /tmp}
       volumes:
       - name: roots
         configMap: {name: istio-ca-root-cert}
+      - name: ca-crl
+        configMap: {name: istio-ca-crl, optional: true}
       - name: token
         projected:
           sources:

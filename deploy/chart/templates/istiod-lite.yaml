@@ -105,15 +105,15 @@ rules:
 - apiGroups: [""]
   resources: [configmaps]
   verbs: [get]
-# The mesh config (`istio` in istio-system) and the root certificates (`istio-ca-root-cert` in every namespace) only.
+# The mesh config (`istio` in istio-system) and in every namespace the root certificates and the revocation lists only.
 - apiGroups: [""]
   resources: [configmaps]
-  resourceNames: [istio, istio-ca-root-cert]
+  resourceNames: [istio, istio-ca-root-cert, istio-ca-crl]
   verbs: [list, watch]
-# Publishes the root certificates in every namespace and reverts external changes. Server-side apply may need `create`.
+# Publishes those two in every namespace and reverts external changes. Server-side apply may need `create`.
 - apiGroups: [""]
   resources: [configmaps]
-  resourceNames: [istio-ca-root-cert]
+  resourceNames: [istio-ca-root-cert, istio-ca-crl]
   verbs: [create, patch]
 {{- if $ingress }}
 # Ingress gateways. Secrets that listeners or plugins reference are read by name, and never listed.

@@ -78,6 +78,7 @@ spec:
         - {name: XDS_ADDRESS, value: "istiod{{ $suffix }}.istio-system.svc:15012"}
         - {name: CA_ROOT_CA, value: /var/run/secrets/istio/root-cert.pem}
         - {name: XDS_ROOT_CA, value: /var/run/secrets/istio/root-cert.pem}
+        - {name: CRL_PATH, value: /var/run/secrets/istio/crl/ca-crl.pem}
         - {name: AUTH_TOKEN, value: /var/run/secrets/tokens/istio-token}
         - {name: INPOD_UDS, value: /var/run/ztunnel/ztunnel.sock}
         - {name: ISTIO_META_CLUSTER_ID, value: {{ $settings.clusterId | default "Kubernetes" | quote }}}
@@ -134,6 +135,7 @@ spec:
           capabilities: {drop: [ALL], add: [NET_ADMIN, SYS_ADMIN, NET_RAW]}
         volumeMounts:
         - {name: roots, mountPath: /var/run/secrets/istio, readOnly: true}
+        - {name: ca-crl, mountPath: /var/run/secrets/istio/crl, readOnly: true}
         - {name: token, mountPath: /var/run/secrets/tokens, readOnly: true}
         - {name: sockets, mountPath: /var/run/ztunnel}
         - {name: tmp, mountPath: /tmp}
@@ -141,6 +143,9 @@ spec:
       # Written by the control plane. The pod does not start until it exists.
       - name: roots
         configMap: {name: istio-ca-root-cert}
+      # Revocation lists. The control plane writes it once the CA has any.
+      - name: ca-crl
+        configMap: {name: istio-ca-crl, optional: true}
       - name: token
         projected:
           sources:
