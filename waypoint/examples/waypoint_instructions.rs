@@ -174,7 +174,7 @@ fn record_history(times: usize) {
         history.record(&AccessContext {
             identity: Some(black_box(&identity)),
             source_ip: [10, 1, 0, 1].into(),
-            remote_ip: [10, 1, 0, 1].into(),
+            remote_ip: Some([10, 1, 0, 1].into()),
             destination_ips: &[],
             destination_port: 80,
             trust_domains: &[],

@@ -3,10 +3,11 @@
 //!
 //! [`Routes`] maps a method and path to a handler, and [`Routes::serve`] runs it on a listener. Header size, body size,
 //! read time and concurrent connections are limited. Large responses are compressed if the client accepts that.
-//! Not intended for application traffic.
+//! Requests of foreign web pages get 403. Not intended for application traffic.
 
 mod body;
 mod compress;
+mod guard;
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -23,6 +24,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
+use self::guard::Exposure;
 use crate::health::Readiness;
 use crate::http_server::{HttpServer, OnDisconnect};
 use crate::metrics::Metrics;
@@ -217,7 +219,12 @@ impl Routes {
         drain: DrainSignal,
     ) -> io::Result<()> {
         let routes = Arc::new(self);
-        let handler = move |request| Arc::clone(&routes).respond(request);
+        let exposure = if listener.local_addr()?.ip().is_loopback() {
+            Exposure::Loopback
+        } else {
+            Exposure::Network
+        };
+        let handler = move |request| Arc::clone(&routes).respond(request, exposure);
         HttpServer { name, ..SERVER }
             .serve(listener, drain, handler)
             .await
@@ -228,7 +235,7 @@ impl Routes {
     where
         T: AsyncRead + AsyncWrite + Unpin,
     {
-        let handler = |request| Arc::clone(&self).respond(request);
+        let handler = |request| Arc::clone(&self).respond(request, Exposure::Loopback);
         SERVER.serve_connection(socket, drain, handler).await;
     }
 
@@ -239,7 +246,18 @@ impl Routes {
         Arc::new(self).serve_connection(socket, drain).await;
     }
 
-    async fn respond(self: Arc<Self>, request: Request<Incoming>) -> AdminResponse {
+    async fn respond(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+        exposure: Exposure,
+    ) -> AdminResponse {
+        if let Err(error) = guard::check(request.headers(), exposure) {
+            tracing::warn!(%error, "admin request refused");
+            metrics::counter!("culvert_admin_requests_refused_total", "reason" => error.label())
+                .increment(1);
+            return text(StatusCode::FORBIDDEN, format!("{error}\n"));
+        }
+
         let Some(handlers) = self.0.get(request.uri().path()) else {
             return text(StatusCode::NOT_FOUND, "not found\n");
         };
@@ -309,7 +327,7 @@ mod tests {
     }
 
     fn request(method: &str, path: &str, headers: &str) -> String {
-        format!("{method} {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n{headers}\r\n")
+        format!("{method} {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{headers}\r\n")
     }
 
     #[tokio::test]
@@ -340,7 +358,7 @@ mod tests {
         shutdown.start();
         let server_task = tokio::spawn(routes.serve_connection(server, drain));
         tokio::time::sleep(HEADER_READ_TIMEOUT / 2).await;
-        let request = b"GET / HTTP/1.1\r\nhost: x\r\n\r\n";
+        let request = b"GET / HTTP/1.1\r\nhost: localhost\r\n\r\n";
         client.write_all(request).await.unwrap();
         let mut response = String::new();
         client.read_to_string(&mut response).await.unwrap();
@@ -363,6 +381,14 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_foreign_host_is_refused_on_a_loopback_listener() {
+        let routes = Routes::new().post("/x", |_| unreachable!());
+        let request = request("POST", "/x", "").replace("localhost", "page.example");
+        let response = send_request(routes, &request).await;
+        assert!(response.starts_with("HTTP/1.1 403 "), "{response}");
+    }
+
+    #[tokio::test]
     async fn oversized_body_is_rejected() {
         let routes = Routes::new().post("/x", |_| text(StatusCode::OK, "read"));
         let body = "y".repeat(MAX_BODY_BYTES + 1);
@@ -377,7 +403,7 @@ mod tests {
         let (_shutdown, drain) = shutdown::channel();
         let (mut client, server) = tokio::io::duplex(1024);
         tokio::spawn(routes.serve_connection(server, drain));
-        let request = b"POST /x HTTP/1.1\r\nhost: x\r\ncontent-length: 9\r\n\r\ny";
+        let request = b"POST /x HTTP/1.1\r\nhost: localhost\r\ncontent-length: 9\r\n\r\ny";
         client.write_all(request).await.unwrap();
         let mut response = String::new();
         let closed =

@@ -514,7 +514,10 @@ mod tests {
             let emit = || tracing::info!(text = value, shown = %value, "m");
             let object: Value = serde_json::from_str(&lines(Format::Json, emit)[0]).unwrap();
             assert_eq!([&object["text"], &object["shown"]], [value; 2]);
-            let (plain, quoted) = (lines(Format::Plain, emit), Value::from(value));
+            let plain = lines(Format::Plain, emit);
+            let quoted = Value::from(value)
+                .to_string()
+                .replace('\u{2028}', r"\u2028");
             assert!(
                 plain[0].ends_with(&format!("\ttext={quoted} shown={quoted}")),
                 "{plain:?}"

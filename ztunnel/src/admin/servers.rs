@@ -137,7 +137,7 @@ mod tests {
     async fn get(port: u16) -> io::Result<String> {
         let mut socket = tokio::net::TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
         socket
-            .write_all(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
+            .write_all(b"GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
             .await?;
         let mut response = String::new();
         socket.read_to_string(&mut response).await?;

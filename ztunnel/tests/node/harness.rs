@@ -359,7 +359,7 @@ impl Node {
             socket.set_read_timeout(Some(HANG_TIMEOUT))?;
             write!(
                 socket,
-                "{method_and_path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{headers}\r\n"
+                "{method_and_path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{headers}\r\n"
             )?;
             let mut response = Vec::new();
             socket.read_to_end(&mut response)?;

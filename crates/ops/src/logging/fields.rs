@@ -136,7 +136,7 @@ pub(super) fn push_decimal(line: &mut String, mut value: u64, width: usize) {
 /// Appends `text` as a JSON string.
 pub(super) fn quote(line: &mut String, text: &str) {
     if needs_escaping(text) {
-        let _ = write!(line, "{}", Value::from(text));
+        push_visible(line, &Value::from(text).to_string());
     } else {
         line.push('"');
         line.push_str(text);
@@ -144,7 +144,24 @@ pub(super) fn quote(line: &mut String, text: &str) {
     }
 }
 
-/// Whether `text` has a control character, a quote or a backslash. It tests eight bytes at a time.
+/// Appends `text`, with a JSON escape for each character that [`is_deceptive`].
+pub(super) fn push_visible(line: &mut String, text: &str) {
+    for c in text.chars() {
+        if is_deceptive(c) {
+            let _ = write!(line, "\\u{:04x}", u32::from(c));
+        } else {
+            line.push(c);
+        }
+    }
+}
+
+/// Whether JSON allows the character, although it can control a terminal, or break or reorder a displayed line: DEL,
+/// the C1 controls, the line and paragraph separators, and the bidirectional controls.
+pub(super) fn is_deceptive(c: char) -> bool {
+    matches!(c, '\u{7f}'..='\u{9f}' | '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Whether `text` has a quote, a backslash or anything but printable ASCII. It tests eight bytes at a time.
 fn needs_escaping(text: &str) -> bool {
     const ONES: u64 = u64::from_ne_bytes([1; 8]);
     // Nonzero if any byte is below `limit`, which is at most 128.
@@ -153,20 +170,22 @@ fn needs_escaping(text: &str) -> bool {
     let equal = |word: u64, byte: u8| below(word ^ (ONES * u64::from(byte)), 1);
     let is_special = |chunk: &[u8; 8]| {
         let word = u64::from_ne_bytes(*chunk);
-        (below(word, b' ') | equal(word, b'"') | equal(word, b'\\')) != 0
+        let unprintable = below(word, b' ') | equal(word, 0x7f) | word & (ONES << 7);
+        (unprintable | equal(word, b'"') | equal(word, b'\\')) != 0
     };
     let bytes = text.as_bytes();
     match bytes.last_chunk() {
         Some(last) => is_special(last) || bytes.as_chunks().0.iter().any(is_special),
         None => bytes
             .iter()
-            .any(|byte| matches!(byte, ..b' ' | b'"' | b'\\')),
+            .any(|byte| matches!(byte, ..b' ' | 0x7f.. | b'"' | b'\\')),
     }
 }
 
 fn is_bare(text: &str) -> bool {
-    let needs_quotes =
-        |c: char| c.is_whitespace() || c.is_control() || matches!(c, '"' | '=' | '\\');
+    let needs_quotes = |c: char| {
+        c.is_whitespace() || c.is_control() || is_deceptive(c) || matches!(c, '"' | '=' | '\\')
+    };
     !text.is_empty() && !text.contains(needs_quotes)
 }
 
@@ -181,9 +200,21 @@ mod tests {
                 let text = format!("{}{special}{}", "a".repeat(before), "b".repeat(after));
                 let mut line = String::new();
                 quote(&mut line, &text);
-                assert_eq!(line, Value::from(text).to_string());
+                let escape = format!("\\u{:04x}", u32::from(special));
+                let mut expected = Value::from(text).to_string();
+                if is_deceptive(special) {
+                    expected = expected.replace(special, &escape);
+                }
+                assert_eq!(line, expected);
             }
         }
+    }
+
+    #[test]
+    fn c1_and_bidirectional_controls_are_escaped() {
+        let mut line = String::new();
+        quote(&mut line, "é\u{9b}\u{202e}\u{2066}");
+        assert_eq!(line, r#""é\u009b\u202e\u2066""#);
     }
 
     #[test]

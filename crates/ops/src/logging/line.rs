@@ -11,7 +11,7 @@ use tracing::{Event, Level, Subscriber, span};
 use tracing_subscriber::layer::{Context, Layer};
 use tracing_subscriber::registry::LookupSpan;
 
-use super::fields::{Fields, push_decimal, quote};
+use super::fields::{Fields, is_deceptive, push_decimal, push_visible, quote};
 use super::{Format, Line, PREFORMATTED_TARGET, deferred};
 
 /// Sends each event to the writer as a line.
@@ -130,7 +130,7 @@ impl EventLine<'_> {
 
     fn write(&self, format: Format, timestamp: OffsetDateTime, line: &mut String) {
         match format {
-            _ if self.target == PREFORMATTED_TARGET => line.push_str(self.message),
+            _ if self.target == PREFORMATTED_TARGET => push_visible(line, self.message),
             Format::Plain => self.write_plain(timestamp, line),
             Format::Json => self.write_json(timestamp, line),
         }
@@ -178,7 +178,7 @@ impl EventLine<'_> {
 
 fn escape_control(line: &mut String, text: &str) {
     for c in text.chars() {
-        if c.is_control() {
+        if c.is_control() || is_deceptive(c) {
             let _ = write!(line, "{}", c.escape_default());
         } else {
             line.push(c);
