@@ -16,6 +16,7 @@ use http::HeaderName;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Either, Empty, Full};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
+use l7_rules::gateway::headers::remove_untrusted_trailers;
 use l7_rules::validate;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::{Sleep, sleep};
@@ -83,6 +84,8 @@ pub struct RequestBody {
     buffered: Option<ReadAhead>,
     /// Header names that the client may not use in trailers.
     forbidden_trailers: Vec<HeaderName>,
+    /// Whether the client is outside the mesh.
+    is_from_outside: bool,
     upload: Option<Arc<UploadProgress>>,
 }
 
@@ -117,6 +120,7 @@ impl RequestBody {
             mirrors: Vec::new(),
             buffered: None,
             forbidden_trailers: Vec::new(),
+            is_from_outside: false,
             upload: None,
         }
     }
@@ -125,6 +129,11 @@ impl RequestBody {
     pub(crate) fn track_upload(&mut self) -> Arc<UploadProgress> {
         let upload = UploadProgress::new(std::time::Instant::now());
         Arc::clone(self.upload.insert(Arc::new(upload)))
+    }
+
+    /// Drops the trailers that a gateway would remove as headers.
+    pub(crate) fn mark_from_outside(&mut self) {
+        self.is_from_outside = true;
     }
 
     /// Drops trailers with these names, which belong to headers set from a JWT or by ext_authz.
@@ -222,6 +231,9 @@ impl Body for RequestBody {
             && let Some(trailers) = frame.trailers_mut()
         {
             validate::sanitize_trailers(trailers, &this.forbidden_trailers);
+            if this.is_from_outside {
+                remove_untrusted_trailers(trailers);
+            }
         }
         if let Some(Err(error)) = &frame
             && let Some(error) = error.downcast_ref()

@@ -243,7 +243,7 @@ impl EffectivePolicies {
         AccessContext {
             identity: conn.identity.as_ref(),
             source_ip: conn.source_ip,
-            remote_ip: conn.source_ip,
+            remote_ip: Some(conn.source_ip),
             destination_ips: &conn.destination_ips,
             destination_port: conn.destination.port(),
             trust_domains: &self.settings.trust_domains,

@@ -285,7 +285,10 @@ impl<'c> RequestContext<'c> {
             ingress::describe_client(self.downstream, &mut head.headers, hops);
             self.ensure_request_id(&mut head.headers);
         }
-        let body = RequestBody::new(body, Arc::clone(self.record.received()));
+        let mut body = RequestBody::new(body, Arc::clone(self.record.received()));
+        if is_outside {
+            body.mark_from_outside();
+        }
         Ok(Box::new(ClientRequest {
             head,
             uri,

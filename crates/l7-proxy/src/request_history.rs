@@ -40,7 +40,7 @@ pub struct ServiceHistory {
 pub struct AccessRecord {
     identity: Option<SpiffeId>,
     source_ip: IpAddr,
-    remote_ip: IpAddr,
+    remote_ip: Option<IpAddr>,
     destination_ip: Option<IpAddr>,
     port: u16,
     protocol: ProtocolAttrs,

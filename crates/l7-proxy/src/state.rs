@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use foldhash::HashMap;
-use l7_rules::gateway::{Listeners, Route, Routes};
+use l7_rules::gateway::{Listeners, RouteUpdate, Routes};
 use l7_rules::route;
 use l7_rules::settings::Settings;
 use mesh::{Changes, NamespacedHostname, Store, Workload};
@@ -150,14 +150,8 @@ impl SharedState {
     }
 
     /// Updates the routes of an ingress gateway in one step. No subscriber depends on them.
-    pub fn update_routes(&self, updated: Vec<(String, Route)>, removed: &[String]) {
-        let routes = &mut self.xds.write().routes;
-        for name in removed {
-            routes.remove(name);
-        }
-        for (name, route) in updated {
-            routes.insert(&name, route);
-        }
+    pub fn update_routes(&self, update: &RouteUpdate) {
+        self.xds.write().routes.update(update);
     }
 
     /// Replaces the client certificate that an ingress gateway presents on new connections to backends.

@@ -7,13 +7,17 @@
 //!
 //! [`Listeners`] and [`Routes`] are updated independently. A route refers to its listeners by name.
 
+mod compiler;
 pub mod headers;
 mod hostname;
 mod listeners;
 mod routes;
 
+pub use self::compiler::RouteCompiler;
 pub use self::listeners::{Listener, ListenerPort, Listeners};
-pub use self::routes::{Attachment, Handshake, Route, RouteCompiler, Routes, Routing};
+pub use self::routes::{
+    Attachment, Handshake, Route, RouteBudgetError, RouteUpdate, Routes, Routing,
+};
 pub use crate::route::merged::MatchedRoute;
 
 #[cfg(test)]

@@ -6,9 +6,11 @@
 
 mod budget;
 
+use std::sync::Arc;
+
 use regex::bytes::{Captures, Regex, RegexBuilder};
 
-pub(crate) use self::budget::{charge_to, with_budgets};
+pub(crate) use self::budget::{Budget, Usage, charge_to, with_budgets};
 
 /// Maximum length of an expression, in bytes. Gateway API allows 4096 for a header match.
 const MAX_REGEX_LEN: usize = 4096;
@@ -16,14 +18,14 @@ const MAX_REGEX_LEN: usize = 4096;
 /// Size limit of a compiled expression, and of its lazy DFA cache, in bytes.
 const MAX_COMPILED_SIZE: usize = 1 << 18;
 
-/// A regex that must match the entire value.
+/// A regex that must match the entire value. Clones share the search caches, which those of a [`Regex`] do not.
 #[derive(Debug, Clone)]
-pub struct Pattern(Regex);
+pub struct Pattern(Arc<Regex>);
 
 /// Replaces every match of a regex.
 #[derive(Debug, Clone)]
 pub(crate) struct Substitution {
-    expression: Regex,
+    expression: Arc<Regex>,
     parts: Box<[Part]>,
 }
 
@@ -45,7 +47,7 @@ pub enum PatternError {
     TooLong(usize),
     #[error("it takes more than {MAX_COMPILED_SIZE} bytes when compiled")]
     TooLarge,
-    #[error("the regular expressions of one namespace for one service may take {} MiB in total, and these take more", budget::NAMESPACE_BUDGET >> 20)]
+    #[error("the regular expressions of one namespace for one service or gateway may take {} MiB in total, and these take more", budget::NAMESPACE_BUDGET >> 20)]
     Budget,
     #[error("{0}")]
     Syntax(String),

@@ -268,6 +268,7 @@ impl Index {
             let effect = match kind {
                 ResourceType::WaypointService => "the waypoint rejects this service's traffic",
                 ResourceType::Waypoint => "the waypoint rejects all traffic",
+                ResourceType::GatewayRoute => "the routes of other namespaces are not affected",
                 _ => "the proxy keeps the version that it last accepted",
             };
             let message = format!("a proxy rejected {name}: {reason}; {effect}");
@@ -396,6 +397,11 @@ fn source_of(state: &State, kind: ResourceType, resource: &str) -> Option<Object
             name,
         )),
         ResourceType::Waypoint => Some(ObjectKey::namespaced(Kind::Gateway, namespace, name)),
+        ResourceType::GatewayRoute => {
+            let mut parts = resource.split('/');
+            let kind = Kind::from_name(parts.next()?)?;
+            Some(ObjectKey::namespaced(kind, parts.next()?, parts.next()?))
+        }
         _ => match service_of_host(state, name) {
             Some(service) if *service.namespace == *namespace => Some(service.key(Kind::Service)),
             _ => Some(

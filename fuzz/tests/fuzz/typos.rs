@@ -159,7 +159,7 @@ fn at_waypoint(resources: &[ResourceChange], callers: &[SpiffeId]) -> Vec<(Strin
             let access = AccessContext {
                 identity: Some(identity),
                 source_ip: ip,
-                remote_ip: ip,
+                remote_ip: Some(ip),
                 destination_ips: &[ip],
                 destination_port: 80,
                 trust_domains: &settings.trust_domains,

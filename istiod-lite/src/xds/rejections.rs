@@ -3,6 +3,8 @@
 //!
 //! The protocol has one error message for a whole response. Proxies write it as `name: reason; name: reason`.
 
+use std::collections::HashSet;
+
 use model::output::xds::{Rejections, ResourceType};
 
 use super::budget::text_bytes;
@@ -45,5 +47,48 @@ pub(super) fn clear(rejections: &mut Rejections, response: &Response) {
     }
     for name in response.names() {
         rejections.remove(&(response.kind, name.to_owned()));
+    }
+
+    // The routes of a namespace share a gateway's budgets. After a change, it names again all that exceed one.
+    if response.kind == ResourceType::GatewayRoute {
+        let changed: HashSet<_> = response.names().map(route_namespace).collect();
+        rejections.retain(|(kind, name), _| {
+            *kind != response.kind || !changed.contains(&route_namespace(name))
+        });
+    }
+}
+
+/// A GatewayRoute's name starts with `kind/namespace/`.
+fn route_namespace(name: &str) -> Option<&str> {
+    name.split('/').nth(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::ads::DeltaDiscoveryResponse;
+
+    use super::*;
+
+    #[test]
+    fn a_changed_gateway_route_clears_the_rejections_of_its_namespace() {
+        let kind = ResourceType::GatewayRoute;
+        let mut rejections = Rejections::new();
+        let message = "HTTPRoute/acme/b/80: over budget; HTTPRoute/shop/a/80: over budget";
+        add(&mut rejections, kind, message, |_| true);
+
+        let response = Response {
+            kind,
+            fields: DeltaDiscoveryResponse {
+                removed_resources: vec!["GRPCRoute/acme/a/80".into()],
+                ..DeltaDiscoveryResponse::default()
+            },
+            updated: Default::default(),
+            aliases: Default::default(),
+            tombstones: Default::default(),
+        };
+        clear(&mut rejections, &response);
+
+        let names: Vec<_> = rejections.keys().map(|(_, name)| name).collect();
+        assert_eq!(names, ["HTTPRoute/shop/a/80"]);
     }
 }

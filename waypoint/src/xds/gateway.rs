@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The handlers of a gateway's own resource types. Each fails closed: a rejected secret is not served, a rejected route
-//! matches nothing, and a rejected Gateway has no listeners.
+//! matches nothing or responds with 500, and a rejected Gateway has no listeners.
 
 use std::sync::Arc;
 
@@ -18,7 +18,10 @@ use crate::gateway::secret::{Secret, Secrets};
 pub(super) fn handlers(gateway: &Arc<Gateway>) -> [Box<dyn Handler>; 3] {
     [
         Box::new(SecretHandler(Arc::clone(gateway))),
-        Box::new(RouteHandler(Arc::clone(gateway))),
+        Box::new(RouteHandler {
+            gateway: Arc::clone(gateway),
+            compiler: RouteCompiler::default(),
+        }),
         Box::new(ListenerHandler {
             gateway: Arc::clone(gateway),
             current: None,
@@ -55,7 +58,12 @@ impl Handler for SecretHandler {
     }
 }
 
-struct RouteHandler(Arc<Gateway>);
+/// A change of one route can put others of its namespace over a budget, or back within it. So each NACK names all routes
+/// of the changed namespaces that are over budget, and the control plane replaces what it knew of those namespaces.
+struct RouteHandler {
+    gateway: Arc<Gateway>,
+    compiler: RouteCompiler,
+}
 
 impl Handler for RouteHandler {
     fn type_url(&self) -> &'static str {
@@ -66,28 +74,32 @@ impl Handler for RouteHandler {
         true
     }
 
-    fn apply(&mut self, mut resources: Vec<Resource>, mut removed: Vec<String>) -> Vec<Rejection> {
-        forget_rejections(&self.0, &resources, &removed);
-        // The resources of one route become consecutive, and so share their rules.
-        resources.sort_by(|a, b| a.name.cmp(&b.name));
-        let mut compiler = RouteCompiler::default();
-        let (mut updated, mut rejections) = (Vec::new(), Vec::new());
-        for resource in resources {
-            match decode(&self.0, "GatewayRoute", &resource) {
-                Ok(message) => {
-                    let route = compiler.compile(message);
-                    for problem in route.problems() {
-                        warn!(route = &*resource.name, problem, "unsupported route rule");
-                    }
-                    updated.push((resource.name.to_string(), route));
-                }
-                Err(rejection) => {
-                    removed.push(rejection.name.clone());
-                    rejections.push(rejection);
-                }
+    fn apply(&mut self, resources: Vec<Resource>, removed: Vec<String>) -> Vec<Rejection> {
+        let mut rejections = Vec::new();
+        let decoded = resources.iter().map(|resource| {
+            let message = decode("GatewayRoute", resource);
+            let message = message.map_err(|rejection| rejections.push(rejection));
+            (resource.name.to_string(), message.ok())
+        });
+        let removed = removed.into_iter().map(|name| (name, None));
+        let update = self.compiler.update(decoded.chain(removed));
+        self.gateway.proxy().state.update_routes(&update);
+
+        for (name, route) in &update.routes {
+            // The rejection stands for the problems of a route that is over budget, which may be thousands.
+            let route = route
+                .iter()
+                .filter(|_| !update.over_budget.contains_key(name));
+            for problem in route.flat_map(|route| route.problems()) {
+                warn!(route = name, problem, "unsupported route rule");
             }
         }
-        self.0.proxy().state.update_routes(updated, &removed);
+        rejections.extend(update.over_budget.iter().map(|(name, error)| Rejection {
+            name: name.clone(),
+            reason: format!("GatewayRoute {name}: {error}"),
+        }));
+        let changed = update.routes.keys().map(String::as_str);
+        store_rejections(&self.gateway, changed, &rejections);
         log_rejections(rejections)
     }
 }
@@ -109,41 +121,45 @@ impl Handler for ListenerHandler {
     }
 
     fn apply(&mut self, resources: Vec<Resource>, removed: Vec<String>) -> Vec<Rejection> {
-        forget_rejections(&self.gateway, &resources, &removed);
         let mut rejections = Vec::new();
-        for resource in resources {
-            let message = decode(&self.gateway, "Gateway", &resource);
+        for resource in &resources {
+            let message = decode("Gateway", resource);
             let listeners = message.map(|message| Listeners::compile(&message));
             let listeners = listeners.map_err(|rejection| rejections.push(rejection));
             self.gateway.update_listeners(listeners.ok());
-            self.current = Some(resource.name);
+            self.current = Some(Arc::clone(&resource.name));
         }
         let is_removed = |name: &mut Arc<str>| removed.iter().any(|removed| **removed == **name);
         if self.current.take_if(is_removed).is_some() {
             self.gateway.update_listeners(None);
         }
+
+        let updated = resources.iter().map(|resource| &*resource.name);
+        let changed = updated.chain(removed.iter().map(String::as_str));
+        store_rejections(&self.gateway, changed, &rejections);
         log_rejections(rejections)
     }
 }
 
-/// Decodes a resource, or keeps the reason for the config dump.
-fn decode<M: Message + Default>(
-    gateway: &Gateway,
-    kind: &str,
-    resource: &Resource,
-) -> Result<M, Rejection> {
+fn decode<M: Message + Default>(kind: &str, resource: &Resource) -> Result<M, Rejection> {
     M::decode(&*resource.body).map_err(|error| {
         let name = resource.name.to_string();
         let reason = format!("{kind} {name}: {error}");
-        gateway.rejected.lock().insert(name.clone(), reason.clone());
         Rejection { name, reason }
     })
 }
 
-fn forget_rejections(gateway: &Gateway, updated: &[Resource], removed: &[String]) {
+/// Replaces the reasons that the config dump shows for the changed resources.
+fn store_rejections<'n>(
+    gateway: &Gateway,
+    changed: impl Iterator<Item = &'n str>,
+    rejections: &[Rejection],
+) {
     let mut rejected = gateway.rejected.lock();
-    let updated = updated.iter().map(|resource| &*resource.name);
-    for name in updated.chain(removed.iter().map(String::as_str)) {
+    for name in changed {
         rejected.remove(name);
+    }
+    for Rejection { name, reason } in rejections {
+        rejected.insert(name.clone(), reason.clone());
     }
 }

@@ -24,8 +24,9 @@ pub(super) fn describe_client(
     headers.entry(FORWARDED_PROTO).or_insert(scheme);
     let peer = downstream.client_headers();
     let address = match remote_ip(peer.ip, headers, trusted_hops) {
-        ip if ip == peer.ip => Ok(peer.address.clone()),
-        ip => HeaderValue::try_from(ip.to_string()),
+        Some(ip) if ip != peer.ip => HeaderValue::try_from(ip.to_string()),
+        // Rate limits use the header, so a client with an unreadable address must not be without it.
+        Some(_) | None => Ok(peer.address.clone()),
     };
     if let Ok(address) = address {
         headers.insert(EXTERNAL_ADDRESS, address);

@@ -44,8 +44,9 @@ pub struct AccessContext<'r> {
     pub identity: Option<&'r SpiffeId>,
     /// The source address of the client's tunnel.
     pub source_ip: IpAddr,
-    /// The client address from `X-Forwarded-For` if proxies are trusted; otherwise `source_ip`.
-    pub remote_ip: IpAddr,
+    /// The client address from `X-Forwarded-For` if proxies are trusted; otherwise `source_ip`. `None` if a trusted proxy
+    /// wrote something else than an address.
+    pub remote_ip: Option<IpAddr>,
     /// The destination IP, or all VIPs of a service that was requested by hostname.
     pub destination_ips: &'r [IpAddr],
     /// The service port, or the pod's port if the client addressed a pod.

@@ -9,9 +9,11 @@ pub const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-pro
 pub const EXTERNAL_ADDRESS: HeaderName = HeaderName::from_static("x-envoy-external-address");
 
 /// Names that only the mesh may set. A name that ends in `-` is a prefix.
-const INTERNAL: [&str; 7] = [
+const INTERNAL: [&str; 8] = [
     "x-envoy-",
     "x-istio-",
+    // Applications behind a Linkerd sidecar trust `l5d-client-id`.
+    "l5d-",
     "x-forwarded-client-cert",
     // RFC 9440.
     "client-cert",
@@ -56,6 +58,11 @@ pub fn remove_untrusted(headers: &mut HeaderMap, trusted_hops: u32) {
     }
 }
 
+/// Removes the same names from trailers, where no trusted proxy sets them.
+pub fn remove_untrusted_trailers(trailers: &mut HeaderMap) {
+    remove_untrusted(trailers, 0);
+}
+
 /// Reads `_` as `-`, as servers in the CGI tradition do.
 fn is_listed(name: &str, list: &[&str]) -> bool {
     list.iter().any(|listed| {
@@ -86,7 +93,7 @@ mod tests {
 
     #[test]
     fn only_the_headers_of_trusted_proxies_remain() {
-        let internal = "x-envoy-internal:1 x_envoy_peer_metadata:1 x-istio-attributes:1 baggage:1 x-request-id:1 x-forwarded-client-cert:1 client-cert:1 client_cert:1 client-cert-chain:1";
+        let internal = "x-envoy-internal:1 x_envoy_peer_metadata:1 x-istio-attributes:1 baggage:1 x-request-id:1 x-forwarded-client-cert:1 client-cert:1 client_cert:1 client-cert-chain:1 l5d-client-id:1";
         let forwarding = "forwarded:1 x-forwarded-proto:https x-real-ip:1";
         let harmless = "baggage-claim:1 x-envoy:1 traceparent:1";
         for (sent, hops, expected) in [

@@ -6,9 +6,10 @@
 //! the most specific hostname to the least. With Istio's Gateways, the servers of a port share their routes, and only the
 //! most specific hostname that has routes is tried.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use foldhash::HashMap;
+use foldhash::{HashMap, HashSet};
 use proto::waypoint::gateway_route::Route as WireRoute;
 use proto::waypoint::listener::Kind;
 use proto::waypoint::{Dialect, GatewayRoute, TcpBackend};
@@ -17,6 +18,7 @@ use rand::Rng;
 use super::headers::FORWARDED_PROTO;
 use super::hostname;
 use super::listeners::{Listener, ListenerPort, Listeners};
+use crate::pattern::PatternError;
 use crate::route::merged::{MatchedRoute, MergedTable, Seniority, SingleRoute};
 use crate::route::{RouteError, RouteRequest, Rule, TcpTable, TcpTarget};
 use crate::validate::split_host;
@@ -37,7 +39,7 @@ pub struct Attachment {
 }
 
 #[derive(Debug, Clone)]
-enum Body {
+pub(super) enum Body {
     Http(Arc<SingleRoute>),
     /// A TLS or TCP route.
     Opaque(Arc<OpaqueRoute>),
@@ -46,17 +48,34 @@ enum Body {
 }
 
 #[derive(Debug)]
-struct OpaqueRoute {
+pub(super) struct OpaqueRoute {
     seniority: Seniority,
     table: TcpTable,
 }
 
-/// Compiles a sequence of resources. A route has one resource for each port; consecutive ones that differ only in their
-/// attachments share their compiled rules.
+/// A change of a gateway's routes.
 #[derive(Debug, Default)]
-pub struct RouteCompiler {
-    previous: Option<(GatewayRoute, Body)>,
+pub struct RouteUpdate {
+    /// By resource name. `None` removes the route.
+    pub routes: BTreeMap<String, Option<Arc<Route>>>,
+    /// All routes that exceed a budget, of each namespace in which a resource has changed.
+    pub over_budget: BTreeMap<String, RouteBudgetError>,
 }
+
+/// Which budget of its namespace a route exceeds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum RouteBudgetError {
+    #[error(
+        "{}, so the rules with further expressions respond with 500",
+        PatternError::Budget
+    )]
+    Expressions,
+    #[error("the matches of one namespace, repeated for each listener and hostname, may take {} MiB of a gateway, and these take more, so the route matches nothing", INDEX_BUDGET >> 20)]
+    Index,
+}
+
+/// The limit on the [`Route::index_bytes`] of one namespace.
+pub(super) const INDEX_BUDGET: usize = 64 << 20;
 
 /// All routes of a gateway.
 #[derive(Debug, Default)]
@@ -74,6 +93,19 @@ struct VirtualHost {
     http: MergedTable,
     /// Oldest first. Only the first is used.
     opaque: Vec<Arc<OpaqueRoute>>,
+}
+
+/// What one update changes in one virtual host.
+#[derive(Default)]
+struct HostChanges<'r> {
+    removed: Bodies<'r>,
+    added: Bodies<'r>,
+}
+
+#[derive(Default)]
+struct Bodies<'r> {
+    http: Vec<&'r Arc<SingleRoute>>,
+    opaque: Vec<&'r Arc<OpaqueRoute>>,
 }
 
 /// How a connection was accepted.
@@ -95,22 +127,9 @@ pub enum Routing {
     Misdirected,
 }
 
-impl RouteCompiler {
-    /// An invalid part fails only its own traffic, and [`Route::problems`] has the reason.
-    pub fn compile(&mut self, wire: GatewayRoute) -> Route {
-        let is_same = |(other, _): &(GatewayRoute, Body)| {
-            other.route == wire.route && other.in_order == wire.in_order
-        };
-        let shared = self.previous.take().filter(is_same);
-        let body = shared.map_or_else(|| Body::compile(&wire), |(_, body)| body);
-        let route = Route::new(&wire, body.clone());
-        self.previous = Some((wire, body));
-        route
-    }
-}
-
 impl Body {
-    fn compile(wire: &GatewayRoute) -> Self {
+    /// An invalid part fails only its own traffic, and [`Route::problems`] has the reason.
+    pub(super) fn compile(wire: &GatewayRoute) -> Self {
         let opaque = |created, namespace: &str, name: &str, backends: &[TcpBackend]| {
             Self::Opaque(Arc::new(OpaqueRoute {
                 seniority: Seniority::new(created, namespace, name),
@@ -133,7 +152,7 @@ impl Body {
 }
 
 impl Route {
-    fn new(wire: &GatewayRoute, body: Body) -> Self {
+    pub(super) fn new(wire: &GatewayRoute, body: Body) -> Self {
         let has_hostnames = !matches!(wire.route, Some(WireRoute::Tcp(_)));
         let attachments = wire.attachments.iter().map(|attachment| {
             let hostnames = attachment.hostnames.iter().filter(|_| has_hostnames);
@@ -175,6 +194,20 @@ impl Route {
         }
     }
 
+    /// About how much memory it takes in [`Routes`], which has its matches once for each listener and hostname.
+    pub(super) fn index_bytes(&self) -> usize {
+        const VIRTUAL_HOST_BYTES: usize = 512;
+        let match_bytes = match &self.body {
+            Body::Http(route) => route.index_bytes(),
+            Body::Opaque(_) | Body::Unsupported => 0,
+        };
+        let attachments = self.attachments.iter();
+        let hosts: usize = attachments
+            .map(|attachment| attachment.hostnames.len().max(1))
+            .sum();
+        hosts.saturating_mul(VIRTUAL_HOST_BYTES + match_bytes)
+    }
+
     /// The listener name and hostname key of each virtual host that it belongs to.
     fn hosts(&self) -> impl Iterator<Item = (&str, Box<str>)> {
         self.attachments.iter().flat_map(|attachment| {
@@ -185,44 +218,55 @@ impl Route {
     }
 }
 
+impl<'r> Bodies<'r> {
+    fn push(&mut self, body: &'r Body) {
+        match body {
+            Body::Http(route) => self.http.push(route),
+            Body::Opaque(route) => self.opaque.push(route),
+            Body::Unsupported => {}
+        }
+    }
+}
+
+impl VirtualHost {
+    fn update(&mut self, HostChanges { removed, added }: HostChanges<'_>) {
+        self.http.update(&removed.http, &added.http);
+
+        let removed: HashSet<_> = removed.opaque.into_iter().map(Arc::as_ptr).collect();
+        self.opaque
+            .retain(|route| !removed.contains(&Arc::as_ptr(route)));
+        self.opaque.extend(added.opaque.into_iter().cloned());
+        self.opaque.sort_by(|a, b| a.seniority.cmp(&b.seniority));
+    }
+}
+
 impl Routes {
-    /// Adds a route, or replaces the one of this name.
-    pub fn insert(&mut self, name: &str, route: Route) {
-        self.remove(name);
-        for (listener, key) in route.hosts() {
-            let hosts = self.by_listener.entry(listener.into()).or_default();
-            let host = hosts.entry(key).or_default();
-            match &route.body {
-                Body::Http(http) => host.http.insert(http),
-                Body::Opaque(new) => {
-                    let at = host
-                        .opaque
-                        .partition_point(|old| old.seniority <= new.seniority);
-                    host.opaque.insert(at, Arc::clone(new));
-                }
-                Body::Unsupported => {}
+    /// Adds, replaces and removes routes. Each virtual host is updated once, which keeps a large update linear.
+    pub fn update(&mut self, update: &RouteUpdate) {
+        let mut previous = Vec::new();
+        for (name, route) in &update.routes {
+            previous.extend(match route {
+                Some(route) => self.by_name.insert(name.as_str().into(), Arc::clone(route)),
+                None => self.by_name.remove(name.as_str()),
+            });
+        }
+
+        let mut changes = HashMap::<_, HostChanges<'_>>::default();
+        for route in &previous {
+            for host in route.hosts() {
+                changes.entry(host).or_default().removed.push(&route.body);
             }
         }
-        self.by_name.insert(name.into(), Arc::new(route));
-    }
-
-    pub fn remove(&mut self, name: &str) {
-        let Some(route) = self.by_name.remove(name) else {
-            return;
-        };
-        for (listener, key) in route.hosts() {
-            // A repeated hostname has been removed already.
-            let Some(hosts) = self.by_listener.get_mut(listener) else {
-                continue;
-            };
-            let Some(host) = hosts.get_mut(&key) else {
-                continue;
-            };
-            match &route.body {
-                Body::Http(http) => host.http.remove(http),
-                Body::Opaque(old) => host.opaque.retain(|other| !Arc::ptr_eq(other, old)),
-                Body::Unsupported => {}
+        for route in update.routes.values().flatten() {
+            for host in route.hosts() {
+                changes.entry(host).or_default().added.push(&route.body);
             }
+        }
+
+        for ((listener, key), changes) in changes {
+            let hosts = self.by_listener.entry(listener.into()).or_default();
+            let host = hosts.entry(key.clone()).or_default();
+            host.update(changes);
             if host.http.is_empty() && host.opaque.is_empty() {
                 hosts.remove(&key);
             }

@@ -50,12 +50,9 @@ fn attached(listener: &str, hostnames: &str, route: gateway_route::Route) -> wir
     }
 }
 
-fn compile_route(wire: wire::GatewayRoute) -> Route {
-    RouteCompiler::default().compile(wire)
-}
-
 struct Gateway {
     listeners: Listeners,
+    compiler: RouteCompiler,
     routes: Routes,
     in_order: bool,
 }
@@ -66,8 +63,15 @@ impl Gateway {
         Self {
             in_order: listeners[0].dialect() == Dialect::Istio,
             listeners: compile(listeners),
+            compiler: RouteCompiler::default(),
             routes: Routes::default(),
         }
+    }
+
+    /// Adds, replaces or removes a route.
+    fn set(&mut self, name: &str, wire: Option<wire::GatewayRoute>) {
+        let update = self.compiler.update([(name.to_owned(), wire)]);
+        self.routes.update(&update);
     }
 
     /// Adds a route that is newer than the others.
@@ -76,7 +80,7 @@ impl Gateway {
         let http = gateway_route::Route::Http(route(&name, rules.iter().map(|text| rule(text))));
         let mut wire = attached(listener, hostnames, http);
         wire.in_order = self.in_order;
-        self.routes.insert(&name, compile_route(wire));
+        self.set(&name, Some(wire));
     }
 
     fn add_tls(&mut self, listener: &str, hostnames: &str, backend: &str) {
@@ -88,8 +92,7 @@ impl Gateway {
             }],
             ..wire::TlsRoute::default()
         });
-        self.routes
-            .insert(backend, compile_route(attached(listener, hostnames, tls)));
+        self.set(backend, Some(attached(listener, hostnames, tls)));
     }
 
     fn handshake<'g>(&'g self, server_name: &'g str) -> Option<Handshake<'g>> {
@@ -128,12 +131,12 @@ impl Gateway {
 
 #[test]
 fn only_equal_routes_share_their_rules() {
-    let mut compiler = RouteCompiler::default();
-    let [first, same, other] =
-        [("a", "web"), ("b", "web"), ("b", "api")].map(|(listener, name)| {
-            let http = route(name, [wire::HttpRule::default()]);
-            compiler.compile(attached(listener, "", gateway_route::Route::Http(http)))
-        });
+    let resources = [("a", "web"), ("b", "web"), ("c", "api")].map(|(listener, name)| {
+        let http = gateway_route::Route::Http(route(name, [wire::HttpRule::default()]));
+        (listener.to_owned(), Some(attached(listener, "", http)))
+    });
+    let update = RouteCompiler::default().update(resources);
+    let [first, same, other] = ["a", "b", "c"].map(|name| update.routes[name].clone().unwrap());
     let first_rule = |route: &Route| std::ptr::from_ref(route.rules().next().unwrap());
     assert_eq!(first_rule(&first), first_rule(&same));
     assert_eq!(&*same.attachments()[0].listener, "b");
@@ -187,7 +190,7 @@ fn hostnames_rank_before_paths_and_fall_through() {
         ("", "@.example.com /a", "com"),
         ("", "@[::1]:80 /a", "any"),
     ]);
-    gateway.routes.remove("003");
+    gateway.set("003", None);
     gateway.check(&[("", "@www.example.com /a/b", "wildcard")]);
 }
 
@@ -319,7 +322,7 @@ fn tls_routes_rank_by_hostname_then_by_age() {
     assert_eq!(select(&gateway, "y.b.a.com"), "older");
     assert_eq!(select(&gateway, "b.a.com"), "wide");
     assert_eq!(select(&gateway, "own.a.com"), "no route matches");
-    gateway.routes.remove("older");
+    gateway.set("older", None);
     assert_eq!(select(&gateway, "y.b.a.com"), "newer");
 }
 
@@ -370,7 +373,7 @@ proptest! {
         for route in versions.into_iter().flatten() {
             let name = format!("{}/{}", route.namespace, route.name);
             let wire = attached("", "", gateway_route::Route::Http(route.clone()));
-            gateway.routes.insert(&name, compile_route(wire));
+            gateway.set(&name, Some(wire));
             current.insert(name, route);
         }
         let table = HttpTable::compile(&current.values().cloned().collect::<Vec<_>>());
@@ -385,7 +388,7 @@ proptest! {
             prop_assert_eq!(found, table.find(&request).map(describe), "{}", text);
         }
         for name in current.keys() {
-            gateway.routes.remove(name);
+            gateway.set(name, None);
         }
         prop_assert!(gateway.routes.is_empty(), "{:?}", gateway.routes);
     }

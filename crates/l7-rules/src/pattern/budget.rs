@@ -5,9 +5,13 @@
 //! own budget in each resource, so one namespace's routes cannot use up another's. An expression is charged once,
 //! however many ports and rules repeat it. The budgets are local to the thread for the duration of [`with_budgets`],
 //! which keeps them out of the signature of everything that may hold an expression.
+//!
+//! A gateway has a resource for each route, so it keeps a [`Budget`] for each namespace, and charges all the namespace's
+//! routes to it again whenever one changes. That compiles no expression twice.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use regex::bytes::Regex;
 
@@ -30,10 +34,31 @@ struct Budgets {
     by_namespace: HashMap<String, Budget>,
 }
 
-#[derive(Default)]
-struct Budget {
+/// The expressions of one namespace. After the first that does not fit, all new ones are refused.
+#[derive(Debug, Default)]
+pub(crate) struct Budget {
     spent: usize,
-    compiled: HashMap<String, Result<Regex, PatternError>>,
+    charged: HashMap<Box<str>, Compiled>,
+    /// What was charged before [`Self::recharge`].
+    reusable: HashMap<Box<str>, Compiled>,
+    usage: Usage,
+}
+
+#[derive(Debug, Clone)]
+struct Compiled {
+    result: Result<Arc<Regex>, PatternError>,
+    /// A failed attempt is charged too, which bounds the time that compiling takes.
+    cost: usize,
+}
+
+/// The expressions that one route asked for, in order.
+#[derive(Debug, Default)]
+pub(crate) struct Usage(Vec<Request>);
+
+#[derive(Debug)]
+struct Request {
+    expression: Box<str>,
+    is_granted: bool,
 }
 
 thread_local! {
@@ -66,7 +91,7 @@ pub(crate) fn charge_to(namespace: &str, build_route: impl FnOnce()) {
 pub(super) fn compile_within_budget(
     expression: &str,
     build: impl Fn(usize) -> Result<Regex, PatternError>,
-) -> Result<Regex, PatternError> {
+) -> Result<Arc<Regex>, PatternError> {
     BUDGETS.with_borrow_mut(|budgets| match budgets {
         Some(budgets) => {
             let budget = budgets.by_namespace.entry(budgets.namespace.clone());
@@ -77,29 +102,116 @@ pub(super) fn compile_within_budget(
 }
 
 impl Budget {
+    /// Empties the budget, and lets `charge_routes` charge it again. Expressions that it does not charge are freed.
+    pub(crate) fn recharge(&mut self, charge_routes: impl FnOnce(&mut Self)) {
+        self.spent = 0;
+        self.reusable = std::mem::take(&mut self.charged);
+        charge_routes(self);
+        self.reusable = HashMap::new();
+    }
+
+    /// Runs `build_route`, which compiles one route of `namespace`, with this budget.
+    pub(crate) fn record<T>(
+        &mut self,
+        namespace: &str,
+        build_route: impl FnOnce() -> T,
+    ) -> (T, Usage) {
+        let outer = BUDGETS.replace(Some(Budgets {
+            namespace: String::new(),
+            by_namespace: HashMap::from([(namespace.to_owned(), std::mem::take(self))]),
+        }));
+        let route = build_route();
+
+        let budgets = BUDGETS.replace(outer);
+        let budget = budgets.and_then(|mut budgets| budgets.by_namespace.remove(namespace));
+        *self = budget.unwrap_or_default();
+        (route, std::mem::take(&mut self.usage))
+    }
+
+    /// Charges the expressions of a compiled route. If one of them has another outcome now, it stops there and returns
+    /// false: the route must be compiled again.
+    pub(crate) fn replay(&mut self, usage: &Usage) -> bool {
+        usage.0.iter().all(|request| {
+            let known = self.charge_known(&request.expression);
+            known.is_some_and(|result| is_granted(&result) == request.is_granted)
+        })
+    }
+
     fn get_or_build(
         &mut self,
         expression: &str,
         build: impl Fn(usize) -> Result<Regex, PatternError>,
-    ) -> Result<Regex, PatternError> {
-        if let Some(compiled) = self.compiled.get(expression) {
-            return compiled.clone();
-        }
-        let (mut compiled, mut cost) = (Err(PatternError::TooLarge), 0);
-        for size in SIZE_TIERS {
-            if self.spent + size > NAMESPACE_BUDGET {
-                compiled = Err(PatternError::Budget);
-                break;
-            }
-            (compiled, cost) = (build(size), size);
-            if !matches!(compiled, Err(PatternError::TooLarge)) {
-                break;
-            }
-        }
-        // A failed attempt is charged too, which bounds the time that compiling takes.
-        self.spent += cost;
-        self.compiled
-            .insert(expression.to_owned(), compiled.clone());
-        compiled
+    ) -> Result<Arc<Regex>, PatternError> {
+        let known = self.charge_known(expression);
+        let result = known.unwrap_or_else(|| self.charge_new(expression, build));
+        self.usage.0.push(Request {
+            expression: expression.into(),
+            is_granted: is_granted(&result),
+        });
+        result
     }
+
+    /// The outcome for an expression, unless only compiling it can determine that.
+    fn charge_known(&mut self, expression: &str) -> Option<Result<Arc<Regex>, PatternError>> {
+        if let Some(compiled) = self.charged.get(expression) {
+            return Some(compiled.result.clone());
+        }
+        if self.spent == NAMESPACE_BUDGET {
+            return Some(Err(PatternError::Budget));
+        }
+        let (expression, compiled) = self.reusable.remove_entry(expression)?;
+        Some(self.charge(expression, compiled))
+    }
+
+    fn charge_new(
+        &mut self,
+        expression: &str,
+        build: impl Fn(usize) -> Result<Regex, PatternError>,
+    ) -> Result<Arc<Regex>, PatternError> {
+        let mut compiled = Compiled {
+            result: Err(PatternError::TooLarge),
+            cost: 0,
+        };
+        for size in SIZE_TIERS {
+            compiled.cost = size;
+            if self.spent + size > NAMESPACE_BUDGET {
+                break;
+            }
+            compiled.result = build(size).map(Arc::new);
+            if !matches!(compiled.result, Err(PatternError::TooLarge)) {
+                break;
+            }
+        }
+        self.charge(expression.into(), compiled)
+    }
+
+    fn charge(
+        &mut self,
+        expression: Box<str>,
+        compiled: Compiled,
+    ) -> Result<Arc<Regex>, PatternError> {
+        if self.spent + compiled.cost > NAMESPACE_BUDGET {
+            self.spent = NAMESPACE_BUDGET;
+            return Err(PatternError::Budget);
+        }
+
+        self.spent += compiled.cost;
+        let result = compiled.result.clone();
+        self.charged.insert(expression, compiled);
+        result
+    }
+}
+
+impl Usage {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn is_over_budget(&self) -> bool {
+        self.0.iter().any(|request| !request.is_granted)
+    }
+}
+
+fn is_granted(result: &Result<Arc<Regex>, PatternError>) -> bool {
+    !matches!(result, Err(PatternError::Budget))
 }

@@ -8,12 +8,12 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
+use foldhash::HashSet;
 use proto::waypoint::HttpRoute;
 
 use super::http_table::Match;
-use super::paths::{PathIndex, PathMatcher};
+use super::paths::{ListKey, PathIndex, PathMatcher};
 use super::{HttpTable, RouteMatch, RouteRequest, Rule};
-use crate::pattern;
 
 /// The precedence of a route among equally specific ones: the oldest first, then by name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,7 +61,7 @@ pub struct MatchedRoute {
 
 impl SingleRoute {
     pub(crate) fn compile(route: &HttpRoute, in_order: bool) -> Self {
-        let table = pattern::with_budgets(|| HttpTable::in_order(std::slice::from_ref(route)));
+        let table = HttpTable::in_order(std::slice::from_ref(route));
         let is_specific =
             |(path, entry): &&(PathMatcher, Match)| !path.is_any() || !entry.conditions.is_empty();
         Self {
@@ -78,6 +78,21 @@ impl SingleRoute {
 
     pub(crate) fn rules(&self) -> impl Iterator<Item = &Rule> {
         self.table.rules()
+    }
+
+    /// About how much memory it takes in each [`MergedTable`].
+    pub(crate) fn index_bytes(&self) -> usize {
+        self.indexed_paths().map(PathMatcher::index_bytes).sum()
+    }
+
+    /// The path of each match. A VirtualService has none in the index.
+    fn indexed_paths(&self) -> impl Iterator<Item = &PathMatcher> {
+        let matches = if self.in_order {
+            &[]
+        } else {
+            self.table.ordered_matches()
+        };
+        matches.iter().map(|(path, _)| path)
     }
 
     /// Tries one match.
@@ -110,26 +125,29 @@ impl Entry {
 }
 
 impl MergedTable {
-    pub(crate) fn insert(&mut self, route: &Arc<SingleRoute>) {
-        if route.in_order {
-            let is_older = |other: &Arc<SingleRoute>| other.seniority <= route.seniority;
-            let at = self.in_order.partition_point(is_older);
-            return self.in_order.insert(at, Arc::clone(route));
-        }
-        for (index, (path, _)) in route.table.ordered_matches().iter().enumerate() {
-            let route = Arc::clone(route);
+    /// Removes routes, then adds routes. It visits each list that they touch once, however many of their matches are in it.
+    pub(crate) fn update(&mut self, removed: &[&Arc<SingleRoute>], added: &[&Arc<SingleRoute>]) {
+        let addresses: HashSet<_> = removed.iter().map(|route| Arc::as_ptr(route)).collect();
+        let is_removed = |route: &Arc<SingleRoute>| addresses.contains(&Arc::as_ptr(route));
+        self.in_order.retain(|route| !is_removed(route));
+        for list in lists(removed) {
             self.by_precedence
-                .insert_sorted(path, Entry { route, index }, Entry::precedence);
+                .remove(&list, |entry| is_removed(&entry.route));
         }
-    }
 
-    pub(crate) fn remove(&mut self, route: &Arc<SingleRoute>) {
-        if route.in_order {
-            return self.in_order.retain(|other| !Arc::ptr_eq(other, route));
+        for &route in added {
+            if route.in_order {
+                self.in_order.push(Arc::clone(route));
+            }
+            for (index, path) in route.indexed_paths().enumerate() {
+                let route = Arc::clone(route);
+                self.by_precedence
+                    .insert(path.clone(), Entry { route, index });
+            }
         }
-        for (path, _) in route.table.ordered_matches() {
-            self.by_precedence
-                .remove(path, |entry| Arc::ptr_eq(&entry.route, route));
+        self.in_order.sort_by(|a, b| a.seniority.cmp(&b.seniority));
+        for list in lists(added) {
+            self.by_precedence.sort_list(&list, Entry::precedence);
         }
     }
 
@@ -154,6 +172,12 @@ impl MergedTable {
         });
         specific.or_else(|| routes().find_map(|route| route.try_match(route.catch_all, request)))
     }
+}
+
+/// The lists of the index that have matches of these routes.
+fn lists<'r>(routes: &[&'r Arc<SingleRoute>]) -> HashSet<ListKey<'r>> {
+    let paths = routes.iter().flat_map(|route| route.indexed_paths());
+    paths.map(PathMatcher::list_key).collect()
 }
 
 impl MatchedRoute {

@@ -50,6 +50,15 @@ pub(super) enum PathMatcher {
     Any,
 }
 
+/// Identifies one list of values in an index.
+#[derive(PartialEq, Eq, Hash)]
+pub(super) enum ListKey<'m> {
+    Exact(&'m str),
+    Prefix(&'m str),
+    Patterns,
+    Any,
+}
+
 /// A path condition that must be evaluated for each request.
 #[derive(Debug, Clone)]
 pub(super) enum PathPattern {
@@ -77,6 +86,36 @@ pub(super) enum NameMatcher {
     Pattern(Pattern),
 }
 
+impl PathMatcher {
+    pub(super) fn list_key(&self) -> ListKey<'_> {
+        match self {
+            Self::Exact(path) => ListKey::Exact(path),
+            Self::Prefix(prefix) => ListKey::Prefix(prefix),
+            Self::Pattern(_) => ListKey::Patterns,
+            Self::Any => ListKey::Any,
+        }
+    }
+
+    /// About how much memory an entry with this matcher takes in an index, if it shares nothing.
+    pub(super) fn index_bytes(&self) -> usize {
+        const ENTRY_BYTES: usize = 128;
+        const NODE_BYTES: usize = 256;
+        let text_bytes = |name: &NameMatcher| match name {
+            NameMatcher::Exact(text) => text.len(),
+            NameMatcher::Any | NameMatcher::Pattern(_) => 0,
+        };
+        ENTRY_BYTES
+            + match self {
+                Self::Exact(text) | Self::Pattern(PathPattern::Start(text, _)) => text.len(),
+                Self::Prefix(prefix) => prefix.len() + NODE_BYTES * segments(prefix).count(),
+                Self::Pattern(PathPattern::Grpc {
+                    service, method, ..
+                }) => text_bytes(service) + text_bytes(method),
+                Self::Pattern(PathPattern::Regex(..)) | Self::Any => 0,
+            }
+    }
+}
+
 impl<T> Default for PathIndex<T> {
     fn default() -> Self {
         Self {
@@ -94,54 +133,49 @@ impl<T> Default for PathIndex<T> {
 }
 
 impl<T> PathIndex<T> {
-    /// Adds a value. [`Self::sort`] must be called before the next lookup.
+    /// Adds a value. [`Self::sort`] or [`Self::sort_list`] must be called before the next lookup.
     pub(super) fn insert(&mut self, matcher: PathMatcher, value: T) {
-        match matcher {
-            PathMatcher::Exact(path) => self.exact.entry(path).or_default().push(value),
+        let values = match matcher {
+            PathMatcher::Exact(path) => self.exact.entry(path).or_default(),
             PathMatcher::Prefix(prefix) => {
                 let index = self.node(&prefix);
-                self.nodes[index].values.push(value);
-            }
-            PathMatcher::Pattern(pattern) => self.patterns.push((pattern, value)),
-            PathMatcher::Any => self.nodes[0].values.push(value),
-        }
-    }
-
-    /// Adds a value to a sorted index, after the values that precede it.
-    pub(super) fn insert_sorted(
-        &mut self,
-        matcher: &PathMatcher,
-        value: T,
-        order: impl Fn(&T, &T) -> Ordering,
-    ) {
-        let values = match matcher {
-            PathMatcher::Exact(path) => self.exact.entry(path.clone()).or_default(),
-            PathMatcher::Prefix(prefix) => {
-                let index = self.node(prefix);
                 &mut self.nodes[index].values
             }
             PathMatcher::Any => &mut self.nodes[0].values,
-            PathMatcher::Pattern(pattern) => {
-                let at = self.patterns.partition_point(|(other, existing)| {
-                    let by_rank = pattern.rank().cmp(&other.rank());
-                    by_rank.then_with(|| order(existing, &value)).is_le()
-                });
-                return self.patterns.insert(at, (pattern.clone(), value));
-            }
+            PathMatcher::Pattern(pattern) => return self.patterns.push((pattern, value)),
         };
         if values.is_empty() {
             // Most paths have one value.
             values.reserve_exact(1);
         }
-        let at = values.partition_point(|existing| order(existing, &value).is_le());
-        values.insert(at, value);
+        values.push(value);
     }
 
-    /// Removes the selected values of a matcher, and the nodes that only they needed.
-    pub(super) fn remove(&mut self, matcher: &PathMatcher, is_selected: impl Fn(&T) -> bool) {
+    /// Sorts one list. That takes linear time if only its end is out of order.
+    pub(super) fn sort_list(&mut self, list: &ListKey<'_>, order: impl Fn(&T, &T) -> Ordering) {
+        match *list {
+            ListKey::Exact(path) => {
+                if let Some(values) = self.exact.get_mut(path) {
+                    values.sort_by(order);
+                }
+            }
+            ListKey::Prefix(prefix) => {
+                let index = self.node(prefix);
+                self.nodes[index].values.sort_by(order);
+            }
+            ListKey::Patterns => self.patterns.sort_by(|(a, a_value), (b, b_value)| {
+                let by_rank = b.rank().cmp(&a.rank());
+                by_rank.then_with(|| order(a_value, b_value))
+            }),
+            ListKey::Any => self.nodes[0].values.sort_by(order),
+        }
+    }
+
+    /// Removes the selected values of a list, and the nodes that only they needed.
+    pub(super) fn remove(&mut self, list: &ListKey<'_>, is_selected: impl Fn(&T) -> bool) {
         let keep = |value: &T| !is_selected(value);
-        match matcher {
-            PathMatcher::Exact(path) => {
+        match *list {
+            ListKey::Exact(path) => {
                 if let Some(values) = self.exact.get_mut(path) {
                     values.retain(keep);
                     if values.is_empty() {
@@ -149,7 +183,7 @@ impl<T> PathIndex<T> {
                     }
                 }
             }
-            PathMatcher::Prefix(prefix) => {
+            ListKey::Prefix(prefix) => {
                 let mut index = self.node(prefix);
                 self.nodes[index].values.retain(keep);
                 for segment in prefix.rsplit('/') {
@@ -163,8 +197,8 @@ impl<T> PathIndex<T> {
                     index = parent;
                 }
             }
-            PathMatcher::Pattern(_) => self.patterns.retain(|(_, value)| keep(value)),
-            PathMatcher::Any => self.nodes[0].values.retain(keep),
+            ListKey::Patterns => self.patterns.retain(|(_, value)| keep(value)),
+            ListKey::Any => self.nodes[0].values.retain(keep),
         }
     }
 

@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use http::Response;
+use http_body_util::{BodyExt as _, Full};
 use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{Algorithm, EncodingKey, Header, encode};
 use mesh::address::{GatewayDestination, NetworkAddress};
@@ -12,10 +14,13 @@ use proto::waypoint::listener::Kind;
 use proto::{GATEWAY_ROUTE_TYPE_URL, WAYPOINT_TYPE_URL};
 use rcgen::KeyPair;
 use serde_json::json;
+use tokio::io::AsyncWriteExt as _;
 use tokio::sync::mpsc;
 
-use super::fixture::{HttpClient, PORT, TestGateway, http_route, listener, request};
-use crate::harness::{application, host, id};
+use super::fixture::{
+    HttpClient, PORT, TestGateway, http_route, listener, read_until_closed, request,
+};
+use crate::harness::{application, host, http_server, id};
 use crate::networks::start_proxy;
 use crate::policies::{path_prefix, policy};
 use crate::rules::backend_ref;
@@ -54,6 +59,34 @@ async fn forged_headers_do_not_reach_the_backend() {
     let echo = client.send(forwarded).await.unwrap().echoed();
     let chain = echo["headers"]["x-forwarded-for"].as_str().unwrap();
     assert!(chain.ends_with("127.0.0.1"), "{echo}");
+}
+
+#[tokio::test]
+async fn forged_trailers_do_not_reach_the_backend() {
+    let mut gw = TestGateway::new().await;
+    let app = http_server(|request| async {
+        let body = request.into_body().collect().await.unwrap();
+        Response::new(Full::from(format!("{:?}", body.trailers())))
+    });
+    gw.env.add_service("app", &[app.await]);
+    gw.route("app", &["a"], &[], http_route("app", backend_ref("app", 1)));
+    gw.listen(vec![listener("a", Kind::Http, PORT, "")]).await;
+
+    for name in [
+        "client-cert",
+        "x-envoy-external-address",
+        "x_real_ip",
+        "l5d-client-id",
+    ] {
+        let request = format!(
+            "POST / HTTP/1.1\r\nhost: a\r\nconnection: close\r\ntrailer: {name}, x-sum\r\n\
+             transfer-encoding: chunked\r\n\r\n1\r\nx\r\n0\r\n{name}: forged\r\nx-sum: kept\r\n\r\n"
+        );
+        let mut stream = gw.connect(PORT).await;
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let echo = read_until_closed(stream).await;
+        assert!(echo.contains("kept") && !echo.contains("forged"), "{echo}");
+    }
 }
 
 #[tokio::test]

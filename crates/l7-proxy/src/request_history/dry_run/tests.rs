@@ -85,7 +85,7 @@ fn history() -> RequestHistory {
         service_history.record(&AccessContext {
             identity: Some(&identity),
             source_ip: [10, 0, 0, 1].into(),
-            remote_ip: [10, 0, 0, 1].into(),
+            remote_ip: Some([10, 0, 0, 1].into()),
             destination_ips: &[],
             destination_port: 80,
             trust_domains: &[],
@@ -191,7 +191,7 @@ fn oversized_request_is_counted_as_missed() {
     service_history.record(&AccessContext {
         identity: Some(&identity),
         source_ip: [10, 0, 0, 1].into(),
-        remote_ip: [10, 0, 0, 1].into(),
+        remote_ip: Some([10, 0, 0, 1].into()),
         destination_ips: &[],
         destination_port: 80,
         trust_domains: &[],

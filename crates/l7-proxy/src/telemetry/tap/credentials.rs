@@ -2,7 +2,7 @@
 //! Hides credentials in the headers and URIs of a tapped request.
 //!
 //! A value is hidden if its name suggests a credential, if a RequestAuthentication reads tokens from that name, or if
-//! it looks like a JWT or an HTTP authentication value.
+//! it looks like a JWT, an HTTP authentication value or a URL with user information.
 
 use std::collections::BTreeMap;
 
@@ -60,16 +60,24 @@ impl Credentials {
     /// A URI or a path, without user information and the values of credential parameters.
     pub(crate) fn hide_in_uri(&self, uri: &str) -> String {
         let (base, parameters) = uri.split_at(uri.find(['?', '#', ';']).unwrap_or(uri.len()));
-        let is_absolute = !base.starts_with('/') && base.contains("://");
-        let segments = base
-            .split('/')
-            .enumerate()
-            .map(|(index, segment)| match index {
-                2 if is_absolute => without_user(segment),
-                _ if has_jwt(segment) => HIDDEN,
-                _ => segment,
-            });
+        // An authority follows two slashes, also in a URL that is part of a path or of a list.
+        let mut follows_slashes = false;
+        let segments = base.split('/').enumerate().map(|(index, segment)| {
+            let is_authority =
+                std::mem::replace(&mut follows_slashes, index > 0 && segment.is_empty());
+            let segment = if is_authority {
+                without_user(segment)
+            } else {
+                segment
+            };
+            if has_jwt(segment) || has_user(segment) {
+                HIDDEN
+            } else {
+                segment
+            }
+        });
         let mut shown = segments.collect::<Vec<_>>().join("/");
+
         let (in_path, query) =
             parameters.split_at(parameters.find('?').unwrap_or(parameters.len()));
         // A `?` ends the parameters of the path, but not those of a fragment.
@@ -86,9 +94,12 @@ impl Credentials {
     fn push_parameters(&self, parameters: &str, shown: &mut String) {
         for (index, pair) in parameters.split('&').enumerate() {
             *shown += if index > 0 { "&" } else { "" };
+            // User information may contain the characters that end a part.
+            let has_user = has_user(pair);
             for part in pair.split_inclusive(['?', '#', ';']) {
                 let (name, value) = part.split_once('=').unwrap_or(("", part));
-                if self.is_credential(name, value) {
+                let starts_url = has_user && decoded(value).contains("//");
+                if starts_url || self.is_credential(name, value) {
                     shown.extend([&part[..part.len() - value.len()], HIDDEN]);
                     break;
                 }
@@ -130,6 +141,19 @@ pub(crate) fn without_user(authority: &str) -> &str {
     authority.rsplit('@').next().unwrap_or_default()
 }
 
+/// Whether the text has a URL with user information, which may be percent-encoded.
+fn has_user(text: &str) -> bool {
+    let text = decoded(text);
+    text.split_once("//")
+        .is_some_and(|(_, rest)| rest.contains('@'))
+}
+
+/// Decodes `/` and `@`, also in a URL that was encoded twice.
+fn decoded(text: &str) -> String {
+    let text = text.to_ascii_lowercase().replace("%25", "%");
+    text.replace("%2f", "/").replace("%40", "@")
+}
+
 /// `eyJ` is the start of a JSON object in base64.
 fn has_jwt(text: &str) -> bool {
     text.contains("eyJ")
@@ -160,6 +184,13 @@ mod tests {
             ),
             ("/?access%5Ftok%65n=s", "/?access%5Ftok%65n=[hidden]"),
             ("/?next=/b?token=s", "/?next=/b?token=[hidden]"),
+            ("/?to=https://u:s@host/a&x=1", "/?to=[hidden]&x=1"),
+            ("/?to=https://u:s;t=v@host", "/?to=[hidden]"),
+            ("/?to=https%3A%2F%2Fu%3As%40host", "/?to=[hidden]"),
+            ("/?to=%252F%252Fu:s%2540host", "/?to=[hidden]"),
+            ("/?to=https://host/&mail=a@b", "/?to=https://host/&mail=a@b"),
+            ("/fetch/https://u:s@host/a", "/fetch/https://host/a"),
+            ("/fetch/https%3A%2F%2Fu:s%40host", "/fetch/[hidden]"),
             ("/a;jsessionid=s", "/a;jsessionid=[hidden]"),
             (
                 "/a;jsessionid=s?page=2&q=x",

@@ -25,7 +25,7 @@ enum Attribute {
     ServiceAccount(Box<[Pattern]>),
     TrustDomain(Box<[Pattern]>),
     SourceIp(Box<[Cidr]>),
-    RemoteIp(Box<[Cidr]>),
+    RemoteIp(Comparison, Box<[Cidr]>),
     DestinationIp(Box<[Cidr]>),
     DestinationPort(Box<[u16]>),
     ServerName(Box<[Pattern]>),
@@ -99,7 +99,7 @@ impl Condition {
             Wire::SourceServiceAccount => Attribute::ServiceAccount(texts()?),
             Wire::SourceTrustDomain => Attribute::TrustDomain(texts()?),
             Wire::SourceIp => Attribute::SourceIp(blocks()?),
-            Wire::RemoteIp => Attribute::RemoteIp(blocks()?),
+            Wire::RemoteIp => Attribute::RemoteIp(comparison, blocks()?),
             Wire::DestinationIp => Attribute::DestinationIp(blocks()?),
             Wire::DestinationPort => {
                 require_values(condition.ports.len())?;
@@ -218,9 +218,11 @@ impl Attribute {
             (Self::SourceIp(blocks), _) => {
                 blocks.iter().any(|block| block.contains(access.source_ip))
             }
-            (Self::RemoteIp(blocks), _) => {
-                blocks.iter().any(|block| block.contains(access.remote_ip))
-            }
+            (Self::RemoteIp(comparison, blocks), _) => match access.remote_ip {
+                Some(ip) => blocks.iter().any(|block| block.contains(ip)),
+                // It could be any address, so it matches wherever a match denies.
+                None => *comparison == Comparison::Equivalents,
+            },
             (Self::DestinationIp(blocks), _) => {
                 let mut ips = access.destination_ips.iter();
                 ips.any(|ip| blocks.iter().any(|block| block.contains(*ip)))

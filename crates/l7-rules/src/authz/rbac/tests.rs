@@ -54,7 +54,7 @@ impl TestAccess {
         evaluate(&AccessContext {
             identity: Some(&self.identity),
             source_ip: self.ips[0],
-            remote_ip: self.ips[1],
+            remote_ip: Some(self.ips[1]),
             destination_ips: &[self.destination.0],
             destination_port: self.destination.1,
             trust_domains: &domains,
@@ -726,4 +726,22 @@ fn a_client_without_an_identity_matches_only_negated_identity_conditions() {
         assert!(denies(not(condition)));
     }
     assert!(denies(port(80)));
+}
+
+#[test]
+fn an_unreadable_remote_address_matches_deny_rules_and_no_allow_rule() {
+    let block = || cidr(Attribute::RemoteIp, [192, 0, 2, 0], 24);
+    for action in [wire::PolicyAction::Allow, wire::PolicyAction::Deny] {
+        for condition in [block(), not(block())] {
+            let policies = compiled(&[policy("p", action, vec![rule(0, vec![condition])])]);
+            let is_denied = TestAccess::new().with(|access| {
+                let access = AccessContext {
+                    remote_ip: None,
+                    ..*access
+                };
+                decide(policies.iter(), &access).verdict.is_denied()
+            });
+            assert!(is_denied, "{action:?}");
+        }
+    }
 }
