@@ -187,7 +187,7 @@ enum Listeners {
 }
 
 /// Accepts connections until the drain starts, then waits for the open ones. Starts listening only after the initial xDS
-/// sync and the first attempt to load each plugin, and once the waypoint has its certificate.
+/// sync and [`Plugins::ready`], and once the waypoint has its certificate.
 async fn serve(
     proxy: Arc<Proxy>,
     listeners: Listeners,
@@ -203,7 +203,7 @@ async fn serve(
         let _ = synced.wait_for(|synced| *synced).await;
         let plugins_ready = readiness.register("plugins");
         xds_ready.ready();
-        plugins.settled().await;
+        plugins.ready().await;
         plugins_ready.ready();
         while let Err(error) = proxy.certificates.certificate(identity).await {
             warn!(%identity, %error, "no certificate yet");

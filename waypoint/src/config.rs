@@ -113,7 +113,8 @@ impl Config {
             allow_link_local: reader.select_by_bool("ALLOW_LINK_LOCAL_ENDPOINTS", true, false),
             exempt: Vec::new(),
         };
-        let plugins = plugins(&mut reader, &variables);
+        let namespace = local.as_ref().map_or("", |local| &local.namespace);
+        let plugins = plugins(&mut reader, &variables, namespace);
         let workers = workers(&mut reader, sources.cpus);
         let log = log(&mut reader);
         let effective = reader.finish()?;
@@ -160,11 +161,23 @@ fn mode(reader: &mut Reader<'_>, drain_deadline: Duration) -> Mode {
     })
 }
 
-fn plugins(reader: &mut Reader<'_>, variables: &BTreeMap<String, String>) -> PluginsConfig {
+fn plugins(
+    reader: &mut Reader<'_>,
+    variables: &BTreeMap<String, String>,
+    namespace: &str,
+) -> PluginsConfig {
     let allowed = reader.list("WASM_ALLOWED_HOST_ENV").into_iter();
     let allowed = allowed.map(|name| (name.clone(), variables.get(&name).cloned()));
     PluginsConfig {
         max_plugins: positive_number(reader, "WASM_MAX_PLUGINS", 1000),
+        trusted_namespaces: [namespace.to_owned(), reader.parse("ROOT_NAMESPACE")],
+        ready_timeout: reader.duration("WASM_READY_TIMEOUT"),
+        // This stays valid if the program's file is replaced.
+        compiler_program: "/proc/self/exe".into(),
+        max_compile_memory_bytes: reader.number("WASM_MAX_COMPILE_MEMORY_BYTES"),
+        compile_time: positive_duration(reader, "WASM_COMPILE_CPU_TIME"),
+        max_namespace_memory_bytes: reader.number("WASM_MAX_NAMESPACE_MEMORY_BYTES"),
+        max_foreign_memory_bytes: reader.number("WASM_MAX_FOREIGN_MEMORY_BYTES"),
         host_variables: HostVariables(allowed.collect()),
         insecure_registries: reader.list("WASM_INSECURE_REGISTRIES"),
         proxies: http_client::Proxies::read(reader),

@@ -15,6 +15,11 @@ use waypoint::config::{Config, Sources, VARIABLES};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    #[cfg(feature = "wasm")]
+    if std::env::args().nth(1).as_deref() == Some(wasm::TrialCompiler::SUBCOMMAND) {
+        return wasm::TrialCompiler::child_main(std::env::args().skip(2));
+    }
+
     Program {
         name: ("waypoint", build_info::version!()),
         help,

@@ -14,10 +14,13 @@ mod config;
 #[cfg(feature = "wasm")]
 mod loader;
 mod outcome;
+#[cfg(feature = "wasm")]
+mod tenancy;
 #[cfg(not(feature = "wasm"))]
 mod unsupported;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,6 +35,7 @@ use proto::waypoint as wire;
 use serde::Serialize;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout_at};
 use tracing::{info, warn};
 
 pub use self::config::{HostVariables, PluginsConfig};
@@ -54,6 +58,9 @@ const LOADS: (&str, &str) = (
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
 
+/// After this long, traffic no longer waits for the first version of a fail-open plugin.
+const FAIL_OPEN_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The shortest time between two reports on a running plugin's VMs.
 const BACKOFF_REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -62,7 +69,9 @@ pub struct Plugins {
     proxy: Arc<Proxy>,
     loader: Loader,
     metrics: Metrics,
-    max_plugins: usize,
+    config: PluginsConfig,
+    /// From then on, no plugin delays readiness.
+    ready_deadline: Instant,
     entries: Mutex<BTreeMap<Arc<str>, Entry>>,
     states: watch::Sender<Vec<ResourceState>>,
 }
@@ -83,8 +92,8 @@ struct Entry {
     state: State,
     reason: String,
     attempts: u64,
-    /// Whether it counts towards the limit. Other plugins wait for a removal.
-    is_admitted: bool,
+    /// The namespace towards whose limit it counts. Without one, it waits for a removal.
+    admitted_in: Option<String>,
     load: Option<JoinHandle<()>>,
     running: Option<Version>,
 }
@@ -120,7 +129,8 @@ impl Plugins {
             proxy: Arc::clone(proxy),
             loader: Loader::new(proxy, config, metrics),
             metrics: metrics.clone(),
-            max_plugins: config.max_plugins,
+            config: config.clone(),
+            ready_deadline: Instant::now() + config.ready_timeout,
             entries: Mutex::default(),
             states: watch::Sender::default(),
         })
@@ -131,11 +141,24 @@ impl Plugins {
         self.states.subscribe()
     }
 
-    /// Waits until the first attempt to load each known plugin has ended.
-    pub async fn settled(&self) {
-        let is_loading = |plugin: &ResourceState| plugin.state() == State::Loading;
+    /// Waits until the first attempt to load each plugin that delays readiness has ended, or until `WASM_READY_TIMEOUT`.
+    pub async fn ready(&self) {
         let mut states = self.states();
-        let _ = states.wait_for(|all| !all.iter().any(is_loading)).await;
+        while let Some(plugin) = self.delaying_readiness() {
+            let changed = timeout_at(self.ready_deadline, states.changed()).await;
+            if changed.is_err() {
+                warn!(%plugin, "WASM_READY_TIMEOUT expired, serving while the plugin is still loading");
+                return;
+            }
+        }
+    }
+
+    fn delaying_readiness(&self) -> Option<Arc<str>> {
+        let entries = self.entries.lock();
+        entries.iter().find_map(|(name, entry)| {
+            let delays = self.config.delays_readiness(entry.latest.as_deref()?);
+            (delays && entry.state == State::Loading).then(|| Arc::clone(name))
+        })
     }
 
     /// Every plugin by its resource name.
@@ -191,23 +214,37 @@ impl Plugins {
         self.publish(&entries);
     }
 
-    /// Starts loading each version that has not been tried, as far as the limit allows.
+    /// Starts loading each version that has not been tried, as far as the limit of its namespace allows.
     fn start_loads(self: &Arc<Self>, entries: &mut BTreeMap<Arc<str>, Entry>) {
-        let mut admitted = entries.values().filter(|entry| entry.is_admitted).count();
+        let mut admitted = HashMap::<String, usize>::new();
+        for namespace in entries
+            .values()
+            .filter_map(|entry| entry.admitted_in.clone())
+        {
+            *admitted.entry(namespace).or_default() += 1;
+        }
+
         for (name, entry) in entries {
             let Some(plugin) = entry.latest.clone().filter(|_| entry.load.is_none()) else {
                 continue;
             };
-            if !entry.is_admitted && admitted == self.max_plugins {
-                if entry.state == State::Loading {
-                    let reason =
-                        format!("the proxy already has {admitted} plugins (WASM_MAX_PLUGINS)");
-                    self.fail(name, entry, Failure::new("limit", reason));
+            if entry.admitted_in.is_none() {
+                let namespace = &plugin.namespace;
+                let count = admitted.entry(namespace.clone()).or_default();
+                if *count == self.config.max_plugins {
+                    if entry.state == State::Loading {
+                        let reason = format!(
+                            "namespace {namespace} already has {count} plugins at this proxy (WASM_MAX_PLUGINS)"
+                        );
+                        self.fail(name, entry, Failure::new("limit", reason));
+                    }
+                    continue;
                 }
-                continue;
+                *count += 1;
+                entry.admitted_in = Some(namespace.clone());
             }
-            admitted += usize::from(!entry.is_admitted);
-            (entry.is_admitted, entry.state) = (true, State::Loading);
+
+            entry.state = State::Loading;
             entry.reason.clear();
             if entry.running.is_none() {
                 self.proxy.plugins.set(name, PluginState::Loading);
@@ -225,7 +262,10 @@ impl Plugins {
     ) {
         let mut delay = FIRST_RETRY_DELAY;
         loop {
-            let result = self.loader.load(&name, &plugin, running.as_ref()).await;
+            let result = tokio::select! {
+                result = self.loader.load(&name, &plugin, running.as_ref()) => result,
+                never = self.bypass_while_loading(&name, &plugin) => match never {},
+            };
             let is_retried = result.as_ref().is_err_and(|failure| failure.is_retried);
             let loaded = result.as_ref().ok().cloned();
             self.update(&name, &plugin, |entry| self.record(&name, entry, result));
@@ -239,6 +279,20 @@ impl Plugins {
             tokio::time::sleep(delay.mul_f64(rand::random_range(0.8..=1.0))).await;
             delay = MAX_RETRY_DELAY.min(delay * 2);
         }
+    }
+
+    /// A proxy is ready while a fail-open plugin loads, so a silent registry must not delay each of its requests.
+    async fn bypass_while_loading(&self, name: &str, plugin: &Arc<wire::Plugin>) -> Infallible {
+        if plugin.fail_strategy() == wire::FailStrategy::FailOpen {
+            tokio::time::sleep(FAIL_OPEN_WAIT_TIMEOUT).await;
+            self.update(name, plugin, |entry| {
+                if entry.state == State::Loading && entry.running.is_none() {
+                    let state = PluginState::Unavailable("it is still loading".into());
+                    self.proxy.plugins.set(name, state);
+                }
+            });
+        }
+        std::future::pending().await
     }
 
     /// Reports a loaded version as failed while the restart of one of its VMs is delayed. Runs until it is cancelled.

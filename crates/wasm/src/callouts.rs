@@ -5,6 +5,7 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 
+use crate::budget::Reservation;
 use crate::host::{Headers, HttpCallResponse};
 use crate::limits::Limits;
 
@@ -57,8 +58,8 @@ impl Delivery {
 #[derive(Debug, Default)]
 pub(crate) struct Callouts {
     pub(crate) delivery: Delivery,
-    /// Each callout with the size of its request.
-    pending: HashMap<u32, (Callout, usize)>,
+    /// Each callout with the size of its request, which also counts against the plugin's budget.
+    pending: HashMap<u32, (Callout, usize, Reservation)>,
     pending_bytes: usize,
     last_id: u32,
 }
@@ -78,17 +79,23 @@ impl Callouts {
         }
     }
 
-    pub(crate) fn insert(&mut self, id: u32, callout: Callout, bytes: usize) {
-        self.pending.insert(id, (callout, bytes));
+    pub(crate) fn insert(
+        &mut self,
+        id: u32,
+        callout: Callout,
+        bytes: usize,
+        reserved: Reservation,
+    ) {
+        self.pending.insert(id, (callout, bytes, reserved));
         self.pending_bytes += bytes;
     }
 
     pub(crate) fn get_mut(&mut self, id: u32) -> Option<&mut Callout> {
-        self.pending.get_mut(&id).map(|(callout, _)| callout)
+        self.pending.get_mut(&id).map(|(callout, ..)| callout)
     }
 
     pub(crate) fn remove(&mut self, id: u32) -> Option<Callout> {
-        let (callout, bytes) = self.pending.remove(&id)?;
+        let (callout, bytes, _) = self.pending.remove(&id)?;
         self.pending_bytes -= bytes;
         Some(callout)
     }

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use crate::budget::BudgetExceeded;
 use crate::log::escape;
 
 /// The longest text from a module or from wasmtime in a message.
@@ -15,6 +16,16 @@ pub enum LoadError {
     Runtime(String),
     #[error("not a valid Wasm module: {0}")]
     InvalidModule(String),
+    #[error(
+        "compiling the module takes more than {limit} bytes of memory, the limit for a module of {module_bytes} bytes"
+    )]
+    CompileMemoryLimit { module_bytes: usize, limit: usize },
+    #[error("compiling the module takes more than {0:?} of CPU time")]
+    CompileCpuLimit(Duration),
+    #[error("the compiler's process failed: {0}")]
+    CompilerProcess(String),
+    #[error("the plugin {0}")]
+    Budget(#[from] BudgetExceeded),
     #[error("the module uses proxy-wasm ABI {0}; only 0.2.0 and 0.2.1 are supported")]
     UnsupportedAbi(String),
     #[error("the module is not a proxy-wasm plugin: it does not export {0}")]
@@ -49,6 +60,8 @@ pub enum TrapCause {
     MemoryLimit(usize),
     #[error("exceeded the table limit of {0} elements")]
     TableLimit(usize),
+    #[error(transparent)]
+    Budget(BudgetExceeded),
     #[error("exceeded the stack limit")]
     StackOverflow,
     #[error("exited with code {0}")]
@@ -57,12 +70,24 @@ pub enum TrapCause {
     Other(String),
 }
 
+impl LoadError {
+    /// Whether a [`MemoryBudget`](crate::MemoryBudget) had no room, so that a later attempt may succeed.
+    pub fn is_over_budget(&self) -> bool {
+        match self {
+            Self::Trap(trap) => matches!(trap.cause, TrapCause::Budget(_)),
+            other => matches!(other, Self::Budget(_)),
+        }
+    }
+}
+
 impl Trap {
     /// The cause as a metric label.
     pub fn reason(&self) -> &'static str {
         match self.cause {
             TrapCause::CpuLimit(_) => "cpu_limit",
-            TrapCause::MemoryLimit(_) | TrapCause::TableLimit(_) => "memory_limit",
+            TrapCause::MemoryLimit(_) | TrapCause::TableLimit(_) | TrapCause::Budget(_) => {
+                "memory_limit"
+            }
             TrapCause::StackOverflow => "stack_overflow",
             TrapCause::Exit(_) => "exit",
             TrapCause::Other(_) => "trap",

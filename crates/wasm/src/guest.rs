@@ -9,7 +9,7 @@ use crate::abi::ROOT_CONTEXT;
 use crate::error::{LoadError, Trap, TrapCause};
 use crate::host::Host;
 use crate::runtime::Plugin;
-use crate::state::State;
+use crate::state::{State, VM_OVERHEAD_BYTES};
 
 /// An optional export of the guest.
 pub(crate) struct Callback<P, R = ()> {
@@ -59,7 +59,8 @@ impl Guest {
         plugin: &Plugin,
         host: Box<dyn Host>,
     ) -> Result<(Self, Callbacks), LoadError> {
-        let state = State::new(Arc::clone(&plugin.state), host, plugin.epoch()?);
+        let mut state = State::new(Arc::clone(&plugin.state), host, plugin.epoch()?);
+        state.reservation.grow(VM_OVERHEAD_BYTES)?;
         let mut store = Store::new(plugin.module().module().engine(), state);
         store.limiter(|state| state);
         store.epoch_deadline_callback(|mut store| {

@@ -3,13 +3,14 @@
 //!
 //! A [`Runtime`] compiles a [`Module`], and combines it with its settings into a [`Plugin`]. The proxy starts one [`Vm`]
 //! for each plugin and worker, calls it for each event, and answers the guest's calls through its [`Host`]. This crate
-//! does no I/O and knows neither the HTTP server nor xDS. Where the specification leaves a choice, it follows Envoy.
+//! opens no socket and knows neither the HTTP server nor xDS. Where the specification leaves a choice, it follows Envoy.
 //!
-//! - The proxy's side: `runtime`, `vm`, `host`, `abi`, `limits`, `error`
+//! - The proxy's side: `runtime`, `vm`, `host`, `abi`, `limits`, `budget`, `trial`, `error`
 //! - Calls into the guest: `guest`, `cpu_limit`
 //! - Calls from the guest: `imports`, `memory`, `state`, `callouts`, `shared`, `metrics`, `log`
 
 mod abi;
+mod budget;
 mod callouts;
 mod cpu_limit;
 mod error;
@@ -23,9 +24,11 @@ mod metrics;
 mod runtime;
 mod shared;
 mod state;
+mod trial;
 mod vm;
 
 pub use abi::{Action, MapType, Peer, ROOT_CONTEXT, Status, StreamType};
+pub use budget::{BudgetExceeded, MemoryBudget};
 pub use error::{LoadError, Trap, TrapCause};
 pub use host::{
     GrpcCall, GrpcEvent, Headers, Host, HttpCall, HttpCallResponse, LocalResponse, Pair, QueueWaker,
@@ -33,4 +36,5 @@ pub use host::{
 pub use limits::Limits;
 pub use runtime::{Module, Plugin, Runtime};
 pub use state::PluginConfig;
+pub use trial::{COMPILER_STACK_BYTES, TrialCompiler};
 pub use vm::Vm;

@@ -10,6 +10,7 @@ use ops::metrics::Metrics;
 use parking_lot::Mutex;
 use wasmtime::{Config, Engine, InstancePre, Linker, OptLevel, RegallocAlgorithm};
 
+use crate::budget::{MemoryBudget, Reservation};
 use crate::cpu_limit::Epoch;
 use crate::error::{LoadError, detail};
 use crate::imports;
@@ -17,6 +18,7 @@ use crate::limits::Limits;
 use crate::metrics::{self, PluginMetrics};
 use crate::shared::Tenant;
 use crate::state::{PluginConfig, PluginState, State};
+use crate::trial::TrialCompiler;
 
 /// Compiles modules and creates plugins. Clones share everything.
 #[derive(Clone)]
@@ -53,21 +55,7 @@ pub struct Plugin {
 impl Runtime {
     /// Creates a runtime. It has no thread until a VM starts.
     pub fn new(limits: Limits, registry: &Metrics) -> Result<Self, LoadError> {
-        let mut config = Config::new();
-        config
-            .epoch_interruption(true)
-            .max_wasm_stack(limits.stack_bytes)
-            .wasm_memory64(false)
-            .wasm_multi_memory(false)
-            .generate_address_map(false)
-            .native_unwind_info(false);
-        if cfg!(debug_assertions) {
-            // An unoptimized Cranelift takes minutes to optimize a large module.
-            config
-                .cranelift_opt_level(OptLevel::None)
-                .cranelift_regalloc_algorithm(RegallocAlgorithm::SinglePass);
-        }
-        let linker = Engine::new(&config).and_then(|engine| imports::linker(&engine));
+        let linker = engine(&limits).and_then(|engine| imports::linker(&engine));
         let linker = linker.map_err(|error| LoadError::Runtime(describe(&error)))?;
         metrics::describe(registry);
         Ok(Self(Arc::new(Inner {
@@ -81,10 +69,31 @@ impl Runtime {
         })))
     }
 
-    /// Compiles a module, unless one with the same bytes is in use. This blocks, for seconds if the module is large.
+    /// Compiles a trusted module, unless one with the same bytes is in use. This blocks, for seconds if it is large.
     pub fn compile(&self, bytes: &[u8]) -> Result<Module, LoadError> {
+        self.compile_into(self.slot(bytes), bytes)
+    }
+
+    /// Like [`Self::compile`], but refuses a module that exceeds the limits of a trial compilation.
+    pub fn compile_untrusted(
+        &self,
+        bytes: &[u8],
+        trial: &TrialCompiler,
+    ) -> Result<Module, LoadError> {
+        // A refusal is not stored in the slot, because another caller may have higher limits.
+        let slot = self.slot(bytes);
+        if slot.get().is_none() {
+            trial.check(bytes)?;
+        }
+        self.compile_into(slot, bytes)
+    }
+
+    fn slot(&self, bytes: &[u8]) -> Arc<ModuleSlot> {
         let key = digest(&SHA256, bytes).as_ref().to_vec();
-        let slot = self.0.modules.get_or_create(key, ModuleSlot::new);
+        self.0.modules.get_or_create(key, ModuleSlot::new)
+    }
+
+    fn compile_into(&self, slot: Arc<ModuleSlot>, bytes: &[u8]) -> Result<Module, LoadError> {
         let linked = slot.get_or_init(|| self.compile_and_link(bytes)).clone()?;
         Ok(Module {
             linked,
@@ -119,6 +128,23 @@ impl Runtime {
     /// Creates a plugin. It takes over the metrics of a live plugin with the same name, and shares the data and queues
     /// of the tenant's live plugins.
     pub fn plugin(&self, module: Module, config: PluginConfig) -> Plugin {
+        self.new_plugin(module, config, Reservation::default())
+    }
+
+    /// Like [`Self::plugin`], but its machine code and its VMs count against `budget`.
+    pub fn plugin_within(
+        &self,
+        module: Module,
+        config: PluginConfig,
+        budget: MemoryBudget,
+    ) -> Result<Plugin, LoadError> {
+        let image = module.linked.module().image_range();
+        let mut code = Reservation::new(budget);
+        code.grow(image.end.addr() - image.start.addr())?;
+        Ok(self.new_plugin(module, config, code))
+    }
+
+    fn new_plugin(&self, module: Module, config: PluginConfig, code: Reservation) -> Plugin {
         let Inner {
             limits,
             registry,
@@ -132,6 +158,7 @@ impl Runtime {
             tenant: tenants.get_or_create(config.tenant.clone(), Tenant::default),
             metrics: metrics.get_or_create(config.name.clone(), new_metrics),
             config,
+            code,
         };
         Plugin {
             runtime: self.clone(),
@@ -183,6 +210,24 @@ impl std::fmt::Debug for Plugin {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("Plugin").field(&self.name()).finish()
     }
+}
+
+pub(crate) fn engine(limits: &Limits) -> wasmtime::Result<Engine> {
+    let mut config = Config::new();
+    config
+        .epoch_interruption(true)
+        .max_wasm_stack(limits.stack_bytes)
+        .wasm_memory64(false)
+        .wasm_multi_memory(false)
+        .generate_address_map(false)
+        .native_unwind_info(false);
+    if cfg!(debug_assertions) {
+        // An unoptimized Cranelift takes minutes to optimize a large module.
+        config
+            .cranelift_opt_level(OptLevel::None)
+            .cranelift_regalloc_algorithm(RegallocAlgorithm::SinglePass);
+    }
+    Engine::new(&config)
 }
 
 fn describe(error: &wasmtime::Error) -> String {

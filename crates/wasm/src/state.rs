@@ -7,6 +7,7 @@ use bytes::Bytes;
 use wasmtime::{ResourceLimiter, TypedFunc};
 
 use crate::abi::{ROOT_CONTEXT, Status};
+use crate::budget::Reservation;
 use crate::callouts::Callouts;
 use crate::cpu_limit::{CpuLimit, Epoch};
 use crate::error::TrapCause;
@@ -16,6 +17,9 @@ use crate::log::Log;
 use crate::memory::{self, MapError};
 use crate::metrics::PluginMetrics;
 use crate::shared::{Consumer, Tenant};
+
+/// What a VM counts against its budget before it has any memory. It bounds the number of VMs.
+pub(crate) const VM_OVERHEAD_BYTES: usize = 256 << 10;
 
 /// A plugin's settings. The configuration and the environment may hold secrets, so there is no `Debug`.
 #[derive(Clone, Default)]
@@ -38,6 +42,8 @@ pub(crate) struct PluginState {
     pub(crate) limits: Limits,
     pub(crate) tenant: Arc<Tenant>,
     pub(crate) metrics: Arc<PluginMetrics>,
+    /// The machine code's part of the plugin's budget.
+    pub(crate) code: Reservation,
 }
 
 /// The life cycle of the root context.
@@ -62,6 +68,8 @@ pub(crate) struct State {
     pub(crate) cpu: CpuLimit,
     /// The limit that denied growth in the running callback. It explains a trap that follows.
     pub(crate) denied_growth: Option<TrapCause>,
+    /// The part of the plugin's budget that the VM's memory and tables take.
+    pub(crate) reservation: Reservation,
     pub(crate) log: Log,
     pub(crate) callouts: Callouts,
     pub(crate) consumer: Arc<Consumer>,
@@ -78,6 +86,7 @@ impl State {
             root: Root::Running,
             cpu: CpuLimit::new(epoch, plugin.limits.start_time),
             denied_growth: None,
+            reservation: plugin.code.sibling(),
             log: Log::new(plugin.metrics.refusals(), &plugin.limits),
             callouts: Callouts::default(),
             consumer: Arc::new(Consumer(host.queue_waker())),
@@ -122,38 +131,44 @@ impl State {
         Ok(())
     }
 
-    fn allow_growth(
-        &mut self,
-        desired: usize,
-        limit: usize,
-        cause: fn(usize) -> TrapCause,
-    ) -> bool {
-        if desired > limit {
-            self.denied_growth = Some(cause(limit));
-        }
-        desired <= limit
+    /// Charges growth to the budget, or records why that is denied.
+    fn reserve(&mut self, bytes: usize) -> bool {
+        let grown = self.reservation.grow(bytes);
+        grown
+            .map_err(|error| self.denied_growth = Some(TrapCause::Budget(error)))
+            .is_ok()
     }
 }
 
+// wasmtime asks before it checks the module's own maximum, and growth that it then refuses must not be charged.
 impl ResourceLimiter for State {
     fn memory_growing(
         &mut self,
-        _: usize,
+        current: usize,
         desired: usize,
-        _: Option<usize>,
+        maximum: Option<usize>,
     ) -> wasmtime::Result<bool> {
         let limit = self.plugin.limits.memory_bytes;
-        Ok(self.allow_growth(desired, limit, TrapCause::MemoryLimit))
+        if desired > limit {
+            self.denied_growth = Some(TrapCause::MemoryLimit(limit));
+            return Ok(false);
+        }
+        Ok(maximum.is_none_or(|maximum| desired <= maximum) && self.reserve(desired - current))
     }
 
     fn table_growing(
         &mut self,
-        _: usize,
+        current: usize,
         desired: usize,
-        _: Option<usize>,
+        maximum: Option<usize>,
     ) -> wasmtime::Result<bool> {
         let limit = self.plugin.limits.table_elements;
-        Ok(self.allow_growth(desired, limit, TrapCause::TableLimit))
+        if desired > limit {
+            self.denied_growth = Some(TrapCause::TableLimit(limit));
+            return Ok(false);
+        }
+        let bytes = (desired - current) * size_of::<usize>();
+        Ok(maximum.is_none_or(|maximum| desired <= maximum) && self.reserve(bytes))
     }
 
     fn tables(&self) -> usize {

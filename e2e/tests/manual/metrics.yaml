@@ -9,6 +9,7 @@ sections:
   programs: [ztunnel, waypoint, istiod-lite, redirect]
   metrics:
     culvert_accept_exhausted_total: [counter, listener, ""]
+    culvert_admin_requests_refused_total: [counter, reason, "Requests of foreign web pages. `reason` is `host` or `origin`."]
     culvert_log_lines_lost_total: [counter, "", "Log lines dropped while the log could not be written."]
     culvert_log_write_failures_total: [counter, "", "Failed writes to the log."]
     process_cpu_seconds_total: [counter, "", ""]

@@ -153,7 +153,27 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "WASM_MAX_PLUGINS",
         "32",
-        "maximum Wasm plugins; further ones fail to load",
+        "maximum Wasm plugins of one namespace; further ones fail to load",
+    ),
+    variable(
+        "ROOT_NAMESPACE",
+        "istio-system",
+        "the mesh's root namespace; a plugin of any namespace but this and the proxy's own is foreign",
+    ),
+    variable(
+        "WASM_READY_TIMEOUT",
+        "25s",
+        "how long after its start the proxy may stay unready to load plugins; keep it below the startup probe's limit",
+    ),
+    variable(
+        "WASM_MAX_COMPILE_MEMORY_BYTES",
+        "805306368",
+        "memory to compile one module of the proxy's own or the root namespace; any module also gets at most 32 MiB plus 256 times its size",
+    ),
+    variable(
+        "WASM_COMPILE_CPU_TIME",
+        "3m",
+        "CPU time to compile one module",
     ),
     variable(
         "WASM_ALLOWED_HOST_ENV",
@@ -207,6 +227,16 @@ pub const VARIABLES: &[Variable] = &[
         "WASM_MAX_MEMORY_BYTES",
         "268435456",
         "memory of one VM; a plugin has one VM per worker thread",
+    ),
+    variable(
+        "WASM_MAX_NAMESPACE_MEMORY_BYTES",
+        "268435456",
+        "memory of the machine code and all VMs of one foreign namespace's plugins; as much again to compile one of its modules",
+    ),
+    variable(
+        "WASM_MAX_FOREIGN_MEMORY_BYTES",
+        "536870912",
+        "memory of the machine code and all VMs of all foreign namespaces together",
     ),
     variable(
         "WASM_MAX_BUFFER_BYTES",

@@ -3,12 +3,24 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::path::PathBuf;
 use std::time::Duration;
+
+use proto::waypoint as wire;
 
 /// The `WASM_*` variables.
 #[derive(Debug, Clone)]
 pub struct PluginsConfig {
+    /// The proxy's own and the root namespace. All others are foreign.
+    pub trusted_namespaces: [String; 2],
+    /// For each namespace.
     pub max_plugins: usize,
+    /// Counted from the start of the process.
+    pub ready_timeout: Duration,
+    /// The waypoint program, which runs the trial compilations.
+    pub compiler_program: PathBuf,
+    pub max_compile_memory_bytes: usize,
+    pub compile_time: Duration,
     pub host_variables: HostVariables,
     pub insecure_registries: Vec<String>,
     pub proxies: http_client::Proxies,
@@ -20,12 +32,25 @@ pub struct PluginsConfig {
     pub module_expiry: Duration,
     pub purge_interval: Duration,
     pub max_memory_bytes: usize,
+    pub max_namespace_memory_bytes: usize,
+    pub max_foreign_memory_bytes: usize,
     pub max_buffer_bytes: usize,
     pub max_shared_bytes: usize,
     pub max_callouts: usize,
     pub max_metrics: usize,
     pub callback_time: Duration,
     pub start_time: Duration,
+}
+
+impl PluginsConfig {
+    pub(super) fn is_foreign(&self, plugin: &wire::Plugin) -> bool {
+        !self.trusted_namespaces.contains(&plugin.namespace)
+    }
+
+    /// Whether a starting proxy waits for the plugin's first attempt to load.
+    pub(super) fn delays_readiness(&self, plugin: &wire::Plugin) -> bool {
+        !self.is_foreign(plugin) && plugin.fail_strategy() != wire::FailStrategy::FailOpen
+    }
 }
 
 /// The variables of this process that a plugin may read, each with its value if it is set.

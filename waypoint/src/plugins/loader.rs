@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Loads one version of a plugin: resolves its variables, fetches and compiles its module, and starts a VM for each worker.
 //!
-//! Compiling and starting run on a thread of their own, one plugin at a time.
+//! Compiling and starting run on a thread of their own, once the plugin's namespace has a slot for them.
 
 use std::sync::{Arc, OnceLock};
 
@@ -11,31 +11,26 @@ use l7_proxy::proxy::Proxy;
 use ops::metrics::Metrics;
 use ops::task;
 use proto::waypoint as wire;
-use tokio::sync::{Mutex, Semaphore, oneshot};
+use tokio::sync::oneshot;
+use wasm::LoadError;
 use wasm_fetch::{Credentials, FetchError, Fetcher, Module, PullPolicy, Source};
 
 use super::config::PluginsConfig;
 use super::outcome::{Failure, RunningDump};
+use super::tenancy::Tenants;
 
 const CACHE_BYTES: (&str, &str) = (
     "culvert_wasm_cache_bytes",
     "Size of the downloaded Wasm modules in the cache",
 );
 
-/// Bounds the memory of modules that are being fetched, or wait for the compiler.
-const MAX_CONCURRENT_LOADS: usize = 4;
-
-/// For the compiler, and for a guest's start.
-const LOAD_THREAD_STACK_BYTES: usize = 8 << 20;
-
 pub(super) struct Loader {
     proxy: Arc<Proxy>,
     config: PluginsConfig,
     metrics: Metrics,
-    permits: Semaphore,
+    tenants: Tenants,
     fetcher: OnceLock<Arc<Fetcher>>,
-    /// The load thread holds the lock, even after its load is cancelled.
-    runtime: Arc<Mutex<Option<wasm::Runtime>>>,
+    runtime: OnceLock<Result<wasm::Runtime, LoadError>>,
 }
 
 /// A version that runs.
@@ -83,9 +78,9 @@ impl Loader {
             proxy: Arc::clone(proxy),
             config: config.clone(),
             metrics: metrics.clone(),
-            permits: Semaphore::new(MAX_CONCURRENT_LOADS),
+            tenants: Tenants::new(config),
             fetcher: OnceLock::new(),
-            runtime: Arc::default(),
+            runtime: OnceLock::new(),
         }
     }
 
@@ -100,7 +95,7 @@ impl Loader {
             return Err(Failure::new("invalid", plugin.credentials_error.clone()));
         }
         let environment = self.environment(&plugin.environment)?;
-        let _permit = self.permits.acquire().await;
+        let _permit = self.tenants.queue(plugin).load_permit().await;
         let module = self.fetch(plugin).await?;
         let inputs = Arc::new(Inputs {
             sha256: module.sha256.clone(),
@@ -119,7 +114,7 @@ impl Loader {
                     configuration: inputs.configuration.clone().into(),
                     environment: inputs.environment.clone(),
                 };
-                self.start(module, config).await?
+                self.start(plugin, module, config).await?
             }
         };
         Ok(Version {
@@ -199,33 +194,55 @@ impl Loader {
 
     async fn start(
         &self,
+        plugin: &wire::Plugin,
         module: Module,
         config: wasm::PluginConfig,
     ) -> Result<RunningPlugin, Failure> {
         let not_started = |reason| Failure::new("start_failed", reason);
-        let mut slot = Arc::clone(&self.runtime).lock_owned().await;
-        let runtime = match slot.clone() {
-            Some(runtime) => runtime,
-            None => wasm::Runtime::new(limits(&self.config), &self.metrics)
-                .map_err(|error| not_started(error.to_string()))?,
+        let new_runtime = || wasm::Runtime::new(limits(&self.config), &self.metrics);
+        let runtime = self.runtime.get_or_init(new_runtime).clone();
+        let runtime = runtime.map_err(|error| start_failure(&error))?;
+        let (memory_bytes, memory_setting) = if self.config.is_foreign(plugin) {
+            (
+                self.config.max_namespace_memory_bytes,
+                "WASM_MAX_NAMESPACE_MEMORY_BYTES",
+            )
+        } else {
+            (
+                self.config.max_compile_memory_bytes,
+                "WASM_MAX_COMPILE_MEMORY_BYTES",
+            )
         };
-        *slot = Some(runtime.clone());
+        let trial = wasm::TrialCompiler {
+            program: self.config.compiler_program.clone(),
+            memory_bytes,
+            cpu_time: self.config.compile_time,
+        };
+        let budget = self.tenants.memory_budget(plugin);
         let proxy = Arc::clone(&self.proxy);
+
+        // The thread holds the permit, even after its load is cancelled.
+        let permit = self.tenants.queue(plugin).compile_permit().await;
         let (result_tx, result_rx) = oneshot::channel();
         let work = move || {
-            let compiled = runtime.compile(&module.bytes);
-            let compiled = compiled.map_err(|e| Failure::new("compile_failed", e.to_string()));
+            let compiled = runtime.compile_untrusted(&module.bytes, &trial);
+            let compiled = compiled.map_err(|error| compile_failure(&error, memory_setting));
             if !result_tx.is_closed() {
                 let _ = result_tx.send(compiled.and_then(|module| {
-                    let started = RunningPlugin::start(&proxy, runtime.plugin(module, config));
-                    started.map_err(|error| not_started(error.to_string()))
+                    let plugin = match budget {
+                        Some(budget) => runtime.plugin_within(module, config, budget),
+                        None => Ok(runtime.plugin(module, config)),
+                    };
+                    let started = plugin.and_then(|plugin| RunningPlugin::start(&proxy, plugin));
+                    started.map_err(|error| start_failure(&error))
                 }));
             }
-            drop(slot);
+            drop(permit);
         };
+
         std::thread::Builder::new()
             .name("wasm-load".into())
-            .stack_size(LOAD_THREAD_STACK_BYTES)
+            .stack_size(wasm::COMPILER_STACK_BYTES)
             .spawn(work)
             .map_err(|error| Failure {
                 is_retried: true,
@@ -234,6 +251,28 @@ impl Loader {
         let panicked = |_| Err(not_started("the load thread panicked".into()));
         result_rx.await.unwrap_or_else(panicked)
     }
+}
+
+fn compile_failure(error: &LoadError, memory_setting: &str) -> Failure {
+    let over_limit = |setting| Failure::new("limit", format!("{error} ({setting})"));
+    match error {
+        LoadError::CompileMemoryLimit { .. } => over_limit(memory_setting),
+        LoadError::CompileCpuLimit(_) => over_limit("WASM_COMPILE_CPU_TIME"),
+        _ => Failure {
+            is_retried: matches!(error, LoadError::CompilerProcess(_)),
+            ..Failure::new("compile_failed", error.to_string())
+        },
+    }
+}
+
+fn start_failure(error: &LoadError) -> Failure {
+    if error.is_over_budget() {
+        return Failure {
+            is_retried: true,
+            ..Failure::new("limit", error.to_string())
+        };
+    }
+    Failure::new("start_failed", error.to_string())
 }
 
 fn limits(config: &PluginsConfig) -> wasm::Limits {

@@ -4,10 +4,12 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use futures_util::FutureExt as _;
 use prost::Message as _;
 use proto::ads::ResourceState;
 use proto::ads::resource_state::State;
 use proto::waypoint as wire;
+use proto::waypoint::FailStrategy::{FailClose, FailOpen};
 use serde_json::Value;
 use tokio::net::TcpListener;
 use waypoint::config::{Config, Sources};
@@ -43,7 +45,8 @@ impl Fixture {
         ];
         let variables = required.iter().chain(variables);
         let variables = variables.map(|&(k, v)| (k.into(), v.into())).collect();
-        let config = Config::from_sources(&Sources { variables, cpus: 1 }).unwrap();
+        let mut config = Config::from_sources(&Sources { variables, cpus: 1 }).unwrap();
+        config.plugins.compiler_program = env!("CARGO_BIN_EXE_waypoint").into();
         let env = TestEnv::new().await;
         let fixture = Self {
             plugins: Plugins::new(env.waypoint(), &config.plugins, &env.metrics),
@@ -65,9 +68,17 @@ impl Fixture {
 
     fn plugin(&self, generation: i64, file: &str) -> wire::Plugin {
         wire::Plugin {
+            namespace: "shop".into(),
             generation,
             url: format!("file://{}", self.path(file).display()),
             ..wire::Plugin::default()
+        }
+    }
+
+    fn plugin_in(&self, namespace: &str, file: &str) -> wire::Plugin {
+        wire::Plugin {
+            namespace: namespace.into(),
+            ..self.plugin(1, file)
         }
     }
 
@@ -87,9 +98,15 @@ impl Fixture {
     /// Sends a version, and returns the report after its first attempt.
     async fn load(&self, name: &str, plugin: &wire::Plugin) -> ResourceState {
         self.send(name, plugin);
-        with_timeout(self.plugins.settled()).await;
-        let states = self.handler().states().unwrap().borrow().clone();
-        let state = states.into_iter().find(|s| s.name == name).unwrap();
+        let has_ended = |s: &ResourceState| s.name == name && s.state() != State::Loading;
+        let mut states = self.handler().states().unwrap();
+        let states = with_timeout(states.wait_for(|all| all.iter().any(has_ended))).await;
+        let state = states
+            .unwrap()
+            .iter()
+            .find(|s| has_ended(s))
+            .unwrap()
+            .clone();
         assert_eq!(state.version, plugin.generation.to_string());
         state
     }
@@ -256,4 +273,141 @@ async fn only_allowed_host_variables_load_and_no_value_is_dumped() {
     }
     let state = fixture.load("other", &with("POD_NAME", true)).await;
     assert_failed(&state, "\"POD_NAME\" is not allowed");
+}
+
+/// Settings with which only an event ends a fetch or the wait for readiness.
+const NO_TIMEOUTS: [(&str, &str); 3] = [
+    ("WASM_HTTP_REQUEST_TIMEOUT", "1h"),
+    ("WASM_FETCH_TIMEOUT", "1h"),
+    ("WASM_READY_TIMEOUT", "1h"),
+];
+
+/// A plugin whose server never responds.
+fn hanging(server: &TcpListener, namespace: &str, strategy: wire::FailStrategy) -> wire::Plugin {
+    wire::Plugin {
+        namespace: namespace.into(),
+        url: format!("http://{}/m", server.local_addr().unwrap()),
+        fail_strategy: strategy.into(),
+        ..wire::Plugin::default()
+    }
+}
+
+#[tokio::test]
+async fn only_fail_closed_plugins_of_the_own_or_the_root_namespace_delay_readiness() {
+    let fixture = Fixture::new(&NO_TIMEOUTS).await;
+    let silent = TcpListener::bind("127.0.0.2:0").await.unwrap();
+    for (namespace, strategy, delays) in [
+        ("shop", FailClose, true),
+        ("istio-system", FailClose, true),
+        ("shop", FailOpen, false),
+        ("acme", FailClose, false),
+    ] {
+        fixture.send("p", &hanging(&silent, namespace, strategy));
+        let is_ready = fixture.plugins.ready().now_or_never().is_some();
+        assert_eq!(is_ready, !delays, "{namespace} {strategy:?}");
+    }
+}
+
+#[tokio::test]
+async fn no_plugin_delays_readiness_past_the_timeout() {
+    let [request, fetch, _] = NO_TIMEOUTS;
+    let fixture = Fixture::new(&[request, fetch, ("WASM_READY_TIMEOUT", "10ms")]).await;
+    let silent = TcpListener::bind("127.0.0.2:0").await.unwrap();
+    fixture.send("p", &hanging(&silent, "shop", FailClose));
+    with_timeout(fixture.plugins.ready()).await;
+    assert_eq!(fixture.dump()["p"]["state"], "loading");
+}
+
+#[tokio::test]
+async fn hanging_fetches_delay_neither_other_namespaces_nor_readiness() {
+    let fixture = Fixture::new(&NO_TIMEOUTS).await;
+    let silent = TcpListener::bind("127.0.0.2:0").await.unwrap();
+    for number in 0..20 {
+        fixture.send(
+            &format!("acme/{number}"),
+            &hanging(&silent, "acme", FailClose),
+        );
+        fixture.send(
+            &format!("shop/{number}"),
+            &hanging(&silent, "shop", FailOpen),
+        );
+    }
+
+    for namespace in ["shop", "istio-system", "books"] {
+        let plugin = fixture.plugin_in(namespace, "good");
+        assert_eq!(
+            fixture.load(namespace, &plugin).await.state(),
+            State::Loaded
+        );
+    }
+    with_timeout(fixture.plugins.ready()).await;
+}
+
+#[tokio::test]
+async fn a_namespace_at_its_limit_leaves_room_for_the_others() {
+    let fixture = Fixture::new(&[("WASM_MAX_PLUGINS", "1")]).await;
+    let greedy = fixture.plugin_in("acme", "missing");
+    fixture.send("acme/1", &greedy);
+    assert_failed(
+        &fixture.load("acme/2", &greedy).await,
+        "namespace acme already has 1",
+    );
+
+    for namespace in ["shop", "books"] {
+        let plugin = fixture.plugin_in(namespace, "good");
+        assert_eq!(
+            fixture.load(namespace, &plugin).await.state(),
+            State::Loaded
+        );
+    }
+}
+
+#[tokio::test]
+async fn the_memory_of_foreign_plugins_is_limited_for_each_namespace_and_in_total() {
+    // The VMs of one plugin take a little over 64 MiB.
+    let fixture = Fixture::new(&[
+        ("WASM_MAX_NAMESPACE_MEMORY_BYTES", "100000000"),
+        ("WASM_MAX_FOREIGN_MEMORY_BYTES", "200000000"),
+    ])
+    .await;
+    let pages = 1024 / fixture.env.waypoint().workers.count();
+    let large = GUEST.replace(r#""memory") 1"#, &format!(r#""memory") {pages}"#));
+    fixture.write("large", &wat::parse_str(large).unwrap());
+    let load = async |name: &str, namespace| {
+        let plugin = fixture.plugin_in(namespace, "large");
+        fixture.load(name, &plugin).await
+    };
+
+    assert_eq!(load("a1", "a").await.state(), State::Loaded);
+    assert_failed(
+        &load("a2", "a").await,
+        "namespace a (WASM_MAX_NAMESPACE_MEMORY_BYTES)",
+    );
+    assert_eq!(fixture.handler().apply(vec![], vec!["a2".into()]), []);
+    assert_eq!(load("b", "b").await.state(), State::Loaded);
+    assert_failed(&load("c", "c").await, "WASM_MAX_FOREIGN_MEMORY_BYTES");
+    assert_eq!(load("own", "shop").await.state(), State::Loaded);
+
+    assert_eq!(fixture.handler().apply(vec![], vec!["b".into()]), []);
+    fixture.wait_until_loaded("c").await;
+}
+
+#[tokio::test]
+async fn a_module_that_exceeds_a_limit_of_the_compiler_is_refused() {
+    let functions = "(func)".repeat(50_000);
+    let module = GUEST.replacen("(func", &format!("{functions}(func"), 1);
+    let module = wat::parse_str(module).unwrap();
+    for (namespace, setting, value) in [
+        ("shop", "WASM_MAX_COMPILE_MEMORY_BYTES", "4000000"),
+        ("acme", "WASM_MAX_NAMESPACE_MEMORY_BYTES", "4000000"),
+        ("shop", "WASM_COMPILE_CPU_TIME", "1ms"),
+    ] {
+        let fixture = Fixture::new(&[(setting, value)]).await;
+        fixture.write("many", &module);
+        let state = fixture
+            .load("p", &fixture.plugin_in(namespace, "many"))
+            .await;
+        assert_failed(&state, setting);
+        assert_failed(&state, &format!("more than {value}"));
+    }
 }

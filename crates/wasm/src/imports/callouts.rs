@@ -190,12 +190,14 @@ fn start(
     call: &'static str,
     begin: impl FnOnce(&mut dyn Host, u32) -> Result<(), Status>,
 ) -> Result<u32, Status> {
-    let Some(id) = state.callouts.next_id(bytes, &state.plugin.limits) else {
+    let mut reserved = state.reservation.sibling();
+    let id = state.callouts.next_id(bytes, &state.plugin.limits);
+    let Some(id) = id.filter(|_| reserved.grow(bytes).is_ok()) else {
         state.log.refusal("callout_limit", call);
         return Err(Status::InternalFailure);
     };
     begin(&mut *state.host, id)?;
-    state.callouts.insert(id, callout, bytes);
+    state.callouts.insert(id, callout, bytes, reserved);
     Ok(id)
 }
 
