@@ -3,7 +3,8 @@
 //!
 //! ```text
 //!  Gateways, GatewayClasses, managed objects, ─► state ─┬─► mode, east_west, plan, overlay, objects ──► objects to apply
-//!  the index's reports on listeners                     └─► class, status, ingress_status ────────────► statuses to apply
+//!  the index's reports on listeners                     ├─► privileges, refusal ──────────────────────► what is not applied
+//!                                                       └─► class, status, ingress_status ────────────► statuses to apply
 //! ```
 
 mod class;
@@ -13,6 +14,8 @@ mod mode;
 mod objects;
 mod overlay;
 mod plan;
+mod privileges;
+mod refusal;
 mod snapshot;
 mod state;
 mod status;

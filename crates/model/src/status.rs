@@ -104,6 +104,11 @@ impl Verdict {
     }
 }
 
+/// The reason of a Gateway's condition `Accepted`, if its objects need the operator's consent.
+pub(crate) const NOT_PERMITTED: &str = "NotPermitted";
+/// The reason of a Gateway's condition `Programmed`, if the API server refuses one of its objects.
+pub(crate) const APPLY_FAILED: &str = "ApplyFailed";
+
 pub(crate) fn condition(
     kind: &'static str,
     verdict: Verdict,

@@ -107,8 +107,15 @@ pub(crate) async fn run(
                 }
                 let result = execute(&client, &task).await;
                 record_result(&mut failing, task.object(), result.as_ref().err());
-                if let Ok(Some(updated)) = result {
-                    state.cache_write(task, updated);
+                match result {
+                    Ok(Some(updated)) => {
+                        report_refusal(&task);
+                        state.cache_write(task, updated);
+                    }
+                    Err(error) if is_refusal(&error) => {
+                        state.cache_failure(task, &error.to_string());
+                    }
+                    Ok(None) | Err(_) => {}
                 }
             }
             if has_tasks {
@@ -121,6 +128,19 @@ pub(crate) async fn run(
             () = tokio::time::sleep(RECONCILE_INTERVAL) => {}
             () = drain.requested() => return,
         }
+    }
+}
+
+/// Whether the API server objects to the request itself. It answers an apply with a field of the wrong type with 500.
+fn is_refusal(error: &RequestError) -> bool {
+    matches!(error.code(), Some(400 | 403 | 404 | 413 | 422 | 500))
+}
+
+/// Logs and counts a status that refuses a Gateway's patches. A status is written only when it changes.
+fn report_refusal(task: &WriteTask) {
+    if let Some(reason) = task.refusal() {
+        metrics::counter!("culvert_waypoint_write_failures_total").increment(1);
+        tracing::warn!(object = %task.object(), reason, "refused the patches of a Gateway");
     }
 }
 

@@ -4,6 +4,7 @@
 use serde_json::{Value, json};
 
 use super::class::Role;
+use crate::input::gateway_api::names::label_value;
 use crate::wellknown;
 
 /// Whether an object has the managed label, or has lost it but is still owned by the Gateway.
@@ -17,11 +18,25 @@ pub(super) fn is_owned(object: &Value, gateway: &kinds::Gateway) -> bool {
     owners(object).any(|owner| owner["uid"] == uid)
 }
 
-/// Whether an object was deployed for a Gateway of another name. A recreated Gateway takes over its objects.
+/// Whether an object was deployed for a Gateway of another name, by the controller or by hand. A recreated Gateway takes
+/// over its objects.
 pub(super) fn belongs_to_another(object: &Value, gateway: &kinds::Gateway) -> bool {
     let name = json!(gateway.metadata.name);
-    !is_owned(object, gateway)
-        && owners(object).any(|owner| owner["kind"] == "Gateway" && owner["name"] != name)
+    let has_other_owner =
+        owners(object).any(|owner| owner["kind"] == "Gateway" && owner["name"] != name);
+
+    let own_label = label_value(name.as_str().unwrap_or_default());
+    let selector = &object["spec"]["selector"];
+    let has_other_label = [
+        &object["metadata"]["labels"],
+        selector,
+        &selector["matchLabels"],
+    ]
+    .iter()
+    .filter_map(|labels| labels[wellknown::GATEWAY_NAME].as_str())
+    .any(|label| label != own_label);
+
+    !is_owned(object, gateway) && (has_other_owner || has_other_label)
 }
 
 fn owners(object: &Value) -> impl Iterator<Item = &Value> {

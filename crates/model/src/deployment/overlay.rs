@@ -21,9 +21,9 @@ const MAX_ENTRY_BYTES: usize = 64 << 10;
 /// List merge keys. The first one that every element has is used.
 const MERGE_KEYS: [&str; 4] = ["name", "containerPort", "port", "mountPath"];
 
-/// Patches by kind, in the order in which they are applied.
+/// The patches of one ConfigMap, by kind.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct Overlay(BTreeMap<Kind, Vec<Value>>);
+pub(super) struct Overlay(BTreeMap<Kind, Value>);
 
 impl Overlay {
     /// Parses the data of a ConfigMap.
@@ -73,21 +73,33 @@ impl Overlay {
                     return Err(format!("data.{name}: {field} must be a map"));
                 }
             }
-            patches.insert(*kind, vec![patch]);
+            patches.insert(*kind, patch);
         }
         Ok(Self(patches))
     }
 
-    /// Appends the patches of `other`, which take precedence.
-    pub(super) fn chain(mut self, other: Self) -> Self {
-        for (kind, patches) in other.0 {
-            self.0.entry(kind).or_default().extend(patches);
+    /// The object with the patch for its kind, if there is one.
+    pub(super) fn patched(&self, kind: Kind, object: &Value) -> Value {
+        let mut object = object.clone();
+        if let Some(patch) = self.0.get(&kind) {
+            merge(&mut object, patch);
         }
-        self
+        object
     }
+}
 
-    pub(super) fn patches(&self, kind: Kind) -> &[Value] {
-        self.0.get(&kind).map_or(&[], Vec::as_slice)
+/// The overlays of one Gateway, in the order in which they are applied.
+#[derive(Debug, Default)]
+pub(super) struct Overlays {
+    /// The operator's class defaults.
+    pub(super) class: Overlay,
+    /// That of the Gateway's author.
+    pub(super) own: Overlay,
+}
+
+impl Overlays {
+    pub(super) fn has_patch(&self, kind: Kind) -> bool {
+        self.class.0.contains_key(&kind) || self.own.0.contains_key(&kind)
     }
 }
 

@@ -3,13 +3,15 @@
 
 use std::collections::BTreeMap;
 
+use kinds::parse::{check_label, check_subdomain};
 use kinds::{Kind, ObjectKey};
 use serde_json::{Value, json};
 use xxhash_rust::xxh64::xxh64;
 
 use super::class::Role;
 use super::mode::requested_ips;
-use super::overlay::{Overlay, merge};
+use super::overlay::{Overlays, merge};
+use super::privileges::{PatchStages, Privileges};
 use crate::input::gateway_api::names;
 use crate::input::gateway_api::report::GatewayReport;
 use crate::object::{annotation, label, namespace_of};
@@ -17,7 +19,7 @@ use crate::wellknown;
 
 /// Annotation of a deployed object: a hash of what was applied. It changes when a field is no longer rendered, which
 /// a comparison with the object cannot tell from a field that someone else added.
-const APPLIED_HASH: &str = "culvert.io/applied-hash";
+pub(super) const APPLIED_HASH: &str = "culvert.io/applied-hash";
 const CLASS_NAME: &str = "gateway.networking.k8s.io/gateway-class-name";
 /// Prefixes of the labels and annotations that are not copied from the Gateway.
 const NOT_COPIED: [&str; 4] = [
@@ -104,6 +106,23 @@ impl ObjectNames {
         }
     }
 
+    /// Checks the names that the Gateway's annotations choose. They become parts of request paths.
+    pub(super) fn check(gateway: &kinds::Gateway) -> Result<(), String> {
+        let checks = [
+            (
+                wellknown::GATEWAY_NAME_OVERRIDE,
+                check_label as fn(&str) -> _,
+            ),
+            (wellknown::GATEWAY_SERVICE_ACCOUNT, check_subdomain),
+        ];
+        for (key, check) in checks {
+            if let Some(name) = annotation(&gateway.metadata, key).filter(|name| !name.is_empty()) {
+                check(name).map_err(|reason| format!("metadata.annotations[{key}]: {reason}"))?;
+            }
+        }
+        Ok(())
+    }
+
     pub(super) fn key(&self, kind: Kind) -> ObjectKey {
         let name = match kind {
             Kind::ServiceAccount => &self.account,
@@ -111,6 +130,13 @@ impl ObjectNames {
         };
         ObjectKey::namespaced(kind, self.namespace.as_str(), name.as_str())
     }
+}
+
+/// One rendered and patched object of a Gateway.
+pub(super) struct PlannedObject {
+    pub(super) key: ObjectKey,
+    pub(super) body: Value,
+    pub(super) privileges: Privileges,
 }
 
 /// Renders a Gateway's objects, dependencies first. Only an ingress gateway has a `report`.
@@ -122,8 +148,8 @@ pub(super) fn objects(
     (role, report): (Role, Option<&GatewayReport>),
     settings: &WaypointSettings,
     network: &str,
-    overlay: &Overlay,
-) -> Result<Vec<(ObjectKey, Value)>, String> {
+    overlays: &Overlays,
+) -> Result<Vec<PlannedObject>, String> {
     let names = ObjectNames::new(gateway);
     let common = CommonMetadata::new(gateway, role, network);
     let mut workload = deployment(&common, settings, &names);
@@ -149,7 +175,7 @@ pub(super) fn objects(
             service(gateway, (role, report), &common)?,
         ),
     ];
-    for kind in optional_kinds(overlay) {
+    for kind in optional_kinds(overlays) {
         objects.push(match kind {
             Kind::HorizontalPodAutoscaler => (kind, "autoscaling/v2", autoscaler(&common, &names)),
             _ => (kind, "policy/v1", disruption_budget(&common)),
@@ -159,13 +185,21 @@ pub(super) fn objects(
         "apiVersion": "gateway.networking.k8s.io/v1", "kind": "Gateway",
         "name": gateway.metadata.name, "uid": gateway.metadata.uid,
     }]);
-    let finish = |(kind, version, mut object): (Kind, &str, Value)| {
+    let finish = |(kind, version, mut unpatched): (Kind, &str, Value)| {
         let key = names.key(kind);
-        object["apiVersion"] = json!(version);
-        object["kind"] = json!(kind.as_str());
-        for patch in overlay.patches(kind) {
-            merge(&mut object, patch);
-        }
+        unpatched["apiVersion"] = json!(version);
+        unpatched["kind"] = json!(kind.as_str());
+
+        let defaults = overlays.class.patched(kind, &unpatched);
+        let mut object = overlays.own.patched(kind, &defaults);
+        let stages = PatchStages {
+            kind,
+            unpatched: &unpatched,
+            defaults: &defaults,
+            patched: &object,
+        };
+        let privileges = stages.privileges();
+
         // An overlay may not change the object's identity or ownership.
         let meta = &mut object["metadata"];
         meta["name"] = json!(key.name);
@@ -174,7 +208,11 @@ pub(super) fn objects(
         meta["labels"][wellknown::GATEWAY_MANAGED] = json!(role.managed_label());
         let hash = xxh64(object.to_string().as_bytes(), 0);
         object["metadata"]["annotations"][APPLIED_HASH] = json!(format!("{hash:x}"));
-        (key, object)
+        PlannedObject {
+            key,
+            body: object,
+            privileges,
+        }
     };
     Ok(objects.into_iter().map(finish).collect())
 }
@@ -205,10 +243,10 @@ pub(super) const OPTIONAL_KINDS: [Kind; 2] =
     [Kind::HorizontalPodAutoscaler, Kind::PodDisruptionBudget];
 
 /// The kinds of [`OPTIONAL_KINDS`] that an overlay enables.
-pub(super) fn optional_kinds(overlay: &Overlay) -> impl Iterator<Item = Kind> {
+pub(super) fn optional_kinds(overlays: &Overlays) -> impl Iterator<Item = Kind> {
     OPTIONAL_KINDS
         .into_iter()
-        .filter(|kind| !overlay.patches(*kind).is_empty())
+        .filter(|kind| overlays.has_patch(*kind))
 }
 
 /// The metadata shared by all objects of a Gateway.

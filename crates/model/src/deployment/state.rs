@@ -11,14 +11,17 @@ use serde_json::{Map, Value, json};
 use super::class::Role;
 use super::mode::{DeployMode, deploy_mode, parameters};
 use super::objects::{belongs_to_another, is_owned, is_subset, may_apply};
-use super::overlay::Overlay;
-use super::plan::{ObjectNames, WaypointSettings};
+use super::overlay::{Overlay, Overlays};
+use super::plan::{ObjectNames, PlannedObject, WaypointSettings};
+use super::refusal::{ApplyFailures, missing_consent};
 use super::status::{GatewayResources, GatewayState};
 use super::{east_west, ingress_status, plan, status};
+use crate::consent::Consent;
 use crate::index::Index;
 use crate::input::gateway_api::report::GatewayReport;
 use crate::installation::DEFAULT_REVISION;
 use crate::object::{NamespacedName, Problem, annotation, label, namespace_of};
+use crate::status::NOT_PERMITTED;
 use crate::wellknown;
 
 /// Our Istio gateway controller version. Gateways annotated with a later one are not managed.
@@ -43,6 +46,15 @@ impl WriteTask {
             | Self::Delete { object, .. } => object,
         }
     }
+
+    /// The message, if this is the status of a Gateway that lacks the operator's consent.
+    pub fn refusal(&self) -> Option<&str> {
+        let Self::ApplyStatus { body, .. } = self else {
+            return None;
+        };
+        let mut conditions = body["status"]["conditions"].as_array()?.iter();
+        conditions.find(|condition| condition["reason"] == NOT_PERMITTED)?["message"].as_str()
+    }
 }
 
 #[derive(Debug)]
@@ -53,6 +65,7 @@ pub struct Reconciler {
     /// The index's report on each ingress Gateway.
     reports: BTreeMap<ObjectKey, Arc<GatewayReport>>,
     istiod: IstiodPresence,
+    consent: Consent,
     /// Namespaces with Gateways that the mesh's discovery selectors exclude.
     undiscovered: BTreeSet<String>,
     network: String,
@@ -68,6 +81,7 @@ pub struct Reconciler {
     managed: BTreeMap<ObjectKey, Value>,
     /// Polled objects: those that a Gateway references, and those whose name one of ours needs. `None` if not found.
     polled: BTreeMap<ObjectKey, Option<Value>>,
+    failures: ApplyFailures,
 }
 
 impl Reconciler {
@@ -77,6 +91,7 @@ impl Reconciler {
             roles: vec![Role::Waypoint],
             reports: BTreeMap::new(),
             istiod: IstiodPresence::Absent,
+            consent: Consent::default(),
             undiscovered: BTreeSet::new(),
             network: String::new(),
             revisions: BTreeMap::new(),
@@ -86,6 +101,7 @@ impl Reconciler {
             defaults: BTreeMap::new(),
             managed: BTreeMap::new(),
             polled: BTreeMap::new(),
+            failures: ApplyFailures::default(),
         }
     }
 
@@ -110,8 +126,9 @@ impl Reconciler {
         changed
     }
 
-    /// Reads from the index which namespaces are discovered, and the reports on ingress Gateways.
+    /// Reads from the index the operator's consent, which namespaces are discovered, and the reports on ingress Gateways.
     pub fn observe(&mut self, index: &Index) {
+        self.consent.clone_from(index.consent());
         self.discover(|namespace| index.discovers(namespace));
         let report = |key: &ObjectKey| {
             let name = NamespacedName::new(key.namespace.as_deref()?, key.name.as_str());
@@ -265,19 +282,27 @@ impl Reconciler {
         }
     }
 
+    /// Notes that the API server has refused a write, so that the Gateway's status says why.
+    pub fn cache_failure(&mut self, task: WriteTask, error: &str) {
+        if let WriteTask::Apply { object, body } = task {
+            self.failures.record(object, &body, error);
+        }
+    }
+
     /// The unwatched objects that must be fetched before a Gateway can be reconciled.
     fn dependencies(&self, gateway: &kinds::Gateway, role: Role) -> Vec<ObjectKey> {
         match deploy_mode(gateway, role, &self.settings.cluster_domain) {
             DeployMode::Unsupported(_) => Vec::new(),
             DeployMode::Manual(service) => vec![service],
+            DeployMode::Managed if ObjectNames::check(gateway).is_err() => Vec::new(),
             DeployMode::Managed => {
                 // An unmanaged object with the same name must not be overwritten, so check for one first.
                 let names = ObjectNames::new(gateway);
-                let overlay = self.overlay(gateway).and_then(Result::ok);
-                let overlay = overlay.unwrap_or_default();
+                let overlays = self.overlays(gateway).and_then(Result::ok);
+                let overlays = overlays.unwrap_or_default();
                 let keys = REQUIRED_KINDS
                     .into_iter()
-                    .chain(plan::optional_kinds(&overlay));
+                    .chain(plan::optional_kinds(&overlays));
                 let keys = keys.map(|kind| names.key(kind));
                 let missing = keys.filter(|key| !self.managed.contains_key(key));
                 missing.chain(parameters(gateway).ok().flatten()).collect()
@@ -334,6 +359,7 @@ impl Reconciler {
                     GatewayState::Valid(GatewayResources {
                         service: found.as_ref(),
                         deployment: None,
+                        failure: None,
                         name: service.name,
                         namespace: service.namespace.unwrap_or_default(),
                     })
@@ -366,6 +392,9 @@ impl Reconciler {
                 }
             }
         }
+
+        let pending: BTreeSet<&ObjectKey> = tasks.iter().map(WriteTask::object).collect();
+        self.failures.retain(|object| pending.contains(object));
         tasks
     }
 
@@ -376,13 +405,17 @@ impl Reconciler {
         (role, report): (Role, Option<&GatewayReport>),
         tasks: &mut Vec<WriteTask>,
     ) -> Option<GatewayState<'a>> {
-        let objects = self.overlay(gateway)?.and_then(|overlay| {
+        let overlays = match ObjectNames::check(gateway) {
+            Ok(()) => self.overlays(gateway)?,
+            Err(message) => Err(message),
+        };
+        let objects = overlays.and_then(|overlays| {
             plan::objects(
                 gateway,
                 (role, report),
                 &self.settings,
                 &self.network,
-                &overlay,
+                &overlays,
             )
         });
         let objects = match objects {
@@ -392,34 +425,41 @@ impl Reconciler {
                 return Some(GatewayState::Invalid { reason, message });
             }
         };
+
         let names = ObjectNames::new(gateway);
         let names_account =
             annotation(&gateway.metadata, wellknown::GATEWAY_SERVICE_ACCOUNT).is_some();
-        let mut writes = Vec::new();
-        for (object, body) in objects {
-            let actual = match self.managed.get(&object) {
-                Some(actual) => Some(actual),
-                None => self.polled.get(&object)?.as_ref(),
-            };
-            let is_taken = match actual {
-                Some(actual) => {
-                    belongs_to_another(actual, gateway) || !may_apply(actual, gateway, role)
-                }
-                None => tasks.iter().any(|task| *task.object() == object),
-            };
-            if is_taken {
+        let mut borrowed_account = None;
+        for PlannedObject { key, .. } in &objects {
+            if self.is_taken(key, gateway, role, tasks)? {
                 // A service account that the Gateway names may be the user's own, or be shared.
-                if object.kind != Kind::ServiceAccount || !names_account {
-                    return Some(GatewayState::NameConflict(object));
+                if key.kind != Kind::ServiceAccount || !names_account {
+                    return Some(GatewayState::NameConflict(key.clone()));
                 }
-            } else if !self
-                .managed
-                .get(&object)
-                .is_some_and(|actual| is_subset(&body, actual))
-            {
-                writes.push(WriteTask::Apply { object, body });
+                borrowed_account = Some(key.clone());
             }
         }
+
+        let namespace = namespace_of(&gateway.metadata);
+        if namespace != self.settings.root_namespace
+            && !self.consent.allows_privileged_gateways(namespace)
+            && let Some(message) = missing_consent(&objects, borrowed_account.as_ref())
+        {
+            let reason = NOT_PERMITTED;
+            return Some(GatewayState::Invalid { reason, message });
+        }
+
+        let mut writes = Vec::new();
+        let mut failure = None;
+        for PlannedObject { key, body, .. } in objects {
+            let actual = self.managed.get(&key);
+            let is_current = actual.is_some_and(|actual| is_subset(&body, actual));
+            if !is_current && borrowed_account.as_ref() != Some(&key) {
+                failure = failure.or(self.failures.message(&key, &body));
+                writes.push(WriteTask::Apply { object: key, body });
+            }
+        }
+
         let deployment = self.managed.get(&names.key(Kind::Deployment));
         // A Gateway without a valid listener gets no pods and no load balancer, but keeps those that it has.
         if deployment.is_some() || report.is_none_or(GatewayReport::is_accepted) {
@@ -429,19 +469,41 @@ impl Reconciler {
         Some(GatewayState::Valid(GatewayResources {
             service: self.managed.get(&service),
             deployment: Some(deployment),
+            failure,
             name: service.name,
             namespace: service.namespace.unwrap_or_default(),
         }))
     }
 
+    /// Whether an object of this name exists, or is among `tasks`, and is not this Gateway's. `None` while a lookup is
+    /// pending.
+    fn is_taken(
+        &self,
+        object: &ObjectKey,
+        gateway: &kinds::Gateway,
+        role: Role,
+        tasks: &[WriteTask],
+    ) -> Option<bool> {
+        let actual = match self.managed.get(object) {
+            Some(actual) => Some(actual),
+            None => self.polled.get(object)?.as_ref(),
+        };
+        Some(match actual {
+            Some(actual) => {
+                belongs_to_another(actual, gateway) || !may_apply(actual, gateway, role)
+            }
+            None => tasks.iter().any(|task| task.object() == object),
+        })
+    }
+
     /// Deletes the optional objects that the overlay no longer enables. Deletes nothing while the overlay is invalid.
     fn prune(&self, gateway: &kinds::Gateway) -> Vec<WriteTask> {
-        let Some(Ok(overlay)) = self.overlay(gateway) else {
+        let Some(Ok(overlays)) = self.overlays(gateway) else {
             return Vec::new();
         };
         let names = ObjectNames::new(gateway);
         let disabled = plan::OPTIONAL_KINDS.into_iter();
-        let disabled = disabled.filter(|kind| overlay.patches(*kind).is_empty());
+        let disabled = disabled.filter(|kind| !overlays.has_patch(*kind));
         let remove = |kind| {
             let object = names.key(kind);
             let actual = self.managed.get(&object)?;
@@ -456,8 +518,8 @@ impl Reconciler {
         disabled.filter_map(remove).collect()
     }
 
-    /// The class overlay followed by the Gateway's own. `None` while a lookup is pending.
-    fn overlay(&self, gateway: &kinds::Gateway) -> Option<Result<Overlay, String>> {
+    /// `None` while a lookup is pending.
+    fn overlays(&self, gateway: &kinds::Gateway) -> Option<Result<Overlays, String>> {
         let field = "spec.infrastructure.parametersRef";
         let gateway_overlay = match parameters(gateway) {
             Err(message) => Err(format!("{field}: {message}")),
@@ -472,7 +534,7 @@ impl Reconciler {
             },
         };
         let class_overlay = self.class_overlay(&gateway.spec.gateway_class_name);
-        Some(class_overlay.and_then(|class_overlay| Ok(class_overlay.chain(gateway_overlay?))))
+        Some(class_overlay.and_then(|class| gateway_overlay.map(|own| Overlays { class, own })))
     }
 
     fn class_overlay(&self, class: &str) -> Result<Overlay, String> {

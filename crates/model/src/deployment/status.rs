@@ -13,7 +13,7 @@ use super::east_west;
 use super::mode::requested_ips;
 use super::plan::is_hbone;
 use super::state::WriteTask;
-use crate::status::{Condition, Verdict, condition};
+use crate::status::{APPLY_FAILED, Condition, Verdict, condition};
 
 pub(super) const ACCEPTED: &str = "Accepted";
 pub(super) const PROGRAMMED: &str = "Programmed";
@@ -45,9 +45,16 @@ pub(super) struct GatewayResources<'a> {
     /// The name of the Service.
     pub(super) name: String,
     pub(super) namespace: String,
+    /// Why the API server refuses one of the Gateway's objects.
+    pub(super) failure: Option<&'a str>,
 }
 
 impl GatewayResources<'_> {
+    /// The `Programmed` condition, if the API server refuses an object.
+    fn apply_failed(&self) -> Option<Condition> {
+        Some(unprogrammed(APPLY_FAILED, self.failure?))
+    }
+
     /// Whether a replica is ready or, for a manual deployment, the Service exists.
     pub(super) fn is_ready(&self) -> bool {
         match &self.deployment {
@@ -158,6 +165,7 @@ pub(super) fn gateway_status(
                     condition(PROGRAMMED, Verdict::False, "AddressNotAssigned", message)
                 }
             };
+            let programmed = resources.apply_failed().unwrap_or(programmed);
             (satisfied(ACCEPTED), programmed, addresses)
         }
     };
@@ -294,6 +302,10 @@ pub(super) fn programmed(
     resources: &GatewayResources<'_>,
     assigned: &[Value],
 ) -> Condition {
+    if let Some(failed) = resources.apply_failed() {
+        return failed;
+    }
+
     let name = format!("Service {}/{}", resources.namespace, resources.name);
     let Some(service) = resources.service else {
         let reason = match resources.deployment {

@@ -2,6 +2,7 @@
 
 mod east_west;
 mod ingress;
+mod refusals;
 
 use super::*;
 
@@ -566,9 +567,11 @@ fn with_linkerd_a_waypoint_declares_its_port_and_gets_no_sidecar() {
             &Default::default(),
         )
         .expect("a plan");
-        let (_, deployment) = objects
+        let PlannedObject {
+            body: deployment, ..
+        } = objects
             .iter()
-            .find(|(key, _)| key.kind == Kind::Deployment)
+            .find(|object| object.key.kind == Kind::Deployment)
             .expect("a Deployment");
         let template = &deployment["spec"]["template"];
         assert_eq!(
