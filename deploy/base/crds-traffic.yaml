@@ -1737,12 +1737,14 @@ spec:
                       audiences:
                         items:
                           type: string
+                        nullable: true
                         type: array
                       forwardOriginalToken:
                         type: boolean
                       fromCookies:
                         items:
                           type: string
+                        nullable: true
                         type: array
                       fromHeaders:
                         items:
@@ -1753,12 +1755,15 @@ spec:
                               type: string
                           type: object
                           x-kubernetes-preserve-unknown-fields: true
+                        nullable: true
                         type: array
                       fromParams:
                         items:
                           type: string
+                        nullable: true
                         type: array
                       issuer:
+                        nullable: true
                         type: string
                       jwks:
                         type: string
@@ -1773,8 +1778,10 @@ spec:
                               type: string
                           type: object
                           x-kubernetes-preserve-unknown-fields: true
+                        nullable: true
                         type: array
                       outputPayloadToHeader:
+                        nullable: true
                         type: string
                       spaceDelimitedClaims:
                         items:
@@ -1784,16 +1791,21 @@ spec:
                         type: string
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
+                  nullable: true
                   type: array
                 selector:
+                  nullable: true
                   properties:
                     matchLabels:
                       additionalProperties:
+                        nullable: true
                         type: string
+                      nullable: true
                       type: object
                   type: object
                   x-kubernetes-preserve-unknown-fields: true
                 targetRef:
+                  nullable: true
                   properties:
                     group:
                       type: string
@@ -1818,6 +1830,7 @@ spec:
                         type: string
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
+                  nullable: true
                   type: array
               type: object
               x-kubernetes-preserve-unknown-fields: true
@@ -2174,16 +2187,21 @@ spec:
                 priority:
                   type: integer
                 selector:
+                  nullable: true
                   properties:
                     matchLabels:
                       additionalProperties:
+                        nullable: true
                         type: string
+                      nullable: true
                       type: object
                   type: object
                   x-kubernetes-preserve-unknown-fields: true
                 sha256:
+                  nullable: true
                   type: string
                 targetRef:
+                  nullable: true
                   properties:
                     group:
                       type: string
@@ -2208,12 +2226,14 @@ spec:
                         type: string
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
+                  nullable: true
                   type: array
                 type:
                   enum:
                     - UNSPECIFIED_PLUGIN_TYPE
                     - HTTP
                     - NETWORK
+                  nullable: true
                   type: string
                 url:
                   type: string
@@ -2325,10 +2345,13 @@ spec:
                 priority:
                   type: integer
                 selector:
+                  nullable: true
                   properties:
                     matchLabels:
                       additionalProperties:
+                        nullable: true
                         type: string
+                      nullable: true
                       type: object
                   type: object
                   x-kubernetes-preserve-unknown-fields: true
@@ -2345,8 +2368,10 @@ spec:
                         type: string
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
+                  nullable: true
                   type: array
                 wasm:
+                  nullable: true
                   properties:
                     failStrategy:
                       enum:
@@ -2367,12 +2392,14 @@ spec:
                     pluginName:
                       type: string
                     sha256:
+                      nullable: true
                       type: string
                     type:
                       enum:
                         - UNSPECIFIED_PLUGIN_TYPE
                         - HTTP
                         - NETWORK
+                      nullable: true
                       type: string
                     url:
                       type: string

@@ -45,6 +45,7 @@ spec:
                     - DENY
                     - AUDIT
                     - CUSTOM
+                  nullable: true
                   type: string
                 provider:
                   x-kubernetes-preserve-unknown-fields: true
@@ -59,58 +60,72 @@ spec:
                                 ipBlocks:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 namespaces:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 notIpBlocks:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 notNamespaces:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 notPrincipals:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 notRemoteIpBlocks:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 notRequestPrincipals:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 notServiceAccounts:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 notTrustDomains:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 principals:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 remoteIpBlocks:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 requestPrincipals:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 serviceAccounts:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 trustDomains:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                               type: object
                               x-kubernetes-preserve-unknown-fields: true
@@ -126,34 +141,42 @@ spec:
                                 hosts:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 methods:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 notHosts:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 notMethods:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 notPaths:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 notPorts:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 paths:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 ports:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                               type: object
                               x-kubernetes-preserve-unknown-fields: true
@@ -169,26 +192,33 @@ spec:
                             notValues:
                               items:
                                 type: string
+                              nullable: true
                               type: array
                             values:
                               items:
                                 type: string
+                              nullable: true
                               type: array
                           type: object
                           x-kubernetes-preserve-unknown-fields: true
+                        nullable: true
                         type: array
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
                   type: array
                 selector:
+                  nullable: true
                   properties:
                     matchLabels:
                       additionalProperties:
+                        nullable: true
                         type: string
+                      nullable: true
                       type: object
                   type: object
                   x-kubernetes-preserve-unknown-fields: true
                 targetRef:
+                  nullable: true
                   properties:
                     group:
                       type: string
@@ -213,6 +243,7 @@ spec:
                         type: string
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
+                  nullable: true
                   type: array
               type: object
               x-kubernetes-preserve-unknown-fields: true
@@ -292,6 +323,7 @@ spec:
             spec:
               properties:
                 mtls:
+                  nullable: true
                   properties:
                     mode:
                       enum:
@@ -299,11 +331,13 @@ spec:
                         - DISABLE
                         - PERMISSIVE
                         - STRICT
+                      nullable: true
                       type: string
                   type: object
                   x-kubernetes-preserve-unknown-fields: true
                 portLevelMtls:
                   additionalProperties:
+                    nullable: true
                     properties:
                       mode:
                         enum:
@@ -311,15 +345,20 @@ spec:
                           - DISABLE
                           - PERMISSIVE
                           - STRICT
+                        nullable: true
                         type: string
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
+                  nullable: true
                   type: object
                 selector:
+                  nullable: true
                   properties:
                     matchLabels:
                       additionalProperties:
+                        nullable: true
                         type: string
+                      nullable: true
                       type: object
                   type: object
                   x-kubernetes-preserve-unknown-fields: true

@@ -21,7 +21,7 @@ use crate::istio::{
     WorkloadEntrySpec,
 };
 use crate::object::Kind;
-use crate::parse::{self, Format, ParsedItem};
+use crate::parse::{self, Format, ParsedItem, null_fields};
 use crate::schema::OpenApiSchema;
 
 const DEPLOY_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/base");
@@ -65,7 +65,15 @@ struct Crd {
 }
 
 impl Crd {
-    fn new(kind: Kind, description: &'static str, short_name: &'static str, spec: Value) -> Self {
+    fn new(
+        kind: Kind,
+        description: &'static str,
+        short_name: &'static str,
+        mut spec: Value,
+    ) -> Self {
+        for path in nullable_paths(kind) {
+            make_nullable(&mut spec, path);
+        }
         Self {
             kind,
             description,
@@ -77,13 +85,30 @@ impl Crd {
     }
 }
 
-/// The server must not prune a `from` or `to` that is null: a rule without one matches every client.
-fn authorization_policy() -> Value {
-    let mut spec = AuthorizationPolicySpec::schema();
-    for clause in ["from", "to"] {
-        spec["properties"]["rules"]["items"]["properties"][clause]["nullable"] = json!(true);
+/// The paths at which the server must not prune a null, so that the admission policy and the control plane see it.
+fn nullable_paths(kind: Kind) -> impl Iterator<Item = &'static str> {
+    // A null here invalidates only its rule, so the parser has a check of its own.
+    let clauses: &[&str] = match kind {
+        Kind::AuthorizationPolicy => &[".rules[].from", ".rules[].to"],
+        _ => &[],
+    };
+    null_fields::paths(kind).chain(clauses.iter().copied())
+}
+
+fn make_nullable(schema: &mut Value, path: &str) {
+    assert!(schema.is_object(), "no field before {path:?}");
+    match null_fields::first_step(path) {
+        None => schema["nullable"] = json!(true),
+        Some(("[]", rest)) => make_nullable(&mut schema["items"], rest),
+        Some(("{}", rest)) => make_nullable(&mut schema["additionalProperties"], rest),
+        Some((".*", rest)) => {
+            let fields = schema["properties"].as_object_mut().expect("fields");
+            fields
+                .values_mut()
+                .for_each(|field| make_nullable(field, rest));
+        }
+        Some((step, rest)) => make_nullable(&mut schema["properties"][&step[1..]], rest),
     }
-    spec
 }
 
 fn mesh_crds() -> Vec<Crd> {
@@ -94,7 +119,7 @@ fn mesh_crds() -> Vec<Crd> {
                 Kind::AuthorizationPolicy,
                 "Access control for workloads",
                 "ap",
-                authorization_policy(),
+                AuthorizationPolicySpec::schema(),
             )
         },
         Crd {

@@ -10,6 +10,7 @@
 //! | [`linkerd`] | Linkerd's API types and annotations |
 //! | [`slim`] | built-in kinds with few fields, for address management |
 //! | [`labels`] | label selectors: validation and matching |
+//! | [`restriction`] | the annotations and labels that restrict access, and their misspellings |
 //! | `open_enum`, `defect` | how those types keep unknown values, and record what was dropped |
 //! | `object`, `packed` | the table of kinds, keys, and an object of any kind, typed or compact |
 //! | `event`, `problem`, [`diagnostic`], `status_patch` | what a source publishes, and what a controller writes back |
@@ -34,6 +35,7 @@ mod open_enum;
 mod packed;
 pub mod parse;
 mod problem;
+pub mod restriction;
 mod schema;
 mod secret;
 pub mod slim;

@@ -425,6 +425,11 @@ impl Kind {
         self.group() == SECURITY_GROUP
     }
 
+    /// Whether the kind is a security resource of Istio or Linkerd, or a plugin.
+    pub fn restricts_access(self) -> bool {
+        self.is_security() || self.is_plugin() || self.group() == crate::linkerd::POLICY_GROUP
+    }
+
     /// Whether the kind runs a plugin, which may restrict access.
     pub(crate) fn is_plugin(self) -> bool {
         matches!(self, Self::WasmPlugin | Self::TrafficExtension)

@@ -6,11 +6,14 @@
 mod defects;
 mod embedded;
 mod encoding;
+mod header;
 pub(crate) mod known;
 mod names;
 mod normalize;
+pub(crate) mod null_fields;
 mod readable;
 mod repair;
+mod restrictions;
 
 use std::path::Path;
 
@@ -27,10 +30,12 @@ use crate::tree::{self, DecodeError, Documents, Node, Step, SyntaxError, Value, 
 pub use crate::tree::MAX_COPIED_BYTES;
 pub use embedded::check_yaml;
 pub use encoding::{decode_text, detect_format, format_by_extension};
+pub use header::placeholder_from_header;
 use known::KindSupport;
 use names::key_of;
 pub use names::{check_label, check_subdomain};
 use normalize::read_typed;
+pub use null_fields::SCOPE_KEYS;
 
 /// Larger manifest files are rejected.
 pub const MAX_FILE_BYTES: u64 = 64 << 20;

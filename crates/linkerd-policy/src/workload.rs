@@ -5,14 +5,12 @@ use std::sync::Arc;
 
 use kinds::k8s_openapi::api::core::v1::{Container, Probe};
 use kinds::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use kinds::linkerd::annotations::{DEFAULT_INBOUND_POLICY, OPAQUE_PORTS};
+use kinds::linkerd::annotations::{DEFAULT_INBOUND_POLICY, OPAQUE_PORTS, REQUIRE_IDENTITY};
 use kinds::linkerd::{ExternalWorkload, PortSet};
-use kinds::{ObjectMeta, Pod, Problem};
+use kinds::{ObjectMeta, Pod, Problem, restriction};
 
 use crate::selector::Labels;
 use crate::settings::DefaultPolicy;
-
-const REQUIRE_IDENTITY: &str = "config.linkerd.io/proxy-require-identity-inbound-ports";
 
 /// The annotations of a workload or namespace that apply to ports without a Server.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -31,34 +29,51 @@ impl Defaults {
         opaque_ports: None,
     };
 
-    /// An invalid value is replaced by the strictest one.
+    /// An invalid value, or one under a misspelt or misplaced key, is replaced by the strictest one.
     pub fn parse(metadata: &ObjectMeta, problems: &mut Vec<Problem>) -> Self {
         let get = |key| metadata.annotations.as_ref()?.get(key);
         let mut report = |key, reason| {
             let field = format!("metadata.annotations[{key}]");
             problems.push(Problem { field, reason });
         };
-        let policy = get(DEFAULT_INBOUND_POLICY).map(|text| {
-            text.parse().unwrap_or_else(|reason| {
+        let restriction = |key: &'static str| match get(key) {
+            Some(text) => Some(Ok(text)),
+            None => {
+                let (misspelt, _) = restriction::in_metadata(metadata, key).next()?;
+                Some(Err(format!("is misspelt or misplaced as {misspelt}")))
+            }
+        };
+
+        let policy = restriction(DEFAULT_INBOUND_POLICY).map(|text| {
+            let policy = text.and_then(|text| text.parse());
+            policy.unwrap_or_else(|reason| {
                 report(DEFAULT_INBOUND_POLICY, format!("{reason}; deny applies"));
                 DefaultPolicy::Deny
             })
         });
-        let require_identity = get(REQUIRE_IDENTITY).map(|text| {
-            let (ports, invalid) = PortSet::parse(text, &|_| None);
-            let Some(entry) = invalid.first() else {
-                return ports;
-            };
-            let reason =
-                format!("{entry:?} is not a port or a port range; all ports require an identity");
-            report(REQUIRE_IDENTITY, reason);
-            PortSet::from_iter([1..=u16::MAX])
+        let require_identity = restriction(REQUIRE_IDENTITY).map(|text| {
+            text.and_then(|text| parse_ports(text))
+                .unwrap_or_else(|reason| {
+                    report(
+                        REQUIRE_IDENTITY,
+                        format!("{reason}; all ports require an identity"),
+                    );
+                    PortSet::from_iter([1..=u16::MAX])
+                })
         });
         Self {
             policy,
             require_identity,
             opaque_ports: get(OPAQUE_PORTS).cloned(),
         }
+    }
+}
+
+fn parse_ports(text: &str) -> Result<PortSet, String> {
+    let (ports, invalid) = PortSet::parse(text, &|_| None);
+    match invalid.first() {
+        None => Ok(ports),
+        Some(entry) => Err(format!("{entry:?} is not a port or a port range")),
     }
 }
 
@@ -162,4 +177,32 @@ fn probes(container: &Container) -> impl Iterator<Item = (u16, String)> {
         &container.startup_probe,
     ];
     probes.into_iter().flatten().filter_map(target)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(key: &str, value: &str) -> (Defaults, Vec<Problem>) {
+        let pod =
+            format!(r#"{{"metadata": {{"name": "a", "annotations": {{"{key}": {value}}}}}}}"#);
+        let pod = kinds::read_object(kinds::Kind::Pod, &pod).unwrap();
+        let mut problems = Vec::new();
+        (Defaults::parse(pod.metadata(), &mut problems), problems)
+    }
+
+    #[test]
+    fn a_misspelt_or_unreadable_annotation_has_its_strictest_value() {
+        for (key, strictest) in [
+            (DEFAULT_INBOUND_POLICY, r#""deny""#),
+            (REQUIRE_IDENTITY, r#""1-65535""#),
+        ] {
+            let misspelt = key.replace("inbound", "inbuond");
+            for (written, value) in [(key, "null"), (key, "[80]"), (&misspelt, strictest)] {
+                let (defaults, problems) = parse(written, value);
+                assert_eq!(defaults, parse(key, strictest).0, "{written}: {value}");
+                assert_eq!(problems.len(), 1);
+            }
+        }
+    }
 }

@@ -1,6 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The well-known Kubernetes and Istio labels and annotations that the control plane uses.
 
+pub(crate) use kinds::restriction::{
+    DRY_RUN, INGRESS_USE_WAYPOINT, NOT_REMOTE_CIDR_GROUPS, NOT_SOURCE_CIDR_GROUPS, RATE_LIMIT,
+    REMOTE_CIDR_GROUPS, REQUIRE_WAYPOINT, SOURCE_CIDR_GROUPS, is_cidr_group_key,
+};
+
 /// The field manager name. Status writes of a non-default revision add a suffix.
 pub const FIELD_MANAGER: &str = "istiod-lite";
 
@@ -28,11 +33,6 @@ pub(crate) const CANARY_WAYPOINT: &str = "istio.io/use-waypoint-canary";
 pub(crate) const CANARY_WAYPOINT_NAMESPACE: &str = "istio.io/use-waypoint-canary-namespace";
 /// Annotation: the share of the canary waypoint, in percent.
 pub(crate) const CANARY_WEIGHT: &str = "istio.io/use-waypoint-canary-weight";
-/// Label: whether ingress gateways pass through the waypoint too.
-pub(crate) const INGRESS_USE_WAYPOINT: &str = "istio.io/ingress-use-waypoint";
-/// Annotation of a Pod, Service or Namespace (mesh-wide on the root namespace): whether pods deny traffic that bypasses
-/// their waypoint. A Culvert extension.
-pub(crate) const REQUIRE_WAYPOINT: &str = "culvert.io/require-waypoint";
 /// Label of a Gateway or GatewayClass: the traffic type that the waypoint serves.
 pub(crate) const WAYPOINT_FOR: &str = "istio.io/waypoint-for";
 /// Annotation of a Gateway or GatewayClass: how ztunnel hands traffic to a waypoint that it captures.
@@ -98,24 +98,6 @@ pub(crate) const EXPLAIN_POLICIES: &str = "culvert.io/explain-policies";
 /// Annotation of a waypoint's Gateway: the service accounts whose `X-Forwarded-For` it trusts, as comma-separated
 /// `namespace/name`.
 pub(crate) const TRUSTED_GATEWAYS: &str = "culvert.io/trusted-gateways";
-/// Annotation of an HTTPRoute, GRPCRoute or VirtualService: its request rate limit. A Culvert extension.
-pub(crate) const RATE_LIMIT: &str = "culvert.io/rate-limit";
-/// Annotation of an AuthorizationPolicy: log only.
-pub(crate) const DRY_RUN: &str = "istio.io/dry-run";
-/// Annotation of an AuthorizationPolicy: its rules match only source addresses in these CiliumCIDRGroups.
-pub(crate) const SOURCE_CIDR_GROUPS: &str = "culvert.io/source-cidr-groups";
-/// Annotation of an AuthorizationPolicy: its rules match only source addresses outside these CiliumCIDRGroups.
-pub(crate) const NOT_SOURCE_CIDR_GROUPS: &str = "culvert.io/not-source-cidr-groups";
-/// Like [`SOURCE_CIDR_GROUPS`], for the original client's address.
-pub(crate) const REMOTE_CIDR_GROUPS: &str = "culvert.io/remote-cidr-groups";
-/// Like [`NOT_SOURCE_CIDR_GROUPS`], for the original client's address.
-pub(crate) const NOT_REMOTE_CIDR_GROUPS: &str = "culvert.io/not-remote-cidr-groups";
-
-/// Whether a key is one of the annotations for CiliumCIDRGroups, or a misspelling of one.
-pub(crate) fn is_cidr_group_key(key: &str) -> bool {
-    let key = key.to_ascii_lowercase();
-    key.starts_with("culvert") && (key.contains("cidr") || key.ends_with("-groups"))
-}
 
 /// Labels that name a workload, the first that is set wins.
 pub(crate) const WORKLOAD_NAME: [&str; 1] = ["service.istio.io/workload-name"];

@@ -1745,12 +1745,14 @@ spec:
                       audiences:
                         items:
                           type: string
+                        nullable: true
                         type: array
                       forwardOriginalToken:
                         type: boolean
                       fromCookies:
                         items:
                           type: string
+                        nullable: true
                         type: array
                       fromHeaders:
                         items:
@@ -1761,12 +1763,15 @@ spec:
                               type: string
                           type: object
                           x-kubernetes-preserve-unknown-fields: true
+                        nullable: true
                         type: array
                       fromParams:
                         items:
                           type: string
+                        nullable: true
                         type: array
                       issuer:
+                        nullable: true
                         type: string
                       jwks:
                         type: string
@@ -1781,8 +1786,10 @@ spec:
                               type: string
                           type: object
                           x-kubernetes-preserve-unknown-fields: true
+                        nullable: true
                         type: array
                       outputPayloadToHeader:
+                        nullable: true
                         type: string
                       spaceDelimitedClaims:
                         items:
@@ -1792,16 +1799,21 @@ spec:
                         type: string
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
+                  nullable: true
                   type: array
                 selector:
+                  nullable: true
                   properties:
                     matchLabels:
                       additionalProperties:
+                        nullable: true
                         type: string
+                      nullable: true
                       type: object
                   type: object
                   x-kubernetes-preserve-unknown-fields: true
                 targetRef:
+                  nullable: true
                   properties:
                     group:
                       type: string
@@ -1826,6 +1838,7 @@ spec:
                         type: string
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
+                  nullable: true
                   type: array
               type: object
               x-kubernetes-preserve-unknown-fields: true
@@ -2184,16 +2197,21 @@ spec:
                 priority:
                   type: integer
                 selector:
+                  nullable: true
                   properties:
                     matchLabels:
                       additionalProperties:
+                        nullable: true
                         type: string
+                      nullable: true
                       type: object
                   type: object
                   x-kubernetes-preserve-unknown-fields: true
                 sha256:
+                  nullable: true
                   type: string
                 targetRef:
+                  nullable: true
                   properties:
                     group:
                       type: string
@@ -2218,12 +2236,14 @@ spec:
                         type: string
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
+                  nullable: true
                   type: array
                 type:
                   enum:
                     - UNSPECIFIED_PLUGIN_TYPE
                     - HTTP
                     - NETWORK
+                  nullable: true
                   type: string
                 url:
                   type: string
@@ -2336,10 +2356,13 @@ spec:
                 priority:
                   type: integer
                 selector:
+                  nullable: true
                   properties:
                     matchLabels:
                       additionalProperties:
+                        nullable: true
                         type: string
+                      nullable: true
                       type: object
                   type: object
                   x-kubernetes-preserve-unknown-fields: true
@@ -2356,8 +2379,10 @@ spec:
                         type: string
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
+                  nullable: true
                   type: array
                 wasm:
+                  nullable: true
                   properties:
                     failStrategy:
                       enum:
@@ -2378,12 +2403,14 @@ spec:
                     pluginName:
                       type: string
                     sha256:
+                      nullable: true
                       type: string
                     type:
                       enum:
                         - UNSPECIFIED_PLUGIN_TYPE
                         - HTTP
                         - NETWORK
+                      nullable: true
                       type: string
                     url:
                       type: string

@@ -50,6 +50,7 @@ spec:
                     - DENY
                     - AUDIT
                     - CUSTOM
+                  nullable: true
                   type: string
                 provider:
                   x-kubernetes-preserve-unknown-fields: true
@@ -64,58 +65,72 @@ spec:
                                 ipBlocks:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 namespaces:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 notIpBlocks:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 notNamespaces:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 notPrincipals:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 notRemoteIpBlocks:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 notRequestPrincipals:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 notServiceAccounts:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 notTrustDomains:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 principals:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 remoteIpBlocks:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 requestPrincipals:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 serviceAccounts:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 trustDomains:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                               type: object
                               x-kubernetes-preserve-unknown-fields: true
@@ -131,34 +146,42 @@ spec:
                                 hosts:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 methods:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 notHosts:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 notMethods:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 notPaths:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 notPorts:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 paths:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                                 ports:
                                   items:
                                     type: string
+                                  nullable: true
                                   type: array
                               type: object
                               x-kubernetes-preserve-unknown-fields: true
@@ -174,26 +197,33 @@ spec:
                             notValues:
                               items:
                                 type: string
+                              nullable: true
                               type: array
                             values:
                               items:
                                 type: string
+                              nullable: true
                               type: array
                           type: object
                           x-kubernetes-preserve-unknown-fields: true
+                        nullable: true
                         type: array
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
                   type: array
                 selector:
+                  nullable: true
                   properties:
                     matchLabels:
                       additionalProperties:
+                        nullable: true
                         type: string
+                      nullable: true
                       type: object
                   type: object
                   x-kubernetes-preserve-unknown-fields: true
                 targetRef:
+                  nullable: true
                   properties:
                     group:
                       type: string
@@ -218,6 +248,7 @@ spec:
                         type: string
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
+                  nullable: true
                   type: array
               type: object
               x-kubernetes-preserve-unknown-fields: true
@@ -298,6 +329,7 @@ spec:
             spec:
               properties:
                 mtls:
+                  nullable: true
                   properties:
                     mode:
                       enum:
@@ -305,11 +337,13 @@ spec:
                         - DISABLE
                         - PERMISSIVE
                         - STRICT
+                      nullable: true
                       type: string
                   type: object
                   x-kubernetes-preserve-unknown-fields: true
                 portLevelMtls:
                   additionalProperties:
+                    nullable: true
                     properties:
                       mode:
                         enum:
@@ -317,15 +351,20 @@ spec:
                           - DISABLE
                           - PERMISSIVE
                           - STRICT
+                        nullable: true
                         type: string
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
+                  nullable: true
                   type: object
                 selector:
+                  nullable: true
                   properties:
                     matchLabels:
                       additionalProperties:
+                        nullable: true
                         type: string
+                      nullable: true
                       type: object
                   type: object
                   x-kubernetes-preserve-unknown-fields: true

@@ -24,6 +24,16 @@ AuthorizationPolicy | namespace must not | spec: {targetRef: {kind: Service, nam
 AuthorizationPolicy | wildcard | spec: {selector: {matchLabels: {app: "*"}}}
 AuthorizationPolicy | from: must not be empty | spec: {rules: [{from: []}]}
 AuthorizationPolicy | from: must not be empty | spec: {rules: [{from: null}]}
+AuthorizationPolicy | spec.action | spec: {action: null, rules: [{}]}
+AuthorizationPolicy | spec.selector: has no value | spec: {selector: null}
+AuthorizationPolicy | matchLabels{}: has no value | spec: {selector: {matchLabels: {app: null}}}
+AuthorizationPolicy | spec.targetRefs: has no value | spec: {targetRefs: null}
+AuthorizationPolicy | when: has no value | spec: {rules: [{when: null}]}
+AuthorizationPolicy | source.*: has no value | spec: {rules: [{from: [{source: {namespaces: [a], principals: null}}]}]}
+PeerAuthentication | spec.mtls: has no value | spec: {mtls: null}
+PeerAuthentication | spec.mtls.mode | spec: {mtls: {mode: null}}
+RequestAuthentication | audiences: has no value | spec: {jwtRules: [{issuer: a, audiences: null}]}
+WasmPlugin | sha256: has no value | spec: {url: a/b, sha256: null}
 AuthorizationPolicy | to: must not be empty | spec: {rules: [{to: []}]}
 AuthorizationPolicy | source is required | spec: {rules: [{from: [{}]}]}
 AuthorizationPolicy | operation: must not be empty | spec: {rules: [{to: [{operation: {ports: []}}]}]}
@@ -193,6 +203,40 @@ async fn invalid_resources_are_rejected_with_their_cause_and_valid_ones_are_admi
         );
     }
     ensure!(failures.is_empty(), "{}", failures.join("\n"));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_null_that_the_client_removes_does_not_turn_a_deny_into_an_allow() -> Result<()> {
+    let cluster = cluster_with_crds().await?;
+    install_policies(&cluster).await?;
+    let policy = |spec| object("AuthorizationPolicy", json!({"spec": spec}));
+
+    // As `kubectl apply` sends it.
+    let mut applied = policy(json!({"rules": [{}]}))?;
+    let written = policy(json!({"action": null, "rules": [{}]}))?.to_string();
+    applied["metadata"]["annotations"] =
+        json!({"kubectl.kubernetes.io/last-applied-configuration": written});
+    let error = cluster.dry_run(&applied).await.err().context("admitted")?;
+    assert!(
+        format!("{error:#}").contains("a key has no value"),
+        "{error:#}"
+    );
+
+    // As `helm upgrade` sends it.
+    let stored = policy(json!({"action": "DENY", "rules": [{}]}))?;
+    cluster.put(&stored).await?;
+    let patched = cluster
+        .merge(&stored, &json!({"spec": {"action": null}}))
+        .await;
+    let error = patched.err().context("admitted")?;
+    assert!(
+        format!("{error:#}").contains("removing the action"),
+        "{error:#}"
+    );
+    cluster
+        .merge(&stored, &json!({"spec": {"action": "ALLOW"}}))
+        .await?;
     Ok(())
 }
 

@@ -154,7 +154,7 @@ sections:
     culvert_root_configmap_write_failures_total: [counter, "", "Failed writes of the ConfigMaps `istio-ca-root-cert` and `istio-ca-crl`."]
     culvert_status_write_conflicts_total: [counter, "", "Status writes that found a newer version of the object."]
     culvert_status_write_failures_total: [counter, "", "Status writes that failed otherwise."]
-    culvert_waypoint_write_failures_total: [counter, "", "Failed reads and writes of a waypoint's Kubernetes objects."]
+    culvert_waypoint_write_failures_total: [counter, "", "Failed reads and writes of a waypoint's Kubernetes objects, and refused patches."]
     culvert_xds_connections_displaced_total: [counter, "", "Connections evicted at the limit of 10,000."]
     culvert_xds_handshake_failures_total: [counter, reason, "Failed TLS handshakes. `crowded`: evicted at the limit of 256 pending handshakes. `timeout`. `no_certificate`: a client of Linkerd's Destination or Policy API had none, as is normal for a starting sidecar. `handshake`: any other error."]
     culvert_xds_refused_total: [counter, reason, "Refused xDS streams and requests. `no_token`, `token`, `token_review`, `certificate`, `revoked`, `no_entry`: as for the CA. `identity`: the node metadata does not match the token. `gateway`: a pod named another's Gateway. `type`: a type that is not served, as Envoy requests. `stream_limit`: over 128 streams of one pod. `name_limit`: too many names, or too long a name or node. `memory_budget`: over the budget of the client or its namespace. `malformed`. `debug`: a debug request."]

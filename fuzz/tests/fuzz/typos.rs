@@ -2,11 +2,14 @@
 //! Property: no single misspelt or misplaced key in a security resource admits a caller that the correct resource
 //! denies.
 //!
-//! Each key of seeded random resources is misspelt, and moved to every position that wrong indentation can put it in.
-//! Both forms pass through the parser and the control plane to the evaluators of ztunnel and the waypoint. The same
-//! holds for the values that the admission policy rejects.
+//! Each key of seeded random resources is misspelt, left without a value, and moved to every position that wrong
+//! indentation can put it in. All forms pass through the parser and the control plane to the evaluators of ztunnel and
+//! the waypoint. The same holds for the values that the admission policy rejects.
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
+
+mod annotations;
+mod plugins;
 
 use std::net::IpAddr;
 
@@ -82,8 +85,7 @@ fn objects(yaml: &str) -> Vec<Object> {
     cluster::fuzzing::manifests(yaml, false)
 }
 
-/// For each attempt at ztunnel and at the waypoint, whether it is admitted.
-fn admitted(objects: &[Object], resource: Object) -> Vec<(String, bool)> {
+fn translate(objects: &[Object], resource: Object) -> Vec<ResourceChange> {
     let mut index = Index::new(Mesh {
         cluster_id: "Kubernetes".into(),
         cluster_domain: "cluster.local".into(),
@@ -93,7 +95,12 @@ fn admitted(objects: &[Object], resource: Object) -> Vec<(String, bool)> {
         dry_run_at_ztunnels: true,
     });
     let objects = objects.iter().cloned().chain([resource]);
-    let resources = index.apply(objects.map(Event::Applied)).resources;
+    index.apply(objects.map(Event::Applied)).resources
+}
+
+/// For each attempt at ztunnel and at the waypoint, whether it is admitted.
+fn admitted(objects: &[Object], resource: Object) -> Vec<(String, bool)> {
+    let resources = translate(objects, resource);
     let callers = ["shop/sa/client", "shop/sa/stranger", "bank/sa/client"];
     let callers = callers.map(|caller| {
         format!("spiffe://cluster.local/ns/{caller}")
@@ -306,6 +313,27 @@ fn typos(resource: &Value) -> Vec<Value> {
     forms
 }
 
+/// Every variant of the resource in which one key below `spec` has no value.
+fn nulls(resource: &Value) -> Vec<Value> {
+    let mut pointers = Vec::new();
+    mappings(&resource["spec"], "/spec", &mut pointers);
+    let mut forms = Vec::new();
+    for pointer in &pointers {
+        for key in resource
+            .pointer(pointer)
+            .unwrap()
+            .as_object()
+            .unwrap()
+            .keys()
+        {
+            let mut form = resource.clone();
+            form.pointer_mut(pointer).unwrap()[key] = Value::Null;
+            forms.push(form);
+        }
+    }
+    forms
+}
+
 fn check(kind: Kind, resources: u64) {
     let clusters = OTHER_POLICIES.map(|others| [objects(CLUSTER), objects(others)].concat());
     assert!(clusters.iter().all(|cluster| cluster.len() == 7));
@@ -322,7 +350,7 @@ fn check(kind: Kind, resources: u64) {
         for cluster in &clusters {
             let expected = admitted(cluster, read(&correct));
             denials += expected.iter().filter(|(_, allowed)| !allowed).count();
-            for form in typos(&correct) {
+            for form in [typos(&correct), nulls(&correct)].concat() {
                 let actual = admitted(cluster, read(&form));
                 for ((attempt, expected), (_, actual)) in expected.iter().zip(actual) {
                     assert!(

@@ -9,7 +9,7 @@
 //!
 //! Three rules contain errors: an invalid document keeps its previous object, an unreadable file deletes nothing, and
 //! of two definitions of an object the one seen first wins. An invalid security resource with no previous version is
-//! published as a placeholder.
+//! published as a placeholder. An invalid file keeps its objects when it is moved.
 
 mod file;
 #[cfg(test)]
@@ -54,6 +54,10 @@ pub(crate) struct ManifestStore {
     snapshots: Option<SnapshotStore>,
     /// Whether the precedence of duplicate definitions has been restored from the snapshot.
     precedence_restored: bool,
+    /// The files that were removed since the last commit.
+    removed: Vec<ManifestFile>,
+    /// The files that got an invalid part of unknown scope since the last commit.
+    newly_unreadable: Vec<Arc<Path>>,
     /// Files whose snapshot is out of date.
     unsaved: BTreeSet<Arc<Path>>,
     /// Why the last attempt to save failed.
@@ -105,6 +109,7 @@ impl ManifestStore {
                 self.remove_definition(key, &path);
             }
             self.unsaved.insert(path);
+            self.removed.push(file);
         }
     }
 
@@ -165,13 +170,48 @@ impl ManifestStore {
         let fallback = self.snapshots.as_ref().filter(|_| is_new);
         let fallback = fallback.map(|snapshots| (snapshots, contents.clone()));
         let mut new = ManifestFile::read(&path, contents, &old);
-        if let Some((snapshots, contents)) = fallback.filter(|_| new.has_errors)
+        if let Some((snapshots, contents)) = fallback.filter(|_| new.invalid_contents.is_some())
             && let Some(objects) = snapshots.load(&path)
         {
             new = ManifestFile::read(&path, contents, &ManifestFile::restored(objects));
         }
+        if new.unknown_scope && !old.unknown_scope {
+            self.newly_unreadable.push(Arc::clone(&path));
+        }
         self.unsaved.insert(Arc::clone(&path));
         self.replace(path, &old, new);
+    }
+
+    /// Passes the objects of each removed file to the invalid file that may have replaced it: one with the same
+    /// contents, or else one that became unreadable at the same time.
+    fn follow_moves(&mut self) {
+        let newly_unreadable = std::mem::take(&mut self.newly_unreadable);
+        for removed in std::mem::take(&mut self.removed) {
+            let copy = removed.invalid_contents.and_then(|hash| {
+                let mut files = self.files.iter();
+                files.find(|(_, file)| file.invalid_contents == Some(hash))
+            });
+            let heir = copy.map(|(path, _)| path).or(newly_unreadable.first());
+            let Some((path, old)) = heir.and_then(|path| self.files.get_key_value(path)) else {
+                continue;
+            };
+
+            let new = old.inheriting(&removed, |key| !self.has_valid_definition(key));
+            let path = Arc::clone(path);
+            let old = self.files.remove(&path).unwrap_or_default();
+            self.unsaved.insert(Arc::clone(&path));
+            self.replace(path, &old, new);
+        }
+    }
+
+    fn has_valid_definition(&self, key: &ObjectKey) -> bool {
+        let sources = self
+            .objects
+            .get(key)
+            .into_iter()
+            .flat_map(|state| &state.sources);
+        let mut definitions = sources.filter_map(|path| self.files.get(path)?.definition(key));
+        definitions.any(|definition| !definition.is_placeholder)
     }
 
     /// Replaces a file's old contents with the new ones.
@@ -264,6 +304,7 @@ impl ManifestStore {
 
     /// Returns the changes since the last commit, or None if there are none. The first commit always returns a batch.
     pub(crate) fn commit(&mut self) -> Option<Batch> {
+        self.follow_moves();
         self.restore_precedence();
         let mut events = Events::default();
         let mut applied = Events::default();

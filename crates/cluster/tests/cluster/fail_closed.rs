@@ -254,3 +254,60 @@ async fn the_alias_limit_counts_the_bytes_of_a_whole_file() {
         "a.yaml:6: ConfigMap default/a: the file's anchors and aliases expand to more than 32 MiB"
     );
 }
+
+#[tokio::test]
+async fn an_invalid_file_keeps_its_last_valid_version_when_it_is_moved_and_then_restarted() {
+    let fixture = Fixture::new();
+    let valid = objects(&fixture.start_with(POLICY).await);
+    fs::write(fixture.path("manifests/a.yaml"), "{{{").unwrap();
+    let mut source =
+        Directory::open_persistent(fixture.path("manifests"), fixture.path("saved")).unwrap();
+    source.next().await;
+
+    // As a copy and a deletion, so that the result does not depend on how events are batched.
+    fs::hard_link(
+        fixture.path("manifests/a.yaml"),
+        fixture.path("manifests/b.yaml"),
+    )
+    .unwrap();
+    assert_eq!(source.next().await.problems.len(), 2);
+    fs::remove_file(fixture.path("manifests/a.yaml")).unwrap();
+    let batch = source.next().await;
+    assert!(batch.events.is_empty() && !batch.incomplete, "{batch:?}");
+
+    drop(source);
+    assert_eq!(objects(&fixture.start().await), valid);
+}
+
+#[tokio::test]
+async fn an_invalid_file_that_is_moved_between_two_runs_makes_the_batch_incomplete() {
+    let fixture = Fixture::new();
+    fixture.start_with(POLICY).await;
+    fixture.start_with("{{{").await;
+    fs::rename(
+        fixture.path("manifests/a.yaml"),
+        fixture.path("manifests/b.yaml"),
+    )
+    .unwrap();
+    for _restart in 0..2 {
+        assert!(fixture.start().await.incomplete);
+    }
+}
+
+#[tokio::test]
+async fn a_policy_with_a_syntax_error_is_a_placeholder_if_its_header_can_be_read() {
+    let valid = "{apiVersion: v1, kind: Service, metadata: {name: a}}\n";
+    for broken in [format!("{POLICY}{{{{{{"), POLICY.replace("[{}]", "[{}")] {
+        let fixture = Fixture::new();
+        fixture.start_with(valid).await;
+        let objects = objects(&fixture.start_with(&format!("{valid}---\n{broken}")).await);
+        let placeholders: Vec<_> = objects
+            .iter()
+            .filter(|object| is_placeholder(object))
+            .collect();
+        assert_eq!(
+            placeholders[0].key().to_string(),
+            "AuthorizationPolicy shop/p"
+        );
+    }
+}

@@ -6,9 +6,12 @@
 
 mod rules;
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 
 use crate::object::Kind;
+use crate::parse::null_fields;
 
 pub(super) const HEADER: &str = "\
 # SPDX-License-Identifier: Apache-2.0
@@ -16,6 +19,7 @@ pub(super) const HEADER: &str = "\
 # their metadata and their deletion are not checked. `BLESS=1 cargo test -p kinds definitions` writes this file.
 ";
 
+const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 const TOP_LEVEL: &str = "['apiVersion', 'kind', 'metadata', 'status']";
 
 /// The policy and its binding for a kind whose spec has this schema.
@@ -27,6 +31,8 @@ pub(super) fn objects(kind: Kind, spec: &Value) -> [Value; 2] {
         "expression": format!("{unknown_keys}.size() == 0"),
         "messageExpression": format!("'unknown top-level field: ' + {unknown_keys}.join(' ')"),
     })];
+    // These come early, because the server reports only the first failure, and later tests fail on a null.
+    reject_nulls(kind, &mut validations);
     reject_unknown_fields(spec, "", &mut validations);
     for (path, test, message) in rules::for_kind(kind) {
         validations.push(json!({
@@ -58,6 +64,49 @@ pub(super) fn objects(kind: Kind, spec: &Value) -> [Value; 2] {
         "spec": {"policyName": name, "validationActions": ["Deny"]},
     });
     [policy, binding]
+}
+
+/// Adds the validations that reject a null where an absent field would allow more.
+fn reject_nulls(kind: Kind, validations: &mut Vec<Value>) {
+    for path in null_fields::paths(kind) {
+        validations.push(json!({
+            "expression": for_each_at(&path.replace(".*", "{}"), "self != null", Fold::All),
+            "message": format!("spec{path}: has no value; set one or remove the key"),
+        }));
+    }
+
+    // `kubectl apply` removes nulls from the object, but not from the copy that it puts into an annotation.
+    let patterns: BTreeSet<String> = super::nullable_paths(kind).map(null_pattern).collect();
+    if patterns.is_empty() {
+        return;
+    }
+    let pattern = format!(
+        r#""spec":.*"({})":null"#,
+        Vec::from_iter(patterns).join("|")
+    );
+    let applied =
+        |object| format!("dyn({object}).metadata.?annotations[?'{LAST_APPLIED}'].orValue('')");
+    let (new, old) = (applied("object"), applied("oldObject"));
+    validations.push(json!({
+        "expression": format!("!{new}.matches('{pattern}') || oldObject != null && {old} == {new}"),
+        "messageExpression": format!(
+            "'spec: a key has no value; set one or remove the key: ' + {new}.find('{pattern}').find('[^,{{]*$')"
+        ),
+    }));
+}
+
+/// A regular expression for the JSON text from the last key of a path to the quote that ends the key of a null.
+fn null_pattern(path: &str) -> String {
+    let parent = path.strip_suffix("{}").or(path.strip_suffix(".*"));
+    let key = parent
+        .unwrap_or(path)
+        .rsplit('.')
+        .next()
+        .unwrap_or_default();
+    match parent {
+        Some(_) => format!(r#"{key}":[{{][^{{}}]*"#),
+        None => key.to_owned(),
+    }
 }
 
 /// Adds a validation for each object in the schema, which rejects keys that Istio does not define.

@@ -11,6 +11,7 @@ pub const SKIP_INBOUND_PORTS: &str = "config.linkerd.io/skip-inbound-ports";
 pub const SKIP_OUTBOUND_PORTS: &str = "config.linkerd.io/skip-outbound-ports";
 pub const SKIP_SUBNETS: &str = "config.linkerd.io/skip-subnets";
 pub const DEFAULT_INBOUND_POLICY: &str = "config.linkerd.io/default-inbound-policy";
+pub const REQUIRE_IDENTITY: &str = "config.linkerd.io/proxy-require-identity-inbound-ports";
 
 /// The annotations of an object whose prefix is `linkerd.io` or one of its subdomains.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Finds what decoding loses without an error: unknown keys, and empty values that would read as absent.
 
+use super::null_fields::{self, SCOPE_KEYS};
 use crate::defect::{Defect, Loss};
 use crate::istio::{AuthorizationPolicy, RuleFrom, RuleTo};
 use crate::object::Kind;
@@ -33,48 +34,63 @@ pub(super) fn unknown_keys(kind: Kind, ignored: Vec<IgnoredField>) -> impl Itera
         })
 }
 
-/// Selector labels whose value is null. Without them the selector matches more workloads.
-pub(super) fn null_labels(object: &Node<'_>) -> Vec<Defect> {
-    const LABELS: [&str; 3] = ["spec", "selector", "matchLabels"];
-    let labels = LABELS.iter().try_fold(object, |node, key| node.field(key));
-    let Some(Value::Mapping(labels)) = labels.map(|node| &node.value) else {
-        return Vec::new();
-    };
-    let empty = labels.iter().filter(|(_, value)| value.is_null());
-    let defects = empty.map(|(key, _)| no_value(format!("{}[{key:?}]", LABELS.join(".")), key));
-    defects.collect()
-}
-
-/// Keys with an empty value, as a template may leave them, whose default is less strict than an explicit value.
+/// The [`null_fields`] that have no value.
 pub(super) fn empty_values(kind: Kind, object: &Node<'_>) -> Vec<Defect> {
+    let mut defects = Vec::new();
     let Some(spec) = object.field("spec") else {
-        return Vec::new();
+        return defects;
     };
-    let mut candidates = Vec::new();
-    match kind {
-        Kind::AuthorizationPolicy => candidates.push(("spec".to_owned(), spec, "action")),
-        Kind::PeerAuthentication => {
-            candidates.push(("spec".to_owned(), spec, "portLevelMtls"));
-            let mtls = spec.field("mtls");
-            candidates.extend(mtls.map(|mtls| ("spec.mtls".to_owned(), mtls, "mode")));
-            if let Some(Value::Mapping(ports)) = spec.field("portLevelMtls").map(|node| &node.value)
-            {
-                for (port, mtls) in ports {
-                    candidates.push((format!("spec.portLevelMtls[{port}]"), mtls, "mode"));
-                }
-            }
-        }
-        _ => {
-            if let Some(Value::Sequence(rules)) = spec.field("jwtRules").map(|node| &node.value) {
-                for (index, rule) in rules.iter().enumerate() {
-                    candidates.push((format!("spec.jwtRules[{index}]"), rule, "issuer"));
-                }
-            }
+
+    // A template may leave one way to give the scope empty, and use another.
+    let has_scope = || {
+        let mut values = SCOPE_KEYS.iter().filter_map(|key| spec.field(key));
+        values.any(|value| !value.is_null())
+    };
+    for path in null_fields::paths(kind) {
+        if !(SCOPE_KEYS.contains(&&path[1..]) && has_scope()) {
+            add_empty_values(spec, "spec", path, &mut defects);
         }
     }
-    candidates.retain(|(_, parent, key)| has_empty(parent, key));
-    let defect = |(path, _, key)| no_value(format!("{path}.{key}"), key);
-    candidates.into_iter().map(defect).collect()
+    defects
+}
+
+/// Adds the empty values at `path` below `node`, which is at `field`.
+fn add_empty_values(node: &Node<'_>, field: &str, path: &str, defects: &mut Vec<Defect>) {
+    let Some((step, rest)) = null_fields::first_step(path) else {
+        return;
+    };
+    match &node.value {
+        Value::Sequence(items) if step == "[]" => {
+            for (index, item) in items.iter().enumerate() {
+                add_empty_values(item, &format!("{field}[{index}]"), rest, defects);
+            }
+        }
+        Value::Mapping(entries) => {
+            for (key, child) in entries {
+                let field = match step {
+                    "{}" if key.parse::<u16>().is_ok() => format!("{field}[{key}]"),
+                    "{}" => format!("{field}[{key:?}]"),
+                    _ if step == ".*" || step[1..] == **key => format!("{field}.{key}"),
+                    _ => continue,
+                };
+                if rest.is_empty() && is_empty(step, child) {
+                    defects.push(no_value(field, key));
+                } else {
+                    add_empty_values(child, &field, rest, defects);
+                }
+            }
+        }
+        _ => {}
+    }
+}
+
+/// An empty text, map or list is a value, except in the fields where Istio refuses it.
+fn is_empty(step: &str, node: &Node<'_>) -> bool {
+    match &node.value {
+        Value::Text(text) => text.is_empty() && matches!(step, ".action" | ".mode" | ".issuer"),
+        Value::Mapping(entries) => entries.is_empty() && step == ".portLevelMtls",
+        _ => node.is_null(),
+    }
 }
 
 fn no_value(field: String, key: &str) -> Defect {
@@ -86,18 +102,6 @@ fn no_value(field: String, key: &str) -> Defect {
             value: serde_json::Value::Null,
         },
     }
-}
-
-fn has_empty(parent: &Node<'_>, key: &str) -> bool {
-    let Value::Mapping(entries) = &parent.value else {
-        return false;
-    };
-    let mut raw = entries.iter().filter(|(name, _)| name == key);
-    raw.any(|(_, node)| match &node.value {
-        Value::Text(text) => text.is_empty(),
-        Value::Mapping(entries) => entries.is_empty(),
-        _ => node.is_null(),
-    })
 }
 
 /// Adds one empty entry to each `from` or `to` that is present but empty. An absent list matches every client, whereas

@@ -6,7 +6,7 @@ use std::any::Any;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use xxhash_rust::xxh64::xxh64;
 
-use super::{defects, repair};
+use super::{defects, repair, restrictions};
 use crate::defect::Defect;
 use crate::kubernetes::Pod;
 use crate::object::{Object, ObjectKey, Resource};
@@ -21,13 +21,11 @@ pub(super) fn read_typed<T: Resource>(
     let (mut object, ignored) = decode_with_ignored::<T>(node)
         .or_else(|_| decode_with_ignored(&repair::repaired::<T>(node, &mut found)))?;
     found.extend(defects::unknown_keys(key.kind, ignored));
-    if key.kind.is_security() {
-        found.extend(defects::null_labels(node));
-        found.extend(defects::empty_values(key.kind, node));
-    }
+    found.extend(defects::empty_values(key.kind, node));
     if let Some(policy) = (&mut object as &mut dyn Any).downcast_mut() {
         defects::mark_empty_clauses(policy, node);
     }
+    restrictions::restore(object.metadata_mut(), node);
     normalize_metadata(object.metadata_mut(), key);
     drop_unused_fields(&mut object);
     Ok((object.into_object(), found))

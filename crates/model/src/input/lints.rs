@@ -1,11 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Lints for a single object: a label used as an annotation or the reverse, a misspelt dataplane mode, an unsupported
-//! kind. They are only reported and do not affect the mesh.
+//! kind, a Gateway that is not deployed. They are only reported and do not affect the mesh.
 
+use kinds::restriction::resembling;
 use kinds::{Kind, Object};
 use linkerd_policy::Settings;
 
-use crate::object::Problem;
+use crate::object::{Problem, parse_bool};
+use crate::status::{APPLY_FAILED, NOT_PERMITTED};
 use crate::wellknown;
 
 const LABELS: [&str; 11] = [
@@ -98,8 +100,49 @@ pub(crate) fn check(object: &Object, linkerd: Option<&Settings>) -> Vec<Problem>
         let reason = format!("{mode:?} is neither ambient nor none, and has no effect");
         problems.push(Problem::new(label_field(wellknown::DATAPLANE_MODE), reason));
     }
+    problems.extend(unclear_waypoint_settings(object));
     problems.extend(parents_without_group(object, linkerd));
+    problems.extend(deployment_refusal(object));
     problems
+}
+
+/// The misspelt keys and invalid values among the settings that put traffic under a waypoint's policies.
+fn unclear_waypoint_settings(object: &Object) -> Vec<Problem> {
+    const SWITCHES: [&str; 2] = [wellknown::REQUIRE_WAYPOINT, wellknown::INGRESS_USE_WAYPOINT];
+    const CHOICES: [&str; 2] = [wellknown::USE_WAYPOINT, wellknown::DATAPLANE_MODE];
+
+    let mut problems = Vec::new();
+    for (section, entries) in [
+        ("labels", object.labels()),
+        ("annotations", object.annotations()),
+    ] {
+        for known in SWITCHES.into_iter().chain(CHOICES) {
+            for (key, value) in resembling([entries], known) {
+                let reason = if key != known {
+                    format!("looks like a misspelling of {known}")
+                } else if SWITCHES.contains(&known) && parse_bool(value).is_none() {
+                    format!("{value:?} is neither true nor false, and counts as true")
+                } else {
+                    continue;
+                };
+                problems.push(Problem::new(format!("metadata.{section}[{key:?}]"), reason));
+            }
+        }
+    }
+    problems
+}
+
+/// Why a Gateway's objects are not applied. Only the leader finds that out, so every replica reads it from the status.
+fn deployment_refusal(object: &Object) -> Option<Problem> {
+    let Object::Gateway(gateway) = object else {
+        return None;
+    };
+    let mut conditions = gateway.status.as_ref()?.conditions.iter();
+    let refusal = conditions.find(|condition| {
+        [NOT_PERMITTED, APPLY_FAILED].contains(&condition.reason.as_str())
+            && condition.observed_generation == gateway.metadata.generation
+    })?;
+    Some(Problem::new("spec.infrastructure", &refusal.message))
 }
 
 /// The group of a route's parent defaults to the Gateway API's, which has no Service or ServiceEntry.

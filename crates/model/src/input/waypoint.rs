@@ -5,8 +5,9 @@ pub(crate) mod binding;
 pub(crate) mod status;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kinds::restriction;
 
-use crate::object::{Labels, NamespacedName, annotation};
+use crate::object::{Labels, NamespacedName, annotation, label, parse_bool};
 use crate::wellknown;
 
 /// The value of an object's `istio.io/use-waypoint` label.
@@ -105,10 +106,12 @@ impl Bypass {
     /// the waypoint.
     pub fn parse(meta: &ObjectMeta) -> Option<Self> {
         let key = wellknown::REQUIRE_WAYPOINT;
-        let value = annotation(meta, key).or_else(|| crate::object::label(meta, key))?;
-        Some(match value {
-            "0" | "f" | "F" | "false" | "FALSE" | "False" => Self::Allowed,
-            _ => Self::Denied,
+        let value = annotation(meta, key).or_else(|| label(meta, key));
+        let is_required = is_switched_on(value, restriction::in_metadata(meta, key))?;
+        Some(if is_required {
+            Self::Denied
+        } else {
+            Self::Allowed
         })
     }
 
@@ -128,13 +131,28 @@ impl Bypass {
     }
 }
 
-/// Parses the label that sends ingress traffic through the waypoint. An invalid value means false.
+/// Parses the label that sends ingress traffic through the waypoint. Any value other than false does.
 pub(crate) fn parse_ingress_use(labels: &Labels) -> Option<IngressUse> {
-    let value = labels.get(wellknown::INGRESS_USE_WAYPOINT)?;
-    Some(match value.as_str() {
-        "1" | "t" | "T" | "true" | "TRUE" | "True" => IngressUse::Waypoint,
-        _ => IngressUse::Direct,
+    let key = wellknown::INGRESS_USE_WAYPOINT;
+    let value = labels.get(key).map(String::as_str);
+    let is_used = is_switched_on(value, restriction::resembling([labels], key))?;
+    Some(if is_used {
+        IngressUse::Waypoint
+    } else {
+        IngressUse::Direct
     })
+}
+
+/// Whether a restriction is on: only `false` under its exact key turns it off. A misspelt key can only turn it on.
+fn is_switched_on<'m>(
+    value: Option<&str>,
+    mut misspelt: impl Iterator<Item = (&'m str, &'m str)>,
+) -> Option<bool> {
+    let is_on = |value: &str| parse_bool(value) != Some(false);
+    match value {
+        Some(value) => Some(is_on(value)),
+        None => misspelt.any(|(_, value)| is_on(value)).then_some(true),
+    }
 }
 
 /// How ingress gateways reach a service that has a waypoint.
@@ -186,6 +204,32 @@ mod tests {
             Some(Allowed),
             Denied,
         );
+    }
+
+    #[test]
+    fn only_explicit_false_lets_ingress_traffic_skip_the_waypoint() {
+        for (key, value, expected) in [
+            (
+                "istio.io/ingress-use-waypoint",
+                "false",
+                Some(IngressUse::Direct),
+            ),
+            (
+                "istio.io/ingress-use-waypoint",
+                "yes",
+                Some(IngressUse::Waypoint),
+            ),
+            (
+                "istio.io/ingres-use-waypoint",
+                "true",
+                Some(IngressUse::Waypoint),
+            ),
+            ("istio.io/ingres-use-waypoint", "false", None),
+            ("istio.io/use-waypoint", "true", None),
+        ] {
+            let labels = [(key.to_owned(), value.to_owned())].into();
+            assert_eq!(parse_ingress_use(&labels), expected, "{key}={value}");
+        }
     }
 
     #[test]

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Parses one manifest file, and falls back to its previous objects where it is invalid.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -16,6 +16,9 @@ use kinds::{Kind, ObjectKey, PackedObject};
 /// Problems beyond these are counted, not listed.
 pub(super) const MAX_PROBLEMS_PER_FILE: usize = 100;
 
+const KEEPS_OBJECTS: &str = "keeping the file's previous objects";
+const NO_VALID_VERSION: &str = "the file has no previous valid version";
+
 /// The parsed state of one file. There are many files and most hold one object, so it uses exactly sized, sorted
 /// slices.
 #[derive(Debug, Default)]
@@ -27,8 +30,10 @@ pub(super) struct ManifestFile {
     parsed: Box<[(u64, ParsedDocument)]>,
     /// Whether a part of unknown scope is invalid, and the file has no previous valid version to fall back on.
     pub(super) incomplete: bool,
-    /// Whether any part was rejected.
-    pub(super) has_errors: bool,
+    /// Whether a part of unknown scope is invalid.
+    pub(super) unknown_scope: bool,
+    /// If any part was rejected, a hash of the contents. It identifies the file after a move.
+    pub(super) invalid_contents: Option<u64>,
 }
 
 /// The cached parse result of one document.
@@ -44,7 +49,7 @@ pub(super) struct Definition {
     pub(super) line: Option<u32>,
     pub(super) object: PackedObject,
     /// Whether the object is a placeholder for a security resource with no valid version.
-    is_placeholder: bool,
+    pub(super) is_placeholder: bool,
 }
 
 impl Definition {
@@ -117,6 +122,12 @@ impl ManifestFile {
             problems: Vec::new(),
             omitted_problems: 0,
         };
+        let hash = xxh64(
+            contents
+                .as_deref()
+                .unwrap_or_else(|reason| reason.as_bytes()),
+            0,
+        );
         let retained = match contents.and_then(parse::decode_text) {
             Ok(text) => parser.add_documents(&text, parse::detect_format(path, &text)),
             Err(reason) => {
@@ -128,8 +139,8 @@ impl ManifestFile {
         };
         if matches!(retained, Retained::All) {
             parser.add_effect(match old.last_valid().next() {
-                Some(_) => "keeping the file's previous objects",
-                None => "the file has no previous valid version",
+                Some(_) => KEEPS_OBJECTS,
+                None => NO_VALID_VERSION,
             });
         }
         let has_errors = !matches!(&retained, Retained::Only(keys) if keys.is_empty());
@@ -153,8 +164,35 @@ impl ManifestFile {
             }
         }
         Self {
-            has_errors,
+            invalid_contents: has_errors.then_some(hash),
             ..parser.finish()
+        }
+    }
+
+    /// This invalid file with the last valid objects of a removed one, which it may replace. A file with other contents
+    /// may be unrelated, so it gets only the security resources, and they do not count as its valid version.
+    pub(super) fn inheriting(&self, removed: &Self, is_lost: impl Fn(&ObjectKey) -> bool) -> Self {
+        let is_moved = self.invalid_contents == removed.invalid_contents;
+        let mut objects: BTreeMap<_, _> = self.objects.iter().cloned().collect();
+        for (key, definition) in removed.definitions() {
+            if is_lost(key) && (is_moved || key.kind.restricts_access()) {
+                objects.insert(Arc::clone(key), definition.clone());
+            }
+        }
+
+        let mut problems = self.problems.clone();
+        let has_valid_version = is_moved && removed.last_valid().next().is_some();
+        if has_valid_version {
+            for problem in &mut problems {
+                problem.reason = problem.reason.replace(NO_VALID_VERSION, KEEPS_OBJECTS);
+            }
+        }
+        Self {
+            objects: objects.into_iter().collect(),
+            problems,
+            parsed: self.parsed.clone(),
+            incomplete: self.incomplete && !has_valid_version,
+            ..*self
         }
     }
 
@@ -207,7 +245,9 @@ impl FileParser<'_> {
         let mut retained = Vec::new();
         let mut unattributed = false;
         for document in parse::split_documents(text, format) {
-            for item in self.parse(document.text, format).iter() {
+            let items = self.parse(document.text, format);
+            let whole_document = (items.len() == 1).then_some(document.text);
+            for item in items.iter() {
                 match item {
                     PackedItem::Object { line, key, object } => {
                         let line = line.map(|line| line + document.lines_before);
@@ -220,7 +260,7 @@ impl FileParser<'_> {
                             unattributed |= finding.object.is_none();
                             retained.extend(finding.object.clone());
                         }
-                        self.record_impact(finding);
+                        self.record_impact(finding, whole_document);
                     }
                 }
             }
@@ -232,15 +272,24 @@ impl FileParser<'_> {
         }
     }
 
-    fn record_impact(&mut self, finding: &Finding) {
-        self.unknown_scope |= finding.impact == SecurityImpact::Unknown;
-        if let (Some(key), SecurityImpact::Policy(object)) = (&finding.object, &finding.impact) {
+    /// `document` is the text of the finding's document, if the finding is its only item.
+    fn record_impact(&mut self, finding: &Finding, document: Option<&str>) {
+        let placeholder = match &finding.impact {
+            SecurityImpact::None => None,
+            SecurityImpact::Policy(object) => finding.object.clone().zip(Some(object.clone())),
+            // The document may hold more than its header says.
+            SecurityImpact::Unknown => {
+                self.unknown_scope = true;
+                document.and_then(parse::placeholder_from_header)
+            }
+        };
+        if let Some((key, object)) = placeholder {
             let placeholder = Definition {
                 line: None,
-                object: object.clone(),
+                object,
                 is_placeholder: true,
             };
-            self.placeholders.push((key.clone(), placeholder));
+            self.placeholders.push((key, placeholder));
         }
     }
 
@@ -310,7 +359,8 @@ impl FileParser<'_> {
             problems: self.problems,
             parsed,
             incomplete: self.unknown_scope && self.old.last_valid().next().is_none(),
-            has_errors: false,
+            unknown_scope: self.unknown_scope,
+            invalid_contents: None,
         }
     }
 }

@@ -179,6 +179,55 @@ fn a_file_that_cannot_be_read_keeps_everything() {
     assert_eq!(fixture.batch(), ["-a"]);
 }
 
+const POLICY: &str =
+    "{apiVersion: security.istio.io/v1, kind: AuthorizationPolicy, metadata: {name: policy}}\n";
+
+/// A store whose file `a.yaml` has a pod and a policy.
+fn with_policy() -> Fixture {
+    let mut fixture = Fixture::new();
+    fixture
+        .read("a.yaml", &format!("{POLICY}---\n{}", pod("a", "1")))
+        .batch();
+    fixture
+}
+
+fn events(fixture: &mut Fixture) -> Vec<String> {
+    let mut lines = fixture.batch();
+    lines.retain(|line| !line.starts_with('!'));
+    lines
+}
+
+#[test]
+fn a_moved_invalid_file_keeps_its_objects_until_it_is_fixed() {
+    let mut fixture = with_policy();
+    fixture.read("a.yaml", "{{{").batch();
+    let batch = fixture.remove("a.yaml").read("b.yaml", "{{{").batch();
+    let [problem] = &batch[..] else {
+        panic!("{batch:?}")
+    };
+    assert!(
+        problem.starts_with("!b.yaml") && problem.ends_with("keeping the file's previous objects")
+    );
+    assert_eq!(fixture.read("b.yaml", POLICY).batch(), ["-a"]);
+}
+
+#[test]
+fn a_file_that_breaks_while_it_is_moved_keeps_its_policies() {
+    let mut fixture = with_policy();
+    assert_eq!(
+        events(fixture.read("b.yaml", "{{{").remove("a.yaml")),
+        ["-a"]
+    );
+    assert_eq!(events(fixture.remove("b.yaml")), ["-policy"]);
+}
+
+#[test]
+fn an_unrelated_invalid_file_does_not_keep_a_deleted_policy() {
+    let mut fixture = with_policy();
+    fixture.read("b.yaml", "{{{").batch();
+    assert!(events(fixture.remove("a.yaml")).contains(&"-policy".to_owned()));
+}
+
 #[test]
 fn line_numbers_stay_correct_when_other_documents_change() {
     let mut fixture = Fixture::new();

@@ -180,6 +180,12 @@ impl Rules {
             "DENY and CUSTOM need rules; the rule {} matches everything",
         )
         .add("", &format!("has(self.provider) == ({is_custom})"), "provider and the CUSTOM action need each other")
+        // In a patch, as `helm upgrade` sends it, a null removes the field.
+        .add(
+            "",
+            "has(self.action) || oldObject == null || dyn(oldObject).?spec.?action.orValue('ALLOW') == 'ALLOW'",
+            "removing the action would turn the policy into an ALLOW; set action to ALLOW if that is intended",
+        )
         .add(".provider", "self.size() == 1 && self.?name.orValue('') != ''", "must have a name and no other field")
         .max_len(".rules", 512)
         .non_empty(".rules[].from")

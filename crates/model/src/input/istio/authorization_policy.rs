@@ -33,7 +33,7 @@ use crate::input::istio::selector::{WorkloadScope, parse_scope};
 use crate::input::istio::target_refs::{
     Target, TargetRefs, parse_targets, target_warnings, targets_may_be_lost,
 };
-use crate::object::{Parsed, Problem, annotation, namespace_of};
+use crate::object::{Parsed, Problem, annotation, namespace_of, parse_bool};
 use crate::wellknown;
 
 /// A translated AuthorizationPolicy.
@@ -222,7 +222,7 @@ fn translate_intact(
 }
 
 fn is_true(text: Option<&str>) -> bool {
-    matches!(text, Some("true" | "True" | "TRUE" | "t" | "T" | "1"))
+    text.and_then(parse_bool) == Some(true)
 }
 
 fn acceptance(action: wire::Action, compiled: &Compiled, warnings: Option<String>) -> Acceptance {

@@ -6,6 +6,8 @@
 
 use std::collections::BTreeSet;
 
+use kinds::parse::SCOPE_KEYS;
+use kinds::restriction::resembles;
 use kinds::{Defect, Loss, ObjectMeta, Selector, UnknownFields};
 use serde_json::Value;
 
@@ -60,6 +62,7 @@ impl DefectReport {
                 {
                     report.add(problem, value);
                     report.may_hide_action |= key == "action" && value.is_null();
+                    report.may_hide_scope |= SCOPE_KEYS.contains(&key.as_str());
                 }
                 Loss::Field { .. } | Loss::Nothing => report.harmless.push(problem),
             }
@@ -122,6 +125,11 @@ impl DefectReport {
         self.may_hide_action
     }
 
+    /// The defects that may change the resource's meaning.
+    pub(crate) fn causes(&self) -> &[Problem] {
+        &self.causes
+    }
+
     /// The defects that do not change the resource's meaning.
     pub(crate) fn harmless(&self) -> &[Problem] {
         &self.harmless
@@ -169,7 +177,8 @@ pub(crate) fn summary(problems: &[Problem]) -> String {
 
 /// Whether a stray key of the metadata may be a part of the spec, an annotation that changes its effect, or the namespace.
 fn matters_in_metadata(metadata: &ObjectMeta, key: &str, value: &Value) -> bool {
-    let is_annotation = |key: &str| key == wellknown::DRY_RUN || wellknown::is_cidr_group_key(key);
+    let is_annotation =
+        |key: &str| resembles(key, wellknown::DRY_RUN) || wellknown::is_cidr_group_key(key);
     let mut inner = value.as_object().into_iter().flatten();
     RESOURCE_KEYS.contains(&key)
         || is_annotation(key)

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The workload selector of an Istio policy.
 
+use super::defects::widened;
 use super::target_refs::TargetRefs;
 use crate::object::{Labels, Problem};
 
@@ -23,13 +24,15 @@ impl WorkloadScope {
     }
 }
 
-/// The scope of a resource that can have `targetRefs` instead of a selector. None if it has only those.
+/// The scope of a resource that can have `targetRefs` instead of a selector. None if it has only those. Invalid
+/// labels are left out.
 pub(crate) fn gateway_scope(
     selector: Option<&kinds::Selector>,
     references: TargetRefs<'_>,
 ) -> Option<WorkloadScope> {
     let is_targeted = references.0.is_some() || !references.1.is_empty();
-    (selector.is_some() || !is_targeted).then(|| parse_scope(selector, &mut Vec::new()))
+    let selector = selector.map(widened);
+    (selector.is_some() || !is_targeted).then(|| parse_scope(selector.as_ref(), &mut Vec::new()))
 }
 
 /// Parses a workload selector. An empty one selects all workloads, as elsewhere in Kubernetes. Invalid parts are

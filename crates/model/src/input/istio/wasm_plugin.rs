@@ -5,6 +5,7 @@
 
 mod module;
 pub(crate) mod pull_secret;
+mod scope;
 #[cfg(test)]
 mod tests;
 
@@ -19,8 +20,9 @@ use proto::waypoint as wire;
 use proto::waypoint::plugin_reference::Phase;
 
 use self::module::Module;
-use crate::input::istio::selector::{WorkloadScope, gateway_scope};
-use crate::input::istio::target_refs::{Target, parse_targets, target_warnings};
+use crate::input::istio::defects::DefectReport;
+use crate::input::istio::selector::WorkloadScope;
+use crate::input::istio::target_refs::{Target, target_warnings};
 use crate::input::kubernetes::service::port_number;
 use crate::object::{NamespacedName, Parsed, Problem, created, namespace_of};
 
@@ -157,25 +159,22 @@ pub(crate) fn parse_extension(
 impl Source<'_> {
     fn parse(&self, root_namespace: &str) -> Parsed<Plugin> {
         let (spec, namespace) = (self.spec, namespace_of(self.metadata));
-        let references = (self.target_ref, &spec.target_refs[..]);
-        let mut warnings = target_warnings(references, namespace);
+        let mut warnings = target_warnings(self.references(), namespace);
         let mut problems = Vec::new();
-        let mut targets = parse_targets(references, namespace, root_namespace, &mut problems);
-        let mut scope = gateway_scope(spec.selector.as_ref(), references);
+        let mistakes = self.mistakes();
+        let scope = self.scope(&mistakes, root_namespace, &mut problems);
         let is_placeholder = self.defects.iter().any(|defect| defect.loss == Loss::Spec);
-        let may_be_misspelt =
-            targets.is_empty() && spec.selector.is_none() && !self.unknown_fields().is_empty();
-        let has_invalid_target = targets.iter().any(|target| target.key.is_err());
-        if self.is_lost("spec.targetRef")
-            || (is_placeholder && (may_be_misspelt || has_invalid_target))
-        {
-            targets.push(Target::namespace(namespace));
-        }
-        if self.is_lost("spec.selector") {
-            scope = Some(WorkloadScope::All);
-        }
-        let mut errors = self.unknown_fields();
-        let (layer, fail_strategy) = self.layer_and_strategy(&mut errors);
+
+        // The index reports defects as problems for all kinds.
+        let is_defect = |cause: &Problem| {
+            self.defects
+                .iter()
+                .any(|defect| defect.field == cause.field)
+        };
+        let causes = mistakes.causes().iter().cloned();
+        let (defects, mut errors): (Vec<_>, Vec<_>) = causes.partition(is_defect);
+
+        let (layer, fail_strategy) = self.layer_and_strategy(&mistakes, &mut errors);
         let (phase, priority) = self.position(&mut errors);
         check_match(&spec.r#match, &mut errors);
         if spec.lua.is_some() {
@@ -198,16 +197,15 @@ impl Source<'_> {
             // A field that seems to be missing may be unreadable.
             errors.clear();
         }
-        // The index reports defects as problems for all kinds.
         let own_errors = errors.len();
-        let lost = self
+        let unreadable = self
             .defects
             .iter()
-            .filter(|defect| defect.loss != Loss::Nothing && !defect.field.starts_with("metadata"));
-        errors.extend(lost.map(Problem::from));
+            .filter(|defect| defect.loss == Loss::Spec);
+        errors.extend(unreadable.map(Problem::from).chain(defects));
         let value = Plugin {
-            targets,
-            scope,
+            targets: scope.targets,
+            scope: scope.gateways,
             ports: ports_except(&spec.r#match, &WorkloadMode::Client),
             gateway_ports: ports_except(&spec.r#match, &WorkloadMode::Server),
             phase,
@@ -237,27 +235,9 @@ impl Source<'_> {
         lost.any(|defect| defect.field.starts_with(prefix) || prefix.starts_with(&defect.field))
     }
 
-    fn unknown_fields(&self) -> Vec<Problem> {
-        let mut fields: Vec<_> = self
-            .spec
-            .unknown_fields
-            .keys()
-            .map(|key| format!("spec.{key}"))
-            .collect();
-        let of_wasm = self
-            .spec
-            .wasm
-            .iter()
-            .flat_map(|wasm| wasm.unknown_fields.keys());
-        fields.extend(of_wasm.map(|key| format!("{}.{key}", self.wasm_path)));
-        fields
-            .into_iter()
-            .map(|field| Problem::new(field, UNKNOWN_FIELD))
-            .collect()
-    }
-
     fn layer_and_strategy(
         &self,
+        mistakes: &DefectReport,
         errors: &mut Vec<Problem>,
     ) -> (wire::PluginType, wire::FailStrategy) {
         let wasm = self.spec.wasm.as_ref();
@@ -265,7 +245,10 @@ impl Source<'_> {
         let layer = match wasm.and_then(|wasm| wasm.r#type.as_ref()) {
             Some(PluginType::Http | PluginType::Unspecified) => wire::PluginType::Http,
             // The type may be among the unknown or unreadable fields.
-            None if self.unknown_fields().is_empty() && !self.is_lost(&field("type")) => {
+            None if !mistakes.is_serious()
+                && !self.is_lost(&field("type"))
+                && !self.is_in_vm_config("type") =>
+            {
                 wire::PluginType::Http
             }
             None | Some(PluginType::Network) => wire::PluginType::Network,
@@ -315,8 +298,6 @@ fn not_one_of(field: impl Into<String>, text: &str, values: &str) -> Problem {
 fn check_match(selectors: &[TrafficSelector], errors: &mut Vec<Problem>) {
     for (position, selector) in selectors.iter().enumerate() {
         let field = |name: &str| format!("spec.match[{position}].{name}");
-        let unknown = selector.unknown_fields.keys();
-        errors.extend(unknown.map(|key| Problem::new(field(key), UNKNOWN_FIELD)));
         if let Some(WorkloadMode::Unknown(text)) = &selector.mode {
             errors.push(not_one_of(
                 field("mode"),

@@ -26,10 +26,18 @@ const MAX_PERIOD: std::time::Duration = std::time::Duration::from_secs(24 * 60 *
 
 /// Adds the limit from the annotation to the route.
 pub(crate) fn apply(mut route: Route, metadata: &ObjectMeta) -> Route {
-    let Some(text) = annotation(metadata, wellknown::RATE_LIMIT) else {
-        return route;
+    let limit = match annotation(metadata, wellknown::RATE_LIMIT) {
+        Some(text) => parse(text),
+        None => {
+            // Without the prefix, the name is too common to be taken for a mistake.
+            let mut misspelt = kinds::restriction::in_metadata(metadata, wellknown::RATE_LIMIT);
+            let Some((key, _)) = misspelt.find(|(key, _)| key.contains('/')) else {
+                return route;
+            };
+            Err(format!("is misspelt or misplaced as {key}"))
+        }
     };
-    match parse(text) {
+    match limit {
         Ok(limit) => route.rate_limit = Some(limit),
         Err(message) => {
             let mut errors = RouteErrors::default();
@@ -141,6 +149,17 @@ mod tests {
             1,
             Some(By::Header("x-key".into())),
         );
+    }
+
+    #[test]
+    fn a_misspelt_annotation_invalidates_its_route() {
+        let route = serde_json::json!({
+            "metadata": {"name": "a", "namespace": "shop", "annotations": {"culvert.io/ratelimit": "1/1s"}},
+            "spec": {"rules": [{}]},
+        });
+        let route: kinds::HTTPRoute = serde_json::from_value(route).unwrap();
+        let errors = crate::input::gateway_api::routes::http(&route).errors;
+        assert!(format!("{errors:?}").contains("misspelt"), "{errors:?}");
     }
 
     #[test]

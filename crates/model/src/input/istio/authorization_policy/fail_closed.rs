@@ -10,11 +10,12 @@
 //! A selector keeps its valid labels, so it covers at least the intended workloads. A key that affects only its own
 //! rule is handled when the rule is translated.
 
-use kinds::{Action, UnknownFields};
+use kinds::restriction::{self, DRY_RUN};
+use kinds::{Action, ObjectMeta, UnknownFields};
 
 use crate::input::istio::defects::{DefectReport, RESOURCE_KEYS, widened};
 use crate::input::istio::target_refs::add_invalid_targets;
-use crate::object::{Problem, namespace_of};
+use crate::object::{Problem, annotation, namespace_of, parse_bool};
 
 /// Keys of an entry of `from`, `to` or `when`. Directly in a rule, they show that another rule has lost that entry.
 const ENTRY_KEYS: [&str; 5] = ["source", "operation", "key", "values", "notValues"];
@@ -53,6 +54,7 @@ pub(super) fn find_defects(policy: &kinds::AuthorizationPolicy) -> DefectReport 
     {
         defects.add_invalid("spec.rules", format!("is required by the {action} action"));
     }
+    add_unclear_dry_run(&policy.metadata, &mut defects);
     for (index, rule) in spec.rules.iter().enumerate() {
         let path = format!("spec.rules[{index}]");
         let entries = rule.unknown_fields.iter();
@@ -65,6 +67,24 @@ pub(super) fn find_defects(policy: &kinds::AuthorizationPolicy) -> DefectReport 
         }
     }
     defects
+}
+
+/// An ALLOW that was meant as a dry run would admit its callers.
+fn add_unclear_dry_run(metadata: &ObjectMeta, defects: &mut DefectReport) {
+    if let Some(value) = annotation(metadata, DRY_RUN) {
+        if parse_bool(value).is_none() {
+            let field = format!("metadata.annotations[{DRY_RUN:?}]");
+            defects.add_invalid(field, format!("{value:?} is neither true nor false"));
+        }
+        return;
+    }
+
+    for (key, value) in restriction::in_metadata(metadata, DRY_RUN) {
+        if parse_bool(value) != Some(false) {
+            let reason = format!("{key} looks like a misspelt or misplaced annotation {DRY_RUN}");
+            defects.add_invalid("metadata", reason);
+        }
+    }
 }
 
 /// The policy's action, if it is indented so far that it reads as a label.

@@ -145,7 +145,9 @@ impl Generator {
         ]);
         let mut client = self.one_of(client);
         let networks = self.networks();
-        client["networks"] = self.pick(&[Value::Null, networks]);
+        if let Some(networks) = self.pick(&[None, Some(networks)]) {
+            client["networks"] = networks;
+        }
         json!({"server": self.one_of(server), "client": client})
     }
 

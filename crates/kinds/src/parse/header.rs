@@ -1,0 +1,39 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Identifies the security resource in a YAML document with a syntax error, so that its scope can be closed.
+
+use super::known::{KindSupport, classify};
+use super::names::key_of;
+use super::{ListDefaults, SecurityImpact, type_of};
+use crate::object::ObjectKey;
+use crate::packed::PackedObject;
+use crate::tree::{self, DecodeError};
+
+const HEADER_KEYS: [&str; 3] = ["apiVersion:", "kind:", "metadata:"];
+
+/// The placeholder of the security resource that the document's `apiVersion`, `kind` and `metadata` name, if these
+/// can be read on their own.
+pub fn placeholder_from_header(text: &str) -> Option<(ObjectKey, PackedObject)> {
+    let mut is_in_header = false;
+    let header_lines = text.split_inclusive('\n').filter(|line| {
+        if !line.starts_with([' ', '\t', '\r', '\n', '#']) {
+            is_in_header = HEADER_KEYS.iter().any(|key| line.starts_with(key));
+        }
+        is_in_header
+    });
+    let header: String = header_lines.collect();
+
+    let documents = tree::from_yaml(&header, &mut 0).ok()?;
+    let node = documents.nodes.first()?;
+    let (api_version, name) = type_of(node, ListDefaults::default()).ok()?;
+    let (KindSupport::Supported(kind) | KindSupport::UnknownVersion(kind)) =
+        classify(api_version, name)
+    else {
+        return None;
+    };
+
+    let failure = DecodeError::at(node, &["spec"], "is in a document that cannot be read");
+    match SecurityImpact::assess(node, kind, &failure) {
+        SecurityImpact::Policy(placeholder) => Some((key_of(node, kind).ok()?, placeholder)),
+        SecurityImpact::None | SecurityImpact::Unknown => None,
+    }
+}

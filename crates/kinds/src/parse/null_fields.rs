@@ -1,0 +1,72 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The fields in which a null is a mistake, because it would read as absent, and that allows more than a value does.
+//! A template leaves a null where its value is missing.
+//!
+//! The parser reports a null in these fields. The CRDs keep it, and the admission policies refuse it.
+
+use crate::object::Kind;
+
+/// The fields that say what a policy or a plugin applies to.
+pub const SCOPE_KEYS: [&str; 3] = ["selector", "targetRef", "targetRefs"];
+
+const SELECTOR: &[&str] = &[
+    ".selector",
+    ".selector.matchLabels",
+    ".selector.matchLabels{}",
+];
+
+/// The paths below the spec. `[]` is each item of a list, `{}` each value of a map, and `.*` each field.
+pub(crate) fn paths(kind: Kind) -> impl Iterator<Item = &'static str> {
+    let own: &[&str] = match kind {
+        Kind::AuthorizationPolicy => &[
+            ".targetRef",
+            ".targetRefs",
+            ".action",
+            ".rules[].from[].source.*",
+            ".rules[].to[].operation.*",
+            ".rules[].when",
+            ".rules[].when[].values",
+            ".rules[].when[].notValues",
+        ],
+        Kind::PeerAuthentication => &[
+            ".mtls",
+            ".mtls.mode",
+            ".portLevelMtls",
+            ".portLevelMtls{}",
+            ".portLevelMtls{}.mode",
+        ],
+        Kind::RequestAuthentication => &[
+            ".targetRef",
+            ".targetRefs",
+            ".jwtRules",
+            ".jwtRules[].issuer",
+            ".jwtRules[].audiences",
+            ".jwtRules[].fromHeaders",
+            ".jwtRules[].fromParams",
+            ".jwtRules[].fromCookies",
+            ".jwtRules[].outputClaimToHeaders",
+            ".jwtRules[].outputPayloadToHeader",
+        ],
+        Kind::WasmPlugin => &[".targetRef", ".targetRefs", ".sha256", ".type"],
+        Kind::TrafficExtension => &[".targetRefs", ".wasm", ".wasm.sha256", ".wasm.type"],
+        Kind::LinkerdServer => &[".podSelector.matchLabels", ".podSelector.matchLabels{}"],
+        Kind::ServerAuthorization => &[
+            ".server.selector.matchLabels",
+            ".server.selector.matchLabels{}",
+            ".client.networks",
+            ".client.networks[].except",
+        ],
+        Kind::NetworkAuthentication => &[".networks[].except"],
+        Kind::EgressNetwork => &[".networks", ".networks[].except"],
+        _ => &[],
+    };
+    let has_selector = kind.is_security() || kind.is_plugin();
+    let selector = if has_selector { SELECTOR } else { &[] };
+    selector.iter().chain(own).copied()
+}
+
+/// Splits a path into its first step, such as `.rules` or `[]`, and the rest. `None` if it is empty.
+pub(crate) fn first_step(path: &str) -> Option<(&str, &str)> {
+    let length = path.get(1..)?.find(['.', '[', '{']);
+    Some(path.split_at(length.map_or(path.len(), |length| length + 1)))
+}
