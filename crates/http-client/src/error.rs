@@ -51,6 +51,10 @@ pub(crate) enum StepError {
 fn describe(error: &hyper::Error) -> String {
     match std::error::Error::source(error) {
         _ if error.is_parse() => "the response is not HTTP".to_owned(),
+        _ if error.is_canceled() || error.is_incomplete_message() => {
+            "the connection closed without a complete response".to_owned()
+        }
+        Some(cause) if cause.is::<std::io::Error>() => cause.to_string(),
         Some(cause) => format!("{error}: {cause}"),
         None => error.to_string(),
     }
