@@ -264,6 +264,10 @@ fn consent(reader: &mut Reader<'_>, own_namespace: &str) -> Consent {
         network_gateways: namespaces(reader, "NETWORK_GATEWAY_NAMESPACES"),
         privileged_gateways: namespaces(reader, "PRIVILEGED_GATEWAY_NAMESPACES"),
         istio_gateways,
+        namespace_budget: reader.value("NAMESPACE_BUDGET_MIB", |text| match text.parse::<u16>() {
+            Ok(mebibytes @ 1..) => Ok(usize::from(mebibytes) << 20),
+            _ => Err("is not a number from 1 to 65535".to_owned()),
+        }),
     }
 }
 

@@ -332,7 +332,7 @@ pub(crate) const SECURITY_GROUP: &str = "security.istio.io";
 macro_rules! defects {
     ($($kind:ident),+) => {
         impl Object {
-            /// The fields that were dropped or converted during decoding. Only Istio's, Linkerd's and Cilium's kinds store these;
+            /// The fields that were dropped or converted during decoding. Only the kinds with security settings store these;
             /// for other kinds they are in the source's problems.
             pub fn defects(&self) -> &[Defect] {
                 match self {
@@ -354,7 +354,9 @@ macro_rules! defects {
 defects!(
     AuthorizationPolicy,
     DestinationRule,
+    Gateway,
     IstioGateway,
+    ListenerSet,
     PeerAuthentication,
     RequestAuthentication,
     ServiceEntry,

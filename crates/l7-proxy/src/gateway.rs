@@ -14,6 +14,7 @@ use hbone::wire::Authority;
 use l7_rules::gateway::Listener;
 use ops::workers::WorkerId;
 use proxy_core::telemetry::WorkloadLabels;
+use spiffe::SpiffeId;
 
 pub use self::certificate::ClientCertificate;
 use crate::connection;
@@ -43,6 +44,8 @@ pub struct Client {
     pub server_name: Option<Box<str>>,
     /// The client's certificate, only if it was validated.
     pub certificate: Option<ClientCertificate>,
+    /// The client's identity, if the listener requires a certificate of the mesh.
+    pub identity: Option<SpiffeId>,
     pub limits: HttpLimits,
 }
 
@@ -84,7 +87,7 @@ impl Client {
                 scheme: self.listener.scheme(),
                 worker: self.worker,
                 addr: canonical(self.addr),
-                identity: None,
+                identity: self.identity,
                 authority: Authority::from(canonical(self.local)),
                 source,
                 propagated: PropagatedMetadata {

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What the operator lets the objects of one namespace do to other namespaces.
+//! What the operator lets the objects of one namespace do to other namespaces, and take of the control plane.
 //!
 //! These are the settings. The index applies them, together with the consent that namespaces give each other.
 
@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 pub const ALL_NAMESPACES: &str = "*";
 
 /// The operator's consent.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Consent {
     /// The control plane's namespace and the mesh's root namespace. Their objects are the operator's own.
     pub operator_namespaces: BTreeSet<String>,
@@ -18,6 +18,20 @@ pub struct Consent {
     /// The other namespaces whose Gateways may get pods with access to their node.
     pub privileged_gateways: BTreeSet<String>,
     pub istio_gateways: IstioGatewayScope,
+    /// The bytes of proxy configuration that the objects of one namespace may expand to.
+    pub namespace_budget: usize,
+}
+
+impl Default for Consent {
+    fn default() -> Self {
+        Self {
+            operator_namespaces: BTreeSet::new(),
+            network_gateways: BTreeSet::new(),
+            privileged_gateways: BTreeSet::new(),
+            istio_gateways: IstioGatewayScope::default(),
+            namespace_budget: 32 << 20,
+        }
+    }
 }
 
 /// The gateways in other namespaces that an Istio Gateway may configure.
@@ -37,8 +51,15 @@ impl Consent {
         self.operator_namespaces.contains(namespace)
     }
 
-    pub fn allows_network_gateways(&self, namespace: &str) -> bool {
-        self.is_operator(namespace) || is_listed(&self.network_gateways, namespace)
+    /// # Errors
+    /// Why the network and east-west Gateways of this namespace do not count.
+    pub fn check_network_gateway(&self, namespace: &str) -> Result<(), String> {
+        if self.is_operator(namespace) || is_listed(&self.network_gateways, namespace) {
+            return Ok(());
+        }
+        Err(format!(
+            "namespace {namespace} may not have gateways between networks: move it to the root namespace, or add {namespace} to the control plane's NETWORK_GATEWAY_NAMESPACES"
+        ))
     }
 
     pub fn allows_privileged_gateways(&self, namespace: &str) -> bool {

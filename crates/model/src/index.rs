@@ -10,10 +10,13 @@
 //! | `engine` | runs derivations, and records what each one reads |
 //! | `state` | the areas, and the trait that a resource kind implements |
 //! | `mesh_config`, `workloads`, `policy`, `routes`, `ingress`, `plugins`, [`remote`], [`linkerd`] | the areas |
+//! | `consent`, `budget` | what the objects of a namespace may do to others, and how much they may expand to |
 //! | `statuses`, [`status`], `findings` | conditions and problems, the status writes for them, and checks on demand |
 //! | `queries` | what the rest of the control plane asks the index |
 
+mod budget;
 mod changes;
+mod consent;
 mod derived;
 mod discovery;
 mod engine;

@@ -16,13 +16,15 @@ pub(crate) const WAYPOINT_MISSING: &str = "istio.io/WaypointMissing";
 pub(crate) const VISIBILITY_APPLIED: &str = "istio.io/VisibilityApplied";
 pub(crate) const ADDRESS_CONFLICT: &str = "culvert.io/AddressConflict";
 pub(crate) const LOADED: &str = "culvert.io/Loaded";
+pub(crate) const OVER_BUDGET: &str = "culvert.io/OverBudget";
 pub(crate) const PROXY_REJECTED: &str = "culvert.io/ProxyRejected";
 pub(crate) const UNKNOWN_FIELDS: &str = "culvert.io/UnknownFields";
 pub(crate) const ZTUNNEL_ACCEPTED: &str = "ZtunnelAccepted";
 pub(crate) const CANARY_UNUSED: &str = ". The canary waypoint receives no traffic";
 
 /// The condition types that this controller owns. It never changes other types.
-pub(crate) const OWNED_TYPES: [&str; 11] = [
+pub(crate) const OWNED_TYPES: [&str; 12] = [
+    OVER_BUDGET,
     LOADED,
     GATEWAY_ACCEPTED,
     ZTUNNELS_DIFFER,

@@ -17,6 +17,8 @@ pub(crate) const DATAPLANE_MODE: &str = "istio.io/dataplane-mode";
 pub(crate) const WAYPOINT_CLASS: &str = "istio-waypoint";
 /// The GatewayClass of east-west gateways.
 pub const EAST_WEST_CLASS: &str = "istio-east-west";
+/// The class of Gateways that describe the gateway of another network.
+pub(crate) const REMOTE_CLASS: &str = "istio-remote";
 /// The default GatewayClass of ingress gateways.
 pub const GATEWAY_CLASS: &str = "istio";
 /// The controller name of ingress GatewayClasses, and of the status entries for their Gateways.

@@ -114,6 +114,8 @@ const VARIABLES: &[Variable] = &[
         "Namespaces besides the root namespace whose Gateways may ask for privileged pods, host access, another service \
          account or external IPs; `*` for all")
         .flag("privileged-gateway-namespaces"),
+    variable("NAMESPACE_BUDGET_MIB", "32", "MiB of proxy configuration that the objects of one namespace may expand to")
+        .flag("namespace-budget-mib"),
     variable("WAYPOINT_IMAGE", "",
         "Container image of deployed waypoints and ingress gateways; by default culvert/waypoint of this version")
         .flag("waypoint-image"),

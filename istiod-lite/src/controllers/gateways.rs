@@ -136,11 +136,11 @@ fn is_refusal(error: &RequestError) -> bool {
     matches!(error.code(), Some(400 | 403 | 404 | 413 | 422 | 500))
 }
 
-/// Logs and counts a status that refuses a Gateway's patches. A status is written only when it changes.
+/// Logs and counts a status that refuses a Gateway for lack of consent. A status is written only when it changes.
 fn report_refusal(task: &WriteTask) {
     if let Some(reason) = task.refusal() {
         metrics::counter!("culvert_waypoint_write_failures_total").increment(1);
-        tracing::warn!(object = %task.object(), reason, "refused the patches of a Gateway");
+        tracing::warn!(object = %task.object(), reason, "refused a Gateway that lacks the operator's consent");
     }
 }
 

@@ -4,8 +4,10 @@
 //! At a limit, the new connection is admitted and the oldest one of the client that has the most is closed. One client
 //! therefore cannot lock others out, and no fixed share hurts the many clients behind one NAT address.
 
+use std::future::poll_fn;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
+use std::task::Poll;
 
 use l7_proxy::gateway::{self as engine, Accepted, Client};
 use ops::workers::WorkerId;
@@ -49,6 +51,7 @@ async fn supervise(
     };
     let permit = gateway.connections.acquire(client_key(source.ip()));
     let (listener, removal) = (Arc::clone(&established.listener.name), established.removal);
+    let mut mesh_client = established.mesh_client;
     let client = Client {
         worker,
         addr: *source,
@@ -56,6 +59,7 @@ async fn supervise(
         listener: established.listener,
         server_name: established.server_name,
         certificate: established.certificate,
+        identity: mesh_client.as_ref().map(|client| client.identity.clone()),
         limits: gateway.config.http,
     };
     // Its own task, so that moving bytes does not poll the conditions below. An upgraded connection outlives that task.
@@ -68,11 +72,16 @@ async fn supervise(
         removal.requested().await;
         sleep(gateway.config.listener_drain_deadline).await;
     };
+    let revoked = poll_fn(|cx| match &mut mesh_client {
+        Some(client) => client.validity.poll_revoked(cx),
+        None => Poll::Pending,
+    });
     let refusal = tokio::select! {
         biased;
         () = handle.closed() => return Ok(()),
         () = permit.evicted() => Refusal::ConnectionLimit(gateway.proxy.limits.connections),
         () = activity.absent_for(inactivity_timeout) => Refusal::Inactive(inactivity_timeout),
+        reason = revoked => Refusal::Revoked(reason),
         () = removed => Refusal::ListenerRemoved(listener),
     };
     // The task may be waiting for its upstream only.

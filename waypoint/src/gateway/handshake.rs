@@ -10,13 +10,14 @@ use l7_rules::gateway::{Listener, ListenerPort};
 use ops::shutdown::DrainSignal;
 use proto::waypoint::listener::Kind;
 use proxy_core::proxy_protocol::{self, InvalidHeader};
+use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::Gateway;
 use super::refusal::Refusal;
 use super::snapshot::Snapshot;
 use super::socket::ClientSocket;
-use super::tls::SEND_BUFFER_BYTES;
+use super::tls::{MeshClient, SEND_BUFFER_BYTES, Termination};
 
 /// What a client must send before its connection has a listener.
 #[derive(Clone, Copy)]
@@ -47,6 +48,7 @@ pub(super) struct Established {
     pub(super) removal: DrainSignal,
     pub(super) server_name: Option<Box<str>>,
     pub(super) certificate: Option<ClientCertificate>,
+    pub(super) mesh_client: Option<MeshClient>,
 }
 
 pub(super) enum ClientStream {
@@ -90,25 +92,34 @@ pub(super) async fn establish(
     if matches!(listener.kind, Kind::Tcp | Kind::TlsPassthrough) {
         socket.reset_unless_shut_down();
     }
-    let name = || Arc::clone(&listener.name);
-    let (stream, certificate) = match termination {
-        None => (ClientStream::Plain(socket), None),
-        Some(Err(reason)) => {
-            let listener = name();
-            return Err(Refusal::NoCertificate { listener, reason });
+
+    let mut certificate = None;
+    let mut mesh_client = None;
+    let name = &listener.name;
+    let no_certificate = |reason: String| Refusal::NoCertificate {
+        listener: Arc::clone(name),
+        reason,
+    };
+    let stream = match termination.transpose().map_err(no_certificate)?.as_deref() {
+        None => ClientStream::Plain(socket),
+        Some(Termination::Secrets(termination)) => {
+            let stream = accept(&termination.acceptor, socket, name).await?;
+            let der = termination.client_certificate(stream.get_ref().1);
+            certificate = der.map(|der| ClientCertificate { der: der.to_vec() });
+            ClientStream::Tls(stream)
         }
-        Some(Ok(termination)) => {
-            socket.enable_read_ahead();
-            let accepting = termination.acceptor.accept_with(socket, |connection| {
-                connection.set_buffer_limit(Some(SEND_BUFFER_BYTES));
-            });
-            let stream = accepting.await.map_err(|error| Refusal::Handshake {
-                listener: name(),
-                error,
-            })?;
-            let certificate = termination.client_certificate(stream.get_ref().1);
-            let certificate = certificate.map(|der| ClientCertificate { der: der.to_vec() });
-            (ClientStream::Tls(Box::new(stream)), certificate)
+        Some(Termination::Mesh(termination)) => {
+            let proxy = &gateway.proxy;
+            let own = proxy.certificates.certificate(&proxy.local.identity).await;
+            let own = own.map_err(|error| no_certificate(error.to_string()))?;
+            let acceptor = termination
+                .acceptor(&own)
+                .map_err(|error| no_certificate(error.to_string()))?;
+
+            let stream = accept(&acceptor, socket, name).await?;
+            let client = termination.client(stream.get_ref().1, &own);
+            mesh_client = Some(client.ok_or_else(|| Refusal::Identity(Arc::clone(name)))?);
+            ClientStream::Tls(stream)
         }
     };
     Ok(Some(Established {
@@ -117,7 +128,26 @@ pub(super) async fn establish(
         removal,
         server_name,
         certificate,
+        mesh_client,
     }))
+}
+
+async fn accept(
+    acceptor: &TlsAcceptor,
+    mut socket: ClientSocket,
+    listener: &Arc<str>,
+) -> Result<Box<TlsStream<ClientSocket>>, Refusal> {
+    socket.enable_read_ahead();
+    let accepting = acceptor.accept_with(socket, |connection| {
+        connection.set_buffer_limit(Some(SEND_BUFFER_BYTES));
+    });
+    accepting
+        .await
+        .map(Box::new)
+        .map_err(|error| Refusal::Handshake {
+            listener: Arc::clone(listener),
+            error,
+        })
 }
 
 /// Consumes the header, and returns the client's address if it has one.

@@ -42,6 +42,10 @@ pub(super) enum Refusal {
         listener: Arc<str>,
         error: io::Error,
     },
+    #[error("the client's identity is not among the subjectAltNames of listener {0}")]
+    Identity(Arc<str>),
+    #[error("{0}")]
+    Revoked(Arc<str>),
     #[error("listener {0} was removed, or its protocol or client validation changed")]
     ListenerRemoved(Arc<str>),
 }
@@ -84,6 +88,7 @@ impl Refusal {
                     _ => ("handshake", Flag::DownstreamProtocolError),
                 }
             }
+            Self::Identity(_) | Self::Revoked(_) => ("client_certificate", Flag::Identity),
             Self::ListenerRemoved(_) => ("listener_removed", Flag::NoRoute),
         }
     }

@@ -6,6 +6,7 @@
 //! connections has passed the current validation.
 
 mod client_verifier;
+mod mesh;
 
 use std::fmt;
 use std::sync::{Arc, LazyLock};
@@ -22,6 +23,7 @@ use rustls::{ServerConfig, ServerConnection};
 use tokio_rustls::TlsAcceptor;
 
 use self::client_verifier::ClientVerifier;
+pub(super) use self::mesh::{MeshClient, MeshTermination};
 use super::secret::Secret;
 
 /// Unlike the mesh's provider, it has TLS 1.2 and ChaCha20, which outside clients need.
@@ -30,15 +32,42 @@ static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(defau
 /// Bytes of encrypted records that a connection may queue, and so the most that one system call writes.
 pub(super) const SEND_BUFFER_BYTES: usize = 256 << 10;
 
-pub(super) struct Termination {
-    pub(super) acceptor: TlsAcceptor,
-    verifier: Option<Arc<ClientVerifier>>,
+/// Where the certificates of a listener come from.
+pub(super) enum Termination {
+    Secrets(SecretTermination),
+    Mesh(MeshTermination),
 }
 
 impl Termination {
     /// # Errors
     /// If no handshake could succeed.
     pub(super) fn new(
+        kind: Kind,
+        settings: &ServerTls,
+        certificates: Vec<Arc<Secret>>,
+    ) -> Result<Self, String> {
+        if settings.mesh_certificates {
+            return Ok(Self::Mesh(MeshTermination::new(kind, settings)));
+        }
+        SecretTermination::new(kind, settings, certificates).map(Self::Secrets)
+    }
+
+    /// Why no client certificate is valid, if that is so.
+    pub(super) fn problem(&self) -> Option<&str> {
+        match self {
+            Self::Secrets(termination) => termination.verifier.as_ref()?.problem(),
+            Self::Mesh(_) => None,
+        }
+    }
+}
+
+pub(super) struct SecretTermination {
+    pub(super) acceptor: TlsAcceptor,
+    verifier: Option<Arc<ClientVerifier>>,
+}
+
+impl SecretTermination {
+    fn new(
         kind: Kind,
         settings: &ServerTls,
         certificates: Vec<Arc<Secret>>,
@@ -75,11 +104,6 @@ impl Termination {
             acceptor: TlsAcceptor::from(Arc::new(config)),
             verifier,
         })
-    }
-
-    /// Why no client certificate is valid, if that is so.
-    pub(super) fn problem(&self) -> Option<&str> {
-        self.verifier.as_ref()?.problem()
     }
 
     /// The client's certificate after a handshake, only if it is valid.

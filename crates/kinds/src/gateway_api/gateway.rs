@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, LabelSelector, ObjectMeta};
 use serde::{Deserialize, Serialize};
 
+use crate::Defect;
+
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Gateway {
@@ -13,6 +15,8 @@ pub struct Gateway {
     pub spec: GatewaySpec,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub status: Option<GatewayStatus>,
+    #[serde(rename = "x-defects", skip_serializing_if = "Vec::is_empty")]
+    pub defects: Vec<Defect>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -189,6 +193,8 @@ pub struct ListenerSet {
     pub spec: ListenerSetSpec,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub status: Option<ListenerSetStatus>,
+    #[serde(rename = "x-defects", skip_serializing_if = "Vec::is_empty")]
+    pub defects: Vec<Defect>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -338,7 +338,7 @@ impl Reconciler {
                 continue;
             }
             if role == Role::EastWest
-                && let Some((reason, message)) = east_west::rejection(gateway, &self.network)
+                && let Some((reason, message)) = self.east_west_rejection(gateway)
             {
                 let state = GatewayState::Invalid { reason, message };
                 tasks.extend(status::gateway_status(
@@ -393,9 +393,36 @@ impl Reconciler {
             }
         }
 
+        for (key, gateway) in &self.gateways {
+            let is_discovered = !self.undiscovered.contains(namespace_of(&gateway.metadata));
+            if gateway.spec.gateway_class_name == wellknown::REMOTE_CLASS
+                && is_discovered
+                && self.is_managed(gateway)
+            {
+                let consent = self.check_network_gateway(gateway);
+                tasks.extend(status::remote_gateway_status(key, gateway, consent, now));
+            }
+        }
+
         let pending: BTreeSet<&ObjectKey> = tasks.iter().map(WriteTask::object).collect();
         self.failures.retain(|object| pending.contains(object));
         tasks
+    }
+
+    fn check_network_gateway(&self, gateway: &kinds::Gateway) -> Result<(), String> {
+        let namespace = namespace_of(&gateway.metadata);
+        if namespace == self.settings.root_namespace {
+            return Ok(());
+        }
+        self.consent.check_network_gateway(namespace)
+    }
+
+    /// The reason and message of the `Accepted` condition, if an east-west Gateway is not deployed.
+    fn east_west_rejection(&self, gateway: &kinds::Gateway) -> Option<(&'static str, String)> {
+        match self.check_network_gateway(gateway) {
+            Ok(()) => east_west::rejection(gateway, &self.network),
+            Err(message) => Some((NOT_PERMITTED, message)),
+        }
     }
 
     /// Adds the writes for a Gateway's objects to `tasks` and returns its state. `None` while a lookup is pending.

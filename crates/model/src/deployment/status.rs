@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Computes the status of waypoint and east-west Gateways. An unchanged status is not written again. No I/O.
+//! Computes the status of waypoint, east-west and remote Gateways. An unchanged status is not written again. No I/O.
 
 use std::net::IpAddr;
 
@@ -13,7 +13,7 @@ use super::east_west;
 use super::mode::requested_ips;
 use super::plan::is_hbone;
 use super::state::WriteTask;
-use crate::status::{APPLY_FAILED, Condition, Verdict, condition};
+use crate::status::{APPLY_FAILED, Condition, NOT_PERMITTED, Verdict, condition};
 
 pub(super) const ACCEPTED: &str = "Accepted";
 pub(super) const PROGRAMMED: &str = "Programmed";
@@ -215,6 +215,33 @@ pub(super) fn gateway_status(
             "apiVersion": "gateway.networking.k8s.io/v1", "kind": "Gateway",
             "metadata": {"name": key.name, "namespace": key.namespace, "uid": gateway.metadata.uid},
             "status": {"addresses": addresses, "conditions": conditions, "listeners": listeners},
+        }),
+    })
+}
+
+/// Nothing is deployed for a remote Gateway, so its status is written only to refuse it, or to end a refusal.
+pub(super) fn remote_gateway_status(
+    key: &ObjectKey,
+    gateway: &kinds::Gateway,
+    consent: Result<(), String>,
+    now: Timestamp,
+) -> Option<WriteTask> {
+    let status = gateway.status.as_ref();
+    let current = status.map_or(&[][..], |status| &status.conditions);
+    let was_refused = current.iter().any(|found| found.reason == NOT_PERMITTED);
+    let accepted = match consent {
+        Err(message) => condition(ACCEPTED, Verdict::False, NOT_PERMITTED, message),
+        Ok(()) if was_refused => satisfied(ACCEPTED),
+        Ok(()) => return None,
+    };
+
+    let conditions = to_api(&[accepted], current, gateway.metadata.generation, now);
+    (!contains_all(current, &conditions)).then(|| WriteTask::ApplyStatus {
+        object: key.clone(),
+        body: json!({
+            "apiVersion": "gateway.networking.k8s.io/v1", "kind": "Gateway",
+            "metadata": {"name": key.name, "namespace": key.namespace, "uid": gateway.metadata.uid},
+            "status": {"conditions": conditions},
         }),
     })
 }

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use proto::security::Authorization;
 use proto::workload as wire;
 
+use super::budget::Charges;
 use crate::input::route::status::ParentStatus;
 use crate::object::{NamespacedName, Problem};
 use crate::output::xds::{ResourceKey, ResourceType};
@@ -20,6 +21,8 @@ pub(crate) struct Derived<S = ()> {
     pub(crate) parents: Vec<ParentStatus>,
     /// The object's problems that depend on other objects.
     pub(crate) problems: Vec<Problem>,
+    /// What it takes of the budgets of namespaces.
+    pub(crate) charges: Charges,
     /// What it stores for other derivations.
     pub(crate) stored: S,
 }

@@ -29,6 +29,7 @@ use slab::Slab;
 
 use self::readers::Readers;
 use self::tracking::Token;
+use super::budget::{Charges, Item};
 use super::changes::ChangeCollector;
 use super::derived::{Derived, Resource};
 use super::state::State;
@@ -112,6 +113,8 @@ struct Node {
     reads: Box<[Token]>,
     /// Its resources at the end of the last batch.
     published: Vec<(ResourceKey, ResourceVersion)>,
+    /// What its last run charged to the budgets of namespaces.
+    charged: Box<[Arc<Item>]>,
     is_queued: bool,
     has_subject: bool,
 }
@@ -131,6 +134,11 @@ impl Engine {
             let outcome = node.key.0.run(state, work, statuses);
             node.is_queued = false;
             node.has_subject = outcome.has_subject;
+
+            let budget = state.settings.consent().namespace_budget;
+            state
+                .budgets
+                .replace(&mut node.charged, outcome.charges, budget, work);
             self.replace_reads(id, outcome.reads);
             latest.insert(id, outcome.resources);
         }
@@ -177,6 +185,7 @@ impl Engine {
                 key: key.clone(),
                 reads: Box::default(),
                 published: Vec::new(),
+                charged: Box::default(),
                 is_queued: false,
                 has_subject: false,
             });
@@ -219,6 +228,7 @@ struct Outcome {
     has_subject: bool,
     reads: Box<[Token]>,
     resources: Vec<Resource>,
+    charges: Charges,
 }
 
 /// A derivation of any type.
@@ -256,6 +266,7 @@ impl<D: Derivation> AnyDerivation for D {
             has_subject,
             reads,
             resources: derived.resources,
+            charges: derived.charges,
         }
     }
 

@@ -10,9 +10,12 @@
 
 mod findings;
 pub(crate) mod gateway;
+mod held_hosts;
 mod istio_gateway;
 mod istio_listeners;
 pub(crate) mod istio_routes;
+mod istio_servers;
+mod listener_tls;
 mod listeners;
 pub(crate) mod policies;
 mod references;
@@ -31,6 +34,6 @@ area! {
         istio_gateways: istio_gateway::IstioGateways,
         workloads: workload::GatewayWorkloads,
         secrets: references::Secrets,
-        grants: references::ReferenceGrants,
+        grants: super::consent::ReferenceGrants,
     }
 }

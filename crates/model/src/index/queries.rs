@@ -95,7 +95,7 @@ impl Index {
         // An object's own mistakes often cause the others, so they come first.
         const GROUPS: [&[Origin]; 4] = [
             &[Origin::Translation, Origin::Fields],
-            &[Origin::References, Origin::Rejection],
+            &[Origin::References, Origin::Budget, Origin::Rejection],
             &[Origin::Allocation],
             &[Origin::Unmanaged],
         ];

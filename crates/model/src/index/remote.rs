@@ -43,7 +43,14 @@ impl Index {
 
     /// Applies a change of a remote cluster's exports. Ignored for this cluster's own name, whose workloads it would
     /// replace, and while multi-cluster support is off.
-    pub fn apply_remote(&mut self, cluster: &str, update: Update) -> Changes {
+    pub fn apply_remote(&mut self, cluster: &str, mut update: Update) -> Changes {
+        if let Some(topology) = &mut update.topology {
+            let settings = &self.state.settings;
+            topology
+                .gateways
+                .retain(|name, _| super::consent::is_network_gateway_allowed(settings, name));
+        }
+
         if self.state.is_multi_cluster() && cluster != self.state.mesh().cluster_id {
             self.state
                 .remote

@@ -6,9 +6,11 @@ pub(crate) mod backends;
 pub(crate) mod destination_rule;
 pub(crate) mod route;
 pub(crate) mod siblings;
+pub(crate) mod size;
 mod unapplied;
 pub(crate) mod virtual_service;
 pub(crate) mod waypoint;
+mod waypoint_budget;
 
 use super::state::area;
 
@@ -19,6 +21,7 @@ area! {
         virtual_services: virtual_service::VirtualServices,
         backends: route::RouteBackends,
         siblings: siblings::SiblingSummaries,
+        sizes: size::RouteSizes,
         destination_rules: destination_rule::DestinationRules,
         tls_policies: backend_tls::TlsPolicies,
         bundles: backend_tls::Bundles,

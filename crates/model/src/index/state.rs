@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use kinds::{Kind, Object, Resource};
 
+use super::budget::Budgets;
 use super::engine::Work;
 use super::findings::Findings;
 use super::ingress::Ingress;
@@ -144,6 +145,7 @@ pub(crate) use area;
 #[derive(Debug)]
 pub(crate) struct State {
     pub(crate) settings: Settings,
+    pub(crate) budgets: Budgets,
     pub(crate) mesh_configs: MeshConfigs,
     pub(crate) workloads: Workloads,
     pub(crate) policy: Policies,
@@ -159,6 +161,7 @@ impl State {
     pub(crate) fn new(settings: Settings) -> Self {
         Self {
             settings,
+            budgets: Budgets::default(),
             mesh_configs: MeshConfigs::default(),
             workloads: Workloads::default(),
             policy: Policies::default(),

@@ -22,6 +22,8 @@ pub(crate) enum Origin {
     Fields,
     /// The objects that it refers to or conflicts with.
     References,
+    /// The budget of its namespace.
+    Budget,
     /// A proxy that rejected (NACKed) its resource.
     Rejection,
     /// The allocation of its addresses.

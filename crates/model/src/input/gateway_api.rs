@@ -3,6 +3,7 @@
 
 pub(crate) mod attachment;
 pub mod backend_tls;
+pub(crate) mod claims;
 pub(crate) mod gateway;
 pub(crate) mod ingress;
 pub(crate) mod listener;

@@ -4,5 +4,6 @@
 mod fields;
 mod incremental;
 mod index;
+mod isolation;
 mod limits;
 mod translate;

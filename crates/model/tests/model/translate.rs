@@ -12,6 +12,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use cluster::Directory;
+use model::consent::Consent;
 use model::index::remote::Reducer;
 use model::index::{Index, Startup};
 use model::input::gateway_api::report::{GatewayReport, ListenerReport};
@@ -49,7 +50,16 @@ pub(crate) fn example_paths() -> Vec<PathBuf> {
 
 /// An empty index with the settings that the comments of an example ask for.
 pub(crate) fn example_index(text: &str, auto_allocate: Option<VipRanges>) -> Index {
-    let startup = Startup {
+    example_index_with(text, auto_allocate, |_| {})
+}
+
+/// Like [`example_index`], after a change of the operator's consent.
+pub(crate) fn example_index_with(
+    text: &str,
+    auto_allocate: Option<VipRanges>,
+    change: impl FnOnce(&mut Consent),
+) -> Index {
+    let mut startup = Startup {
         installation: Installation {
             linkerd: text.starts_with("# linkerd: on").then(Default::default),
             cidr_groups: text.starts_with("# cidr groups: on"),
@@ -58,6 +68,8 @@ pub(crate) fn example_index(text: &str, auto_allocate: Option<VipRanges>) -> Ind
         config: Default::default(),
         multi_root: false,
     };
+    change(&mut startup.installation.consent);
+
     Index::new(Mesh {
         auto_allocate,
         ..mesh()

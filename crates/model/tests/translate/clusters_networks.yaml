@@ -68,6 +68,13 @@ metadata: {name: second, namespace: istio-system, labels: {topology.istio.io/net
 spec: {gatewayClassName: istio-east-west, listeners: [{name: mesh, port: 15008, protocol: HBONE}]}
 status: {addresses: [{type: IPAddress, value: 192.0.2.3}]}
 ---
+# Not a gateway of the network: the operator does not list its namespace.
+apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {name: eastwest, namespace: acme, labels: {topology.istio.io/network: two}}
+spec: {gatewayClassName: istio-east-west, listeners: [{name: mesh, port: 15008, protocol: HBONE}]}
+status: {addresses: [{type: IPAddress, value: 192.0.2.66}]}
+---
 apiVersion: gateway.networking.k8s.io/v1
 kind: Gateway
 metadata: {name: waypoint, namespace: shop}

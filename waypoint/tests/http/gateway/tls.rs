@@ -27,7 +27,7 @@ use super::fixture::{
 };
 use super::pki::{Ca, der, key};
 use crate::collectors::{start_collector, tracing_config, value};
-use crate::harness::{echo_request, read_response, serve_http1, tcp_echo, with_timeout};
+use crate::harness::{echo_request, id, read_response, serve_http1, tcp_echo, with_timeout};
 use crate::rules::{backend_ref, destination};
 use crate::tls::{client_hello, named_echo};
 
@@ -499,4 +499,61 @@ async fn the_backend_gets_the_gateways_current_client_certificate() {
     }
     gw.remove(GATEWAY_SECRET_TYPE_URL, "shop/client");
     assert_eq!(client.ask("x").await, "503");
+}
+
+/// A gateway with one `ISTIO_MUTUAL` listener that accepts these identities, or all if there are none.
+async fn with_mesh_listener(identities: &[&str]) -> (TestGateway, Ca) {
+    let (mut gw, ca) = setup().await;
+    let mut listener = validating(Mode::Required, "", identities);
+    let tls = listener.tls.as_mut().unwrap();
+    tls.mesh_certificates = true;
+    tls.certificates.clear();
+    gw.listen(vec![listener]).await;
+    (gw, ca)
+}
+
+/// The `x-forwarded-client-cert` that the backend receives. `None` if the client is refused.
+async fn call_as(gw: &TestGateway, certificate: &identity::WorkloadCertificate) -> Option<String> {
+    let server = gw.env.waypoint().local.identity.clone();
+    let mut client =
+        ClientConfig::clone(&identity::tls::client_config(certificate, &[server]).unwrap());
+    client.alpn_protocols = vec![b"istio-http/1.1".to_vec(), b"istio".to_vec()];
+
+    let mut http = HttpClient::new(gw.tls(&client, "a.test").await.ok()?).await;
+    let echo = http.send(request("a.test", "/", &[])).await.ok()?.echoed();
+    Some(echo["headers"]["x-forwarded-client-cert"].to_string())
+}
+
+const ALICE: &str = "spiffe://cluster.local/ns/shop/sa/alice";
+
+#[tokio::test]
+async fn istio_mutual_authenticates_a_client_of_the_mesh() {
+    let (gw, _) = with_mesh_listener(&[]).await;
+
+    let forwarded = call_as(&gw, &gw.env.ca.issue(&id(ALICE))).await.unwrap();
+
+    assert!(forwarded.contains(&format!("URI={ALICE}")), "{forwarded}");
+}
+
+#[tokio::test]
+async fn istio_mutual_refuses_a_certificate_of_another_ca() {
+    let (gw, _) = with_mesh_listener(&[]).await;
+    let other = identity::testing::TestCa::new("other").also_trusting(&gw.env.ca);
+
+    assert_eq!(call_as(&gw, &other.issue(&id(ALICE))).await, None);
+    gw.refused("client_certificate", "invalid peer certificate")
+        .await;
+}
+
+#[tokio::test]
+async fn istio_mutual_accepts_only_its_subject_alt_names() {
+    let (gw, _) = with_mesh_listener(&[ALICE]).await;
+    let bob = gw
+        .env
+        .ca
+        .issue(&id("spiffe://cluster.local/ns/shop/sa/bob"));
+
+    assert!(call_as(&gw, &gw.env.ca.issue(&id(ALICE))).await.is_some());
+    assert_eq!(call_as(&gw, &bob).await, None);
+    gw.refused("client_certificate", "subjectAltNames").await;
 }

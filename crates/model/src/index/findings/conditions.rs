@@ -7,8 +7,8 @@ use crate::input::lints::label_field;
 use crate::input::route::status;
 use crate::object::Problem;
 use crate::status::{
-    ADDRESS_CONFLICT, CANARY_UNUSED, Condition, PROXY_REJECTED, UNKNOWN_FIELDS, Verdict,
-    WAYPOINT_BOUND, WAYPOINT_MISSING, ZTUNNELS_DIFFER,
+    ADDRESS_CONFLICT, CANARY_UNUSED, Condition, OVER_BUDGET, PROXY_REJECTED, UNKNOWN_FIELDS,
+    Verdict, WAYPOINT_BOUND, WAYPOINT_MISSING, ZTUNNELS_DIFFER,
 };
 use crate::wellknown;
 
@@ -17,6 +17,7 @@ impl Condition {
     pub(crate) fn is_negative(&self) -> bool {
         match self.kind {
             ADDRESS_CONFLICT
+            | OVER_BUDGET
             | PROXY_REJECTED
             | UNKNOWN_FIELDS
             | WAYPOINT_MISSING

@@ -1,16 +1,19 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Ingress Gateways and ListenerSets, and the Gateway and GatewaySecret resources of each gateway.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use kinds::Kind;
 use proto::waypoint as wire;
 
 use super::findings::{check_certificate_names, check_parents};
+use super::held_hosts::add_refusing_listeners;
 use super::listeners::{ResolvedGateway, resolve_gateway};
 use super::references::Referenced;
 use super::reports::Report;
 use super::workload::{GatewayWorkload, gateway_workload};
+use crate::index::budget::Charges;
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{Derivation, Links, Priority, Table, Work};
 use crate::index::findings::Findings;
@@ -164,33 +167,35 @@ impl Derivation for GatewayListeners {
             return gateways.objects.contains_key(name).then(Derived::default);
         }
 
-        let workload = gateway_workload(state, name);
-        let mut resolved = gateways
-            .of_ingress_class(name)
-            .map(|spec| resolve_gateway(state, name, spec))
+        let mut charges = Charges::default();
+        let spec = gateways.of_ingress_class(name);
+        let mut resolved = spec
+            .map(|spec| resolve_gateway(state, name, spec, &mut charges))
             .unwrap_or_default();
-        resolved.message.namespace = name.namespace.to_string();
-        resolved.message.name = name.name.to_string();
-        workload.add_listeners_to(&mut resolved);
+        let workload = gateway_workload(state, name, &resolved, &mut charges);
+
+        let message = &mut resolved.message;
+        message.namespace = name.namespace.to_string();
+        message.name = name.name.to_string();
+        message.proxy_protocol = workload.topology.proxy_protocol;
+        message
+            .listeners
+            .extend(workload.listeners.messages.iter().cloned());
+        add_refusing_listeners(
+            &mut message.listeners,
+            &(&resolved.held_hosts | &workload.listeners.held_hosts),
+        );
 
         let mut resources = vec![Resource::for_proxy(
             ResourceType::Gateway,
             name,
             &name.to_string(),
-            &resolved.message,
+            message,
         )];
-        for secret in &resolved.referenced.secrets {
-            if let Ok(pair) = state.ingress.secrets.key_pair(secret) {
-                resources.push(Resource::for_proxy(
-                    ResourceType::GatewaySecret,
-                    name,
-                    &secret.to_string(),
-                    &pair.message,
-                ));
-            }
-        }
+        resources.extend(secret_resources(state, name, message));
         Some(Derived {
             resources,
+            charges,
             ..Derived::from_stored(Some((workload, resolved)))
         })
     }
@@ -202,4 +207,35 @@ impl Derivation for GatewayListeners {
         work.ensure(ProxySettings(self.0.clone()));
         work.ensure(Report(self.0.clone()));
     }
+}
+
+/// The keys that a gateway uses. A Secret that only provides CA certificates is not among them.
+fn secret_resources(
+    state: &State,
+    gateway: &NamespacedName,
+    message: &wire::Gateway,
+) -> Vec<Resource> {
+    let settings = message
+        .listeners
+        .iter()
+        .filter_map(|listener| listener.tls.as_ref());
+    let names = settings
+        .flat_map(|tls| &tls.certificates)
+        .chain([&message.backend_certificate]);
+
+    let resources = BTreeSet::from_iter(names).into_iter().filter_map(|secret| {
+        let (namespace, name) = secret.split_once('/')?;
+        let pair = state
+            .ingress
+            .secrets
+            .key_pair(&NamespacedName::new(namespace, name))
+            .ok()?;
+        Some(Resource::for_proxy(
+            ResourceType::GatewaySecret,
+            gateway,
+            secret,
+            &pair.message,
+        ))
+    });
+    resources.collect()
 }

@@ -4,6 +4,7 @@
 use kinds::{Kind, ObjectKey};
 
 use super::policies::served_by;
+use crate::index::consent::permit_istio_gateway;
 use crate::index::derived::Derived;
 use crate::index::engine::{Derivation, Table};
 use crate::index::state::{Change, Component, State};
@@ -48,9 +49,15 @@ impl Derivation for IstioGatewayStatus {
 
         let mut selects_any = false;
         let mut serving = Vec::new();
+        let mut forbidden = Vec::new();
         let mut problems = Vec::new();
         for (gateway, workload) in state.ingress.workloads.all().iter() {
             let Some(servers) = workload.listeners.objects.get(&self.0) else {
+                if workload.is_selected_by(&object.selector)
+                    && let Err(reason) = permit_istio_gateway(state, &self.0, gateway)
+                {
+                    forbidden.push(format!("does not apply to {gateway}: {reason}"));
+                }
                 continue;
             };
             selects_any = true;
@@ -58,27 +65,22 @@ impl Derivation for IstioGatewayStatus {
                 serving.push(gateway);
             }
 
-            let served = state.ingress.gateways.served_listeners(gateway);
             for server in servers {
-                let mut errors: Vec<_> = server.errors.iter().map(String::as_str).collect();
-                if !workload
-                    .listeners
-                    .of(server)
-                    .all(|listener| served.contains(listener))
-                {
-                    errors.push("conflicts with a listener of the Gateway API Gateway");
-                }
-
                 let field = format!("spec.servers[{}]", server.index);
+                let errors = server.errors.iter();
                 problems.extend(
-                    errors
-                        .iter()
-                        .map(|error| Problem::new(&field, format!("at {gateway}: {error}"))),
+                    errors.map(|error| Problem::new(&field, format!("at {gateway}: {error}"))),
                 );
             }
         }
+
+        // Several namespaces may use one selector, each for its own gateway. That is no problem.
         if !selects_any {
-            let reason = "matches no pod that runs Culvert's proxy with PROXY_MODE=gateway";
+            let reason = if forbidden.is_empty() {
+                "matches no pod that runs Culvert's proxy with PROXY_MODE=gateway".to_owned()
+            } else {
+                summarize(&forbidden)
+            };
             problems.push(Problem::new("spec.selector", reason));
         }
 
@@ -87,17 +89,22 @@ impl Derivation for IstioGatewayStatus {
             condition(
                 GATEWAY_ACCEPTED,
                 Verdict::False,
-                "TargetNotFound",
+                if forbidden.is_empty() {
+                    "TargetNotFound"
+                } else {
+                    "NotAllowed"
+                },
                 summarize(&all),
             )
         } else if serving.is_empty() {
             condition(GATEWAY_ACCEPTED, Verdict::False, "Invalid", summarize(&all))
         } else if all.is_empty() {
+            forbidden.insert(0, served_by(&serving));
             condition(
                 GATEWAY_ACCEPTED,
                 Verdict::True,
                 "Accepted",
-                served_by(&serving),
+                summarize(&forbidden),
             )
         } else {
             condition(

@@ -9,8 +9,11 @@ use std::sync::Arc;
 use proto::waypoint as wire;
 use proto::waypoint::listener::Kind;
 
+use super::listeners::{LISTENER_BYTES, ResolvedGateway};
+use crate::index::budget::{self, Charges, Item};
 use crate::index::state::State;
-use crate::input::gateway_api::backend_tls::check_certificates;
+use crate::input::gateway_api::claims::{Claims, is_compatible};
+use crate::input::held_host::HeldHost;
 use crate::input::istio::gateway::{IstioGateway, Server, Termination};
 use crate::input::kubernetes::pod::Pod;
 use crate::input::kubernetes::service::TargetPort;
@@ -22,8 +25,12 @@ const PROXY_PORTS: [u16; 3] = [15000, 15020, 15021];
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Listeners {
     pub(crate) messages: Vec<wire::Listener>,
-    /// The servers of each Istio Gateway that selects the gateway.
+    /// The servers of each Istio Gateway that configures the gateway.
     pub(crate) objects: BTreeMap<NamespacedName, Vec<PlacedServer>>,
+    /// Those of them that exceed the budget of their namespace.
+    pub(crate) over_budget: BTreeSet<NamespacedName>,
+    /// The hosts of the servers that are left out, with the ports that the proxy binds.
+    pub(crate) held_hosts: BTreeSet<HeldHost>,
     /// The Secrets that the servers refer to, whether they exist or not, by the namespace of their Istio Gateway.
     pub(crate) secrets: BTreeMap<Arc<str>, BTreeSet<NamespacedName>>,
 }
@@ -50,151 +57,307 @@ impl Listeners {
     }
 }
 
-/// The CA certificates of a Secret. None if it has none.
-fn authorities(secret: &kinds::Secret) -> Option<Result<String, String>> {
-    let pem = secret.get("cacert").or_else(|| secret.get("ca.crt"))?;
-    Some(match secret.get("crl").or_else(|| secret.get("ca.crl")) {
-        Some(_) => Err("it has a revocation list, which is not supported".to_owned()),
-        None => check_certificates(&pem),
-    })
+/// Adds Istio Gateways to a gateway in their order of precedence.
+pub(crate) struct Planner<'a> {
+    state: &'a State,
+    gateway: &'a NamespacedName,
+    pods: &'a [&'a Pod],
+    /// What the Gateway API's listeners have. They take precedence.
+    reserved: Claims,
+    target_ports: HashMap<u16, u16>,
+    protocols: HashMap<u16, Kind>,
+    /// The position of each listener, and the Istio Gateway that has it first.
+    by_host: HashMap<(u16, &'a str), (usize, &'a NamespacedName)>,
+    plan: Listeners,
 }
 
-/// Whether two kinds of listener can share a port.
-pub(crate) fn is_compatible(a: Kind, b: Kind) -> bool {
-    let is_tls = |kind| !matches!(kind, Kind::Http | Kind::Tcp);
-    a == b || (is_tls(a) && is_tls(b))
+/// The TLS settings of a server. They borrow the CA certificates, so their size is known before those are copied.
+struct ResolvedTls<'a> {
+    settings: &'a Termination,
+    certificates: Vec<NamespacedName>,
+    authorities: &'a str,
+    errors: Vec<String>,
 }
 
-/// `objects` are in order of precedence.
-pub(crate) fn plan_listeners(
-    state: &State,
-    gateway: &NamespacedName,
-    pods: &[&Pod],
-    objects: &[(&NamespacedName, &IstioGateway)],
-) -> Listeners {
-    let mut plan = Listeners::default();
-    let mut kinds: HashMap<u16, Kind> = HashMap::new();
-    let mut by_host: HashMap<(u16, &str), usize> = HashMap::new();
-    for (name, object) in objects {
-        let mut servers = Vec::new();
-        for server in &object.servers {
-            let target_port = target_port(state, &gateway.namespace, pods, server.port);
-            let mut listeners = Vec::new();
-            let mut errors = Vec::new();
-            let mut hosts: BTreeSet<&str> = server
-                .hosts
-                .iter()
-                .map(|entry| hostname(server, &entry.host))
-                .collect();
-            if PROXY_PORTS.contains(&target_port) {
-                errors.push(format!("port {target_port} is one of the proxy's own"));
-                hosts.clear();
-            } else if !is_compatible(
-                *kinds.entry(target_port).or_insert(server.kind),
-                server.kind,
-            ) {
-                errors.push(format!(
-                    "an earlier server has another protocol on port {target_port}"
-                ));
+impl<'a> Planner<'a> {
+    pub(crate) fn new(
+        state: &'a State,
+        gateway: &'a NamespacedName,
+        pods: &'a [&'a Pod],
+        own: &ResolvedGateway,
+    ) -> Self {
+        let mut reserved = Claims::default();
+        for listener in &own.message.listeners {
+            let port = u16::try_from(listener.port).unwrap_or_default();
+            reserved.insert(port, &listener.hostname, Some(listener.kind()));
+        }
+        for held in &own.held_hosts {
+            reserved.insert(held.port, &held.hostname, None);
+        }
 
-                hosts.clear();
-            }
-            let tls = server.tls.as_ref().map(|tls| {
-                let secrets = plan.secrets.entry(name.namespace.clone()).or_default();
-                server_tls(state, gateway, tls, secrets, &mut errors)
+        Self {
+            state,
+            gateway,
+            pods,
+            reserved,
+            target_ports: HashMap::new(),
+            protocols: HashMap::new(),
+            by_host: HashMap::new(),
+            plan: Listeners::default(),
+        }
+    }
+
+    pub(crate) fn add(
+        &mut self,
+        name: &'a NamespacedName,
+        object: &'a IstioGateway,
+        charges: &mut Charges,
+    ) {
+        let servers = object.servers.iter();
+        let servers: Vec<_> = servers
+            .map(|server| {
+                let tls = server.tls.as_ref();
+                (server, tls.map(|tls| self.resolve_tls(name, tls)))
+            })
+            .collect();
+
+        let mut bytes = object.held_hosts.len() * LISTENER_BYTES;
+        for (server, tls) in &servers {
+            let (per_host, keys) = tls.as_ref().map_or((0, 0), |tls| {
+                (tls.bytes_per_host(), tls.key_bytes(self.state))
             });
-
-            for host in hosts {
-                let position = *by_host
-                    .entry((target_port, host))
-                    .or_insert(plan.messages.len());
-                match plan.messages.get_mut(position) {
-                    None => plan.messages.push(wire::Listener {
-                        name: format!("{name}/{}/{host}", server.index),
-                        port: server.port.into(),
-                        target_port: target_port.into(),
-                        kind: server.kind.into(),
-                        hostname: host.to_owned(),
-                        tls: tls.clone(),
-                        https_redirect: server.https_redirect,
-                        dialect: wire::Dialect::Istio.into(),
-                    }),
-                    Some(first) if first.kind() == server.kind && first.tls == tls => {
-                        first.https_redirect |= server.https_redirect;
-                    }
-                    Some(first) => {
-                        errors.push(format!(
-                            "listener {} has the same port and host",
-                            first.name
-                        ));
-
-                        continue;
-                    }
-                }
-                listeners.push(position);
-            }
-
-            servers.push(PlacedServer {
+            bytes += server.hosts.len() * (LISTENER_BYTES + per_host) + keys;
+        }
+        let item = Item::new(
+            name.key(kinds::Kind::IstioGateway),
+            object.created,
+            format!("at {}", self.gateway),
+        );
+        if !charges.admit(self.state, item.used_by(&self.gateway.namespace), bytes) {
+            let refused = object.servers.first().map(|server| PlacedServer {
                 index: server.index,
-                listeners,
-                errors,
+                listeners: Vec::new(),
+                errors: vec![budget::exceeded(self.state, &name.namespace)],
             });
+            self.plan
+                .objects
+                .insert(name.clone(), Vec::from_iter(refused));
+            self.plan.over_budget.insert(name.clone());
+            return;
         }
-        plan.objects.insert((*name).clone(), servers);
-    }
-    plan
-}
 
-/// As in Istio, a server's port is a port of a Service that selects the gateway, or else a port of its pods.
-fn target_port(state: &State, namespace: &str, pods: &[&Pod], port: u16) -> u16 {
-    let of_pod = |pod: &&Pod| {
-        let services = state.workloads.services.selecting(namespace, &pod.labels);
-        let services: BTreeMap<_, _> = services.collect();
-        let ports = services.into_values().flat_map(|service| &service.ports);
-        let mut ports =
-            ports.filter(|entry| entry.port == port && entry.waypoint_protocol.is_some());
-        ports.find_map(|entry| match &entry.target {
-            TargetPort::Number(number) => Some(*number),
-            TargetPort::Named(name) => pod.port(name),
-        })
-    };
-    pods.iter().find_map(of_pod).unwrap_or(port)
-}
-
-/// Resolves Secret names in the gateway's own namespace, whichever namespace the Istio Gateway is in.
-fn server_tls(
-    state: &State,
-    gateway: &NamespacedName,
-    tls: &Termination,
-    referenced: &mut BTreeSet<NamespacedName>,
-    errors: &mut Vec<String>,
-) -> wire::ServerTls {
-    let qualify = |name: &String| NamespacedName::new(gateway.namespace.clone(), name.as_str());
-    let mut message = tls.message.clone();
-    for name in tls.credentials.iter().map(qualify) {
-        match state.ingress.secrets.key_pair(&name) {
-            Ok(_) => message.certificates.push(name.to_string()),
-            Err(error) => errors.push(error),
+        for held in &object.held_hosts {
+            let port = self.target_port(held.port);
+            let hostname = held.hostname.clone();
+            self.plan.held_hosts.insert(HeldHost { port, hostname });
         }
-        referenced.insert(name);
+        let placed = servers
+            .into_iter()
+            .map(|(server, tls)| self.place(name, server, tls))
+            .collect();
+        self.plan.objects.insert(name.clone(), placed);
     }
 
-    let secrets: Vec<_> = tls.authorities.iter().map(qualify).collect();
-    if let Some(validation) = &mut message.client_validation {
-        match secrets
+    pub(crate) fn finish(self) -> Listeners {
+        self.plan
+    }
+
+    fn place(
+        &mut self,
+        name: &'a NamespacedName,
+        server: &'a Server,
+        tls: Option<ResolvedTls<'_>>,
+    ) -> PlacedServer {
+        let target_port = self.target_port(server.port);
+        let hosts: BTreeSet<&str> = server
+            .hosts
             .iter()
-            .find_map(|name| Some((name, authorities(state.ingress.secrets.get(name)?)?)))
-        {
-            Some((_, Ok(pem))) => validation.authorities = pem,
-            Some((name, Err(reason))) => errors.push(format!("Secret {name}: {reason}")),
-            None => errors.push(format!(
-                "there is no ca.crt in Secret {}",
-                tls.authorities.join(" or ")
-            )),
+            .map(|entry| hostname(server, &entry.host))
+            .collect();
+        let listener = wire::Listener {
+            port: server.port.into(),
+            target_port: target_port.into(),
+            kind: server.kind.into(),
+            tls: tls.as_ref().map(ResolvedTls::message),
+            https_redirect: server.https_redirect,
+            dialect: wire::Dialect::Istio.into(),
+            ..wire::Listener::default()
+        };
+
+        let port_error = if PROXY_PORTS.contains(&target_port) {
+            Some(format!("port {target_port} is one of the proxy's own"))
+        } else if !is_compatible(
+            *self.protocols.entry(target_port).or_insert(server.kind),
+            server.kind,
+        ) {
+            Some(format!(
+                "an earlier server has another protocol on port {target_port}"
+            ))
+        } else {
+            None
+        };
+        let is_port_usable = port_error.is_none();
+        let mut placed = PlacedServer {
+            index: server.index,
+            listeners: Vec::new(),
+            errors: port_error
+                .into_iter()
+                .chain(tls.into_iter().flat_map(|tls| tls.errors))
+                .collect(),
+        };
+        if !is_port_usable {
+            return placed;
         }
+
+        for host in hosts {
+            match self.place_host(name, server, host, &listener) {
+                Ok(position) => placed.listeners.push(position),
+                Err(error) => placed.errors.push(error),
+            }
+        }
+        placed.errors.dedup();
+        placed
     }
-    referenced.extend(secrets);
-    message
+
+    /// Adds the listener for one host of a server, or joins an equal one. Returns its position.
+    fn place_host(
+        &mut self,
+        name: &'a NamespacedName,
+        server: &Server,
+        host: &'a str,
+        listener: &wire::Listener,
+    ) -> Result<usize, String> {
+        let port = self.target_port(server.port);
+        if self.reserved.conflict(port, host, server.kind).is_some() {
+            return Err("conflicts with a listener of the Gateway API Gateway".to_owned());
+        }
+
+        let Some(&(position, first_object)) = self.by_host.get(&(port, host)) else {
+            let hostname = host.to_owned();
+            if self.plan.held_hosts.contains(&HeldHost { port, hostname }) {
+                return Err(format!(
+                    "a server that is left out has the same port and the host {host:?}"
+                ));
+            }
+            self.by_host
+                .insert((port, host), (self.plan.messages.len(), name));
+            self.plan.messages.push(wire::Listener {
+                name: format!("{name}/{}/{host}", server.index),
+                hostname: host.to_owned(),
+                ..listener.clone()
+            });
+            return Ok(self.plan.messages.len() - 1);
+        };
+
+        // A redirect would take down the plain site of the namespace that had the host first.
+        let first = &mut self.plan.messages[position];
+        let may_redirect = first.https_redirect
+            || name.namespace == first_object.namespace
+            || name.namespace == self.gateway.namespace
+            || self.state.settings.consent().is_operator(&name.namespace);
+        if first.kind != listener.kind
+            || first.tls != listener.tls
+            || (server.https_redirect && !may_redirect)
+        {
+            return Err(format!(
+                "listener {} has the same port and host",
+                first.name
+            ));
+        }
+        first.https_redirect |= server.https_redirect;
+        Ok(position)
+    }
+
+    /// As in Istio, a server's port is a port of a Service that selects the gateway, or else a port of its pods.
+    fn target_port(&mut self, port: u16) -> u16 {
+        let of_pod = |pod: &&Pod| {
+            let services = self
+                .state
+                .workloads
+                .services
+                .selecting(&self.gateway.namespace, &pod.labels);
+            let services: BTreeMap<_, _> = services.collect();
+            let ports = services.into_values().flat_map(|service| &service.ports);
+            let mut ports =
+                ports.filter(|entry| entry.port == port && entry.waypoint_protocol.is_some());
+            ports.find_map(|entry| match &entry.target {
+                TargetPort::Number(number) => Some(*number),
+                TargetPort::Named(name) => pod.port(name),
+            })
+        };
+        *self
+            .target_ports
+            .entry(port)
+            .or_insert_with(|| self.pods.iter().find_map(of_pod).unwrap_or(port))
+    }
+
+    /// Resolves Secret names in the gateway's own namespace, whichever namespace the Istio Gateway is in.
+    fn resolve_tls(
+        &mut self,
+        object: &NamespacedName,
+        settings: &'a Termination,
+    ) -> ResolvedTls<'a> {
+        let referenced = self
+            .plan
+            .secrets
+            .entry(object.namespace.clone())
+            .or_default();
+        let secrets = &self.state.ingress.secrets;
+        let qualify =
+            |name: &String| NamespacedName::new(self.gateway.namespace.clone(), name.as_str());
+        let mut tls = ResolvedTls {
+            settings,
+            certificates: Vec::new(),
+            authorities: "",
+            errors: Vec::new(),
+        };
+
+        for name in settings.credentials.iter().map(qualify) {
+            match secrets.key_pair(&name) {
+                Ok(_) => tls.certificates.push(name.clone()),
+                Err(error) => tls.errors.push(error),
+            }
+            referenced.insert(name);
+        }
+
+        let names: Vec<_> = settings.authorities.iter().map(qualify).collect();
+        if !names.is_empty() {
+            match secrets.authorities(&names) {
+                Ok(pem) => tls.authorities = pem,
+                Err(error) => tls.errors.push(error),
+            }
+        }
+        referenced.extend(names);
+        tls
+    }
+}
+
+impl ResolvedTls<'_> {
+    fn bytes_per_host(&self) -> usize {
+        let names = self
+            .settings
+            .credentials
+            .iter()
+            .map(String::len)
+            .sum::<usize>();
+        prost::Message::encoded_len(&self.settings.message) + names + self.authorities.len()
+    }
+
+    fn key_bytes(&self, state: &State) -> usize {
+        self.certificates
+            .iter()
+            .map(|name| state.ingress.secrets.key_pair_bytes(name))
+            .sum()
+    }
+
+    fn message(&self) -> wire::ServerTls {
+        let mut message = self.settings.message.clone();
+        message.certificates = self.certificates.iter().map(ToString::to_string).collect();
+        if let Some(validation) = &mut message.client_validation {
+            self.authorities.clone_into(&mut validation.authorities);
+        }
+        message
+    }
 }
 
 /// The listener hostname for a server's host. Empty stands for any.

@@ -4,17 +4,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proto::waypoint as wire;
-use proto::waypoint::gateway_route::{Attachment, Route as Message};
+use proto::waypoint::gateway_route::Route as Message;
 use proto::waypoint::listener::Kind;
 
-use super::istio_listeners::PlacedServer;
+use super::istio_servers::{ServerGroup, intersections, server_groups};
 use super::policies::served_by;
 use super::routes::GatewayResolver;
 use super::workload::GatewayWorkload;
+use crate::index::budget;
 use crate::index::derived::{Derived, Resource};
 use crate::index::routes::route::{RouteUse, find_route};
+use crate::index::routes::size::route_item;
 use crate::index::state::State;
-use crate::input::istio::gateway::{Server, narrower};
 use crate::input::istio::virtual_service::{ScopedMatch, VirtualL4Rule, VirtualServiceRules};
 use crate::input::route::tables::RouteResolver;
 use crate::input::route::{Route, RouteId, Rules, is_exported};
@@ -22,7 +23,7 @@ use crate::object::NamespacedName;
 use crate::output::xds::ResourceType;
 use crate::status::{Condition, GATEWAY_ACCEPTED, Verdict, WAYPOINT_ACCEPTED, summarize};
 
-/// A VirtualService at one server of one gateway.
+/// A VirtualService at one group of servers of one gateway.
 struct Binding<'a> {
     id: &'a RouteId,
     route: &'a Route,
@@ -31,8 +32,7 @@ struct Binding<'a> {
     workload: &'a GatewayWorkload,
     /// The Istio Gateway.
     object: &'a NamespacedName,
-    server: &'a Server,
-    placed: &'a PlacedServer,
+    server: ServerGroup<'a>,
 }
 
 fn bound_rules(route: &Route) -> Option<&VirtualServiceRules> {
@@ -56,25 +56,43 @@ pub(crate) fn derive_gateway_routes(
         return;
     };
 
-    let mut serving = BTreeSet::new();
     let mut errors = Vec::new();
+    let mut by_namespace = BTreeMap::<_, Vec<_>>::new();
+    let mut reasons = BTreeMap::new();
     for object in &rules.gateways {
         let Some(spec) = state.ingress.istio_gateways.objects().get(object) else {
             errors.push(format!("spec.gateways: there is no Istio Gateway {object}"));
             continue;
         };
-        let mut reason = "selects no gateway that this is exported to";
-        let count = derived.resources.len();
+        reasons.insert(object, "selects no gateway that this is exported to");
         for (gateway, workload) in state.ingress.workloads.all().iter() {
-            let placed = workload.listeners.objects.get(object);
-            let Some(placed) = placed
-                .filter(|_| is_exported(&rules.export_to, &id.name.namespace, &gateway.namespace))
-            else {
+            let plan = &workload.listeners;
+            let Some(placed) = plan.objects.get(object) else {
                 continue;
             };
-            reason = "has no server for these hosts, this namespace and these rules";
+            if !is_exported(&rules.export_to, &id.name.namespace, &gateway.namespace) {
+                continue;
+            }
 
-            for (server, placed) in spec.servers.iter().zip(placed) {
+            // A Gateway over its budget keeps no hosts. Its routes must not be served by the wildcard of another.
+            if rules
+                .gateways
+                .iter()
+                .any(|other| plan.over_budget.contains(other))
+            {
+                reasons.insert(
+                    object,
+                    "or another of these is over the budget of its namespace",
+                );
+                continue;
+            }
+            reasons.insert(
+                object,
+                "has no server for these hosts, this namespace and these rules",
+            );
+
+            let servers = spec.servers.iter().zip(placed);
+            for server in server_groups(plan, servers, &id.name.namespace, &rules.gateway_hosts) {
                 let binding = Binding {
                     id,
                     route,
@@ -83,28 +101,61 @@ pub(crate) fn derive_gateway_routes(
                     workload,
                     object,
                     server,
-                    placed,
                 };
-
-                for (position, message) in server_routes(state, &binding).iter().enumerate() {
-                    serving.insert(gateway);
-                    let name = format!(
-                        "VirtualService/{}/{}/{object}/{}/{position}",
-                        id.name, server.port, server.index
-                    );
-                    derived.resources.push(Resource::for_proxy(
-                        ResourceType::GatewayRoute,
-                        gateway,
-                        &name,
-                        message,
-                    ));
-                }
+                by_namespace
+                    .entry(&gateway.namespace)
+                    .or_default()
+                    .push(binding);
             }
         }
-        if derived.resources.len() == count {
-            errors.push(format!("spec.gateways: Gateway {object} {reason}"));
+    }
+
+    let mut serving = BTreeSet::new();
+    for (namespace, bindings) in by_namespace {
+        let size = state.routes.sizes.get(id);
+        let bytes = bindings
+            .iter()
+            .map(|binding| size.saturating_add(binding.attachment_bytes()));
+        let item =
+            route_item(id, route, format!("at the gateways in {namespace}")).used_by(namespace);
+        if !derived
+            .charges
+            .admit(state, item, bytes.fold(0, usize::saturating_add))
+        {
+            errors.push(budget::exceeded(state, &id.name.namespace));
+            for binding in bindings {
+                reasons.remove(binding.object);
+            }
+            continue;
+        }
+
+        for binding in bindings {
+            let Binding {
+                gateway,
+                object,
+                server,
+                ..
+            } = &binding;
+            for (position, message) in server_routes(state, &binding).iter().enumerate() {
+                serving.insert(*gateway);
+                reasons.remove(*object);
+                let name = format!(
+                    "VirtualService/{}/{}/{object}/{}/{position}",
+                    id.name, server.port, server.index
+                );
+                derived.resources.push(Resource::for_proxy(
+                    ResourceType::GatewayRoute,
+                    gateway,
+                    &name,
+                    message,
+                ));
+            }
         }
     }
+    let unused = reasons
+        .into_iter()
+        .map(|(object, reason)| format!("spec.gateways: Gateway {object} {reason}"));
+    errors.extend(unused);
 
     if route.hosts.is_empty() {
         derived
@@ -133,20 +184,9 @@ pub(crate) fn derive_gateway_routes(
 
 fn server_routes(state: &State, binding: &Binding<'_>) -> Vec<wire::GatewayRoute> {
     let Binding {
-        id,
-        route,
-        rules,
-        server,
-        ..
+        id, route, rules, ..
     } = *binding;
-    let hosts = server.hosts.iter().flat_map(|entry| {
-        let hosts = rules.gateway_hosts.iter();
-        hosts.filter_map(move |host| entry.bind(&id.name.namespace, host))
-    });
-    let hosts: BTreeSet<&str> = hosts.collect();
-    if hosts.is_empty() {
-        return Vec::new();
-    }
+    let server = &binding.server;
     let at_gateway = GatewayResolver {
         state,
         listener: Some((binding.gateway, server.kind)),
@@ -185,18 +225,26 @@ fn server_routes(state: &State, binding: &Binding<'_>) -> Vec<wire::GatewayRoute
                 rules: applicable.collect(),
             };
 
-            routes.extend((!message.rules.is_empty()).then_some((hosts, Message::Http(message))));
+            routes.extend((!message.rules.is_empty()).then(|| {
+                (
+                    server.attachments(|hosts| hosts.clone()),
+                    Message::Http(message),
+                )
+            }));
         }
         Kind::TlsPassthrough => {
+            // The first rule that matches a name takes it.
             let mut taken = BTreeSet::new();
             for rule in &rules.tls {
-                let names = binding
-                    .applicable(&rule.matches)
-                    .into_iter()
-                    .flatten()
-                    .flatten();
-                let names =
-                    names.flat_map(|name| hosts.iter().filter_map(|host| narrower(host, name)));
+                let matches = binding.applicable(&rule.matches).into_iter().flatten();
+                let names = matches.flatten().map(String::as_str).collect();
+                let attachments = server.attachments(|hosts| {
+                    let shared = intersections(hosts, &names)
+                        .into_iter()
+                        .map(|shared| shared.narrower);
+                    shared.filter(|name| taken.insert(*name)).collect()
+                });
+
                 let message = wire::TlsRoute {
                     namespace: namespace.clone(),
                     name: name.clone(),
@@ -204,11 +252,7 @@ fn server_routes(state: &State, binding: &Binding<'_>) -> Vec<wire::GatewayRoute
                     hostnames: Vec::new(),
                     backends: backends(rule),
                 };
-
-                routes.push((
-                    names.filter(|name| taken.insert(*name)).collect(),
-                    Message::Tls(message),
-                ));
+                routes.push((attachments, Message::Tls(message)));
             }
         }
         Kind::TlsTerminate | Kind::Tcp => {
@@ -223,15 +267,18 @@ fn server_routes(state: &State, binding: &Binding<'_>) -> Vec<wire::GatewayRoute
                     created: route.created,
                     backends: backends(rule),
                 };
-                (hosts, Message::Tcp(message))
+                (
+                    server.attachments(|hosts| hosts.clone()),
+                    Message::Tcp(message),
+                )
             }));
         }
     }
 
     let routes = routes
         .into_iter()
-        .map(|(hosts, message)| wire::GatewayRoute {
-            attachments: binding.attachments(&hosts),
+        .map(|(attachments, message)| wire::GatewayRoute {
+            attachments,
             route: Some(message),
             in_order: true,
         });
@@ -271,39 +318,8 @@ impl Binding<'_> {
         (matches.is_empty() || !conditions.is_empty()).then_some(conditions)
     }
 
-    /// The listeners at which clients of these hosts arrive. Plain HTTP servers share a port's hosts, as in Istio, so
-    /// that includes the listeners of other servers, unless this one requires HTTPS.
-    fn attachments(&self, hosts: &BTreeSet<&str>) -> Vec<Attachment> {
-        let plan = &self.workload.listeners;
-        let mut listeners: Vec<_> = plan.of(self.placed).collect();
-        if let (Kind::Http, Some(own)) = (self.server.kind, listeners.first())
-            && !self.server.https_redirect
-        {
-            let port = own.target_port;
-            listeners = plan
-                .messages
-                .iter()
-                .filter(|other| other.target_port == port)
-                .collect();
-        }
-
-        let mut by_listener: BTreeMap<(&str, bool), Vec<String>> = BTreeMap::new();
-        for listener in listeners {
-            for host in hosts {
-                let is_any = *host == "*" || listener.kind() == Kind::Tcp;
-                if is_any
-                    || listener.hostname.is_empty()
-                    || narrower(&listener.hostname, host).is_some()
-                {
-                    let hostnames = by_listener.entry((&listener.name, is_any)).or_default();
-                    hostnames.extend((!is_any).then(|| (*host).to_owned()));
-                }
-            }
-        }
-        let attachment = |((listener, _), hostnames): ((&str, bool), _)| Attachment {
-            listener: listener.to_owned(),
-            hostnames,
-        };
-        by_listener.into_iter().map(attachment).collect()
+    fn attachment_bytes(&self) -> usize {
+        let attachments = self.server.attachments(|hosts| hosts.clone());
+        attachments.iter().map(prost::Message::encoded_len).sum()
     }
 }

@@ -1,22 +1,29 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Resolves the listeners of an ingress Gateway and its ListenerSets: conflicts, certificates and conditions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kinds::Kind;
 use proto::waypoint as wire;
 use proto::waypoint::listener::Kind as Protocol;
 
-use super::references::{Referenced, Referrer, resolve_authorities, resolve_certificate};
+use super::listener_tls::{Frontend, ListenerTls};
+use super::references::{Referenced, resolve_certificate};
+use crate::index::budget::{self, Charges, Item};
+use crate::index::consent::{Referrer, admits};
 use crate::index::state::State;
-use crate::input::gateway_api::gateway::{AllowedNamespaces, SameNamespace};
-use crate::input::gateway_api::ingress::{Ingress, Validation};
-use crate::input::gateway_api::listener::{Claim, Claims, Listener, Refusal};
+use crate::input::gateway_api::claims::Claims;
+use crate::input::gateway_api::ingress::Ingress;
+use crate::input::gateway_api::listener::{Listener, Refusal};
 use crate::input::gateway_api::report::{
     ACCEPTED, CONFLICTED, PROGRAMMED, RESOLVED_REFS, holds, unless,
 };
+use crate::input::held_host::HeldHost;
 use crate::object::NamespacedName;
 use crate::status::{Condition, Verdict, condition, summarize};
+
+/// What a listener counts in a budget, besides its certificates. The proxy has a socket or a TLS configuration for it.
+pub(super) const LISTENER_BYTES: usize = 1 << 10;
 
 const LISTENERS_NOT_VALID: &str = "ListenersNotValid";
 /// Names no GatewaySecret, so that TLS connections to backends fail.
@@ -30,6 +37,8 @@ pub(crate) struct ResolvedGateway {
     /// The status of each ListenerSet that names the Gateway as its parent.
     pub(crate) sets: BTreeMap<NamespacedName, ObjectStatus>,
     pub(crate) referenced: Referenced,
+    /// The hosts of the listeners that are not served.
+    pub(crate) held_hosts: BTreeSet<HeldHost>,
 }
 
 /// The conditions of a Gateway or ListenerSet, and those of each of its listeners.
@@ -64,25 +73,11 @@ impl Owner<'_> {
     }
 }
 
-/// Whether `allowed`, a field of `owner`, admits the objects of a namespace.
-pub(crate) fn admits(
-    state: &State,
-    allowed: &AllowedNamespaces,
-    owner: &NamespacedName,
-    namespace: &str,
-) -> bool {
-    let same = if *owner.namespace == *namespace {
-        SameNamespace::Yes
-    } else {
-        SameNamespace::No
-    };
-    allowed.allows(same, &state.workloads.namespaces.labels(namespace))
-}
-
 pub(crate) fn resolve_gateway(
     state: &State,
     name: &NamespacedName,
     spec: &Ingress,
+    charges: &mut Charges,
 ) -> ResolvedGateway {
     let mut builder = Builder {
         state,
@@ -91,6 +86,7 @@ pub(crate) fn resolve_gateway(
             name,
         },
         spec,
+        charges,
         claims: Claims::default(),
         resolved: ResolvedGateway::default(),
     };
@@ -104,14 +100,36 @@ struct Builder<'a> {
     state: &'a State,
     gateway: Owner<'a>,
     spec: &'a Ingress,
+    charges: &'a mut Charges,
     claims: Claims,
     resolved: ResolvedGateway,
 }
 
-impl Builder<'_> {
+/// The listeners of a Gateway or a ListenerSet.
+struct Declared<'a> {
+    owner: Owner<'a>,
+    created: i64,
+    listeners: &'a [Listener],
+    held_hosts: &'a [HeldHost],
+}
+
+/// A listener with what was found out about it.
+struct Candidate<'a> {
+    listener: &'a Listener,
+    conflict: Option<Refusal>,
+    /// Set if it is served and terminates TLS.
+    tls: Option<ListenerTls<'a>>,
+}
+
+impl<'a> Builder<'a> {
     fn add_gateway(&mut self) {
         let specs = &self.spec.listeners;
-        let listeners = self.add_listeners(self.gateway, specs);
+        let listeners = self.add_listeners(&Declared {
+            owner: self.gateway,
+            created: self.spec.created,
+            listeners: specs,
+            held_hosts: &self.spec.held_hosts,
+        });
         let unresolved = failing(specs, &listeners, RESOLVED_REFS)
             .map(|message| Refusal::new("ListenersNotResolved", message));
         let unresolved = self.add_backend_certificate().err().or(unresolved);
@@ -145,8 +163,9 @@ impl Builder<'_> {
             "InvalidClientCertificateRef",
             &mut self.resolved.referenced,
         );
-        self.resolved.message.backend_certificate =
-            name.as_deref().unwrap_or(UNRESOLVED_CERTIFICATE).to_owned();
+        self.resolved.message.backend_certificate = name
+            .as_ref()
+            .map_or_else(|_| UNRESOLVED_CERTIFICATE.to_owned(), ToString::to_string);
         name.map(drop)
     }
 
@@ -170,7 +189,12 @@ impl Builder<'_> {
                 condition(ACCEPTED, Verdict::False, "ParentNotAccepted", message)
             } else {
                 let kind = Kind::ListenerSet;
-                listeners = self.add_listeners(Owner { kind, name }, &set.listeners);
+                listeners = self.add_listeners(&Declared {
+                    owner: Owner { kind, name },
+                    created: set.created.unwrap_or_default(),
+                    listeners: &set.listeners,
+                    held_hosts: &set.held_hosts,
+                });
                 accepted(&set.listeners, &listeners, PROGRAMMED)
             };
 
@@ -190,57 +214,115 @@ impl Builder<'_> {
     }
 
     /// Adds the listeners of one object, and returns the conditions of each.
-    fn add_listeners(&mut self, owner: Owner<'_>, listeners: &[Listener]) -> Vec<Vec<Condition>> {
-        let claims = listeners.iter().map(|listener| {
-            Some(Claim {
-                port: listener.port,
-                hostname: &listener.hostname,
-                protocol: *listener.protocol.as_ref().ok()?,
-            })
+    fn add_listeners(&mut self, declared: &Declared<'a>) -> Vec<Vec<Condition>> {
+        let owner = declared.owner;
+        let conflicts = self.claims.add(declared.listeners, declared.held_hosts);
+        let mut candidates = Vec::new();
+        for (listener, conflict) in declared.listeners.iter().zip(conflicts) {
+            let tls = conflict
+                .is_none()
+                .then(|| self.resolve_tls(owner, listener))
+                .flatten();
+            candidates.push(Candidate {
+                listener,
+                conflict,
+                tls,
+            });
+        }
+
+        let certificates = candidates
+            .iter()
+            .filter_map(|candidate| candidate.tls.as_ref());
+        let bytes = candidates.len() * LISTENER_BYTES
+            + certificates.map(|tls| tls.bytes(self.state)).sum::<usize>();
+        let item = Item::new(
+            owner.name.key(owner.kind),
+            declared.created,
+            "to any listener".to_owned(),
+        );
+        let over_budget = (!self.charges.admit(self.state, item, bytes)).then(|| {
+            Refusal::new(
+                budget::REASON,
+                budget::exceeded(self.state, &owner.name.namespace),
+            )
         });
-        let conflicts = self.claims.add(&claims.collect::<Vec<_>>());
-        let listeners = listeners.iter().zip(conflicts);
-        listeners
-            .map(|(listener, conflict)| self.add_listener(owner, listener, conflict))
+
+        self.resolved
+            .held_hosts
+            .extend(declared.held_hosts.iter().cloned());
+        let candidates = candidates.into_iter();
+        candidates
+            .map(|candidate| self.add_listener(owner, candidate, over_budget.as_ref()))
             .collect()
+    }
+
+    fn resolve_tls(&mut self, owner: Owner<'_>, listener: &Listener) -> Option<ListenerTls<'a>> {
+        let validation = match listener.protocol {
+            Ok(Protocol::Https) => self.spec.validation(listener.port),
+            Ok(Protocol::TlsTerminate) => None,
+            _ => return None,
+        };
+        let frontend = validation.map(|validation| Frontend {
+            gateway: self.gateway.referrer(),
+            validation,
+        });
+        let referenced = &mut self.resolved.referenced;
+        Some(ListenerTls::resolve(
+            self.state,
+            owner.referrer(),
+            listener,
+            frontend,
+            referenced,
+        ))
     }
 
     /// A listener without a usable certificate or CA is still sent, so that no broader listener gets its clients.
     fn add_listener(
         &mut self,
         owner: Owner<'_>,
-        listener: &Listener,
-        conflict: Option<Refusal>,
+        candidate: Candidate<'_>,
+        over_budget: Option<&Refusal>,
     ) -> Vec<Condition> {
-        let mut unresolved = Vec::new();
-        let mut refused = listener.protocol.clone().err().or(conflict.clone());
-        let mut incomplete = None;
+        let Candidate {
+            listener,
+            conflict,
+            tls,
+        } = candidate;
+        let mut refused = listener
+            .protocol
+            .clone()
+            .err()
+            .or(conflict.clone())
+            .or(over_budget.cloned());
 
-        if let (Ok(protocol), None) = (&listener.protocol, &refused) {
-            let terminates = matches!(protocol, Protocol::Https | Protocol::TlsTerminate);
-            let mut tls = terminates.then(wire::ServerTls::default);
-            if let Some(tls) = &mut tls {
-                tls.certificates = self.certificates(owner, listener, &mut unresolved);
-                incomplete = tls.certificates.is_empty().then_some("valid certificate");
-                let validation = self.spec.validation(listener.port);
-                if let Some(validation) = validation.filter(|_| *protocol == Protocol::Https) {
-                    let validation = self.client_validation(validation, &mut unresolved);
-                    refused = validation.authorities.is_empty().then(|| {
-                        let message = "no CA certificate is valid, so all clients are refused";
-                        Refusal::new("NoValidCACertificate", message)
-                    });
-                    tls.client_validation = Some(validation);
-                }
-            }
-
-            self.resolved.message.listeners.push(wire::Listener {
+        match (&listener.protocol, &refused) {
+            (Ok(protocol), None) => self.resolved.message.listeners.push(wire::Listener {
                 name: owner.listener_name(listener),
                 port: listener.port.into(),
                 kind: (*protocol).into(),
                 hostname: listener.hostname.clone(),
-                tls,
+                tls: tls.as_ref().map(ListenerTls::message),
                 ..wire::Listener::default()
-            });
+            }),
+            (Ok(_), Some(_)) => {
+                self.resolved.held_hosts.insert(HeldHost {
+                    port: listener.port,
+                    hostname: listener.hostname.clone(),
+                });
+            }
+            // The parser has held its host.
+            (Err(_), _) => {}
+        }
+
+        let mut unresolved = Vec::new();
+        let mut incomplete = None;
+        if let Some(tls) = tls {
+            if tls.lacks_authorities() {
+                let message = "no CA certificate is valid, so all clients are refused";
+                refused = refused.or(Some(Refusal::new("NoValidCACertificate", message)));
+            }
+            incomplete = (!tls.has_certificate()).then_some("valid certificate");
+            unresolved = tls.unresolved;
         }
 
         if !listener.invalid_kinds.is_empty() {
@@ -270,49 +352,6 @@ impl Builder<'_> {
                 None => condition(CONFLICTED, Verdict::False, "NoConflicts", ""),
             },
         ]
-    }
-
-    fn certificates(
-        &mut self,
-        owner: Owner<'_>,
-        listener: &Listener,
-        unresolved: &mut Vec<Refusal>,
-    ) -> Vec<String> {
-        const REASON: &str = "InvalidCertificateRef";
-        if listener.certificates.is_empty() {
-            unresolved.push(Refusal::new(REASON, "tls.certificateRefs is empty"));
-        }
-        let from = owner.referrer();
-        let referenced = &mut self.resolved.referenced;
-        let mut names = Vec::new();
-        for reference in &listener.certificates {
-            match resolve_certificate(self.state, from, reference, REASON, referenced) {
-                Ok(name) => names.push(name),
-                Err(refusal) => unresolved.push(refusal),
-            }
-        }
-        names
-    }
-
-    fn client_validation(
-        &mut self,
-        validation: &Validation,
-        unresolved: &mut Vec<Refusal>,
-    ) -> wire::ClientValidation {
-        let from = self.gateway.referrer();
-        let referenced = &mut self.resolved.referenced;
-        let mut message = wire::ClientValidation::default();
-        for reference in &validation.authorities {
-            match resolve_authorities(self.state, from, reference, referenced) {
-                Ok(pem) => {
-                    message.authorities.extend([pem, "\n"]);
-                    // Without any CA the mode stays `Required`, which refuses all clients.
-                    message.set_mode(validation.mode);
-                }
-                Err(refusal) => unresolved.push(refusal),
-            }
-        }
-        message
     }
 }
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! ReferenceGrants and Secrets, and the resolution of a gateway's references to Secrets and ConfigMaps.
+//! Secrets, and the resolution of a gateway's references to Secrets and ConfigMaps.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,13 +7,13 @@ use std::sync::Arc;
 use kinds::Kind;
 use proto::waypoint as wire;
 
+use crate::index::consent::{NOT_PERMITTED, Referrer, permit_reference};
 use crate::index::engine::Table;
 use crate::index::state::{Change, Component, State};
+use crate::input::gateway_api::backend_tls::check_certificates;
 use crate::input::gateway_api::listener::{CoreReference, Refusal};
 use crate::input::gateway_api::secret::{KeyPair, key_pair};
 use crate::object::NamespacedName;
-
-pub(crate) const NOT_PERMITTED: &str = "RefNotPermitted";
 
 /// The Secrets that gateways and plugins refer to.
 #[derive(Debug, Default)]
@@ -28,6 +28,8 @@ pub(crate) struct Secrets {
 struct Secret {
     object: Arc<kinds::Secret>,
     key_pair: Result<KeyPair, String>,
+    /// The CA certificates for clients, if it has any.
+    authorities: Option<Result<String, String>>,
 }
 
 impl Secrets {
@@ -54,6 +56,43 @@ impl Secrets {
             .as_ref()
             .map_err(|error| format!("Secret {name}: {error}"))
     }
+
+    /// The CA certificates of the first of these Secrets that has any, or why there are none.
+    pub(crate) fn authorities(&self, names: &[NamespacedName]) -> Result<&str, String> {
+        for name in names {
+            if let Some(authorities) = self
+                .objects
+                .get(name)
+                .and_then(|secret| secret.authorities.as_ref())
+            {
+                return authorities
+                    .as_deref()
+                    .map_err(|reason| format!("Secret {name}: {reason}"));
+            }
+        }
+        if let Some(name) = names.iter().find(|name| self.unread.contains_key(name)) {
+            return Err(self.describe_missing(name));
+        }
+        let names: Vec<_> = names.iter().map(|name| &*name.name).collect();
+        Err(format!(
+            "there is no ca.crt in Secret {}",
+            names.join(" or ")
+        ))
+    }
+
+    /// The bytes that a gateway is sent of a Secret.
+    pub(crate) fn key_pair_bytes(&self, name: &NamespacedName) -> usize {
+        self.key_pair(name)
+            .map_or(0, |pair| pair.message.chain.len() + pair.message.key.len())
+    }
+}
+
+fn authorities(secret: &kinds::Secret) -> Option<Result<String, String>> {
+    let pem = secret.get("cacert").or_else(|| secret.get("ca.crt"))?;
+    Some(match secret.get("crl").or_else(|| secret.get("ca.crl")) {
+        Some(_) => Err("it has a revocation list, which is not supported".to_owned()),
+        None => check_certificates(&pem),
+    })
 }
 
 impl Component for Secrets {
@@ -66,68 +105,11 @@ impl Component for Secrets {
             let after = object.map(|object| Secret {
                 object: object.clone(),
                 key_pair: key_pair(object),
+                authorities: authorities(object),
             });
             self.objects.set(change.name, after, change.work);
         }
     }
-}
-
-/// The ReferenceGrants.
-#[derive(Debug, Default)]
-pub(crate) struct ReferenceGrants {
-    objects: Table<NamespacedName, kinds::ReferenceGrantSpec>,
-}
-
-impl ReferenceGrants {
-    /// Checks that a reference stays within its namespace, or that a ReferenceGrant permits it.
-    pub(crate) fn permit(
-        &self,
-        from: Referrer<'_>,
-        kind: Kind,
-        target: &NamespacedName,
-    ) -> Result<(), String> {
-        if *target.namespace == *from.namespace {
-            return Ok(());
-        }
-
-        let is = |expected: Kind, group: &str, kind: &str| {
-            expected.group() == group && expected.name() == kind
-        };
-        for (_, grant) in self.objects.in_namespace(&target.namespace) {
-            let has_source = grant.from.iter().any(|source| {
-                is(from.kind, &source.group, &source.kind) && source.namespace == from.namespace
-            });
-            let has_target = grant.to.iter().any(|to| {
-                is(kind, &to.group, &to.kind)
-                    && to.name.as_deref().is_none_or(|name| *name == *target.name)
-            });
-            if has_source && has_target {
-                return Ok(());
-            }
-        }
-        Err(format!(
-            "no ReferenceGrant lets {}s in {} refer to {kind} {target}",
-            from.kind, from.namespace
-        ))
-    }
-}
-
-impl Component for ReferenceGrants {
-    const KINDS: &[Kind] = &[Kind::ReferenceGrant];
-
-    fn apply(&mut self, change: &mut Change<'_>) {
-        let after = change
-            .object::<kinds::ReferenceGrant>()
-            .map(|grant| grant.spec.clone());
-        self.objects.set(change.name, after, change.work);
-    }
-}
-
-/// The object that holds a reference.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Referrer<'a> {
-    pub(crate) kind: Kind,
-    pub(crate) namespace: &'a str,
 }
 
 /// The objects that a gateway's permitted references name, whether they exist or not.
@@ -156,7 +138,7 @@ pub(crate) fn uncovered_hostname(state: &State, listener: &wire::Listener) -> Op
     })
 }
 
-/// Resolves a reference to a certificate into the name of its GatewaySecret. `reason` is that of a reference that is
+/// Resolves a reference to a certificate into the name of its Secret. `reason` is that of a reference that is
 /// permitted but invalid.
 pub(crate) fn resolve_certificate(
     state: &State,
@@ -164,13 +146,10 @@ pub(crate) fn resolve_certificate(
     reference: &CoreReference,
     reason: &'static str,
     referenced: &mut Referenced,
-) -> Result<String, Refusal> {
+) -> Result<NamespacedName, Refusal> {
     let target = reference.target.as_ref();
     let name = target.map_err(|message| refusal(reference, reason, message))?;
-    state
-        .ingress
-        .grants
-        .permit(from, Kind::Secret, name)
+    permit_reference(state, from, Kind::Secret, name)
         .map_err(|message| refusal(reference, NOT_PERMITTED, &message))?;
     referenced.secrets.insert(name.clone());
     state
@@ -178,7 +157,7 @@ pub(crate) fn resolve_certificate(
         .secrets
         .key_pair(name)
         .map_err(|message| refusal(reference, reason, &message))?;
-    Ok(name.to_string())
+    Ok(name.clone())
 }
 
 /// Resolves a reference to a ConfigMap into its CA certificates.
@@ -190,10 +169,7 @@ pub(crate) fn resolve_authorities<'s>(
 ) -> Result<&'s str, Refusal> {
     let target = reference.target.as_ref();
     let name = target.map_err(|message| refusal(reference, "InvalidCACertificateKind", message))?;
-    state
-        .ingress
-        .grants
-        .permit(from, Kind::ConfigMap, name)
+    permit_reference(state, from, Kind::ConfigMap, name)
         .map_err(|message| refusal(reference, NOT_PERMITTED, &message))?;
     referenced.bundles.insert(name.clone());
     state

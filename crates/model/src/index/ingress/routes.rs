@@ -9,12 +9,14 @@ use proto::waypoint as wire;
 use proto::waypoint::listener::Kind as Protocol;
 
 use super::gateway::is_ingress;
-use super::listeners::{Owner, admits};
-use super::references::{NOT_PERMITTED, Referrer};
+use super::listeners::Owner;
+use crate::index::budget;
+use crate::index::consent::{admits, permit_backend};
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{Links, Table, Work};
 use crate::index::routes::backends::{backend_host, resolve_from};
-use crate::index::routes::route::{GatewayApiRoutes, RouteUse};
+use crate::index::routes::route::{GatewayApiRoutes, RouteUse, unresolved};
+use crate::index::routes::size::route_item;
 use crate::index::state::{Change, Component, State};
 use crate::input::gateway_api::attachment::{self, Attachment, GatewayParent, shared_hostnames};
 use crate::input::gateway_api::listener::{Listener, Refusal};
@@ -109,7 +111,8 @@ pub(crate) fn derive_gateway_route(
         state,
         listener: None,
     };
-    let unresolved = tables::unresolved(id, route, &resolver);
+    let unresolved = unresolved(state, id, route, &resolver);
+    let first_parent = derived.parents.len();
 
     let mut groups = ListenerGroups::new();
     for parent in &attachment.parents {
@@ -148,7 +151,29 @@ pub(crate) fn derive_gateway_route(
             conditions,
         });
     }
-    add_route_resources(state, id, route, groups, derived);
+    if groups.is_empty() {
+        return;
+    }
+
+    let item = route_item(id, route, "at its gateways".to_owned());
+    if derived
+        .charges
+        .admit(state, item, expanded_bytes(state, id, &groups))
+    {
+        return add_route_resources(state, id, route, groups, derived);
+    }
+    derived.stored.at_gateways = GatewayUse::default();
+    for parent in &mut derived.parents[first_parent..] {
+        let refusal = (budget::REASON, budget::exceeded(state, &id.name.namespace));
+        parent.conditions = status::parent_conditions(route, Some(refusal), &unresolved);
+    }
+}
+
+fn expanded_bytes(state: &State, id: &RouteId, groups: &ListenerGroups<'_>) -> usize {
+    let listeners = groups.values().flatten();
+    let names = listeners.flat_map(|(listener, hostnames)| hostnames.iter().chain([listener]));
+    let copies = state.routes.sizes.get(id).saturating_mul(groups.len());
+    copies.saturating_add(names.map(String::len).sum())
 }
 
 fn add_route_resources(
@@ -258,34 +283,16 @@ fn attach<'s>(
     }
 }
 
-fn check_backend_grant(
-    state: &State,
-    id: &RouteId,
-    name: &NamespacedName,
-) -> Result<(), ResolveError> {
-    let from = Referrer {
-        kind: id.kind,
-        namespace: &id.name.namespace,
-    };
-    state
-        .ingress
-        .grants
-        .permit(from, Kind::Service, name)
-        .map_err(|message| ResolveError::new(NOT_PERMITTED, message))
-}
-
 /// The hosts that a route is permitted to send traffic to, whether they resolve or not.
 fn permitted_hosts(state: &State, id: &RouteId, route: &Route) -> Vec<Host> {
     let hosts = route.targets().filter_map(|(_, target)| {
-        if let Reference::Service { name, .. } = &target.reference {
-            check_backend_grant(state, id, name).ok()?;
-        }
+        permit_backend(state, id, &target.reference).ok()?;
         backend_host(state, &target.reference)
     });
     hosts.collect()
 }
 
-/// Resolves backends for an ingress gateway. Unlike at a waypoint, a Service in another namespace needs a ReferenceGrant.
+/// Resolves backends for an ingress gateway. Unlike at a waypoint, one in another namespace needs a ReferenceGrant.
 pub(crate) struct GatewayResolver<'a> {
     pub(crate) state: &'a State,
     /// The gateway and the protocol of the listener, if the result is for one.
@@ -299,9 +306,7 @@ impl Resolver for GatewayResolver<'_> {
         reference: &Reference,
         traffic: (Option<u16>, TrafficKind),
     ) -> Result<wire::Destination, ResolveError> {
-        if let Reference::Service { name, .. } = reference {
-            check_backend_grant(self.state, route, name)?;
-        }
+        permit_backend(self.state, route, reference)?;
 
         // As in Istio, the DestinationRules of the gateway's namespace come first.
         let client = self.listener.map_or(&route.name, |(gateway, _)| gateway);

@@ -6,15 +6,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use kinds::Kind;
-use proto::waypoint as wire;
 
 use super::findings::{check_deny_rules, check_servers};
 use super::gateway::GatewayListeners;
-use super::istio_listeners::{Listeners, is_compatible, plan_listeners};
+use super::istio_listeners::{Listeners, Planner};
 use super::listeners::ResolvedGateway;
+use crate::index::budget::Charges;
+use crate::index::consent::permit_istio_gateway;
 use crate::index::engine::{Links, Table, Work};
 use crate::index::findings::Findings;
 use crate::index::state::{Change, Component, State};
+use crate::input::gateway_api::names::label_value;
 use crate::input::istio::selector::WorkloadScope;
 use crate::input::istio::topology::Topology;
 use crate::input::kubernetes::pod::{self, Pod, PodPhase};
@@ -27,7 +29,7 @@ const WORKLOAD_PREFIX: &str = "workload:";
 /// The pods of each ingress gateway, and what is derived from them.
 #[derive(Debug, Default)]
 pub(crate) struct GatewayWorkloads {
-    /// The active pods that claim to be instances of each gateway.
+    /// The active pods that claim to be instances of each gateway, by the name in their label.
     pods: Links<NamespacedName, NamespacedName>,
     workloads: Table<NamespacedName, GatewayWorkload>,
     /// The labels of each workload again. Policies read these, and so do not depend on listeners.
@@ -67,7 +69,13 @@ impl GatewayWorkloads {
         &self,
         gateway: &NamespacedName,
     ) -> impl Iterator<Item = &NamespacedName> {
-        self.pods.get(gateway)
+        if gateway.name.starts_with(WORKLOAD_PREFIX) {
+            return self.pods.get(gateway);
+        }
+        self.pods.get(&NamespacedName::new(
+            gateway.namespace.clone(),
+            label_value(&gateway.name),
+        ))
     }
 
     /// Whether the name is that of a gateway that has pods but no Gateway object.
@@ -147,37 +155,9 @@ impl GatewayWorkload {
     pub(crate) fn is_selected_by(&self, selector: &Labels) -> bool {
         self.labels.iter().any(|labels| selects(selector, labels))
     }
-
-    /// Adds the listeners of its Istio Gateways, unless they conflict with the gateway's own, and the Secrets whose keys
-    /// they need.
-    pub(crate) fn add_listeners_to(&self, gateway: &mut ResolvedGateway) {
-        let message = &mut gateway.message;
-        message.proxy_protocol = self.topology.proxy_protocol;
-
-        let own = message.listeners.len();
-        for listener in &self.listeners.messages {
-            let conflicts = |other: &wire::Listener| {
-                other.port == listener.target_port
-                    && (other.hostname == listener.hostname
-                        || !is_compatible(other.kind(), listener.kind()))
-            };
-            if message.listeners[..own].iter().any(conflicts) {
-                continue;
-            }
-
-            let certificates = listener.tls.iter().flat_map(|tls| &tls.certificates);
-            for (namespace, name) in certificates.filter_map(|name| name.split_once('/')) {
-                gateway
-                    .referenced
-                    .secrets
-                    .insert(NamespacedName::new(namespace, name));
-            }
-            message.listeners.push(listener.clone());
-        }
-    }
 }
 
-/// The gateway that a pod is an instance of, if that is an ingress gateway.
+/// The gateway that a pod is an instance of, if that is an ingress gateway. A long name is shortened, as in its label.
 pub(crate) fn gateway_of_pod(namespace: &Arc<str>, pod: &Pod) -> Option<NamespacedName> {
     let name = match pod.labels.get(wellknown::GATEWAY_NAME) {
         _ if pod.phase != PodPhase::Active || !pod.runs_gateway => return None,
@@ -187,7 +167,13 @@ pub(crate) fn gateway_of_pod(namespace: &Arc<str>, pod: &Pod) -> Option<Namespac
     Some(NamespacedName::new(namespace.clone(), name))
 }
 
-pub(crate) fn gateway_workload(state: &State, name: &NamespacedName) -> GatewayWorkload {
+/// `own` has the listeners of its Gateway API Gateway.
+pub(crate) fn gateway_workload(
+    state: &State,
+    name: &NamespacedName,
+    own: &ResolvedGateway,
+    charges: &mut Charges,
+) -> GatewayWorkload {
     let pods: Vec<_> = state
         .ingress
         .workloads
@@ -198,7 +184,7 @@ pub(crate) fn gateway_workload(state: &State, name: &NamespacedName) -> GatewayW
     // Without pods, a selector can still match the label that they will have.
     let mut labels: LabelSets = pods.iter().map(|pod| pod.labels.clone()).collect();
     if labels.is_empty() {
-        let label = (wellknown::GATEWAY_NAME.to_owned(), name.name.to_string());
+        let label = (wellknown::GATEWAY_NAME.to_owned(), label_value(&name.name));
         labels.insert(Arc::new([label].into()));
     }
 
@@ -219,8 +205,14 @@ pub(crate) fn gateway_workload(state: &State, name: &NamespacedName) -> GatewayW
     let objects = state.ingress.istio_gateways.objects().iter();
     let mut objects: Vec<_> = objects
         .filter(|(_, object)| workload.is_selected_by(&object.selector))
+        .filter(|(object, _)| permit_istio_gateway(state, object, name).is_ok())
         .collect();
     objects.sort_by_key(|(name, object)| (object.created, *name));
-    workload.listeners = plan_listeners(state, name, &pods, &objects);
+
+    let mut planner = Planner::new(state, name, &pods, own);
+    for (object, spec) in objects {
+        planner.add(object, spec, charges);
+    }
+    workload.listeners = planner.finish();
     workload
 }

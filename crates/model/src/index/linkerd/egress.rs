@@ -21,7 +21,7 @@ use super::routes::NEEDS_WAYPOINT;
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{Derivation, Table};
 use crate::index::routes::siblings::routes_for;
-use crate::index::routes::waypoint::waypoint_resources;
+use crate::index::routes::waypoint::{WaypointService, waypoint_resources};
 use crate::index::state::{Change, Component, State};
 use crate::index::workloads::binding::bind_service;
 use crate::input::istio::mesh_config::Visibility;
@@ -209,13 +209,15 @@ fn derive_egress_network(state: &State, name: &NamespacedName) -> Option<Derived
         add(&host, exempt, &Binding::Unbound, Unrouted::Passed);
     }
     let parent = ParentKey::EgressNetwork(name.clone());
-    derived.resources.extend(waypoint_resources(
-        state,
-        &parent,
-        &host,
-        &egress_ports(state, name),
-        &binding,
-    ));
+    let at_waypoints = WaypointService {
+        parent: &parent,
+        created: 0,
+        hosts: &[&host],
+        ports: &egress_ports(state, name),
+        binding: &binding,
+    };
+    let resources = waypoint_resources(state, &at_waypoints, &mut derived.charges);
+    derived.resources.extend(resources);
 
     derived.conditions.push(accepted(network.refusal));
     derived

@@ -1,11 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The configuration that applies to all traffic of a waypoint or an ingress gateway.
 
+use kinds::Kind;
 use proto::waypoint as wire;
 
 use super::authorization::policies_for;
 use super::request_authentication::jwt_rules_for;
 use super::telemetry::telemetry_for;
+use crate::index::budget::Item;
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::Derivation;
 use crate::index::ingress::gateway::is_ingress;
@@ -80,11 +82,19 @@ impl Derivation for ProxySettings {
             .policies
             .sort_by(|a, b| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
         message.policies.dedup();
-        Some(Derived::from_resources([Resource::for_proxy(
-            ResourceType::Waypoint,
-            name,
-            &name.to_string(),
-            &message,
-        )]))
+
+        // Every proxy of a namespace has a copy of the policies for all of it. One without settings refuses all traffic.
+        let resource =
+            Resource::for_proxy(ResourceType::Waypoint, name, &name.to_string(), &message);
+        let object = state.ingress.gateways.objects().get(name);
+        let created = object.map_or(0, |object| object.created);
+        let place = "to its proxies, which refuse all traffic".to_owned();
+        let item = Item::new(name.key(Kind::Gateway), created, place);
+
+        let mut derived = Derived::default();
+        if derived.charges.admit(state, item, resource.body.len()) {
+            derived.resources.push(resource);
+        }
+        Some(derived)
     }
 }

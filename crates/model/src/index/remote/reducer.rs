@@ -12,6 +12,7 @@ use kinds::{Event, Kind, Object, ObjectKey};
 
 use super::exporter::{exported_sharing, local_topology, sharing_with_labels};
 use super::exports::{Topology, Update};
+use crate::consent::ALL_NAMESPACES;
 use crate::index::engine::{Engine, Work};
 use crate::index::intern::Pool;
 use crate::index::state::{Settings, State};
@@ -66,6 +67,10 @@ impl Reducer {
             auto_allocate: None,
             ..mesh.clone()
         }));
+        // The local index decides whose gateways count.
+        let consent = &mut state.settings.startup.installation.consent;
+        consent.network_gateways.insert(ALL_NAMESPACES.to_owned());
+
         let mut work = Work::default();
         state.remote.exporter.set_scope(scope, &mut work);
 

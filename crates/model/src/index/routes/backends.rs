@@ -52,10 +52,25 @@ impl Resolver for State {
 }
 
 /// The Service or ServiceEntry that a reference leads to.
-struct Backend<'s> {
-    namespace: &'s str,
-    host: String,
+pub(crate) struct Backend<'s> {
+    pub(crate) namespace: &'s str,
+    pub(crate) host: String,
     ports: &'s [ServicePort],
+}
+
+/// Follows a reference and its aliases. `None` for a reference that names no host.
+pub(crate) fn find_backend<'s>(
+    state: &'s State,
+    route: &RouteId,
+    reference: &'s Reference,
+) -> Option<Result<Backend<'s>, ResolveError>> {
+    match reference {
+        Reference::Service { name, .. } => Some(service_backend(state, name, route)),
+        Reference::Host { host, .. } | Reference::Destination { host, .. } => {
+            Some(host_backend(state, host, route))
+        }
+        Reference::EgressNetwork { .. } | Reference::Invalid(_) => None,
+    }
 }
 
 /// Resolves a backend with the DestinationRules that are visible in the namespace `client`.

@@ -8,7 +8,10 @@ use kinds::{Kind, Object, ObjectKey};
 
 use super::backends::backend_host;
 use super::siblings::{MAX_ROUTES, Siblings, attached_routes};
+use super::size::{RouteSize, is_oversized};
 use super::virtual_service::derive_virtual_service;
+use super::waypoint_budget::place_of;
+use crate::index::budget;
 use crate::index::derived::Derived;
 use crate::index::engine::{Derivation, Links, Table, Work};
 use crate::index::ingress::routes::{GatewayUse, derive_gateway_route};
@@ -21,6 +24,7 @@ use crate::input::gateway_api::routes;
 use crate::input::kubernetes::service::ServicePort;
 use crate::input::linkerd;
 use crate::input::route::status::{ParentService, ParentStatus};
+use crate::input::route::tables::Resolver;
 use crate::input::route::{Host, Parent, ParentKey, ResolveError, Route, RouteId, status, tables};
 use crate::input::waypoint::binding::Binding;
 use crate::object::Problem;
@@ -74,6 +78,7 @@ impl Component for GatewayApiRoutes {
         }
         self.by_parent.set(&id, parents, change.work);
         self.objects.set(&id, after, change.work);
+        change.work.ensure(RouteSize(id.clone()));
         change.work.ensure(RouteStatus(id));
     }
 }
@@ -109,6 +114,19 @@ pub(crate) fn route_problems(route: &Route) -> impl Iterator<Item = Problem> {
         .map(|error| Problem::new(&error.field, &error.message))
 }
 
+/// The field and the error of each reference of a route that cannot be resolved.
+pub(crate) fn unresolved(
+    state: &State,
+    id: &RouteId,
+    route: &Route,
+    resolver: &impl Resolver,
+) -> Vec<(String, ResolveError)> {
+    if is_oversized(state, id) {
+        return Vec::new();
+    }
+    tables::unresolved(id, route, resolver)
+}
+
 /// The status of a route, and its resources for ingress gateways.
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub(crate) struct RouteStatus(pub(crate) RouteId);
@@ -130,7 +148,7 @@ impl Derivation for RouteStatus {
     fn derive(&self, state: &State) -> Option<Derived<RouteUse>> {
         let id = &self.0;
         let route = find_route(state, id)?;
-        let unresolved = tables::unresolved(id, route, state);
+        let unresolved = unresolved(state, id, route, state);
         let mut derived = Derived::<RouteUse>::default();
         derived.stored.backends = backends_with_aliases(state, route);
 
@@ -223,6 +241,12 @@ impl RouteStatus {
                 .problems
                 .push(Problem::new("spec.parentRefs", &message));
             conditions = vec![status::accepted(Verdict::False, "TooManyRoutes", message)];
+        } else if state
+            .budgets
+            .is_refused(&id.name.key(id.kind), &place_of(&parent.object))
+        {
+            let message = budget::exceeded(state, &id.name.namespace);
+            conditions = vec![status::accepted(Verdict::False, budget::REASON, message)];
         }
         derived.parents.push(ParentStatus {
             reference: parent.reference.clone(),

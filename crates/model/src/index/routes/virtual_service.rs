@@ -7,7 +7,9 @@ use std::sync::Arc;
 use kinds::{Kind, ObjectKey};
 
 use super::route::{RouteStatus, RouteUse, route_problems};
+use super::size::RouteSize;
 use super::unapplied::{amend_condition, check_host};
+use crate::index::consent::may_route_service;
 use crate::index::derived::Derived;
 use crate::index::engine::{Derivation, Links, Priority, Table, Work};
 use crate::index::findings::{Findings, add_finding};
@@ -63,6 +65,7 @@ impl VirtualServices {
             work,
         );
         self.objects.set(&id, after, work);
+        work.ensure(RouteSize(id.clone()));
         work.ensure(RouteStatus(id));
     }
 }
@@ -173,7 +176,7 @@ pub(crate) fn virtual_services_for<'s>(
         ids.extend(
             all.by_host
                 .get(&*name)
-                .filter(|id| is_in_reach(id, namespace, binding)),
+                .filter(|id| may_route_service(id, namespace, binding)),
         );
     }
 
@@ -188,14 +191,6 @@ pub(crate) fn virtual_services_for<'s>(
         })
     });
     attached.collect()
-}
-
-/// Whether a VirtualService is in the namespace of a service or of one of its waypoints.
-fn is_in_reach(id: &RouteId, service_namespace: &str, binding: &Binding) -> bool {
-    *id.name.namespace == *service_namespace
-        || binding
-            .gateways()
-            .any(|gateway| gateway.namespace == id.name.namespace)
 }
 
 fn is_exported_to_waypoint(id: &RouteId, route: &Route, binding: &Binding) -> bool {
@@ -218,7 +213,8 @@ pub(crate) fn derive_virtual_service(
     let validity = validity(state, id, route, unresolved);
 
     let applies = |service: &NamespacedName, binding: &Binding| {
-        is_in_reach(id, &service.namespace, binding) && is_exported_to_waypoint(id, route, binding)
+        may_route_service(id, &service.namespace, binding)
+            && is_exported_to_waypoint(id, route, binding)
     };
     let unapplied: Vec<_> = route
         .hosts

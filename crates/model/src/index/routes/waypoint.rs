@@ -10,6 +10,8 @@ use proto::waypoint as wire;
 
 use super::siblings::routes_for;
 use super::virtual_service::virtual_services_for;
+use super::waypoint_budget::{MatchedVirtualServices, admit_service, retain_admitted_routes};
+use crate::index::budget::Charges;
 use crate::index::derived::Resource;
 use crate::index::linkerd::route_tables::add_linkerd_routes;
 use crate::index::linkerd::routes::profiles_for;
@@ -28,43 +30,86 @@ use crate::input::waypoint::binding::Binding;
 use crate::object::NamespacedName;
 use crate::output::xds::{ResourceType, workload};
 
-/// A service's resource for each waypoint that serves it.
+/// A Service, ServiceEntry or EgressNetwork, as its waypoints get it.
+pub(crate) struct WaypointService<'a> {
+    pub(crate) parent: &'a ParentKey,
+    /// The creation time, which ranks it within its namespace's budget.
+    pub(crate) created: i64,
+    pub(crate) hosts: &'a [&'a str],
+    pub(crate) ports: &'a [ServicePort],
+    pub(crate) binding: &'a Binding,
+}
+
+/// A resource for each host of a service and each waypoint that serves it.
 pub(crate) fn waypoint_resources(
     state: &State,
-    parent: &ParentKey,
-    hostname: &str,
-    ports: &[ServicePort],
-    binding: &Binding,
+    service: &WaypointService<'_>,
+    charges: &mut Charges,
 ) -> Vec<Resource> {
+    let WaypointService {
+        parent, binding, ..
+    } = *service;
     let Some(first_waypoint) = binding.gateways().next() else {
         return Vec::new();
     };
+    if !admit_service(state, service, first_waypoint, charges) {
+        return Vec::new();
+    }
     let namespace = &parent.name().namespace;
-    let target = parent.target();
-
     let mut routes = routes_for(state, parent);
-    let mut virtual_services = virtual_services_for(state, hostname, namespace, binding);
+
     // A mirror without routes of its own has those of the Service that it mirrors.
-    if let ParentKey::Service(name) = parent
+    let mut mirrored_host = None;
+    if let (ParentKey::Service(name), [host]) = (parent, service.hosts)
         && let Some(original) = state.remote.shared.mirrored(name)
         && routes.is_empty()
-        && virtual_services.is_empty()
+        && virtual_services_for(state, host, namespace, binding).is_empty()
     {
-        let host = state.mesh().hostname(namespace, &original.name);
         routes = routes_for(state, &ParentKey::Service(original.clone()));
-        virtual_services = virtual_services_for(state, &host, namespace, binding);
+        mirrored_host = Some(state.mesh().hostname(namespace, &original.name));
     }
 
-    let input = ServedService {
-        namespace,
-        waypoint: first_waypoint,
-        hostname,
-        ports,
-        routes: &routes,
-        policies: policies_for(state, &target),
-        token_rules: jwt_rules_for(state, &target),
-        virtual_services: &virtual_services,
-    };
+    retain_admitted_routes(state, service, &mut routes, charges);
+    let mut matched = MatchedVirtualServices::default();
+    for host in service.hosts {
+        let host = mirrored_host.as_deref().unwrap_or(host);
+        for attached in virtual_services_for(state, host, namespace, binding) {
+            matched.add(host, &attached);
+        }
+    }
+    let admitted = matched.admit(state, service, charges);
+
+    let target = parent.target();
+    let resources = service.hosts.iter().flat_map(|hostname| {
+        let routed_host = mirrored_host.as_deref().unwrap_or(hostname);
+        let mut virtual_services = virtual_services_for(state, routed_host, namespace, binding);
+        virtual_services.retain(|attached| admitted.contains(attached.id));
+
+        let input = ServedService {
+            namespace,
+            waypoint: first_waypoint,
+            hostname,
+            ports: service.ports,
+            routes: &routes,
+            policies: policies_for(state, &target),
+            token_rules: jwt_rules_for(state, &target),
+            virtual_services: &virtual_services,
+        };
+        host_resources(state, service, input)
+    });
+    resources.collect()
+}
+
+fn host_resources(
+    state: &State,
+    service: &WaypointService<'_>,
+    input: ServedService<'_>,
+) -> Vec<Resource> {
+    let WaypointService {
+        parent, binding, ..
+    } = *service;
+    let target = parent.target();
+    let name = workload::host_key(input.namespace, input.hostname);
 
     let mut backends = cross_namespace_backends(state, &input);
     let mut message = tables::service_config(&input, state);
@@ -80,7 +125,6 @@ pub(crate) fn waypoint_resources(
         ));
     }
 
-    let name = workload::host_key(namespace, hostname);
     let resources = binding.gateways().map(|waypoint| {
         let mut config = message.clone();
         config.backends = backends

@@ -2,7 +2,8 @@
 //! Resolves conflicts between objects that claim the same IP address.
 //!
 //! A pod or Service owns the address that Kubernetes assigned to it. Among ServiceEntries and WorkloadEntries of
-//! different namespaces, the oldest owns it. The losing object gets a condition. Proxies apply the same order
+//! different namespaces, the oldest owns it; an entry's inline endpoint counts if it uses HBONE or a waypoint.
+//! The losing object gets a condition. Proxies apply the same order
 //! (`mesh::Store::find`); claims that they could not rank, or that other proxies would rank wrongly, are not sent.
 
 use std::net::IpAddr;
@@ -11,12 +12,15 @@ use std::{fmt, iter};
 use ipnet::IpNet;
 use kinds::Kind;
 
+use super::binding::bind_workload;
 use super::hosts::is_public;
 use super::networks::remote_network;
 use super::service_entry::ByAge;
 use crate::index::state::State;
 use crate::input::istio::endpoint::Endpoint;
 use crate::input::istio::service_entry::ServiceEntry;
+use crate::input::kubernetes::pod::Tunnel;
+use crate::input::waypoint::WaypointChoice;
 use crate::object::NamespacedName;
 
 /// An object of this cluster that claims an address.
@@ -107,6 +111,59 @@ fn stronger_claim<'s>(state: &'s State, own: Claimant<'_>, ip: IpAddr) -> Option
     earlier.find(|other| other.is_universal(state))
 }
 
+/// Whether proxies use mutual TLS for the address of an entry's inline endpoint, to itself or to its waypoint.
+fn is_protected(
+    state: &State,
+    name: &NamespacedName,
+    entry: &ServiceEntry,
+    endpoint: &Endpoint,
+) -> bool {
+    let waypoint = || bind_workload(state, &WaypointChoice::parse(&endpoint.labels), name);
+    entry.tunnel != Tunnel::None || waypoint().gateways().next().is_some()
+}
+
+/// A conflict message if an older entry of another namespace has a protected endpoint with this address. Proxies know
+/// no creation times of endpoints, so the newer claim must not reach them.
+pub(crate) fn older_endpoint(
+    state: &State,
+    own: Claimant<'_>,
+    created: Option<i64>,
+    ip: IpAddr,
+) -> Option<String> {
+    let entries = &state.workloads.entries;
+    let is_older = |(other_created, other): &&ByAge| {
+        *other_created < created
+            || (*other_created == created && own.kind == Kind::ServiceEntry && other < own.name)
+    };
+    let older = entries
+        .by_endpoint_address()
+        .get(ip)
+        .iter()
+        .take_while(is_older);
+
+    let (_, owner) = older
+        .filter(|(_, name)| name.namespace != own.name.namespace)
+        .find(|(_, name)| {
+            let Some(entry) = entries
+                .get(name)
+                .filter(|entry| is_public(state, name, entry))
+            else {
+                return false;
+            };
+            let mut endpoints = entry
+                .endpoints
+                .iter()
+                .filter(|endpoint| endpoint.ip() == Some(ip));
+            endpoints.any(|endpoint| {
+                remote_network(state, endpoint).is_none()
+                    && is_protected(state, name, entry, endpoint)
+            })
+        })?;
+    Some(format!(
+        "{ip} belongs to an endpoint of ServiceEntry {owner}: connections to it go there"
+    ))
+}
+
 pub(crate) fn single_ip(address: &IpNet) -> Option<IpAddr> {
     (address.prefix_len() == address.max_prefix_len()).then(|| address.addr())
 }
@@ -145,6 +202,25 @@ pub(crate) fn resolve_vips(
             continue;
         };
 
+        // Clients have resolved a host to this address. Proxies that know no creation times must not get a second claim.
+        let allocated = state.workloads.entries.by_allocated_address().get(ip);
+        if let Some((created, owner)) = allocated.first()
+            && owner.namespace != name.namespace
+            && *created <= entry.created
+        {
+            resolved.conflicts.push(format!(
+                "{ip} is allocated to ServiceEntry {owner}: connections to it go there"
+            ));
+            continue;
+        }
+
+        if is_public(state, name, entry)
+            && let Some(conflict) = older_endpoint(state, own, entry.created, ip)
+        {
+            resolved.conflicts.push(conflict);
+            continue;
+        }
+
         let is_foreign = |owner: &Claimant<'_>| owner.name.namespace != name.namespace;
         let owner = stronger_claim(state, own, ip).filter(|owner| {
             owner.is_assigned() || (is_foreign(owner) && is_public(state, name, entry))
@@ -182,14 +258,19 @@ pub(crate) fn address_conflict(
         return None;
     }
     let ip = endpoint.ip()?;
-    let owner = stronger_claim(
-        state,
-        Claimant {
-            kind: Kind::WorkloadEntry,
-            name,
-        },
-        ip,
-    )?;
-    (owner.is_assigned() || owner.name.namespace != name.namespace)
-        .then(|| format!("{ip} belongs to {owner}: connections to it go there"))
+    let own = Claimant {
+        kind: Kind::WorkloadEntry,
+        name,
+    };
+    let created = state
+        .workloads
+        .workload_entries
+        .get(name)
+        .and_then(|entry| entry.created);
+
+    let owner = stronger_claim(state, own, ip)
+        .filter(|owner| owner.is_assigned() || owner.name.namespace != name.namespace);
+    owner
+        .map(|owner| format!("{ip} belongs to {owner}: connections to it go there"))
+        .or_else(|| older_endpoint(state, own, created, ip))
 }

@@ -94,7 +94,7 @@ pub(crate) fn instance_of<'s>(
     object: &NamespacedName,
 ) -> Option<GatewayWithClass<'s>> {
     let gateway = labels.get(wellknown::GATEWAY_NAME)?;
-    state.workloads.gateways.with_class(&NamespacedName::new(
+    state.workloads.gateways.of_label(&NamespacedName::new(
         object.namespace.clone(),
         gateway.as_str(),
     ))

@@ -11,7 +11,8 @@ use crate::index::findings::{Findings, add_finding};
 use crate::index::policy::proxy_settings::ProxySettings;
 use crate::index::state::{Change, Component, State};
 use crate::input::gateway_api::gateway::{self, Class, Gateway, Readiness};
-use crate::input::gateway_api::network_gateway::NetworkGateway;
+use crate::input::gateway_api::names::label_value;
+use crate::input::gateway_api::network_gateway::{GatewayRole, NetworkGateway};
 use crate::input::waypoint::binding::GatewayWithClass;
 use crate::object::{NamespacedName, Problem};
 use crate::wellknown;
@@ -22,6 +23,8 @@ pub(crate) struct Gateways {
     objects: Table<NamespacedName, Gateway>,
     classes: Table<Arc<str>, Class>,
     by_class: Links<String, NamespacedName>,
+    /// The names that are too long for a label, by the value that their pods have instead.
+    long_names: Table<NamespacedName, NamespacedName>,
     // All workloads of a network read its gateways, so these are apart from the other fields.
     network_gateways: Table<NamespacedName, NetworkGateway>,
     by_network: Links<String, NamespacedName>,
@@ -42,6 +45,12 @@ impl Gateways {
             gateway,
             class: self.classes.get(gateway.class.as_str()),
         })
+    }
+
+    /// The Gateway whose pods have this value as their Gateway's name.
+    pub(crate) fn of_label(&self, label: &NamespacedName) -> Option<GatewayWithClass<'_>> {
+        self.with_class(label)
+            .or_else(|| self.with_class(self.long_names.get(label)?))
     }
 
     pub(crate) fn of_class(&self, class: &str) -> impl Iterator<Item = &NamespacedName> {
@@ -68,7 +77,7 @@ impl Gateways {
         let class = gateway.class.as_str();
         let waypoint = wellknown::WAYPOINT_CLASS;
         if gateway.readiness == Readiness::Ready
-            || [waypoint, wellknown::GATEWAY_CLASS, "istio-remote"].contains(&class)
+            || [waypoint, wellknown::GATEWAY_CLASS, wellknown::REMOTE_CLASS].contains(&class)
         {
             return None;
         }
@@ -99,7 +108,19 @@ impl Component for Gateways {
             let after = change.parse(gateway::parse_class);
             return self.classes.set(&name.name, after, change.work);
         }
-        let after = change.parse(gateway::parse);
+        let mut after = change.parse(gateway::parse);
+        if let Some(gateway) = &mut after
+            && GatewayRole::from_class(&gateway.class).is_some()
+            && let Err(reason) = change
+                .settings
+                .consent()
+                .check_network_gateway(&name.namespace)
+        {
+            gateway.network_gateway = None;
+            change
+                .problems
+                .push(Problem::new("metadata.namespace", reason));
+        }
         let work = &mut *change.work;
 
         let network_gateway = after
@@ -119,6 +140,11 @@ impl Component for Gateways {
             after.as_ref().map(|gateway| gateway.class.clone()),
             work,
         );
+        let label = NamespacedName::new(name.namespace.clone(), label_value(&name.name));
+        if label != *name {
+            self.long_names
+                .set(&label, after.as_ref().map(|_| name.clone()), work);
+        }
         self.objects.set(name, after, work);
         work.ensure(ProxySettings(name.clone()));
     }

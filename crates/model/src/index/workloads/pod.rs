@@ -21,6 +21,7 @@ use crate::index::policy::authorization::policy_names;
 use crate::index::policy::bypass::required_waypoints;
 use crate::index::remote::derive::add_shared_names;
 use crate::index::state::{Change, Component, State};
+use crate::input::gateway_api::names::label_value;
 use crate::input::kubernetes::pod::{self, Pod, PodNetwork, PodPhase};
 use crate::input::kubernetes::service::Service;
 use crate::input::waypoint::WaypointChoice;
@@ -72,7 +73,10 @@ impl Pods {
 
     /// The pods that have the label of a Gateway.
     pub(crate) fn of_gateway(&self, gateway: &NamespacedName) -> Vec<(&NamespacedName, &Pod)> {
-        let label = (wellknown::GATEWAY_NAME.to_owned(), gateway.name.to_string());
+        let label = (
+            wellknown::GATEWAY_NAME.to_owned(),
+            label_value(&gateway.name),
+        );
         self.selected(&gateway.namespace, &Labels::from([label]))
     }
 

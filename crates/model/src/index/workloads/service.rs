@@ -10,12 +10,13 @@ use kinds::{Kind, ObjectKey};
 use super::binding::bind_service;
 use super::networks::{add_sans, remote_identities};
 use super::workload_entry::has_workload;
+use crate::index::budget::Charges;
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{AddressIndex, Derivation, SelectorIndex, Table, Work};
 use crate::index::findings::{Findings, add_finding, unmatched_selector};
 use crate::index::linkerd::workload::with_opaque_ports;
 use crate::index::remote::derive::add_remote_members;
-use crate::index::routes::waypoint::waypoint_resources;
+use crate::index::routes::waypoint::{WaypointService, waypoint_resources};
 use crate::index::state::{Change, Component, State};
 use crate::input::istio::mesh_config::Visibility;
 use crate::input::kubernetes::pod::Pod;
@@ -187,7 +188,15 @@ impl Derivation for ServiceResources {
 
         let parent = ParentKey::Service(name.clone());
         let ports = with_opaque_ports(state, namespace, model);
-        let mut resources = waypoint_resources(state, &parent, &message.hostname, &ports, &binding);
+        let at_waypoints = WaypointService {
+            parent: &parent,
+            created: 0,
+            hosts: &[&message.hostname],
+            ports: &ports,
+            binding: &binding,
+        };
+        let mut charges = Charges::default();
+        let mut resources = waypoint_resources(state, &at_waypoints, &mut charges);
         resources.push(Resource::service(
             &workload::service_key(state.mesh(), name),
             message,
@@ -203,6 +212,7 @@ impl Derivation for ServiceResources {
         let bound = bound.filter(|_| !state.remote.shared.is_generated(name));
         Some(Derived {
             resources,
+            charges,
             problems: shared_cluster_ips(state, name, &model.vips),
             ..Derived::from_conditions(bound)
         })

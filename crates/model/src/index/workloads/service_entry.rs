@@ -9,27 +9,31 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use kinds::{Kind, ObjectKey, ServiceEntryAddress};
+use proto::workload::NetworkMode;
 
 use self::allocate::Allocator;
-use super::addresses::{resolve_vips, single_ip};
+use super::addresses::{Claimant, older_endpoint, resolve_vips, single_ip};
 use super::binding::{bind_service, bind_workload, instance_of};
 use super::hosts::{self, entry_visibility, host_conflict, owned_hosts};
 use super::networks::{
-    add_sans, identities_on_other_networks, missing_gateway, remote_identities,
+    add_sans, identities_on_other_networks, missing_gateway, remote_identities, remote_network,
     with_network_gateway,
 };
 use super::workload_entry::has_workload;
+use crate::index::budget::Item;
 use crate::index::derived::{Derived, Resource};
-use crate::index::engine::{AddressIndex, Derivation, LabelIndex, Links, SelectorIndex, Table};
+use crate::index::engine::{
+    AddressIndex, Derivation, LabelIndex, Links, SelectorIndex, Table, Work,
+};
 use crate::index::findings::{Findings, add_finding, unmatched_selector};
 use crate::index::policy::authorization::policy_names;
-use crate::index::routes::waypoint::waypoint_resources;
+use crate::index::routes::waypoint::{WaypointService, waypoint_resources};
 use crate::index::state::{Change, Component, State};
 use crate::index::statuses::{Origin, Status, Statuses};
 use crate::input::istio::endpoint::Endpoint;
 use crate::input::istio::mesh_config::Visibility;
 use crate::input::istio::service_entry::status::{visibility_applied, waypoint_missing};
-use crate::input::istio::service_entry::{Resolution, ServiceEntry, is_wildcard};
+use crate::input::istio::service_entry::{Resolution, ServiceEntry, addresses_of, is_wildcard};
 use crate::input::route::{Host, ParentKey};
 use crate::input::waypoint::WaypointChoice;
 use crate::input::waypoint::binding::{Binding, DestinationKind};
@@ -54,6 +58,10 @@ pub(crate) struct ServiceEntries {
     /// By `namespace/host`.
     by_own_host: Links<String, ByAge>,
     by_address: AddressIndex<ByAge>,
+    by_allocated_address: AddressIndex<ByAge>,
+    by_endpoint_address: AddressIndex<ByAge>,
+    /// Those that are visible to any client and within their namespace's budget.
+    admitted: Table<NamespacedName, ()>,
     /// `None` unless auto-allocation is enabled.
     allocator: Option<Allocator>,
     /// The entries whose addresses must be allocated again. That waits for the end of a batch, when all claims are known.
@@ -72,6 +80,16 @@ impl ServiceEntries {
     /// The entries by their single addresses.
     pub(crate) fn by_address(&self) -> &AddressIndex<ByAge> {
         &self.by_address
+    }
+
+    /// The entries by the addresses that were allocated to their hosts.
+    pub(crate) fn by_allocated_address(&self) -> &AddressIndex<ByAge> {
+        &self.by_allocated_address
+    }
+
+    /// The entries by the addresses of their inline endpoints.
+    pub(crate) fn by_endpoint_address(&self) -> &AddressIndex<ByAge> {
+        &self.by_endpoint_address
     }
 
     /// The entries of a namespace that select a workload with these labels.
@@ -173,6 +191,21 @@ impl Component for ServiceEntries {
             self.unallocated.insert(name.clone());
         }
 
+        if let Some(before) = before {
+            let claimant = (before.created, name.clone());
+            self.by_allocated_address
+                .replace(&claimant, &allocated_addresses(before), &[], work);
+            self.by_endpoint_address
+                .replace(&claimant, &endpoint_addresses(before), &[], work);
+        }
+        if let Some(after) = &after {
+            let claimant = (after.created, name.clone());
+            self.by_allocated_address
+                .replace(&claimant, &[], &allocated_addresses(after), work);
+            self.by_endpoint_address
+                .replace(&claimant, &[], &endpoint_addresses(after), work);
+        }
+
         // An entry that was created again ranks differently, so its previous claims end.
         let mut claimed_addresses = before.map_or_else(Vec::new, single_addresses);
         if let Some(before) = before
@@ -226,6 +259,17 @@ impl Component for ServiceEntries {
     }
 }
 
+fn allocated_addresses(entry: &ServiceEntry) -> Vec<IpAddr> {
+    let hosts = entry.hosts_needing_vips();
+    hosts
+        .flat_map(|host| addresses_of(&entry.allocated, host))
+        .collect()
+}
+
+fn endpoint_addresses(entry: &ServiceEntry) -> Vec<IpAddr> {
+    entry.endpoints.iter().filter_map(Endpoint::ip).collect()
+}
+
 fn single_addresses(entry: &ServiceEntry) -> Vec<IpAddr> {
     entry.vips.iter().filter_map(single_ip).collect()
 }
@@ -235,13 +279,14 @@ fn single_addresses(entry: &ServiceEntry) -> Vec<IpAddr> {
 struct EntryResources(NamespacedName);
 
 impl Derivation for EntryResources {
-    type Stored = ();
+    /// Set if the entry is within its namespace's budget.
+    type Stored = Option<()>;
 
     fn object(&self) -> Option<ObjectKey> {
         Some(self.0.key(Kind::ServiceEntry))
     }
 
-    fn derive(&self, state: &State) -> Option<Derived> {
+    fn derive(&self, state: &State) -> Option<Derived<Option<()>>> {
         let name = &self.0;
         let entry = state.workloads.entries.get(name)?;
         let visibility = entry_visibility(state, &name.namespace);
@@ -251,6 +296,20 @@ impl Derivation for EntryResources {
         {
             return Some(derived);
         }
+
+        let created = entry.created.unwrap_or_default();
+        let item = Item::new(
+            name.key(Kind::ServiceEntry),
+            created,
+            "to any client".to_owned(),
+        );
+        if !derived
+            .charges
+            .admit(state, item, expanded_bytes(state, name, entry))
+        {
+            return Some(derived);
+        }
+        derived.stored = Some(());
 
         let namespace = state.workloads.namespaces.get(&name.namespace);
         let binding = bind_service(state, &entry.waypoint, name, visibility);
@@ -269,7 +328,6 @@ impl Derivation for EntryResources {
             network: state.network(),
             waypoint: &binding,
         };
-        let parent = ParentKey::ServiceEntry(name.clone());
 
         for host in &hosts {
             let canonical = hosts::canonical(state, name, entry, host);
@@ -289,14 +347,17 @@ impl Derivation for EntryResources {
                 &workload::host_key(&name.namespace, host),
                 message,
             ));
-            derived.resources.extend(waypoint_resources(
-                state,
-                &parent,
-                host,
-                &entry.ports,
-                &binding,
-            ));
         }
+
+        let at_waypoints = WaypointService {
+            parent: &ParentKey::ServiceEntry(name.clone()),
+            created,
+            hosts: &Vec::from_iter(hosts.iter().map(|host| &***host)),
+            ports: &entry.ports,
+            binding: &binding,
+        };
+        let resources = waypoint_resources(state, &at_waypoints, &mut derived.charges);
+        derived.resources.extend(resources);
         derived
             .resources
             .extend(inline_workloads(state, name, entry, &hosts));
@@ -329,6 +390,51 @@ impl Derivation for EntryResources {
         }
         Some(derived)
     }
+
+    fn store(&self, admitted: Option<()>, state: &mut State, work: &mut Work) {
+        state
+            .workloads
+            .entries
+            .admitted
+            .set(&self.0, admitted, work);
+    }
+}
+
+/// An estimate of an entry's services, and of its hosts in the Workloads of its endpoints.
+fn expanded_bytes(state: &State, name: &NamespacedName, entry: &ServiceEntry) -> usize {
+    const RESOURCE_BYTES: usize = 256;
+    const ADDRESS_BYTES: usize = 24;
+    const PORT_BYTES: usize = 8;
+
+    let workloads = &state.workloads;
+    let endpoints = entry.endpoints.len()
+        + workloads
+            .pods
+            .labels()
+            .selected(&name.namespace, &entry.selector)
+            .count()
+        + workloads
+            .workload_entries
+            .selected(&name.namespace, &entry.selector)
+            .count();
+    let identities = entry
+        .subject_alt_names
+        .iter()
+        .map(String::len)
+        .sum::<usize>();
+    let exports = entry
+        .export_to
+        .iter()
+        .flatten()
+        .map(String::len)
+        .sum::<usize>();
+    let service = RESOURCE_BYTES + entry.vips.len() * ADDRESS_BYTES + identities + exports;
+
+    let hosts = entry.hosts.iter().map(|host| {
+        let membership = name.namespace.len() + host.len() + entry.ports.len() * PORT_BYTES;
+        service + membership * (endpoints + 1)
+    });
+    hosts.sum::<usize>() + entry.endpoints.len() * RESOURCE_BYTES
 }
 
 /// The Workloads of an entry's inline endpoints, or of its hosts if those are its endpoints.
@@ -357,10 +463,23 @@ fn inline_workloads(
             application_tunnel: own_gateway.and_then(|gateway| gateway.application_tunnel()),
         };
 
-        Resource::workload(with_network_gateway(
-            state,
-            workload::endpoint(state.mesh(), input),
-        ))
+        let mut message = with_network_gateway(state, workload::endpoint(state.mesh(), input));
+
+        // It stays an endpoint of its hosts, but no proxy finds it by an address that an older entry protects.
+        let own = Claimant {
+            kind: Kind::ServiceEntry,
+            name,
+        };
+        let ip = endpoint
+            .ip()
+            .filter(|_| remote_network(state, endpoint).is_none());
+        if ip
+            .and_then(|ip| older_endpoint(state, own, entry.created, ip))
+            .is_some()
+        {
+            message.set_network_mode(NetworkMode::HostNetwork);
+        }
+        Resource::workload(message)
     };
 
     let mut resources = Vec::new();
@@ -390,7 +509,11 @@ pub(crate) fn entries_selecting<'s>(
     labels: &Labels,
 ) -> Vec<(String, &'s ServiceEntry)> {
     let mut selecting = Vec::new();
-    for (name, entry) in state.workloads.entries.selecting(namespace, labels) {
+    let entries = &state.workloads.entries;
+    for (name, entry) in entries.selecting(namespace, labels) {
+        if !entries.admitted.contains_key(name) {
+            continue;
+        }
         let hosts = owned_hosts(state, name, entry).into_iter();
         selecting.extend(hosts.map(|host| (workload::host_key(namespace, host), entry)));
     }

@@ -3,12 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use kinds::Kind;
+use kinds::{Kind, Loss};
 use proto::waypoint::client_validation::Mode;
 
 use super::gateway::AllowedNamespaces;
 use super::listener::{self, CoreReference, Listener};
 use super::names;
+use crate::input::held_host::HeldHost;
 use crate::object::{NamespacedName, Problem, created, namespace_of};
 
 /// The fields of a Gateway that apply if its class is an ingress class.
@@ -16,10 +17,15 @@ use crate::object::{NamespacedName, Problem, created, namespace_of};
 pub(crate) struct Ingress {
     pub uid: String,
     pub generation: Option<i64>,
+    /// The creation time, in seconds.
+    pub created: i64,
     pub class: String,
+    /// Whether its address names a Service, whose pods the control plane does not deploy.
+    pub is_deployed_manually: bool,
     /// The service account of its pods.
     pub service_account: String,
     pub listeners: Vec<Listener>,
+    pub held_hosts: Vec<HeldHost>,
     /// The namespaces whose ListenerSets may attach, if any may.
     pub set_namespaces: Option<AllowedNamespaces>,
     /// The client certificate validation of HTTPS listeners, unless their port has its own.
@@ -48,6 +54,7 @@ pub(crate) struct ListenerSet {
     pub created: Option<i64>,
     pub gateway: NamespacedName,
     pub listeners: Vec<Listener>,
+    pub held_hosts: Vec<HeldHost>,
     /// Its unsupported fields.
     pub problems: Vec<Problem>,
 }
@@ -89,22 +96,38 @@ pub(crate) fn parse(gateway: &kinds::Gateway) -> Ingress {
         let spec = tls.validation.as_ref()?;
         Some(parse_validation(spec, namespace, &at, &mut problems))
     };
-    let default_validation = validation(&frontend.default, "default");
+    let mut default_validation = validation(&frontend.default, "default");
     let per_port = frontend.per_port.iter().enumerate();
-    let port_validation = per_port
+    let mut port_validation: BTreeMap<_, _> = per_port
         .map(|(position, spec)| {
             let at = format!("perPort[{position}].tls");
             (spec.port, validation(&spec.tls, &at))
         })
         .collect();
+
+    // A validation without CA certificates refuses all clients.
+    if let Some(field) = lost_validation(gateway) {
+        let reason = "may be a setting for client certificates: HTTPS listeners refuse all clients";
+        problems.push(Problem::new(field, reason));
+        port_validation.clear();
+        default_validation = Some(Validation {
+            authorities: Vec::new(),
+            mode: Mode::Required,
+        });
+    }
+
+    let parsed = listener::parse_all(&spec.listeners, namespace, &gateway.defects, &mut problems);
     let backend = tls.backend.and_then(|tls| tls.client_certificate_ref);
     let allowed = spec.allowed_listeners.as_ref();
     Ingress {
         uid: meta.uid.clone().unwrap_or_default(),
         generation: meta.generation,
+        created: created(meta).unwrap_or_default(),
         class: spec.gateway_class_name.clone(),
+        is_deployed_manually: matches!(&spec.addresses[..], [address] if address.address_type.as_deref() == Some("Hostname")),
         service_account: names::service_account(gateway),
-        listeners: listener::parse_all(&spec.listeners, namespace, &mut problems),
+        listeners: parsed.listeners,
+        held_hosts: parsed.held_hosts,
         set_namespaces: allowed.and_then(|allowed| {
             let at = "spec.allowedListeners.namespaces";
             AllowedNamespaces::parse(allowed.namespaces.as_ref()?, at, &mut problems)
@@ -117,6 +140,18 @@ pub(crate) fn parse(gateway: &kinds::Gateway) -> Ingress {
         }),
         problems,
     }
+}
+
+/// An unknown field that may have been the validation of client certificates, or a part of it.
+fn lost_validation(gateway: &kinds::Gateway) -> Option<&str> {
+    let lost = gateway.defects.iter().find(|defect| match &defect.loss {
+        Loss::Field { key, value } => {
+            let text = format!("{key} {value}");
+            defect.field.starts_with("spec.tls.frontend.") || text.contains("caCertificateRefs")
+        }
+        Loss::Nothing | Loss::Spec => false,
+    });
+    lost.map(|defect| defect.field.as_str())
 }
 
 fn parse_validation(
@@ -152,12 +187,14 @@ pub(crate) fn parse_set(set: &kinds::ListenerSet) -> Option<ListenerSet> {
     let kind = parent.kind.as_deref().unwrap_or(Kind::Gateway.name());
     let namespace = namespace_of(meta);
     let mut problems = Vec::new();
+    let parsed = listener::parse_all(&set.spec.listeners, namespace, &set.defects, &mut problems);
     (group == Kind::Gateway.group() && kind == Kind::Gateway.name()).then(|| ListenerSet {
         uid: meta.uid.clone().unwrap_or_default(),
         generation: meta.generation,
         created: created(meta),
         gateway: listener::qualify(parent.namespace.as_deref(), namespace, &parent.name),
-        listeners: listener::parse_all(&set.spec.listeners, namespace, &mut problems),
+        listeners: parsed.listeners,
+        held_hosts: parsed.held_hosts,
         problems,
     })
 }

@@ -1,13 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Validates the listeners of an ingress Gateway or a ListenerSet, and finds the conflicts between them.
+//! Validates the listeners of an ingress Gateway or a ListenerSet.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
 
-use kinds::{Kind, check_subdomain};
+use kinds::{Defect, Kind, Loss, check_subdomain};
 use proto::waypoint::listener::Kind as Protocol;
 
 use super::gateway::AllowedNamespaces;
+use crate::input::held_host::{HeldHost, UnknownHosts, mentions_mutual_tls};
 use crate::object::{NamespacedName, Problem};
 
 /// The proxy's admin, metrics and health ports.
@@ -49,6 +50,26 @@ pub(crate) struct Listener {
     /// The allowed route kinds that are not supported.
     pub invalid_kinds: Vec<String>,
     pub certificates: Vec<CoreReference>,
+    pub terminate_mode: TerminateMode,
+}
+
+/// The client certificates that a listener asks for by Istio's option.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TerminateMode {
+    /// Only what the Gateway's `spec.tls.frontend` says.
+    Simple,
+    Mutual,
+    OptionalMutual,
+    /// Both sides use their certificates of the mesh.
+    IstioMutual,
+}
+
+/// The listeners of one object.
+#[derive(Debug, Default)]
+pub(crate) struct ParsedListeners {
+    pub listeners: Vec<Listener>,
+    /// The hosts of those that are refused or ignored.
+    pub held_hosts: Vec<HeldHost>,
 }
 
 /// A reference to a Secret or a ConfigMap.
@@ -97,28 +118,141 @@ pub(crate) fn parse_hostname(text: &str) -> Option<String> {
     (name.parse::<IpAddr>().is_err() && check_subdomain(name).is_ok()).then_some(host)
 }
 
-/// Parses `spec.listeners` of an object in this namespace.
+/// Parses `spec.listeners` of an object in this namespace. `defects` are those of the whole object.
 pub(crate) fn parse_all(
     specs: &[kinds::Listener],
     namespace: &str,
+    defects: &[Defect],
     problems: &mut Vec<Problem>,
-) -> Vec<Listener> {
-    let mut listeners: Vec<Listener> = Vec::new();
+) -> ParsedListeners {
+    let lost = lost_fields(defects);
+    let mut parsed = ParsedListeners::default();
+    let mut unknown_hosts = UnknownHosts::default();
+    let mut by_name = HashMap::new();
+
     for (position, spec) in specs.iter().enumerate() {
         let at = format!("spec.listeners[{position}]");
-        if spec.name.contains('/') || listeners.iter().any(|other| other.name == spec.name) {
+        let first = *by_name.entry(&spec.name).or_insert(position);
+        let is_ignored = spec.name.contains('/') || first != position;
+        if is_ignored {
             let reason = "is duplicated or contains a slash; the listener is ignored";
             problems.push(Problem::new(format!("{at}.name"), reason));
-            continue;
+            if first != position && specs[first] == *spec {
+                continue;
+            }
         }
-        let options = spec.tls.iter().flat_map(|tls| tls.options.keys());
-        for option in options.filter(|option| *option != TERMINATE_MODE) {
+
+        let options = spec.tls.iter().flat_map(|tls| tls.options.iter());
+        for (option, _) in options
+            .clone()
+            .filter(|(option, _)| *option != TERMINATE_MODE)
+        {
             let field = format!("{at}.tls.options[{option}]");
             problems.push(Problem::new(field, "is not supported, and has no effect"));
         }
-        listeners.push(parse(spec, namespace, &at, problems));
+        let mut listener = parse(spec, namespace, &at, problems);
+
+        // A misspelt key may have been the request for client certificates, or the hostname that it is for.
+        let lost = lost.get(&position).map_or(&[][..], Vec::as_slice);
+        let misspelt_mode = options
+            .filter(|(option, value)| *option != TERMINATE_MODE && mentions_mutual_tls(value));
+        let misspelt_mode = misspelt_mode
+            .map(|(option, _)| format!("{at}.tls.options[{option}]"))
+            .next();
+        let lost_mode = lost.iter().find(|(_, value)| mentions_mutual_tls(value));
+        let mut doubt = misspelt_mode.or_else(|| lost_mode.map(|(field, _)| (*field).to_owned()));
+        let asks_for_certificates =
+            doubt.is_some() || terminate_mode(spec) != Some(TerminateMode::Simple);
+        let lost_hostname = lost
+            .iter()
+            .find(|(_, value)| value.is_string() && spec.hostname.is_none());
+        if asks_for_certificates {
+            doubt = doubt.or_else(|| lost_hostname.map(|(field, _)| (*field).to_owned()));
+        }
+        if let Some(field) = doubt {
+            let message =
+                format!("{field}: is not known, and may be a setting for client certificates");
+            listener.protocol = listener
+                .protocol
+                .and(Err(Refusal::new(UNSUPPORTED_VALUE, message)));
+        }
+
+        if is_ignored || listener.protocol.is_err() {
+            match held_host(spec).filter(|_| lost_hostname.is_none()) {
+                Some(host) => parsed.held_hosts.push(host),
+                None if asks_for_certificates => unknown_hosts.add(usable_port(spec)),
+                None => {}
+            }
+        }
+        if !is_ignored {
+            parsed.listeners.push(listener);
+        }
     }
-    listeners
+
+    for listener in &mut parsed.listeners {
+        let terminates = matches!(
+            listener.protocol,
+            Ok(Protocol::Https | Protocol::TlsTerminate)
+        );
+        if terminates && unknown_hosts.may_be_served_by(listener.port, &listener.hostname) {
+            listener.protocol = Err(Refusal::new(UNSUPPORTED_VALUE, UnknownHosts::REASON));
+            parsed.held_hosts.push(HeldHost {
+                port: listener.port,
+                hostname: listener.hostname.clone(),
+            });
+        }
+    }
+    parsed
+}
+
+/// The unknown fields of each listener with their values, by the listener's position.
+fn lost_fields(defects: &[Defect]) -> HashMap<usize, Vec<(&str, &serde_json::Value)>> {
+    let mut lost = HashMap::<_, Vec<_>>::new();
+    for defect in defects {
+        if let Loss::Field { value, .. } = &defect.loss
+            && let Some(rest) = defect.field.strip_prefix("spec.listeners[")
+            && let Some((position, _)) = rest.split_once(']')
+            && let Ok(position) = position.parse()
+        {
+            lost.entry(position)
+                .or_default()
+                .push((defect.field.as_str(), value));
+        }
+    }
+    lost
+}
+
+fn usable_port(spec: &kinds::Listener) -> Option<u16> {
+    let port = u16::try_from(spec.port).ok()?;
+    (port != 0 && !RESERVED_PORTS.contains(&port)).then_some(port)
+}
+
+/// The host that a refused listener keeps. `None` if that cannot be read, or if the listener is not for TCP.
+fn held_host(spec: &kinds::Listener) -> Option<HeldHost> {
+    let hostname = match spec.hostname.as_deref().unwrap_or_default() {
+        "" if spec.tls.is_none() && protocol(spec, "").is_err() => return None,
+        "" => String::new(),
+        name => parse_hostname(name.trim().trim_end_matches('.'))?,
+    };
+    Some(HeldHost {
+        port: usable_port(spec)?,
+        hostname,
+    })
+}
+
+/// `None` for a mode that is not supported.
+fn terminate_mode(spec: &kinds::Listener) -> Option<TerminateMode> {
+    let option = spec
+        .tls
+        .as_ref()
+        .and_then(|tls| tls.options.get(TERMINATE_MODE));
+    match option.map_or("SIMPLE", String::as_str) {
+        "SIMPLE" => Some(TerminateMode::Simple),
+        "MUTUAL" => Some(TerminateMode::Mutual),
+        "OPTIONAL_MUTUAL" => Some(TerminateMode::OptionalMutual),
+        "ISTIO_MUTUAL" => Some(TerminateMode::IstioMutual),
+        _ => None,
+    }
 }
 
 fn parse(
@@ -145,6 +279,8 @@ fn parse(
         kinds,
         invalid_kinds,
         certificates: certificates.collect(),
+        // With another mode the listener is refused.
+        terminate_mode: terminate_mode(spec).unwrap_or(TerminateMode::Mutual),
     }
 }
 
@@ -169,22 +305,23 @@ fn protocol(spec: &kinds::Listener, at: &str) -> Result<Protocol, Refusal> {
 
 /// Checks the fields that must fit the protocol, and those that are unsafe to ignore.
 fn check(spec: &kinds::Listener, protocol: Protocol, at: &str) -> Result<(), Refusal> {
-    let port = u16::try_from(spec.port).unwrap_or_default();
-    if port == 0 || RESERVED_PORTS.contains(&port) {
+    if usable_port(spec).is_none() {
         let message = format!("{at}.port: {} is out of range or reserved", spec.port);
         return Err(Refusal::new("PortUnavailable", message));
     }
     let hostname = spec.hostname.as_deref().filter(|name| !name.is_empty());
     let tls = spec.tls.as_ref();
-    let mode = tls.and_then(|tls| tls.options.get(TERMINATE_MODE));
+    let mode = terminate_mode(spec);
     let error = if hostname.is_some_and(|name| parse_hostname(name).is_none()) {
         "hostname: is not a valid hostname"
     } else if hostname.is_some() && protocol == Protocol::Tcp {
         "hostname: must not be set with TCP"
     } else if tls.is_some() && matches!(protocol, Protocol::Http | Protocol::Tcp) {
         "tls: must not be set with HTTP or TCP"
-    } else if mode.is_some_and(|mode| mode != "SIMPLE") {
-        "tls.options: tls-terminate-mode is not supported, use the Gateway's spec.tls.frontend"
+    } else if mode.is_none() {
+        "tls.options: tls-terminate-mode is none of SIMPLE, MUTUAL, OPTIONAL_MUTUAL and ISTIO_MUTUAL"
+    } else if mode != Some(TerminateMode::Simple) && protocol == Protocol::TlsPassthrough {
+        "tls.options: tls-terminate-mode must not be set with Passthrough"
     } else if spec.filters.is_some() {
         "filters: is not supported"
     } else {
@@ -219,60 +356,4 @@ fn route_kinds(
         }
     }
     (valid, invalid)
-}
-
-/// What a listener claims on a gateway.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Claim<'a> {
-    pub port: u16,
-    pub hostname: &'a str,
-    pub protocol: Protocol,
-}
-
-impl Claim<'_> {
-    /// The conflict with another listener of the same port.
-    fn conflict(self, hostname: &str, protocol: Protocol) -> Option<Refusal> {
-        let is_tls = |protocol| !matches!(protocol, Protocol::Http | Protocol::Tcp);
-        let port = self.port;
-        if self.protocol != protocol && !(is_tls(self.protocol) && is_tls(protocol)) {
-            let message = format!("another listener has an incompatible protocol on port {port}");
-            return Some(Refusal::new("ProtocolConflict", message));
-        }
-        (self.hostname == hostname).then(|| {
-            let message = format!("another listener has the same hostname on port {port}");
-            Refusal::new("HostnameConflict", message)
-        })
-    }
-}
-
-/// The claims of the objects that take precedence: the Gateway, then its ListenerSets from the oldest.
-#[derive(Debug, Default)]
-pub(crate) struct Claims(HashMap<u16, Vec<(String, Protocol)>>);
-
-impl Claims {
-    /// Adds the claims of one object, and returns the conflict of each. Within an object, no listener takes precedence.
-    pub(crate) fn add(&mut self, claims: &[Option<Claim<'_>>]) -> Vec<Option<Refusal>> {
-        let mut conflicts = Vec::new();
-        let mut candidates = Vec::new();
-        for (position, claim) in claims.iter().enumerate() {
-            let conflict = claim.and_then(|claim| {
-                let mut earlier = self.0.get(&claim.port)?.iter();
-                earlier.find_map(|(hostname, protocol)| claim.conflict(hostname, *protocol))
-            });
-            if conflict.is_none() {
-                candidates.extend(claim.map(|claim| (position, claim)));
-            }
-            conflicts.push(conflict);
-        }
-        for (position, claim) in &candidates {
-            let others = candidates.iter();
-            conflicts[*position] = others
-                .filter(|(other, rival)| other != position && rival.port == claim.port)
-                .find_map(|(_, rival)| claim.conflict(rival.hostname, rival.protocol));
-            // Also after a conflict, so that a mistake does not hand a hostname to a later object.
-            let on_port = self.0.entry(claim.port).or_default();
-            on_port.push((claim.hostname.to_owned(), claim.protocol));
-        }
-        conflicts
-    }
 }

@@ -50,10 +50,10 @@ pub(crate) enum GatewayRole {
 }
 
 impl GatewayRole {
-    fn from_class(class: &str) -> Option<Self> {
+    pub(crate) fn from_class(class: &str) -> Option<Self> {
         match class {
-            "istio-remote" => Some(Self::Remote),
-            "istio-east-west" => Some(Self::EastWest),
+            wellknown::REMOTE_CLASS => Some(Self::Remote),
+            wellknown::EAST_WEST_CLASS => Some(Self::EastWest),
             _ => None,
         }
     }

@@ -1,14 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Model of Istio's Gateway: servers for the gateway pods that its selector matches.
 //!
-//! A server with an invalid port, protocol, address or host is left out. A server whose TLS settings cannot be enforced
-//! keeps its hosts and has no certificate, so that its clients are not served by another server's wildcard.
+//! A server whose TLS settings cannot be enforced has no certificate. One with an invalid port, protocol, mode, address
+//! or host is left out. Both keep their hosts, so that their clients are not served by another server's wildcard.
 
 use kinds::istio_gateway::{self as api, ServerTlsMode, TlsVersion};
 use proto::waypoint as wire;
 use proto::waypoint::client_validation::Mode;
 use proto::waypoint::listener::Kind;
 
+use crate::input::held_host::{HeldHost, UnknownHosts, mentions_mutual_tls};
 use crate::input::istio::endpoint::is_hostname;
 use crate::input::kubernetes::service::port_number;
 use crate::input::route::{Host, parse_wildcard, specificity};
@@ -26,6 +27,8 @@ pub(crate) struct IstioGateway {
     /// If empty, it selects every gateway.
     pub selector: Labels,
     pub servers: Vec<Server>,
+    /// The hosts of the servers that are left out.
+    pub held_hosts: Vec<HeldHost>,
     pub problems: Vec<Problem>,
 }
 
@@ -75,8 +78,9 @@ pub(crate) fn narrower<'a>(a: &'a str, b: &'a str) -> Option<&'a str> {
 
 pub(crate) fn parse(gateway: &kinds::IstioGateway) -> Parsed<IstioGateway> {
     let spec = &gateway.spec;
+    let namespace = namespace_of(&gateway.metadata);
     let mut problems = Vec::new();
-    let mut servers = Vec::new();
+
     // A misspelt selector would select every gateway.
     if let Some(field) = spec.unknown_fields.keys().next() {
         let reason = "is not known; the Gateway is ignored";
@@ -84,25 +88,97 @@ pub(crate) fn parse(gateway: &kinds::IstioGateway) -> Parsed<IstioGateway> {
     } else if spec.servers.is_empty() || spec.servers.len() > MAX_SERVERS {
         let reason = format!("must have 1 to {MAX_SERVERS} entries; the Gateway is ignored");
         problems.push(Problem::new("spec.servers", reason));
-    } else {
-        for (index, spec) in spec.servers.iter().enumerate() {
-            let mut warnings = Vec::new();
-            match server(index, spec, namespace_of(&gateway.metadata), &mut warnings) {
-                Ok(server) => servers.push(server),
-                Err(error) => warnings.push(with_effect(error, "the server is left out")),
+    }
+    let is_ignored = !problems.is_empty();
+
+    let mut servers = Vec::new();
+    let mut held_hosts = Vec::new();
+    let mut unknown_hosts = UnknownHosts::default();
+    for (index, spec) in spec.servers.iter().enumerate() {
+        // The selector may be lost, so only the servers that must not fall to a wildcard keep their hosts.
+        if is_ignored {
+            if may_ask_for_certificates(spec) {
+                hold_hosts(spec, &mut held_hosts, &mut unknown_hosts);
             }
-            problems.extend(warnings.into_iter().map(|Problem { field, reason }| {
-                Problem::new(format!("spec.servers[{index}].{field}"), reason)
-            }));
+            continue;
+        }
+
+        let mut warnings = Vec::new();
+        match server(index, spec, namespace, &mut warnings) {
+            Ok(server) => servers.push(server),
+            Err(error) => {
+                warnings.push(with_effect(error, "the server is left out"));
+                if spec.tls.is_some() || !spec.unknown_fields.is_empty() {
+                    hold_hosts(spec, &mut held_hosts, &mut unknown_hosts);
+                }
+            }
+        }
+        problems.extend(warnings.into_iter().map(|Problem { field, reason }| {
+            Problem::new(format!("spec.servers[{index}].{field}"), reason)
+        }));
+    }
+
+    for server in servers.iter_mut().filter(|server| server.tls.is_some()) {
+        let is_exposed =
+            |entry: &ServerHost| unknown_hosts.may_be_served_by(server.port, &entry.host);
+        if server.hosts.iter().any(is_exposed) {
+            let reason = format!("{}; the server's handshakes fail", UnknownHosts::REASON);
+            problems.push(Problem::new(
+                format!("spec.servers[{}].hosts", server.index),
+                reason,
+            ));
+            server.tls = Some(Termination::default());
         }
     }
+
     let value = IstioGateway {
         created: created(&gateway.metadata).unwrap_or_default(),
         selector: spec.selector.clone(),
         servers,
+        held_hosts,
         problems: problems.clone(),
     };
     Parsed { value, problems }
+}
+
+fn may_ask_for_certificates(spec: &api::Server) -> bool {
+    let is_known_otherwise =
+        |mode: &ServerTlsMode| matches!(mode, ServerTlsMode::Simple | ServerTlsMode::Passthrough);
+    let tls = spec.tls.as_ref();
+    let mut unknown = spec
+        .unknown_fields
+        .values()
+        .chain(tls.into_iter().flat_map(|tls| tls.unknown_fields.values()));
+    tls.and_then(|tls| tls.mode.as_ref())
+        .is_some_and(|mode| !is_known_otherwise(mode))
+        || unknown.any(mentions_mutual_tls)
+}
+
+/// Records the hosts of a server that is left out.
+fn hold_hosts(
+    spec: &api::Server,
+    held_hosts: &mut Vec<HeldHost>,
+    unknown_hosts: &mut UnknownHosts,
+) {
+    let port = spec.port.as_ref().and_then(|port| port_number(port.number));
+    let mut is_complete = port.is_some() && !spec.hosts.is_empty();
+    for text in &spec.hosts {
+        match port.zip(host(text.trim().trim_end_matches('.'), "")) {
+            Some((port, entry)) => held_hosts.push(HeldHost {
+                port,
+                hostname: if &*entry.host == "*" {
+                    String::new()
+                } else {
+                    entry.host.to_string()
+                },
+            }),
+            None => is_complete = false,
+        }
+    }
+
+    if !is_complete && may_ask_for_certificates(spec) {
+        unknown_hosts.add(port);
+    }
 }
 
 fn with_effect(problem: Problem, effect: &str) -> Problem {
@@ -196,7 +272,12 @@ fn server(
 fn kind(protocol: &str, tls: Option<&api::ServerTls>) -> Result<Kind, Problem> {
     let terminates = match tls.and_then(|tls| tls.mode.as_ref()) {
         None | Some(ServerTlsMode::Passthrough) => false,
-        Some(ServerTlsMode::Simple | ServerTlsMode::Mutual | ServerTlsMode::OptionalMutual) => true,
+        Some(
+            ServerTlsMode::Simple
+            | ServerTlsMode::Mutual
+            | ServerTlsMode::OptionalMutual
+            | ServerTlsMode::IstioMutual,
+        ) => true,
         Some(mode) => return Err(Problem::new("tls.mode", format!("{mode} is not supported"))),
     };
     match (protocol.to_ascii_uppercase().as_str(), terminates) {
@@ -294,6 +375,26 @@ fn termination(tls: &api::ServerTls, warnings: &mut Vec<Problem>) -> Result<Term
             return Err(Problem::new("tls.maxProtocolVersion", reason));
         }
     };
+    if tls.mode == Some(ServerTlsMode::IstioMutual) {
+        let has_secrets = is_set(&tls.credential_name)
+            || !tls.credential_names.is_empty()
+            || is_set(&tls.ca_cert_credential_name);
+        if has_secrets {
+            let reason = "has no effect: mode ISTIO_MUTUAL uses the certificates of the mesh";
+            warnings.push(Problem::new("tls.credentialName", reason));
+        }
+        if no_tls13 {
+            return Err(Problem::new(
+                "tls.maxProtocolVersion",
+                "is too low: the mesh uses TLS 1.3",
+            ));
+        }
+        return Ok(Termination {
+            message: mesh_tls(tls.subject_alt_names.clone()),
+            ..Termination::default()
+        });
+    }
+
     let single = tls.credential_name.iter().filter(|name| !name.is_empty());
     let single = single.map(|name| secret_name("tls.credentialName", name));
     let several = tls.credential_names.iter();
@@ -339,6 +440,18 @@ fn termination(tls: &api::ServerTls, warnings: &mut Vec<Problem>) -> Result<Term
         credentials,
         authorities,
     })
+}
+
+/// The settings of `ISTIO_MUTUAL`. A proxy that does not know them finds no certificate, and refuses all clients.
+pub(crate) fn mesh_tls(subject_alt_names: Vec<String>) -> wire::ServerTls {
+    wire::ServerTls {
+        mesh_certificates: true,
+        client_validation: Some(wire::ClientValidation {
+            subject_alt_names,
+            ..wire::ClientValidation::default()
+        }),
+        ..wire::ServerTls::default()
+    }
 }
 
 fn secret_name(field: &str, name: &str) -> Result<String, Problem> {

@@ -15,20 +15,22 @@ fn cluster(network: &str, change: &Value) -> Cluster {
     let key = ObjectKey::cluster_scoped(Kind::Namespace, "istio-system");
     cluster.0.insert(key, root);
     let mut gateway = json!({
-        "metadata": {"name": NAME, "namespace": "shop", "uid": "u", "labels": {wellknown::NETWORK: "network-1"}},
+        "metadata": {"name": NAME, "namespace": "istio-system", "uid": "u", "labels": {wellknown::NETWORK: "network-1"}},
         "spec": {"gatewayClassName": "istio-east-west", "listeners": [{
             "name": "mesh", "port": 15008, "protocol": "HBONE",
             "tls": {"mode": "Terminate", "options": {"gateway.istio.io/tls-terminate-mode": "ISTIO_MUTUAL"}},
         }]},
     });
     merge(&mut gateway, change);
-    cluster.0.insert(key_of(Kind::Gateway), gateway);
+    let namespace = gateway["metadata"]["namespace"].as_str().expect("a name");
+    let key = ObjectKey::namespaced(Kind::Gateway, namespace, NAME);
+    cluster.0.insert(key, gateway);
     cluster.settle();
     cluster
 }
 
 fn key_of(kind: Kind) -> ObjectKey {
-    ObjectKey::namespaced(kind, "shop", NAME)
+    ObjectKey::namespaced(kind, "istio-system", NAME)
 }
 
 fn change(cluster: &mut Cluster, kind: Kind, change: &Value) {
@@ -105,6 +107,11 @@ fn gateway_that_cannot_serve_is_reported_and_not_deployed() {
         ("network-2", json!({}), "Invalid"),
         (
             "network-1",
+            json!({"metadata": {"namespace": "shop"}}),
+            "NotPermitted",
+        ),
+        (
+            "network-1",
             tls(json!({"mode": "Passthrough"})),
             "ListenersNotValid",
         ),
@@ -115,6 +122,23 @@ fn gateway_that_cannot_serve_is_reported_and_not_deployed() {
         assert_eq!(cluster.reason(NAME, "Programmed"), "Invalid");
         assert!(cluster.get(Kind::Service, NAME).is_null());
     }
+}
+
+#[test]
+fn remote_gateway_is_refused_until_its_namespace_has_consent() {
+    let remote = |namespace: &str, status: &Value| {
+        let change = json!({
+            "metadata": {"namespace": namespace}, "spec": {"gatewayClassName": "istio-remote"}, "status": status,
+        });
+        cluster("network-2", &change)
+    };
+
+    let refused = remote("shop", &json!({}));
+    assert_eq!(refused.reason(NAME, "Accepted"), "NotPermitted");
+
+    let status = &refused.get(Kind::Gateway, NAME)["status"];
+    let permitted = remote("istio-system", status);
+    assert_eq!(permitted.reason(NAME, "Accepted"), "Accepted");
 }
 
 #[test]
@@ -143,7 +167,7 @@ fn policy_that_targets_the_gateway_is_not_accepted() {
     let cluster = cluster("network-1", &json!({}));
     let target = json!({"group": "gateway.networking.k8s.io", "kind": "Gateway", "name": NAME});
     let policy = json!({
-        "metadata": {"namespace": "shop", "name": NAME},
+        "metadata": {"namespace": "istio-system", "name": NAME},
         "spec": {"targetRefs": [target], "action": "DENY", "rules": [{}]},
     });
     let mesh = crate::Mesh {

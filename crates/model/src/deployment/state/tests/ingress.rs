@@ -54,8 +54,9 @@ impl Cluster {
     }
 
     pub(super) fn get(&self, kind: Kind, name: &str) -> &Value {
-        let object = self.0.get(&ObjectKey::namespaced(kind, "shop", name));
-        object.unwrap_or(&Value::Null)
+        let mut objects = self.0.iter();
+        let found = objects.find(|(key, _)| key.kind == kind && key.name == name);
+        found.map_or(&Value::Null, |(_, object)| object)
     }
 
     fn set_status(&mut self, kind: Kind, status: Value) {

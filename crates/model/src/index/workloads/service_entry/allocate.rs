@@ -2,8 +2,8 @@
 //! VIP auto-allocation for ServiceEntries without addresses: one IPv4 and one IPv6 address per host.
 //!
 //! Allocated addresses are written to the entry's status and take effect only when read back from there, so they
-//! survive a restart. On a conflict, a user-specified address wins over an allocated one, and an older entry wins over
-//! a newer one. The loser gets a new address.
+//! survive a restart. On a conflict the older entry wins, except that a user-specified address wins over an allocated one
+//! of the same namespace. A host that loses its address gets a new one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -18,16 +18,16 @@ use crate::object::NamespacedName;
 /// A claim on an address. The claim that sorts first wins.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Claim {
-    origin: Origin,
     created: Option<i64>,
+    origin: Origin,
     entry: NamespacedName,
     host: Arc<str>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Origin {
-    User,
     Allocator,
+    User,
 }
 
 /// Tracks the addresses in use and allocates free ones.
@@ -152,8 +152,14 @@ impl Allocator {
     }
 
     fn owns(&self, address: IpAddr, name: &NamespacedName, host: &Arc<str>) -> bool {
-        let first = self.claims.get(&address).and_then(BTreeSet::first);
-        first.is_some_and(|claim| claim.entry == *name && claim.host == *host)
+        let mut claims = self.claims.get(&address).into_iter().flatten();
+        let is_first = claims
+            .next()
+            .is_some_and(|claim| claim.entry == *name && claim.host == *host);
+        is_first
+            && !claims.any(|claim| {
+                claim.origin == Origin::User && claim.entry.namespace == name.namespace
+            })
     }
 
     fn is_free(&self, address: IpAddr) -> bool {

@@ -85,6 +85,21 @@ fn explicit_address_beats_allocated_and_older_entry_beats_newer() {
 }
 
 #[test]
+fn a_newer_entry_of_another_namespace_takes_no_allocated_address() {
+    for created in [5, 9] {
+        let mut allocator = small_allocator();
+        let auto = entry("a", 5, &[], &["240.240.0.1", "2001:2::1"]);
+        allocator.claim(&name("a"), &auto);
+        let explicit = entry("u", created, &["240.240.0.1"], &[]);
+        allocator.claim(&NamespacedName::new("acme", "u"), &explicit);
+
+        let kept = allocator.allocate(&name("a"), &auto);
+
+        assert_eq!(texts(&kept), ["240.240.0.1", "2001:2::1"]);
+    }
+}
+
+#[test]
 fn exhausted_range_is_reported_and_other_family_still_allocates() {
     let mut allocator = Allocator::new(VipRanges {
         v4: "240.240.0.0/31".parse().expect("a range"),

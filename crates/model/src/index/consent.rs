@@ -1,0 +1,190 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Decides whether an object may use or change something of another namespace.
+//!
+//! | object | target | consent |
+//! |---|---|---|
+//! | Gateway, ListenerSet | Secret, ConfigMap | a ReferenceGrant |
+//! | Gateway API route at a gateway | the Service or ServiceEntry that a backend resolves to | a ReferenceGrant |
+//! | route, ListenerSet | Gateway, ListenerSet | its `allowedRoutes` or `allowedListeners` |
+//! | Istio Gateway | gateway pods | the operator |
+//! | network or east-west Gateway | traffic between networks | the operator |
+//! | VirtualService | service | the service uses a waypoint of that namespace |
+//!
+//! A check takes the resolved target, because a name can be an alias. Two rules need no state, and are with their
+//! inputs: a waypoint's `allowedRoutes`, and the namespaces in the hosts of an Istio Gateway.
+
+use kinds::Kind;
+
+use super::engine::Table;
+use super::routes::backends::{Backend, find_backend};
+use super::state::{Change, Component, Settings, State};
+use super::workloads::hosts::service_of_host;
+use crate::consent::IstioGatewayScope;
+use crate::input::gateway_api::gateway::{AllowedNamespaces, SameNamespace};
+use crate::input::route::{Reference, ResolveError, RouteId};
+use crate::input::waypoint::binding::Binding;
+use crate::object::NamespacedName;
+
+/// The Gateway API's reason for a reference without a ReferenceGrant.
+pub(crate) const NOT_PERMITTED: &str = "RefNotPermitted";
+
+/// The ReferenceGrants.
+#[derive(Debug, Default)]
+pub(crate) struct ReferenceGrants {
+    objects: Table<NamespacedName, kinds::ReferenceGrantSpec>,
+}
+
+impl Component for ReferenceGrants {
+    const KINDS: &[Kind] = &[Kind::ReferenceGrant];
+
+    fn apply(&mut self, change: &mut Change<'_>) {
+        let after = change
+            .object::<kinds::ReferenceGrant>()
+            .map(|grant| grant.spec.clone());
+        self.objects.set(change.name, after, change.work);
+    }
+}
+
+/// The object that holds a reference.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Referrer<'a> {
+    pub(crate) kind: Kind,
+    pub(crate) namespace: &'a str,
+}
+
+/// Checks that a reference stays within its namespace, or that a ReferenceGrant permits it.
+pub(crate) fn permit_reference(
+    state: &State,
+    from: Referrer<'_>,
+    kind: Kind,
+    target: &NamespacedName,
+) -> Result<(), String> {
+    if *target.namespace == *from.namespace {
+        return Ok(());
+    }
+
+    let is = |expected: Kind, group: &str, kind: &str| {
+        expected.group() == group && expected.name() == kind
+    };
+    for (_, grant) in state.ingress.grants.objects.in_namespace(&target.namespace) {
+        let has_source = grant.from.iter().any(|source| {
+            is(from.kind, &source.group, &source.kind) && source.namespace == from.namespace
+        });
+        let has_target = grant.to.iter().any(|to| {
+            is(kind, &to.group, &to.kind)
+                && to.name.as_deref().is_none_or(|name| *name == *target.name)
+        });
+        if has_source && has_target {
+            return Ok(());
+        }
+    }
+    Err(format!(
+        "no ReferenceGrant lets {}s in {} refer to {kind} {target}",
+        from.kind, from.namespace
+    ))
+}
+
+/// Checks that a route at a gateway may publish a backend, which the gateway calls with its own identity.
+pub(crate) fn permit_backend(
+    state: &State,
+    route: &RouteId,
+    reference: &Reference,
+) -> Result<(), ResolveError> {
+    // As in Istio. The consent for a VirtualService is that of the Gateway, which names the namespaces that may use it.
+    if route.kind == Kind::VirtualService {
+        return Ok(());
+    }
+    let from = Referrer {
+        kind: route.kind,
+        namespace: &route.name.namespace,
+    };
+    let permit = |kind, name: &NamespacedName| {
+        permit_reference(state, from, kind, name)
+            .map_err(|message| ResolveError::new(NOT_PERMITTED, message))
+    };
+
+    // Also for a Service that does not exist, so that a status does not tell which do.
+    if let Reference::Service { name, .. } = reference {
+        permit(Kind::Service, name)?;
+    }
+    let Some(Ok(Backend {
+        namespace, host, ..
+    })) = find_backend(state, route, reference)
+    else {
+        return Ok(());
+    };
+    if let Some(service) = service_of_host(state, &host)
+        && *service.namespace == *namespace
+    {
+        return permit(Kind::Service, &service);
+    }
+
+    // An entry without workloads only describes an external host, which any namespace could describe itself.
+    match state
+        .workloads
+        .entries
+        .claimants_in(&host, namespace)
+        .next()
+    {
+        Some((name, entry)) if !(entry.endpoints.is_empty() && entry.selector.is_empty()) => {
+            permit(Kind::ServiceEntry, name)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Whether `allowed`, a field of `owner`, admits the objects of a namespace.
+pub(crate) fn admits(
+    state: &State,
+    allowed: &AllowedNamespaces,
+    owner: &NamespacedName,
+    namespace: &str,
+) -> bool {
+    let same = if *owner.namespace == *namespace {
+        SameNamespace::Yes
+    } else {
+        SameNamespace::No
+    };
+    allowed.allows(same, &state.workloads.namespaces.labels(namespace))
+}
+
+/// Checks that an Istio Gateway may configure a gateway that its selector matches, and so use that gateway's Secrets.
+pub(crate) fn permit_istio_gateway(
+    state: &State,
+    object: &NamespacedName,
+    gateway: &NamespacedName,
+) -> Result<(), &'static str> {
+    if object.namespace == gateway.namespace {
+        return Ok(());
+    }
+    let is_managed = || {
+        let spec = state.ingress.gateways.objects().get(gateway);
+        spec.is_some_and(|spec| !spec.is_deployed_manually)
+    };
+
+    match state.settings.consent().istio_gateways {
+        IstioGatewayScope::OwnNamespace => Err(
+            "gateways take Istio Gateways only from their own namespace (PILOT_SCOPE_GATEWAY_TO_NAMESPACE)",
+        ),
+        IstioGatewayScope::Unmanaged if is_managed() => Err(
+            "a gateway that the control plane deploys takes Istio Gateways only from its own namespace (PILOT_ENABLE_STRICT_GATEWAY_MERGING)",
+        ),
+        IstioGatewayScope::Unmanaged | IstioGatewayScope::All => Ok(()),
+    }
+}
+
+/// Whether a Gateway of this or of a remote cluster may be the way into a network.
+pub(crate) fn is_network_gateway_allowed(settings: &Settings, gateway: &NamespacedName) -> bool {
+    settings
+        .consent()
+        .check_network_gateway(&gateway.namespace)
+        .is_ok()
+}
+
+/// Whether a VirtualService is in the namespace of a service or of one of its waypoints.
+pub(crate) fn may_route_service(id: &RouteId, service_namespace: &str, binding: &Binding) -> bool {
+    *id.name.namespace == *service_namespace
+        || binding
+            .gateways()
+            .any(|gateway| gateway.namespace == id.name.namespace)
+}

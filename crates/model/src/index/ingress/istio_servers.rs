@@ -1,0 +1,147 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Finds the listeners at which the hosts of a VirtualService arrive, in time that is linear in hosts and listeners.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use proto::waypoint as wire;
+use proto::waypoint::gateway_route::Attachment;
+use proto::waypoint::listener::Kind;
+
+use super::istio_listeners::{Listeners, PlacedServer};
+use crate::input::istio::gateway::Server;
+use crate::input::route::{Host, matching_names};
+
+/// The servers of one Istio Gateway that get the same rules of a VirtualService, and so share one copy of them.
+pub(super) struct ServerGroup<'a> {
+    pub(super) port: u16,
+    pub(super) kind: Kind,
+    /// The position of its first server in `spec.servers`.
+    pub(super) index: usize,
+    parts: Vec<Part<'a>>,
+}
+
+/// Hosts of a VirtualService, and listeners that they may use.
+struct Part<'a> {
+    hosts: BTreeSet<&'a str>,
+    /// By hostname, with `*` for any.
+    listeners: BTreeMap<&'a str, &'a wire::Listener>,
+}
+
+/// The servers that a VirtualService of this namespace and with these hosts may use.
+pub(super) fn server_groups<'a>(
+    plan: &'a Listeners,
+    servers: impl Iterator<Item = (&'a Server, &'a PlacedServer)>,
+    namespace: &str,
+    hosts: &'a [Host],
+) -> Vec<ServerGroup<'a>> {
+    let mut groups = BTreeMap::new();
+    for (server, placed) in servers {
+        let bound = server
+            .hosts
+            .iter()
+            .flat_map(|entry| hosts.iter().filter_map(|host| entry.bind(namespace, host)));
+        let hosts: BTreeSet<_> = bound.collect();
+        let Some(first) = plan.of(placed).next().filter(|_| !hosts.is_empty()) else {
+            continue;
+        };
+
+        // Plain HTTP servers share a port's hosts, as in Istio, unless they require HTTPS.
+        let shares_port = server.kind == Kind::Http && !server.https_redirect;
+        let group = groups
+            .entry((server.port, server.kind, shares_port))
+            .or_insert(ServerGroup {
+                port: server.port,
+                kind: server.kind,
+                index: server.index,
+                parts: Vec::new(),
+            });
+        match group.parts.first_mut() {
+            Some(shared) if shares_port => shared.hosts.extend(hosts),
+            None if shares_port => {
+                let on_port = plan
+                    .messages
+                    .iter()
+                    .filter(|other| other.target_port == first.target_port);
+                group.parts.push(Part::new(hosts, on_port));
+            }
+            _ => group.parts.push(Part::new(hosts, plan.of(placed))),
+        }
+    }
+    groups.into_values().collect()
+}
+
+impl<'a> Part<'a> {
+    fn new(hosts: BTreeSet<&'a str>, listeners: impl Iterator<Item = &'a wire::Listener>) -> Self {
+        let by_hostname = |listener: &'a wire::Listener| match listener.hostname.as_str() {
+            "" => ("*", listener),
+            hostname => (hostname, listener),
+        };
+        Self {
+            hosts,
+            listeners: listeners.map(by_hostname).collect(),
+        }
+    }
+}
+
+impl<'a> ServerGroup<'a> {
+    /// The listeners at which clients arrive. `narrow` chooses the hosts to attach from those that a server admits.
+    pub(super) fn attachments(
+        &self,
+        mut narrow: impl FnMut(&BTreeSet<&'a str>) -> BTreeSet<&'a str>,
+    ) -> Vec<Attachment> {
+        // An attachment for any host has no hostnames, so it is apart from the listener's other hosts.
+        let mut by_listener = BTreeMap::<_, BTreeSet<&str>>::new();
+        for part in &self.parts {
+            let hostnames = part.listeners.keys().copied().collect();
+            for shared in intersections(&hostnames, &narrow(&part.hosts)) {
+                let is_any = shared.right == "*" || self.kind == Kind::Tcp;
+                let hosts = by_listener
+                    .entry((&part.listeners[shared.left].name, is_any))
+                    .or_default();
+                hosts.extend((!is_any).then_some(shared.right));
+            }
+        }
+
+        let attachments = by_listener
+            .into_iter()
+            .map(|((listener, _), hosts)| Attachment {
+                listener: listener.clone(),
+                hostnames: hosts.into_iter().map(str::to_owned).collect(),
+            });
+        attachments.collect()
+    }
+}
+
+/// Two hosts of which one matches the other.
+pub(super) struct Intersection<'a> {
+    left: &'a str,
+    right: &'a str,
+    pub(super) narrower: &'a str,
+}
+
+/// The pairs of hosts that intersect. Each host looks up its own wildcards, so no host is compared with all others.
+pub(super) fn intersections<'a>(
+    left: &BTreeSet<&'a str>,
+    right: &BTreeSet<&'a str>,
+) -> Vec<Intersection<'a>> {
+    let mut pairs = Vec::new();
+    for &narrower in left {
+        for wider in matching_names(narrower).filter_map(|name| right.get(&*name)) {
+            pairs.push(Intersection {
+                left: narrower,
+                right: wider,
+                narrower,
+            });
+        }
+    }
+    for &narrower in right {
+        for wider in matching_names(narrower).filter_map(|name| left.get(&*name)) {
+            pairs.push(Intersection {
+                left: wider,
+                right: narrower,
+                narrower,
+            });
+        }
+    }
+    pairs
+}

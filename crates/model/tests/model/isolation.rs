@@ -1,0 +1,149 @@
+// SPDX-License-Identifier: Apache-2.0
+//! What the objects of one namespace can do to another, and what a refused object leaves open.
+
+mod budgets;
+mod consent;
+mod listeners;
+mod tenant;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use bytes::Bytes;
+use kinds::{Document, Documents, Event, Kind, ObjectKey};
+use mesh::{AddressBatch, Store, Update};
+use model::Mesh;
+use model::consent::Consent;
+use model::index::{Index, Startup};
+use model::installation::Installation;
+use model::output::xds::{ResourceKey, ResourceType};
+use serde_json::Value;
+
+use crate::translate::with_key_pair;
+
+/// An index with the resources that it has published.
+struct Cluster {
+    index: Index,
+    resources: BTreeMap<ResourceKey, Bytes>,
+}
+
+/// The objects of a YAML text, with the placeholders of the golden tests filled in.
+fn manifests(text: &str) -> Vec<Value> {
+    let documents = Documents::parse(Path::new("test.yaml"), with_key_pair(text).as_bytes());
+    documents
+        .objects
+        .into_iter()
+        .map(|document| document.value)
+        .collect()
+}
+
+fn index_with(change: impl FnOnce(&mut Consent)) -> Index {
+    let mut installation = Installation::new("istio-system".into(), &[]);
+    change(&mut installation.consent);
+    let mesh = Mesh {
+        cluster_id: "Kubernetes".into(),
+        cluster_domain: "cluster.local".into(),
+        trust_domain: Default::default(),
+        root_namespace: "istio-system".into(),
+        auto_allocate: None,
+        dry_run_at_ztunnels: true,
+    };
+    Index::new(mesh).with_startup(Startup {
+        installation,
+        config: Default::default(),
+        multi_root: false,
+    })
+}
+
+fn events(manifests: &[Value]) -> Vec<Event> {
+    let objects = manifests
+        .iter()
+        .filter_map(|manifest| Document::from(manifest.clone()).object().0);
+    objects.map(Event::Applied).collect()
+}
+
+impl Cluster {
+    fn new(index: Index, manifests: &[Value]) -> Self {
+        let mut cluster = Self {
+            index,
+            resources: BTreeMap::new(),
+        };
+        cluster.apply(manifests);
+        cluster
+    }
+
+    /// With the default settings.
+    fn of(text: &str) -> Self {
+        Self::new(index_with(|_| {}), &manifests(text))
+    }
+
+    fn apply(&mut self, manifests: &[Value]) {
+        self.apply_events(events(manifests));
+    }
+
+    fn delete(&mut self, kind: Kind, name: &str) {
+        self.apply_events(vec![Event::Deleted(key(kind, name))]);
+    }
+
+    fn apply_events(&mut self, events: Vec<Event>) {
+        for change in self.index.apply(events).resources {
+            match change.body {
+                Some(body) => self.resources.insert(change.key, body),
+                None => self.resources.remove(&change.key),
+            };
+        }
+    }
+
+    fn decoded<M: prost::Message + Default>(&self, kind: ResourceType) -> Vec<M> {
+        let resources = self.resources.iter().filter(|(key, _)| key.kind == kind);
+        resources
+            .map(|(_, body)| M::decode(&**body).expect("decodes"))
+            .collect()
+    }
+
+    fn names(&self, kind: ResourceType) -> Vec<&str> {
+        self.resources
+            .keys()
+            .filter(|key| key.kind == kind)
+            .map(|key| &*key.name)
+            .collect()
+    }
+
+    /// What a proxy makes of the addresses.
+    fn store(&self) -> Store {
+        let addresses = self
+            .resources
+            .iter()
+            .filter(|(key, _)| key.kind == ResourceType::Address);
+        let updates = addresses.map(|(key, body)| Update {
+            name: &key.name,
+            body,
+        });
+        let mut store = Store::new(None);
+        store.apply_addresses(AddressBatch::decode(updates, Vec::new()).0);
+        store
+    }
+
+    fn bytes(&self) -> usize {
+        self.resources.values().map(Bytes::len).sum()
+    }
+
+    /// The findings of one object, as one text.
+    fn findings(&self, kind: Kind, name: &str) -> String {
+        let problems = self
+            .index
+            .findings()
+            .remove(&key(kind, name))
+            .unwrap_or_default();
+        problems
+            .iter()
+            .map(|problem| format!("{problem}\n"))
+            .collect()
+    }
+}
+
+/// `name` is `NAMESPACE/NAME`.
+fn key(kind: Kind, name: &str) -> ObjectKey {
+    let (namespace, name) = name.split_once('/').expect("a namespace");
+    ObjectKey::namespaced(kind, namespace, name)
+}

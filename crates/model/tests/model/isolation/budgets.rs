@@ -1,0 +1,306 @@
+// SPDX-License-Identifier: Apache-2.0
+//! A namespace gets no more proxy configuration than its budget, however its objects multiply.
+
+use kinds::Kind;
+use model::output::xds::ResourceType;
+use proto::waypoint as wire;
+use serde_json::{Value, json};
+
+use super::{Cluster, index_with, key, manifests};
+
+const BUDGET: usize = 1 << 20;
+
+/// Both namespaces use the gateway and the waypoint of `shop`.
+const SHARED: &str = "
+apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {name: edge, namespace: shop}
+spec:
+  gatewayClassName: istio
+  allowedListeners: {namespaces: {from: All}}
+  listeners: [{name: http, port: 80, protocol: HTTP, allowedRoutes: {namespaces: {from: All}}}]
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {name: wp, namespace: shop}
+spec:
+  gatewayClassName: istio-waypoint
+  listeners: [{name: mesh, port: 15008, protocol: HBONE, allowedRoutes: {namespaces: {from: All}}}]
+status: {addresses: [{value: 10.96.0.9}]}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: classic, namespace: shop}
+spec: {containers: [{name: proxy, env: [{name: PROXY_MODE, value: gateway}]}]}
+---
+{apiVersion: v1, kind: Service, metadata: {name: web, namespace: shop, labels: {istio.io/use-waypoint: wp}}, spec: {ports: [{name: http, port: 80}]}}
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata: {name: web, namespace: shop, creationTimestamp: '2040-01-01T00:00:00Z'}
+spec: {parentRefs: [{name: edge}, {group: '', kind: Service, name: web}], rules: [{backendRefs: [{name: web, port: 80}]}]}
+---
+{apiVersion: v1, kind: Namespace, metadata: {name: acme, labels: {istio.io/use-waypoint: wp, istio.io/use-waypoint-namespace: shop}}}
+";
+
+fn cluster(objects: &[Value]) -> Cluster {
+    let index = index_with(|consent| consent.namespace_budget = BUDGET);
+    Cluster::new(index, &[&manifests(SHARED), objects].concat())
+}
+
+/// An object of `acme`.
+fn object(kind: Kind, name: &str, spec: Value) -> Value {
+    let version = match kind.group() {
+        "" => "v1".to_owned(),
+        group => format!("{group}/v1"),
+    };
+    json!({"apiVersion": version, "kind": kind.name(), "metadata": {"name": name, "namespace": "acme"}, "spec": spec})
+}
+
+fn times(count: usize, item: impl Fn(usize) -> Value) -> Vec<Value> {
+    (0..count).map(item).collect()
+}
+
+fn service(ports: usize) -> Value {
+    let ports = times(
+        ports,
+        |n| json!({"name": format!("http-{n}"), "port": 8000 + n}),
+    );
+    object(Kind::Service, "app", json!({"ports": ports}))
+}
+
+/// About 64 KB of rules.
+fn large_virtual_service(host: &str, gateways: &[&str]) -> Value {
+    let rules = times(
+        64,
+        |n| json!({"match": [{"uri": {"prefix": format!("/{n:01000}")}}], "directResponse": {"status": 200}}),
+    );
+    object(
+        Kind::VirtualService,
+        "big",
+        json!({"hosts": [host], "gateways": gateways, "http": rules}),
+    )
+}
+
+/// About 16 KB of rules.
+fn large_route(name: &str, parent: &Value) -> Value {
+    let rules = times(
+        16,
+        |n| json!({"matches": [{"path": {"value": format!("/{n:01000}")}}]}),
+    );
+    object(
+        Kind::HTTPRoute,
+        name,
+        json!({"parentRefs": [parent], "rules": rules}),
+    )
+}
+
+fn istio_gateway(servers: usize, hosts: usize, port: impl Fn(usize) -> usize) -> Value {
+    let servers = times(servers, |server| {
+        let hosts = times(hosts, |host| format!("h{host}.s{server}.example").into());
+        json!({"port": {"number": port(server), "protocol": "HTTP"}, "hosts": hosts})
+    });
+    object(Kind::IstioGateway, "big", json!({"servers": servers}))
+}
+
+fn entry(hosts: usize, more: &Value) -> Value {
+    let hosts = times(hosts, |n| format!("h{n}.example").into());
+    let mut spec = json!({"hosts": hosts, "resolution": "STATIC", "ports": [{"name": "http", "number": 80, "protocol": "HTTP"}]});
+    spec["workloadSelector"] = more.clone();
+    object(Kind::ServiceEntry, "big", spec)
+}
+
+fn large_policy(targets: &Value) -> Value {
+    let paths = times(64, |n| format!("/{n:01000}").into());
+    let spec = json!({"targetRefs": targets, "action": "DENY", "rules": [{"to": [{"operation": {"paths": paths}}]}]});
+    object(Kind::AuthorizationPolicy, "big", spec)
+}
+
+/// Inputs that expand to several times the budget, each with an object that must be told so.
+fn oversized_inputs() -> Vec<(Kind, &'static str, Vec<Value>)> {
+    let of_service = json!({"group": "", "kind": "Service", "name": "app"});
+    let listeners = |set: usize| {
+        times(
+            64,
+            move |n| json!({"name": format!("l{n}"), "port": 1000 + set * 64 + n, "protocol": "HTTP"}),
+        )
+    };
+    let set = |name: &str, position| {
+        object(
+            Kind::ListenerSet,
+            name,
+            json!({"parentRef": {"name": "edge", "namespace": "shop"}, "listeners": listeners(position)}),
+        )
+    };
+    let machines = times(200, |n| {
+        object(
+            Kind::WorkloadEntry,
+            &format!("m{n}"),
+            json!({"address": format!("192.0.2.{n}"), "labels": {"app": "m"}}),
+        )
+    });
+    let gateways = times(64, |n| {
+        let listeners = json!([{"name": "http", "port": 80, "protocol": "HTTP"}]);
+        object(
+            Kind::Gateway,
+            &format!("g{n:02}"),
+            json!({"gatewayClassName": "istio", "listeners": listeners}),
+        )
+    });
+    let entry_target =
+        json!([{"group": "networking.istio.io", "kind": "ServiceEntry", "name": "big"}]);
+
+    vec![
+        (
+            Kind::IstioGateway,
+            "big",
+            vec![istio_gateway(64, 128, |_| 80)],
+        ),
+        (
+            Kind::VirtualService,
+            "big",
+            vec![
+                istio_gateway(64, 1, |n| 8000 + n),
+                large_virtual_service("*", &["big"]),
+            ],
+        ),
+        (
+            Kind::VirtualService,
+            "big",
+            vec![service(64), large_virtual_service("app", &[])],
+        ),
+        (
+            Kind::VirtualService,
+            "big",
+            vec![
+                entry(64, &Value::Null),
+                large_virtual_service("*.example", &[]),
+            ],
+        ),
+        (
+            Kind::HTTPRoute,
+            "big",
+            vec![service(200), large_route("big", &of_service)],
+        ),
+        (
+            Kind::HTTPRoute,
+            "r199",
+            times(200, |n| {
+                large_route(
+                    &format!("r{n:03}"),
+                    &json!({"name": "edge", "namespace": "shop"}),
+                )
+            }),
+        ),
+        (
+            Kind::ListenerSet,
+            "s63",
+            times(64, |n| set(&format!("s{n:02}"), n)),
+        ),
+        (
+            Kind::ServiceEntry,
+            "big",
+            vec![entry(64, &Value::Null), large_policy(&entry_target)],
+        ),
+        (
+            Kind::ServiceEntry,
+            "big",
+            [
+                machines,
+                vec![entry(1000, &json!({"labels": {"app": "m"}}))],
+            ]
+            .concat(),
+        ),
+        (
+            Kind::Gateway,
+            "g63",
+            [gateways, vec![large_policy(&json!([]))]].concat(),
+        ),
+    ]
+}
+
+#[test]
+fn a_namespace_over_its_budget_is_refused_with_a_reason() {
+    for (position, (kind, name, objects)) in oversized_inputs().into_iter().enumerate() {
+        let cluster = cluster(&objects);
+
+        // The rest is the objects that are not multiplied.
+        assert!(
+            cluster.bytes() < BUDGET + BUDGET / 4,
+            "input {position}: {}",
+            cluster.bytes()
+        );
+        let findings = cluster.findings(kind, &format!("acme/{name}"));
+        assert!(
+            findings.contains("NAMESPACE_BUDGET_MIB"),
+            "input {position}: {findings}"
+        );
+    }
+}
+
+#[test]
+fn a_namespace_over_its_budget_costs_another_nothing() {
+    let alone = cluster(&[]);
+    for (position, (.., objects)) in oversized_inputs().into_iter().enumerate() {
+        let cluster = cluster(&objects);
+
+        // The listeners of `acme` are in the same resource as those of the gateway's owner.
+        for (key, body) in alone
+            .resources
+            .iter()
+            .filter(|(key, _)| key.kind != ResourceType::Gateway)
+        {
+            assert_eq!(
+                cluster.resources.get(key),
+                Some(body),
+                "input {position}: {key:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn what_is_refused_does_not_depend_on_the_order_of_events() {
+    for (position, (.., objects)) in oversized_inputs().into_iter().enumerate() {
+        let mut reversed = cluster(&[]);
+        for batch in objects.rchunks(objects.len().div_ceil(4)) {
+            reversed.apply(batch);
+        }
+        assert!(
+            reversed.resources == cluster(&objects).resources,
+            "input {position}"
+        );
+    }
+}
+
+#[test]
+fn a_refused_route_is_applied_once_older_ones_are_deleted() {
+    let parent = json!({"name": "edge", "namespace": "shop"});
+    let mut cluster = cluster(&times(70, |n| large_route(&format!("r{n:02}"), &parent)));
+    let reason = |cluster: &Cluster| {
+        cluster.index.parents(&key(Kind::HTTPRoute, "acme/r69"))[0].conditions[0].reason
+    };
+    assert_eq!(reason(&cluster), "OverBudget");
+
+    for n in 0..20 {
+        cluster.delete(Kind::HTTPRoute, &format!("acme/r{n:02}"));
+    }
+
+    assert_eq!(reason(&cluster), "Accepted");
+    assert_eq!(cluster.findings(Kind::HTTPRoute, "acme/r69"), "");
+}
+
+#[test]
+fn the_servers_of_one_port_share_one_copy_of_a_virtual_service() {
+    let cluster = cluster(&[
+        istio_gateway(64, 4, |_| 80),
+        large_virtual_service("*", &["big"]),
+    ]);
+
+    let mut routes = cluster.decoded::<wire::GatewayRoute>(ResourceType::GatewayRoute);
+    routes.retain(|route| route.in_order);
+    assert_eq!(
+        Vec::from_iter(routes.iter().map(|route| route.attachments.len())),
+        [64 * 4]
+    );
+}

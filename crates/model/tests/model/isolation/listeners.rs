@@ -1,0 +1,273 @@
+// SPDX-License-Identifier: Apache-2.0
+//! A host that asks for client certificates is never served without them, whatever is wrong with its listener.
+//!
+//! Each setup has a wildcard listener that asks for none, and routes that attach to both. The gateway's own routing
+//! decides what a client reaches.
+
+use l7_rules::gateway::{Handshake, Listeners, RouteCompiler, Routes, Routing};
+use l7_rules::route::RouteRequest;
+use model::output::xds::ResourceType;
+use proto::waypoint as wire;
+use proto::waypoint::client_validation::Mode;
+use serde_json::{Value, json};
+
+use super::{Cluster, index_with, manifests};
+
+const ADMIN: &str = "admin.shop.com";
+const PUBLIC: &str = "www.shop.com";
+
+const COMMON: &str = "
+{apiVersion: v1, kind: Secret, metadata: {name: wild, namespace: shop}, stringData: {tls.crt: $CERTIFICATE, tls.key: $KEY}}
+---
+{apiVersion: v1, kind: Secret, metadata: {name: wild-cacert, namespace: shop}, stringData: {ca.crt: $AUTHORITY, tls.crt: $CERTIFICATE, tls.key: $KEY}}
+---
+{apiVersion: v1, kind: ConfigMap, metadata: {name: clients, namespace: shop}, data: {ca.crt: $AUTHORITY}}
+---
+{apiVersion: v1, kind: Service, metadata: {name: web, namespace: shop}, spec: {ports: [{name: http, port: 80}]}}
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata: {name: web, namespace: shop}
+spec: {parentRefs: [{name: edge}], hostnames: [admin.shop.com, www.shop.com], rules: [{backendRefs: [{name: web, port: 80}]}]}
+---
+apiVersion: networking.istio.io/v1
+kind: VirtualService
+metadata: {name: web, namespace: shop}
+spec: {hosts: [admin.shop.com, www.shop.com], gateways: [servers], http: [{route: [{destination: {host: web}}]}]}
+";
+
+fn gateway(spec: Value) -> Value {
+    let mut gateway = json!({
+        "apiVersion": "gateway.networking.k8s.io/v1", "kind": "Gateway",
+        "metadata": {"name": "edge", "namespace": "shop"}, "spec": spec,
+    });
+    gateway["spec"]["gatewayClassName"] = "istio".into();
+    gateway
+}
+
+fn https(name: &str, hostname: &str) -> Value {
+    json!({"name": name, "hostname": hostname, "port": 443, "protocol": "HTTPS", "tls": {"certificateRefs": [{"name": "wild"}]}})
+}
+
+/// Objects of which the last has a part that protects [`ADMIN`].
+struct Setup {
+    objects: Vec<Value>,
+    /// A JSON pointer to that part.
+    part: &'static str,
+}
+
+fn listener_setup(mode: &str) -> Setup {
+    let mut admin = https("admin", ADMIN);
+    admin["tls"]["options"] = json!({"gateway.istio.io/tls-terminate-mode": mode});
+    Setup {
+        objects: vec![gateway(
+            json!({"listeners": [https("all", "*.shop.com"), admin]}),
+        )],
+        part: "/spec/listeners/1",
+    }
+}
+
+fn frontend_setup() -> Setup {
+    let validation =
+        json!({"caCertificateRefs": [{"group": "", "kind": "ConfigMap", "name": "clients"}]});
+    let frontend = json!({"perPort": [{"port": 443, "tls": {"validation": validation}}]});
+    Setup {
+        objects: vec![gateway(
+            json!({"listeners": [https("all", "*.shop.com")], "tls": {"frontend": frontend}}),
+        )],
+        part: "/spec/tls",
+    }
+}
+
+fn server_setup(mode: &str) -> Setup {
+    let server = |host: &str, mode: &str| {
+        let tls = json!({"mode": mode, "credentialName": "wild"});
+        json!({"port": {"number": 443, "protocol": "HTTPS"}, "hosts": [host], "tls": tls})
+    };
+    let servers = json!({
+        "apiVersion": "networking.istio.io/v1", "kind": "Gateway", "metadata": {"name": "servers", "namespace": "shop"},
+        "spec": {"servers": [server("*.shop.com", "SIMPLE"), server(ADMIN, mode)]},
+    });
+    Setup {
+        objects: vec![
+            gateway(json!({"listeners": [{"name": "other", "port": 9000, "protocol": "TCP"}]})),
+            servers,
+        ],
+        part: "/spec/servers/1",
+    }
+}
+
+fn cluster(common: &[Value], objects: &[Value]) -> Cluster {
+    Cluster::new(index_with(|_| {}), &[common, objects].concat())
+}
+
+/// Whether a client without a certificate gets a request for this host routed, with any SNI.
+fn is_open(cluster: &Cluster, host: &str) -> bool {
+    let Some(gateway) = cluster
+        .decoded::<wire::Gateway>(ResourceType::Gateway)
+        .pop()
+    else {
+        return false;
+    };
+    let listeners = Listeners::compile(&gateway);
+    let mut routes = Routes::default();
+    let resources = cluster.decoded(ResourceType::GatewayRoute).into_iter();
+    let resources = resources
+        .enumerate()
+        .map(|(position, route)| (position.to_string(), Some(route)));
+    routes.update(&RouteCompiler::default().update(resources));
+
+    [Some(ADMIN), Some(PUBLIC), None]
+        .into_iter()
+        .any(|server_name| {
+            let Some(listener) = listeners
+                .port(443)
+                .and_then(|port| port.select(server_name))
+            else {
+                return false;
+            };
+            let admits = |tls: &wire::ServerTls| {
+                let validation = tls.client_validation.as_ref();
+                !tls.certificates.is_empty()
+                    && validation.is_none_or(|validation| validation.mode() != Mode::Required)
+            };
+            let request = RouteRequest {
+                method: &http::Method::GET,
+                scheme: "https",
+                authority: host,
+                port: 443,
+                path: "/",
+                query: None,
+                headers: &http::HeaderMap::new(),
+                claims: None,
+                downstream: None,
+            };
+            let routing = routes.route(
+                &listeners,
+                Handshake {
+                    listener,
+                    server_name,
+                },
+                &request,
+            );
+            listener.tls.as_ref().is_some_and(admits) && matches!(routing, Routing::Matched(_))
+        })
+}
+
+/// Each way to misspell one key at or below a pointer, or to give one value there an invalid text or number.
+fn mistakes(object: &Value, pointer: &str) -> Vec<Value> {
+    let mut mistaken = Vec::new();
+    let (parent, key) = pointer.rsplit_once('/').expect("a pointer");
+    let mut renamed = object.clone();
+    if let Some(fields) = renamed.pointer_mut(parent).and_then(Value::as_object_mut) {
+        let key = key.replace("~1", "/");
+        let value = fields.remove(&key).expect("a field");
+        fields.insert(format!("{key}x"), value);
+        mistaken.push(renamed);
+    }
+
+    let mut with_value = |value: Value| {
+        let mut changed = object.clone();
+        *changed.pointer_mut(pointer).expect("a value") = value;
+        mistaken.push(changed);
+    };
+    let children: Vec<String> = match object.pointer(pointer).expect("a value") {
+        Value::Object(fields) => fields.keys().map(|key| key.replace('/', "~1")).collect(),
+        Value::Array(items) => (0..items.len())
+            .map(|position| position.to_string())
+            .collect(),
+        Value::String(text) => {
+            with_value(format!("{text}?").into());
+            with_value(format!("{text}.").into());
+            with_value(text.to_ascii_lowercase().into());
+            Vec::new()
+        }
+        _ => {
+            with_value(0.into());
+            with_value(70_000.into());
+            Vec::new()
+        }
+    };
+    for child in children {
+        mistaken.extend(mistakes(object, &format!("{pointer}/{child}")));
+    }
+    mistaken
+}
+
+#[test]
+fn no_mistake_opens_a_host_that_asks_for_client_certificates() {
+    let common = manifests(COMMON);
+    let setups = ["MUTUAL", "ISTIO_MUTUAL"]
+        .into_iter()
+        .flat_map(|mode| [listener_setup(mode), server_setup(mode)]);
+    for Setup { mut objects, part } in setups.chain([frontend_setup()]) {
+        let valid = objects.pop().expect("an object");
+        let mistaken = mistakes(&valid, part);
+        assert!(mistaken.len() > 10, "{part}");
+
+        for object in mistaken.into_iter().chain([valid]) {
+            let cluster = cluster(
+                &common,
+                &[&objects[..], std::slice::from_ref(&object)].concat(),
+            );
+            assert!(!is_open(&cluster, ADMIN), "{object}");
+        }
+    }
+}
+
+#[test]
+fn a_host_that_asks_for_no_certificate_is_open() {
+    let common = manifests(COMMON);
+    for setup in [listener_setup("SIMPLE"), server_setup("SIMPLE")] {
+        assert!(
+            is_open(&cluster(&common, &setup.objects), ADMIN),
+            "{}",
+            setup.part
+        );
+    }
+}
+
+#[test]
+fn a_refused_listener_leaves_the_other_hosts_of_a_wildcard_open() {
+    let common = manifests(COMMON);
+    for setup in [listener_setup("Mutual"), server_setup("Mutual")] {
+        assert!(
+            is_open(&cluster(&common, &setup.objects), PUBLIC),
+            "{}",
+            setup.part
+        );
+    }
+}
+
+fn admin_tls(cluster: &Cluster) -> wire::ServerTls {
+    let gateways = cluster
+        .decoded::<wire::Gateway>(ResourceType::Gateway)
+        .into_iter();
+    let mut listeners = gateways.flat_map(|gateway| gateway.listeners);
+    listeners
+        .find(|listener| listener.hostname == ADMIN)
+        .and_then(|listener| listener.tls)
+        .expect("a TLS listener")
+}
+
+#[test]
+fn mutual_takes_only_the_ca_certificates_of_the_cacert_secret() {
+    let cluster = cluster(&manifests(COMMON), &listener_setup("MUTUAL").objects);
+
+    let validation = admin_tls(&cluster).client_validation.expect("a validation");
+    assert!(validation.authorities.contains("BEGIN CERTIFICATE"));
+    assert_eq!(cluster.names(ResourceType::GatewaySecret), ["shop/wild"]);
+}
+
+#[test]
+fn istio_mutual_uses_the_certificates_of_the_mesh() {
+    let common = manifests(COMMON);
+    for setup in [listener_setup("ISTIO_MUTUAL"), server_setup("ISTIO_MUTUAL")] {
+        let tls = admin_tls(&cluster(&common, &setup.objects));
+        assert!(
+            tls.mesh_certificates && tls.certificates.is_empty(),
+            "{}",
+            setup.part
+        );
+    }
+}
