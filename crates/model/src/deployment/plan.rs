@@ -455,6 +455,7 @@ fn container(common: &CommonMetadata, settings: &WaypointSettings) -> Value {
         ("CRL_PATH", &format!("{CRL_DIR}/ca-crl.pem")),
         ("AUTH_TOKEN", &format!("{TOKENS_DIR}/istio-token")),
         ("TRUST_DOMAIN", &settings.trust_domain),
+        ("ROOT_NAMESPACE", &settings.root_namespace),
         ("NETWORK", &common.network),
         ("ISTIO_META_CLUSTER_ID", &settings.cluster_id),
         (

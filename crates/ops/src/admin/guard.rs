@@ -18,7 +18,7 @@ pub(super) enum Exposure {
 /// Why a request is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ForeignRequest {
-    #[error("the Host header must be localhost or an IP address")]
+    #[error("the Host header must be an IP address, or a name without a dot such as localhost")]
     Host,
     #[error("the request comes from a web page of another origin")]
     Origin,
@@ -55,11 +55,12 @@ pub(super) fn check(headers: &HeaderMap, exposure: Exposure) -> Result<(), Forei
     Ok(())
 }
 
-/// Whether no DNS server decides what the host refers to.
+/// Whether no public DNS server decides what the host refers to. Nobody can register a name without a dot.
 fn is_fixed_host(value: &[u8]) -> bool {
     Authority::try_from(value).is_ok_and(|authority| {
         let host = authority.host();
         host.trim_end_matches('.').eq_ignore_ascii_case("localhost")
+            || !host.contains('.')
             || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
     })
 }
@@ -79,6 +80,7 @@ mod tests {
             ("host=localhost", Loopback, Ok(())),
             ("host=127.0.0.1:15000", Loopback, Ok(())),
             ("host=[::1]:15000", Loopback, Ok(())),
+            ("host=ztunnel", Loopback, Ok(())),
             (
                 "host=localhost:1 origin=http://localhost:1",
                 Loopback,
