@@ -22,7 +22,6 @@ use ops::logging::LogConfig;
 pub use self::variables::COMMAND_LINE;
 use crate::certificates::replica_sync;
 use crate::controllers::leader::LeaseTimes;
-use crate::xds::budget::MemoryLimits;
 
 /// The validated configuration of istiod-lite.
 #[derive(Debug, Clone)]
@@ -68,7 +67,7 @@ pub struct Config {
     /// Client authentication.
     pub tokens: TokenConfig,
     /// The memory budgets of xDS clients.
-    pub xds_memory: MemoryLimits,
+    pub xds_memory: XdsMemoryLimits,
     /// Extra root certificates for fetching JWKS. The file is optional.
     pub jwks_roots: PathBuf,
     /// The forward proxies for fetching JWKS.
@@ -79,6 +78,15 @@ pub struct Config {
     pub waypoint_pods: PodSettings,
     /// Log format and filter.
     pub log: LogConfig,
+}
+
+/// The control plane's memory that xDS clients may hold, in bytes.
+#[derive(Debug, Clone, Copy)]
+pub struct XdsMemoryLimits {
+    /// For all streams of one pod or machine.
+    pub client: usize,
+    /// For all clients of one namespace, except node proxies.
+    pub namespace: usize,
 }
 
 /// Where the cluster's objects come from.
@@ -206,7 +214,7 @@ impl Config {
                     Some(ztunnels.join(",")),
                 ),
             },
-            xds_memory: MemoryLimits {
+            xds_memory: XdsMemoryLimits {
                 client: reader.parse("XDS_MAX_CLIENT_BYTES"),
                 namespace: reader.parse("XDS_MAX_NAMESPACE_BYTES"),
             },

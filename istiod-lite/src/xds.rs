@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Delta xDS: the resource `cache`, the ADS `server`, and for each client a `stream` that drives its `session`.
 
-pub mod budget;
+mod budget;
 pub(crate) mod cache;
 pub mod connections;
 mod grpc;

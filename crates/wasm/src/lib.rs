@@ -13,6 +13,7 @@ mod abi;
 mod budget;
 mod callouts;
 mod cpu_limit;
+mod engine;
 mod error;
 mod guest;
 mod host;

@@ -8,10 +8,11 @@ use std::sync::{Arc, Weak};
 use aws_lc_rs::digest::{SHA256, digest};
 use ops::metrics::Metrics;
 use parking_lot::Mutex;
-use wasmtime::{Config, Engine, InstancePre, Linker, OptLevel, RegallocAlgorithm};
+use wasmtime::{InstancePre, Linker};
 
 use crate::budget::{MemoryBudget, Reservation};
 use crate::cpu_limit::Epoch;
+use crate::engine::engine;
 use crate::error::{LoadError, detail};
 use crate::imports;
 use crate::limits::Limits;
@@ -210,24 +211,6 @@ impl std::fmt::Debug for Plugin {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("Plugin").field(&self.name()).finish()
     }
-}
-
-pub(crate) fn engine(limits: &Limits) -> wasmtime::Result<Engine> {
-    let mut config = Config::new();
-    config
-        .epoch_interruption(true)
-        .max_wasm_stack(limits.stack_bytes)
-        .wasm_memory64(false)
-        .wasm_multi_memory(false)
-        .generate_address_map(false)
-        .native_unwind_info(false);
-    if cfg!(debug_assertions) {
-        // An unoptimized Cranelift takes minutes to optimize a large module.
-        config
-            .cranelift_opt_level(OptLevel::None)
-            .cranelift_regalloc_algorithm(RegallocAlgorithm::SinglePass);
-    }
-    Engine::new(&config)
 }
 
 fn describe(error: &wasmtime::Error) -> String {

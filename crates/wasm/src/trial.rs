@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use nix::time::ClockId;
 
+use crate::engine::engine;
 use crate::error::LoadError;
 use crate::limits::Limits;
-use crate::runtime;
 
 /// The stack that a thread needs to compile a module.
 pub const COMPILER_STACK_BYTES: usize = 8 << 20;
@@ -92,7 +92,7 @@ fn supervise(memory_bytes: u64, cpu_time: Duration) -> io::Result<ExitCode> {
 
     let mut module = Vec::new();
     io::stdin().read_to_end(&mut module)?;
-    let engine = runtime::engine(&Limits::default()).map_err(io::Error::other)?;
+    let engine = engine(&Limits::default()).map_err(io::Error::other)?;
     let max_resident_bytes = anonymous_bytes()?.saturating_add(memory_bytes);
     let compiler = std::thread::Builder::new()
         .stack_size(COMPILER_STACK_BYTES)

@@ -9,6 +9,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use crate::config::XdsMemoryLimits;
+
 /// What an entry of a list or tree costs besides its text: the string's header, unused capacity and the allocator's
 /// rounding.
 pub(super) const ENTRY_BYTES: usize = 64;
@@ -16,15 +18,6 @@ pub(super) const ENTRY_BYTES: usize = 64;
 /// The cost of holding a text in a collection.
 pub(super) fn text_bytes(text: &str) -> usize {
     text.len() + ENTRY_BYTES
-}
-
-/// The budgets, in bytes.
-#[derive(Debug, Clone, Copy)]
-pub struct MemoryLimits {
-    /// For all streams of one pod or machine.
-    pub client: usize,
-    /// For all clients of one namespace, except node proxies.
-    pub namespace: usize,
 }
 
 /// A client needs more memory than it may have.
@@ -43,7 +36,7 @@ pub(super) enum OverBudget {
 /// The memory that each client and each namespace holds.
 #[derive(Debug)]
 pub(super) struct Budgets {
-    limits: MemoryLimits,
+    limits: XdsMemoryLimits,
     held: Mutex<HeldBytes>,
 }
 
@@ -71,7 +64,7 @@ impl Totals {
 }
 
 impl Budgets {
-    pub(super) fn new(limits: MemoryLimits) -> Arc<Self> {
+    pub(super) fn new(limits: XdsMemoryLimits) -> Arc<Self> {
         let held = Mutex::default();
         Arc::new(Self { limits, held })
     }
@@ -164,7 +157,7 @@ impl Drop for Charge {
 impl Account {
     /// An account with a budget of its own.
     pub(super) fn with_limit(bytes: usize) -> Self {
-        let limits = MemoryLimits {
+        let limits = XdsMemoryLimits {
             client: bytes,
             namespace: bytes,
         };
@@ -177,7 +170,7 @@ mod tests {
     use super::*;
 
     fn budgets() -> Arc<Budgets> {
-        Budgets::new(MemoryLimits {
+        Budgets::new(XdsMemoryLimits {
             client: 100,
             namespace: 150,
         })
