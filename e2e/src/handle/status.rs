@@ -112,6 +112,7 @@ pub async fn gather(lab: &LabHandle) -> Result<LabStatus> {
         .iter()
         .map(|(object, error)| (object.key(), error.clone()))
         .collect();
+    objects.retain(|object| !broken.contains_key(&object.key()));
     objects.extend(stale.into_iter().map(|(object, _)| object));
     objects.sort_by_key(Object::key);
     let records = state.pods()?;

@@ -5,7 +5,7 @@
 //! can read them. With an API server the file is always written, for commands that cannot reach the server.
 
 use std::cell::OnceCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
@@ -82,9 +82,11 @@ pub(crate) async fn stale_objects(
         return Ok(Vec::new());
     }
     let (cached, _) = manifests::read_all(dir).await?;
+    let valid = valid.iter().filter(|object| !is_placeholder(object));
+    let valid: BTreeSet<_> = valid.map(Object::key).collect();
     let missing = cached
         .into_iter()
-        .filter(|object| !valid.iter().any(|other| other.key() == object.key()));
+        .filter(|object| !valid.contains(&object.key()));
     Ok(missing
         .map(|object| {
             let error = error_for(&object.key(), &broken);
@@ -107,6 +109,12 @@ fn error_for(key: &ObjectKey, broken: &[&cluster::Diagnostic]) -> String {
         .or_else(|| matching(&|problem| problem.file == own_file))
         .or_else(|| matching(&|problem| problem.object.is_none()))
         .unwrap_or_else(|| "its file can't be read".to_owned())
+}
+
+/// Whether a new reader has only a substitute for this security resource, which denies in its scope.
+fn is_placeholder(object: &Object) -> bool {
+    let mut defects = object.defects().iter();
+    defects.any(|defect| defect.loss == kinds::Loss::Spec)
 }
 
 fn is_broken(problem: &cluster::Diagnostic) -> bool {
