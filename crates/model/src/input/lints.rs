@@ -24,7 +24,7 @@ const LABELS: [&str; 11] = [
     wellknown::WORKLOAD_NAME[0],
 ];
 
-const ANNOTATIONS: [&str; 13] = [
+const ANNOTATIONS: [&str; 12] = [
     wellknown::CANARY_WEIGHT,
     wellknown::INBOUND_BINDING,
     wellknown::GATEWAY_SERVICE_ACCOUNT,
@@ -35,7 +35,6 @@ const ANNOTATIONS: [&str; 13] = [
     wellknown::EXPLAIN_POLICIES,
     wellknown::TRUSTED_GATEWAYS,
     wellknown::RATE_LIMIT,
-    wellknown::DRY_RUN,
     "ambient.istio.io/bypass-inbound-capture",
     "ambient.istio.io/dns-capture",
 ];

@@ -164,7 +164,7 @@ fn address(addresses: &[kinds::GatewayAddress]) -> Option<Address> {
     let of_type = |kind: &'static str| {
         addresses
             .iter()
-            .filter(move |a| a.address_type.as_deref() == Some(kind))
+            .filter(move |a| a.address_type.as_deref().unwrap_or("IPAddress") == kind)
             .map(|a| &a.value)
     };
     of_type("Hostname")

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Model of a Gateway as an ingress gateway, and of a ListenerSet.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kinds::{Kind, Loss};
 use proto::waypoint::client_validation::Mode;
@@ -106,9 +106,8 @@ pub(crate) fn parse(gateway: &kinds::Gateway) -> Ingress {
         .collect();
 
     // A validation without CA certificates refuses all clients.
-    if let Some(field) = lost_validation(gateway) {
-        let reason = "may be a setting for client certificates: HTTPS listeners refuse all clients";
-        problems.push(Problem::new(field, reason));
+    if let Some(problem) = lost_validation(gateway).or_else(|| invalid_port(&frontend.per_port)) {
+        problems.push(problem);
         port_validation.clear();
         default_validation = Some(Validation {
             authorities: Vec::new(),
@@ -143,7 +142,7 @@ pub(crate) fn parse(gateway: &kinds::Gateway) -> Ingress {
 }
 
 /// An unknown field that may have been the validation of client certificates, or a part of it.
-fn lost_validation(gateway: &kinds::Gateway) -> Option<&str> {
+fn lost_validation(gateway: &kinds::Gateway) -> Option<Problem> {
     let lost = gateway.defects.iter().find(|defect| match &defect.loss {
         Loss::Field { key, value } => {
             let text = format!("{key} {value}");
@@ -151,7 +150,24 @@ fn lost_validation(gateway: &kinds::Gateway) -> Option<&str> {
         }
         Loss::Nothing | Loss::Spec => false,
     });
-    lost.map(|defect| defect.field.as_str())
+    let reason = "may be a setting for client certificates: HTTPS listeners refuse all clients";
+    lost.map(|defect| Problem::new(&defect.field, reason))
+}
+
+/// The first setting for client certificates whose port no listener can have, or that repeats a port.
+fn invalid_port(overrides: &[kinds::PortTlsOverride]) -> Option<Problem> {
+    let mut seen = BTreeSet::new();
+    let (position, spec) = overrides
+        .iter()
+        .enumerate()
+        .find(|(_, spec)| !(1..=65_535).contains(&spec.port) || !seen.insert(spec.port))?;
+    Some(Problem::new(
+        format!("spec.tls.frontend.perPort[{position}].port"),
+        format!(
+            "{} is repeated or not a port number: HTTPS listeners refuse all clients",
+            spec.port
+        ),
+    ))
 }
 
 fn parse_validation(

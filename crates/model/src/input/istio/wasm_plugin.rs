@@ -246,6 +246,7 @@ impl Source<'_> {
             Some(PluginType::Http | PluginType::Unspecified) => wire::PluginType::Http,
             // The type may be among the unknown or unreadable fields.
             None if !mistakes.is_serious()
+                && (wasm.is_some() || !self.is_lost("spec"))
                 && !self.is_lost(&field("type"))
                 && !self.is_in_vm_config("type") =>
             {

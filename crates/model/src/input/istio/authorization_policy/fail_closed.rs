@@ -15,6 +15,7 @@ use kinds::{Action, ObjectMeta, UnknownFields};
 
 use crate::input::istio::defects::{DefectReport, RESOURCE_KEYS, widened};
 use crate::input::istio::target_refs::add_invalid_targets;
+use crate::input::lints::label_field;
 use crate::object::{Problem, annotation, namespace_of, parse_bool};
 
 /// Keys of an entry of `from`, `to` or `when`. Directly in a rule, they show that another rule has lost that entry.
@@ -80,8 +81,14 @@ fn add_unclear_dry_run(metadata: &ObjectMeta, defects: &mut DefectReport) {
     }
 
     for (key, value) in restriction::in_metadata(metadata, DRY_RUN) {
-        if parse_bool(value) != Some(false) {
-            let reason = format!("{key} looks like a misspelt or misplaced annotation {DRY_RUN}");
+        if parse_bool(value) == Some(false) {
+            continue;
+        }
+        if key == DRY_RUN {
+            let reason = "has no effect as a label: move it to metadata.annotations";
+            defects.add_invalid(label_field(key), reason);
+        } else {
+            let reason = format!("{key} looks like a misspelling of the annotation {DRY_RUN}");
             defects.add_invalid("metadata", reason);
         }
     }
