@@ -242,7 +242,7 @@ fn may_answer(domains: &Domains, client: Client<'_>, service: &Service, name: &s
 }
 
 /// Chooses among the services of a host that are visible to the client and can have addresses. In order of preference:
-/// the client's namespace, a canonical service, the preferred namespace, the first.
+/// the client's namespace, a canonical service, the preferred namespace, the oldest.
 fn by_host<'a>(
     store: &'a Store,
     domains: &Domains,
@@ -258,6 +258,7 @@ fn by_host<'a>(
                 *service.namespace == *client.namespace,
                 service.canonical,
                 domains.preferred_namespace.as_ref() == Some(&service.namespace),
+                Reverse(service.entry.as_ref().map(|entry| entry.created)),
             ))
         })
 }

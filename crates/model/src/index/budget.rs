@@ -41,6 +41,8 @@ struct Account {
     namespace: String,
     /// See [`Item::used_by`].
     user: Option<String>,
+    /// See [`Item::for_claims`].
+    is_for_claims: bool,
 }
 
 impl Item {
@@ -49,6 +51,7 @@ impl Item {
         let account = Account {
             namespace: object.namespace.clone().unwrap_or_default(),
             user: None,
+            is_for_claims: false,
         };
         Self {
             account,
@@ -63,6 +66,15 @@ impl Item {
     #[must_use]
     pub(crate) fn used_by(mut self, namespace: &str) -> Self {
         self.account.user = (namespace != self.account.namespace).then(|| namespace.to_owned());
+        self
+    }
+
+    /// For what a refused object still needs to keep its hosts and addresses, so that their clients are refused and not
+    /// served elsewhere. That has an account of its own, because the other one is full.
+    #[must_use]
+    pub(crate) fn for_claims(mut self) -> Self {
+        self.account.is_for_claims = true;
+        self.place.push_str(", not even to refuse its clients");
         self
     }
 }

@@ -11,6 +11,7 @@ pub(crate) mod networks;
 pub(crate) mod pod;
 pub(crate) mod service;
 pub(crate) mod service_entry;
+mod size;
 pub(crate) mod slice;
 pub(crate) mod workload_entry;
 

@@ -3,6 +3,7 @@
 
 mod budgets;
 mod consent;
+mod hosts;
 mod listeners;
 mod tenant;
 

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 
-use mesh::service::{IpFamilies, LoadBalancer, Visibility};
+use mesh::service::{IpFamilies, LoadBalancer, ServiceEntryInfo, Visibility};
 use mesh::workload::Membership;
 use mesh::{NamespacedHostname, NetworkAddress, Ports, Workload};
 
@@ -207,6 +207,23 @@ fn the_clients_namespace_wins_then_canonical_then_the_preferred_namespace() {
     services[1].visibility = Visibility::Namespace;
     assert_eq!(chosen(&services, &preferring, "shop"), "240.0.0.3");
     assert_eq!(chosen(&services, &preferring, "b"), "240.0.0.2");
+}
+
+#[test]
+fn the_oldest_of_several_canonical_services_wins() {
+    let host = "api.example.com";
+    let services =
+        [("a", "240.0.0.1", 2), ("b", "240.0.0.2", 1)].map(|(namespace, vip, created)| Service {
+            canonical: true,
+            entry: Some(Box::new(ServiceEntryInfo {
+                created,
+                export_to: Vec::new(),
+            })),
+            ..service(namespace, host, &[vip])
+        });
+    let store = store(services.to_vec());
+    let found = pick(&store, &domains(), CLIENT, host, Family::V4, &mut rng());
+    assert_eq!(found.flatten().unwrap().to_string(), "240.0.0.2");
 }
 
 #[test]

@@ -22,6 +22,9 @@ use crate::object::NamespacedName;
 /// The admin, metrics and readiness ports.
 const PROXY_PORTS: [u16; 3] = [15000, 15020, 15021];
 
+/// What a refusing listener costs besides its host.
+const HELD_HOST_BYTES: usize = 48;
+
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Listeners {
     pub(crate) messages: Vec<wire::Listener>,
@@ -132,8 +135,10 @@ impl<'a> Planner<'a> {
             name.key(kinds::Kind::IstioGateway),
             object.created,
             format!("at {}", self.gateway),
-        );
-        if !charges.admit(self.state, item.used_by(&self.gateway.namespace), bytes) {
+        )
+        .used_by(&self.gateway.namespace);
+        if !charges.admit(self.state, item.clone(), bytes) {
+            self.hold_all(object, item, charges);
             let refused = object.servers.first().map(|server| PlacedServer {
                 index: server.index,
                 listeners: Vec::new(),
@@ -147,9 +152,7 @@ impl<'a> Planner<'a> {
         }
 
         for held in &object.held_hosts {
-            let port = self.target_port(held.port);
-            let hostname = held.hostname.clone();
-            self.plan.held_hosts.insert(HeldHost { port, hostname });
+            self.hold(held.port, &held.hostname);
         }
         let placed = servers
             .into_iter()
@@ -160,6 +163,32 @@ impl<'a> Planner<'a> {
 
     pub(crate) fn finish(self) -> Listeners {
         self.plan
+    }
+
+    /// Keeps the hosts at which a refused Istio Gateway terminates TLS, because it may ask for client certificates.
+    fn hold_all(&mut self, object: &IstioGateway, item: Item, charges: &mut Charges) {
+        let held = object.held_hosts.iter();
+        let mut hosts: Vec<_> = held.map(|held| (held.port, &*held.hostname)).collect();
+        for server in object.servers.iter().filter(|server| server.tls.is_some()) {
+            let names = server.hosts.iter();
+            hosts.extend(names.map(|entry| (server.port, hostname(server, &entry.host))));
+        }
+
+        // A refusing listener has the host in its name too.
+        let bytes = hosts
+            .iter()
+            .map(|(_, host)| HELD_HOST_BYTES + 2 * host.len());
+        if !hosts.is_empty() && charges.admit(self.state, item.for_claims(), bytes.sum()) {
+            for (port, host) in hosts {
+                self.hold(port, host);
+            }
+        }
+    }
+
+    fn hold(&mut self, port: u16, hostname: &str) {
+        let port = self.target_port(port);
+        let hostname = hostname.to_owned();
+        self.plan.held_hosts.insert(HeldHost { port, hostname });
     }
 
     fn place(

@@ -393,6 +393,6 @@ fn candidates(state: &State, target: &ServiceTarget, service: &Service) -> Vec<w
 }
 
 fn workload_of_pod(state: &State, name: &NamespacedName) -> Option<wire::Workload> {
-    let (workload, _) = pod_workload(state, name, state.workloads.pods.get(name)?)?;
+    let workload = pod_workload(state, name, state.workloads.pods.get(name)?)?;
     Some(workload)
 }

@@ -339,6 +339,15 @@ pub(crate) fn pod_policies(state: &State, name: &NamespacedName, pod: &Pod) -> P
     }
 }
 
+/// An upper bound for the number of [`pod_policies`].
+pub(crate) fn count_pod_policies(state: &State, name: &NamespacedName) -> usize {
+    let store = &state.linkerd.policies;
+    let sources = server_resources(state, &name.namespace).and_then(|resources| {
+        Some(resources.sources(store.pods.get(name)?, store.defaults(&name.namespace)))
+    });
+    sources.map_or(0, |sources| sources.len())
+}
+
 /// The waypoints that are bound to a pod or its services, each with a port that it sends to. `None` for any port.
 fn waypoint_ports(
     state: &State,

@@ -298,14 +298,22 @@ pub(crate) fn for_ztunnels(state: &State, policy: &Authorization) -> Authorizati
 /// The policy names for a workload: the AuthorizationPolicies that select it, then the one that enforces its mTLS mode.
 /// Workloads do not list namespace-wide or mesh-wide policies.
 pub(crate) fn policy_names(state: &State, namespace: &str, labels: &Labels) -> Vec<String> {
-    let selectors = &state.policy.authorizations.selectors;
-    let selecting = policy_namespaces(state, namespace)
-        .flat_map(|namespace| selectors.selecting(namespace, labels));
+    let selecting = selecting_policies(state, namespace, labels);
     let mut names: Vec<_> = selecting.map(ToString::to_string).collect();
     names.sort_unstable();
 
     names.extend(mtls_policy_name(state, namespace, labels));
     names
+}
+
+/// The AuthorizationPolicies for ztunnels whose selector matches a workload.
+pub(crate) fn selecting_policies<'s>(
+    state: &'s State,
+    namespace: &'s str,
+    labels: &'s Labels,
+) -> impl Iterator<Item = &'s NamespacedName> {
+    let selectors = &state.policy.authorizations.selectors;
+    policy_namespaces(state, namespace).flat_map(|namespace| selectors.selecting(namespace, labels))
 }
 
 /// The authorization policies that apply to a target.

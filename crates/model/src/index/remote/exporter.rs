@@ -154,7 +154,7 @@ impl Derivation for EndpointExport {
         let (workloads, labels) = match kind {
             Kind::Pod => {
                 let pod = state.workloads.pods.get(name)?;
-                let workload = pod_workload(state, name, pod).map(|(workload, _)| workload);
+                let workload = pod_workload(state, name, pod);
                 (Vec::from_iter(workload), pod.labels.clone())
             }
             Kind::WorkloadEntry => {

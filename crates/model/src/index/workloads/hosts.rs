@@ -24,6 +24,25 @@ pub(crate) fn entry_visibility(state: &State, namespace: &str) -> Visibility {
         .visibility(&state.workloads.namespaces.labels(namespace))
 }
 
+/// The visibility of one host of a namespace's entries. The name of an ExternalName Service belongs to that Service's
+/// namespace, although it is no service that proxies know.
+pub(crate) fn host_visibility(state: &State, namespace: &str, host: &str) -> Visibility {
+    match entry_visibility(state, namespace) {
+        Visibility::Public if foreign_alias(state, namespace, host).is_some() => {
+            Visibility::Namespace
+        }
+        visibility => visibility,
+    }
+}
+
+/// The ExternalName Service with this hostname, unless the namespace may redefine it for others.
+pub(crate) fn foreign_alias(state: &State, namespace: &str, host: &str) -> Option<NamespacedName> {
+    let name = state.mesh().parse_hostname(host)?;
+    let is_foreign =
+        *name.namespace != *namespace && !state.settings.consent().is_operator(namespace);
+    (is_foreign && state.workloads.services.is_alias(host)).then_some(name)
+}
+
 /// Whether clients of all namespaces see an entry.
 pub(crate) fn is_public(state: &State, name: &NamespacedName, entry: &ServiceEntry) -> bool {
     entry.export_to.is_none() && entry_visibility(state, &name.namespace) == Visibility::Public
@@ -75,25 +94,30 @@ pub(crate) fn owned_hosts<'e>(
     entry.hosts.iter().filter(is_owned).collect()
 }
 
-/// Whether this entry is the canonical definition of `host`, used by namespaces that have none of their own.
-pub(crate) fn canonical(
-    state: &State,
-    name: &NamespacedName,
-    entry: &ServiceEntry,
-    host: &str,
-) -> Canonical {
-    if !is_public(state, name, entry) || service_of_host(state, host).is_some() {
+/// Whether this entry is a canonical definition of `host`, used by namespaces that have none of their own.
+///
+/// Those are the oldest entry that all namespaces see, and the older ones that only some see. A proxy picks the oldest
+/// that its client sees.
+pub(crate) fn canonical(state: &State, name: &NamespacedName, host: &str) -> Canonical {
+    if service_of_host(state, host).is_some() {
         return Canonical::No;
     }
-    let first = state
-        .workloads
-        .entries
-        .claimants(host)
-        .find(|(other, entry)| is_public(state, other, entry));
-    match first {
-        Some((first, _)) if first == name => Canonical::Yes,
-        _ => Canonical::No,
+    for (other, entry) in state.workloads.entries.claimants(host) {
+        let is_shared = host_visibility(state, &other.namespace, host) == Visibility::Public;
+        if other == name {
+            let mut exports = entry.export_to.iter().flatten();
+            let is_exported = entry.export_to.is_none()
+                || exports.any(|namespace| **namespace != *name.namespace);
+            if is_shared && is_exported {
+                return Canonical::Yes;
+            }
+            break;
+        }
+        if is_shared && entry.export_to.is_none() {
+            break;
+        }
     }
+    Canonical::No
 }
 
 /// The problem for a host that an entry claims but does not own.
@@ -143,11 +167,9 @@ pub(crate) fn resolve_host<'s>(
         return service;
     }
 
-    // An entry that is exported to all namespaces wins over an older one that is exported to some.
-    let visible = entries.claimants(host).filter(|(name, entry)| {
+    let (name, entry) = entries.claimants(host).find(|(name, entry)| {
         entry.is_exported_to(namespace)
-            && entry_visibility(state, &name.namespace) == Visibility::Public
-    });
-    let (name, entry) = visible.min_by_key(|(_, entry)| entry.export_to.is_some())?;
+            && host_visibility(state, &name.namespace, host) == Visibility::Public
+    })?;
     Some((&name.namespace, &entry.ports))
 }

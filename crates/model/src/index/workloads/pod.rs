@@ -11,6 +11,7 @@ use proto::workload as wire;
 use super::binding::{bind_workload, check_waypoint_label, instance_of};
 use super::networks::with_network_gateway;
 use super::service_entry::entries_selecting;
+use super::size::{self, Admission};
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{AddressIndex, Derivation, LabelIndex, Table, Work};
 use crate::index::findings::Findings;
@@ -176,13 +177,21 @@ impl Derivation for PodResource {
 
     fn derive(&self, state: &State) -> Option<Derived<SharedPolicies>> {
         let pod = state.workloads.pods.get(&self.0)?;
-        let Some((message, stored)) = pod_workload(state, &self.0, pod) else {
-            return Some(Derived::default());
-        };
-        Some(Derived {
-            resources: vec![Resource::workload(message)],
-            ..Derived::from_stored(stored)
-        })
+        let mut derived = Derived::default();
+        if !has_workload(pod) {
+            return Some(derived);
+        }
+
+        let object = || self.0.key(Kind::Pod);
+        let bytes = expanded_bytes(state, &self.0, pod);
+        let admission = Admission::charge(state, &mut derived.charges, object, None, bytes);
+        let (message, stored) = build_workload(state, &self.0, pod, admission);
+        derived.resources = vec![Resource::workload(message)];
+        derived.stored = stored;
+        if admission == Admission::Refused {
+            derived.resources.push(size::denial(state, &object()));
+        }
+        Some(derived)
     }
 
     fn store(&self, stored: SharedPolicies, state: &mut State, work: &mut Work) {
@@ -197,45 +206,75 @@ impl Derivation for PodResource {
     }
 }
 
-/// The Workload of a pod. `None` if the pod has terminated, or is without an address and will not be captured.
+/// False if the pod has terminated, or is without an address and will not be captured.
+fn has_workload(pod: &Pod) -> bool {
+    pod.phase != PodPhase::Terminated && (pod.awaits_addresses || !pod.addresses.is_empty())
+}
+
+/// An estimate of the services and policies in a pod's Workload.
+fn expanded_bytes(state: &State, name: &NamespacedName, pod: &Pod) -> usize {
+    let slices = state.workloads.slices.referencing(name, pod).into_iter();
+    let slice_ports: usize = slices.map(|slice| slice.ports.len()).sum();
+    size::selected_bytes(state, &name.namespace, &pod.labels)
+        + slice_ports * size::PORT_BYTES
+        + linkerd::policy::count_pod_policies(state, name) * 2 * size::NAME_BYTES
+}
+
+/// The Workload of a pod, if it has one.
 pub(crate) fn pod_workload(
     state: &State,
     name: &NamespacedName,
     pod: &Pod,
-) -> Option<(wire::Workload, SharedPolicies)> {
-    if pod.phase == PodPhase::Terminated || (pod.addresses.is_empty() && !pod.awaits_addresses) {
-        return None;
-    }
-    let services = services_of_pod(state, name, pod);
+) -> Option<wire::Workload> {
+    has_workload(pod).then(|| {
+        let admission = Admission::of(state, &name.key(Kind::Pod));
+        build_workload(state, name, pod, admission).0
+    })
+}
 
+fn build_workload(
+    state: &State,
+    name: &NamespacedName,
+    pod: &Pod,
+    admission: Admission,
+) -> (wire::Workload, SharedPolicies) {
     // A waypoint's own pods never go through a waypoint.
     let own_gateway = instance_of(state, &pod.labels, name);
-    let mut waypoint = Binding::Unbound;
+    let waypoint = match own_gateway {
+        Some(_) => Binding::Unbound,
+        None => bind_workload(state, &WaypointChoice::parse(&pod.labels), name),
+    };
+
     let mut shared = SharedPolicies::default();
-    if own_gateway.is_none() {
-        waypoint = bind_workload(state, &WaypointChoice::parse(&pod.labels), name);
-        shared.required_waypoints = required_waypoints(state, name, pod, &services);
-    }
-    shared.linkerd = linkerd::policy::pod_policies(state, name, pod);
-
-    let mut policies = policy_names(state, &name.namespace, &pod.labels);
-    if let Some(waypoints) = &shared.required_waypoints {
-        policies.push(bypass::name(state.root_namespace(), waypoints).to_string());
-    }
-    policies.extend(shared.linkerd.names(&name.namespace));
-
-    // A pod without an address can only be a client. A Service and a ServiceEntry of one namespace never own the same
-    // host, so the keys are unique.
     let mut memberships = BTreeMap::new();
-    if !pod.awaits_addresses {
-        for backed in services {
-            memberships.insert(
-                workload::service_key(state.mesh(), backed.name),
-                backed.ports,
-            );
+    let mut policies;
+    if admission == Admission::Refused {
+        policies = vec![size::denial_name(&name.key(Kind::Pod)).to_string()];
+    } else {
+        let services = services_of_pod(state, name, pod);
+        if own_gateway.is_none() {
+            shared.required_waypoints = required_waypoints(state, name, pod, &services);
         }
-        for (key, entry) in entries_selecting(state, &name.namespace, &pod.labels) {
-            memberships.insert(key, ports::entry_at_pod(entry, pod));
+        shared.linkerd = linkerd::policy::pod_policies(state, name, pod);
+
+        policies = policy_names(state, &name.namespace, &pod.labels);
+        if let Some(waypoints) = &shared.required_waypoints {
+            policies.push(bypass::name(state.root_namespace(), waypoints).to_string());
+        }
+        policies.extend(shared.linkerd.names(&name.namespace));
+
+        // A pod without an address can only be a client. A Service and a ServiceEntry of one namespace never own the
+        // same host, so the keys are unique.
+        if !pod.awaits_addresses {
+            for backed in services {
+                memberships.insert(
+                    workload::service_key(state.mesh(), backed.name),
+                    backed.ports,
+                );
+            }
+            for (key, entry) in entries_selecting(state, &name.namespace, &pod.labels) {
+                memberships.insert(key, ports::entry_at_pod(entry, pod));
+            }
         }
     }
 
@@ -256,12 +295,14 @@ pub(crate) fn pod_workload(
         let manager = pod.labels.get(wellknown::GATEWAY_MANAGED);
         message.east_west_gateway =
             manager.is_some_and(|manager| manager == wellknown::EAST_WEST_MANAGED);
+    }
+    if state.is_multi_cluster() && admission == Admission::Admitted {
         for slice in state.workloads.slices.referencing(name, pod) {
             let service = NamespacedName::new(name.namespace.clone(), slice.service.as_str());
             add_shared_names(state, &service, &mut message);
         }
     }
-    Some((message, shared))
+    (message, shared)
 }
 
 /// A Service that a pod is an endpoint of.

@@ -53,6 +53,15 @@ impl Services {
         &self.objects
     }
 
+    pub(crate) fn selectors(&self) -> &SelectorIndex {
+        &self.selectors
+    }
+
+    /// Whether a host is the name of an ExternalName Service.
+    pub(crate) fn is_alias(&self, host: &str) -> bool {
+        self.aliases.get(host).is_some()
+    }
+
     pub(crate) fn by_address(&self) -> &AddressIndex<NamespacedName> {
         &self.by_address
     }

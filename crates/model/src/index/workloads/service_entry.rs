@@ -1,48 +1,30 @@
 // SPDX-License-Identifier: Apache-2.0
-//! ServiceEntries: their claims on hosts and addresses, and their services, inline endpoints and conditions.
+//! ServiceEntries, by their claims on hosts and addresses.
 
 mod allocate;
+mod resources;
 
 use std::collections::BTreeSet;
 use std::mem;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use kinds::{Kind, ObjectKey, ServiceEntryAddress};
-use proto::workload::NetworkMode;
+use kinds::{Kind, ServiceEntryAddress};
 
 use self::allocate::Allocator;
-use super::addresses::{Claimant, older_endpoint, resolve_vips, single_ip};
-use super::binding::{bind_service, bind_workload, instance_of};
-use super::hosts::{self, entry_visibility, host_conflict, owned_hosts};
-use super::networks::{
-    add_sans, identities_on_other_networks, missing_gateway, remote_identities, remote_network,
-    with_network_gateway,
-};
+use self::resources::EntryResources;
+use super::addresses::single_ip;
+use super::hosts::owned_hosts;
 use super::workload_entry::has_workload;
-use crate::index::budget::Item;
-use crate::index::derived::{Derived, Resource};
-use crate::index::engine::{
-    AddressIndex, Derivation, LabelIndex, Links, SelectorIndex, Table, Work,
-};
+use crate::index::engine::{AddressIndex, LabelIndex, Links, SelectorIndex, Table};
 use crate::index::findings::{Findings, add_finding, unmatched_selector};
-use crate::index::policy::authorization::policy_names;
-use crate::index::routes::waypoint::{WaypointService, waypoint_resources};
 use crate::index::state::{Change, Component, State};
 use crate::index::statuses::{Origin, Status, Statuses};
 use crate::input::istio::endpoint::Endpoint;
-use crate::input::istio::mesh_config::Visibility;
-use crate::input::istio::service_entry::status::{visibility_applied, waypoint_missing};
-use crate::input::istio::service_entry::{Resolution, ServiceEntry, addresses_of, is_wildcard};
-use crate::input::route::{Host, ParentKey};
-use crate::input::waypoint::WaypointChoice;
-use crate::input::waypoint::binding::{Binding, DestinationKind};
-use crate::input::waypoint::status::waypoint_bound;
+use crate::input::istio::service_entry::{ServiceEntry, addresses_of};
+use crate::input::route::Host;
 use crate::object::{Labels, NamespacedName, Problem};
-use crate::output::xds::service::EntryHost;
-use crate::output::xds::workload::{EndpointInput, EndpointSource};
-use crate::output::xds::{ports, service, workload};
-use crate::status;
+use crate::output::xds::workload;
 
 /// An object with its creation time. The oldest sorts first.
 pub(crate) type ByAge = (Option<i64>, NamespacedName);
@@ -75,6 +57,10 @@ impl ServiceEntries {
 
     pub(crate) fn labels(&self) -> &LabelIndex {
         &self.labels
+    }
+
+    pub(crate) fn selectors(&self) -> &SelectorIndex {
+        &self.selectors
     }
 
     /// The entries by their single addresses.
@@ -272,234 +258,6 @@ fn endpoint_addresses(entry: &ServiceEntry) -> Vec<IpAddr> {
 
 fn single_addresses(entry: &ServiceEntry) -> Vec<IpAddr> {
     entry.vips.iter().filter_map(single_ip).collect()
-}
-
-/// A service for each host that an entry owns, a workload for each inline endpoint, and the entry's conditions.
-#[derive(Debug, PartialEq, Eq, Hash)]
-struct EntryResources(NamespacedName);
-
-impl Derivation for EntryResources {
-    /// Set if the entry is within its namespace's budget.
-    type Stored = Option<()>;
-
-    fn object(&self) -> Option<ObjectKey> {
-        Some(self.0.key(Kind::ServiceEntry))
-    }
-
-    fn derive(&self, state: &State) -> Option<Derived<Option<()>>> {
-        let name = &self.0;
-        let entry = state.workloads.entries.get(name)?;
-        let visibility = entry_visibility(state, &name.namespace);
-        let mut derived = Derived::default();
-        if visibility == Visibility::None
-            || entry.export_to.as_ref().is_some_and(BTreeSet::is_empty)
-        {
-            return Some(derived);
-        }
-
-        let created = entry.created.unwrap_or_default();
-        let item = Item::new(
-            name.key(Kind::ServiceEntry),
-            created,
-            "to any client".to_owned(),
-        );
-        if !derived
-            .charges
-            .admit(state, item, expanded_bytes(state, name, entry))
-        {
-            return Some(derived);
-        }
-        derived.stored = Some(());
-
-        let namespace = state.workloads.namespaces.get(&name.namespace);
-        let binding = bind_service(state, &entry.waypoint, name, visibility);
-        let hosts = owned_hosts(state, name, entry);
-        let resolved = resolve_vips(state, name, entry);
-        let mut identities = remote_identities(state, &name.namespace, &entry.selector);
-        identities.extend(identities_on_other_networks(
-            state,
-            &name.namespace,
-            &entry.endpoints,
-        ));
-
-        let input = service::ServiceInput {
-            name,
-            namespace,
-            network: state.network(),
-            waypoint: &binding,
-        };
-
-        for host in &hosts {
-            let canonical = hosts::canonical(state, name, entry, host);
-            let mut message = service::host(
-                EntryHost {
-                    host,
-                    entry,
-                    canonical,
-                    visibility,
-                    vips: &resolved.vips,
-                },
-                input,
-            );
-
-            add_sans(&mut message, identities.clone());
-            derived.resources.push(Resource::service(
-                &workload::host_key(&name.namespace, host),
-                message,
-            ));
-        }
-
-        let at_waypoints = WaypointService {
-            parent: &ParentKey::ServiceEntry(name.clone()),
-            created,
-            hosts: &Vec::from_iter(hosts.iter().map(|host| &***host)),
-            ports: &entry.ports,
-            binding: &binding,
-        };
-        let resources = waypoint_resources(state, &at_waypoints, &mut derived.charges);
-        derived.resources.extend(resources);
-        derived
-            .resources
-            .extend(inline_workloads(state, name, entry, &hosts));
-
-        let conditions = &mut derived.conditions;
-        conditions.extend(waypoint_bound(
-            &binding,
-            entry.ingress.or(namespace.ingress),
-            DestinationKind::Service,
-        ));
-        conditions.extend(waypoint_missing(entry, &binding));
-        if state.mesh_config().visibility.is_some() {
-            conditions.extend(visibility_applied(visibility));
-        }
-        conditions.extend(status::address_conflict(&resolved.conflicts));
-
-        let problems = &mut derived.problems;
-        problems.extend(
-            resolved
-                .conflicts
-                .iter()
-                .map(|reason| Problem::new("spec.addresses", reason)),
-        );
-        for endpoint in &entry.endpoints {
-            problems.extend(missing_gateway(state, "spec.endpoints.network", endpoint));
-        }
-        let owned = BTreeSet::from_iter(hosts);
-        for host in entry.hosts.iter().filter(|host| !owned.contains(host)) {
-            problems.push(host_conflict(state, name, host));
-        }
-        Some(derived)
-    }
-
-    fn store(&self, admitted: Option<()>, state: &mut State, work: &mut Work) {
-        state
-            .workloads
-            .entries
-            .admitted
-            .set(&self.0, admitted, work);
-    }
-}
-
-/// An estimate of an entry's services, and of its hosts in the Workloads of its endpoints.
-fn expanded_bytes(state: &State, name: &NamespacedName, entry: &ServiceEntry) -> usize {
-    const RESOURCE_BYTES: usize = 256;
-    const ADDRESS_BYTES: usize = 24;
-    const PORT_BYTES: usize = 8;
-
-    let workloads = &state.workloads;
-    let endpoints = entry.endpoints.len()
-        + workloads
-            .pods
-            .labels()
-            .selected(&name.namespace, &entry.selector)
-            .count()
-        + workloads
-            .workload_entries
-            .selected(&name.namespace, &entry.selector)
-            .count();
-    let identities = entry
-        .subject_alt_names
-        .iter()
-        .map(String::len)
-        .sum::<usize>();
-    let exports = entry
-        .export_to
-        .iter()
-        .flatten()
-        .map(String::len)
-        .sum::<usize>();
-    let service = RESOURCE_BYTES + entry.vips.len() * ADDRESS_BYTES + identities + exports;
-
-    let hosts = entry.hosts.iter().map(|host| {
-        let membership = name.namespace.len() + host.len() + entry.ports.len() * PORT_BYTES;
-        service + membership * (endpoints + 1)
-    });
-    hosts.sum::<usize>() + entry.endpoints.len() * RESOURCE_BYTES
-}
-
-/// The Workloads of an entry's inline endpoints, or of its hosts if those are its endpoints.
-fn inline_workloads(
-    state: &State,
-    name: &NamespacedName,
-    entry: &ServiceEntry,
-    hosts: &[&Host],
-) -> Vec<Resource> {
-    let resource = |endpoint: &Endpoint, backed: &[&Host], waypoint: Binding| {
-        let ports = ports::entry_at_endpoint(entry, endpoint);
-        let services = backed
-            .iter()
-            .map(|host| (workload::host_key(&name.namespace, host), ports.clone()));
-        let own_gateway = instance_of(state, &endpoint.labels, name);
-        let input = EndpointInput {
-            source: EndpointSource::ServiceEntry(name),
-            endpoint,
-            labels: &entry.labels,
-            workload_name: &name.name,
-            tunnel: entry.tunnel,
-            network: state.network(),
-            services: services.collect(),
-            policies: policy_names(state, &name.namespace, &entry.labels),
-            waypoint,
-            application_tunnel: own_gateway.and_then(|gateway| gateway.application_tunnel()),
-        };
-
-        let mut message = with_network_gateway(state, workload::endpoint(state.mesh(), input));
-
-        // It stays an endpoint of its hosts, but no proxy finds it by an address that an older entry protects.
-        let own = Claimant {
-            kind: Kind::ServiceEntry,
-            name,
-        };
-        let ip = endpoint
-            .ip()
-            .filter(|_| remote_network(state, endpoint).is_none());
-        if ip
-            .and_then(|ip| older_endpoint(state, own, entry.created, ip))
-            .is_some()
-        {
-            message.set_network_mode(NetworkMode::HostNetwork);
-        }
-        Resource::workload(message)
-    };
-
-    let mut resources = Vec::new();
-    if entry.hosts_are_endpoints() {
-        // A waypoint connects to any name under a wildcard endpoint, which is intended only for DYNAMIC_DNS.
-        let is_dynamic = entry.resolution == Resolution::DynamicDns;
-        for host in hosts.iter().filter(|host| is_dynamic || !is_wildcard(host)) {
-            resources.push(resource(
-                &Endpoint::from_hostname(host),
-                &[host],
-                Binding::Unbound,
-            ));
-        }
-    } else if !hosts.is_empty() {
-        for endpoint in &entry.endpoints {
-            let waypoint = bind_workload(state, &WaypointChoice::parse(&endpoint.labels), name);
-            resources.push(resource(endpoint, hosts, waypoint));
-        }
-    }
-    resources
 }
 
 /// The entries that select a workload with these labels, once per owned host, with that host's resource name.

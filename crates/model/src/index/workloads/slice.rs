@@ -7,6 +7,7 @@ use std::sync::Arc;
 use kinds::Kind;
 use proto::workload as wire;
 
+use super::size::{self, Admission};
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{Derivation, Links, Table};
 use crate::index::remote::derive::add_shared_names;
@@ -126,19 +127,32 @@ impl Derivation for SliceResources {
 
     fn derive(&self, state: &State) -> Option<Derived> {
         let slice = state.workloads.slices.objects.get(&self.0)?;
-        let workloads = slice_workloads(state, &self.0, slice);
-        Some(Derived::from_resources(
-            workloads.into_iter().map(Resource::workload),
-        ))
+        let mut derived = Derived::default();
+
+        let object = || self.0.key(Kind::EndpointSlice);
+        let bytes = slice.endpoints.len() * slice.ports.len() * size::PORT_BYTES;
+        let admission = Admission::charge(state, &mut derived.charges, object, None, bytes);
+        if admission == Admission::Admitted {
+            let workloads = build_workloads(state, &self.0, slice).into_iter();
+            derived.resources = workloads.map(Resource::workload).collect();
+        }
+        Some(derived)
     }
 }
 
-/// A Workload for each endpoint that is not a pod. Empty if the slice's Service does not exist.
+/// A Workload for each endpoint that is not a pod. Empty if the slice's Service does not exist, or over the budget.
 pub(crate) fn slice_workloads(
     state: &State,
     name: &NamespacedName,
     slice: &Slice,
 ) -> Vec<wire::Workload> {
+    match Admission::of(state, &name.key(Kind::EndpointSlice)) {
+        Admission::Admitted => build_workloads(state, name, slice),
+        Admission::Refused => Vec::new(),
+    }
+}
+
+fn build_workloads(state: &State, name: &NamespacedName, slice: &Slice) -> Vec<wire::Workload> {
     let service_name = NamespacedName::new(name.namespace.clone(), slice.service.as_str());
     let Some(service) = state.workloads.services.get(&service_name) else {
         return Vec::new();

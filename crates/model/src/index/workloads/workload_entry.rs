@@ -10,6 +10,7 @@ use super::addresses::address_conflict;
 use super::binding::{bind_workload, instance_of};
 use super::networks::{missing_gateway, with_network_gateway};
 use super::service_entry::{ByAge, entries_selecting};
+use super::size::{self, Admission};
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{AddressIndex, Derivation, LabelIndex, Table};
 use crate::index::linkerd::workload::complete_external;
@@ -133,15 +134,23 @@ impl Derivation for WorkloadEntryResource {
     type Stored = ();
 
     fn object(&self) -> Option<ObjectKey> {
-        let (kind, own_name) = external_workload::origin(&self.0.name);
-        Some(ObjectKey::namespaced(kind, &*self.0.namespace, own_name))
+        Some(object_key(&self.0))
     }
 
     fn derive(&self, state: &State) -> Option<Derived> {
         let name = &self.0;
         let entry = state.workloads.workload_entries.get(name)?;
-        let mut derived =
-            Derived::from_resources([Resource::workload(entry_workload(state, name, entry))]);
+        let mut derived = Derived::default();
+
+        let object = || object_key(name);
+        let bytes = size::selected_bytes(state, &name.namespace, &entry.endpoint.labels);
+        let admission =
+            Admission::charge(state, &mut derived.charges, object, entry.created, bytes);
+        let message = build_workload(state, name, entry, admission);
+        derived.resources = vec![Resource::workload(message)];
+        if admission == Admission::Refused {
+            derived.resources.push(size::denial(state, &object()));
+        }
 
         let waypoint = bind_entry(state, name, entry);
         let conflict = address_conflict(state, name, &entry.endpoint);
@@ -167,6 +176,12 @@ impl Derivation for WorkloadEntryResource {
     }
 }
 
+/// The WorkloadEntry or ExternalWorkload that an entry stands for.
+fn object_key(name: &NamespacedName) -> ObjectKey {
+    let (kind, own_name) = external_workload::origin(&name.name);
+    ObjectKey::namespaced(kind, &*name.namespace, own_name)
+}
+
 /// An instance of a waypoint never goes through a waypoint.
 fn bind_entry(state: &State, name: &NamespacedName, entry: &WorkloadEntry) -> Binding {
     let labels = &entry.endpoint.labels;
@@ -182,18 +197,32 @@ pub(crate) fn entry_workload(
     name: &NamespacedName,
     entry: &WorkloadEntry,
 ) -> wire::Workload {
+    build_workload(state, name, entry, Admission::of(state, &object_key(name)))
+}
+
+fn build_workload(
+    state: &State,
+    name: &NamespacedName,
+    entry: &WorkloadEntry,
+    admission: Admission,
+) -> wire::Workload {
     let endpoint = &entry.endpoint;
     let labels = &endpoint.labels;
 
-    let services = state.workloads.services.selecting(&name.namespace, labels);
-    let services = services.map(|(name, service)| {
-        (
-            workload::service_key(state.mesh(), name),
-            ports::service_at_endpoint(service, endpoint),
-        )
-    });
-    let entries = entries_selecting(state, &name.namespace, labels).into_iter();
-    let entries = entries.map(|(key, entry)| (key, ports::entry_at_endpoint(entry, endpoint)));
+    let mut services = Vec::new();
+    let policies = match admission {
+        Admission::Refused => vec![size::denial_name(&object_key(name)).to_string()],
+        Admission::Admitted => {
+            for (name, service) in state.workloads.services.selecting(&name.namespace, labels) {
+                let key = workload::service_key(state.mesh(), name);
+                services.push((key, ports::service_at_endpoint(service, endpoint)));
+            }
+            for (key, entry) in entries_selecting(state, &name.namespace, labels) {
+                services.push((key, ports::entry_at_endpoint(entry, endpoint)));
+            }
+            policy_names(state, &name.namespace, labels)
+        }
+    };
 
     let input = EndpointInput {
         source: EndpointSource::WorkloadEntry(name),
@@ -202,8 +231,8 @@ pub(crate) fn entry_workload(
         workload_name: &entry.workload_name,
         tunnel: entry.tunnel,
         network: state.network(),
-        services: services.chain(entries).collect(),
-        policies: policy_names(state, &name.namespace, labels),
+        services,
+        policies,
         waypoint: bind_entry(state, name, entry),
         application_tunnel: instance_of(state, labels, name)
             .and_then(|gateway| gateway.application_tunnel()),

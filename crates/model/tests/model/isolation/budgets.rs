@@ -3,7 +3,7 @@
 
 use kinds::Kind;
 use model::output::xds::ResourceType;
-use proto::waypoint as wire;
+use proto::{security, waypoint as wire};
 use serde_json::{Value, json};
 
 use super::{Cluster, index_with, key, manifests};
@@ -147,6 +147,38 @@ fn oversized_inputs() -> Vec<(Kind, &'static str, Vec<Value>)> {
             json!({"gatewayClassName": "istio", "listeners": listeners}),
         )
     });
+    let selector = json!({"app": "m"});
+    let selecting_services = times(100, |n| {
+        let ports = times(
+            10,
+            |port| json!({"name": format!("p{port}"), "port": 80 + port}),
+        );
+        let spec = json!({"selector": selector, "ports": ports});
+        object(Kind::Service, &format!("s{n}"), spec)
+    });
+    let selecting_policies = times(64, |n| {
+        let spec = json!({"selector": {"matchLabels": selector}});
+        object(Kind::AuthorizationPolicy, &format!("p{n:0240}"), spec)
+    });
+    let pods = times(200, |n| {
+        let mut pod = object(Kind::Pod, &format!("m{n}"), json!({}));
+        pod["metadata"]["labels"] = selector.clone();
+        pod["status"] = json!({"phase": "Running", "podIP": format!("10.1.0.{n}")});
+        pod
+    });
+    let mut with_endpoints = entry(1, &Value::Null);
+    with_endpoints["metadata"]["labels"] = selector.clone();
+    with_endpoints["spec"]["endpoints"] =
+        times(200, |n| json!({"address": format!("192.0.2.{n}")})).into();
+    let mut slice = object(Kind::EndpointSlice, "big", Value::Null);
+    slice["metadata"]["labels"] = json!({"kubernetes.io/service-name": "app"});
+    slice["addressType"] = "IPv4".into();
+    slice["ports"] = times(
+        1000,
+        |n| json!({"name": format!("http-{n}"), "port": 8000 + n}),
+    )
+    .into();
+    slice["endpoints"] = times(250, |n| json!({"addresses": [format!("192.0.2.{n}")]})).into();
     let entry_target =
         json!([{"group": "networking.istio.io", "kind": "ServiceEntry", "name": "big"}]);
 
@@ -206,7 +238,7 @@ fn oversized_inputs() -> Vec<(Kind, &'static str, Vec<Value>)> {
             Kind::ServiceEntry,
             "big",
             [
-                machines,
+                machines.clone(),
                 vec![entry(1000, &json!({"labels": {"app": "m"}}))],
             ]
             .concat(),
@@ -216,6 +248,22 @@ fn oversized_inputs() -> Vec<(Kind, &'static str, Vec<Value>)> {
             "g63",
             [gateways, vec![large_policy(&json!([]))]].concat(),
         ),
+        (
+            Kind::WorkloadEntry,
+            "m99",
+            [machines, selecting_services].concat(),
+        ),
+        (
+            Kind::Pod,
+            "m99",
+            [pods, selecting_policies.clone()].concat(),
+        ),
+        (
+            Kind::ServiceEntry,
+            "big",
+            [selecting_policies, vec![with_endpoints]].concat(),
+        ),
+        (Kind::EndpointSlice, "big", vec![service(1000), slice]),
     ]
 }
 
@@ -303,4 +351,59 @@ fn the_servers_of_one_port_share_one_copy_of_a_virtual_service() {
         Vec::from_iter(routes.iter().map(|route| route.attachments.len())),
         [64 * 4]
     );
+}
+
+#[test]
+fn a_refused_workload_denies_all_connections() {
+    let mut checked = 0;
+    for (kind, name, objects) in oversized_inputs() {
+        let cluster = cluster(&objects);
+        let policies = cluster.decoded::<security::Authorization>(ResourceType::Authorization);
+        let store = cluster.store();
+        let own = store.workloads().filter(|workload| {
+            *workload.namespace == *"acme"
+                && *workload.name == *name
+                && workload.uid.contains(kind.name())
+        });
+
+        for workload in own {
+            assert!(workload.services.is_empty(), "{workload:?}");
+            let [listed] = &workload.authorization_policies[..] else {
+                panic!("{workload:?}");
+            };
+            let policy = policies
+                .iter()
+                .find(|policy| **listed == format!("acme/{}", policy.name))
+                .expect("the policy is sent");
+            assert_eq!(policy.action(), security::Action::Deny);
+            assert_eq!(policy.rules, [security::Rule::default()]);
+            checked += 1;
+        }
+    }
+
+    // A WorkloadEntry, a pod and the inline endpoints.
+    assert_eq!(checked, 202);
+}
+
+#[test]
+fn a_refused_service_entry_keeps_its_hosts_addresses_and_waypoint() {
+    let mut entry = entry(400, &Value::Null);
+    entry["spec"]["addresses"] = times(200, |n| format!("192.0.2.{n}").into()).into();
+    let cluster = cluster(&[entry]);
+    assert!(
+        cluster
+            .findings(Kind::ServiceEntry, "acme/big")
+            .contains("NAMESPACE_BUDGET_MIB")
+    );
+
+    let store = cluster.store();
+    let by_host = store.service_by_host("h399.example", Some("shop"));
+    let by_address = store.service_by_vip("", [192, 0, 2, 199].into(), Some("shop"));
+    for service in [by_host, by_address] {
+        let service = service.expect("the service is sent");
+        assert!(
+            service.waypoint.is_some() && service.ports.is_empty(),
+            "{service:?}"
+        );
+    }
 }

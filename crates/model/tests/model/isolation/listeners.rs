@@ -271,3 +271,28 @@ fn istio_mutual_uses_the_certificates_of_the_mesh() {
         );
     }
 }
+
+#[test]
+fn an_istio_gateway_over_the_budget_keeps_its_hosts() {
+    let Setup { mut objects, .. } = server_setup("MUTUAL");
+    let mut refused = objects[1].clone();
+    refused["metadata"]["name"] = "z".into();
+    let mut admin = objects[1]["spec"]["servers"][1].take();
+    objects[1]["spec"]["servers"]
+        .as_array_mut()
+        .expect("servers")
+        .pop();
+
+    // Each host counts as 1 KiB and more.
+    let hosts = (1..120).map(|n| Value::from(format!("h{n}.example")));
+    admin["hosts"].as_array_mut().expect("hosts").extend(hosts);
+    refused["spec"]["servers"] = json!([admin]);
+    objects.push(refused);
+
+    let index = index_with(|consent| consent.namespace_budget = 64 << 10);
+    let cluster = Cluster::new(index, &[manifests(COMMON), objects].concat());
+    let findings = cluster.findings(kinds::Kind::IstioGateway, "shop/z");
+    assert!(findings.contains("NAMESPACE_BUDGET_MIB"), "{findings}");
+    assert!(is_open(&cluster, PUBLIC));
+    assert!(!is_open(&cluster, ADMIN));
+}

@@ -1,0 +1,358 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The services, inline endpoints and conditions of a ServiceEntry.
+//!
+//! Over the budget, an entry keeps its hosts, addresses and waypoint, but has no ports and no endpoints. Its clients are
+//! then refused; without the entry they would connect directly.
+
+use std::collections::BTreeSet;
+
+use ipnet::IpNet;
+use kinds::{Kind, ObjectKey};
+use proto::workload::NetworkMode;
+
+use crate::index::budget::{Charges, Item};
+use crate::index::derived::{Derived, Resource};
+use crate::index::engine::{Derivation, Work};
+use crate::index::policy::authorization::policy_names;
+use crate::index::routes::waypoint::{WaypointService, waypoint_resources};
+use crate::index::state::State;
+use crate::index::workloads::addresses::{Claimant, older_endpoint, resolve_vips};
+use crate::index::workloads::binding::{bind_service, bind_workload, instance_of};
+use crate::index::workloads::hosts::{
+    canonical, entry_visibility, foreign_alias, host_conflict, host_visibility, owned_hosts,
+};
+use crate::index::workloads::networks::{
+    add_sans, identities_on_other_networks, missing_gateway, remote_identities, remote_network,
+    with_network_gateway,
+};
+use crate::index::workloads::size::{self, Admission, PORT_BYTES};
+use crate::input::istio::endpoint::Endpoint;
+use crate::input::istio::mesh_config::Visibility;
+use crate::input::istio::service_entry::status::{visibility_applied, waypoint_missing};
+use crate::input::istio::service_entry::{Resolution, ServiceEntry, is_wildcard};
+use crate::input::route::{Host, ParentKey};
+use crate::input::waypoint::WaypointChoice;
+use crate::input::waypoint::binding::{Binding, DestinationKind};
+use crate::input::waypoint::status::waypoint_bound;
+use crate::object::{NamespacedName, Problem};
+use crate::output::xds::service::EntryHost;
+use crate::output::xds::workload::{EndpointInput, EndpointSource};
+use crate::output::xds::{ports, service, workload};
+use crate::status;
+
+/// Estimates for the budget.
+const RESOURCE_BYTES: usize = 256;
+const ADDRESS_BYTES: usize = 24;
+
+/// A service for each host that an entry owns, a workload for each inline endpoint, and the entry's conditions.
+#[derive(Debug, PartialEq, Eq, Hash)]
+pub(super) struct EntryResources(pub(super) NamespacedName);
+
+impl Derivation for EntryResources {
+    /// Set if the entry is within its namespace's budget.
+    type Stored = Option<()>;
+
+    fn object(&self) -> Option<ObjectKey> {
+        Some(self.0.key(Kind::ServiceEntry))
+    }
+
+    fn derive(&self, state: &State) -> Option<Derived<Option<()>>> {
+        let name = &self.0;
+        let entry = state.workloads.entries.get(name)?;
+        let visibility = entry_visibility(state, &name.namespace);
+        let mut derived = Derived::default();
+        if visibility == Visibility::None
+            || entry.export_to.as_ref().is_some_and(BTreeSet::is_empty)
+        {
+            return Some(derived);
+        }
+
+        let Some(admission) = admit(state, name, entry, &mut derived.charges) else {
+            return Some(derived);
+        };
+
+        let namespace = state.workloads.namespaces.get(&name.namespace);
+        let binding = bind_service(state, &entry.waypoint, name, visibility);
+        let hosts = owned_hosts(state, name, entry);
+        let resolved = resolve_vips(state, name, entry);
+        let input = service::ServiceInput {
+            name,
+            namespace,
+            network: state.network(),
+            waypoint: &binding,
+        };
+
+        match admission {
+            Admission::Admitted => {
+                derived.stored = Some(());
+                derived.resources = services(state, entry, &hosts, &resolved.vips, input);
+                let at_waypoints = WaypointService {
+                    parent: &ParentKey::ServiceEntry(name.clone()),
+                    created: entry.created.unwrap_or_default(),
+                    hosts: &Vec::from_iter(hosts.iter().map(|host| &***host)),
+                    ports: &entry.ports,
+                    binding: &binding,
+                };
+                let resources = waypoint_resources(state, &at_waypoints, &mut derived.charges);
+                derived.resources.extend(resources);
+            }
+            Admission::Refused => {
+                derived.resources = refusing_services(state, entry, &hosts, &resolved.vips, input);
+                let denial = size::denial(state, &name.key(Kind::ServiceEntry));
+                derived.resources.push(denial);
+            }
+        }
+        let workloads = inline_workloads(state, name, entry, &hosts, admission);
+        derived.resources.extend(workloads);
+
+        let conditions = &mut derived.conditions;
+        conditions.extend(waypoint_bound(
+            &binding,
+            entry.ingress.or(namespace.ingress),
+            DestinationKind::Service,
+        ));
+        conditions.extend(waypoint_missing(entry, &binding));
+        if state.mesh_config().visibility.is_some() {
+            conditions.extend(visibility_applied(visibility));
+        }
+        conditions.extend(status::address_conflict(&resolved.conflicts));
+
+        let problems = &mut derived.problems;
+        problems.extend(
+            resolved
+                .conflicts
+                .iter()
+                .map(|reason| Problem::new("spec.addresses", reason)),
+        );
+        for endpoint in &entry.endpoints {
+            problems.extend(missing_gateway(state, "spec.endpoints.network", endpoint));
+        }
+        for host in &hosts {
+            if let Some(service) = foreign_alias(state, &name.namespace, host) {
+                let reason = format!(
+                    "{host} belongs to the ExternalName Service {service}; only clients in {} get this entry",
+                    name.namespace
+                );
+                problems.push(Problem::new("spec.hosts", reason));
+            }
+        }
+        let owned = BTreeSet::from_iter(hosts);
+        for host in entry.hosts.iter().filter(|host| !owned.contains(host)) {
+            problems.push(host_conflict(state, name, host));
+        }
+        Some(derived)
+    }
+
+    fn store(&self, admitted: Option<()>, state: &mut State, work: &mut Work) {
+        state
+            .workloads
+            .entries
+            .admitted
+            .set(&self.0, admitted, work);
+    }
+}
+
+/// Charges an entry. `None` if there is no room even for its claims.
+fn admit(
+    state: &State,
+    name: &NamespacedName,
+    entry: &ServiceEntry,
+    charges: &mut Charges,
+) -> Option<Admission> {
+    let item = Item::new(
+        name.key(Kind::ServiceEntry),
+        entry.created.unwrap_or_default(),
+        "to any client".to_owned(),
+    );
+    if charges.admit(state, item.clone(), expanded_bytes(state, name, entry)) {
+        return Some(Admission::Admitted);
+    }
+
+    let bytes = entry.hosts.len() * (RESOURCE_BYTES + export_bytes(entry))
+        + entry.vips.len() * ADDRESS_BYTES
+        + entry.endpoints.len() * RESOURCE_BYTES;
+    charges
+        .admit(state, item.for_claims(), bytes)
+        .then_some(Admission::Refused)
+}
+
+/// A service for each host.
+fn services(
+    state: &State,
+    entry: &ServiceEntry,
+    hosts: &[&Host],
+    vips: &[IpNet],
+    input: service::ServiceInput<'_>,
+) -> Vec<Resource> {
+    let namespace = &input.name.namespace;
+    let mut identities = remote_identities(state, namespace, &entry.selector);
+    let endpoints = &entry.endpoints;
+    identities.extend(identities_on_other_networks(state, namespace, endpoints));
+
+    let services = hosts.iter().map(|host| {
+        let mut message = host_service(state, entry, host, vips, input);
+        add_sans(&mut message, identities.clone());
+        Resource::service(&workload::host_key(namespace, host), message)
+    });
+    services.collect()
+}
+
+/// A service without ports for each host. One of them is enough to keep the entry's addresses.
+fn refusing_services(
+    state: &State,
+    entry: &ServiceEntry,
+    hosts: &[&Host],
+    vips: &[IpNet],
+    input: service::ServiceInput<'_>,
+) -> Vec<Resource> {
+    let entry = ServiceEntry {
+        ports: Vec::new(),
+        subject_alt_names: Vec::new(),
+        resolution: Resolution::Static,
+        ..entry.clone()
+    };
+    let services = hosts.iter().enumerate().map(|(position, host)| {
+        // The others need one address, for their DNS answers.
+        let vips = match position {
+            0 => vips,
+            _ => vips.get(..1).unwrap_or_default(),
+        };
+        let message = host_service(state, &entry, host, vips, input);
+        Resource::service(&workload::host_key(&input.name.namespace, host), message)
+    });
+    services.collect()
+}
+
+fn host_service(
+    state: &State,
+    entry: &ServiceEntry,
+    host: &str,
+    vips: &[IpNet],
+    input: service::ServiceInput<'_>,
+) -> proto::workload::Service {
+    let host = EntryHost {
+        host,
+        entry,
+        canonical: canonical(state, input.name, host),
+        visibility: host_visibility(state, &input.name.namespace, host),
+        vips,
+    };
+    service::host(host, input)
+}
+
+fn export_bytes(entry: &ServiceEntry) -> usize {
+    let namespaces = entry.export_to.iter().flatten();
+    namespaces.map(|namespace| namespace.len() + 2).sum()
+}
+
+/// An estimate of an entry's services, and of its hosts and policies in the Workloads of its endpoints.
+fn expanded_bytes(state: &State, name: &NamespacedName, entry: &ServiceEntry) -> usize {
+    let workloads = &state.workloads;
+    let endpoints = entry.endpoints.len()
+        + workloads
+            .pods
+            .labels()
+            .selected(&name.namespace, &entry.selector)
+            .count()
+        + workloads
+            .workload_entries
+            .selected(&name.namespace, &entry.selector)
+            .count();
+    let identities = entry
+        .subject_alt_names
+        .iter()
+        .map(String::len)
+        .sum::<usize>();
+    let service =
+        RESOURCE_BYTES + entry.vips.len() * ADDRESS_BYTES + identities + export_bytes(entry);
+
+    let hosts = entry.hosts.iter().map(|host| {
+        let membership = name.namespace.len() + host.len() + entry.ports.len() * PORT_BYTES;
+        service + membership * (endpoints + 1)
+    });
+    let inline = if entry.hosts_are_endpoints() {
+        entry.hosts.len()
+    } else {
+        entry.endpoints.len()
+    };
+    let policies = size::policy_bytes(state, &name.namespace, &entry.labels);
+    hosts.sum::<usize>() + inline * (RESOURCE_BYTES + policies)
+}
+
+/// The Workloads of an entry's inline endpoints, or of its hosts if those are its endpoints.
+fn inline_workloads(
+    state: &State,
+    name: &NamespacedName,
+    entry: &ServiceEntry,
+    hosts: &[&Host],
+    admission: Admission,
+) -> Vec<Resource> {
+    let policies = match admission {
+        Admission::Admitted => policy_names(state, &name.namespace, &entry.labels),
+        Admission::Refused => vec![size::denial_name(&name.key(Kind::ServiceEntry)).to_string()],
+    };
+    let resource = |endpoint: &Endpoint, backed: &[&Host], waypoint: Binding| {
+        let ports = match backed {
+            [] => Vec::new(),
+            _ => ports::entry_at_endpoint(entry, endpoint),
+        };
+        let services = backed
+            .iter()
+            .map(|host| (workload::host_key(&name.namespace, host), ports.clone()));
+        let own_gateway = instance_of(state, &endpoint.labels, name);
+        let input = EndpointInput {
+            source: EndpointSource::ServiceEntry(name),
+            endpoint,
+            labels: &entry.labels,
+            workload_name: &name.name,
+            tunnel: entry.tunnel,
+            network: state.network(),
+            services: services.collect(),
+            policies: policies.clone(),
+            waypoint,
+            application_tunnel: own_gateway.and_then(|gateway| gateway.application_tunnel()),
+        };
+
+        let mut message = with_network_gateway(state, workload::endpoint(state.mesh(), input));
+
+        // It stays an endpoint of its hosts, but no proxy finds it by an address that an older entry protects.
+        let own = Claimant {
+            kind: Kind::ServiceEntry,
+            name,
+        };
+        let ip = endpoint
+            .ip()
+            .filter(|_| remote_network(state, endpoint).is_none());
+        if ip
+            .and_then(|ip| older_endpoint(state, own, entry.created, ip))
+            .is_some()
+        {
+            message.set_network_mode(NetworkMode::HostNetwork);
+        }
+        Resource::workload(message)
+    };
+
+    let mut resources = Vec::new();
+    if entry.hosts_are_endpoints() && admission == Admission::Admitted {
+        // A waypoint connects to any name under a wildcard endpoint, which is intended only for DYNAMIC_DNS.
+        let is_dynamic = entry.resolution == Resolution::DynamicDns;
+        for host in hosts.iter().filter(|host| is_dynamic || !is_wildcard(host)) {
+            resources.push(resource(
+                &Endpoint::from_hostname(host),
+                &[host],
+                Binding::Unbound,
+            ));
+        }
+    } else if !hosts.is_empty() {
+        // A refused endpoint stays known, so that clients do not send plaintext to its address.
+        let backed = match admission {
+            Admission::Admitted => hosts,
+            Admission::Refused => &[],
+        };
+        for endpoint in &entry.endpoints {
+            let waypoint = bind_workload(state, &WaypointChoice::parse(&endpoint.labels), name);
+            resources.push(resource(endpoint, backed, waypoint));
+        }
+    }
+    resources
+}
