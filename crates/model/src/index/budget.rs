@@ -4,15 +4,20 @@
 //! A short object can become a large resource: a route is copied for each port, and a CA bundle for each listener. So a
 //! derivation estimates what it would produce, and expands an object only if [`Charges::admit`] agrees. An account
 //! admits its oldest items until the next one does not fit, which does not depend on the order of events.
+//!
+//! Whether an item is charged, and its size, may depend only on the admission of items before it. Otherwise it can
+//! displace the item that it depends on, shrink, and make room for that item again, without end.
 
 mod ledger;
+mod part;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use kinds::ObjectKey;
+use kinds::{Kind, ObjectKey};
 
 use self::ledger::Ledger;
+pub(crate) use self::part::{Part, PartKind};
 use super::derived::Derived;
 use super::engine::{Derivation, Links, Tracker, Work};
 use super::state::State;
@@ -30,8 +35,11 @@ const UNIT_BYTES: usize = 256;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Item {
     account: Account,
+    stage: Stage,
     created: i64,
     object: ObjectKey,
+    /// `None` for the object itself.
+    part: Option<Part>,
     /// Where the object is used, such as "at Service shop/web". Two derivations never name the same place for an object.
     place: String,
 }
@@ -39,10 +47,28 @@ pub(crate) struct Item {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct Account {
     namespace: String,
-    /// See [`Item::used_by`].
-    user: Option<String>,
+    /// See [`Item::used_by`]. Sorted.
+    users: Vec<String>,
+    holder: Holder,
+}
+
+/// What the bytes of an account are for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum Holder {
+    Proxies,
+    ControlPlane,
     /// See [`Item::for_claims`].
-    is_for_claims: bool,
+    Claims,
+}
+
+/// Items that come before others of any age.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum Stage {
+    /// Services, listeners and all else that routes attach to.
+    Parents,
+    Routes,
+    /// See [`PartKind::ClientTables`], which copy the routes of any age.
+    ClientTables,
 }
 
 impl Item {
@@ -50,32 +76,111 @@ impl Item {
     pub(crate) fn new(object: ObjectKey, created: i64, place: String) -> Self {
         let account = Account {
             namespace: object.namespace.clone().unwrap_or_default(),
-            user: None,
-            is_for_claims: false,
+            users: Vec::new(),
+            holder: Holder::Proxies,
         };
         Self {
             account,
+            stage: Stage::Parents,
             created,
             object,
+            part: None,
             place,
         }
     }
 
-    /// For a use that another namespace can multiply without being named by the object, such as by running more pods
-    /// that its selector matches. That gets an account of its own, so that it cannot use up the owner's.
+    /// For a use whose size another namespace can change, such as by adding ports or by running more pods that a
+    /// selector matches. Each set of such namespaces has an account of its own, so that none can use up the owner's, or
+    /// what the owner shares with a third.
     #[must_use]
     pub(crate) fn used_by(mut self, namespace: &str) -> Self {
-        self.account.user = (namespace != self.account.namespace).then(|| namespace.to_owned());
+        let users = &mut self.account.users;
+        if namespace != self.account.namespace
+            && let Err(position) = users.binary_search_by(|user| (**user).cmp(namespace))
+        {
+            users.insert(position, namespace.to_owned());
+        }
+        self
+    }
+
+    /// For a route, which is charged only while its parent is admitted.
+    #[must_use]
+    pub(crate) fn after_parents(mut self) -> Self {
+        self.stage = Stage::Routes;
+        self
+    }
+
+    /// For what the control plane keeps even if no proxy gets it. That has accounts of its own.
+    #[must_use]
+    pub(crate) fn in_control_plane(mut self) -> Self {
+        self.account.holder = Holder::ControlPlane;
         self
     }
 
     /// For what a refused object still needs to keep its hosts and addresses, so that their clients are refused and not
-    /// served elsewhere. That has an account of its own, because the other one is full.
+    /// served elsewhere. That has accounts of its own, because the other one is full.
     #[must_use]
     pub(crate) fn for_claims(mut self) -> Self {
-        self.account.is_for_claims = true;
+        self.account.holder = Holder::Claims;
         self.place.push_str(", not even to refuse its clients");
         self
+    }
+
+    /// The item for a part of this route.
+    #[must_use]
+    pub(crate) fn for_part(self, part: Part) -> Self {
+        let namespaces = part.namespaces.iter();
+        let mut item = namespaces.fold(self, |item, namespace| item.used_by(namespace));
+        if part.kind == PartKind::ClientTables {
+            item.stage = Stage::ClientTables;
+        }
+        item.part = Some(part);
+        item
+    }
+
+    pub(crate) fn kind(&self) -> Kind {
+        self.object.kind
+    }
+
+    pub(crate) fn namespace(&self) -> &str {
+        &self.account.namespace
+    }
+
+    pub(crate) fn part(&self) -> Option<&Part> {
+        self.part.as_ref()
+    }
+
+    pub(crate) fn place(&self) -> &str {
+        &self.place
+    }
+
+    /// Why it is refused, if it is.
+    pub(crate) fn exceeded(&self, state: &State) -> String {
+        let message = exceeded(state, &self.account.namespace);
+        match self.account.users.as_slice() {
+            [] => message,
+            users => format!(
+                "{message} in the account that it shares with {}",
+                users.join(" and ")
+            ),
+        }
+    }
+
+    /// Where it applies, and to what.
+    fn scope(&self) -> String {
+        match &self.part {
+            Some(part) => format!("{} for {part}", self.place),
+            None => self.place.clone(),
+        }
+    }
+
+    /// Why it is refused, and where.
+    pub(crate) fn refusal(&self, state: &State) -> String {
+        format!(
+            "{}; it is not applied {}",
+            self.exceeded(state),
+            self.scope()
+        )
     }
 }
 
@@ -135,8 +240,9 @@ pub(crate) struct Budgets {
 }
 
 impl Budgets {
-    pub(crate) fn is_refused(&self, object: &ObjectKey, place: &str) -> bool {
-        self.refused.get(object).any(|item| item.place == place)
+    /// The refused items of an object.
+    pub(crate) fn refused(&self, object: &ObjectKey) -> impl Iterator<Item = &Item> + use<'_> {
+        self.refused.get(object).map(|item| &**item)
     }
 
     /// Replaces the items that a derivation has charged, which are sorted, with those of its latest run.
@@ -232,12 +338,12 @@ impl Derivation for BudgetStatus {
 
     fn derive(&self, state: &State) -> Option<Derived> {
         let items: Vec<_> = state.budgets.refused.get(&self.0).collect();
-        let namespace = &items.first()?.account.namespace;
-        let places: Vec<_> = items.iter().map(|item| &item.place).collect();
+        let first = items.first()?;
+        let places = BTreeSet::from_iter(items.iter().map(|item| item.scope()));
         let message = format!(
             "{}; it is not applied {}",
-            exceeded(state, namespace),
-            summarize(&places).replace("; ", ", ")
+            first.exceeded(state),
+            summarize(&Vec::from_iter(places)).replace("; ", ", ")
         );
 
         // The Gateway API's kinds have the refusal in their standard conditions.

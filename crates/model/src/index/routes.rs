@@ -1,6 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Routes of all kinds and the policies of their backends: a service's configuration at its waypoints, and their status.
 
+pub(crate) mod admission;
+mod backend_policies;
 pub(crate) mod backend_tls;
 pub(crate) mod backends;
 pub(crate) mod destination_rule;

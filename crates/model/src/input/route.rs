@@ -233,7 +233,7 @@ pub(crate) enum KindPrecedence {
 }
 
 /// The traffic that a rule forwards. The route's kind does not imply it, because a VirtualService has rules for both.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum TrafficKind {
     /// HTTP requests, which must not be sent in plaintext to a backend that expects TLS.
     Http,
@@ -268,27 +268,77 @@ impl KindPrecedence {
 impl Route {
     /// All backend and mirror references, each with the traffic that is sent to it.
     pub(crate) fn targets(&self) -> impl Iterator<Item = (TrafficKind, &BackendRef)> {
+        self.delegated_targets()
+            .map(|(_, traffic, target)| (traffic, target))
+    }
+
+    /// Like [`Self::targets`], and each with the namespace of its delegate if that is not the route's.
+    pub(crate) fn delegated_targets(
+        &self,
+    ) -> impl Iterator<Item = (Option<&str>, TrafficKind, &BackendRef)> {
         let backends: Vec<&Backend> = match &self.rules {
             Rules::Http(_) => Vec::new(),
             Rules::Tls { backends, .. } | Rules::Tcp(backends) => backends.iter().collect(),
             Rules::VirtualService(rules) => rules.l4_backends().collect(),
         };
-        let http = self.http_rules().flat_map(|rule| {
-            let rule_mirrors = mirrors(&rule.filters);
-            rule_mirrors.chain(rule.backends.iter().flat_map(Backend::targets))
+        let http = self.delegated_http_rules().flat_map(|(delegate, rule)| {
+            let of_backends = rule.backends.iter().flat_map(Backend::targets);
+            let targets = mirrors(&rule.filters).chain(of_backends);
+            targets.map(move |target| (delegate, TrafficKind::Http, target))
         });
         let l4 = backends.into_iter().flat_map(Backend::targets);
-        let http = http.map(|target| (TrafficKind::Http, target));
-        http.chain(l4.map(|target| (TrafficKind::Tcp, target)))
+        http.chain(l4.map(|target| (None, TrafficKind::Tcp, target)))
     }
 
-    fn http_rules(&self) -> impl Iterator<Item = &HttpRule> {
+    /// Calls `change` for each of [`Self::delegated_targets`].
+    pub(crate) fn change_targets(&mut self, mut change: impl FnMut(Option<&str>, &mut Reference)) {
+        let mut visit =
+            |delegate: Option<&str>, filters: &mut [Filter], backends: &mut [Backend]| {
+                for backend in &mut *backends {
+                    change(delegate, &mut backend.target.reference);
+                }
+                let of_backends = backends.iter_mut().flat_map(|backend| &mut backend.filters);
+                for filter in filters.iter_mut().chain(of_backends) {
+                    if let Filter::Mirror { target, .. } = filter {
+                        change(delegate, &mut target.reference);
+                    }
+                }
+            };
+
+        match &mut self.rules {
+            Rules::Http(rules) => {
+                for rule in rules {
+                    visit(None, &mut rule.filters, &mut rule.backends);
+                }
+            }
+            Rules::Tls { backends, .. } | Rules::Tcp(backends) => visit(None, &mut [], backends),
+            Rules::VirtualService(rules) => {
+                for VirtualHttpRule {
+                    rule, delegation, ..
+                } in &mut rules.http
+                {
+                    let delegate = delegation.as_ref().map(|of| &*of.namespace);
+                    visit(delegate, &mut rule.filters, &mut rule.backends);
+                }
+                for rule in rules.tls.iter_mut().chain(&mut rules.tcp) {
+                    visit(None, &mut [], &mut rule.backends);
+                }
+            }
+        }
+    }
+
+    pub(crate) fn http_rules(&self) -> impl Iterator<Item = &HttpRule> {
+        self.delegated_http_rules().map(|(_, rule)| rule)
+    }
+
+    fn delegated_http_rules(&self) -> impl Iterator<Item = (Option<&str>, &HttpRule)> {
         let (rules, vs_rules): (&[HttpRule], &[VirtualHttpRule]) = match &self.rules {
             Rules::Http(rules) => (rules, &[]),
             Rules::VirtualService(rules) => (&[], &rules.http),
             Rules::Tls { .. } | Rules::Tcp(_) => (&[], &[]),
         };
-        rules.iter().chain(vs_rules.iter().map(|entry| &entry.rule))
+        let vs_rules = vs_rules.iter().map(|entry| (entry.delegate(), &entry.rule));
+        rules.iter().map(|rule| (None, rule)).chain(vs_rules)
     }
 
     /// The field path and name of each ExtensionRef.

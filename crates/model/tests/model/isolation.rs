@@ -5,6 +5,7 @@ mod budgets;
 mod consent;
 mod hosts;
 mod listeners;
+mod routes;
 mod tenant;
 
 use std::collections::BTreeMap;
@@ -39,8 +40,12 @@ fn manifests(text: &str) -> Vec<Value> {
 }
 
 fn index_with(change: impl FnOnce(&mut Consent)) -> Index {
+    index_of(|installation| change(&mut installation.consent))
+}
+
+fn index_of(change: impl FnOnce(&mut Installation)) -> Index {
     let mut installation = Installation::new("istio-system".into(), &[]);
-    change(&mut installation.consent);
+    change(&mut installation);
     let mesh = Mesh {
         cluster_id: "Kubernetes".into(),
         cluster_domain: "cluster.local".into(),

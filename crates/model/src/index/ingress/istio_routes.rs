@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The routes of a VirtualService at the servers of the Istio Gateways that it is bound to, and its condition for them.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use proto::waypoint as wire;
@@ -13,8 +14,8 @@ use super::routes::GatewayResolver;
 use super::workload::GatewayWorkload;
 use crate::index::budget;
 use crate::index::derived::{Derived, Resource};
+use crate::index::routes::admission::{Admission, Place, RouteCopies};
 use crate::index::routes::route::{RouteUse, find_route};
-use crate::index::routes::size::route_item;
 use crate::index::state::State;
 use crate::input::istio::virtual_service::{ScopedMatch, VirtualL4Rule, VirtualServiceRules};
 use crate::input::route::tables::RouteResolver;
@@ -26,8 +27,6 @@ use crate::status::{Condition, GATEWAY_ACCEPTED, Verdict, WAYPOINT_ACCEPTED, sum
 /// A VirtualService at one group of servers of one gateway.
 struct Binding<'a> {
     id: &'a RouteId,
-    route: &'a Route,
-    rules: &'a VirtualServiceRules,
     gateway: &'a NamespacedName,
     workload: &'a GatewayWorkload,
     /// The Istio Gateway.
@@ -95,8 +94,6 @@ pub(crate) fn derive_gateway_routes(
             for server in server_groups(plan, servers, &id.name.namespace, &rules.gateway_hosts) {
                 let binding = Binding {
                     id,
-                    route,
-                    rules,
                     gateway,
                     workload,
                     object,
@@ -112,22 +109,26 @@ pub(crate) fn derive_gateway_routes(
 
     let mut serving = BTreeSet::new();
     for (namespace, bindings) in by_namespace {
-        let size = state.routes.sizes.get(id);
-        let bytes = bindings
-            .iter()
-            .map(|binding| size.saturating_add(binding.attachment_bytes()));
-        let item =
-            route_item(id, route, format!("at the gateways in {namespace}")).used_by(namespace);
-        if !derived
-            .charges
-            .admit(state, item, bytes.fold(0, usize::saturating_add))
-        {
+        let place = Place {
+            description: format!("at the gateways in {namespace}"),
+            namespaces: vec![namespace],
+            gateway_namespace: Some(namespace),
+        };
+        let copies = RouteCopies {
+            id,
+            route: Cow::Borrowed(route),
+            ports: bindings.iter().map(|binding| binding.server.port).collect(),
+            per_port: 1,
+            added_bytes: bindings.iter().map(Binding::attachment_bytes).sum(),
+        };
+        let Some(admitted) = Admission::new(state, place).admit_one(copies, &mut derived.charges)
+        else {
             errors.push(budget::exceeded(state, &id.name.namespace));
             for binding in bindings {
                 reasons.remove(binding.object);
             }
             continue;
-        }
+        };
 
         for binding in bindings {
             let Binding {
@@ -136,7 +137,8 @@ pub(crate) fn derive_gateway_routes(
                 server,
                 ..
             } = &binding;
-            for (position, message) in server_routes(state, &binding).iter().enumerate() {
+            for (position, message) in server_routes(state, &binding, &admitted).iter().enumerate()
+            {
                 serving.insert(*gateway);
                 reasons.remove(*object);
                 let name = format!(
@@ -182,10 +184,11 @@ pub(crate) fn derive_gateway_routes(
     });
 }
 
-fn server_routes(state: &State, binding: &Binding<'_>) -> Vec<wire::GatewayRoute> {
-    let Binding {
-        id, route, rules, ..
-    } = *binding;
+fn server_routes(state: &State, binding: &Binding<'_>, route: &Route) -> Vec<wire::GatewayRoute> {
+    let Some(rules) = bound_rules(route) else {
+        return Vec::new();
+    };
+    let id = binding.id;
     let server = &binding.server;
     let at_gateway = GatewayResolver {
         state,

@@ -2,7 +2,9 @@
 //! Routes with a Gateway or ListenerSet parent: the listeners that they attach to, their GatewayRoute resources and their
 //! status.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use kinds::Kind;
 use proto::waypoint as wire;
@@ -10,13 +12,13 @@ use proto::waypoint::listener::Kind as Protocol;
 
 use super::gateway::is_ingress;
 use super::listeners::Owner;
-use crate::index::budget;
+use crate::index::budget::{self, Charges};
 use crate::index::consent::{admits, permit_backend};
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{Links, Table, Work};
+use crate::index::routes::admission::{Admission, Place, RouteCopies};
 use crate::index::routes::backends::{backend_host, resolve_from};
-use crate::index::routes::route::{GatewayApiRoutes, RouteUse, unresolved};
-use crate::index::routes::size::route_item;
+use crate::index::routes::route::{GatewayApiRoutes, RouteUse, unresolved, with_refused_backends};
 use crate::index::state::{Change, Component, State};
 use crate::input::gateway_api::attachment::{self, Attachment, GatewayParent, shared_hostnames};
 use crate::input::gateway_api::listener::{Listener, Refusal};
@@ -92,10 +94,56 @@ impl Component for GatewayRoutes {
     }
 }
 
-/// A route's hostnames at each listener, by gateway, port and protocol. Each group becomes one GatewayRoute, because the
-/// protocol decides whether TLS may be originated.
-type ListenerGroups<'a> =
-    BTreeMap<(&'a NamespacedName, u16, Protocol), BTreeMap<String, Vec<String>>>;
+/// A gateway, a port and a protocol. Each has one GatewayRoute, because the protocol decides whether TLS may be originated.
+type GroupKey<'a> = (&'a NamespacedName, u16, Protocol);
+
+/// A route's hostnames at each listener.
+type Hostnames = BTreeMap<String, Vec<String>>;
+
+/// A Gateway or ListenerSet that a route names, with the listeners that the route attaches to.
+struct ParentListeners<'a> {
+    parent: &'a GatewayParent,
+    gateway: &'a NamespacedName,
+    listeners: Result<Vec<(&'a Listener, Vec<String>)>, Refusal>,
+}
+
+/// The namespaces that decide how many copies of a route a parent needs.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Owners<'a> {
+    gateway: &'a str,
+    listeners: &'a str,
+}
+
+impl<'a> ParentListeners<'a> {
+    fn owners(&self) -> Owners<'a> {
+        Owners {
+            gateway: &self.gateway.namespace,
+            listeners: &self.parent.name.namespace,
+        }
+    }
+
+    fn listener_name(&self, listener: &Listener) -> String {
+        let owner = Owner {
+            kind: self.parent.kind,
+            name: &self.parent.name,
+        };
+        owner.listener_name(listener)
+    }
+}
+
+impl<'a> Owners<'a> {
+    fn place(self) -> Place<'a> {
+        let mut description = format!("at the gateways in {}", self.gateway);
+        if self.listeners != self.gateway {
+            description = format!("{description} with ListenerSets in {}", self.listeners);
+        }
+        Place {
+            description,
+            namespaces: vec![self.gateway, self.listeners],
+            gateway_namespace: Some(self.gateway),
+        }
+    }
+}
 
 /// Adds the resources and the status of a route for its Gateway and ListenerSet parents.
 pub(crate) fn derive_gateway_route(
@@ -112,79 +160,115 @@ pub(crate) fn derive_gateway_route(
         listener: None,
     };
     let unresolved = unresolved(state, id, route, &resolver);
-    let first_parent = derived.parents.len();
 
-    let mut groups = ListenerGroups::new();
-    for parent in &attachment.parents {
+    let parents = attachment.parents.iter().filter_map(|parent| {
         let gateway = state.ingress.gateways.gateway_of(parent);
-        let Some(gateway) = gateway.filter(|gateway| is_ingress(state, gateway)) else {
-            continue;
+        let gateway = gateway.filter(|gateway| is_ingress(state, gateway))?;
+        Some(ParentListeners {
+            parent,
+            gateway,
+            listeners: attach(state, id, attachment, parent, gateway),
+        })
+    });
+    let parents: Vec<_> = parents.collect();
+    let (groups, refused) = admit(state, id, route, &parents, &mut derived.charges);
+
+    for attached in &parents {
+        let refusal = match &attached.listeners {
+            Err(refusal) => Some((refusal.reason, refusal.message.clone())),
+            Ok(_) => refused
+                .contains(&attached.owners())
+                .then(|| (budget::REASON, budget::exceeded(state, &id.name.namespace))),
         };
-        let attached = attach(state, id, attachment, parent, gateway);
-        let refusal = attached.as_ref().err();
-        let refusal = refusal.map(|refusal| (refusal.reason, refusal.message.clone()));
+        let place = attached.owners().place().description;
+        let unresolved = with_refused_backends(state, id, &place, &unresolved);
         let conditions = status::parent_conditions(route, refusal, &unresolved);
-        let owner = Owner {
-            kind: parent.kind,
-            name: &parent.name,
-        };
-        let is_accepted = holds(&conditions, ACCEPTED);
-        let used = &mut derived.stored.at_gateways;
-        if is_accepted {
+
+        if holds(&conditions, ACCEPTED) {
+            let gateway = attached.gateway;
+            let used = &mut derived.stored.at_gateways;
             used.gateways.insert(gateway.clone());
             used.backends = permitted_hosts(state, id, route);
-        }
-
-        // A route whose rules are all invalid is still sent, so that its requests get an error and no other route.
-        for (listener, hostnames) in attached.into_iter().flatten() {
-            let name = owner.listener_name(listener);
-            if is_accepted {
-                used.listeners.push((gateway.clone(), name.clone()));
-            }
-            if let Ok(protocol) = listener.protocol {
-                let group = (gateway, listener.port, protocol);
-                groups.entry(group).or_default().insert(name, hostnames);
+            for (listener, _) in attached.listeners.iter().flatten() {
+                used.listeners
+                    .push((gateway.clone(), attached.listener_name(listener)));
             }
         }
         derived.parents.push(ParentStatus {
-            reference: parent.reference.clone(),
+            reference: attached.parent.reference.clone(),
             conditions,
         });
     }
-    if groups.is_empty() {
-        return;
-    }
 
-    let item = route_item(id, route, "at its gateways".to_owned());
-    if derived
-        .charges
-        .admit(state, item, expanded_bytes(state, id, &groups))
-    {
-        return add_route_resources(state, id, route, groups, derived);
-    }
-    derived.stored.at_gateways = GatewayUse::default();
-    for parent in &mut derived.parents[first_parent..] {
-        let refusal = (budget::REASON, budget::exceeded(state, &id.name.namespace));
-        parent.conditions = status::parent_conditions(route, Some(refusal), &unresolved);
-    }
+    // A route whose rules are all invalid is still sent, so that its requests get an error and no other route.
+    add_route_resources(state, id, groups, derived);
 }
 
-fn expanded_bytes(state: &State, id: &RouteId, groups: &ListenerGroups<'_>) -> usize {
-    let listeners = groups.values().flatten();
-    let names = listeners.flat_map(|(listener, hostnames)| hostnames.iter().chain([listener]));
-    let copies = state.routes.sizes.get(id).saturating_mul(groups.len());
-    copies.saturating_add(names.map(String::len).sum())
+/// What is admitted of a route at each group of listeners.
+type AdmittedGroups<'a> = BTreeMap<GroupKey<'a>, (Rc<Cow<'a, Route>>, Hostnames)>;
+
+/// Charges a route for the parents of each namespace. Also returns those at which it is refused.
+fn admit<'a>(
+    state: &State,
+    id: &'a RouteId,
+    route: &'a Route,
+    parents: &[ParentListeners<'a>],
+    charges: &mut Charges,
+) -> (AdmittedGroups<'a>, BTreeSet<Owners<'a>>) {
+    let mut by_owners = BTreeMap::<_, BTreeMap<GroupKey<'a>, Hostnames>>::new();
+    for attached in parents {
+        for (listener, hostnames) in attached.listeners.iter().flatten() {
+            if let Ok(protocol) = listener.protocol {
+                let groups = by_owners.entry(attached.owners()).or_default();
+                let group = groups
+                    .entry((attached.gateway, listener.port, protocol))
+                    .or_default();
+                group.insert(attached.listener_name(listener), hostnames.clone());
+            }
+        }
+    }
+
+    let mut admitted = AdmittedGroups::new();
+    let mut refused = BTreeSet::new();
+    for (owners, groups) in by_owners {
+        let listeners = groups.values().flatten();
+        let names = listeners.flat_map(|(listener, hostnames)| hostnames.iter().chain([listener]));
+        let copies = RouteCopies {
+            id,
+            route: Cow::Borrowed(route),
+            ports: groups.keys().map(|(_, port, _)| *port).collect(),
+            per_port: 1,
+            added_bytes: names.map(String::len).sum(),
+        };
+        let Some(route) = Admission::new(state, owners.place()).admit_one(copies, charges) else {
+            refused.insert(owners);
+            continue;
+        };
+
+        let route = Rc::new(route);
+        for (key, hostnames) in groups {
+            let (shared, all) = admitted
+                .entry(key)
+                .or_insert_with(|| (route.clone(), Hostnames::new()));
+            all.extend(hostnames);
+
+            // The listeners of a port share one copy, which is complete if it is admitted in full for any of them.
+            if matches!(*route, Cow::Borrowed(_)) {
+                shared.clone_from(&route);
+            }
+        }
+    }
+    (admitted, refused)
 }
 
 fn add_route_resources(
     state: &State,
     id: &RouteId,
-    route: &Route,
-    groups: ListenerGroups<'_>,
+    groups: AdmittedGroups<'_>,
     derived: &mut Derived<RouteUse>,
 ) {
     let mut previous = None;
-    for ((gateway, port, protocol), listeners) in groups {
+    for ((gateway, port, protocol), (route, listeners)) in groups {
         let attachments =
             listeners
                 .into_iter()
@@ -199,7 +283,7 @@ fn add_route_resources(
 
         let mut message = wire::GatewayRoute {
             attachments: attachments.collect(),
-            route: tables::route(id, route, port, &resolver),
+            route: tables::route(id, &route, port, &resolver),
             in_order: false,
         };
         if let Some(wire::gateway_route::Route::Http(http)) = &mut message.route {

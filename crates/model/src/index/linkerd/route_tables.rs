@@ -15,7 +15,7 @@ use proto::waypoint::gateway_route::Route as WireRoute;
 use proto::waypoint::http_backend::Target;
 
 use super::egress::{add_traffic_policy, other_egress_ports};
-use super::routes::{linkerd_profile, profiles_for};
+use super::routes::linkerd_profile;
 use crate::index::state::State;
 use crate::input::linkerd::route::restrict_to_hosts;
 use crate::input::linkerd::traffic::Annotations;
@@ -121,6 +121,7 @@ pub(crate) fn add_linkerd_routes(
     state: &State,
     parent: &ParentKey,
     served: &ServedService<'_>,
+    profiles: &[AttachedRoute<'_>],
     message: &mut wire::Service,
 ) {
     let (kind, name) = match parent {
@@ -182,7 +183,7 @@ pub(crate) fn add_linkerd_routes(
             });
         }
 
-        add_profiles(state, parent, &own, port);
+        add_profiles(state, profiles, &own, port);
     }
     if kind == Kind::EgressNetwork {
         message.other_ports = Some(Box::new(other_egress_ports(state, name)));
@@ -214,8 +215,12 @@ fn complete_route(
 }
 
 /// Replaces the tables of the clients that a ServiceProfile applies to.
-fn add_profiles(state: &State, parent: &ParentKey, own: &ParentPort<'_>, port: &mut wire::Port) {
-    let profiles = profiles_for(state, parent);
+fn add_profiles(
+    state: &State,
+    profiles: &[AttachedRoute<'_>],
+    own: &ParentPort<'_>,
+    port: &mut wire::Port,
+) {
     if profiles.is_empty() {
         return;
     }
@@ -224,7 +229,7 @@ fn add_profiles(state: &State, parent: &ParentKey, own: &ParentPort<'_>, port: &
         .map(|table| (table.client_namespace.clone(), table))
         .collect();
     let mut from_profiles = BTreeMap::new();
-    for attached in &profiles {
+    for attached in profiles {
         let clients = tables::client_namespace(attached.id, &own.name.namespace);
         from_profiles.insert(clients, profile_table(state, own, attached));
     }
@@ -280,7 +285,8 @@ fn profile_table(
         };
 
         let backends = if !profile.overrides.is_empty() {
-            resolver.tcp_backends(String::new(), &profile.backends())
+            // The route has the overrides as they are admitted.
+            resolver.tcp_backends(String::new(), &attached.route.http_rules().next()?.backends)
         } else if is_listed {
             own.tcp_backends()
         } else {

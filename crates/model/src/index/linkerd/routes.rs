@@ -9,6 +9,7 @@ use crate::index::engine::{Links, Table};
 use crate::index::findings::Findings;
 use crate::index::routes::route::RouteStatus;
 use crate::index::routes::siblings::{attached_routes, routes_for};
+use crate::index::routes::size::RouteSize;
 use crate::index::state::{Change, Component, State};
 use crate::index::workloads::binding::parent_service;
 use crate::input::linkerd::profile::Profile;
@@ -121,6 +122,7 @@ impl OutboundConfig {
         self.profiles_by_service
             .set(&id, after.as_ref().map(|_| service), work);
         self.profiles.set(&id.name, after, work);
+        work.ensure(RouteSize(id.clone()));
         work.ensure(RouteStatus(id));
     }
 

@@ -127,6 +127,29 @@ pub(crate) fn unresolved(
     tables::unresolved(id, route, resolver)
 }
 
+/// Why a whole route is refused at a place, if it is.
+fn budget_refusal(state: &State, id: &RouteId, place: &str) -> Option<String> {
+    let mut refused = state.budgets.refused(&id.name.key(id.kind));
+    let item = refused.find(|item| item.place() == place && item.part().is_none())?;
+    Some(item.exceeded(state))
+}
+
+/// Adds the backends that are over the budget at a place to a route's unresolved references.
+pub(crate) fn with_refused_backends(
+    state: &State,
+    id: &RouteId,
+    place: &str,
+    unresolved: &[(String, ResolveError)],
+) -> Vec<(String, ResolveError)> {
+    let refused = state.budgets.refused(&id.name.key(id.kind));
+    let parts = refused.filter(|item| item.place() == place && item.part().is_some());
+    let errors = parts.map(|item| {
+        let error = ResolveError::new(budget::REASON, item.refusal(state));
+        ("spec.rules".to_owned(), error)
+    });
+    unresolved.iter().cloned().chain(errors).collect()
+}
+
 /// The status of a route, and its resources for ingress gateways.
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub(crate) struct RouteStatus(pub(crate) RouteId);
@@ -221,7 +244,9 @@ impl RouteStatus {
             binding,
             routes: &competing,
         });
-        let mut conditions = status::conditions(id, route, parent, service, unresolved);
+        let place = place_of(&parent.object);
+        let unresolved = with_refused_backends(state, id, &place, unresolved);
+        let mut conditions = status::conditions(id, route, parent, service, &unresolved);
 
         // A Linkerd sidecar applies routes without a waypoint.
         if state.linkerd().is_some() {
@@ -241,11 +266,7 @@ impl RouteStatus {
                 .problems
                 .push(Problem::new("spec.parentRefs", &message));
             conditions = vec![status::accepted(Verdict::False, "TooManyRoutes", message)];
-        } else if state
-            .budgets
-            .is_refused(&id.name.key(id.kind), &place_of(&parent.object))
-        {
-            let message = budget::exceeded(state, &id.name.namespace);
+        } else if let Some(message) = budget_refusal(state, id, &place) {
             conditions = vec![status::accepted(Verdict::False, budget::REASON, message)];
         }
         derived.parents.push(ParentStatus {

@@ -2,13 +2,13 @@
 //! VirtualServices: the ones that apply to a service, the merging of delegates, and their condition.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use kinds::{Kind, ObjectKey};
 
 use super::route::{RouteStatus, RouteUse, route_problems};
 use super::size::RouteSize;
 use super::unapplied::{amend_condition, check_host};
+use crate::index::budget::{Charges, Item, PartKind};
 use crate::index::consent::may_route_service;
 use crate::index::derived::Derived;
 use crate::index::engine::{Derivation, Links, Priority, Table, Work};
@@ -16,14 +16,13 @@ use crate::index::findings::{Findings, add_finding};
 use crate::index::ingress::istio_routes::derive_gateway_routes;
 use crate::index::state::{Change, Component, State};
 use crate::index::statuses::Origin;
-use crate::input::istio::virtual_service;
+use crate::input::istio::virtual_service::{self, Delegates, Source};
 use crate::input::route::tables::{AttachedRoute, Resolver};
 use crate::input::route::{
     Host, Reference, ResolveError, Route, RouteId, Rules, is_exported, matching_names,
 };
 use crate::input::waypoint::binding::Binding;
-use crate::mesh::Mesh;
-use crate::object::{NamespacedName, Problem};
+use crate::object::{NamespacedName, Problem, created};
 use crate::status::{self, Condition, Verdict, summarize};
 
 const NO_EFFECT_MESSAGE: &str =
@@ -36,7 +35,7 @@ pub(crate) struct VirtualServices {
     /// By their `spec.hosts`, which may be wildcards.
     by_host: Links<Host, RouteId>,
     /// The original objects of those that delegate or may be delegates.
-    sources: Table<NamespacedName, Arc<kinds::VirtualService>>,
+    sources: Table<NamespacedName, Source>,
     /// Those that delegate to each delegate.
     delegated_by: Links<NamespacedName, NamespacedName>,
 }
@@ -44,14 +43,6 @@ pub(crate) struct VirtualServices {
 impl VirtualServices {
     pub(crate) fn get(&self, id: &RouteId) -> Option<&Route> {
         self.objects.get(id)
-    }
-
-    fn translate(&self, object: &kinds::VirtualService, mesh: &Mesh) -> Route {
-        virtual_service::translate(
-            object,
-            |name| self.sources.get(name).map(|source| &**source),
-            mesh,
-        )
     }
 
     fn set(&mut self, name: &NamespacedName, after: Option<Route>, work: &mut Work) {
@@ -83,13 +74,15 @@ impl Component for VirtualServices {
         let has_delegates = !delegates.is_empty();
 
         let source = object.filter(|object| has_delegates || object.spec.hosts.is_empty());
-        self.sources.set(name, source.cloned(), change.work);
+        self.sources
+            .set(name, source.cloned().map(Source::new), change.work);
         self.delegated_by.set(name, delegates, change.work);
 
         if has_delegates {
             change.work.ensure(TranslationWithDelegates(name.clone()));
         } else {
-            let after = object.map(|object| self.translate(object, &change.settings.mesh));
+            let after = object
+                .map(|object| virtual_service::translate(object, None, &change.settings.mesh));
             change
                 .problems
                 .extend(after.iter().flat_map(route_problems));
@@ -143,13 +136,20 @@ impl Derivation for TranslationWithDelegates {
 
     fn derive(&self, state: &State) -> Option<Derived<Option<Route>>> {
         let all = &state.routes.virtual_services;
-        let source = all.sources.get(&self.0)?;
+        let source = &all.sources.get(&self.0)?.object;
         virtual_service::delegates(source).next()?;
 
-        let route = all.translate(source, state.mesh());
+        let mut delegates = ChargedDelegates {
+            state,
+            root: self.0.key(Kind::VirtualService),
+            created: created(&source.metadata).unwrap_or_default(),
+            charges: Charges::default(),
+        };
+        let route = virtual_service::translate(source, Some(&mut delegates), state.mesh());
         let problems = route_problems(&route).collect();
         Some(Derived {
             problems,
+            charges: delegates.charges,
             ..Derived::from_stored(Some(route))
         })
     }
@@ -159,6 +159,36 @@ impl Derivation for TranslationWithDelegates {
         if route.is_some() {
             state.routes.virtual_services.set(&self.0, route, work);
         }
+    }
+}
+
+/// Charges each root for its copies of delegates, which the control plane keeps even if the root applies nowhere.
+struct ChargedDelegates<'s> {
+    state: &'s State,
+    root: ObjectKey,
+    created: i64,
+    charges: Charges,
+}
+
+impl Delegates for ChargedDelegates<'_> {
+    fn find(&self, name: &NamespacedName) -> Option<Source> {
+        self.state
+            .routes
+            .virtual_services
+            .sources
+            .get(name)
+            .cloned()
+    }
+
+    fn reserve(&mut self, at: &str, delegate: &NamespacedName, bytes: usize) -> Result<(), String> {
+        let place = format!("to the requests that {at} delegates");
+        let item = Item::new(self.root.clone(), self.created, place)
+            .in_control_plane()
+            .used_by(&delegate.namespace);
+        if self.charges.admit(self.state, item.clone(), bytes) {
+            return Ok(());
+        }
+        Err(format!("does not fit: {}", item.exceeded(self.state)))
     }
 }
 
@@ -231,6 +261,38 @@ pub(crate) fn derive_virtual_service(
     derive_gateway_routes(state, id, &validity, derived);
 }
 
+/// Why the roots of a delegate do not apply it, where its size is the cause.
+fn refusals_by_roots(state: &State, delegate: &NamespacedName) -> Vec<String> {
+    let all = &state.routes.virtual_services;
+    let mut refusals = Vec::new();
+    for root in all.delegated_by.get(delegate) {
+        let id = RouteId {
+            kind: Kind::VirtualService,
+            name: root.clone(),
+        };
+        let Some(Rules::VirtualService(rules)) = all.get(&id).map(|route| &route.rules) else {
+            continue;
+        };
+        let at_merge = rules
+            .refused_delegates
+            .iter()
+            .find(|refused| refused.name == *delegate);
+        let at_merge = at_merge.map(|refused| format!("this delegate {}", refused.reason));
+
+        let at_proxies = state.budgets.refused(&root.key(id.kind)).find(|item| {
+            item.part().is_some_and(|part| {
+                matches!(part.kind, PartKind::DelegatedRules | PartKind::ClientTables)
+                    && part.namespaces.contains(&delegate.namespace)
+            })
+        });
+        let reason = at_merge.or_else(|| Some(at_proxies?.refusal(state)));
+        refusals.extend(reason.map(|reason| {
+            format!("spec.http: the requests that VirtualService {root} delegates get an error: {reason}")
+        }));
+    }
+    refusals
+}
+
 /// The condition of a VirtualService, regardless of where it applies.
 fn validity(
     state: &State,
@@ -244,6 +306,10 @@ fn validity(
             .iter()
             .map(|(field, error)| format!("{field}: {}", error.message)),
     );
+
+    if route.hosts.is_empty() {
+        errors.extend(refusals_by_roots(state, &id.name));
+    }
 
     if errors.is_empty() {
         let is_unused = route.hosts.is_empty()

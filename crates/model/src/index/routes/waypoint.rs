@@ -1,16 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The configuration of a service at its waypoints: routes, policies, telemetry and plugins.
-//!
-//! A cross-namespace route is one in another namespace than its parent service. The service's resource includes the
-//! policies of such a route's backends.
 
-use std::collections::BTreeSet;
-
-use proto::waypoint as wire;
-
+use super::backend_policies::{BackendPolicies, backend_policies};
 use super::siblings::routes_for;
 use super::virtual_service::virtual_services_for;
-use super::waypoint_budget::{MatchedVirtualServices, admit_service, retain_admitted_routes};
+use super::waypoint_budget::{
+    AdmittedRoutes, MatchedVirtualServices, ServiceRoutes, admit_service,
+};
 use crate::index::budget::Charges;
 use crate::index::derived::Resource;
 use crate::index::linkerd::route_tables::add_linkerd_routes;
@@ -20,14 +16,10 @@ use crate::index::policy::authorization::policies_for;
 use crate::index::policy::request_authentication::jwt_rules_for;
 use crate::index::policy::telemetry::telemetry_for;
 use crate::index::state::State;
-use crate::index::workloads::binding::parent_service;
-use crate::index::workloads::hosts::service_of_host;
-use crate::input::istio::target_refs::TargetKey;
 use crate::input::kubernetes::service::ServicePort;
-use crate::input::route::tables::{Resolver as _, ServedService};
-use crate::input::route::{ParentKey, tables};
+use crate::input::route::tables::{AttachedRoute, ServedService};
+use crate::input::route::{ParentKey, tables, tcp_ports};
 use crate::input::waypoint::binding::Binding;
-use crate::object::NamespacedName;
 use crate::output::xds::{ResourceType, workload};
 
 /// A Service, ServiceEntry or EgressNetwork, as its waypoints get it.
@@ -52,9 +44,9 @@ pub(crate) fn waypoint_resources(
     let Some(first_waypoint) = binding.gateways().next() else {
         return Vec::new();
     };
-    if !admit_service(state, service, first_waypoint, charges) {
+    let Some(traffic_policy_bytes) = admit_service(state, service, first_waypoint, charges) else {
         return Vec::new();
-    }
+    };
     let namespace = &parent.name().namespace;
     let mut routes = routes_for(state, parent);
 
@@ -69,21 +61,32 @@ pub(crate) fn waypoint_resources(
         mirrored_host = Some(state.mesh().hostname(namespace, &original.name));
     }
 
-    retain_admitted_routes(state, service, &mut routes, charges);
-    let mut matched = MatchedVirtualServices::default();
+    let ports: Vec<_> = tcp_ports(service.ports)
+        .map(|(port, _)| port.port)
+        .collect();
+    let mut matched = MatchedVirtualServices::new(&ports);
     for host in service.hosts {
         let host = mirrored_host.as_deref().unwrap_or(host);
         for attached in virtual_services_for(state, host, namespace, binding) {
             matched.add(host, &attached);
         }
     }
-    let admitted = matched.admit(state, service, charges);
+    let profiles = profiles_for(state, parent);
+    let all = ServiceRoutes {
+        routes: &routes,
+        profiles: &profiles,
+        virtual_services: matched,
+        traffic_policy_bytes,
+    };
+    let admitted = AdmittedRoutes::new(state, service, all, charges);
+    let routes = admitted.filter(routes);
+    let profiles = admitted.filter(profiles);
 
     let target = parent.target();
     let resources = service.hosts.iter().flat_map(|hostname| {
         let routed_host = mirrored_host.as_deref().unwrap_or(hostname);
-        let mut virtual_services = virtual_services_for(state, routed_host, namespace, binding);
-        virtual_services.retain(|attached| admitted.contains(attached.id));
+        let virtual_services =
+            admitted.filter(virtual_services_for(state, routed_host, namespace, binding));
 
         let input = ServedService {
             namespace,
@@ -95,7 +98,13 @@ pub(crate) fn waypoint_resources(
             token_rules: jwt_rules_for(state, &target),
             virtual_services: &virtual_services,
         };
-        host_resources(state, service, input)
+        host_resources(
+            state,
+            service,
+            &input,
+            &profiles,
+            &admitted.backend_policies,
+        )
     });
     resources.collect()
 }
@@ -103,7 +112,9 @@ pub(crate) fn waypoint_resources(
 fn host_resources(
     state: &State,
     service: &WaypointService<'_>,
-    input: ServedService<'_>,
+    input: &ServedService<'_>,
+    profiles: &[AttachedRoute<'_>],
+    policies: &BackendPolicies<'_>,
 ) -> Vec<Resource> {
     let WaypointService {
         parent, binding, ..
@@ -111,25 +122,19 @@ fn host_resources(
     let target = parent.target();
     let name = workload::host_key(input.namespace, input.hostname);
 
-    let mut backends = cross_namespace_backends(state, &input);
-    let mut message = tables::service_config(&input, state);
+    let routes = input.routes.iter().chain(input.virtual_services);
+    let backends = policies.listed(routes.chain(profiles));
+    let mut message = tables::service_config(input, state);
     state.mesh_defaults().add_retry(&mut message);
     if state.linkerd().is_some() {
-        add_linkerd_routes(state, parent, &input, &mut message);
-        backends.extend(cross_namespace_backends(
-            state,
-            &ServedService {
-                routes: &profiles_for(state, parent),
-                ..input
-            },
-        ));
+        add_linkerd_routes(state, parent, input, profiles, &mut message);
     }
 
     let resources = binding.gateways().map(|waypoint| {
         let mut config = message.clone();
         config.backends = backends
             .iter()
-            .filter_map(|(namespace, host)| backend_policies(state, namespace, host, waypoint))
+            .filter_map(|backend| backend_policies(state, backend, waypoint))
             .collect();
         config.telemetry = telemetry_for(state, waypoint, Some(&target));
 
@@ -141,81 +146,4 @@ fn host_resources(
         Resource::for_proxy(ResourceType::WaypointService, waypoint, &name, &config)
     });
     resources.collect()
-}
-
-/// The namespace and host of each backend and mirror of a service's cross-namespace routes.
-fn cross_namespace_backends(
-    state: &State,
-    served: &ServedService<'_>,
-) -> BTreeSet<(String, String)> {
-    let routes = served.routes.iter().chain(served.virtual_services);
-    let mut backends = BTreeSet::new();
-    for attached in routes {
-        let route_ns = &*attached.id.name.namespace;
-        if route_ns == served.namespace && route_ns == &*served.waypoint.namespace {
-            continue;
-        }
-
-        for (traffic, target) in attached.route.targets() {
-            let resolved = state.resolve(attached.id, &target.reference, (None, traffic));
-            let external = resolved
-                .ok()
-                .filter(|backend| route_ns != served.namespace || route_ns != backend.namespace);
-            backends.extend(external.map(|backend| (backend.namespace, backend.hostname)));
-        }
-    }
-    backends
-}
-
-/// The policies for calls to a backend, if a waypoint other than `caller` serves it.
-fn backend_policies(
-    state: &State,
-    namespace: &str,
-    hostname: &str,
-    caller: &NamespacedName,
-) -> Option<wire::Service> {
-    let backend = unique_owner(state, namespace, hostname)?;
-    let (_, binding) = parent_service(state, &backend)?;
-    let waypoint = binding.gateways().next()?;
-    // The caller does not run the plugins of another waypoint.
-    let plugins = plugins_at_waypoint(state, Some(&backend.target()), waypoint);
-    let is_blocked = !plugins.blocks.is_empty();
-    if is_blocked || binding.gateways().any(|gateway| gateway == caller) {
-        return None;
-    }
-    let targets = [
-        TargetKey::Gateway(waypoint.clone()),
-        TargetKey::GatewayClass(state.workloads.gateways.get(waypoint)?.class.clone()),
-        backend.target(),
-    ];
-
-    Some(wire::Service {
-        namespace: namespace.to_owned(),
-        hostname: hostname.to_owned(),
-        policies: targets
-            .iter()
-            .flat_map(|key| policies_for(state, key))
-            .collect(),
-        token_rules: targets
-            .iter()
-            .flat_map(|key| jwt_rules_for(state, key))
-            .collect(),
-        ..wire::Service::default()
-    })
-}
-
-/// The Service with this host, or else the ServiceEntry of this namespace, unless there are several.
-fn unique_owner(state: &State, namespace: &str, host: &str) -> Option<ParentKey> {
-    if let Some(service) = service_of_host(state, host)
-        && *service.namespace == *namespace
-    {
-        return Some(ParentKey::Service(service));
-    }
-
-    let mut entries = state.workloads.entries.claimants_in(host, namespace);
-    let (name, _) = entries.next()?;
-    entries
-        .next()
-        .is_none()
-        .then(|| ParentKey::ServiceEntry(name.clone()))
 }

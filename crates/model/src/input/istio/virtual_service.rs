@@ -20,7 +20,7 @@ use kinds::virtual_service as vs;
 use proto::waypoint as wire;
 use proto::waypoint::http_filter::Kind;
 
-pub(crate) use self::delegation::delegates;
+pub(crate) use self::delegation::{Delegates, Delegation, RefusedDelegate, Source, delegates};
 pub(crate) use self::retry::default_retry;
 use crate::input::gateway_api::routes::http::RuleDraft;
 use crate::input::istio::endpoint::is_hostname;
@@ -33,7 +33,7 @@ use crate::input::route::{
 use crate::mesh::Mesh;
 use crate::object::{Labels, NamespacedName, created, namespace_of};
 
-/// The maximum number of rules of each kind.
+/// The maximum number of rules of each kind. A root's HTTP rules count together with its delegates in any one namespace.
 const MAX_RULES: usize = 512;
 const MAX_MATCHES: usize = 64;
 const MAX_BACKENDS: usize = 64;
@@ -57,6 +57,8 @@ pub(crate) struct VirtualServiceRules {
     pub gateways: BTreeSet<NamespacedName>,
     /// Its hosts, if it is bound to a Gateway.
     pub gateway_hosts: Vec<Host>,
+    /// The delegates that are too large for it.
+    pub refused_delegates: Vec<RefusedDelegate>,
 }
 
 /// An HTTP rule of a VirtualService.
@@ -66,6 +68,15 @@ pub(crate) struct VirtualHttpRule {
     pub rule: HttpRule,
     /// Any one must match. An empty list matches everything.
     pub matches: Vec<ScopedMatch<wire::HttpMatch>>,
+    /// Set if it comes from a delegate in another namespace.
+    pub delegation: Option<Arc<Delegation>>,
+}
+
+impl VirtualHttpRule {
+    /// The namespace of its delegate, if that is not the root's.
+    pub(crate) fn delegate(&self) -> Option<&str> {
+        self.delegation.as_ref().map(|of| &*of.namespace)
+    }
 }
 
 /// A match that may be limited to one port and one client namespace.
@@ -117,17 +128,70 @@ impl<T> ScopedMatch<T> {
 impl VirtualServiceRules {
     /// The client namespaces that any match names.
     pub(crate) fn client_namespaces(&self) -> BTreeSet<&str> {
-        let http = self.http.iter().flat_map(|rule| &rule.matches);
-        let http = http.filter(|scoped| scoped.proxies.at_waypoints);
-        let http = http.filter_map(|scoped| scoped.client_namespace.as_deref());
-        let l4 = self
-            .tls
+        self.client_namespaces_with(self.http.iter())
+    }
+
+    /// The client namespaces that are named without the delegates in other namespaces.
+    pub(crate) fn own_client_namespaces(&self) -> BTreeSet<&str> {
+        self.client_namespaces_with(self.own_http())
+    }
+
+    /// The client namespaces that delegates in other namespaces name, each after the delegate's namespace.
+    pub(crate) fn delegated_client_namespaces(&self) -> impl Iterator<Item = (&Arc<str>, &str)> {
+        let delegated = self
+            .http
             .iter()
-            .chain(&self.tcp)
-            .flat_map(|rule| &rule.matches)
-            .filter(|scoped| scoped.proxies.at_waypoints);
-        http.chain(l4.filter_map(|scoped| scoped.client_namespace.as_deref()))
+            .filter_map(|rule| Some((rule.delegation.as_ref()?, rule)));
+        delegated.flat_map(|(of, rule)| {
+            named_clients(&rule.matches).map(|client| (&of.namespace, client))
+        })
+    }
+
+    fn client_namespaces_with<'r>(
+        &'r self,
+        http: impl Iterator<Item = &'r VirtualHttpRule>,
+    ) -> BTreeSet<&'r str> {
+        let l4 = self.tls.iter().chain(&self.tcp);
+        http.flat_map(|rule| named_clients(&rule.matches))
+            .chain(l4.flat_map(|rule| named_clients(&rule.matches)))
             .collect()
+    }
+
+    /// The HTTP rules that remain if all delegates in other namespaces are refused.
+    pub(crate) fn own_http(&self) -> impl Iterator<Item = &VirtualHttpRule> {
+        self.http_without(|_| true)
+    }
+
+    /// A copy in which the requests for the delegates in these namespaces get an error.
+    pub(crate) fn without_delegates(&self, namespaces: &BTreeSet<Arc<str>>) -> Self {
+        Self {
+            http: self
+                .http_without(|name| namespaces.contains(name))
+                .cloned()
+                .collect(),
+            tls: self.tls.clone(),
+            tcp: self.tcp.clone(),
+            export_to: self.export_to.clone(),
+            gateways: self.gateways.clone(),
+            gateway_hosts: self.gateway_hosts.clone(),
+            refused_delegates: Vec::new(),
+        }
+    }
+
+    fn http_without(
+        &self,
+        is_refused: impl Fn(&str) -> bool,
+    ) -> impl Iterator<Item = &VirtualHttpRule> {
+        let mut previous = None;
+        self.http
+            .iter()
+            .filter_map(move |rule| match &rule.delegation {
+                Some(of) if is_refused(&of.namespace) => {
+                    let is_first = previous.replace(of.position) != Some(of.position);
+                    of.stand_in.as_ref().filter(|_| is_first)
+                }
+                _ => Some(rule),
+            })
     }
 
     /// The backends of its TLS and TCP rules.
@@ -139,6 +203,12 @@ impl VirtualServiceRules {
     }
 }
 
+/// The client namespaces that these matches name at waypoints.
+fn named_clients<T>(matches: &[ScopedMatch<T>]) -> impl Iterator<Item = &str> {
+    let at_waypoints = matches.iter().filter(|scoped| scoped.proxies.at_waypoints);
+    at_waypoints.filter_map(|scoped| scoped.client_namespace.as_deref())
+}
+
 /// The context in which short hostnames are expanded.
 #[derive(Clone, Copy)]
 struct HostContext<'a> {
@@ -148,20 +218,19 @@ struct HostContext<'a> {
     serves_gateways: bool,
 }
 
-/// Translates a VirtualService. `lookup` finds its delegates.
-pub(crate) fn translate<'a>(
+/// Translates a VirtualService. Without `delegates`, none is found.
+pub(crate) fn translate(
     service: &kinds::VirtualService,
-    lookup: impl Fn(&NamespacedName) -> Option<&'a kinds::VirtualService>,
+    delegates: Option<&mut dyn Delegates>,
     mesh: &Mesh,
 ) -> Route {
-    let route = parse(service, lookup, mesh);
+    let route = parse(service, delegates, mesh);
     rate_limit::apply(route, &service.metadata)
 }
 
-/// Parses a VirtualService. `lookup` finds its delegates.
-pub(crate) fn parse<'a>(
+fn parse(
     service: &kinds::VirtualService,
-    lookup: impl Fn(&NamespacedName) -> Option<&'a kinds::VirtualService>,
+    delegates: Option<&mut dyn Delegates>,
     mesh: &Mesh,
 ) -> Route {
     let namespace: Arc<str> = namespace_of(&service.metadata).into();
@@ -194,42 +263,21 @@ pub(crate) fn parse<'a>(
         .zip(lengths)
         .all(|(field, length)| errors.check_len(MAX_RULES, length, field));
     if within_limits && !invalid {
+        let mut merger = delegation::Merger::new(delegates, context, spec.http.len());
         for (position, rule) in spec.http.iter().enumerate() {
-            if rules.http.len() > MAX_RULES {
-                break;
+            if let Some(target) = &rule.delegate {
+                rules
+                    .http
+                    .extend(merger.merge(position, rule, target, &mut errors));
+            } else {
+                let at = format!("spec.http[{position}]");
+                let none = RouteErrors::default();
+                rules
+                    .http
+                    .extend(http_rule(rule, &at, context, none, &mut errors));
             }
-            let at = format!("spec.http[{position}]");
-            let mut rule_errors = RouteErrors::default();
-            let delegated = rule.delegate.as_ref().map(|delegate| {
-                delegation::expand(rule, delegate, &at, context, &lookup, &mut errors)
-            });
-            match delegated {
-                Some(Ok(leaves)) => {
-                    for leaf in &leaves {
-                        let namespace = &leaf.namespace;
-                        let context = HostContext {
-                            namespace,
-                            ..context
-                        };
-                        let none = RouteErrors::default();
-                        let parsed = http_rule(&leaf.rule, &leaf.at, context, none, &mut errors);
-                        rules.http.extend(parsed);
-                    }
-                    continue;
-                }
-                Some(Err(reason)) => rule_errors.add(format!("{at}.delegate"), reason),
-                None => {}
-            }
-            let parsed = http_rule(rule, &at, context, rule_errors, &mut errors);
-            rules.http.extend(parsed);
         }
-        let field = "spec.http, including delegated rules";
-        if !errors.check_len(MAX_RULES, rules.http.len(), field) {
-            rules.http = vec![VirtualHttpRule {
-                rule: HttpRule::reject_all(&errors.0),
-                matches: Vec::new(),
-            }];
-        }
+        rules.refused_delegates = merger.refused;
         for (position, rule) in spec.tls.iter().enumerate() {
             let at = format!("spec.tls[{position}]");
             rules.tls.extend(l4::tls(rule, &at, context, &mut errors));
@@ -251,6 +299,7 @@ pub(crate) fn parse<'a>(
         rules.http.push(VirtualHttpRule {
             rule,
             matches: Vec::new(),
+            delegation: None,
         });
     }
     Route {
@@ -450,7 +499,11 @@ fn http_rule(
         backends,
     };
     let rule = draft.finish(rule_errors, errors);
-    Some(VirtualHttpRule { rule, matches })
+    Some(VirtualHttpRule {
+        rule,
+        matches,
+        delegation: None,
+    })
 }
 
 /// The effective weight. A single destination gets all traffic; among several, one without a weight gets none.
@@ -518,7 +571,7 @@ mod tests {
         let spec = serde_json::json!({"hosts": ["db"], "tpc": [], "tcp": [{"route": [{"destination": {"host": "db"}}]}]});
         let object =
             serde_json::json!({"metadata": {"name": "db", "namespace": "shop"}, "spec": spec});
-        let route = parse(&serde_json::from_value(object).unwrap(), |_| None, &mesh);
+        let route = parse(&serde_json::from_value(object).unwrap(), None, &mesh);
         let Rules::VirtualService(rules) = route.rules else {
             panic!("{route:?}");
         };

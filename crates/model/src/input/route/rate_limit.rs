@@ -22,6 +22,7 @@ use crate::wellknown;
 
 /// The largest request count and burst that the waypoint accepts.
 const MAX_COUNT: u32 = 1_000_000;
+const MAX_REASON_CHARS: usize = 256;
 const MAX_PERIOD: std::time::Duration = std::time::Duration::from_secs(24 * 60 * 60);
 
 /// Adds the limit from the annotation to the route.
@@ -58,11 +59,14 @@ impl Route {
             Rules::VirtualService(rules) => (&mut [][..], rules.http.as_mut_slice()),
             Rules::Tls { .. } | Rules::Tcp(_) => return,
         };
+
+        // The errors quote the annotation, which has no limit, and each rule gets a copy.
+        let reason: String = summarize(errors).chars().take(MAX_REASON_CHARS).collect();
         for rule in rules
             .iter_mut()
             .chain(vs_rules.iter_mut().map(|entry| &mut entry.rule))
         {
-            rule.message.invalid = summarize(errors);
+            rule.message.invalid.clone_from(&reason);
             rule.invalid = true;
         }
     }

@@ -114,7 +114,7 @@ pub(crate) fn parents(references: &[kinds::ParentReference], namespace: &Arc<str
 }
 
 /// The destination of a backend reference, by name.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Reference {
     /// A port of a Kubernetes service.
     Service {
@@ -147,7 +147,7 @@ pub(crate) enum Reference {
 }
 
 /// Why a reference cannot be resolved.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct ResolveError {
     /// The condition reason: Gateway API's, or Istio's where Gateway API has none.
     pub reason: &'static str,
