@@ -38,8 +38,7 @@ pub(crate) struct Item {
     stage: Stage,
     created: i64,
     object: ObjectKey,
-    /// `None` for the object itself.
-    part: Option<Part>,
+    extent: Extent,
     /// Where the object is used, such as "at Service shop/web". Two derivations never name the same place for an object.
     place: String,
 }
@@ -59,6 +58,15 @@ enum Holder {
     ControlPlane,
     /// See [`Item::for_claims`].
     Claims,
+}
+
+/// What an item is of its object, in the order of admission.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum Extent {
+    Object,
+    /// See [`Item::after_object`].
+    Addition,
+    Part(Part),
 }
 
 /// Items that come before others of any age.
@@ -84,7 +92,7 @@ impl Item {
             stage: Stage::Parents,
             created,
             object,
-            part: None,
+            extent: Extent::Object,
             place,
         }
     }
@@ -100,6 +108,13 @@ impl Item {
         {
             users.insert(position, namespace.to_owned());
         }
+        self
+    }
+
+    /// For a use that is charged only while the object's other items are admitted.
+    #[must_use]
+    pub(crate) fn after_object(mut self) -> Self {
+        self.extent = Extent::Addition;
         self
     }
 
@@ -134,7 +149,7 @@ impl Item {
         if part.kind == PartKind::ClientTables {
             item.stage = Stage::ClientTables;
         }
-        item.part = Some(part);
+        item.extent = Extent::Part(part);
         item
     }
 
@@ -147,7 +162,10 @@ impl Item {
     }
 
     pub(crate) fn part(&self) -> Option<&Part> {
-        self.part.as_ref()
+        match &self.extent {
+            Extent::Part(part) => Some(part),
+            Extent::Object | Extent::Addition => None,
+        }
     }
 
     pub(crate) fn place(&self) -> &str {
@@ -168,7 +186,7 @@ impl Item {
 
     /// Where it applies, and to what.
     fn scope(&self) -> String {
-        match &self.part {
+        match self.part() {
             Some(part) => format!("{} for {part}", self.place),
             None => self.place.clone(),
         }

@@ -68,7 +68,7 @@ pub(super) fn admit_service(
     }
 
     let place = "at its waypoint, which refuses its traffic".to_owned();
-    let mut item = Item::new(object_of(service.parent), service.created, place);
+    let mut item = Item::new(object_of(service.parent), service.created, place).after_object();
     let target = service.parent.target();
     let policies = policy_bytes(state, &target);
     let mut bytes = 0;

@@ -277,16 +277,28 @@ fn an_invalid_rate_limit_is_not_copied_to_each_rule() {
     );
 }
 
-/// Otherwise the route displaces the service, is then no longer charged, and the index never settles.
+/// Otherwise the route displaces the entry, is then no longer charged, and the index never settles.
 #[test]
-fn a_route_does_not_displace_the_newer_service_that_it_is_for() {
+fn a_route_does_not_displace_the_newer_service_entry_that_it_is_for() {
+    let ports = times(
+        40,
+        |n| json!({"name": format!("http-{n}"), "number": 80 + n, "protocol": "HTTP"}),
+    );
+    let mut entry = object(
+        Kind::ServiceEntry,
+        "acme/ext",
+        json!({"hosts": ["ext.example"], "ports": ports}),
+    );
+    entry["metadata"]["labels"] = json!({"istio.io/use-waypoint": "wp"});
+    let parent = json!({"group": "networking.istio.io", "kind": "ServiceEntry", "name": "ext"});
+
     let cluster = cluster(&[
-        created_in(2020, large_route("acme/api", &reference("acme/api"))),
-        created_in(2040, service("acme/api", 40)),
-        destination_rule("acme/api", "api", &traffic_policy(64)),
+        created_in(2020, large_route("acme/api", &parent)),
+        created_in(2040, entry),
+        destination_rule("acme/ext", "ext.example", &traffic_policy(64)),
     ]);
 
-    assert!(at_waypoint(&cluster, "api.acme").is_some());
+    assert!(at_waypoint(&cluster, "ext.example").is_some());
     assert_reported(&cluster, Kind::HTTPRoute, "acme/api", OVER_BUDGET);
 }
 
