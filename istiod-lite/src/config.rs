@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use ca::authenticate::NodeAccount;
 use ca::signing::{CertLifetimes, ServingName};
+use cluster::lease::LeaseTimes;
 use model::consent::{ALL_NAMESPACES, Consent, IstioGatewayScope};
 use model::deployment::PodSettings;
 use model::installation::Installation;
@@ -21,7 +22,6 @@ use ops::logging::LogConfig;
 
 pub use self::variables::COMMAND_LINE;
 use crate::certificates::replica_sync;
-use crate::controllers::leader::LeaseTimes;
 
 /// The validated configuration of istiod-lite.
 #[derive(Debug, Clone)]

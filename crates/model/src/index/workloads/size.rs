@@ -60,7 +60,8 @@ impl Admission {
 
     /// The result of [`Self::charge`].
     pub(super) fn of(state: &State, object: &ObjectKey) -> Self {
-        if state.budgets.is_refused(object, PLACE) {
+        let mut refused = state.budgets.refused(object);
+        if refused.any(|item| item.place() == PLACE) {
             Self::Refused
         } else {
             Self::Admitted
