@@ -26,7 +26,8 @@ const SCHEMAS: [&str; 20] = [
 ];
 
 /// Fields generated as `Bytes`, so that they share the receive buffer.
-const SHARED_BYTES: [&str; 4] = [
+const SHARED_BYTES: [&str; 5] = [
+    ".culvert.waypoint.ModuleChunk.data",
     ".istio.workload.Workload.addresses",
     ".istio.workload.NetworkAddress.address",
     ".istio.security.Address.address",

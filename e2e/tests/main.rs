@@ -18,6 +18,7 @@ mod lifetimes;
 mod link;
 mod manual;
 mod networks;
+mod outages;
 mod pods;
 mod policy;
 mod render;

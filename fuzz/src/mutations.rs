@@ -63,7 +63,7 @@ fn proxies_accept_every_translated_resource() {
                     let mut changes = index
                         .apply(objects.into_iter().map(Event::Applied))
                         .resources;
-                    changes.retain(|change| change.body.is_some());
+                    changes.retain(|change| change.content.body().is_some());
                     translated += changes.len();
                     if std::panic::catch_unwind(|| accept(&changes)).is_err() {
                         eprintln!("rejected, from {}:\n{changed}", path.display());

@@ -25,6 +25,7 @@ use crate::xds::{istioctl, pilot_metrics};
 pub(crate) fn monitoring(state: &SharedState, readiness: Readiness, metrics: Metrics) -> Routes {
     let ready = readiness.clone();
     let (index, cache) = (Arc::clone(&state.index), Arc::clone(&state.xds_cache));
+    Arc::clone(&state.unknown_inputs).register_metrics(&metrics);
     pilot_metrics::register(&metrics, Arc::clone(&cache));
     Routes::new()
         .readiness(readiness)
@@ -110,6 +111,8 @@ fn config_dump(state: &SharedState, request: &AdminRequest) -> AdminResponse {
 fn problems(state: &SharedState) -> Problems {
     let mut source_problems = state.source_problems.read().clone();
     source_problems.extend(remote::problems(state));
+    let not_stored = state.storage_problems.read().clone().into_iter();
+    source_problems.extend(not_stored.map(|reason| Diagnostic::new(Severity::Error, "", reason)));
     // A kind that the cluster lacks is a note, not an error. Other `Info` problems name a file.
     let is_note = |problem: &&Diagnostic| {
         problem.severity == Severity::Info && problem.file.as_os_str().is_empty()
@@ -139,6 +142,7 @@ fn problems(state: &SharedState) -> Problems {
         objects,
         affects,
         clients,
+        unknown: state.unknown_inputs.report(),
     }
 }
 

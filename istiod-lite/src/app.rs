@@ -30,16 +30,22 @@ use crate::certificates::replica_sync;
 use crate::certificates::service::CaService;
 use crate::clusters::remote::OwnCluster;
 use crate::clusters::source::ClusterBackend;
-use crate::clusters::{Controller, SharedState, StatusSink};
+use crate::clusters::stored::InputWriter;
+use crate::clusters::{Controller, SharedState, Sources, StatusSink};
 use crate::config::{CaConfig, Config, LinkerdAddresses, TokenVerifier};
 use crate::controllers::istiod_detector::IstiodDetector;
-use crate::controllers::jwks::JwksFetcher;
+use crate::controllers::jwks::{self, JwksFetcher};
+use crate::controllers::leader::Leadership;
 use crate::controllers::plugin_sync::PluginSync;
 use crate::controllers::root_configmaps::{REVOCATION_LISTS, ROOTS};
 use crate::controllers::{gateways, root_configmaps};
+use crate::inputs::UnknownInputs;
+use crate::inputs::storage::Location;
 use crate::linkerd;
+use crate::modules::{FetchSettings, Modules};
 use crate::serving::{ListenerLimits, ServingCertResolver};
 use crate::xds::cache::XdsCache;
+use crate::xds::module_service::ModuleService;
 use crate::xds::server::XdsService;
 use crate::{admin, api_reads, serving};
 
@@ -101,21 +107,6 @@ pub async fn start(
     let (address, admin_address) = (listener.local_addr()?, admin_listener.local_addr()?);
     let monitoring_address = monitoring_listener.local_addr()?;
 
-    let remotes = cluster.remotes(&config, &metrics)?;
-    let index = Arc::new(RwLock::new(index));
-    let has_sidecars = config.installation.linkerd.is_some();
-    let state = SharedState {
-        linkerd: has_sidecars.then(|| linkerd_api::Discovery::start(&index, drain.clone())),
-        index,
-        xds_cache: Arc::new(XdsCache::default()),
-        source_problems: Arc::default(),
-        connections: Arc::default(),
-        gateways_changed: Arc::default(),
-        own_cluster: Arc::new(OwnCluster::new(&config)),
-        remotes: remotes.as_ref().map(RemoteClusters::clusters),
-        status_queue: Arc::default(),
-    };
-    let source = cluster.source(&config)?;
     let namespace = &config.installation.namespace;
     let (deployed, istiod) = match cluster.client() {
         None => (config.installation.clone(), None),
@@ -126,6 +117,42 @@ pub async fn start(
             (deployed, Some(istiod))
         }
     };
+    let storage = match cluster.client() {
+        None => Location::Directory(config.ca.state_dir.clone()),
+        Some(client) => Location::ApiServer(client, Box::new(deployed.clone())),
+    };
+    let (input_writer, restored) = InputWriter::open(storage, &config).await;
+
+    let remotes = cluster.remotes(&config, restored.clusters(), &metrics)?;
+    let xds_cache = Arc::new(XdsCache::default());
+    let unknown_inputs = Arc::new(UnknownInputs::default());
+    let modules = Modules::new(
+        Arc::clone(&xds_cache),
+        Arc::clone(&unknown_inputs),
+        config.modules.namespace_bytes,
+    );
+    let index = Arc::new(RwLock::new(index));
+    let has_sidecars = config.installation.linkerd.is_some();
+    let state = SharedState {
+        linkerd: has_sidecars.then(|| linkerd_api::Discovery::start(&index, drain.clone())),
+        index,
+        xds_cache,
+        source_problems: Arc::default(),
+        connections: Arc::default(),
+        gateways_changed: Arc::default(),
+        own_cluster: Arc::new(OwnCluster::new(&config)),
+        remotes: remotes.as_ref().map(RemoteClusters::clusters),
+        status_queue: Arc::default(),
+        modules: Arc::new(modules),
+        unknown_inputs,
+        storage_problems: Arc::default(),
+        remotes_changed: Arc::default(),
+    };
+    let sources = Sources {
+        own: cluster.source(&config)?,
+        remotes,
+        restored,
+    };
     let (leadership, election) =
         cluster.leadership(&deployed, &config.replica, config.lease, drain.clone());
     let status_sink = StatusSink {
@@ -133,8 +160,12 @@ pub async fn start(
         leadership: leadership.clone().yielding_to(istiod.clone()),
     };
     let fetcher = JwksFetcher::new(&config.jwks_roots, config.proxies.clone())?;
+    start_modules(&config, &state, &fetcher, leadership.clone(), drain.clone());
+    let interval = config.poll_interval;
+    let writing = input_writer.run(state.clone(), leadership.clone(), interval, drain.clone());
+    let input_writer = task::spawn("stored inputs", writing);
     Controller::start(
-        (source, remotes),
+        sources,
         state.clone(),
         (status_sink, fetcher),
         cluster.client(),
@@ -160,6 +191,11 @@ pub async fn start(
         &config,
         drain.clone(),
     );
+    let modules = Arc::clone(&state.modules);
+    let modules = ModuleService {
+        xds: discovery.clone(),
+        find: Arc::new(move |plugin, digest| modules.module(plugin, digest)),
+    };
     let connections = Arc::clone(&state.connections);
     let certificates = CaService {
         context: ca_context.clone(),
@@ -286,6 +322,7 @@ pub async fn start(
         .max_connection_age(MAX_CONNECTION_AGE)
         .max_connection_age_grace(MAX_CONNECTION_AGE_GRACE)
         .add_service(discovery)
+        .add_service(modules)
         .add_service(
             IstioCertificateServiceServer::new(certificates)
                 .max_decoding_message_size(MAX_CA_REQUEST_BYTES),
@@ -312,8 +349,9 @@ pub async fn start(
         };
         let linkerd_servers = futures_util::future::try_join_all(linkerd_servers);
         tokio::try_join!(server, linkerd_servers, admin_server, monitoring_server)?;
-        // Wait until the Lease is released and the record of issued certificates is published.
-        for handle in election.into_iter().chain(replica_sync).chain(plugin_sync) {
+        // Wait until the Lease is released, and the record of issued certificates and the inputs are written.
+        let writers = [election, replica_sync, plugin_sync, Some(input_writer)];
+        for handle in writers.into_iter().flatten() {
             handle
                 .await
                 .context("a leader election or replica state task panicked")?;
@@ -365,6 +403,24 @@ async fn new_index(config: &mut Config, cluster: &ClusterBackend) -> anyhow::Res
         config: mesh_config,
         multi_root: config.multi_root,
     }))
+}
+
+/// Modules are fetched with the roots and the address guard of JWKS.
+fn start_modules(
+    config: &Config,
+    state: &SharedState,
+    jwks: &JwksFetcher,
+    leadership: Leadership,
+    drain: DrainSignal,
+) {
+    let settings = FetchSettings {
+        config: config.modules.clone(),
+        roots: jwks.roots(),
+        proxies: config.proxies.clone(),
+        guard: jwks::address_refusal,
+    };
+    let running = Arc::clone(&state.modules).run(settings, move || leadership.is_held(), drain);
+    task::spawn("module fetcher", running);
 }
 
 fn bind(address: SocketAddr) -> anyhow::Result<TcpListener> {

@@ -7,16 +7,18 @@
 
 pub mod remote;
 pub mod source;
+pub(crate) mod stored;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use cluster::{Batch, Client, Event, Events, Kind, ObjectKey, Source, StatusWriter};
 use futures_util::{StreamExt as _, stream};
 use model::index::status::compute_updates;
-use model::index::{Changes, Index};
+use model::index::{Changes, Index, Unread};
 use model::input::istio::request_authentication::{JwksSource, JwksSources};
 use model::output::xds::ResourceType;
 use multicluster::{Clusters, RemoteClusters};
@@ -27,12 +29,15 @@ use parking_lot::RwLock;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 
+use self::stored::Restored;
 use crate::clock::now;
 use crate::config::Config;
 use crate::controllers::jwks::{JwksFetcher, JwksUpdate};
 use crate::controllers::leader::Leadership;
 use crate::controllers::status::{StatusQueue, write_all};
 use crate::controllers::{jwks, references};
+use crate::inputs::{Input, InputKind, UnknownInputs};
+use crate::modules::Modules;
 use crate::xds::cache::XdsCache;
 use crate::xds::connections::Connections;
 
@@ -86,6 +91,12 @@ pub struct SharedState {
     /// The answers for Linkerd's sidecars. None while Linkerd support is off.
     pub linkerd: Option<linkerd_api::Discovery>,
     pub(crate) status_queue: Arc<StatusQueue>,
+    pub(crate) modules: Arc<Modules>,
+    pub(crate) unknown_inputs: Arc<UnknownInputs>,
+    /// Why inputs are not stored.
+    pub(crate) storage_problems: Arc<RwLock<Vec<String>>>,
+    /// Whether the exports of remote clusters have changed since they were stored.
+    pub(crate) remotes_changed: Arc<AtomicBool>,
 }
 
 /// Applies cluster events to the index until shutdown.
@@ -104,6 +115,15 @@ pub struct Controller {
     references: mpsc::Receiver<references::Updates>,
     /// The control plane's own namespace.
     namespace: String,
+    /// Empty after the first publication.
+    restored: Restored,
+}
+
+/// Where the controller's objects come from.
+pub(crate) struct Sources {
+    pub(crate) own: Source,
+    pub(crate) remotes: Option<RemoteClusters>,
+    pub(crate) restored: Restored,
 }
 
 /// The status writer, and the leadership that decides whether this replica may use it.
@@ -115,8 +135,8 @@ pub struct StatusSink {
 
 impl Controller {
     /// Spawns the controller loop, the fetchers of JWKS and referenced objects, and the status writer.
-    pub fn start(
-        (source, remotes): (Source, Option<RemoteClusters>),
+    pub(crate) fn start(
+        sources: Sources,
         state: SharedState,
         (sink, fetcher): (StatusSink, JwksFetcher),
         client: Option<Client>,
@@ -134,13 +154,14 @@ impl Controller {
         // Status files of different objects share directories, which a concurrent removal could delete.
         let concurrency = client.as_ref().map_or(1, |_| CONCURRENT_STATUS_WRITES);
         if let Some(client) = client {
-            let fetch =
-                references::run(wanted, updates, client, config.poll_interval, drain.clone());
+            let (interval, unknown) = (config.poll_interval, Arc::clone(&state.unknown_inputs));
+            let fetch = references::run(wanted, updates, client, interval, unknown, drain.clone());
             task::spawn("referenced objects", fetch);
         }
         let controller = Self {
-            source,
-            remotes,
+            source: sources.own,
+            remotes: sources.remotes,
+            restored: sources.restored,
             remote_timeout: config.remote_cluster_timeout,
             state: state.clone(),
             reported: BTreeSet::new(),
@@ -162,6 +183,10 @@ impl Controller {
             return;
         };
         let (changes, mut problems) = (self.apply(batch.events), batch.problems);
+        let restored = self
+            .restored
+            .apply_remotes(&mut self.state.index.write(), &self.state.unknown_inputs);
+        let changes = changes.merge(restored);
         let Some(changes) = self.with_remotes(changes, &mut problems, &drain).await else {
             return;
         };
@@ -169,6 +194,7 @@ impl Controller {
         let changes = changes.merge(jwks_changes);
         let changes = self.with_references(changes, INITIAL_FETCH_TIMEOUT).await;
         self.publish(changes, problems);
+        self.restored = Restored::default();
         let counts = {
             let tables = self.state.xds_cache.read();
             let served = tables
@@ -206,13 +232,13 @@ impl Controller {
                     continue;
                 }
                 Some((source, keys)) = self.jwks_rx.recv() => {
-                    let changes = self.state.index.write().set_jwks(source, keys);
+                    let changes = self.set_jwks(source, keys);
                     let problems = self.state.source_problems.read().clone();
                     self.publish(changes, problems);
                     continue;
                 }
                 Some(updates) = self.references.recv() => {
-                    let changes = updates.apply(&mut self.state.index.write());
+                    let changes = self.apply_references(updates);
                     let changes = self.with_references(changes, REFERENCE_TIMEOUT).await;
                     let problems = self.state.source_problems.read().clone();
                     self.publish(changes, problems);
@@ -357,23 +383,48 @@ impl Controller {
             let changed = *current != sources;
             if changed {
                 current.clone_from(&sources);
+                let names = sources.values().flatten().map(ToString::to_string);
+                let names: BTreeSet<_> = names.collect();
+                let unknown = &self.state.unknown_inputs;
+                unknown.retain(InputKind::Jwks, |name| names.contains(name));
             }
             changed
         });
         sources.into_values().flatten().collect()
     }
 
-    /// Waits until each JWKS fetch has succeeded or failed, for at most [`INITIAL_FETCH_TIMEOUT`].
+    /// Applies the result of a fetch. After a failure, the keys that were fetched or restored stay in use.
+    fn set_jwks(&self, source: JwksSource, keys: Result<String, String>) -> Changes {
+        let mut index = self.state.index.write();
+        let input = Input::of_jwks(&source);
+        match &keys {
+            Ok(_) => self.state.unknown_inputs.clear(&input),
+            Err(error) if index.fetched_jwks().any(|(_, other, _)| *other == source) => {
+                self.state.unknown_inputs.fail(input, error);
+            }
+            Err(_) => {}
+        }
+        index.set_jwks(source, keys)
+    }
+
+    /// Restores the stored JWKS, and waits until each fetch has succeeded or failed, for at most
+    /// [`INITIAL_FETCH_TIMEOUT`].
     async fn initial_jwks(&mut self) -> Changes {
         let mut missing = self.request_jwks();
         let mut changes = Changes::default();
+        for source in &missing {
+            if let Some(keys) = self.restored.jwks(source, &self.state.unknown_inputs) {
+                let restored = self.state.index.write().set_jwks(source.clone(), Ok(keys));
+                changes = changes.merge(restored);
+            }
+        }
+
         let deadline = Instant::now() + INITIAL_FETCH_TIMEOUT;
         while !missing.is_empty() {
             match tokio::time::timeout_at(deadline, self.jwks_rx.recv()).await {
                 Ok(Some((source, keys))) => {
                     missing.remove(&source);
-                    let update = self.state.index.write().set_jwks(source, keys);
-                    changes = changes.merge(update);
+                    changes = changes.merge(self.set_jwks(source, keys));
                 }
                 Ok(None) | Err(_) => break,
             }
@@ -386,28 +437,73 @@ impl Controller {
         if self.referenced.is_closed() {
             return changes;
         }
-        let wanted = references::Wanted::from_index(&self.state.index.read(), &self.namespace);
-        let mut missing = BTreeSet::new();
-        self.referenced.send_if_modified(|current| {
-            if *current == wanted {
-                return false;
-            }
-            let new = &wanted.objects() - &current.objects();
-            missing = new.into_iter().cloned().collect();
-            *current = wanted;
-            true
-        });
         let deadline = Instant::now() + timeout;
-        while !missing.is_empty()
-            && let Ok(Some(updates)) =
-                tokio::time::timeout_at(deadline, self.references.recv()).await
-        {
+        let mut missing = BTreeSet::new();
+        loop {
+            // What an object refers to, such as the Secret with a certificate's CA, is known only after its change.
+            if let Some(unknown) = self.request_references(&mut missing) {
+                changes = changes.merge(unknown);
+                continue;
+            }
+            if missing.is_empty() {
+                return changes;
+            }
+
+            let updates = tokio::time::timeout_at(deadline, self.references.recv()).await;
+            let Ok(Some(updates)) = updates else {
+                return changes;
+            };
             for object in updates.objects() {
                 missing.remove(object);
             }
-            changes = changes.merge(updates.apply(&mut self.state.index.write()));
+            changes = changes.merge(self.apply_references(updates));
         }
-        changes
+    }
+
+    fn apply_references(&self, updates: references::Updates) -> Changes {
+        self.referenced.send_if_modified(|wanted| {
+            for object in updates.objects() {
+                wanted.unread.remove(object);
+            }
+            // The poller has nothing to do for it.
+            false
+        });
+        updates.apply(&mut self.state.index.write())
+    }
+
+    /// Updates the set of objects to poll. The new ones are added to `missing`, and are unknown until they are read.
+    /// Returns what that changes, or `None` if there is no new one.
+    fn request_references(&self, missing: &mut BTreeSet<ObjectKey>) -> Option<Changes> {
+        let mut index = self.state.index.write();
+        let mut wanted = references::Wanted::from_index(&index, &self.namespace);
+        let (new, dropped) = {
+            let current = self.referenced.borrow();
+            wanted.unread.clone_from(&current.unread);
+            if *current == wanted {
+                return None;
+            }
+            let (before, after) = (current.objects(), wanted.objects());
+            let owned =
+                |objects: BTreeSet<&ObjectKey>| Vec::from_iter(objects.into_iter().cloned());
+            (owned(&after - &before), owned(&before - &after))
+        };
+
+        let mut unread = Vec::new();
+        for object in dropped {
+            missing.remove(&object);
+            wanted.unread.remove(&object);
+            unread.push((object, None));
+        }
+        for object in new {
+            let authorities = self
+                .restored
+                .authorities(&object, &self.state.unknown_inputs);
+            missing.insert(object.clone());
+            wanted.unread.insert(object.clone());
+            unread.push((object, Some(Unread::Unknown { authorities })));
+        }
+        self.referenced.send_replace(wanted);
+        Some(index.set_unread(unread))
     }
 
     /// Extends `batch` with the events that arrive within the debounce window. A route from an API server ends the
@@ -439,7 +535,8 @@ impl Controller {
             resources = changes.resources.len(),
             "applied cluster changes"
         );
-        self.state.xds_cache.publish(changes.resources);
+        let modules = &self.state.modules;
+        modules.publish(changes.resources, self.restored.inputs());
         let problems = {
             let index = self.state.index.read();
             let problems = index

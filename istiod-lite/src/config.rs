@@ -68,9 +68,13 @@ pub struct Config {
     pub tokens: TokenConfig,
     /// The memory budgets of xDS clients.
     pub xds_memory: XdsMemoryLimits,
-    /// Extra root certificates for fetching JWKS. The file is optional.
+    /// How old the stored value of an input may be at startup.
+    pub stored_max_age: Duration,
+    /// The fetching of Wasm modules.
+    pub modules: ModulesConfig,
+    /// Extra root certificates for fetching JWKS and modules. The file is optional.
     pub jwks_roots: PathBuf,
-    /// The forward proxies for fetching JWKS.
+    /// The forward proxies for fetching JWKS and modules.
     pub proxies: http_client::Proxies,
     /// Whether ingress gateways are deployed and configured.
     pub ingress: bool,
@@ -87,6 +91,16 @@ pub struct XdsMemoryLimits {
     pub client: usize,
     /// For all clients of one namespace, except node proxies.
     pub namespace: usize,
+}
+
+/// The limits and exceptions for fetching Wasm modules.
+#[derive(Debug, Clone)]
+pub struct ModulesConfig {
+    /// The size of all modules of one namespace.
+    pub namespace_bytes: usize,
+    pub fetch_timeout: Duration,
+    /// The hosts that need no valid certificate.
+    pub insecure_registries: Vec<String>,
 }
 
 /// Where the cluster's objects come from.
@@ -217,6 +231,12 @@ impl Config {
             xds_memory: XdsMemoryLimits {
                 client: reader.parse("XDS_MAX_CLIENT_BYTES"),
                 namespace: reader.parse("XDS_MAX_NAMESPACE_BYTES"),
+            },
+            stored_max_age: duration(&mut reader, "STORED_INPUT_MAX_AGE"),
+            modules: ModulesConfig {
+                namespace_bytes: reader.parse("WASM_MAX_NAMESPACE_MODULE_BYTES"),
+                fetch_timeout: duration(&mut reader, "WASM_FETCH_TIMEOUT"),
+                insecure_registries: reader.list("WASM_INSECURE_REGISTRIES"),
             },
             jwks_roots: reader.parse("JWKS_EXTRA_ROOTS"),
             proxies: http_client::Proxies::read(&mut reader),

@@ -14,6 +14,8 @@
 //! | [`xds`] | The resource cache, the ADS server and its sessions. |
 //! | `certificates` | The certificate signing service, and the loops that keep the CA current. |
 //! | `controllers` | Leader election, and the loops that write to the API server or poll other objects. |
+//! | `inputs` | The inputs that cannot be read, and the storage of their last values. |
+//! | `modules` | Fetches Wasm modules for the proxies. |
 //! | `injector` | The admission webhook that adds Linkerd's sidecar. |
 //! | `linkerd` | Opens Linkerd's issuer, and runs the listeners for its sidecars. |
 //! | `admin`, `cluster_probe` | Monitoring and debug endpoints; probes of the remote clusters. |
@@ -30,6 +32,8 @@ pub mod clusters;
 pub mod config;
 mod controllers;
 mod injector;
+mod inputs;
 mod linkerd;
+mod modules;
 mod serving;
 pub mod xds;

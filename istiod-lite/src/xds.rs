@@ -6,6 +6,7 @@ pub(crate) mod cache;
 pub mod connections;
 mod grpc;
 pub(crate) mod istioctl;
+pub(crate) mod module_service;
 mod node;
 pub(crate) mod pilot_metrics;
 pub(crate) mod plugin_states;

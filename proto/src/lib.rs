@@ -20,6 +20,9 @@ pub const GATEWAY_TYPE_URL: &str = "type.googleapis.com/culvert.waypoint.Gateway
 /// Type URL of [`waypoint::GatewayRoute`] resources.
 pub const GATEWAY_ROUTE_TYPE_URL: &str = "type.googleapis.com/culvert.waypoint.GatewayRoute";
 
+/// The node metadata, as key and value, by which a proxy asks for [`waypoint::ServedModule`]s.
+pub const SERVED_MODULES: (&str, &str) = ("WASM_MODULE_SOURCE", "control-plane");
+
 /// Type URL of [`waypoint::GatewaySecret`] resources.
 pub const GATEWAY_SECRET_TYPE_URL: &str = "type.googleapis.com/culvert.waypoint.GatewaySecret";
 

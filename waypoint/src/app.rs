@@ -14,8 +14,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use identity::IstioCa;
 use identity::tls::{self, KeyExchange};
+use identity::{ControlPlane, IstioCa};
 use l7_proxy::otlp;
 use l7_proxy::proxy::{Proxy, ProxyParts};
 use l7_proxy::state::SharedState;
@@ -38,7 +38,8 @@ use crate::config::{Config, Mode};
 use crate::east_west::EastWestGateway;
 use crate::gateway::{self, Gateway};
 use crate::listener::{hbone, linkerd};
-use crate::plugins::Plugins;
+use crate::plugins::{ModuleServer, Plugins};
+use crate::rollout;
 use crate::xds::node::node;
 use crate::xds::{PluginHandler, handlers, mesh_handlers};
 
@@ -99,7 +100,13 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         (None, None) => Listeners::Hbone,
     };
 
-    let plugins = Plugins::new(&proxy, &config.plugins, &metrics);
+    let plane = ControlPlane::new(config.xds.clone()).context("XDS_ADDRESS")?;
+    let node = node(&config.local, &config.mode, config.plugins.module_source);
+    let module_server = ModuleServer {
+        plane: plane.clone(),
+        node_id: node.id.clone(),
+    };
+    let plugins = Plugins::new(&proxy, &config.plugins, Some(module_server), &metrics);
 
     let debug = admin::routes(
         &proxy,
@@ -120,7 +127,6 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     let ready = Routes::new().readiness(readiness.clone());
     spawn_server(ready, listen(ports.readiness)?, "readiness", admin_drain);
 
-    let node = node(&config.local, &config.mode);
     let handlers = if east_west.is_some() {
         mesh_handlers(&state)
     } else {
@@ -129,7 +135,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         handlers.insert(0, Box::new(PluginHandler(Arc::clone(&plugins))));
         handlers
     };
-    let synced = bootstrap::start_xds_client(&config.xds, node, handlers)?;
+    let synced = bootstrap::spawn_xds_client(plane, node, handlers);
     let worker = proxy.workers.assign_home();
     let exporter = otlp::run(&proxy, worker);
     proxy
@@ -187,7 +193,7 @@ enum Listeners {
 }
 
 /// Accepts connections until the drain starts, then waits for the open ones. Starts listening only after the initial xDS
-/// sync and [`Plugins::ready`], and once the waypoint has its certificate.
+/// sync, [`Plugins::ready`] and [`rollout::wait_until_complete`], and once the waypoint has its certificate.
 async fn serve(
     proxy: Arc<Proxy>,
     listeners: Listeners,
@@ -204,6 +210,11 @@ async fn serve(
         let plugins_ready = readiness.register("plugins");
         xds_ready.ready();
         plugins.ready().await;
+        let gateway = match &listeners {
+            Listeners::Gateway(gateway, _) => Some(&**gateway),
+            Listeners::Hbone | Listeners::EastWest(_) => None,
+        };
+        rollout::wait_until_complete(&proxy, &plugins, gateway).await;
         plugins_ready.ready();
         while let Err(error) = proxy.certificates.certificate(identity).await {
             warn!(%identity, %error, "no certificate yet");

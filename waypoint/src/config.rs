@@ -24,7 +24,7 @@ use spiffe::{SpiffeId, TrustDomain};
 
 pub use self::variables::VARIABLES;
 use crate::gateway::GatewayConfig;
-use crate::plugins::{HostVariables, PluginsConfig};
+use crate::plugins::{HostVariables, ModuleSource, PluginsConfig};
 
 /// The default of `HTTP2_MAX_CONCURRENT_STREAMS` for a gateway, whose clients are untrusted.
 const GATEWAY_STREAMS: &str = "100";
@@ -161,6 +161,22 @@ fn mode(reader: &mut Reader<'_>, drain_deadline: Duration) -> Mode {
     })
 }
 
+/// A proxy with any of these fetches its modules itself, unless `WASM_MODULE_SOURCE` says otherwise.
+const OWN_FETCH_VARIABLES: [&str; 12] = [
+    "WASM_INSECURE_REGISTRIES",
+    "WASM_HTTP_REQUEST_TIMEOUT",
+    "WASM_HTTP_REQUEST_MAX_RETRIES",
+    "WASM_FETCH_TIMEOUT",
+    "ISTIO_WASM_MAX_BINARY_SIZE_BYTES",
+    "ALLOW_LINK_LOCAL_ENDPOINTS",
+    "HTTP_PROXY",
+    "http_proxy",
+    "HTTPS_PROXY",
+    "https_proxy",
+    "SSL_CERT_FILE",
+    "SSL_CERT_DIR",
+];
+
 fn plugins(
     reader: &mut Reader<'_>,
     variables: &BTreeMap<String, String>,
@@ -168,7 +184,17 @@ fn plugins(
 ) -> PluginsConfig {
     let allowed = reader.list("WASM_ALLOWED_HOST_ENV").into_iter();
     let allowed = allowed.map(|name| (name.clone(), variables.get(&name).cloned()));
+
+    // The control plane would not apply these.
+    let is_set = |name: &&str| variables.get(*name).is_some_and(|value| !value.is_empty());
+    let default_source = match OWN_FETCH_VARIABLES.iter().any(is_set) {
+        true => ModuleSource::Proxy,
+        false => ModuleSource::ControlPlane,
+    };
     PluginsConfig {
+        module_source: reader
+            .optional("WASM_MODULE_SOURCE")
+            .unwrap_or(default_source),
         max_plugins: positive_number(reader, "WASM_MAX_PLUGINS", 1000),
         trusted_namespaces: [namespace.to_owned(), reader.parse("ROOT_NAMESPACE")],
         ready_timeout: reader.duration("WASM_READY_TIMEOUT"),

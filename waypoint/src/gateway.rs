@@ -105,6 +105,15 @@ impl Gateway {
         self.publish(&secrets);
     }
 
+    /// A certificate that the control plane has not read yet, and that this process does not have.
+    pub(crate) fn missing_certificate(&self) -> Option<String> {
+        let listeners = self.proxy.state.read().listeners.clone()?;
+        let secrets = self.secrets.lock();
+        let mut unread = listeners.unread_certificates.iter();
+        let missing = unread.find(|name| !secrets.contains_key(*name))?;
+        Some(format!("Secret {missing}"))
+    }
+
     fn snapshot(&self) -> Arc<Snapshot> {
         Arc::clone(&self.snapshot.borrow())
     }

@@ -24,5 +24,6 @@ pub mod east_west;
 pub mod gateway;
 pub mod listener;
 pub mod plugins;
+mod rollout;
 mod worker;
 pub mod xds;

@@ -15,6 +15,8 @@ mod config;
 mod loader;
 mod outcome;
 #[cfg(feature = "wasm")]
+mod served;
+#[cfg(feature = "wasm")]
 mod tenancy;
 #[cfg(not(feature = "wasm"))]
 mod unsupported;
@@ -24,6 +26,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use http_client::url::redact;
 use l7_proxy::plugin::PluginState;
 use l7_proxy::proxy::Proxy;
 use ops::metrics::Metrics;
@@ -38,7 +41,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 use tracing::{info, warn};
 
-pub use self::config::{HostVariables, PluginsConfig};
+pub use self::config::{HostVariables, ModuleServer, ModuleSource, PluginsConfig};
 #[cfg(feature = "wasm")]
 use self::loader::{Loader, Version};
 use self::outcome::{Failure, RunningDump};
@@ -57,6 +60,8 @@ const LOADS: (&str, &str) = (
 /// The delay before a failed fetch is repeated. It doubles each time.
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
+/// Asking the control plane costs a registry nothing.
+const MAX_SERVED_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// After this long, traffic no longer waits for the first version of a fail-open plugin.
 const FAIL_OPEN_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -122,12 +127,17 @@ pub struct PluginDump {
 
 impl Plugins {
     /// Starts no thread and no engine before the first plugin arrives.
-    pub fn new(proxy: &Arc<Proxy>, config: &PluginsConfig, metrics: &Metrics) -> Arc<Self> {
+    pub fn new(
+        proxy: &Arc<Proxy>,
+        config: &PluginsConfig,
+        control_plane: Option<ModuleServer>,
+        metrics: &Metrics,
+    ) -> Arc<Self> {
         metrics.describe(PLUGINS.0, PLUGINS.1);
         metrics.describe(LOADS.0, LOADS.1);
         Arc::new(Self {
             proxy: Arc::clone(proxy),
-            loader: Loader::new(proxy, config, metrics),
+            loader: Loader::new(proxy, config, control_plane, metrics),
             metrics: metrics.clone(),
             config: config.clone(),
             ready_deadline: Instant::now() + config.ready_timeout,
@@ -147,7 +157,7 @@ impl Plugins {
         while let Some(plugin) = self.delaying_readiness() {
             let changed = timeout_at(self.ready_deadline, states.changed()).await;
             if changed.is_err() {
-                warn!(%plugin, "WASM_READY_TIMEOUT expired, serving while the plugin is still loading");
+                warn!(%plugin, "WASM_READY_TIMEOUT expired while the plugin is still loading");
                 return;
             }
         }
@@ -158,6 +168,16 @@ impl Plugins {
         entries.iter().find_map(|(name, entry)| {
             let delays = self.config.delays_readiness(entry.latest.as_deref()?);
             (delays && entry.state == State::Loading).then(|| Arc::clone(name))
+        })
+    }
+
+    /// A plugin that delays readiness and has no running version. A build without Wasm support waits for none.
+    pub(crate) fn missing(&self) -> Option<Arc<str>> {
+        let entries = self.entries.lock();
+        entries.iter().find_map(|(name, entry)| {
+            let delays = self.config.delays_readiness(entry.latest.as_deref()?);
+            let is_missing = entry.running.is_none() && entry.state != State::Unsupported;
+            (delays && is_missing).then(|| Arc::clone(name))
         })
     }
 
@@ -277,7 +297,11 @@ impl Plugins {
             }
             // The jitter keeps replicas from asking a registry all at once.
             tokio::time::sleep(delay.mul_f64(rand::random_range(0.8..=1.0))).await;
-            delay = MAX_RETRY_DELAY.min(delay * 2);
+            let max_delay = match plugin.served {
+                Some(_) => MAX_SERVED_RETRY_DELAY,
+                None => MAX_RETRY_DELAY,
+            };
+            delay = max_delay.min(delay * 2);
         }
     }
 
@@ -385,40 +409,4 @@ impl Plugins {
 
 fn label(state: State) -> String {
     state.as_str_name().to_ascii_lowercase()
-}
-
-/// The URL without user information and query, which may hold credentials.
-fn redact(url: &str) -> String {
-    let url = url.split(['?', '#']).next().unwrap_or_default();
-    let Some((scheme, rest)) = url.split_once("://") else {
-        return url.to_owned();
-    };
-    let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-    let host = match authority.rsplit_once('@') {
-        // In `oci://image@sha256:…`, it starts the digest.
-        Some((_, host)) if !host.starts_with("sha256:") => host,
-        _ => authority,
-    };
-    format!("{scheme}://{host}{path}")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_dumped_url_has_no_credentials() {
-        for (url, expected) in [
-            (
-                "https://u:pw@a.test/m.wasm?token=t",
-                "https://a.test/m.wasm",
-            ),
-            ("http://u:pw@a.test", "http://a.test"),
-            ("oci://a.test/m@sha256:00", "oci://a.test/m@sha256:00"),
-            ("oci://m@sha256:00", "oci://m@sha256:00"),
-            ("file:///a@b/m.wasm", "file:///a@b/m.wasm"),
-        ] {
-            assert_eq!(redact(url), expected);
-        }
-    }
 }

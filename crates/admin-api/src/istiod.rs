@@ -25,6 +25,20 @@ pub struct Problems {
     pub affects: BTreeMap<String, AffectedTraffic>,
     /// Why proxies of this replica are not served, by proxy.
     pub clients: BTreeMap<String, String>,
+    /// What this replica cannot read. Proxies go on with the last value of each, if there is one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unknown: Vec<UnknownInput>,
+}
+
+/// A Secret, ConfigMap, JWKS, remote cluster or Wasm module that cannot be read.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct UnknownInput {
+    pub kind: String,
+    pub name: String,
+    /// For how long it has been unreadable. That may include the time before a restart.
+    pub age_seconds: u64,
+    pub error: String,
 }
 
 /// The traffic that an object applies to.

@@ -83,6 +83,21 @@ pub fn sensitive(text: &str) -> Option<HeaderValue> {
     Some(value)
 }
 
+/// The URL without user information and query, which may hold credentials.
+pub fn redact(url: &str) -> String {
+    let url = url.split(['?', '#']).next().unwrap_or_default();
+    let Some((scheme, rest)) = url.split_once("://") else {
+        return url.to_owned();
+    };
+    let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+    let host = match authority.rsplit_once('@') {
+        // In `oci://image@sha256:…`, it starts the digest.
+        Some((_, host)) if !host.starts_with("sha256:") => host,
+        _ => authority,
+    };
+    format!("{scheme}://{host}{path}")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -103,6 +118,22 @@ mod tests {
         ] {
             let resolved = resolve(&base, location).map(|url| url.to_string());
             assert_eq!(resolved.as_deref(), expected, "{location}");
+        }
+    }
+
+    #[test]
+    fn a_redacted_url_has_no_credentials() {
+        for (url, expected) in [
+            (
+                "https://u:pw@a.test/m.wasm?token=t",
+                "https://a.test/m.wasm",
+            ),
+            ("http://u:pw@a.test", "http://a.test"),
+            ("oci://a.test/m@sha256:00", "oci://a.test/m@sha256:00"),
+            ("oci://m@sha256:00", "oci://m@sha256:00"),
+            ("file:///a@b/m.wasm", "file:///a@b/m.wasm"),
+        ] {
+            assert_eq!(redact(url), expected);
         }
     }
 }

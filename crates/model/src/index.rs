@@ -33,6 +33,7 @@ mod routes;
 mod state;
 pub mod status;
 mod statuses;
+mod unread;
 mod workloads;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,6 +61,7 @@ pub use self::findings::{AffectedTraffic, Findings};
 pub use self::linkerd::routes::{Outbound, OutboundRoute};
 pub use self::plugins::load_state::{LoadReport, LoadReports, LoadState};
 pub use self::statuses::StatusTarget;
+pub use self::unread::Unread;
 
 /// The changes caused by a batch of events.
 #[derive(Debug, Default)]
@@ -230,10 +232,10 @@ impl Index {
         self.derive()
     }
 
-    /// Sets why referenced Secrets and ConfigMaps are not read, or with `None` that they are.
+    /// Sets why the index lacks referenced Secrets and ConfigMaps, or with `None` that they have been read.
     pub fn set_unread(
         &mut self,
-        objects: impl IntoIterator<Item = (ObjectKey, Option<String>)>,
+        objects: impl IntoIterator<Item = (ObjectKey, Option<Unread>)>,
     ) -> Changes {
         for (object, reason) in objects {
             let name = NamespacedName::new(object.namespace.unwrap_or_default(), object.name);

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow};
-use identity::{Certificates, ControlPlane, ControlPlaneConfig, IstioCa, RootSource};
+use identity::{Certificates, ControlPlane, IstioCa, RootSource};
 use ops::health::Readiness;
 use ops::metrics::Metrics;
 use ops::task;
@@ -65,16 +65,6 @@ fn supervised_renewals() -> identity::Config {
 }
 
 /// Starts the xDS client. The returned channel becomes true after the initial sync.
-pub fn start_xds_client(
-    config: &ControlPlaneConfig,
-    node: ads::Node,
-    handlers: Vec<Box<dyn xds::Handler>>,
-) -> anyhow::Result<watch::Receiver<bool>> {
-    let plane = ControlPlane::new(config.clone()).context("XDS_ADDRESS")?;
-    Ok(spawn_xds_client(plane, node, handlers))
-}
-
-/// Like [`start_xds_client`], for a control plane that the caller has set up.
 pub fn spawn_xds_client(
     plane: ControlPlane,
     node: ads::Node,

@@ -22,7 +22,7 @@ const TAR_OVERHEAD: usize = 1 << 20;
 const MAX_NESTING: usize = 4;
 
 /// The digest in lower case hexadecimal.
-pub(crate) fn sha256(bytes: &[u8]) -> String {
+pub fn sha256(bytes: &[u8]) -> String {
     let digest = digest::digest(&digest::SHA256, bytes);
     let digits = digest.as_ref().iter().map(|byte| format!("{byte:02x}"));
     digits.collect()

@@ -34,6 +34,9 @@ pub enum FetchError {
     NotWasm,
     #[error("sha256 is {actual}, expected {expected}")]
     Digest { expected: String, actual: String },
+    /// What the control plane says, or why it cannot be asked.
+    #[error("{0}")]
+    ControlPlane(String),
 }
 
 /// Names the setting that concerns the failure, if there is one.
@@ -49,6 +52,15 @@ impl From<Error> for FetchError {
 }
 
 impl FetchError {
+    /// Whether the server says that it has no module with the requested digest.
+    pub fn is_gone(&self) -> bool {
+        match self {
+            Self::Status { status, .. } => *status == StatusCode::NOT_FOUND,
+            Self::Digest { .. } => true,
+            _ => false,
+        }
+    }
+
     /// Whether the same request may succeed a moment later.
     pub(crate) fn is_transient(&self) -> bool {
         match self {

@@ -25,10 +25,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_client::{Connector, Get, url};
 use parking_lot::Mutex;
+use proto::waypoint as wire;
 
 pub use self::cache::Module;
 use self::cache::{Cache, Key};
 use self::client::{Client, body_of};
+pub use self::content::sha256;
 pub use self::error::FetchError;
 pub use self::registry::Credentials;
 use self::registry::{Pull, Reference};
@@ -68,6 +70,75 @@ pub struct Source {
     pub credentials: Option<Credentials>,
 }
 
+impl Source {
+    pub fn of(plugin: &wire::Plugin) -> Self {
+        let credentials = plugin.credentials.clone().map(|credentials| {
+            let wire::RegistryCredentials {
+                username,
+                password,
+                token,
+            } = credentials;
+            if token.is_empty() {
+                Credentials::Password { username, password }
+            } else {
+                Credentials::Token(token)
+            }
+        });
+        Self {
+            url: plugin.url.clone(),
+            sha256: Some(plugin.sha256.clone()).filter(|digest| !digest.is_empty()),
+            pull_policy: match plugin.pull_policy() {
+                wire::plugin::PullPolicy::UnspecifiedPolicy => PullPolicy::Unspecified,
+                wire::plugin::PullPolicy::IfNotPresent => PullPolicy::IfNotPresent,
+                wire::plugin::PullPolicy::Always => PullPolicy::Always,
+            },
+            credentials,
+        }
+    }
+
+    /// Whether a module that was fetched before must be checked against its server.
+    pub fn pulls_again(&self) -> bool {
+        let image = self.image().and_then(|image| Reference::parse(image).ok());
+        if self.sha256.is_some() || image.as_ref().is_some_and(|image| image.sha256.is_some()) {
+            return false;
+        }
+        match self.pull_policy {
+            PullPolicy::Unspecified => image.is_some_and(|image| image.tag == "latest"),
+            PullPolicy::IfNotPresent => false,
+            PullPolicy::Always => true,
+        }
+    }
+
+    /// The source of the module whose [`Module::sha256`] is `digest`, even if its tag has moved since.
+    #[must_use]
+    pub fn pinned_to(&self, digest: &str) -> Self {
+        let mut pinned = self.clone();
+        pinned.sha256 = Some(digest.to_owned());
+        if let Some(image) = self.image() {
+            let name = image.split('@').next().unwrap_or_default();
+            pinned.url = format!("oci://{name}@sha256:{digest}");
+        }
+        pinned
+    }
+
+    /// The image reference, if this is an image.
+    fn image(&self) -> Option<&str> {
+        let (scheme, rest) = self.url.split_once("://").unwrap_or(("oci", &self.url));
+        (scheme == "oci").then_some(rest)
+    }
+}
+
+impl Module {
+    /// The digest of its bytes, which is computed on a blocking thread.
+    ///
+    /// # Errors
+    /// If the runtime shuts down.
+    pub async fn content_sha256(&self) -> Result<String, FetchError> {
+        let bytes = self.bytes.clone();
+        blocking(move || Ok(sha256(&bytes))).await
+    }
+}
+
 /// Fetches modules and caches the downloads.
 pub struct Fetcher {
     client: Client,
@@ -94,6 +165,38 @@ impl Fetcher {
         let fetch = tokio::time::timeout(self.deadline, Box::pin(self.fetch_any(source)));
         let expired = Err(FetchError::Deadline(self.deadline));
         fetch.await.unwrap_or(expired)
+    }
+
+    /// Returns a module that the control plane serves, from the cache or else from `download`. Cancel safe.
+    ///
+    /// # Errors
+    /// If the download fails, takes too long, or has another digest.
+    pub async fn served<F: Future<Output = Result<Bytes, FetchError>>>(
+        &self,
+        served: &wire::ServedModule,
+        download: impl FnOnce(usize) -> F,
+    ) -> Result<Module, FetchError> {
+        // No plugin has an empty URL.
+        let key = Key {
+            url: String::new(),
+            sha256: Some(served.content_sha256.clone()),
+            credentials: None,
+        };
+        let cached = self.cache.lock().get(&key);
+        let module = match cached {
+            Some(module) => module,
+            None => {
+                let bytes = tokio::time::timeout(self.deadline, download(self.limit)).await;
+                let bytes = bytes.map_err(|_| FetchError::Deadline(self.deadline))??;
+                verified(key.sha256.clone(), move || Ok(bytes)).await?
+            }
+        };
+
+        self.cache.lock().insert(key, module.clone());
+        Ok(Module {
+            sha256: served.source_sha256.clone(),
+            ..module
+        })
     }
 
     /// Drops the cached modules that have not been used for that long.
@@ -129,7 +232,10 @@ impl Fetcher {
 
     async fn read(&self, source: &Source, path: &str) -> Result<Module, FetchError> {
         let (path, limit) = (PathBuf::from(path), self.limit);
-        verified(source, move || content::read_file(&path, limit)).await
+        verified(source.sha256.clone(), move || {
+            content::read_file(&path, limit)
+        })
+        .await
     }
 
     async fn download(
@@ -137,8 +243,7 @@ impl Fetcher {
         source: &Source,
         cached: Option<Module>,
     ) -> Result<Module, FetchError> {
-        let may_change = source.sha256.is_none() && source.pull_policy == PullPolicy::Always;
-        if let Some(module) = cached.filter(|_| !may_change) {
+        if let Some(module) = cached.filter(|_| !source.pulls_again()) {
             return Ok(module);
         }
         let url = url::parse(&source.url);
@@ -153,7 +258,10 @@ impl Fetcher {
             limit,
         };
         let body = body_of(self.client.get(get).await?)?;
-        verified(source, move || content::unpack_download(body, limit)).await
+        verified(source.sha256.clone(), move || {
+            content::unpack_download(body, limit)
+        })
+        .await
     }
 
     async fn pull(
@@ -162,13 +270,7 @@ impl Fetcher {
         reference: &Reference,
         cached: Option<Module>,
     ) -> Result<Module, FetchError> {
-        let is_pinned = source.sha256.is_some() || reference.sha256.is_some();
-        let is_always = match source.pull_policy {
-            PullPolicy::Unspecified => reference.tag == "latest",
-            PullPolicy::IfNotPresent => false,
-            PullPolicy::Always => true,
-        };
-        if let Some(module) = cached.clone().filter(|_| is_pinned || !is_always) {
+        if let Some(module) = cached.clone().filter(|_| !source.pulls_again()) {
             return Ok(module);
         }
         let mut pull = Pull::start(&self.client, reference, source.credentials.as_ref()).await?;
@@ -188,22 +290,21 @@ impl Fetcher {
 
 /// Obtains a module on a blocking thread, and checks its digest.
 async fn verified(
-    source: &Source,
+    expected: Option<String>,
     obtain: impl FnOnce() -> Result<Bytes, FetchError> + Send + 'static,
 ) -> Result<Module, FetchError> {
-    let expected = source.sha256.clone();
     blocking(move || {
         let bytes = obtain()?;
-        let sha256 = content::sha256(&bytes);
+        let sha256 = sha256(&bytes);
         content::check_digest(expected.as_deref(), &sha256)?;
         Ok(Module { bytes, sha256 })
     })
     .await
 }
 
-async fn blocking(
-    work: impl FnOnce() -> Result<Module, FetchError> + Send + 'static,
-) -> Result<Module, FetchError> {
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, FetchError> + Send + 'static,
+) -> Result<T, FetchError> {
     let result = tokio::task::spawn_blocking(work).await;
     result.unwrap_or(Err(FetchError::Archive("unpacking was interrupted")))
 }

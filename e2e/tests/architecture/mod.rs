@@ -25,7 +25,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ),
     (
         "istiod-lite",
-        "linkerd-api linkerd-inject linkerd-policy multicluster model ca cluster kinds http-client identity ops spiffe proto admin-api",
+        "linkerd-api linkerd-inject linkerd-policy multicluster model ca cluster kinds wasm-fetch http-client identity ops spiffe proto admin-api",
     ),
     (
         "redirect",
@@ -66,7 +66,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("xds", "proto"),
     ("identity", "spiffe proto"),
     ("wasm", "ops"),
-    ("wasm-fetch", "http-client"),
+    ("wasm-fetch", "http-client proto"),
     ("http-client", "ops"),
     ("nftables", "capture"),
     ("cni-plugin", ""),
@@ -368,9 +368,9 @@ fn ztunnel_does_not_depend_on_a_kubernetes_client() {
 
 /// The README's first command builds programs with the features of the whole workspace.
 #[test]
-fn only_the_wasm_feature_compiles_the_engine_and_the_fetcher() {
+fn only_the_wasm_feature_gives_a_proxy_the_engine_and_the_fetcher() {
     let programs = "ambient e2e istiod-lite redirect waypoint ztunnel";
-    for library in ["wasmtime", "wasm-fetch"] {
+    for (library, always) in [("wasmtime", &[][..]), ("wasm-fetch", &["istiod-lite"])] {
         let dependents = |features: &[&str]| {
             let selection = [&["--workspace", "--invert", library], features].concat();
             let lines = resolved_features(&selection, "normal,build");
@@ -378,8 +378,11 @@ fn only_the_wasm_feature_compiles_the_engine_and_the_fetcher() {
             let dependents = programs.split(' ').filter(|name| names.contains(name));
             dependents.collect::<Vec<_>>()
         };
-        assert_eq!(dependents(&[]), [""; 0], "{library}");
-        assert_eq!(dependents(&["--features=wasm"]), ["waypoint"]);
+        assert_eq!(dependents(&[]), always, "{library}");
+        assert_eq!(
+            dependents(&["--features=wasm"]),
+            [always, &["waypoint"]].concat()
+        );
     }
 }
 

@@ -9,6 +9,7 @@ use anyhow::{Context as _, ensure};
 use e2e::handle::{HANG_TIMEOUT, eventually};
 use e2e::lab::links::directory_secret;
 use e2e::topology::Cluster;
+use nix::sys::signal::Signal;
 use serde_json::Value;
 
 use super::API_SERVERS;
@@ -107,6 +108,33 @@ fn assert_changes_arrive() {
     assert_vault_fails(&["no workload backs it"]);
 }
 
+/// Restarts the first control plane, and waits until ztunnel has its configuration.
+fn restart_control_plane() {
+    const LATER: &str = "{apiVersion: v1, kind: Service, metadata: {name: later, namespace: shop}, spec: {clusterIP: 10.96.0.61, ports: [{port: 80}]}}";
+
+    let file = lab().state().control_plane_environment();
+    let before = std::fs::read_to_string(&file).unwrap_or_default();
+    std::fs::write(
+        &file,
+        format!("{before}\nPILOT_REMOTE_CLUSTER_TIMEOUT=2s\n"),
+    )
+    .unwrap();
+    let _restored = OnDrop(|| std::fs::write(&file, &before).unwrap());
+
+    // It stores the exports before it exits.
+    let old = lab().process(Cluster::First.daemon()).unwrap();
+    old.signal(Signal::SIGTERM).unwrap();
+    wait_for_status("the new process has given up waiting", |status| {
+        status["syncStatus"] == "timeout"
+    });
+
+    lab().apply(LATER).unwrap();
+    wait_for_mesh("ztunnel has reconnected", |mesh| {
+        mesh.contains("later.shop")
+    });
+    lab().delete("service", "shop/later").unwrap();
+}
+
 #[test]
 fn a_link_is_removed_added_and_rotated() {
     let _lock = lock_exclusive();
@@ -134,7 +162,7 @@ fn a_link_is_removed_added_and_rotated() {
 }
 
 #[test]
-fn a_remote_source_that_is_down_keeps_its_last_endpoints() {
+fn a_remote_source_that_is_down_keeps_its_last_endpoints_across_a_restart() {
     let _lock = lock_exclusive();
     let is_down =
         |status: &Value| status["syncStatus"] == "disconnected" && status["lastError"].is_string();
@@ -151,6 +179,7 @@ fn a_remote_source_that_is_down_keeps_its_last_endpoints() {
         under_traffic(|| {
             lab().keep_down("kube-apiserver-2").unwrap();
             wait_for_status("the cluster is down", is_down);
+            restart_control_plane();
         });
     } else {
         let _restored = OnDrop(|| rotate_to(&second_directory()));
@@ -160,6 +189,7 @@ fn a_remote_source_that_is_down_keeps_its_last_endpoints() {
         under_traffic(|| {
             std::fs::rename(&copy, &moved).unwrap();
             wait_for_status("the cluster is down", is_down);
+            restart_control_plane();
         });
         std::fs::rename(&moved, &copy).unwrap();
         wait_for_sync();

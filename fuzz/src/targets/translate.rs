@@ -8,7 +8,7 @@ use cluster::Event;
 use mesh::{AddressBatch, PolicyBatch, Store, Update};
 use model::Mesh;
 use model::index::Index;
-use model::output::xds::{ResourceChange, ResourceKey, ResourceType};
+use model::output::xds::{Content, ResourceChange, ResourceKey, ResourceType};
 use prost::Message as _;
 
 pub(crate) fn run(data: &[u8]) {
@@ -31,13 +31,13 @@ pub(crate) fn run(data: &[u8]) {
         last.extend(
             changes
                 .into_iter()
-                .map(|change| (key(&change), change.body)),
+                .map(|change| (key(&change), change.content)),
         );
     }
-    last.retain(|_, body| body.is_some());
+    last.retain(|_, content| *content != Content::Absent);
     let resources: BTreeMap<_, _> = resources
         .into_iter()
-        .map(|change| (key(&change), change.body))
+        .map(|change| (key(&change), change.content))
         .collect();
     assert_eq!(resources, last);
     let mut remaining = resources;
@@ -45,7 +45,7 @@ pub(crate) fn run(data: &[u8]) {
         .apply(objects.into_keys().map(Event::Deleted))
         .resources
     {
-        assert!(change.body.is_none(), "{change:?}");
+        assert!(change.content == Content::Absent, "{change:?}");
         remaining.remove(&key(&change));
     }
     assert!(remaining.is_empty(), "{remaining:?}");
@@ -73,7 +73,7 @@ pub(crate) fn accept(resources: &[ResourceChange]) {
             .filter(move |change| change.key.kind == updates)
             .map(|change| Update {
                 name: &change.key.name,
-                body: change.body.as_deref().expect("no resource is removed"),
+                body: change.content.body().expect("no resource is removed"),
             })
     };
     let (addresses, rejected) = AddressBatch::decode(updates(ResourceType::Address), Vec::new());

@@ -32,8 +32,9 @@ fn service(name: &str) -> Service {
         .resources
         .into_iter()
         .filter(|change| change.key.kind == ResourceType::WaypointService);
-    let mut messages =
-        changes.map(|change| proto::waypoint::Service::decode(change.body.unwrap()).unwrap());
+    let mut messages = changes.map(|change| {
+        proto::waypoint::Service::decode(change.content.body().cloned().unwrap()).unwrap()
+    });
     let message = messages.find(|message| message.hostname.split('.').next() == Some(name));
     Service::compile(&message.unwrap()).unwrap()
 }

@@ -120,7 +120,7 @@ fn updates(resources: &[ResourceChange], kind: ResourceType) -> impl Iterator<It
         .filter(move |change| change.key.kind == kind);
     matching.map(|change| Update {
         name: &change.key.name,
-        body: change.body.as_deref().unwrap(),
+        body: change.content.body().unwrap(),
     })
 }
 

@@ -1,6 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Remote clusters in the control plane: applies their changes to the index, and reports their state.
 
+use std::sync::atomic::Ordering;
+
 use admin_api::istiod::clusters::{ClusterStatus, GatewayStatus, SyncStatus};
 use cluster::{Diagnostic, Severity};
 use model::index::remote::Summary;
@@ -57,10 +59,12 @@ pub(super) fn apply(state: &SharedState, remote_changes: Vec<RemoteChange>) -> C
         }
         RemoteChange::Removed(cluster) => state.index.write().remove_remote(&cluster),
     };
-    remote_changes
+    let changes = remote_changes
         .into_iter()
         .map(apply)
-        .fold(Changes::default(), Changes::merge)
+        .fold(Changes::default(), Changes::merge);
+    state.remotes_changed.store(true, Ordering::Relaxed);
+    changes
 }
 
 /// The entries of `/debug/clusterz`: the own cluster, then the remote ones by name.

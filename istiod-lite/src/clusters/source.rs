@@ -2,7 +2,7 @@
 //! The cluster backend, an API server or a manifest directory: the source of events and the destination of status
 //! writes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
@@ -77,6 +77,7 @@ impl ClusterBackend {
     pub fn remotes(
         &self,
         config: &Config,
+        restored: BTreeSet<String>,
         metrics: &Metrics,
     ) -> anyhow::Result<Option<RemoteClusters>> {
         if !config.multi_cluster {
@@ -96,6 +97,7 @@ impl ClusterBackend {
             namespace: namespace.clone(),
             directories,
             sync_timeout: config.remote_cluster_timeout,
+            restored,
         };
         let remotes = RemoteClusters::start(secrets, settings, metrics);
         Ok(Some(remotes.context(

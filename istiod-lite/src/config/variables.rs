@@ -92,8 +92,19 @@ const VARIABLES: &[Variable] = &[
     variable("XDS_MAX_NAMESPACE_BYTES", "134217728",
         "Memory that the xDS clients of one namespace can make a replica hold; the ztunnels of nodes do not count")
         .flag("xds-max-namespace-bytes"),
+    variable("STORED_INPUT_MAX_AGE", "72h",
+        "How old the stored copy of a JWKS, CA certificate, module digest or remote cluster may be for a starting \
+         replica to use it").flag("stored-input-max-age"),
+    variable("WASM_MAX_NAMESPACE_MODULE_BYTES", "67108864",
+        "Size of the Wasm modules that a replica fetches and holds for one namespace")
+        .flag("wasm-max-namespace-module-bytes"),
+    variable("WASM_FETCH_TIMEOUT", "60s",
+        "Time to fetch one Wasm module; a failed fetch is repeated after 1 s to 1 min").flag("wasm-fetch-timeout"),
+    variable("WASM_INSECURE_REGISTRIES", "",
+        "Hosts of Wasm modules that need no valid certificate, separated by commas; * stands for all")
+        .flag("wasm-insecure-registries"),
     variable("JWKS_EXTRA_ROOTS", "/cacerts/extra.pem",
-        "File of CA certificates to trust, besides the system roots, when fetching JWKS; it need not exist")
+        "File of CA certificates to trust, besides the system roots, when fetching JWKS and Wasm modules; it need not exist")
         .flag("jwks-roots"),
     proxy::HTTP_PROXY,
     proxy::HTTPS_PROXY,

@@ -24,6 +24,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
+pub(crate) use self::address::refusal as address_refusal;
 pub(crate) use self::fetch::JwksFetcher;
 use self::schedule::FetchSchedule;
 

@@ -30,6 +30,7 @@ use self::contents::Contents;
 pub(crate) use self::contents::Updates;
 use self::schedule::PollSchedule;
 use crate::api_reads::get;
+use crate::inputs::UnknownInputs;
 
 /// How many objects are read for one namespace. Those that come later by kind and name are refused.
 const MAX_OBJECTS_PER_NAMESPACE: usize = 2048;
@@ -45,6 +46,9 @@ pub(crate) struct Wanted {
     admitted: ByNamespace,
     /// The objects that are over the limit of each namespace that references them, with one of those.
     refused: BTreeMap<ObjectKey, Arc<str>>,
+    /// The objects that the index waits for. They are sent even if unchanged, because the poller may not have seen
+    /// that one was dropped before it was wanted again.
+    pub(crate) unread: BTreeSet<ObjectKey>,
 }
 
 impl Wanted {
@@ -86,7 +90,18 @@ impl Wanted {
         for object in admitted.values().flatten() {
             refused.remove(object);
         }
-        Self { admitted, refused }
+        Self {
+            admitted,
+            refused,
+            unread: BTreeSet::new(),
+        }
+    }
+
+    /// The objects that are read, each with every namespace that answers for it.
+    pub(crate) fn by_namespace(&self) -> impl Iterator<Item = (&str, &ObjectKey)> {
+        self.admitted.iter().flat_map(|(namespace, objects)| {
+            objects.iter().map(move |object| (&**namespace, object))
+        })
     }
 
     /// The objects that are read.
@@ -102,10 +117,11 @@ pub(crate) async fn run(
     updates: mpsc::Sender<Updates>,
     client: Client,
     poll_interval: Duration,
+    unknown: Arc<UnknownInputs>,
     drain: DrainSignal,
 ) {
     let mut schedule = PollSchedule::new(poll_interval);
-    let mut contents = Contents::default();
+    let mut contents = Contents::new(unknown);
     let mut reads = FuturesUnordered::new();
     let mut next_round = None;
     wanted.mark_changed();

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use model::NamespacedName;
-use model::output::xds::{ResourceChange, ResourceKey, ResourceType, ResourceVersion};
+use model::output::xds::{Content, ResourceChange, ResourceKey, ResourceType, ResourceVersion};
 use parking_lot::{RwLock, RwLockReadGuard};
 use prost::Message as _;
 use proto::ads::{DeltaDiscoveryResponse, Resource, ResourceBody};
@@ -97,6 +97,8 @@ pub struct ResourceTable {
     by_generation: BTreeSet<(u64, Arc<str>)>,
     tombstones: BTreeSet<(u64, Arc<str>)>,
     removed_at: PagedMap<u64>,
+    /// The resources that are unknown and not in `live`. A client that has one keeps it.
+    unknown: BTreeSet<Arc<str>>,
     /// Tombstones up to this generation may have been evicted.
     horizon: u64,
 }
@@ -118,6 +120,11 @@ impl ResourceTable {
     /// The resource of this name.
     pub fn get(&self, name: &str) -> Option<(&Arc<str>, &CachedResource)> {
         self.live.get(name)
+    }
+
+    /// Whether a client should keep its copy of a resource that is not here.
+    pub(super) fn is_unknown(&self, name: &str) -> bool {
+        self.unknown.contains(name)
     }
 
     /// All resources, by name.
@@ -167,7 +174,20 @@ impl ResourceTable {
         Ok(TableDelta { updated, removed })
     }
 
-    fn apply(&mut self, generation: u64, name: Arc<str>, entry: Option<CachedResource>) {
+    /// An unknown resource keeps its last content, so that new clients get it too.
+    fn apply(&mut self, generation: u64, kind: ResourceType, name: Arc<str>, content: Content) {
+        let entry = match content {
+            Content::Present(body) => Some(CachedResource::new(kind, &name, body, generation)),
+            Content::Absent => None,
+            Content::Unknown => {
+                if self.live.get(&name).is_none() {
+                    self.unknown.insert(name);
+                }
+                return;
+            }
+        };
+
+        let was_unknown = self.unknown.remove(&name);
         let is_update = entry.is_some();
         let before = match entry {
             Some(entry) => self.live.insert(name.clone(), entry),
@@ -182,8 +202,10 @@ impl ResourceTable {
                 self.tombstones.remove(&(removed_at, name.clone()));
             }
             self.by_generation.insert((generation, name));
-        } else if before.is_some() {
-            self.removed_at.insert(name.clone(), generation);
+        } else if before.is_some() || was_unknown {
+            if let Some(earlier) = self.removed_at.insert(name.clone(), generation) {
+                self.tombstones.remove(&(earlier, name.clone()));
+            }
             self.tombstones.insert((generation, name));
             while self.tombstones.len() > MAX_TOMBSTONES {
                 let Some((removed_at, name)) = self.tombstones.pop_first() else {
@@ -207,13 +229,19 @@ struct TypeTables {
 }
 
 impl TypeTables {
-    fn apply(
-        &mut self,
-        generation: u64,
-        waypoint: NamespacedName,
-        name: Arc<str>,
-        entry: Option<CachedResource>,
-    ) {
+    fn apply(&mut self, generation: u64, ResourceChange { key, content }: ResourceChange) {
+        let ResourceKey {
+            kind,
+            waypoint,
+            name,
+        } = key;
+        let waypoint = match (kind.is_per_gateway(), waypoint) {
+            (false, _) => return self.shared.apply(generation, kind, name, content),
+            (true, Some(waypoint)) => waypoint,
+            // A per-gateway resource without a gateway has no recipient.
+            (true, None) => return,
+        };
+
         let horizon = self.shared.horizon;
         let table = self
             .tables
@@ -222,11 +250,12 @@ impl TypeTables {
                 horizon,
                 ..ResourceTable::default()
             });
-        table.apply(generation, name, entry);
-        if !table.is_empty() {
+        table.apply(generation, kind, name, content);
+        let is_idle = |table: &ResourceTable| table.is_empty() && table.unknown.is_empty();
+        if !is_idle(table) {
             return;
         }
-        let idle = self.tables.iter().filter(|(_, table)| table.is_empty());
+        let idle = self.tables.iter().filter(|(_, table)| is_idle(table));
         if idle.clone().count() > MAX_IDLE_WAYPOINTS {
             let oldest = idle.min_by_key(|(_, table)| {
                 table.tombstones.last().map(|(removed_at, _)| *removed_at)
@@ -244,6 +273,8 @@ impl TypeTables {
 pub struct ResourceTables {
     generation: u64,
     types: [TypeTables; ResourceType::ALL.len()],
+    /// The plugins for the proxies that get their modules from the control plane.
+    served_plugins: TypeTables,
     /// Built when the first on-demand client connects, and maintained from then on.
     lookup: Option<AddressIndex>,
 }
@@ -268,6 +299,12 @@ impl ResourceTables {
     pub fn for_waypoint(&self, kind: ResourceType, waypoint: &NamespacedName) -> &ResourceTable {
         let own = self.types[kind as usize].tables.get(waypoint);
         own.unwrap_or_else(|| self.table(kind))
+    }
+
+    /// The plugins of an instance of this waypoint that gets its modules from the control plane.
+    pub fn served_plugins(&self, waypoint: &NamespacedName) -> &ResourceTable {
+        let plugins = &self.served_plugins;
+        plugins.tables.get(waypoint).unwrap_or(&plugins.shared)
     }
 
     /// Each waypoint that has or had resources of a type, with its table.
@@ -299,35 +336,33 @@ impl XdsCache {
     /// Publishes changes atomically. The first call, even without changes, marks the initial sync as complete, so that
     /// clients can be served.
     pub fn publish(&self, changes: Vec<ResourceChange>) {
+        self.publish_with_served(changes, Vec::new());
+    }
+
+    /// Also changes [`ResourceTables::served_plugins`].
+    pub fn publish_with_served(&self, changes: Vec<ResourceChange>, served: Vec<ResourceChange>) {
         let generation = {
             let mut tables = self.tables.write();
-            if changes.is_empty() && tables.generation > 0 {
+            if changes.is_empty() && served.is_empty() && tables.generation > 0 {
                 return;
             }
             tables.generation += 1;
             let generation = tables.generation;
-            for ResourceChange { key, body } in changes {
-                let ResourceKey {
-                    kind,
-                    waypoint,
-                    name,
-                } = key;
-                if kind == ResourceType::Address
+            for change in changes {
+                let ResourceKey { kind, name, .. } = &change.key;
+                if *kind == ResourceType::Address
                     && let Some(lookup) = &mut tables.lookup
                 {
-                    match &body {
-                        Some(body) => lookup.insert(&name, body),
-                        None => lookup.remove(&name),
+                    match &change.content {
+                        Content::Present(body) => lookup.insert(name, body),
+                        Content::Unknown => {}
+                        Content::Absent => lookup.remove(name),
                     }
                 }
-                let entry = body.map(|body| CachedResource::new(kind, &name, body, generation));
-                let tables = &mut tables.types[kind as usize];
-                match (kind.is_per_gateway(), waypoint) {
-                    (false, _) => tables.shared.apply(generation, name, entry),
-                    (true, Some(waypoint)) => tables.apply(generation, waypoint, name, entry),
-                    // A per-gateway resource without a gateway has no recipient.
-                    (true, None) => {}
-                }
+                tables.types[*kind as usize].apply(generation, change);
+            }
+            for change in served {
+                tables.served_plugins.apply(generation, change);
             }
             generation
         };
@@ -368,7 +403,7 @@ mod tests {
         let body = body.map(|text| Bytes::from_static(text.as_bytes()));
         ResourceChange {
             key: ResourceKey::new(ResourceType::Address, None, name),
-            body,
+            content: body.map_or(Content::Absent, Content::Present),
         }
     }
 

@@ -27,6 +27,16 @@ pub struct NodeMetadata {
     pub istio_version: Option<String>,
     /// Its `CULVERT_VERSION`, which the first release does not send.
     pub culvert_version: Option<String>,
+    /// Its `WASM_MODULE_SOURCE`.
+    pub module_source: ModuleSource,
+}
+
+/// Who fetches the modules of a client's plugins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum ModuleSource {
+    #[default]
+    Proxy,
+    ControlPlane,
 }
 
 /// Why a client is not accepted as an instance of the Gateway that it names.
@@ -60,6 +70,10 @@ impl NodeMetadata {
             cluster_id: text("CLUSTER_ID"),
             istio_version: text("ISTIO_VERSION"),
             culvert_version: text("CULVERT_VERSION"),
+            module_source: match text(proto::SERVED_MODULES.0) {
+                Some(value) if value == proto::SERVED_MODULES.1 => ModuleSource::ControlPlane,
+                _ => ModuleSource::Proxy,
+            },
         })
     }
 

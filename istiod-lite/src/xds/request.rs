@@ -326,7 +326,7 @@ fn scan_field(bytes: &[u8], remaining: usize) -> Result<Option<Field>, prost::De
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use model::output::xds::{ResourceChange, ResourceKey};
+    use model::output::xds::{Content, ResourceChange, ResourceKey};
     use rand::rngs::StdRng;
     use rand::{RngExt as _, SeedableRng as _};
 
@@ -341,7 +341,7 @@ mod tests {
         let cache = XdsCache::default();
         let change = |number: usize| ResourceChange {
             key: ResourceKey::new(ResourceType::Address, None, number.to_string()),
-            body: Some(Bytes::new()),
+            content: Content::Present(Bytes::new()),
         };
         cache.publish((0..5000).map(change).collect());
         let version = ResourceVersion::from_body(b"");

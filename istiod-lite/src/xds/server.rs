@@ -10,8 +10,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
+use ca::authenticate::Caller;
 use ca::authenticate::{AUTH_FAILURE_MESSAGE, REVIEW_OUTAGE_MESSAGE};
+use http::request::Parts;
 use http::{HeaderMap, Request, Response};
+use identity::PeerValidity;
 use model::index::Index;
 use ops::shutdown::DrainSignal;
 use parking_lot::RwLock;
@@ -37,7 +40,7 @@ use super::stream::{ClientStream, StreamContext};
 use crate::bearer;
 use crate::certificates::authenticator::{Authenticated, Authenticator, CallerError};
 use crate::config::Config;
-use crate::serving::TlsPeer;
+use crate::serving::{PeerAddr, TlsPeer};
 
 /// How many responses may be queued for a slow client.
 const RESPONSE_QUEUE_SIZE: usize = 4;
@@ -53,6 +56,16 @@ pub(crate) struct XdsService {
     context: StreamContext,
     budgets: Arc<Budgets>,
     replica: Arc<str>,
+}
+
+/// An authenticated call that is within its limits.
+pub(super) struct Admitted {
+    pub(super) caller: Caller,
+    validity: PeerValidity,
+    peer: Option<PeerAddr>,
+    account: Account,
+    /// To be held until the response has ended.
+    pub(super) guard: (StreamSlot, Charge),
 }
 
 impl XdsService {
@@ -79,8 +92,12 @@ impl XdsService {
         }
     }
 
-    async fn delta_stream(self, request: Request<Body>) -> Result<Response<Body>, Status> {
-        let (head, body) = request.into_parts();
+    pub(super) fn context(&self) -> &StreamContext {
+        &self.context
+    }
+
+    /// Authenticates a call, and charges it a stream and this many bytes.
+    pub(super) async fn admit(&self, head: Parts, bytes: usize) -> Result<Admitted, Status> {
         let metadata = MetadataMap::from_headers(head.headers);
         let peer = head.extensions.get::<TlsPeer>();
         let authenticated = self.context.callers.authenticate(&metadata, peer).await;
@@ -94,10 +111,27 @@ impl XdsService {
         };
         let account = self.budgets.account(&caller.key(), namespace);
         let slot = self.reserve(&caller.key(), &caller)?;
-        let charge = self.charge(&account, STREAM_BYTES, &caller)?;
+        let charge = self.charge(&account, bytes, &caller)?;
+        Ok(Admitted {
+            caller,
+            validity,
+            peer: peer.map(|peer| peer.address),
+            account,
+            guard: (slot, charge),
+        })
+    }
 
-        let (responses, response) = streaming_response(RESPONSE_QUEUE_SIZE, (slot, charge));
-        let peer = peer.map(|peer| peer.address);
+    async fn delta_stream(self, request: Request<Body>) -> Result<Response<Body>, Status> {
+        let (head, body) = request.into_parts();
+        let Admitted {
+            caller,
+            validity,
+            peer,
+            account,
+            guard,
+        } = self.admit(head, STREAM_BYTES).await?;
+
+        let (responses, response) = streaming_response(RESPONSE_QUEUE_SIZE, guard);
         let stream = ClientStream::new(self.context, caller, peer, account, responses);
         tokio::spawn(Box::pin(stream.run(body, validity)));
         Ok(response)

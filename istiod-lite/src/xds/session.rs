@@ -35,6 +35,7 @@ use self::delta::{Delta, TypeView};
 use self::interest::{Interest, PendingResponse, WILDCARD, Wildcard};
 use self::subscription::{SessionError, Subscription};
 use super::cache::{ResourceTable, ResourceTables, TooFarBehind};
+use super::node::ModuleSource;
 use super::request::DeltaRequest;
 use super::response::Response;
 
@@ -62,6 +63,7 @@ pub struct Session {
     waypoint: Option<NamespacedName>,
     key_access: KeyAccess,
     plugin_access: KeyAccess,
+    module_source: ModuleSource,
 }
 
 /// Whether a client may receive the secrets of its gateway: private keys, or plugins with their credentials.
@@ -111,6 +113,26 @@ impl Session {
             node,
             waypoint,
             ..Self::default()
+        }
+    }
+
+    /// Chooses the form of the client's plugins.
+    #[must_use]
+    pub fn with_module_source(self, module_source: ModuleSource) -> Self {
+        Self {
+            module_source,
+            ..self
+        }
+    }
+
+    /// The plugins that apply to the client, even if it may not receive them.
+    pub(super) fn plugins<'a>(&self, tables: &'a ResourceTables) -> &'a ResourceTable {
+        match (&self.waypoint, self.module_source) {
+            (None, _) => tables.table(ResourceType::Plugin),
+            (Some(waypoint), ModuleSource::ControlPlane) => tables.served_plugins(waypoint),
+            (Some(waypoint), ModuleSource::Proxy) => {
+                tables.for_waypoint(ResourceType::Plugin, waypoint)
+            }
         }
     }
 
@@ -327,7 +349,10 @@ impl Session {
     fn table<'a>(&self, kind: ResourceType, tables: &'a ResourceTables) -> &'a ResourceTable {
         let is_allowed = match kind {
             ResourceType::GatewaySecret => self.key_access == KeyAccess::Granted,
-            ResourceType::Plugin => self.plugin_access == KeyAccess::Granted,
+            ResourceType::Plugin if self.plugin_access == KeyAccess::Granted => {
+                return self.plugins(tables);
+            }
+            ResourceType::Plugin => false,
             _ => true,
         };
         match &self.waypoint {

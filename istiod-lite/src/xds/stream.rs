@@ -164,7 +164,8 @@ impl ClientStream {
             .context
             .connections
             .open(&node, &self.caller, role, self.peer);
-        self.session = Session::new(node.node_name.clone(), waypoint);
+        self.session =
+            Session::new(node.node_name.clone(), waypoint).with_module_source(node.module_source);
         self.node = node;
 
         tracing::info!(node = %self.node.id, connection = connection.id(), "discovery stream opened");
@@ -428,11 +429,9 @@ impl ClientStream {
         let Some(gateway) = self.session.waypoint() else {
             return Ok(());
         };
-        let access = match self.context.index.read().gateway_service_account(gateway) {
-            None if self.node.gateway.is_none() => KeyAccess::Granted,
-            None => return Ok(()),
-            Some(account) if account == self.caller.service_account => KeyAccess::Granted,
-            Some(_) => KeyAccess::Denied,
+        let index = self.context.index.read();
+        let Some(access) = plugin_access(&index, &self.node, &self.caller, gateway) else {
+            return Ok(());
         };
         match self.session.set_plugin_access(access) {
             true => Err(StreamEnd::Error(Status::unavailable(
@@ -443,12 +442,12 @@ impl ClientStream {
     }
 
     fn report_plugins(&self, connection: &Connection) {
-        let Some(gateway) = self.session.waypoint() else {
+        if self.session.waypoint().is_none() {
             return;
-        };
+        }
         let reports = {
             let tables = self.context.cache.read();
-            let plugins = tables.for_waypoint(ResourceType::Plugin, gateway);
+            let plugins = self.session.plugins(&tables);
             self.plugins.reports(&self.session, &self.caller, plugins)
         };
         if let Some(reports) = reports {
@@ -462,6 +461,20 @@ impl ClientStream {
             sent = self.responses.send(Ok(response)) => sent.map_err(|_| StreamEnd::Closed),
             () = self.context.drain.requested() => Err(StreamEnd::Closed),
         }
+    }
+}
+
+/// Whether an instance of a gateway may have its plugins. `None` while its Gateway is missing.
+pub(super) fn plugin_access(
+    index: &Index,
+    node: &NodeMetadata,
+    caller: &Caller,
+    gateway: &NamespacedName,
+) -> Option<KeyAccess> {
+    match index.gateway_service_account(gateway) {
+        None => node.gateway.is_none().then_some(KeyAccess::Granted),
+        Some(account) if account == caller.service_account => Some(KeyAccess::Granted),
+        Some(_) => Some(KeyAccess::Denied),
     }
 }
 

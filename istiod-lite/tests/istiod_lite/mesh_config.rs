@@ -125,7 +125,7 @@ impl Fixture {
     fn publish(&mut self, events: impl IntoIterator<Item = Event>) {
         for change in self.index.apply(events).resources {
             let key = (change.key.kind, change.key.name.to_string());
-            match change.body {
+            match change.content.body().cloned() {
                 Some(body) => self.resources.insert(key, body),
                 None => self.resources.remove(&key),
             };

@@ -163,7 +163,7 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "WASM_READY_TIMEOUT",
         "25s",
-        "how long after its start the proxy may stay unready to load plugins; keep it below the startup probe's limit",
+        "how long after its start the proxy may stay unready to load plugins, unless another replica is ready; keep it below the startup probe's limit",
     ),
     variable(
         "WASM_MAX_COMPILE_MEMORY_BYTES",
@@ -179,6 +179,11 @@ pub const VARIABLES: &[Variable] = &[
         "WASM_ALLOWED_HOST_ENV",
         "",
         "variables of this process that any plugin may read with valueFrom: HOST, separated by commas",
+    ),
+    variable(
+        "WASM_MODULE_SOURCE",
+        "",
+        "who fetches modules: control-plane or proxy; the default is proxy only if one of the proxy's variables for fetching, forward proxies or trusted roots is set",
     ),
     variable(
         "WASM_INSECURE_REGISTRIES",

@@ -22,6 +22,7 @@ pub struct PluginsConfig {
     pub max_compile_memory_bytes: usize,
     pub compile_time: Duration,
     pub host_variables: HostVariables,
+    pub module_source: ModuleSource,
     pub insecure_registries: Vec<String>,
     pub proxies: http_client::Proxies,
     pub request_timeout: Duration,
@@ -42,12 +43,40 @@ pub struct PluginsConfig {
     pub start_time: Duration,
 }
 
+/// Who fetches the modules that are not files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ModuleSource {
+    /// If it is too old for that, the proxy does.
+    ControlPlane,
+    Proxy,
+}
+
+impl std::str::FromStr for ModuleSource {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text {
+            "control-plane" => Ok(Self::ControlPlane),
+            "proxy" => Ok(Self::Proxy),
+            _ => Err("must be control-plane or proxy"),
+        }
+    }
+}
+
+/// The control plane, as the source of modules.
+#[derive(Debug, Clone)]
+pub struct ModuleServer {
+    pub plane: identity::ControlPlane,
+    /// The id of the proxy's xDS node.
+    pub node_id: String,
+}
+
 impl PluginsConfig {
     pub(super) fn is_foreign(&self, plugin: &wire::Plugin) -> bool {
         !self.trusted_namespaces.contains(&plugin.namespace)
     }
 
-    /// Whether a starting proxy waits for the plugin's first attempt to load.
+    /// Whether a starting proxy waits for the plugin to load.
     pub(super) fn delays_readiness(&self, plugin: &wire::Plugin) -> bool {
         !self.is_foreign(plugin) && plugin.fail_strategy() != wire::FailStrategy::FailOpen
     }

@@ -13,10 +13,11 @@ use ops::task;
 use proto::waypoint as wire;
 use tokio::sync::oneshot;
 use wasm::LoadError;
-use wasm_fetch::{Credentials, FetchError, Fetcher, Module, PullPolicy, Source};
+use wasm_fetch::{FetchError, Fetcher, Module, Source};
 
-use super::config::PluginsConfig;
+use super::config::{ModuleServer, PluginsConfig};
 use super::outcome::{Failure, RunningDump};
+use super::served;
 use super::tenancy::Tenants;
 
 const CACHE_BYTES: (&str, &str) = (
@@ -27,6 +28,7 @@ const CACHE_BYTES: (&str, &str) = (
 pub(super) struct Loader {
     proxy: Arc<Proxy>,
     config: PluginsConfig,
+    control_plane: Option<ModuleServer>,
     metrics: Metrics,
     tenants: Tenants,
     fetcher: OnceLock<Arc<Fetcher>>,
@@ -73,10 +75,16 @@ impl Version {
 }
 
 impl Loader {
-    pub(super) fn new(proxy: &Arc<Proxy>, config: &PluginsConfig, metrics: &Metrics) -> Self {
+    pub(super) fn new(
+        proxy: &Arc<Proxy>,
+        config: &PluginsConfig,
+        control_plane: Option<ModuleServer>,
+        metrics: &Metrics,
+    ) -> Self {
         Self {
             proxy: Arc::clone(proxy),
             config: config.clone(),
+            control_plane,
             metrics: metrics.clone(),
             tenants: Tenants::new(config),
             fetcher: OnceLock::new(),
@@ -95,15 +103,30 @@ impl Loader {
             return Err(Failure::new("invalid", plugin.credentials_error.clone()));
         }
         let environment = self.environment(&plugin.environment)?;
-        let _permit = self.tenants.queue(plugin).load_permit().await;
-        let module = self.fetch(plugin).await?;
-        let inputs = Arc::new(Inputs {
-            sha256: module.sha256.clone(),
+        if let Some(served) = &plugin.served {
+            wait_for_digest(served).await?;
+        }
+        let inputs_with = |sha256: &str| Inputs {
+            sha256: sha256.to_owned(),
             root_id: plugin.root_id.clone(),
             configuration: plugin.configuration.clone(),
-            environment,
+            environment: environment.clone(),
             plugin_type: plugin.r#type(),
-        });
+        };
+
+        // With the digest, no module is needed to tell that nothing has changed.
+        if let Some((served, running)) = plugin.served.as_ref().zip(running)
+            && *running.inputs == inputs_with(&served.source_sha256)
+        {
+            return Ok(Version {
+                generation: plugin.generation,
+                ..running.clone()
+            });
+        }
+
+        let _permit = self.tenants.queue(plugin).load_permit().await;
+        let module = self.fetch(name, plugin).await?;
+        let inputs = Arc::new(inputs_with(&module.sha256));
         let vms = match running.filter(|running| running.inputs == inputs) {
             Some(running) => running.plugin.clone(),
             None => {
@@ -148,12 +171,24 @@ impl Loader {
         Ok(environment)
     }
 
-    async fn fetch(&self, plugin: &wire::Plugin) -> Result<Module, Failure> {
+    async fn fetch(&self, name: &str, plugin: &wire::Plugin) -> Result<Module, Failure> {
         let fetcher = self.fetcher.get_or_init(|| self.new_fetcher());
-        let module = fetcher.fetch(&source(plugin)).await;
+        let module = match plugin.served.as_ref().zip(self.control_plane.as_ref()) {
+            None => fetcher.fetch(&Source::of(plugin)).await,
+            Some((module, server)) => {
+                let request = wire::ModuleRequest {
+                    node_id: server.node_id.clone(),
+                    gateway: self.proxy.local.gateway.clone(),
+                    plugin: name.to_owned(),
+                    content_sha256: module.content_sha256.clone(),
+                };
+                let download = |limit| served::download(&server.plane, request, limit);
+                fetcher.served(module, download).await
+            }
+        };
         module.map_err(|error| Failure {
             is_retried: !matches!(error, FetchError::InvalidUrl(_)),
-            ..Failure::new("fetch_failed", format!("cannot fetch the module: {error}"))
+            ..fetch_failure(&error)
         })
     }
 
@@ -253,6 +288,21 @@ impl Loader {
     }
 }
 
+/// The control plane sends a new version of the plugin after each attempt that changes anything, which cancels this.
+async fn wait_for_digest(served: &wire::ServedModule) -> Result<(), Failure> {
+    if !served.error.is_empty() {
+        return Err(fetch_failure(&served.error));
+    }
+    if served.content_sha256.is_empty() {
+        std::future::pending::<()>().await;
+    }
+    Ok(())
+}
+
+fn fetch_failure(error: &impl std::fmt::Display) -> Failure {
+    Failure::new("fetch_failed", format!("cannot fetch the module: {error}"))
+}
+
 fn compile_failure(error: &LoadError, memory_setting: &str) -> Failure {
     let over_limit = |setting| Failure::new("limit", format!("{error} ({setting})"));
     match error {
@@ -286,30 +336,5 @@ fn limits(config: &PluginsConfig) -> wasm::Limits {
         callback_time: config.callback_time,
         start_time: config.start_time,
         ..wasm::Limits::default()
-    }
-}
-
-fn source(plugin: &wire::Plugin) -> Source {
-    let credentials = plugin.credentials.clone().map(|credentials| {
-        let wire::RegistryCredentials {
-            username,
-            password,
-            token,
-        } = credentials;
-        if token.is_empty() {
-            Credentials::Password { username, password }
-        } else {
-            Credentials::Token(token)
-        }
-    });
-    Source {
-        url: plugin.url.clone(),
-        sha256: Some(plugin.sha256.clone()).filter(|digest| !digest.is_empty()),
-        pull_policy: match plugin.pull_policy() {
-            wire::plugin::PullPolicy::UnspecifiedPolicy => PullPolicy::Unspecified,
-            wire::plugin::PullPolicy::IfNotPresent => PullPolicy::IfNotPresent,
-            wire::plugin::PullPolicy::Always => PullPolicy::Always,
-        },
-        credentials,
     }
 }

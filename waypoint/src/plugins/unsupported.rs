@@ -9,7 +9,7 @@ use ops::metrics::Metrics;
 use proto::ads::resource_state::State;
 use proto::waypoint as wire;
 
-use super::config::PluginsConfig;
+use super::config::{ModuleServer, PluginsConfig};
 use super::outcome::{Failure, RunningDump};
 
 const REASON: &str = "this waypoint was built without Wasm support: build it with `--features wasm`, or start the lab with `e2e up --wasm`";
@@ -21,7 +21,12 @@ pub(super) struct Loader;
 pub(super) enum Version {}
 
 impl Loader {
-    pub(super) fn new(_: &Arc<Proxy>, _: &PluginsConfig, _: &Metrics) -> Self {
+    pub(super) fn new(
+        _: &Arc<Proxy>,
+        _: &PluginsConfig,
+        _: Option<ModuleServer>,
+        _: &Metrics,
+    ) -> Self {
         Self
     }
 

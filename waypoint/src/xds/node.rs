@@ -6,12 +6,13 @@ use proto::ads;
 use serde_json::json;
 
 use crate::config::Mode;
+use crate::plugins::ModuleSource;
 
 /// The label that names a pod's Gateway.
 const GATEWAY_NAME: &str = "gateway.networking.k8s.io/gateway-name";
 
 /// Builds the xDS node. Configured metadata overrides the fixed keys.
-pub(crate) fn node(local: &LocalInfo, mode: &Mode) -> ads::Node {
+pub(crate) fn node(local: &LocalInfo, mode: &Mode, modules: ModuleSource) -> ads::Node {
     let node_type = match mode {
         Mode::Waypoint => "waypoint",
         Mode::Gateway(_) | Mode::EastWest => "router",
@@ -20,6 +21,10 @@ pub(crate) fn node(local: &LocalInfo, mode: &Mode) -> ads::Node {
     let labels = match (mode, local.gateway.as_str()) {
         (Mode::EastWest, _) | (_, "") => json!({}),
         (_, name) => json!({ GATEWAY_NAME: name }),
+    };
+    let module_source = match modules {
+        ModuleSource::ControlPlane => proto::SERVED_MODULES.1,
+        ModuleSource::Proxy => "proxy",
     };
     let address = local.address.to_string();
     let fixed = [
@@ -31,6 +36,7 @@ pub(crate) fn node(local: &LocalInfo, mode: &Mode) -> ads::Node {
         ("CLUSTER_ID", json!(local.cluster_id)),
         ("NETWORK", json!(local.network)),
         ("LABELS", labels),
+        (proto::SERVED_MODULES.0, json!(module_source)),
     ];
     let id_parts = (&*address, &*local.pod, &*local.namespace);
     xds::node(node_type, id_parts, fixed, &local.metadata)
@@ -59,7 +65,7 @@ mod tests {
             istio_version: "unknown".into(),
             metadata: BTreeMap::from([("X".into(), serde_json::json!([1, null]))]),
         };
-        let node = node(&local, &Mode::Waypoint);
+        let node = node(&local, &Mode::Waypoint, ModuleSource::Proxy);
         assert_eq!(
             node.id,
             "waypoint~10.0.0.7~wp-1.shop~shop.svc.cluster.local"

@@ -150,7 +150,7 @@ async fn mesh_of(manifests: &[&str]) -> (TestEnv, Index) {
             .filter(move |change| change.key.kind == kind);
         changes.map(|change| Update {
             name: &change.key.name,
-            body: change.body.as_deref().unwrap(),
+            body: change.content.body().unwrap(),
         })
     };
     let env = TestEnv::new().await;

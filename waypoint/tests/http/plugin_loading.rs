@@ -49,7 +49,7 @@ impl Fixture {
         config.plugins.compiler_program = env!("CARGO_BIN_EXE_waypoint").into();
         let env = TestEnv::new().await;
         let fixture = Self {
-            plugins: Plugins::new(env.waypoint(), &config.plugins, &env.metrics),
+            plugins: Plugins::new(env.waypoint(), &config.plugins, None, &env.metrics),
             env,
             dir: tempfile::tempdir().unwrap(),
         };

@@ -52,9 +52,20 @@ pub(crate) fn configuration(replicas: &[QueryResult<Problems>]) -> Vec<Finding> 
     }
 
     // Each replica only knows its own xDS clients.
-    let clients: BTreeMap<_, _> = pages.flat_map(|page| &page.clients).collect();
+    let clients: BTreeMap<_, _> = pages.clone().flat_map(|page| &page.clients).collect();
     for (client, reason) in clients {
         messages.push(format!("client {client}: {reason}"));
+    }
+
+    let inputs = pages.flat_map(|page| &page.unknown);
+    let inputs: BTreeMap<_, _> = inputs
+        .map(|input| ((&input.kind, &input.name), input))
+        .collect();
+    for input in inputs.into_values() {
+        messages.push(format!(
+            "{} {} has been unreadable for {} s, and proxies keep what they have of it: {}",
+            input.kind, input.name, input.age_seconds, input.error
+        ));
     }
 
     if messages.is_empty() {
@@ -208,13 +219,15 @@ mod tests {
     fn problems_are_reported_once_with_their_objects() {
         let replica = || {
             response(
-                json!({"source": ["s"], "objects": {"Service a/b": ["p"]}, "clients": {"c": "r"}}),
+                json!({"source": ["s"], "objects": {"Service a/b": ["p"]}, "clients": {"c": "r"},
+                       "unknown": [{"kind": "Secret", "name": "a/k", "ageSeconds": 9, "error": "e"}]}),
             )
         };
         let output = table(&configuration(&[no_response(), replica(), replica()]));
         assert_eq!(
             output,
-            "configuration\n  warn  s\n  warn  Service a/b: p\n  warn  client c: r\n"
+            "configuration\n  warn  s\n  warn  Service a/b: p\n  warn  client c: r\n  \
+             warn  Secret a/k has been unreadable for 9 s, and proxies keep what they have of it: e\n"
         );
     }
 

@@ -18,6 +18,8 @@ pub struct Listeners {
     pub proxy_protocol: bool,
     /// The name of the secret with the client certificate for backends; empty if there is none.
     pub backend_certificate: String,
+    /// The secrets that the control plane has not read yet.
+    pub unread_certificates: Vec<String>,
     ports: BTreeMap<u16, ListenerPort>,
     problems: Vec<String>,
 }
@@ -53,6 +55,7 @@ impl Listeners {
         let mut listeners = Self {
             proxy_protocol: gateway.proxy_protocol,
             backend_certificate: gateway.backend_certificate.clone(),
+            unread_certificates: gateway.unread_certificates.clone(),
             ..Self::default()
         };
         for wire in &gateway.listeners {

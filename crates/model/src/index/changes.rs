@@ -7,14 +7,12 @@
 use std::collections::{BTreeMap, HashMap};
 use std::mem;
 
-use bytes::Bytes;
-
 use super::derived::Resource;
-use crate::output::xds::{ResourceChange, ResourceKey, ResourceVersion};
+use crate::output::xds::{Content, ResourceChange, ResourceKey, ResourceVersion};
 
 #[derive(Debug, Default)]
 pub(crate) struct ChangeCollector {
-    updates: Vec<(ResourceKey, Bytes)>,
+    updates: Vec<(ResourceKey, Content)>,
     removals: HashMap<ResourceKey, ResourceVersion>,
 }
 
@@ -28,15 +26,15 @@ impl ChangeCollector {
         let previous = mem::replace(published, Vec::with_capacity(resources.len()));
         let mut previous = BTreeMap::from_iter(previous);
 
-        for Resource { key, body } in resources {
+        for Resource { key, content } in resources {
             // The previous key shares its name with the xDS cache.
             let (key, previous_version) = match previous.remove_entry(&key) {
                 Some((key, version)) => (key, Some(version)),
                 None => (key, None),
             };
-            let version = ResourceVersion::from_body(&body);
+            let version = content.version();
             if previous_version != Some(version) {
-                self.updates.push((key.clone(), body));
+                self.updates.push((key.clone(), content));
             }
             published.push((key, version));
         }
@@ -46,23 +44,19 @@ impl ChangeCollector {
     /// Returns the net changes, at most one per resource.
     pub(crate) fn finish(mut self) -> Vec<ResourceChange> {
         let mut changes = Vec::with_capacity(self.updates.len() + self.removals.len());
-        for (key, body) in self.updates {
+        for (key, content) in self.updates {
             let removed_version = self.removals.remove(&key);
-            if removed_version != Some(ResourceVersion::from_body(&body)) {
-                changes.push(ResourceChange {
-                    key,
-                    body: Some(body),
-                });
+            if removed_version != Some(content.version()) {
+                changes.push(ResourceChange { key, content });
             }
         }
 
         let mut removed: Vec<_> = self.removals.into_keys().collect();
         removed.sort_unstable();
-        changes.extend(
-            removed
-                .into_iter()
-                .map(|key| ResourceChange { key, body: None }),
-        );
+        changes.extend(removed.into_iter().map(|key| ResourceChange {
+            key,
+            content: Content::Absent,
+        }));
         changes
     }
 }

@@ -1,14 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The result of a derivation: xDS resources, and the status of its object.
 
-use bytes::Bytes;
 use proto::security::Authorization;
 use proto::workload as wire;
 
 use super::budget::Charges;
 use crate::input::route::status::ParentStatus;
 use crate::object::{NamespacedName, Problem};
-use crate::output::xds::{ResourceKey, ResourceType};
+use crate::output::xds::{Content, ResourceKey, ResourceType};
 use crate::status::Condition;
 
 /// The result of one derivation.
@@ -54,7 +53,7 @@ impl<S: Default> Derived<S> {
 #[derive(Debug)]
 pub(crate) struct Resource {
     pub(crate) key: ResourceKey,
-    pub(crate) body: Bytes,
+    pub(crate) content: Content,
 }
 
 impl Resource {
@@ -62,7 +61,7 @@ impl Resource {
     pub(crate) fn shared(kind: ResourceType, name: &str, message: &impl prost::Message) -> Self {
         Self {
             key: ResourceKey::new(kind, None, name),
-            body: message.encode_to_vec().into(),
+            content: Content::Present(message.encode_to_vec().into()),
         }
     }
 
@@ -75,7 +74,7 @@ impl Resource {
     ) -> Self {
         Self {
             key: ResourceKey::new(kind, Some(proxy.clone()), name),
-            body: message.encode_to_vec().into(),
+            content: Content::Present(message.encode_to_vec().into()),
         }
     }
 

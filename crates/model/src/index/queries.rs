@@ -17,6 +17,7 @@ use super::{Index, findings, ingress, mesh_config};
 use crate::input::gateway_api::attachment::GatewayParent;
 use crate::input::gateway_api::report::GatewayReport;
 use crate::input::istio::authorization_policy::Policy;
+use crate::input::istio::request_authentication::JwksSource;
 use crate::input::istio::selector::WorkloadScope;
 use crate::input::istio::target_refs::TargetKey;
 use crate::input::kubernetes::pod::{Pod, PodPhase, Tunnel};
@@ -235,6 +236,21 @@ impl Index {
             .flat_map(|referenced| &referenced.bundles);
         let of_policies = self.state.routes.tls_policies.referenced_bundles();
         of_policies.chain(of_gateways).cloned().collect()
+    }
+
+    /// The CA certificates of a referenced Secret or ConfigMap, if they are known. Empty for a Secret that has none.
+    pub fn authorities_of(&self, object: &ObjectKey) -> Option<&str> {
+        let namespace = object.namespace.as_deref().unwrap_or_default();
+        let name = NamespacedName::new(namespace, &*object.name);
+        match object.kind {
+            Kind::Secret => self.state.ingress.secrets.own_authorities(&name).ok(),
+            _ => self.state.routes.bundles.certificates(&name).ok(),
+        }
+    }
+
+    /// The JWKS that was last fetched from each source, with each namespace that uses it.
+    pub fn fetched_jwks(&self) -> impl Iterator<Item = (&str, &JwksSource, &str)> {
+        self.state.policy.authentications.fetched_jwks()
     }
 
     /// Whether any WasmPlugin or TrafficExtension exists.

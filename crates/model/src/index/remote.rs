@@ -17,6 +17,7 @@ mod exports;
 mod findings;
 mod reducer;
 mod shared;
+mod stored;
 
 use super::state::area;
 use super::{Changes, Index};
@@ -24,6 +25,7 @@ use super::{Changes, Index};
 pub use self::exports::Update;
 pub use self::findings::{GatewaySummary, Summary};
 pub use self::reducer::{KINDS, Reducer, Relist};
+pub use self::stored::StoredExportsError;
 pub use crate::input::istio::mesh_config::service_scope::ServiceScope;
 
 area! {
@@ -67,6 +69,17 @@ impl Index {
             .clusters
             .remove(&cluster.into(), &mut self.work);
         self.derive()
+    }
+
+    /// What each remote cluster exports, in the form that [`Update::from_stored`] reads.
+    pub fn stored_exports(&self) -> impl Iterator<Item = (&str, Vec<u8>)> {
+        let ids = self.state.remote.clusters.ids();
+        ids.filter_map(|id| Some((&**id, stored::encode(&self.state, id)?)))
+    }
+
+    /// Whether the index has exports of a remote cluster.
+    pub fn has_remote(&self, cluster: &str) -> bool {
+        clusters::find_cluster(&self.state, cluster).is_some()
     }
 
     /// What this cluster shares.

@@ -155,20 +155,51 @@ impl ResourceKey {
     }
 }
 
-/// An update or removal of one resource.
-#[derive(Clone)]
+/// The new state of one resource.
+#[derive(Debug, Clone)]
 pub struct ResourceChange {
-    /// The resource that changed.
     pub key: ResourceKey,
-    /// The serialized resource, or `None` for a removal.
-    pub body: Option<Bytes>,
+    pub content: Content,
+}
+
+/// What the control plane knows of a resource.
+#[derive(Clone, PartialEq, Eq)]
+pub enum Content {
+    /// The serialized resource.
+    Present(Bytes),
+    /// It should exist, but its input is unreadable. Proxies keep the copy that they have.
+    Unknown,
+    /// Proxies remove it.
+    Absent,
+}
+
+impl Content {
+    /// The serialized resource, if it is present.
+    pub fn body(&self) -> Option<&Bytes> {
+        match self {
+            Self::Present(body) => Some(body),
+            Self::Unknown | Self::Absent => None,
+        }
+    }
+
+    /// A value that differs whenever the content does.
+    pub(crate) fn version(&self) -> ResourceVersion {
+        match self {
+            Self::Present(body) => ResourceVersion::from_body(body),
+            Self::Unknown => ResourceVersion(0),
+            Self::Absent => ResourceVersion(1),
+        }
+    }
 }
 
 /// Omits the body, which may hold a private key.
-impl fmt::Debug for ResourceChange {
+impl fmt::Debug for Content {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let version = self.body.as_deref().map(ResourceVersion::from_body);
-        write!(f, "{:?}: {version:?}", self.key)
+        match self {
+            Self::Present(_) => write!(f, "Present({})", self.version()),
+            Self::Unknown => f.write_str("Unknown"),
+            Self::Absent => f.write_str("Absent"),
+        }
     }
 }
 

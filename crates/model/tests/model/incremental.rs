@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 
 use kinds::{Event, Kind, Object, ObjectKey};
 use model::index::{Changes, Index};
-use model::output::xds::{ResourceKey, ResourceType};
+use model::output::xds::{Content, ResourceKey, ResourceType};
 use model::{Mesh, NamespacedName};
 use proptest::prelude::*;
 use serde::de::DeserializeOwned;
@@ -34,28 +34,25 @@ fn mesh() -> Mesh {
 
 /// The resources of a client that has received every change.
 #[derive(Debug, Default, PartialEq)]
-struct ClientState(BTreeMap<ResourceKey, Vec<u8>>);
+struct ClientState(BTreeMap<ResourceKey, Content>);
 
 impl ClientState {
     fn apply(&mut self, changes: Changes) {
         for change in changes.resources {
             let key = change.key;
-            match change.body {
-                Some(body) => {
-                    let before = self.0.insert(key.clone(), body.to_vec());
-                    assert_ne!(
-                        before.as_deref(),
-                        Some(&*body),
-                        "{key:?} was pushed without a change"
-                    );
-                }
-                None => {
-                    assert!(
-                        self.0.remove(&key).is_some(),
-                        "{key:?} was removed but never added"
-                    );
-                }
+            if change.content == Content::Absent {
+                assert!(
+                    self.0.remove(&key).is_some(),
+                    "{key:?} was removed but never added"
+                );
+                continue;
             }
+            let before = self.0.insert(key.clone(), change.content.clone());
+            assert_ne!(
+                before,
+                Some(change.content),
+                "{key:?} was pushed without a change"
+            );
         }
     }
 }
@@ -963,7 +960,9 @@ fn a_consumer_routes_waypoint_gets_the_policies_of_a_backend_behind_another_wayp
             .iter()
             .filter(|(key, _)| key.kind == ResourceType::WaypointService);
         let (_, body) = served.find(|(key, _)| key.name.starts_with("x/")).unwrap();
-        let backends = proto::waypoint::Service::decode(&**body).unwrap().backends;
+        let backends = proto::waypoint::Service::decode(body.body().unwrap().clone())
+            .unwrap()
+            .backends;
         assert_eq!(backends.len(), 1);
         let policies = backends[0].policies.iter();
         policies

@@ -16,7 +16,7 @@ use kinds::{Document, Documents, Event, Kind, ObjectKey};
 use mesh::{AddressBatch, Store, Update};
 use model::Mesh;
 use model::consent::Consent;
-use model::index::{Index, Startup};
+use model::index::{Changes, Index, Startup};
 use model::installation::Installation;
 use model::output::xds::{ResourceKey, ResourceType};
 use serde_json::Value;
@@ -92,8 +92,13 @@ impl Cluster {
     }
 
     fn apply_events(&mut self, events: Vec<Event>) {
-        for change in self.index.apply(events).resources {
-            match change.body {
+        let changes = self.index.apply(events);
+        self.record(changes);
+    }
+
+    fn record(&mut self, changes: Changes) {
+        for change in changes.resources {
+            match change.content.body().cloned() {
                 Some(body) => self.resources.insert(change.key, body),
                 None => self.resources.remove(&change.key),
             };

@@ -154,7 +154,7 @@ async fn translated(manifest: &Path) -> String {
     }
     let mut resources = BTreeMap::new();
     for change in changes.resources {
-        let Some(body) = change.body else {
+        let Some(body) = change.content.body().cloned() else {
             assert!(!remotes.is_empty(), "a removal from an empty index");
             continue;
         };

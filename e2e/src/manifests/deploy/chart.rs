@@ -236,6 +236,8 @@ const ISTIOD: Template = Template {
             "clusterrole-istio-system{{ $suffix }}",
         ),
         ("istiod-lite-leader", "istiod-lite-leader{{ $suffix }}"),
+        ("-public-keys", "-public-keys{{ $suffix }}"),
+        ("-remote-exports", "-remote-exports{{ $suffix }}"),
         // Istio's own revisions are labelled this way, and its default revision selects `istio: pilot`.
         (
             "{app: istiod, istio: pilot}",

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! SSRF protection: the addresses that a JWKS may not be fetched from. No I/O.
+//! SSRF protection: the addresses that a JWKS or a Wasm module may not be fetched from. No I/O.
 //!
-//! The author of a RequestAuthentication chooses an address that this process connects to, from inside the cluster and
+//! The author of a RequestAuthentication or a plugin chooses an address that this process connects to, from inside the cluster and
 //! with its network access. Host-local addresses and cloud metadata services are therefore forbidden.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -17,6 +17,15 @@ const METADATA_ADDRESSES: [IpAddr; 4] = [
     // Azure.
     IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)),
 ];
+
+/// The message for an address that is forbidden.
+pub(crate) fn refusal(address: IpAddr) -> Option<String> {
+    forbidden(address).map(|reason| describe(address, reason))
+}
+
+pub(super) fn describe(address: IpAddr, reason: &str) -> String {
+    format!("{address} {reason}, so fetching from it is forbidden")
+}
 
 /// Why an address is forbidden, or `None` if it is allowed.
 pub(super) fn forbidden(address: IpAddr) -> Option<&'static str> {

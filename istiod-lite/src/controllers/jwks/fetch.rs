@@ -26,7 +26,7 @@ const MAX_ADDRESSES: usize = 4;
 
 /// A fetched JWKS.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FetchedJwks {
+pub(crate) struct FetchedJwks {
     /// JSON with a `keys` array.
     pub keys: String,
     /// The response's `Cache-Control: max-age`.
@@ -35,7 +35,7 @@ pub struct FetchedJwks {
 
 /// An HTTP client for JWKS.
 #[derive(Debug, Clone)]
-pub struct JwksFetcher {
+pub(crate) struct JwksFetcher {
     roots: Arc<RootCertStore>,
     forbidden: fn(IpAddr) -> Option<&'static str>,
     proxies: Proxies,
@@ -63,7 +63,7 @@ impl JwksFetcher {
     ///
     /// # Errors
     /// That file cannot be read.
-    pub fn new(extra_roots: &Path, proxies: Proxies) -> anyhow::Result<Self> {
+    pub(crate) fn new(extra_roots: &Path, proxies: Proxies) -> anyhow::Result<Self> {
         let roots = if extra_roots.exists() {
             http_client::system_roots_with(extra_roots)
                 .with_context(|| format!("reading {}", extra_roots.display()))?
@@ -75,6 +75,11 @@ impl JwksFetcher {
             proxies,
             ..Self::with_roots(roots, address::forbidden)
         })
+    }
+
+    /// The CAs that it trusts.
+    pub(crate) fn roots(&self) -> Arc<RootCertStore> {
+        Arc::clone(&self.roots)
     }
 
     fn with_roots(
@@ -99,9 +104,7 @@ impl JwksFetcher {
 
     fn client(&self) -> Client {
         let forbidden = self.forbidden;
-        let guard = move |ip| {
-            forbidden(ip).map(|reason| format!("{ip} {reason}, so fetching from it is forbidden"))
-        };
+        let guard = move |ip| forbidden(ip).map(|reason| address::describe(ip, reason));
 
         Client {
             connector: Connector {
@@ -121,7 +124,7 @@ impl JwksFetcher {
     ///
     /// # Errors
     /// A message that names the cause and the host.
-    pub async fn fetch(&self, source: &JwksSource) -> Result<FetchedJwks, String> {
+    pub(crate) async fn fetch(&self, source: &JwksSource) -> Result<FetchedJwks, String> {
         let fetching = Box::pin(self.fetch_from(&source.location));
         let fetched = timeout(source.timeout, fetching).await;
         let fetched = fetched.unwrap_or(Err(FetchError::Timeout(source.timeout)));

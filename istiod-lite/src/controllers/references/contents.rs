@@ -8,11 +8,12 @@ use std::sync::Arc;
 
 use cluster::{Event, Kind, Object, ObjectKey, RequestError, kinds};
 use model::NamespacedName;
-use model::index::{Changes, Index};
+use model::index::{Changes, Index, Unread};
 use model::input::gateway_api::backend_tls;
 use serde_json::Value;
 
 use super::{MAX_OBJECTS_PER_NAMESPACE, Wanted};
+use crate::inputs::{Input, UnknownInputs};
 
 /// The size of the keys and certificates that are kept of the objects in one namespace.
 pub(super) const MAX_BYTES_PER_NAMESPACE: usize = 32 << 20;
@@ -67,7 +68,7 @@ impl Updates {
 
     pub(crate) fn apply(self, index: &mut Index) -> Changes {
         let reasons = self.0.iter().map(|(object, content)| match content {
-            Content::Refused(reason) => (object.clone(), Some(reason.clone())),
+            Content::Refused(reason) => (object.clone(), Some(Unread::Refused(reason.clone()))),
             _ => (object.clone(), None),
         });
         let mut changes = index.set_unread(reasons);
@@ -99,6 +100,7 @@ pub(super) struct Contents {
     /// The bytes that are kept, by the namespace of the objects.
     bytes: BTreeMap<Option<String>, usize>,
     updates: Updates,
+    unknown: Arc<UnknownInputs>,
 }
 
 #[derive(Debug, Default)]
@@ -120,6 +122,13 @@ enum ReadState {
 }
 
 impl Contents {
+    pub(super) fn new(unknown: Arc<UnknownInputs>) -> Self {
+        Self {
+            unknown,
+            ..Self::default()
+        }
+    }
+
     /// Forgets the objects that are no longer wanted, and refuses those over the limit on their number.
     pub(super) fn set_wanted(&mut self, wanted: &Wanted) {
         let admitted = wanted.objects();
@@ -134,7 +143,7 @@ impl Contents {
 
         for object in admitted {
             let known = self.objects.entry(object.clone()).or_default();
-            if known.state == ReadState::TooMany {
+            if known.state == ReadState::TooMany || wanted.unread.contains(object) {
                 known.state = ReadState::Unread;
             }
         }
@@ -166,11 +175,16 @@ impl Contents {
         let was_failing = mem::replace(&mut known.is_failing, result.is_err());
         let json = match result {
             Ok(json) => json,
-            Err(_) if was_failing => return,
             Err(error) => {
-                return tracing::warn!(%object, %error, "failed to read a referenced object");
+                if !was_failing {
+                    tracing::warn!(%object, %error, "failed to read a referenced object");
+                }
+                return self.unknown.fail(Input::of_object(&object), &error);
             }
         };
+        if was_failing {
+            self.unknown.clear(&Input::of_object(&object));
+        }
 
         let version = json
             .as_ref()
@@ -211,6 +225,7 @@ impl Contents {
             tracing::warn!(%object, reason, "a referenced object is not read");
         }
 
+        self.unknown.clear(&Input::of_object(object));
         let known = self.objects.entry(object.clone()).or_default();
         let released = mem::replace(&mut known.bytes, content.bytes());
         known.state = state;

@@ -124,6 +124,7 @@ impl Interest {
         delta
             .removed
             .extend(versions.into_keys().map(str::to_owned));
+        delta.removed.retain(|name| !table.is_unknown(name));
     }
 
     pub(super) fn add_changes<'a>(

@@ -3,7 +3,7 @@
 
 mod on_demand;
 
-use model::output::xds::{ResourceChange, ResourceKey};
+use model::output::xds::{Content, ResourceChange, ResourceKey};
 use prost::Message as _;
 use proto::ads;
 
@@ -43,7 +43,7 @@ impl Client {
         let change =
             |(kind, name, body): &(ResourceType, &str, Option<&'static str>)| ResourceChange {
                 key: ResourceKey::new(*kind, None, *name),
-                body: body.map(|text| bytes::Bytes::from_static(text.as_bytes())),
+                content: body.map_or(Content::Absent, |text| Content::Present(text.into())),
             };
         self.cache.publish(changes.iter().map(change).collect());
     }
@@ -410,7 +410,7 @@ fn waypoint_change(waypoint: &str, name: &str, body: Option<&'static str>) -> Re
     let waypoint = NamespacedName::new("x", waypoint);
     ResourceChange {
         key: ResourceKey::new(SERVICE, Some(waypoint), name),
-        body: body.map(|text| bytes::Bytes::from_static(text.as_bytes())),
+        content: body.map_or(Content::Absent, |text| Content::Present(text.into())),
     }
 }
 
@@ -547,4 +547,44 @@ fn keys_need_access_and_are_added_before_listeners_and_removed_after_them() {
         ("gateway_secret", vec![], names(&["x/old"])),
     ];
     assert_eq!(client.settle(), expected);
+}
+
+fn unknown(name: &str) -> ResourceChange {
+    ResourceChange {
+        content: Content::Unknown,
+        ..waypoint_change("a", name, None)
+    }
+}
+
+#[test]
+fn a_reconnecting_client_keeps_an_unknown_resource_until_it_is_absent() {
+    let mut client = Client::new(&[]);
+    client.session = Session::new(None, Some(NamespacedName::new("x", "a")));
+    client.cache.publish(vec![unknown("x/s")]);
+    client.request(DeltaDiscoveryRequest {
+        initial_resource_versions: [("x/s".to_owned(), "old".to_owned())].into(),
+        ..wildcard(SERVICE)
+    });
+    assert_eq!(
+        client.settle(),
+        [("waypoint_service", names(&[]), names(&[]))]
+    );
+
+    client
+        .cache
+        .publish(vec![waypoint_change("a", "x/s", None)]);
+    assert_eq!(
+        client.settle(),
+        [("waypoint_service", names(&[]), names(&["x/s"]))]
+    );
+}
+
+#[test]
+fn a_new_client_gets_the_last_content_of_an_unknown_resource() {
+    let mut client = instance(Some("a"));
+    client.cache.publish(vec![unknown("x/s")]);
+    assert_eq!(
+        client.settle(),
+        [("waypoint_service", names(&["x/s"]), names(&[]))]
+    );
 }

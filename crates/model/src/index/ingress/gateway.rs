@@ -22,7 +22,7 @@ use crate::index::state::{Change, Component, State};
 use crate::input::gateway_api::attachment::GatewayParent;
 use crate::input::gateway_api::ingress::{self, Ingress, ListenerSet};
 use crate::object::NamespacedName;
-use crate::output::xds::ResourceType;
+use crate::output::xds::{ResourceKey, ResourceType};
 use crate::wellknown;
 
 /// Gateways and ListenerSets as written, and as resolved.
@@ -186,13 +186,26 @@ impl Derivation for GatewayListeners {
             &(&resolved.held_hosts | &workload.listeners.held_hosts),
         );
 
+        let secrets = used_secrets(message);
+        let unread = secrets.iter().filter(|secret| {
+            secret.namespace == name.namespace && state.ingress.secrets.is_unknown(secret)
+        });
+        message.unread_certificates = unread.map(ToString::to_string).collect();
+
         let mut resources = vec![Resource::for_proxy(
             ResourceType::Gateway,
             name,
             &name.to_string(),
             message,
         )];
-        resources.extend(secret_resources(state, name, message));
+        resources.extend(secrets.iter().map(|secret| Resource {
+            key: ResourceKey::new(
+                ResourceType::GatewaySecret,
+                Some(name.clone()),
+                secret.to_string(),
+            ),
+            content: state.ingress.secrets.content(secret),
+        }));
         Some(Derived {
             resources,
             charges,
@@ -210,11 +223,7 @@ impl Derivation for GatewayListeners {
 }
 
 /// The keys that a gateway uses. A Secret that only provides CA certificates is not among them.
-fn secret_resources(
-    state: &State,
-    gateway: &NamespacedName,
-    message: &wire::Gateway,
-) -> Vec<Resource> {
+fn used_secrets(message: &wire::Gateway) -> BTreeSet<NamespacedName> {
     let settings = message
         .listeners
         .iter()
@@ -222,20 +231,8 @@ fn secret_resources(
     let names = settings
         .flat_map(|tls| &tls.certificates)
         .chain([&message.backend_certificate]);
-
-    let resources = BTreeSet::from_iter(names).into_iter().filter_map(|secret| {
-        let (namespace, name) = secret.split_once('/')?;
-        let pair = state
-            .ingress
-            .secrets
-            .key_pair(&NamespacedName::new(namespace, name))
-            .ok()?;
-        Some(Resource::for_proxy(
-            ResourceType::GatewaySecret,
-            gateway,
-            secret,
-            &pair.message,
-        ))
-    });
-    resources.collect()
+    names
+        .filter_map(|secret| secret.split_once('/'))
+        .map(|(namespace, name)| NamespacedName::new(namespace, name))
+        .collect()
 }

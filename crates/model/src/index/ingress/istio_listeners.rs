@@ -10,6 +10,7 @@ use proto::waypoint as wire;
 use proto::waypoint::listener::Kind;
 
 use super::listeners::{LISTENER_BYTES, ResolvedGateway};
+use super::references::NoKeyPair;
 use crate::index::budget::{self, Charges, Item};
 use crate::index::state::State;
 use crate::input::gateway_api::claims::{Claims, is_compatible};
@@ -342,10 +343,11 @@ impl<'a> Planner<'a> {
         };
 
         for name in settings.credentials.iter().map(qualify) {
-            match secrets.key_pair(&name) {
-                Ok(_) => tls.certificates.push(name.clone()),
-                Err(error) => tls.errors.push(error),
+            let error = secrets.key_pair(&name).err();
+            if error.as_ref().is_none_or(NoKeyPair::keeps_previous) {
+                tls.certificates.push(name.clone());
             }
+            tls.errors.extend(error.map(|error| error.to_string()));
             referenced.insert(name);
         }
 

@@ -17,7 +17,9 @@ use crate::object::NamespacedName;
 #[derive(Debug, Default)]
 pub(super) struct ListenerTls<'s> {
     uses_mesh_certificates: bool,
+    /// Also those that are invalid or not read yet.
     certificates: Vec<NamespacedName>,
+    has_valid_certificate: bool,
     /// `None` if no client certificate is requested.
     mode: Option<Mode>,
     authorities: Vec<&'s str>,
@@ -84,10 +86,10 @@ impl<'s> ListenerTls<'s> {
                 .push(Refusal::new(REASON, "tls.certificateRefs is empty"));
         }
         for reference in &listener.certificates {
-            match resolve_certificate(state, owner, reference, REASON, referenced) {
-                Ok(name) => self.certificates.push(name),
-                Err(refusal) => self.unresolved.push(refusal),
-            }
+            let certificate = resolve_certificate(state, owner, reference, REASON, referenced);
+            self.has_valid_certificate |= certificate.refusal.is_none();
+            self.certificates.extend(certificate.secret);
+            self.unresolved.extend(certificate.refusal);
         }
     }
 
@@ -116,7 +118,7 @@ impl<'s> ListenerTls<'s> {
     }
 
     pub(super) fn has_certificate(&self) -> bool {
-        self.uses_mesh_certificates || !self.certificates.is_empty()
+        self.uses_mesh_certificates || self.has_valid_certificate
     }
 
     pub(super) fn lacks_authorities(&self) -> bool {

@@ -16,7 +16,7 @@ use crate::input::gateway_api::claims::Claims;
 use crate::input::gateway_api::ingress::Ingress;
 use crate::input::gateway_api::listener::{Listener, Refusal};
 use crate::input::gateway_api::report::{
-    ACCEPTED, CONFLICTED, PROGRAMMED, RESOLVED_REFS, holds, unless,
+    ACCEPTED, CONFLICTED, PENDING, PROGRAMMED, RESOLVED_REFS, holds, unless,
 };
 use crate::input::held_host::HeldHost;
 use crate::object::NamespacedName;
@@ -156,17 +156,18 @@ impl<'a> Builder<'a> {
         let Some(reference) = &self.spec.backend_certificate else {
             return Ok(());
         };
-        let name = resolve_certificate(
+        let certificate = resolve_certificate(
             self.state,
             self.gateway.referrer(),
             reference,
             "InvalidClientCertificateRef",
             &mut self.resolved.referenced,
         );
-        self.resolved.message.backend_certificate = name
-            .as_ref()
-            .map_or_else(|_| UNRESOLVED_CERTIFICATE.to_owned(), ToString::to_string);
-        name.map(drop)
+        self.resolved.message.backend_certificate = certificate.secret.map_or_else(
+            || UNRESOLVED_CERTIFICATE.to_owned(),
+            |name| name.to_string(),
+        );
+        certificate.refusal.map_or(Ok(()), Err)
     }
 
     fn add_listener_sets(&mut self) {
@@ -336,7 +337,11 @@ impl<'a> Builder<'a> {
         let unprogrammed = conflict
             .clone()
             .or(refused.clone().map(|refusal| invalid(refusal.message)))
-            .or(incomplete.map(|what| invalid(format!("the listener has no {what}"))));
+            .or(incomplete.map(|what| {
+                let pending = unresolved.iter().find(|refusal| refusal.reason == PENDING);
+                let pending = pending.cloned();
+                pending.unwrap_or_else(|| invalid(format!("the listener has no {what}")))
+            }));
         let messages: Vec<_> = unresolved.iter().map(|refusal| &refusal.message).collect();
         let unresolved = unresolved
             .first()

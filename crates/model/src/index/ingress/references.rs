@@ -5,22 +5,26 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use kinds::Kind;
+use prost::Message as _;
 use proto::waypoint as wire;
 
 use crate::index::consent::{NOT_PERMITTED, Referrer, permit_reference};
 use crate::index::engine::Table;
 use crate::index::state::{Change, Component, State};
+use crate::index::unread::{Unread, describe_missing};
 use crate::input::gateway_api::backend_tls::check_certificates;
 use crate::input::gateway_api::listener::{CoreReference, Refusal};
+use crate::input::gateway_api::report::PENDING;
 use crate::input::gateway_api::secret::{KeyPair, key_pair};
 use crate::object::NamespacedName;
+use crate::output::xds::Content;
 
 /// The Secrets that gateways and plugins refer to.
 #[derive(Debug, Default)]
 pub(crate) struct Secrets {
     objects: Table<NamespacedName, Secret>,
     /// Why a referenced Secret is not read.
-    pub(crate) unread: Table<NamespacedName, String>,
+    pub(crate) unread: Table<NamespacedName, Unread>,
 }
 
 /// A Secret and the result of its validation.
@@ -32,6 +36,32 @@ struct Secret {
     authorities: Option<Result<String, String>>,
 }
 
+/// Why a Secret gives no key pair, with the message for its status.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NoKeyPair {
+    #[error("{0}")]
+    Absent(String),
+    /// A renewal may have written half of it.
+    #[error("{0}")]
+    Invalid(String),
+    #[error("{0}")]
+    Unknown(String),
+}
+
+impl NoKeyPair {
+    /// Whether a gateway goes on using the last valid key pair, if it has one.
+    pub(crate) fn keeps_previous(&self) -> bool {
+        !matches!(self, Self::Absent(_))
+    }
+}
+
+/// A resolved reference to a certificate.
+pub(crate) struct Certificate {
+    /// The Secret that the gateway uses. It may have a key pair of it although the reference is refused.
+    pub(crate) secret: Option<NamespacedName>,
+    pub(crate) refusal: Option<Refusal>,
+}
+
 impl Secrets {
     pub(crate) fn get(&self, name: &NamespacedName) -> Option<&kinds::Secret> {
         Some(&self.objects.get(name)?.object)
@@ -39,39 +69,56 @@ impl Secrets {
 
     /// Why [`Self::get`] does not find a Secret.
     pub(crate) fn describe_missing(&self, name: &NamespacedName) -> String {
-        match self.unread.get(name) {
-            Some(reason) => format!("Secret {name} is not read: {reason}"),
-            None => format!("there is no Secret {name}"),
-        }
+        describe_missing(&name.key(Kind::Secret), self.unread.get(name))
+    }
+
+    /// Whether a Secret has not been read yet.
+    pub(crate) fn is_unknown(&self, name: &NamespacedName) -> bool {
+        matches!(self.unread.get(name), Some(Unread::Unknown { .. }))
     }
 
     /// The certificate and key in a Secret, or why there are none.
-    pub(crate) fn key_pair(&self, name: &NamespacedName) -> Result<&KeyPair, String> {
-        let secret = self
-            .objects
-            .get(name)
-            .ok_or_else(|| self.describe_missing(name))?;
-        secret
-            .key_pair
-            .as_ref()
-            .map_err(|error| format!("Secret {name}: {error}"))
+    pub(crate) fn key_pair(&self, name: &NamespacedName) -> Result<&KeyPair, NoKeyPair> {
+        match self.objects.get(name).map(|secret| &secret.key_pair) {
+            Some(Ok(pair)) => Ok(pair),
+            Some(Err(error)) => Err(NoKeyPair::Invalid(format!("Secret {name}: {error}"))),
+            None if self.is_unknown(name) => Err(NoKeyPair::Unknown(self.describe_missing(name))),
+            None => Err(NoKeyPair::Absent(self.describe_missing(name))),
+        }
     }
 
-    /// The CA certificates of the first of these Secrets that has any, or why there are none.
+    /// The GatewaySecret for a Secret.
+    pub(crate) fn content(&self, name: &NamespacedName) -> Content {
+        match self.key_pair(name) {
+            Ok(pair) => Content::Present(pair.message.encode_to_vec().into()),
+            Err(NoKeyPair::Invalid(_) | NoKeyPair::Unknown(_)) => Content::Unknown,
+            Err(NoKeyPair::Absent(_)) => Content::Absent,
+        }
+    }
+
+    /// The CA certificates of a Secret, or why they are not known. Empty if it has none, or does not exist.
+    pub(crate) fn own_authorities(&self, name: &NamespacedName) -> Result<&str, String> {
+        match (self.objects.get(name), self.unread.get(name)) {
+            (Some(secret), _) => match &secret.authorities {
+                Some(Ok(pem)) => Ok(pem),
+                Some(Err(reason)) => Err(format!("Secret {name}: {reason}")),
+                None => Ok(""),
+            },
+            (None, Some(unread)) => unread
+                .stored_authorities()
+                .ok_or_else(|| self.describe_missing(name)),
+            (None, None) => Ok(""),
+        }
+    }
+
+    /// The CA certificates of the first of these Secrets that has any, or why there are none. An unread Secret may have
+    /// some, so the later ones do not replace it.
     pub(crate) fn authorities(&self, names: &[NamespacedName]) -> Result<&str, String> {
         for name in names {
-            if let Some(authorities) = self
-                .objects
-                .get(name)
-                .and_then(|secret| secret.authorities.as_ref())
-            {
-                return authorities
-                    .as_deref()
-                    .map_err(|reason| format!("Secret {name}: {reason}"));
+            let pem = self.own_authorities(name)?;
+            if !pem.is_empty() {
+                return Ok(pem);
             }
-        }
-        if let Some(name) = names.iter().find(|name| self.unread.contains_key(name)) {
-            return Err(self.describe_missing(name));
         }
         let names: Vec<_> = names.iter().map(|name| &*name.name).collect();
         Err(format!(
@@ -138,7 +185,7 @@ pub(crate) fn uncovered_hostname(state: &State, listener: &wire::Listener) -> Op
     })
 }
 
-/// Resolves a reference to a certificate into the name of its Secret. `reason` is that of a reference that is
+/// Resolves a reference to a certificate. `reason` is that of a reference that is
 /// permitted but invalid.
 pub(crate) fn resolve_certificate(
     state: &State,
@@ -146,18 +193,29 @@ pub(crate) fn resolve_certificate(
     reference: &CoreReference,
     reason: &'static str,
     referenced: &mut Referenced,
-) -> Result<NamespacedName, Refusal> {
-    let target = reference.target.as_ref();
-    let name = target.map_err(|message| refusal(reference, reason, message))?;
-    permit_reference(state, from, Kind::Secret, name)
-        .map_err(|message| refusal(reference, NOT_PERMITTED, &message))?;
+) -> Certificate {
+    let refused = |reason, message: &str| Certificate {
+        secret: None,
+        refusal: Some(refusal(reference, reason, message)),
+    };
+    let name = match &reference.target {
+        Ok(name) => name,
+        Err(message) => return refused(reason, message),
+    };
+    if let Err(message) = permit_reference(state, from, Kind::Secret, name) {
+        return refused(NOT_PERMITTED, &message);
+    }
     referenced.secrets.insert(name.clone());
-    state
-        .ingress
-        .secrets
-        .key_pair(name)
-        .map_err(|message| refusal(reference, reason, &message))?;
-    Ok(name.clone())
+
+    let error = state.ingress.secrets.key_pair(name).err();
+    let is_used = error.as_ref().is_none_or(NoKeyPair::keeps_previous);
+    Certificate {
+        secret: is_used.then(|| name.clone()),
+        refusal: error.map(|error| match error {
+            NoKeyPair::Unknown(message) => refusal(reference, PENDING, &message),
+            _ => refusal(reference, reason, &error.to_string()),
+        }),
+    }
 }
 
 /// Resolves a reference to a ConfigMap into its CA certificates.

@@ -20,7 +20,7 @@ use crate::input::istio::authorization_policy::status::waypoint_accepted;
 use crate::input::istio::target_refs::{TargetKey, valid_keys};
 use crate::input::istio::wasm_plugin::{self, Plugin, PluginId, invalid_reason, pull_secret};
 use crate::object::{NamespacedName, Problem};
-use crate::output::xds::{ResourceKey, ResourceType};
+use crate::output::xds::{Content, ResourceKey, ResourceType};
 use crate::status::{self, Condition, Verdict, summarize};
 
 /// How many plugins of one namespace are run. The oldest are.
@@ -175,6 +175,9 @@ impl Derivation for PluginResources {
         if let Some((secret, field)) = &module.pull_secret {
             match pull_credentials(state, secret, &message.url) {
                 Ok(credentials) => message.credentials = Some(credentials),
+                Err(_) if state.ingress.secrets.is_unknown(secret) => {
+                    message.credentials_unknown = true;
+                }
                 Err(error) => {
                     secret_error = Some(Problem::new(field, &error));
                     message.credentials_error = error;
@@ -192,7 +195,7 @@ impl Derivation for PluginResources {
         let body = Bytes::from(message.encode_to_vec());
         let resource = |proxy| Resource {
             key: ResourceKey::new(ResourceType::Plugin, Some(proxy), id.to_string()),
-            body: body.clone(),
+            content: Content::Present(body.clone()),
         };
         Some(Derived {
             resources: proxies.into_keys().map(resource).collect(),

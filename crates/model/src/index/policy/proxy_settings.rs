@@ -92,7 +92,10 @@ impl Derivation for ProxySettings {
         let item = Item::new(name.key(Kind::Gateway), created, place);
 
         let mut derived = Derived::default();
-        if derived.charges.admit(state, item, resource.body.len()) {
+        if derived
+            .charges
+            .admit(state, item, prost::Message::encoded_len(&message))
+        {
             derived.resources.push(resource);
         }
         Some(derived)

@@ -50,6 +50,12 @@ impl RequestAuthentications {
         self.by_target.get(target).filter_map(|name| self.get(name))
     }
 
+    pub(crate) fn fetched_jwks(&self) -> impl Iterator<Item = (&str, &JwksSource, &str)> {
+        self.sources().filter_map(|(namespace, source)| {
+            Some((&**namespace, source, self.jwks.get(source)?.as_str()))
+        })
+    }
+
     /// A rule with its fetched JWKS, or with the reason why it has none.
     pub(crate) fn with_jwks(&self, rule: &JwtRule) -> wire::TokenRule {
         let mut message = rule.message.clone();

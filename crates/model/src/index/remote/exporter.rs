@@ -9,6 +9,7 @@ use proto::workload as wire;
 use spiffe::SpiffeId;
 
 use super::exports::{Endpoint, ExportedService, Sharing, Topology, Update};
+use super::stored;
 use crate::index::derived::Derived;
 use crate::index::engine::{Derivation, Table, Value, Work};
 use crate::index::state::{Component, State};
@@ -27,6 +28,7 @@ pub(crate) struct Exporter {
     scope: Value<ServiceScope>,
     /// The labels of the shared Services.
     labels: Table<NamespacedName, Labels>,
+    manifests: Table<NamespacedName, Arc<str>>,
     /// The pods that have a Linkerd sidecar.
     sidecars: Table<NamespacedName, ()>,
     /// The changes that have not been taken yet.
@@ -59,6 +61,11 @@ impl Exporter {
         if kind == Kind::Service {
             self.labels
                 .set(name, object.map(|object| object.labels().clone()), work);
+            let manifest = match object {
+                Some(Object::Service(service)) => Some(stored::manifest(service)),
+                _ => None,
+            };
+            self.manifests.set(name, manifest, work);
         } else if kind == Kind::Pod {
             let has_sidecar =
                 matches!(object, Some(Object::Pod(pod)) if kinds::linkerd::sidecar(pod).is_some());
@@ -128,6 +135,7 @@ impl Derivation for ServiceExport {
         Some(Derived::from_stored(Some(ExportedService {
             sharing: exported_sharing(state, name),
             model: model.clone(),
+            manifest: state.remote.exporter.manifests.get(name)?.clone(),
             waypoints: waypoints.map(|identity| identity.to_string()).collect(),
         })))
     }

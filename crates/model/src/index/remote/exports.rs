@@ -88,6 +88,8 @@ impl Sharing {
 pub(crate) struct ExportedService {
     pub(crate) sharing: Sharing,
     pub(crate) model: Service,
+    /// The JSON that gives this model.
+    pub(crate) manifest: Arc<str>,
     /// The identities of its waypoints. Empty if it has none.
     pub(crate) waypoints: BTreeSet<String>,
 }

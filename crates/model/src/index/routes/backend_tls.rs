@@ -12,6 +12,7 @@ use crate::index::engine::{Derivation, Links, Table, Work};
 use crate::index::findings::{Findings, add_finding};
 use crate::index::mesh_config::is_mesh_config;
 use crate::index::state::{Change, Component, State};
+use crate::index::unread::{Unread, describe_missing};
 use crate::index::workloads::hosts::hostnames_of;
 use crate::input::gateway_api::backend_tls::{self, BackendTls, CaCerts, MAX_CA_BYTES, Target};
 use crate::input::kubernetes::service::ServicePort;
@@ -77,7 +78,7 @@ impl Component for TlsPolicies {
 pub(crate) struct Bundles {
     objects: Table<NamespacedName, Result<String, String>>,
     /// Why a referenced ConfigMap is not read.
-    pub(crate) unread: Table<NamespacedName, String>,
+    pub(crate) unread: Table<NamespacedName, Unread>,
 }
 
 impl Bundles {
@@ -86,10 +87,13 @@ impl Bundles {
         match self.objects.get(name) {
             Some(Ok(pem)) => Ok(pem),
             Some(Err(error)) => Err(format!("ConfigMap {name}: {error}")),
-            None => Err(match self.unread.get(name) {
-                Some(reason) => format!("ConfigMap {name} is not read: {reason}"),
-                None => format!("there is no ConfigMap {name}"),
-            }),
+            None => {
+                let unread = self.unread.get(name);
+                let stored = unread.and_then(Unread::stored_authorities);
+                stored
+                    .filter(|pem| !pem.is_empty())
+                    .ok_or_else(|| describe_missing(&name.key(Kind::ConfigMap), unread))
+            }
         }
     }
 

@@ -17,6 +17,9 @@ use crate::status::{Condition, Verdict, condition};
 pub(crate) const ACCEPTED: &str = "Accepted";
 pub(crate) const PROGRAMMED: &str = "Programmed";
 pub(crate) const RESOLVED_REFS: &str = "ResolvedRefs";
+
+/// The reason of a condition that waits for the first read of a Secret. Its status is `Unknown`.
+pub(crate) const PENDING: &str = "Pending";
 pub(crate) const CONFLICTED: &str = "Conflicted";
 
 /// The ports and the status of an ingress Gateway.
@@ -73,6 +76,9 @@ pub struct ListenerSetReport {
 pub(crate) fn unless(kind: &'static str, refusal: Option<&Refusal>) -> Condition {
     match refusal {
         None => condition(kind, Verdict::True, kind, ""),
+        Some(refusal) if refusal.reason == PENDING => {
+            condition(kind, Verdict::Unknown, PENDING, &refusal.message)
+        }
         Some(refusal) => condition(kind, Verdict::False, refusal.reason, &refusal.message),
     }
 }

@@ -2,7 +2,7 @@
 //! Remote clusters: after any events in any cluster, the index and the reducers equal those built from scratch.
 
 use model::index::Startup;
-use model::index::remote::{KINDS, Reducer};
+use model::index::remote::{KINDS, Reducer, Update};
 use model::input::istio::mesh_config::parse_startup_keys;
 use model::installation::Installation;
 
@@ -225,6 +225,15 @@ fn check(batches: Vec<Vec<Step>>) -> Result<(), TestCaseError> {
         let differing = keys.filter(|key| client.0.get(key) != expected.0.get(key));
         prop_assert_eq!(differing.collect::<Vec<_>>(), Vec::<&ResourceKey>::new());
         prop_assert_eq!(index.findings(), scratch.findings());
+
+        // So does an index that can read no remote cluster, and has only what the first has stored.
+        let (mut restarted, mut restored) = (new_index(), ClientState::default());
+        restored.apply(restarted.apply(local.values().cloned().map(Event::Applied)));
+        for (cluster, stored) in index.stored_exports() {
+            let update = Update::from_stored(&stored).expect("valid exports");
+            restored.apply(restarted.apply_remote(cluster, update));
+        }
+        prop_assert_eq!(&restored, &client);
         for cluster in CLUSTERS {
             prop_assert_eq!(
                 index.remote_summary(cluster),
@@ -339,7 +348,10 @@ fn remote_services_are_ignored_while_off_under_the_own_name_and_in_undiscovered_
         let changes = index
             .apply([Event::Applied(on_network("x", label))])
             .resources;
-        let added: Vec<_> = changes.iter().map(|change| change.body.is_some()).collect();
+        let added: Vec<_> = changes
+            .iter()
+            .map(|change| change.content.body().is_some())
+            .collect();
         assert_eq!(added, [is_added; 2]);
     }
 }

@@ -87,7 +87,7 @@ fn it_fails_closed_unless_a_readable_strategy_is_fail_open() {
         index.apply(services());
         let changes = index.apply([Event::Applied(object.clone())]).resources;
         let blocked = changes.iter().map(|change| {
-            let body = String::from_utf8_lossy(change.body.as_deref().expect("a body"));
+            let body = String::from_utf8_lossy(change.content.body().expect("a body"));
             assert!(body.contains("/p is not run"), "{spec}: {body}");
             let waypoint = change.key.waypoint.as_ref().expect("a waypoint");
             match change.key.name.split_once('.') {

@@ -239,7 +239,7 @@ fn an_http_route_gets_the_default_retry_policy() {
     let mut resources = changes.resources.iter();
     let route = resources.find(|change| change.key.kind == ResourceType::GatewayRoute);
     let body = route
-        .and_then(|route| route.body.as_ref())
+        .and_then(|route| route.content.body())
         .expect("a changed route");
     let route = describe::resource(ResourceType::GatewayRoute, body).expect("decodes");
     assert_eq!(route["http"]["rules"][0]["retry"]["attempts"], 5, "{route}");

@@ -142,7 +142,9 @@ impl Enforced {
         let body = |name: &str| {
             let mut resources = changes.resources.iter();
             let change = resources.find(|change| &*change.key.name == name);
-            change.and_then(|change| change.body.clone()).expect(name)
+            change
+                .and_then(|change| change.content.body().cloned())
+                .expect(name)
         };
         let address = workload::Address::decode(body(&format!("Kubernetes//Pod/shop/{pod}")))
             .expect("an address");
@@ -492,7 +494,7 @@ fn routes_fail_closed_and_say_so_until_the_service_has_a_waypoint() {
     let settings = proto::waypoint::Waypoint::decode(
         settings
             .next()
-            .and_then(|change| change.body.clone())
+            .and_then(|change| change.content.body().cloned())
             .expect("settings"),
     );
     let settings = settings.expect("valid settings");

@@ -48,8 +48,11 @@ fn workloads(changes: &Changes) -> Vec<wire::Workload> {
         .resources
         .iter()
         .filter(|change| change.key.kind == ResourceType::Address);
-    let decoded =
-        addresses.filter_map(|change| wire::Address::decode(change.body.clone()?).ok()?.r#type);
+    let decoded = addresses.filter_map(|change| {
+        wire::Address::decode(change.content.body().cloned()?)
+            .ok()?
+            .r#type
+    });
     let workload = |address| match address {
         wire::address::Type::Workload(workload) => Some(workload),
         wire::address::Type::Service(_) => None,
@@ -227,7 +230,7 @@ fn a_waypoint_relays_opaque_ports_as_tcp() {
             .iter()
             .find(|change| change.key.kind == ResourceType::WaypointService);
         let body = change
-            .and_then(|change| change.body.clone())
+            .and_then(|change| change.content.body().cloned())
             .expect("a service");
         let service = waypoint::Service::decode(body).expect("a service");
         service
@@ -333,10 +336,9 @@ fn an_external_workload_is_a_sidecar_endpoint_beside_a_workload_entry_of_its_nam
 
     external["spec"]["workloadIPs"][0]["ip"] = json!("vm");
     let changes = apply(&mut index, &[external]);
-    let removed = changes
-        .resources
-        .iter()
-        .filter(|change| change.body.is_none() && change.key.kind == ResourceType::Address);
+    let removed = changes.resources.iter().filter(|change| {
+        change.content.body().is_none() && change.key.kind == ResourceType::Address
+    });
     assert_eq!(
         removed.map(|change| &*change.key.name).collect::<Vec<_>>(),
         [workload.uid]
@@ -417,7 +419,7 @@ fn a_remote_pod_is_left_out_and_reported_while_it_has_a_sidecar() {
         reducer.apply([event(remote)]);
         for change in index.apply_remote("east", reducer.take_update()).resources {
             if &*change.key.name == "east//Pod/shop/web" {
-                is_published = change.body.is_some();
+                is_published = change.content.body().is_some();
             }
         }
         let has_sidecar = container == "linkerd-proxy";

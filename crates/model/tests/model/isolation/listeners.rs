@@ -4,14 +4,16 @@
 //! Each setup has a wildcard listener that asks for none, and routes that attach to both. The gateway's own routing
 //! decides what a client reaches.
 
+use kinds::Kind;
 use l7_rules::gateway::{Handshake, Listeners, RouteCompiler, Routes, Routing};
 use l7_rules::route::RouteRequest;
-use model::output::xds::ResourceType;
+use model::index::Unread;
+use model::output::xds::{Content, ResourceType};
 use proto::waypoint as wire;
 use proto::waypoint::client_validation::Mode;
 use serde_json::{Value, json};
 
-use super::{Cluster, index_with, manifests};
+use super::{Cluster, index_with, key, manifests};
 
 const ADMIN: &str = "admin.shop.com";
 const PUBLIC: &str = "www.shop.com";
@@ -291,8 +293,55 @@ fn an_istio_gateway_over_the_budget_keeps_its_hosts() {
 
     let index = index_with(|consent| consent.namespace_budget = 64 << 10);
     let cluster = Cluster::new(index, &[manifests(COMMON), objects].concat());
-    let findings = cluster.findings(kinds::Kind::IstioGateway, "shop/z");
+    let findings = cluster.findings(Kind::IstioGateway, "shop/z");
     assert!(findings.contains("NAMESPACE_BUDGET_MIB"), "{findings}");
     assert!(is_open(&cluster, PUBLIC));
     assert!(!is_open(&cluster, ADMIN));
+}
+
+/// The Secrets have not been read, and the one for the CA has these stored certificates.
+fn with_unread_secrets(stored: Option<&str>) -> (Cluster, wire::ClientValidation) {
+    let mut common = manifests(COMMON);
+    common.retain(|object| object["kind"] != "Secret");
+    let mut cluster = cluster(&common, &server_setup("MUTUAL").objects);
+
+    let unknown = |name, authorities: Option<&str>| {
+        let authorities = authorities.map(str::to_owned);
+        (
+            key(Kind::Secret, name),
+            Some(Unread::Unknown { authorities }),
+        )
+    };
+    let unread = [
+        unknown("shop/wild", Some("own")),
+        unknown("shop/wild-cacert", stored),
+    ];
+    let changes = cluster.index.set_unread(unread);
+    let mut resources = changes.resources.iter();
+    let secret = resources.find(|change| change.key.kind == ResourceType::GatewaySecret);
+    assert_eq!(secret.expect("a change").content, Content::Unknown);
+    cluster.record(changes);
+
+    let gateway: wire::Gateway = cluster.decoded(ResourceType::Gateway).remove(0);
+    assert_eq!(gateway.unread_certificates, ["shop/wild"]);
+    let admin = gateway
+        .listeners
+        .into_iter()
+        .find(|listener| listener.hostname == ADMIN);
+    let tls = admin.and_then(|listener| listener.tls).expect("a listener");
+    assert_eq!(tls.certificates, ["shop/wild"]);
+    (
+        cluster,
+        tls.client_validation.expect("it asks for certificates"),
+    )
+}
+
+#[test]
+fn an_unread_secret_trusts_only_the_stored_authorities() {
+    // Without a stored copy, the first Secret may have other CAs than the second.
+    for (stored, expected) in [(Some("stored"), "stored"), (Some(""), "own"), (None, "")] {
+        let (cluster, validation) = with_unread_secrets(stored);
+        assert_eq!(validation.authorities, expected);
+        assert!(!is_open(&cluster, ADMIN));
+    }
 }

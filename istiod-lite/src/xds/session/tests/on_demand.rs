@@ -64,7 +64,7 @@ impl OnDemandClient {
         };
         let change = |(name, resource): (&str, Option<Type>)| ResourceChange {
             key: ResourceKey::new(ADDRESS, None, name),
-            body: resource.map(body),
+            content: resource.map(body).map_or(Content::Absent, Content::Present),
         };
         self.0
             .cache

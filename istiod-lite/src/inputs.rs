@@ -1,0 +1,171 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The inputs that are read apart from the cluster's watches, and that can be unavailable on their own.
+//!
+//! An input is present, absent or unknown. Only a confirmed absence removes anything. An unknown input keeps its last
+//! value, and is listed here with its age. The values that are not secret are also stored, for the next start.
+
+mod format;
+pub(crate) mod storage;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use admin_api::istiod::UnknownInput;
+use cluster::{Kind, ObjectKey};
+use model::input::istio::request_authentication::JwksSource;
+use ops::metrics::Metrics;
+use parking_lot::Mutex;
+
+pub(crate) use self::format::StoredInput;
+
+const UNKNOWN: (&str, &str) = (
+    "culvert_unknown_inputs",
+    "Inputs that the control plane cannot read, by kind",
+);
+const AGE: (&str, &str) = (
+    "culvert_unknown_input_age_seconds",
+    "The longest time for which an input of a kind has been unreadable",
+);
+
+/// The numbers are part of the stored format.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
+pub(crate) enum InputKind {
+    Secret = 0,
+    ConfigMap = 1,
+    Jwks = 2,
+    RemoteCluster = 3,
+    WasmModule = 4,
+}
+
+impl InputKind {
+    const ALL: [Self; 5] = [
+        Self::Secret,
+        Self::ConfigMap,
+        Self::Jwks,
+        Self::RemoteCluster,
+        Self::WasmModule,
+    ];
+
+    fn label(self) -> &'static str {
+        match self {
+            Self::Secret => "Secret",
+            Self::ConfigMap => "ConfigMap",
+            Self::Jwks => "JWKS",
+            Self::RemoteCluster => "cluster",
+            Self::WasmModule => "module",
+        }
+    }
+}
+
+/// Identifies an input.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Input {
+    pub(crate) kind: InputKind,
+    pub(crate) name: String,
+}
+
+impl Input {
+    pub(crate) fn new(kind: InputKind, name: &(impl ToString + ?Sized)) -> Self {
+        let name = name.to_string();
+        Self { kind, name }
+    }
+
+    /// A referenced Secret or ConfigMap.
+    pub(crate) fn of_object(object: &ObjectKey) -> Self {
+        let kind = match object.kind {
+            Kind::Secret => InputKind::Secret,
+            _ => InputKind::ConfigMap,
+        };
+        let namespace = object.namespace.as_deref().unwrap_or_default();
+        Self::new(kind, &format_args!("{namespace}/{}", object.name))
+    }
+
+    pub(crate) fn of_jwks(source: &JwksSource) -> Self {
+        Self::new(InputKind::Jwks, source)
+    }
+}
+
+impl fmt::Display for Input {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.kind.label(), self.name)
+    }
+}
+
+/// The inputs that are unknown now. Whoever reads an input keeps its entry current.
+#[derive(Debug, Default)]
+pub(crate) struct UnknownInputs(Mutex<BTreeMap<Input, Unknown>>);
+
+#[derive(Debug)]
+struct Unknown {
+    /// When it was first unreadable, which may be before this process started.
+    since: SystemTime,
+    error: String,
+}
+
+impl UnknownInputs {
+    /// Records a failed read.
+    pub(crate) fn fail(&self, input: Input, error: &impl ToString) {
+        let mut inputs = self.0.lock();
+        let since = inputs.get(&input).map(|unknown| unknown.since);
+        let since = since.unwrap_or_else(SystemTime::now);
+        let error = error.to_string();
+        inputs.insert(input, Unknown { since, error });
+    }
+
+    /// Records that the stored value of an input is in use.
+    pub(crate) fn restore(&self, stored: &StoredInput) {
+        let unknown = Unknown {
+            since: stored.read_at,
+            error: "it is not read yet".to_owned(),
+        };
+        self.0.lock().insert(stored.input.clone(), unknown);
+    }
+
+    /// Records that an input was read, or is no longer needed.
+    pub(crate) fn clear(&self, input: &Input) {
+        self.0.lock().remove(input);
+    }
+
+    /// Forgets the inputs of a kind whose names are no longer needed.
+    pub(crate) fn retain(&self, kind: InputKind, is_needed: impl Fn(&str) -> bool) {
+        let mut inputs = self.0.lock();
+        inputs.retain(|input, _| input.kind != kind || is_needed(&input.name));
+    }
+
+    /// Since when an input is unknown, if it is.
+    fn since(&self, input: &Input) -> Option<SystemTime> {
+        self.0.lock().get(input).map(|unknown| unknown.since)
+    }
+
+    pub(crate) fn report(&self) -> Vec<UnknownInput> {
+        let inputs = self.0.lock();
+        let report = inputs.iter().map(|(input, unknown)| UnknownInput {
+            kind: input.kind.label().to_owned(),
+            name: input.name.clone(),
+            age_seconds: unknown.since.elapsed().unwrap_or_default().as_secs(),
+            error: unknown.error.clone(),
+        });
+        report.collect()
+    }
+
+    pub(crate) fn register_metrics(self: Arc<Self>, metrics: &Metrics) {
+        metrics.describe(UNKNOWN.0, UNKNOWN.1);
+        metrics.describe(AGE.0, AGE.1);
+        let gauges = InputKind::ALL.map(|kind| {
+            let gauge = |name| metrics.gauge(name, &[("kind", kind.label())]);
+            (kind, gauge(UNKNOWN.0), gauge(AGE.0))
+        });
+
+        metrics.before_scrape(move || {
+            let report = self.report();
+            for (kind, count, age) in &gauges {
+                let of_kind = report.iter().filter(|input| input.kind == kind.label());
+                let oldest = of_kind.clone().map(|input| input.age_seconds).max();
+                count.set(of_kind.count() as f64);
+                age.set(oldest.unwrap_or_default() as f64);
+            }
+        });
+    }
+}

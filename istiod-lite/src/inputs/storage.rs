@@ -1,0 +1,287 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Stores the inputs that are not secret, in ConfigMaps of the control plane's namespace or else in its state directory.
+//!
+//! The leader writes, and every replica reads at startup. Remote clusters have a document of their own, so that no
+//! namespace takes their room.
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::io;
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+
+use anyhow::Context as _;
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use cluster::Client;
+use model::installation::Installation;
+use model::wellknown::FIELD_MANAGER;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::format::{self, Owner, StoredInput};
+use super::{Input, UnknownInputs};
+use crate::api_reads;
+
+const KEY: &str = "inputs.pb.gz";
+/// How often unchanged values are written, so that their time of reading stays current.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
+/// The average rate of writes is at most this, because each goes to etcd.
+const BYTES_PER_SECOND: u64 = 16 << 10;
+
+/// One ConfigMap or file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Document {
+    /// The JWKS, CA certificates and module digests of each namespace.
+    Keys,
+    /// The exports of each remote cluster.
+    Remotes,
+}
+
+impl Document {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Keys => "istiod-lite-public-keys",
+            Self::Remotes => "istiod-lite-remote-exports",
+        }
+    }
+
+    fn max_owner_bytes(self) -> usize {
+        match self {
+            Self::Keys => 2 << 20,
+            Self::Remotes => 32 << 20,
+        }
+    }
+}
+
+/// The current values of the inputs of one document, by their owner.
+pub(crate) type Values = BTreeMap<String, BTreeMap<Input, Vec<u8>>>;
+
+/// Where documents are kept.
+#[derive(Clone)]
+pub(crate) enum Location {
+    Directory(PathBuf),
+    ApiServer(Client, Box<Installation>),
+}
+
+/// One document, with what this replica has last written to it.
+pub(crate) struct Storage {
+    location: Location,
+    document: Document,
+    max_age: Duration,
+    /// Whether it may have inputs, which a write of none must then remove.
+    may_exist: bool,
+    /// A hash of the values, and when they were written.
+    written: Option<(u64, Instant)>,
+    next_write: Instant,
+    /// What is wrong with the last write.
+    problems: Vec<String>,
+}
+
+impl Storage {
+    pub(crate) fn new(location: Location, document: Document, max_age: Duration) -> Self {
+        Self {
+            location,
+            document,
+            max_age,
+            may_exist: false,
+            written: None,
+            next_write: Instant::now(),
+            problems: Vec::new(),
+        }
+    }
+
+    /// The inputs that are not too old. Waits for an API server. An unreadable document is logged, and gives none.
+    pub(crate) async fn load(&mut self) -> Vec<StoredInput> {
+        let name = self.document.name();
+        let bytes = self.read().await;
+        self.may_exist |= !matches!(bytes, Ok(None));
+        let inputs = bytes.and_then(|bytes| Ok(format::decode(&bytes.unwrap_or_default())?));
+        let mut inputs = inputs.unwrap_or_else(|error| {
+            tracing::warn!(
+                name,
+                error = format!("{error:#}"),
+                "stored inputs are unreadable, continuing without them"
+            );
+            Vec::new()
+        });
+
+        inputs.retain(|stored| {
+            let age = stored.read_at.elapsed().unwrap_or_default();
+            if age > self.max_age {
+                tracing::warn!(input = %stored.input, ?age, "a stored input is older than STORED_INPUT_MAX_AGE, and is not used");
+            }
+            age <= self.max_age
+        });
+        inputs
+    }
+
+    /// Whether the rate of writes allows another.
+    pub(crate) fn is_due(&self) -> bool {
+        Instant::now() >= self.next_write
+    }
+
+    /// Whether the document is due for a write even if no value has changed.
+    pub(crate) fn is_outdated(&self) -> bool {
+        let interval = REFRESH_INTERVAL.min(self.max_age / 4);
+        self.written.is_none_or(|(_, at)| at.elapsed() >= interval)
+    }
+
+    /// Another replica may write now.
+    pub(crate) fn yield_to_leader(&mut self) {
+        self.written = None;
+        self.problems.clear();
+    }
+
+    pub(crate) fn problems(&self) -> &[String] {
+        &self.problems
+    }
+
+    /// Writes the values, unless they are stored already.
+    pub(crate) async fn store(&mut self, values: Values, unknown: &UnknownInputs) {
+        let mut hasher = DefaultHasher::new();
+        values.hash(&mut hasher);
+        let hash = hasher.finish();
+        self.may_exist |= !values.is_empty();
+        let is_stored = self.written.is_some_and(|(written, _)| written == hash);
+        if !self.may_exist || (is_stored && !self.is_outdated()) {
+            return;
+        }
+
+        let name = self.document.name();
+        let problems = match self.encode_and_write(owners(values, unknown)).await {
+            Ok(left_out) => {
+                self.written = Some((hash, Instant::now()));
+                let problem = |owner| format!("{name} has no room for the inputs of {owner}");
+                left_out.iter().map(problem).collect()
+            }
+            Err(error) => {
+                self.written = None;
+                vec![format!("{name} cannot be written: {error:#}")]
+            }
+        };
+        for problem in problems.iter().filter(|new| !self.problems.contains(new)) {
+            tracing::warn!(problem, "inputs are not stored for the next start");
+        }
+        self.problems = problems;
+    }
+
+    /// Returns the owners that do not fit.
+    async fn encode_and_write(&mut self, owners: Vec<Owner>) -> anyhow::Result<Vec<String>> {
+        let limit = self.document.max_owner_bytes();
+        let encoded = tokio::task::spawn_blocking(move || format::encode(owners, limit)).await??;
+        let delay = Duration::from_secs(encoded.bytes.len() as u64 / BYTES_PER_SECOND);
+        self.next_write = Instant::now() + delay;
+        self.write(encoded.bytes).await?;
+        Ok(encoded.left_out)
+    }
+
+    async fn read(&self) -> anyhow::Result<Option<Vec<u8>>> {
+        match &self.location {
+            Location::Directory(directory) => {
+                match tokio::fs::read(directory.join(self.document.name())).await {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+                    result => Ok(Some(result?)),
+                }
+            }
+            Location::ApiServer(client, installation) => {
+                let name = installation.name(self.document.name());
+                let map = api_reads::read(installation, client, "configmaps", &name).await;
+                let decode = |map: Value| {
+                    let text = map["binaryData"][KEY].as_str().unwrap_or_default();
+                    BASE64_STANDARD.decode(text).context(KEY)
+                };
+                map.map(decode).transpose()
+            }
+        }
+    }
+
+    async fn write(&self, bytes: Vec<u8>) -> anyhow::Result<()> {
+        match &self.location {
+            Location::Directory(directory) => {
+                let path = directory.join(self.document.name());
+                let temporary = path.with_extension("tmp");
+                tokio::fs::write(&temporary, bytes).await?;
+                tokio::fs::File::open(&temporary).await?.sync_all().await?;
+                tokio::fs::rename(temporary, path).await?;
+            }
+            Location::ApiServer(client, installation) => {
+                let (namespace, name) = (&installation.namespace, self.document.name());
+                let name = installation.name(name);
+                let map = json!({
+                    "apiVersion": "v1",
+                    "kind": "ConfigMap",
+                    "metadata": {"name": name},
+                    "binaryData": {KEY: BASE64_STANDARD.encode(bytes)},
+                });
+                let path = format!("/api/v1/namespaces/{namespace}/configmaps/{name}");
+                client.apply(&path, FIELD_MANAGER, &map).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// An unknown input keeps its time, so that writing it again does not make it younger.
+fn owners(values: Values, unknown: &UnknownInputs) -> Vec<Owner> {
+    let now = SystemTime::now();
+    let stored = |(input, value)| StoredInput {
+        read_at: unknown.since(&input).unwrap_or(now),
+        input,
+        value,
+    };
+    let owners = values.into_iter().map(|(name, inputs)| Owner {
+        name,
+        inputs: inputs.into_iter().map(stored).collect(),
+    });
+    owners.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::InputKind;
+    use super::*;
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    fn storage(directory: &tempfile::TempDir, max_age: Duration) -> Storage {
+        let location = Location::Directory(directory.path().to_owned());
+        Storage::new(location, Document::Keys, max_age)
+    }
+
+    #[tokio::test]
+    async fn an_input_that_stays_unknown_expires_however_often_it_is_written() {
+        let directory = tempfile::tempdir().unwrap();
+        let [current, stale] = ["current", "stale"].map(|name| Input::new(InputKind::Jwks, name));
+        let unknown = UnknownInputs::default();
+        unknown.restore(&StoredInput {
+            input: stale.clone(),
+            read_at: SystemTime::now() - 2 * HOUR,
+            value: Vec::new(),
+        });
+        unknown.fail(stale.clone(), &"refused");
+
+        let inputs = [(current.clone(), vec![1]), (stale.clone(), vec![2])];
+        let values = Values::from([("shop".to_owned(), inputs.into())]);
+        storage(&directory, 3 * HOUR).store(values, &unknown).await;
+
+        for (max_age, expected) in [(3, vec![&current, &stale]), (1, vec![&current])] {
+            let loaded = storage(&directory, max_age * HOUR).load().await;
+            assert!(loaded.iter().map(|stored| &stored.input).eq(expected));
+        }
+    }
+
+    #[tokio::test]
+    async fn removing_the_last_input_empties_the_document() {
+        let directory = tempfile::tempdir().unwrap();
+        let unknown = UnknownInputs::default();
+        let inputs = [(Input::new(InputKind::Jwks, "a"), vec![1])];
+        let values = Values::from([("shop".to_owned(), inputs.into())]);
+        storage(&directory, HOUR).store(values, &unknown).await;
+
+        let mut next = storage(&directory, HOUR);
+        assert_eq!(next.load().await.len(), 1);
+        next.store(Values::new(), &unknown).await;
+        assert_eq!(storage(&directory, HOUR).load().await, []);
+    }
+}
