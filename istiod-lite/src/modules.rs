@@ -120,9 +120,7 @@ impl Modules {
         loop {
             let (due, next) = {
                 let mut catalog = self.catalog.lock();
-                if !catalog.is_empty() || !running.is_empty() {
-                    metrics::gauge!(HELD_BYTES).set(catalog.held_bytes() as f64);
-                }
+                metrics::gauge!(HELD_BYTES).set(catalog.held_bytes() as f64);
                 (catalog.take_due(Instant::now()), catalog.next_deadline())
             };
             for fetch in due {

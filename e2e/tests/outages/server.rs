@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! An HTTP server with one document, which a test can make fail.
 
+use std::io::ErrorKind;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, yield_now};
 
 use super::dependency::Fault;
 use crate::wasm::host::Host;
@@ -50,8 +51,13 @@ async fn serve(
             if fault == Some(Fault::Refusing) {
                 return std::future::pending().await;
             }
-            let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await;
-            let listener = listener.unwrap();
+            // A process that the test has just forked holds the previous socket until it starts its program.
+            let listener = loop {
+                match TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await {
+                    Err(error) if error.kind() == ErrorKind::AddrInUse => yield_now().await,
+                    result => break result.unwrap(),
+                }
+            };
             let mut connections = JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {
                 requests.fetch_add(1, Ordering::Relaxed);
