@@ -37,7 +37,7 @@ pub trait CaClient: Send + Sync {
     /// Returns the chain as PEM elements: leaf first, root bundle last.
     fn sign(&self, request: CsrRequest) -> BoxFuture<'_, Result<Vec<String>, CertificateError>>;
 
-    /// Where each new certificate and its key are stored, if anywhere.
+    /// Where each new certificate and its key are stored, if anywhere. A restarted process begins with that one.
     fn output(&self) -> Option<&CertificateDirectory> {
         None
     }

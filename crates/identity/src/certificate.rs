@@ -250,7 +250,7 @@ impl WorkloadCertificate {
         self.valid_path().is_ok()
     }
 
-    fn valid_path(&self) -> Result<&CertPath, InvalidCertificate> {
+    pub(crate) fn valid_path(&self) -> Result<&CertPath, InvalidCertificate> {
         let now = SystemTime::now();
         if now < self.not_before || now >= self.not_after {
             return Err(InvalidCertificate::OutsideValidity);
@@ -522,7 +522,7 @@ fn certificate_info(der: &CertificateDer<'static>) -> Option<CertificateInfo> {
     })
 }
 
-fn to_pem(der: &CertificateDer<'static>) -> String {
+pub(crate) fn to_pem(der: &CertificateDer<'static>) -> String {
     let lines = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
     pem::encode_config(&pem::Pem::new("CERTIFICATE", der.to_vec()), lines)
 }

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A certificate and its key on disk, with which a machine outside the cluster authenticates to the control plane.
+//! A certificate and its key on disk, with which a machine outside the cluster authenticates to the control plane, and
+//! to its peers until the CA has answered.
 //!
 //! The file names are Istio's. `key.pem` also holds the chain, so that one rename replaces both, and a crash cannot
 //! leave a key with another key's certificate.
@@ -10,11 +11,13 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::PathBuf;
 
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::sign::CertifiedKey;
+use spiffe::SpiffeId;
 use zeroize::Zeroizing;
 
-use crate::{WorkloadCertificate, crypto};
+use crate::certificate::{InvalidCertificate, to_pem};
+use crate::{CertificateError, WorkloadCertificate, crypto};
 
 const KEY: &str = "key.pem";
 const CHAIN: &str = "cert-chain.pem";
@@ -23,6 +26,19 @@ const ROOTS: &str = "root-cert.pem";
 /// A directory with `key.pem`, `cert-chain.pem` and `root-cert.pem`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateDirectory(pub PathBuf);
+
+/// Why a stored certificate cannot be used for traffic.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RestoreError {
+    #[error("{0}: {1}")]
+    Read(&'static str, io::Error),
+    #[error("{KEY}: {0}")]
+    Pem(#[from] rustls::pki_types::pem::Error),
+    #[error(transparent)]
+    Certificate(#[from] Box<CertificateError>),
+    #[error(transparent)]
+    Invalid(#[from] Box<InvalidCertificate>),
+}
 
 impl CertificateDirectory {
     /// Reads the key and its chain. `None` if no key has been stored yet.
@@ -45,6 +61,30 @@ impl CertificateDirectory {
         }
         let key = CertifiedKey::from_der(chain, key, &crypto::provider());
         key.map(Some).map_err(|error| invalid(&error))
+    }
+
+    /// Reads what [`Self::store`] wrote, if it is a certificate of `identity`. `None` if no key has been stored yet.
+    pub(crate) fn restore(
+        &self,
+        identity: &SpiffeId,
+    ) -> Result<Option<WorkloadCertificate>, RestoreError> {
+        let text = match fs::read(self.0.join(KEY)) {
+            Ok(text) => Zeroizing::new(text),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(RestoreError::Read(KEY, error)),
+        };
+        let key = Zeroizing::new(PrivatePkcs8KeyDer::from_pem_slice(&text)?);
+
+        let mut elements = Vec::new();
+        for certificate in CertificateDer::pem_slice_iter(&text) {
+            elements.push(to_pem(&certificate?));
+        }
+        let roots = fs::read_to_string(self.0.join(ROOTS));
+        elements.push(roots.map_err(|error| RestoreError::Read(ROOTS, error))?);
+
+        let certificate =
+            WorkloadCertificate::from_parts(Some(identity), &elements, key.secret_pkcs8_der());
+        Ok(Some(certificate.map_err(Box::new)?))
     }
 
     /// Replaces the files, each one atomically.

@@ -113,7 +113,7 @@ impl CertificateSource for FixedCertificates {
 pub enum CertificateState {
     /// The first fetch is in flight.
     Initializing,
-    /// A certificate has been fetched.
+    /// A certificate has been fetched, or read from [`CaClient::output`].
     Available {
         /// The latest certificate.
         certificate: Arc<WorkloadCertificate>,

@@ -3,3 +3,4 @@
 
 mod certificate;
 mod revocation_list;
+mod stored_certificate;

@@ -19,6 +19,7 @@ use zeroize::Zeroizing;
 
 use super::{CertificateState, Clock, Config};
 use crate::certificate::{csr, generate_key};
+use crate::directory::RestoreError;
 use crate::{CaClient, CertificateError, CsrRequest, WorkloadCertificate};
 
 /// The longest sleep before the wall clock is read again, so that renewal follows soon after a suspend or a clock step.
@@ -51,7 +52,7 @@ struct FetchPermit {
 impl Renewer {
     /// Fetches and renews the certificate until the task is aborted.
     pub(super) async fn run(mut self) {
-        let mut current: Option<Arc<WorkloadCertificate>> = None;
+        let mut current = self.restore();
         let mut failures = 0;
         loop {
             // This fetch satisfies all earlier renewal requests.
@@ -162,10 +163,38 @@ impl Renewer {
             let path = directory.0.display();
             tracing::error!(%path, %error, "failed to store the certificate; renewal stops when the stored one expires");
         }
-        Ok(Arc::new(match &self.context.config.revocation {
+        Ok(self.with_revocation(certificate))
+    }
+
+    /// Publishes the certificate that an earlier process stored, if it is still valid.
+    fn restore(&self) -> Option<Arc<WorkloadCertificate>> {
+        let directory = self.context.ca.output()?;
+        let restored = directory.restore(&self.identity).transpose()?;
+        let verified = restored.and_then(|certificate| -> Result<_, RestoreError> {
+            let certificate = self.with_revocation(certificate);
+            certificate.valid_path().map_err(Box::new)?;
+            Ok(certificate)
+        });
+
+        let path = directory.0.display();
+        match verified {
+            Ok(certificate) => {
+                tracing::info!(%path, "using the stored certificate until it is renewed");
+                self.publish_available(&certificate, None);
+                Some(certificate)
+            }
+            Err(error) => {
+                tracing::warn!(%path, %error, "not using the stored certificate for traffic");
+                None
+            }
+        }
+    }
+
+    fn with_revocation(&self, certificate: WorkloadCertificate) -> Arc<WorkloadCertificate> {
+        Arc::new(match &self.context.config.revocation {
             Some(revocation) => certificate.with_revocation(revocation.clone()),
             None => certificate,
-        }))
+        })
     }
 
     fn publish_available(
