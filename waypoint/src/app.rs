@@ -135,7 +135,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         handlers.insert(0, Box::new(PluginHandler(Arc::clone(&plugins))));
         handlers
     };
-    let synced = bootstrap::spawn_xds_client(plane, node, handlers);
+    let synced = bootstrap::spawn_xds_client(bootstrap::xds_client(plane, node, handlers));
     let worker = proxy.workers.assign_home();
     let exporter = otlp::run(&proxy, worker);
     proxy

@@ -28,6 +28,7 @@ use crate::endpoints::EndpointTracker;
 use crate::hot_restart::Predecessors;
 use crate::mesh_state::MeshState;
 use crate::pods::Proxies;
+use crate::stored_config::StoredConfig;
 use crate::telemetry::Recorder;
 
 const INDEX: &str = "<!DOCTYPE html><title>ztunnel</title><ul>\
@@ -54,6 +55,7 @@ pub(crate) struct AdminState {
     pub endpoints: Arc<EndpointTracker>,
     pub resolver: Option<Arc<Resolver>>,
     pub local: Option<LocalXds>,
+    pub stored_config: Option<Arc<StoredConfig>>,
     pub config: Arc<BTreeMap<String, String>>,
     pub istio_version: Arc<str>,
     pub predecessors: Arc<Predecessors>,

@@ -23,13 +23,14 @@ use futures_util::future::OptionFuture;
 use identity::{Certificates, ControlPlane, IstioCa};
 use mesh::{LocalConfig, Store};
 use ops::admin::Routes;
-use ops::health::Readiness;
+use ops::health::{Readiness, ReadyHandle};
 use ops::logging::Logs;
 use ops::metrics::Metrics;
 use ops::task;
 use ops::workers::Workers;
 use proxy_core::bootstrap;
 use proxy_core::xds_handlers::{AddressHandler, AuthorizationHandler};
+use tokio::sync::watch;
 use tracing::{info, warn};
 use xds::{Handler, OnDemandKeys};
 
@@ -51,6 +52,7 @@ use crate::pods::zds::{StopSignals, ZdsClient};
 use crate::proxy::context::{LocalPods, LocalTunnels, ProxySettings, SharedState};
 use crate::proxy::dns::DnsProxy;
 use crate::route::on_demand::OnDemand;
+use crate::stored_config::StoredConfig;
 use crate::telemetry::Recorder;
 use crate::telemetry::access_log_config::AccessLogHandler;
 use crate::telemetry::otlp::{self, CollectorResolver};
@@ -149,6 +151,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         endpoints: Arc::clone(&endpoints),
         network: config.node.network.clone(),
     };
+    let stored_config = StoredConfig::new(&config, &metrics);
     let admin_state = AdminState {
         mesh: Arc::clone(&mesh),
         certificates: certificates.clone(),
@@ -157,6 +160,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         endpoints,
         resolver,
         local: config.local.clone(),
+        stored_config: stored_config.clone(),
         config: Arc::new(config.effective.clone()),
         drain_deadline: config.drain_deadline,
         istio_version: config.node.istio_version.as_str().into(),
@@ -176,7 +180,11 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
             Some(dedicated) => dedicated.control_plane(plane),
             None => plane,
         };
-        bootstrap::spawn_xds_client(plane, node(&config.node), handlers)
+        let mut client = bootstrap::xds_client(plane, node(&config.node), handlers);
+        if let Some(stored) = &stored_config {
+            stored.attach(&mut client);
+        }
+        bootstrap::spawn_xds_client(client)
     });
     if let Some(dispatcher) = recorder.exporter.take_dispatcher() {
         let node = config.node.clone();
@@ -184,13 +192,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
             otlp::run(dispatcher, collectors, &node).await
         });
     }
-    let initial_sync = async move {
-        if let Some(mut synced) = synced {
-            // Serve workloads only after the initial xDS sync, so that policies are known.
-            let _ = synced.wait_for(|synced| *synced).await;
-        }
-        state_ready.ready();
-    };
+    let initial_sync = wait_for_config(synced, stored_config.clone(), state_ready);
     let dedicated_proxy = match dedicated {
         Some(dedicated) => {
             let (proxies, mesh) = (Arc::clone(&proxies), Arc::clone(&mesh));
@@ -254,9 +256,26 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     // Makes the readiness response name the drain as the cause.
     let _not_ready = readiness.register("drain");
     drain(&proxies, handover, config.drain_deadline).await;
+    if let Some(stored) = &stored_config {
+        stored.flush().await;
+    }
     admin_shutdown.start();
     info!("shut down");
     Ok(())
+}
+
+/// Waits until policies are known, from the initial xDS sync or from disk. No workload is served before that.
+async fn wait_for_config(
+    synced: Option<watch::Receiver<bool>>,
+    stored: Option<Arc<StoredConfig>>,
+    ready: ReadyHandle,
+) {
+    match (synced, stored) {
+        (Some(synced), Some(stored)) => stored.wait_until_usable(synced).await,
+        (Some(mut synced), None) => _ = synced.wait_for(|synced| *synced).await,
+        (None, _) => {}
+    }
+    ready.ready();
 }
 
 /// Lets a hot restart that is under way move the connections, and then drains the rest.

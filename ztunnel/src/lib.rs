@@ -20,6 +20,7 @@
 //! | `dns` | codec, mesh names, cache, forwarder and host name resolution |
 //! | `binding` | verifies that a pod is the workload whose identity it uses |
 //! | `mesh_state` | workloads, services and policies, from xDS |
+//! | `stored_config` | a machine's last configuration on disk |
 //! | `limits` | per-pod connection limits |
 //! | `intern` | interning of values that connections share |
 //! | `config` | settings |
@@ -40,6 +41,7 @@ mod mesh_state;
 mod pods;
 mod proxy;
 pub mod route;
+mod stored_config;
 mod telemetry;
 
 pub use self::failure::Socks5Error;

@@ -4,7 +4,9 @@
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow};
-use identity::{Certificates, ControlPlane, IstioCa, RootSource};
+use identity::{
+    AuthenticatedChannel, Certificates, ControlPlane, ControlPlaneError, IstioCa, RootSource,
+};
 use ops::health::Readiness;
 use ops::metrics::Metrics;
 use ops::task;
@@ -64,17 +66,25 @@ fn supervised_renewals() -> identity::Config {
     }
 }
 
-/// Starts the xDS client. The returned channel becomes true after the initial sync.
-pub fn spawn_xds_client(
+/// The xDS client of a proxy.
+pub type XdsClient = xds::Client<Box<dyn Fn() -> XdsChannel + Send + Sync>, xds::ClientMetrics>;
+type XdsChannel = xds::BoxFuture<'static, Result<AuthenticatedChannel, ControlPlaneError>>;
+
+/// Creates the client for a control plane that the caller has set up.
+pub fn xds_client(
     plane: ControlPlane,
     node: ads::Node,
     handlers: Vec<Box<dyn xds::Handler>>,
-) -> watch::Receiver<bool> {
-    let connect = move || -> xds::BoxFuture<'static, _> {
+) -> XdsClient {
+    let connect = move || -> XdsChannel {
         let plane = plane.clone();
         Box::pin(async move { plane.channel().await })
     };
-    let client = xds::Client::new(connect, node, handlers, xds::ClientMetrics::new());
+    xds::Client::new(Box::new(connect), node, handlers, xds::ClientMetrics::new())
+}
+
+/// Like [`start_xds_client`], for the result of [`xds_client`].
+pub fn spawn_xds_client(client: XdsClient) -> watch::Receiver<bool> {
     let synced = client.synced();
     task::spawn("xDS client", client.run());
     synced

@@ -10,6 +10,7 @@
 use std::fmt;
 use std::pin::Pin;
 use std::task::Poll;
+use std::time::SystemTime;
 
 use proto::ads::{DeltaDiscoveryRequest, DeltaDiscoveryResponse, Node, ResourceState};
 use rand::RngExt;
@@ -23,6 +24,7 @@ use tonic::{Code, Status};
 use crate::backoff::{Backoff, Progress};
 use crate::call::AdsCall;
 use crate::decoder::{Decoded, ResponseDecoder};
+use crate::mirror::{Freshness, Mirror};
 use crate::on_demand::OnDemandKeys;
 use crate::subscription::{
     DeltaUpdate, Rejection, Resource, Subscription, change_keys, nack_unknown_type,
@@ -153,6 +155,7 @@ pub struct Client<C, O = ()> {
     synced: watch::Sender<bool>,
     /// As of the latest response.
     control_plane: ControlPlane,
+    mirror: Option<Mirror>,
 }
 
 struct Subscriber {
@@ -215,7 +218,53 @@ impl<C, O: Observer> Client<C, O> {
             observer,
             synced,
             control_plane: ControlPlane::Culvert,
+            mirror: None,
         }
+    }
+
+    /// Copies the accepted resources to `mirror` from now on. For wildcard subscriptions whose handlers keep the previous
+    /// version of a rejected resource.
+    pub fn mirror_to(&mut self, mirror: Mirror) {
+        self.mirror = Some(mirror);
+    }
+
+    /// Applies a [`Mirror::snapshot`] that was last current at `confirmed`. The first stream lists its versions, and so
+    /// receives what has changed or was removed since. It does not complete the initial sync.
+    ///
+    /// # Errors
+    /// A required type is missing, or one of its resources is rejected. The rest stays applied, but must not be used
+    /// before the initial sync.
+    pub fn restore(
+        &mut self,
+        snapshot: Vec<DeltaDiscoveryResponse>,
+        confirmed: SystemTime,
+    ) -> Result<(), Rejection> {
+        let handlers = self.subscribers.iter().map(|s| &s.handler);
+        let required = handlers.filter(|handler| handler.is_required());
+        let mut missing: Vec<_> = required.map(|handler| handler.type_url()).collect();
+
+        let mut rejected = Vec::new();
+        for response in snapshot {
+            let is_required = missing.contains(&response.type_url.as_str());
+            missing.retain(|type_url| *type_url != response.type_url);
+            let mut chunks = AppliedChunks::default();
+            self.apply_chunk(response, &mut chunks);
+            if is_required {
+                rejected.append(&mut chunks.rejected);
+            }
+        }
+
+        let missing = missing.into_iter().map(|type_url| Rejection {
+            name: type_url.to_owned(),
+            reason: "the type is missing".to_owned(),
+        });
+        if let Some(rejection) = rejected.into_iter().chain(missing).next() {
+            return Err(rejection);
+        }
+        if let Some(mirror) = &self.mirror {
+            mirror.commit(Freshness::Restored(confirmed));
+        }
+        Ok(())
     }
 
     /// Becomes true, and stays true, once each required wildcard type has had a response that was fully accepted or
@@ -243,6 +292,9 @@ impl<C, O: Observer> Client<C, O> {
                 Err(error) => (Termination::ConnectionError, error.to_string()),
             };
             self.observer.terminated(reason);
+            if let Some(mirror) = &self.mirror {
+                mirror.stream_ended(SystemTime::now());
+            }
             for Subscriber { subscription, .. } in &mut self.subscribers {
                 subscription.stream_ended();
                 self.observer.out_of_sync(subscription.type_url(), 0);
@@ -358,7 +410,13 @@ impl<C, O: Observer> Client<C, O> {
             return;
         };
         let update = subscriber.subscription.receive(chunk);
-        let rejections = subscriber.handler.apply(update.resources, update.removed);
+        let handler = &mut *subscriber.handler;
+        let rejections = apply(
+            handler,
+            self.mirror.as_ref(),
+            update.resources,
+            update.removed,
+        );
         let rejections = subscriber.subscription.record(update.pending, rejections);
         chunks.rejected.extend(rejections);
     }
@@ -402,7 +460,12 @@ impl<C, O: Observer> Client<C, O> {
             "xDS response"
         );
         let mut rejections = chunks.rejected;
-        rejections.extend(handler.apply(resources, removed));
+        rejections.extend(apply(
+            &mut **handler,
+            self.mirror.as_ref(),
+            resources,
+            removed,
+        ));
         let rejected = pending.rejected_count() + rejections.len();
         if rejected > 0 {
             self.observer.rejected(subscription.type_url(), rejected);
@@ -422,8 +485,34 @@ impl<C, O: Observer> Client<C, O> {
         let complete = self.subscribers.iter().all(Subscriber::is_synced);
         self.synced
             .send_if_modified(|synced| complete && !std::mem::replace(synced, true));
+        self.commit_mirror();
         reply
     }
+
+    /// Marks the end of a response as a consistent state, once each required type has had one on this stream.
+    fn commit_mirror(&self) {
+        let Some(mirror) = &self.mirror else { return };
+        let has_all_types = *self.synced.borrow() || mirror.status().freshness != Freshness::Empty;
+        let mut required = self.subscribers.iter().filter(|s| s.handler.is_required());
+        if has_all_types && required.all(|s| s.subscription.has_response()) {
+            mirror.commit(Freshness::Current);
+        }
+    }
+}
+
+/// Passes changes to their handler, and those that it accepts to the mirror.
+fn apply(
+    handler: &mut dyn Handler,
+    mirror: Option<&Mirror>,
+    resources: Vec<Resource>,
+    removed: Vec<String>,
+) -> Vec<Rejection> {
+    let Some(mirror) = mirror else {
+        return handler.apply(resources, removed);
+    };
+    let rejections = handler.apply(resources.clone(), removed.clone());
+    mirror.stage(handler.type_url(), resources, removed, &rejections);
+    rejections
 }
 
 /// Totals of the chunks of the current response that were already applied.

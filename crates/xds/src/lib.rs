@@ -25,6 +25,9 @@ pub use client_metrics::ClientMetrics;
 mod on_demand;
 pub use on_demand::{MAX_KEYS, OnDemandKeys, TooManyKeys};
 
+mod mirror;
+pub use mirror::{Freshness, Mirror, MirrorStatus};
+
 mod backoff;
 mod call;
 mod decoder;

@@ -79,6 +79,8 @@ pub(crate) struct Subscription {
     type_url: &'static str,
     versions: ResourceVersions,
     acknowledged: bool,
+    /// Whether a whole response has arrived on this stream.
+    has_response: bool,
     /// The resources whose latest version on this stream was rejected.
     out_of_sync: BTreeSet<String>,
 }
@@ -90,6 +92,7 @@ impl Subscription {
             type_url,
             versions: ResourceVersions::default(),
             acknowledged: false,
+            has_response: false,
             out_of_sync: BTreeSet::new(),
         }
     }
@@ -106,6 +109,12 @@ impl Subscription {
     /// Drops the rejections of the stream that ended. The next stream resends those resources that still exist.
     pub(crate) fn stream_ended(&mut self) {
         self.out_of_sync.clear();
+        self.has_response = false;
+    }
+
+    /// Whether a whole response has arrived on this stream.
+    pub(crate) fn has_response(&self) -> bool {
+        self.has_response
     }
 
     /// The accepted versions by resource name.
@@ -236,6 +245,7 @@ impl Subscription {
         let nonce = pending.nonce.clone();
         let rejected = self.record(pending, rejections);
         let error_detail = (!rejected.is_empty()).then(|| nack(&rejected));
+        self.has_response = true;
         self.acknowledged |= error_detail.is_none();
         DeltaDiscoveryRequest {
             type_url: self.type_url.into(),

@@ -4,7 +4,7 @@
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use proto::ads;
@@ -18,7 +18,9 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::transport::{Channel, Endpoint, Server};
 use tonic::{Request, Response, Status, Streaming};
-use xds::{Client, Handler, Observer, OnDemandKeys, Rejection, Resource, Termination};
+use xds::{
+    Client, Freshness, Handler, Mirror, Observer, OnDemandKeys, Rejection, Resource, Termination,
+};
 
 const PODS: &str = "type.example/Pod";
 const RULES: &str = "type.example/Rule";
@@ -45,6 +47,12 @@ impl ServerStream {
             .send(Ok(response))
             .await
             .expect("an open stream");
+    }
+
+    /// Sends a response, and waits for its ACK or NACK.
+    async fn exchange(&mut self, response: DeltaDiscoveryResponse) {
+        self.send(response).await;
+        self.request().await;
     }
 
     async fn fail(self, status: Status) {
@@ -154,6 +162,9 @@ impl Observer for Counts {
     }
 }
 
+type Connecting = xds::BoxFuture<'static, Result<Channel, tonic::transport::Error>>;
+type TestClient = Client<Box<dyn Fn() -> Connecting + Send + Sync>, Counts>;
+
 struct Harness {
     streams: mpsc::Receiver<ServerStream>,
     log: Log,
@@ -181,6 +192,26 @@ impl Harness {
     }
 
     async fn subscribed_to(types: &[&'static str], demand: Option<OnDemandKeys>) -> Self {
+        Self::prepared(types, demand, |_| {}).await
+    }
+
+    /// Starts with a mirror, after restoring `snapshot` if there is one.
+    async fn mirrored(snapshot: Option<Vec<DeltaDiscoveryResponse>>) -> (Self, Mirror) {
+        let mirror = Mirror::default();
+        let prepare = |client: &mut TestClient| {
+            client.mirror_to(mirror.clone());
+            if let Some(snapshot) = snapshot {
+                let _shown_by_the_status = client.restore(snapshot, SystemTime::UNIX_EPOCH);
+            }
+        };
+        (Self::prepared(&[PODS, RULES], None, prepare).await, mirror)
+    }
+
+    async fn prepared(
+        types: &[&'static str],
+        demand: Option<OnDemandKeys>,
+        prepare: impl FnOnce(&mut TestClient),
+    ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (accepted, streams) = mpsc::channel(8);
@@ -202,20 +233,20 @@ impl Harness {
                 log: Arc::clone(&log),
             })
         };
-        let connect =
-            move || -> xds::BoxFuture<'static, Result<Channel, tonic::transport::Error>> {
-                Box::pin(async move {
-                    Endpoint::from_shared(format!("http://{address}"))?
-                        .connect()
-                        .await
-                })
-            };
+        let connect = move || -> Connecting {
+            Box::pin(async move {
+                Endpoint::from_shared(format!("http://{address}"))?
+                    .connect()
+                    .await
+            })
+        };
         let node = ads::Node {
             id: "ztunnel~test".into(),
             ..Default::default()
         };
         let handlers = types.iter().copied().map(recorder).collect();
-        let client = Client::new(connect, node, handlers, counts.clone());
+        let mut client: TestClient = Client::new(Box::new(connect), node, handlers, counts.clone());
+        prepare(&mut client);
         let synced = client.synced();
         Self {
             streams,
@@ -592,4 +623,83 @@ async fn states_are_reported_when_they_change_and_on_a_new_stream() {
         (pods.resource_states, rules.resource_states),
         (Vec::new(), states)
     );
+}
+
+/// The mirror's resources, as `NAME@VERSION`.
+fn mirrored(mirror: &Mirror) -> Vec<String> {
+    let resources = mirror.snapshot().0.into_iter().flat_map(|it| it.resources);
+    resources
+        .map(|it| format!("{}@{}", it.name, it.version))
+        .collect()
+}
+
+fn snapshot(rule: &'static str) -> Vec<DeltaDiscoveryResponse> {
+    vec![
+        response(PODS, "", &[("a", "1", "ok"), ("b", "1", "ok")], &[]),
+        response(RULES, "", &[("r", "1", rule)], &[]),
+    ]
+}
+
+#[tokio::test]
+async fn a_mirror_is_empty_until_the_initial_sync() {
+    let (mut harness, mirror) = Harness::mirrored(None).await;
+    let (mut stream, ..) = harness.accept().await;
+
+    stream
+        .exchange(response(PODS, "1", &[("a", "1", "ok")], &[]))
+        .await;
+    stream
+        .exchange(response(RULES, "2", &[("r", "1", "bad")], &[]))
+        .await;
+    assert_eq!(mirror.status().freshness, Freshness::Empty);
+    assert!(mirrored(&mirror).is_empty());
+
+    stream
+        .exchange(response(RULES, "3", &[("r", "2", "ok")], &[]))
+        .await;
+    assert_eq!(mirror.status().freshness, Freshness::Current);
+    assert_eq!(mirrored(&mirror), ["a@1", "r@2"]);
+}
+
+#[tokio::test]
+async fn a_restored_snapshot_is_replaced_by_all_types_at_once() {
+    let (mut harness, mirror) = Harness::mirrored(Some(snapshot("ok"))).await;
+    let restored = Freshness::Restored(SystemTime::UNIX_EPOCH);
+    assert_eq!(harness.log(), ["+a@1", "+b@1", "+r@1"]);
+
+    let (mut stream, pods, _) = harness.accept().await;
+    assert_eq!(
+        Vec::from_iter(pods.initial_resource_versions.keys()),
+        ["a", "b"]
+    );
+    stream
+        .exchange(response(PODS, "1", &[("c", "1", "ok")], &["b"]))
+        .await;
+    stream.fail(Status::unavailable("restarting")).await;
+
+    let (mut stream, ..) = harness.accept().await;
+    stream
+        .exchange(response(RULES, "2", &[("r", "2", "bad")], &[]))
+        .await;
+    assert_eq!(mirror.status().freshness, restored);
+    assert_eq!(mirrored(&mirror), ["a@1", "b@1", "r@1"]);
+
+    stream.exchange(response(PODS, "3", &[], &[])).await;
+    assert_eq!(mirror.status().freshness, Freshness::Current);
+    assert_eq!(mirrored(&mirror), ["a@1", "c@1", "r@1"]);
+
+    stream.fail(Status::unavailable("restarting")).await;
+    harness.accept().await;
+    assert!(matches!(
+        mirror.status().freshness,
+        Freshness::Disconnected(_)
+    ));
+}
+
+#[tokio::test]
+async fn a_snapshot_with_a_rejected_resource_or_a_missing_type_is_not_restored() {
+    for snapshot in [snapshot("bad"), snapshot("ok")[..1].to_vec()] {
+        let (_harness, mirror) = Harness::mirrored(Some(snapshot)).await;
+        assert_eq!(mirror.status().freshness, Freshness::Empty);
+    }
 }

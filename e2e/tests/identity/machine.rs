@@ -10,11 +10,12 @@ use std::process::{Child, Command};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
+use e2e::handle::metrics::Metrics;
 use e2e::handle::{HANG_TIMEOUT, STRICT_POLICY, access_log, eventually, every_attempt};
 use e2e::host::binaries;
 use e2e::host::environment::Environment;
 use e2e::kubernetes::tokens::{AUDIENCE, TokenIssuer, TokenOptions};
-use e2e::topology::{Node, external};
+use e2e::topology::{Node, external, resolver};
 use e2e::workloads::traffic::Outcome;
 use serde_json::Value;
 
@@ -24,6 +25,8 @@ const HOST: &str = "external";
 const IDENTITY: &str = "spiffe://cluster.local/ns/shop/sa/db";
 const ECHO: u16 = 9000;
 const SSH: u16 = 22;
+/// A closed port of the control plane, which the other tests of this lab still need.
+const NO_CONTROL_PLANE: &str = "XDS_ADDRESS=https://10.77.0.10:1 CA_ADDRESS=https://10.77.0.10:1";
 const TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
 
 const GROUP: &str = "apiVersion: networking.istio.io/v1
@@ -182,6 +185,14 @@ impl Machine {
         Ok(fs::read_to_string(self.directory.join("certs/key.pem"))?)
     }
 
+    fn stored_config(&self) -> PathBuf {
+        self.directory.join("certs/mesh-config.bin")
+    }
+
+    fn has_stored(&self, name: &str) -> Result<bool> {
+        Ok(String::from_utf8_lossy(&fs::read(self.stored_config())?).contains(name))
+    }
+
     /// Waits until the stored key is not `previous` any more.
     fn wait_for_renewal(&self, previous: &str) -> Result<()> {
         eventually("a new key", HANG_TIMEOUT, || {
@@ -293,6 +304,9 @@ fn a_machine_joins_the_mesh_and_leaves_it() -> Result<()> {
     uses_mutual_tls_in_both_directions()?;
     enforces_policies_in_both_directions()?;
     renews_and_restarts_with_an_expired_token(&mut machine)?;
+    serves_with_its_stored_configuration(&mut machine)?;
+    refuses_an_unusable_stored_configuration(&mut machine)?;
+    catches_up_with_the_control_plane(&mut machine)?;
     gets_no_other_identity(&mut machine)?;
     is_removed_with_its_entry(&mut machine)
 }
@@ -368,6 +382,97 @@ fn renews_and_restarts_with_an_expired_token(machine: &mut Machine) -> Result<()
     echo(HOST, lab().v4("shop/client", ECHO)?)
 }
 
+/// Waits until `storedConfig` of the config dump has this state, and an error that contains `error`.
+fn wait_for_config_state(state: &str, error: &str) -> Result<Value> {
+    eventually("the state of the configuration", HANG_TIMEOUT, || {
+        let report = lab().traffic(HOST, &["get", "127.0.0.1:15000", "/config_dump"])?;
+        let mut dump: Value = serde_json::from_str(&report.response.context("no dump")?)?;
+        let stored = dump["storedConfig"].take();
+        let found = stored["error"].as_str().unwrap_or_default();
+        ensure!(
+            stored["state"] == state && found.contains(error),
+            "{stored}"
+        );
+        Ok(stored)
+    })
+}
+
+fn serves_with_its_stored_configuration(machine: &mut Machine) -> Result<()> {
+    let outside = SocketAddr::from((resolver().v4, ECHO));
+    let mut server = lab().exec_command("resolver", &["serve", &format!("echo={ECHO}")]);
+    let _server = Process(server.spawn()?);
+    eventually("the server and the stored policies", HANG_TIMEOUT, || {
+        ensure!(machine.has_stored("db-no-stranger")? && machine.has_stored("static_strict")?);
+        echo(HOST, outside)
+    })?;
+    let metadata = fs::metadata(machine.stored_config())?;
+    assert_eq!(metadata.permissions().mode() & 0o777, 0o600);
+
+    machine.start(NO_CONTROL_PLANE)?;
+    wait_until_ready()?;
+
+    echo(HOST, outside)?;
+    uses_mutual_tls_in_both_directions()?;
+    require_denied("shop/stranger", own(ECHO))?;
+    require_denied(HOST, lab().v4("shop/stranger", ECHO)?)?;
+    require_denied("node-a", own(ECHO))?;
+
+    let state = wait_for_config_state("Restored", "")?;
+    assert!(state["ageSeconds"].as_u64() > Some(0), "{state}");
+    let report = lab().traffic(HOST, &["get", "127.0.0.1:15020", "/metrics"])?;
+    let metrics = Metrics::parse(&report.response.context("no metrics")?);
+    assert_eq!(metrics.sum("culvert_config_restored", &[]), 1.0);
+    assert!(metrics.sum("culvert_config_age_seconds", &[]) > 0.0);
+    ensure!(log()?.contains("serving with the stored configuration"));
+    Ok(())
+}
+
+fn refuses_an_unusable_stored_configuration(machine: &mut Machine) -> Result<()> {
+    let intact = fs::read(machine.stored_config())?;
+    for (setting, contents, error) in [
+        (
+            "STORED_CONFIG_MAX_AGE=1s",
+            &intact[..],
+            "STORED_CONFIG_MAX_AGE is 1s",
+        ),
+        ("ISTIO_META_CLUSTER_ID=west", &intact[..], "for the cluster"),
+        (
+            "PROXY_WORKLOAD_INFO=shop/other/other",
+            &intact[..],
+            "for the workload",
+        ),
+        ("", &intact[..intact.len() - 1], "damaged"),
+    ] {
+        fs::write(machine.stored_config(), contents)?;
+        machine.start(&format!("{NO_CONTROL_PLANE} {setting}"))?;
+
+        wait_for_config_state("Waiting", error)?;
+        let client = lab().v4("shop/client", ECHO)?.to_string();
+        let report = lab().traffic(HOST, &["echo", &client])?;
+        ensure!(report.outcome == Outcome::Refused, "{report:?}");
+    }
+    machine.stop()?;
+    Ok(fs::write(machine.stored_config(), intact)?)
+}
+
+fn catches_up_with_the_control_plane(machine: &mut Machine) -> Result<()> {
+    lab().delete("authorizationpolicy", "shop/db-no-stranger")?;
+    lab().delete("workloadentry", "shop/other")?;
+    ensure!(machine.has_stored("db-no-stranger")? && machine.has_stored("shop/other")?);
+
+    machine.start("")?;
+
+    eventually("the removals are stored", HANG_TIMEOUT, || {
+        ensure!(!machine.has_stored("db-no-stranger")? && !machine.has_stored("shop/other")?);
+        Ok(())
+    })?;
+    assert_eq!(wait_for_config_state("Current", "")?["ageSeconds"], 0);
+    wait_until_ready()?;
+    echo("shop/stranger", own(ECHO))?;
+    // The next step needs the entry again.
+    lab().apply(OBJECTS).map(drop)
+}
+
 fn wait_for_refusal(reason: &str) -> Result<()> {
     lab().wait_for_log("istiod-lite", &["discovery client refused", reason])
 }
@@ -397,10 +502,23 @@ fn is_removed_with_its_entry(machine: &mut Machine) -> Result<()> {
     fs::remove_file(machine.directory.join("token"))?;
     machine.start("WORKLOAD_WAIT_TIMEOUT=10ms NEW_POD_WAIT_TIMEOUT=10ms")?;
     wait_until_ready()?;
+    wait_for_config_state("Current", "")?;
     lab().delete("workloadentry", "shop/db-1")?;
     // The control plane closes the open stream, and refuses the next one.
     wait_for_refusal("shop/db (WorkloadEntry db-1): no WorkloadEntry")?;
     let client = lab().v4("shop/client", ECHO)?;
+    require_denied(HOST, client)?;
+
+    // A restart does not bring the entry back.
+    eventually("the removal is stored", HANG_TIMEOUT, || {
+        ensure!(!machine.has_stored("WorkloadEntry/shop/db-1")?);
+        Ok(())
+    })?;
+    machine.start("WORKLOAD_WAIT_TIMEOUT=10ms NEW_POD_WAIT_TIMEOUT=10ms")?;
+    eventually("the machine has no entry", HANG_TIMEOUT, || {
+        ensure!(log()?.contains("until a WorkloadEntry matches"));
+        Ok(())
+    })?;
     require_denied(HOST, client)?;
 
     machine.stop()?;

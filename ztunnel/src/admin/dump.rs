@@ -6,6 +6,7 @@
 //! - `ejectedEndpoints`: endpoints ejected after connect failures
 //! - `limits`: each pod's open connections and limits
 //! - `dnsUpstreams`: the upstream DNS servers
+//! - `storedConfig`: on a machine, the source and age of the configuration in use
 //! - `unbound`: why a pod does not match the workload of its name
 //! - `verdict`, on each inbound connection: the latest policy decision and its rule
 
@@ -28,6 +29,7 @@ use super::AdminState;
 use crate::config::LocalXds;
 use crate::hot_restart::DrainReport;
 use crate::limits::PodLimitersView;
+use crate::stored_config::StoredConfigView;
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -46,6 +48,8 @@ struct ConfigDump {
     ejected_clusters: Vec<proxy_core::failover::EjectedCluster>,
     /// By pod.
     limits: BTreeMap<String, PodLimitersView>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stored_config: Option<StoredConfigView>,
 }
 
 /// The current contents of the local config file, which may have changed since startup.
@@ -111,6 +115,7 @@ pub(super) fn config_dump(admin: &AdminState) -> AdminResponse {
         predecessors: admin.predecessors.view(),
         ejected_clusters: proxy_core::failover::ejected(&admin.endpoints.health().domains),
         limits: admin.proxies.limits(),
+        stored_config: admin.stored_config.as_ref().map(|stored| stored.view()),
     })
 }
 

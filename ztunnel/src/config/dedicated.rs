@@ -2,6 +2,7 @@
 //! The settings of dedicated mode, in which ztunnel serves one workload in its own network namespace.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use identity::CertificateDirectory;
 use ops::env_vars::Reader;
@@ -21,6 +22,8 @@ pub struct DedicatedConfig {
     pub output: Option<CertificateDirectory>,
     /// The certificate that authenticates to the control plane.
     pub credentials: Option<CertificateDirectory>,
+    /// The maximum age of the configuration in `output` that a start uses. `None` if none is stored.
+    pub stored_config_max_age: Option<Duration>,
 }
 
 /// Returns `None` in shared mode.
@@ -48,6 +51,7 @@ pub(super) fn dedicated(reader: &mut Reader<'_>) -> Option<DedicatedConfig> {
         reader.add_error(WORKLOAD, &reason);
         return None;
     };
+    let max_age = reader.duration("STORED_CONFIG_MAX_AGE");
     let mut directory =
         |name| non_empty(reader, name).map(|path| CertificateDirectory(path.into()));
     Some(DedicatedConfig {
@@ -56,6 +60,7 @@ pub(super) fn dedicated(reader: &mut Reader<'_>) -> Option<DedicatedConfig> {
         service_account: service_account.to_owned(),
         output: directory("OUTPUT_CERTS"),
         credentials: directory("PROV_CERT"),
+        stored_config_max_age: Some(max_age).filter(|age| !age.is_zero()),
     })
 }
 

@@ -24,12 +24,17 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "OUTPUT_CERTS",
         "",
-        "dedicated mode: directory that stores each new key, certificate and roots",
+        "dedicated mode: directory that stores each new key, certificate and roots, and the last configuration",
     ),
     variable(
         "PROV_CERT",
         "",
         "dedicated mode: directory of the certificate that authenticates to the control plane",
+    ),
+    variable(
+        "STORED_CONFIG_MAX_AGE",
+        "24h",
+        "dedicated mode: maximum age of the stored configuration with which a start serves without the control plane; 0s stores none",
     ),
     variable("NETWORK", "", "network of this node"),
     variable(
