@@ -101,10 +101,7 @@ fn is_before(deadline: Option<Instant>) -> bool {
 /// One candidate's part in an election.
 #[derive(Debug)]
 pub struct Election {
-    client: Client,
-    /// The API path of the namespace's Leases.
-    path: String,
-    spec: LeaseSpec,
+    lease: LeaseClient,
     observed: ObservedLease,
     deadline: watch::Sender<Option<Instant>>,
 }
@@ -113,11 +110,8 @@ impl Election {
     /// Creates a candidate, which does nothing until [`Election::run`].
     pub fn new(client: Client, spec: LeaseSpec) -> (Self, Leadership) {
         let (deadline, receiver) = watch::channel(None);
-        let namespace = &spec.namespace;
         let election = Self {
-            path: format!("/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases"),
-            client,
-            spec,
+            lease: LeaseClient::new(client, spec),
             observed: ObservedLease::default(),
             deadline,
         };
@@ -129,7 +123,7 @@ impl Election {
     pub async fn run(mut self, stop: impl Future<Output = ()>, mut observe: impl FnMut(bool)) {
         let mut stop = pin!(stop);
         let mut log = ElectionLog::default();
-        let times = self.spec.times;
+        let times = self.lease.spec.times;
         let timeout = times.request_timeout();
         loop {
             let started = Instant::now();
@@ -144,7 +138,7 @@ impl Election {
                 Err(_) => log.record_failure("request timed out"),
             }
             observe(self.is_leader());
-            log.set_leader(self.is_leader(), &self.spec);
+            log.set_leader(self.is_leader(), &self.lease.spec);
             tokio::select! {
                 () = tokio::time::sleep(times.retry_period) => {}
                 () = &mut stop => break,
@@ -153,7 +147,7 @@ impl Election {
         if self.is_leader() {
             self.deadline.send_replace(None);
             // If the release fails, other replicas wait for the Lease to expire.
-            let _best_effort = tokio::time::timeout(timeout, self.release()).await;
+            let _best_effort = tokio::time::timeout(timeout, self.lease.release()).await;
         }
     }
 
@@ -163,29 +157,69 @@ impl Election {
 
     /// Tries to acquire or renew the Lease. Returns whether this replica holds it.
     async fn try_acquire(&mut self) -> Result<bool, RequestError> {
-        let record = self.get().await?;
-        let action = self
-            .observed
-            .decide(&self.spec.identity, record.as_ref(), Instant::now());
-        // Rounded up: other replicas must not take over early.
-        let seconds = self.spec.times.duration.as_millis().div_ceil(1000);
-        let spec = match &action {
-            LeaseAction::Wait => return Ok(false),
-            LeaseAction::Renew => json!({ "renewTime": now() }),
-            LeaseAction::Acquire { transitions } => json!({
-                "holderIdentity": self.spec.identity, "leaseDurationSeconds": seconds,
-                "acquireTime": now(), "renewTime": now(), "leaseTransitions": transitions,
-            }),
+        let record = self.lease.get().await?;
+        let action =
+            self.observed
+                .decide(&self.lease.spec.identity, record.as_ref(), Instant::now());
+        let written = match (&action, &record) {
+            (LeaseAction::Acquire { transitions }, _) => {
+                self.lease.acquire(record.as_ref(), *transitions).await
+            }
+            (LeaseAction::Renew, Some(record)) => self.lease.renew(record).await,
+            _ => return Ok(false),
         };
-        match self.write(record.as_ref(), &spec).await {
+        match written {
             // Another candidate was faster. A renewal can also conflict with this replica's own delayed one, so that
             // conflict is an error, and the next attempt reads who holds the Lease.
             Err(error) if error.code() == Some(409) && action != LeaseAction::Renew => Ok(false),
-            written => written.map(|()| true),
+            written => written.map(|_| true),
+        }
+    }
+}
+
+/// One candidate's requests for a Lease. A write fails with 409 if the Lease is no longer the given record.
+#[derive(Debug)]
+pub struct LeaseClient {
+    client: Client,
+    /// The API path of the namespace's Leases.
+    path: String,
+    spec: LeaseSpec,
+}
+
+impl LeaseClient {
+    /// Sends no request yet.
+    pub fn new(client: Client, spec: LeaseSpec) -> Self {
+        let namespace = &spec.namespace;
+        Self {
+            path: format!("/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases"),
+            client,
+            spec,
         }
     }
 
-    async fn release(&self) -> Result<(), RequestError> {
+    /// Makes this candidate the holder, and creates the Lease if there is no `record`.
+    pub async fn acquire(
+        &self,
+        record: Option<&LeaseRecord>,
+        transitions: i32,
+    ) -> Result<LeaseRecord, RequestError> {
+        // Rounded up: other replicas must not take over early.
+        let seconds = self.spec.times.duration.as_millis().div_ceil(1000);
+        let spec = json!({
+            "holderIdentity": self.spec.identity, "leaseDurationSeconds": seconds,
+            "acquireTime": now(), "renewTime": now(), "leaseTransitions": transitions,
+        });
+        self.write(record, &spec).await
+    }
+
+    /// Renews a Lease that this candidate holds.
+    pub async fn renew(&self, record: &LeaseRecord) -> Result<LeaseRecord, RequestError> {
+        let spec = json!({ "renewTime": now() });
+        self.write(Some(record), &spec).await
+    }
+
+    /// Clears the holder, if it is this candidate.
+    pub async fn release(&self) -> Result<(), RequestError> {
         let record = self.get().await?;
         if record
             .as_ref()
@@ -197,7 +231,8 @@ impl Election {
         Ok(())
     }
 
-    async fn get(&self) -> Result<Option<LeaseRecord>, RequestError> {
+    /// Reads the Lease; `None` if it does not exist.
+    pub async fn get(&self) -> Result<Option<LeaseRecord>, RequestError> {
         let request = Request::get(format!("{}/{}", self.path, self.spec.name)).body(Vec::new());
         match self.send(request).await {
             Ok(lease) => Ok(Some(LeaseRecord::from_json(lease)?)),
@@ -206,7 +241,11 @@ impl Election {
         }
     }
 
-    async fn write(&self, record: Option<&LeaseRecord>, spec: &Value) -> Result<(), RequestError> {
+    async fn write(
+        &self,
+        record: Option<&LeaseRecord>,
+        spec: &Value,
+    ) -> Result<LeaseRecord, RequestError> {
         let mut object = json!({ "metadata": { "name": self.spec.name }, "spec": spec });
         let manager = self.spec.manager;
         let written = match record {
@@ -225,7 +264,7 @@ impl Election {
                 self.send(request).await
             }
         };
-        written.map(drop)
+        LeaseRecord::from_json(written?)
     }
 
     async fn send(
@@ -241,13 +280,15 @@ impl Election {
 
 /// The fields of a Lease that the election uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct LeaseRecord {
-    version: String,
+pub struct LeaseRecord {
+    /// The resource version.
+    pub version: String,
     /// Empty if the Lease was released.
-    holder: String,
-    transitions: i32,
+    pub holder: String,
+    /// How often the holder has changed.
+    pub transitions: i32,
     /// As written by the holder.
-    duration: Duration,
+    pub duration: Duration,
 }
 
 impl LeaseRecord {
@@ -255,33 +296,46 @@ impl LeaseRecord {
         let lease: Lease = serde_json::from_value(lease).map_err(|error| {
             RequestError::Transport(format!("failed to parse the leader Lease: {error}"))
         })?;
-        let spec = lease.spec.unwrap_or_default();
+        Ok(Self::from(&lease))
+    }
+}
+
+impl From<&Lease> for LeaseRecord {
+    fn from(lease: &Lease) -> Self {
+        let spec = lease.spec.clone().unwrap_or_default();
         let seconds = spec.lease_duration_seconds.map(i32::unsigned_abs);
-        Ok(Self {
-            version: lease.metadata.resource_version.unwrap_or_default(),
+        Self {
+            version: lease.metadata.resource_version.clone().unwrap_or_default(),
             holder: spec.holder_identity.unwrap_or_default(),
             transitions: spec.lease_transitions.unwrap_or_default(),
             duration: seconds.map_or(DEFAULT_LEASE_DURATION, |seconds| {
                 Duration::from_secs(seconds.into())
             }),
-        })
+        }
     }
 }
 
 /// What to do about the Lease.
 #[derive(Debug, PartialEq, Eq)]
-enum LeaseAction {
+pub enum LeaseAction {
+    /// Another candidate holds it.
     Wait,
+    /// This candidate holds it.
     Renew,
-    Acquire { transitions: i32 },
+    /// It is missing, released or expired.
+    Acquire {
+        /// The new value of `leaseTransitions`.
+        transitions: i32,
+    },
 }
 
 /// The last seen resource version of another holder's Lease, and when it was first seen. No I/O.
 #[derive(Debug, Default)]
-struct ObservedLease(Option<(String, Instant)>);
+pub struct ObservedLease(Option<(String, Instant)>);
 
 impl ObservedLease {
-    fn decide(
+    /// Notes the state of the Lease, and returns what the candidate `identity` does about it.
+    pub fn decide(
         &mut self,
         identity: &str,
         record: Option<&LeaseRecord>,
