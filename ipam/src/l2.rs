@@ -3,19 +3,24 @@
 //!
 //! ```text
 //!  policies, Services, all Nodes, EndpointSlices, interfaces ─► plan (pure) ─► leases: one election per Service
-//!                                                                  └─────────► responder: answers while the Lease is held
+//!                                                                  └─────────► responder: answers as each claim (pure) says
 //! ```
 //! Only the link layer is handled here; kube-proxy forwards the packets. Leases are not released at exit, so an agent
-//! that restarts within the lease duration keeps its addresses, and connections through the node survive.
+//! that restarts within the lease duration keeps its addresses, and connections through the node survive. A holder
+//! that cannot reach the API server keeps answering until another host does: see `claim`.
 
+mod claim;
+mod election;
 mod interfaces;
 mod leases;
 mod plan;
 mod policy;
 mod responder;
+mod state_file;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::path::PathBuf;
 
 use anyhow::Context as _;
 use cluster::lease::LeaseTimes;
@@ -26,11 +31,13 @@ use ops::metrics::Metrics;
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
+use self::claim::Tenure;
 use self::interfaces::Interface;
-use self::leases::Elections;
-use self::plan::{LocalNode, Plan};
+use self::leases::{Elections, WatchedLeases};
+use self::plan::{Announcement, LocalNode, Plan};
 use self::policy::Policy;
 use self::responder::Responder;
+use self::state_file::{Held, StateFile};
 use crate::api::{Api, ENDPOINT_SLICES, Key, NODES, SERVICES, Store, WatchSpec};
 use crate::daemon::{Common, lease_times};
 use crate::status::MIN_PASS_INTERVAL;
@@ -41,6 +48,7 @@ pub(crate) struct Config {
     times: LeaseTimes,
     namespace: String,
     devices: Vec<String>,
+    state_file: Option<PathBuf>,
 }
 
 #[rustfmt::skip]
@@ -53,9 +61,13 @@ pub(crate) fn variables() -> Vec<Variable> {
             "How long other nodes wait for the announcing node to renew a Service's Lease")
             .flag("l2-announcements-lease-duration"),
         variable("CILIUM_L2_ANNOUNCEMENTS_RENEW_DEADLINE", "5s",
-            "How long a node keeps answering without a renewal").flag("l2-announcements-renew-deadline"),
+            "How long a renewal counts; afterwards the node answers only while no other host does")
+            .flag("l2-announcements-renew-deadline"),
         variable("CILIUM_L2_ANNOUNCEMENTS_RETRY_PERIOD", "2s",
             "Interval between attempts to acquire or renew a Service's Lease").flag("l2-announcements-retry-period"),
+        variable("CILIUM_L2_ANNOUNCEMENTS_STATE_FILE", "",
+            "The file that lets a restarted agent answer for its addresses without the API server")
+            .flag("l2-announcements-state-file"),
         variable("CILIUM_DEVICES", "",
             "The interfaces for announcements, separated by commas; eth+ matches a prefix, and !eth1 excludes. \
              By default, those with an address in a subnet").flag("devices"),
@@ -74,6 +86,7 @@ impl Config {
             times: lease_times(reader, names),
             namespace: common.namespace.clone(),
             devices: reader.list("CILIUM_DEVICES"),
+            state_file: reader.optional("CILIUM_L2_ANNOUNCEMENTS_STATE_FILE"),
         };
         reader.select_by_bool("CILIUM_ENABLE_L2_ANNOUNCEMENTS", Some(config), None)
     }
@@ -89,10 +102,15 @@ pub(crate) fn start(
     node_name: &str,
     metrics: &Metrics,
 ) -> anyhow::Result<()> {
-    let responder = Responder::new(config.times.retry_period, metrics)
+    let responder = Responder::new(config.times, metrics)
         .context("--enable-l2-announcements needs the capability NET_RAW")?;
     let (policy_sender, policies) = watch::channel(None);
     let (lease_sender, leases) = watch::channel(None);
+    let watched = WatchedLeases::default();
+    let state_file = config
+        .state_file
+        .as_ref()
+        .map(|path| StateFile::new(path, node_name));
     let announcer = Announcer {
         policies,
         services: api.watch(WatchSpec::all(&SERVICES)),
@@ -100,7 +118,15 @@ pub(crate) fn start(
         refused: BTreeSet::new(),
         slices: None,
         interfaces: Vec::new(),
-        elections: Elections::new(api, &config.namespace, node_name, config.times),
+        elections: Elections::new(
+            api,
+            &config.namespace,
+            node_name,
+            config.times,
+            watched.clone(),
+        ),
+        restored: state_file.as_ref().map(StateFile::load).unwrap_or_default(),
+        state_file,
         responder,
         leases_in_use: lease_sender,
         node_name: node_name.to_owned(),
@@ -108,7 +134,13 @@ pub(crate) fn start(
         config: config.clone(),
     };
     ops::task::spawn("L2 policies", policy::watch(api.clone(), policy_sender));
-    let collection = leases::collect(api.clone(), config.namespace, config.times, leases);
+    ops::task::spawn(
+        "L2 Leases",
+        watched
+            .clone()
+            .follow(api.clone(), config.namespace.clone()),
+    );
+    let collection = leases::collect(api.clone(), config.namespace, config.times, watched, leases);
     ops::task::spawn("L2 Lease collection", collection);
     ops::task::spawn("L2 announcer", announcer.run());
     Ok(())
@@ -128,14 +160,16 @@ struct Announcer {
     slices: Option<Store<ReadyEndpoints>>,
     interfaces: Vec<Interface>,
     elections: Elections,
+    /// What an earlier process held, until the API server has shown what replaces it.
+    restored: Held,
+    state_file: Option<StateFile>,
     responder: Responder,
     leases_in_use: watch::Sender<Option<BTreeSet<String>>>,
 }
 
 impl Announcer {
     async fn run(mut self) {
-        let _closed_only_by_a_panic = self.policies.wait_for(Option::is_some).await.is_ok();
-        tokio::join!(self.services.listed(), self.nodes.listed());
+        self.list_interfaces().await;
         let mut ticks = tokio::time::interval(self.config.times.retry_period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -173,6 +207,40 @@ impl Announcer {
     }
 
     fn reconcile(&mut self) {
+        let is_listed =
+            self.policies.borrow().is_some() && self.services.is_listed() && self.nodes.is_listed();
+        let mut held = if is_listed {
+            self.join_elections()
+        } else {
+            BTreeMap::new()
+        };
+        for (lease, announcements) in &self.restored {
+            let (_, tenure) = watch::channel(Tenure::Unconfirmed);
+            held.insert(lease.clone(), (announcements.clone(), tenure));
+        }
+
+        let mut claimed = BTreeMap::new();
+        for (announcements, tenure) in held.values() {
+            claimed.extend(announcements.iter().map(|it| (it.clone(), tenure.clone())));
+        }
+        self.responder.update(&self.interfaces, &claimed);
+
+        if let Some(file) = &mut self.state_file {
+            let yielded = self.responder.yielded();
+            let kept = held
+                .into_iter()
+                .map(|(lease, (announcements, _))| (lease, &announcements - &yielded));
+            file.store(
+                kept.filter(|(_, announcements)| !announcements.is_empty())
+                    .collect(),
+            );
+        }
+    }
+
+    /// Takes part in exactly the elections of the current plan. Returns the Leases that this node holds.
+    fn join_elections(
+        &mut self,
+    ) -> BTreeMap<String, (BTreeSet<Announcement>, watch::Receiver<Tenure>)> {
         let mut plan = self.plan();
         for (service, address) in plan.refused.difference(&self.refused) {
             tracing::warn!(%service, %address, "not announcing an address that is a Node's");
@@ -181,21 +249,30 @@ impl Announcer {
         if plan.needs_endpoints && self.slices.is_none() {
             self.slices = Some(self.api.watch(WatchSpec::all(&ENDPOINT_SLICES)));
         }
+
         self.elections
             .retain(|lease| plan.announcements.contains_key(lease));
         let mut held = BTreeMap::new();
-        for (lease, announcements) in &plan.announcements {
-            let leadership = self.elections.join(lease);
-            if leadership.is_held() {
-                held.extend(
-                    announcements
-                        .iter()
-                        .map(|it| (it.clone(), leadership.clone())),
-                );
+        for (lease, announcements) in plan.announcements {
+            let initial = match self.restored.remove(&lease) {
+                Some(_) => Tenure::Unconfirmed,
+                None => Tenure::NotHolder,
+            };
+            let tenure = self.elections.join(&lease, initial);
+            if tenure.borrow().is_holder() {
+                held.insert(lease, (announcements, tenure.clone()));
             }
         }
-        self.responder.update(&self.interfaces, &held);
+
+        // Until the endpoints are listed, it is unknown whether this node is a candidate for a Lease.
+        let awaits_endpoints = self
+            .slices
+            .as_ref()
+            .is_some_and(|slices| !slices.is_listed());
+        self.restored
+            .retain(|lease, _| awaits_endpoints && plan.leases.contains(lease));
         self.leases_in_use.send_replace(Some(plan.leases));
+        held
     }
 
     fn plan(&self) -> Plan {

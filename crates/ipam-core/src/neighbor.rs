@@ -10,7 +10,7 @@ pub const ETHERTYPE_ARP: u16 = 0x0806;
 pub const ETHERTYPE_IPV6: u16 = 0x86dd;
 pub const PROTOCOL_ICMPV6: u8 = 58;
 pub const NEIGHBOR_SOLICITATION: u8 = 135;
-const NEIGHBOR_ADVERTISEMENT: u8 = 136;
+pub const NEIGHBOR_ADVERTISEMENT: u8 = 136;
 /// Proves that no router has forwarded the packet.
 const HOP_LIMIT: u8 = 255;
 const FLAG_SOLICITED: u8 = 0x40;
@@ -59,6 +59,18 @@ impl Solicitation {
         }
     }
 
+    /// The sender, if it only asks whether the address is in use, as with [`probe`].
+    pub fn prober(&self) -> Option<Mac> {
+        match *self {
+            Self::Arp {
+                source_mac, source, ..
+            } => source.is_unspecified().then_some(source_mac),
+            Self::Ndp {
+                source_mac, source, ..
+            } => source.is_unspecified().then_some(source_mac),
+        }
+    }
+
     /// The frame that says that the target is at `mac`.
     pub fn reply(&self, mac: Mac) -> Vec<u8> {
         match *self {
@@ -76,6 +88,60 @@ impl Solicitation {
                 source,
                 target,
             } => advertisement((mac, target), (source_mac, source), FLAG_SOLICITED),
+        }
+    }
+}
+
+/// An ARP reply, a gratuitous ARP request or a Neighbor Advertisement: a host's statement that it has an address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Advertisement {
+    pub address: IpAddr,
+    pub mac: Mac,
+}
+
+impl Advertisement {
+    /// Parses a frame. `None` for anything else.
+    pub fn parse(mut frame: &[u8]) -> Option<Self> {
+        let _destination: Mac = take(&mut frame)?;
+        let source_mac: Mac = take(&mut frame)?;
+        let (address, mac) = match u16::from_be_bytes(take(&mut frame)?) {
+            ETHERTYPE_ARP => {
+                let arp = ArpPacket::parse(frame)?;
+                let is_gratuitous = arp.operation == ARP_REQUEST && arp.source == arp.target;
+                (arp.operation == ARP_REPLY || is_gratuitous)
+                    .then_some((arp.source.into(), arp.source_mac))?
+            }
+            ETHERTYPE_IPV6 => {
+                let ndp =
+                    NdpPacket::parse(frame).filter(|ndp| ndp.kind == NEIGHBOR_ADVERTISEMENT)?;
+                // A switch that answers on a host's behalf names that host in the option.
+                (ndp.target.into(), ndp.target_mac.unwrap_or(source_mac))
+            }
+            _ => return None,
+        };
+        is_unicast(mac).then_some(Self { address, mac })
+    }
+}
+
+/// The frame that asks whether another host has `address`, and changes no neighbor's cache: an ARP Probe (RFC 5227,
+/// 2.1.1), or the solicitation of duplicate address detection (RFC 4862, 5.4.2).
+pub fn probe(address: IpAddr, mac: Mac) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => arp(
+            BROADCAST,
+            ARP_REQUEST,
+            (mac, Ipv4Addr::UNSPECIFIED),
+            ([0; 6], address),
+        ),
+        IpAddr::V6(address) => {
+            let group = solicited_node(address);
+            let [.., a, b, c, d] = group.octets();
+            let message = [&[NEIGHBOR_SOLICITATION][..], &[0; 7], &address.octets()].concat();
+            icmpv6(
+                (mac, Ipv6Addr::UNSPECIFIED),
+                ([0x33, 0x33, a, b, c, d], group),
+                message,
+            )
         }
     }
 }
@@ -108,44 +174,106 @@ fn is_unicast(mac: Mac) -> bool {
     mac[0] & 1 == 0
 }
 
-fn parse_arp(mut packet: &[u8]) -> Option<Solicitation> {
-    let is_request = (take(&mut packet)?, take(&mut packet)?) == (ARP_HEADER, ARP_REQUEST);
-    let source_mac = take(&mut packet)?;
-    let source = Ipv4Addr::from_octets(take(&mut packet)?);
-    let _target_mac: Mac = take(&mut packet)?;
-    let target = Ipv4Addr::from_octets(take(&mut packet)?);
-    // A request from the target itself is another host's gratuitous ARP.
-    (is_request && is_unicast(source_mac) && source != target).then_some(Solicitation::Arp {
+struct ArpPacket {
+    operation: [u8; 2],
+    source_mac: Mac,
+    source: Ipv4Addr,
+    target: Ipv4Addr,
+}
+
+impl ArpPacket {
+    fn parse(mut packet: &[u8]) -> Option<Self> {
+        let header = take(&mut packet)?;
+        let operation = take(&mut packet)?;
+        let source_mac = take(&mut packet)?;
+        let source = Ipv4Addr::from_octets(take(&mut packet)?);
+        let _target_mac: Mac = take(&mut packet)?;
+        let target = Ipv4Addr::from_octets(take(&mut packet)?);
+        (header == ARP_HEADER).then_some(Self {
+            operation,
+            source_mac,
+            source,
+            target,
+        })
+    }
+}
+
+fn parse_arp(packet: &[u8]) -> Option<Solicitation> {
+    let ArpPacket {
+        operation,
         source_mac,
         source,
         target,
-    })
+    } = ArpPacket::parse(packet)?;
+    // A request from the target itself is another host's gratuitous ARP.
+    (operation == ARP_REQUEST && is_unicast(source_mac) && source != target).then_some(
+        Solicitation::Arp {
+            source_mac,
+            source,
+            target,
+        },
+    )
 }
 
-/// Validates as in RFC 4861, 7.1.1.
-fn parse_ndp(source_mac: Mac, mut packet: &[u8]) -> Option<Solicitation> {
-    let [version, _, _, _] = take(&mut packet)?;
-    let length = u16::from_be_bytes(take(&mut packet)?);
-    let protocol_and_hops = take(&mut packet)?;
-    let source = Ipv6Addr::from_octets(take(&mut packet)?);
-    let destination = Ipv6Addr::from_octets(take(&mut packet)?);
-    let message = packet.get(..length.into())?;
-    let mut rest = message;
-    let [kind, code, ..] = take::<8>(&mut rest)?;
-    let target = Ipv6Addr::from_octets(take(&mut rest)?);
-    while !rest.is_empty() {
-        let option_length = rest.get(1).filter(|length| **length > 0)?;
-        rest = rest.get(usize::from(*option_length) * 8..)?;
+/// What solicitations and advertisements have in common.
+struct NdpPacket {
+    kind: u8,
+    source: Ipv6Addr,
+    destination: Ipv6Addr,
+    target: Ipv6Addr,
+    target_mac: Option<Mac>,
+}
+
+impl NdpPacket {
+    /// Validates as in RFC 4861, 7.1.
+    fn parse(mut packet: &[u8]) -> Option<Self> {
+        let [version, _, _, _] = take(&mut packet)?;
+        let length = u16::from_be_bytes(take(&mut packet)?);
+        let protocol_and_hops = take(&mut packet)?;
+        let source = Ipv6Addr::from_octets(take(&mut packet)?);
+        let destination = Ipv6Addr::from_octets(take(&mut packet)?);
+        let message = packet.get(..length.into())?;
+        let mut rest = message;
+        let [kind, code, ..] = take::<8>(&mut rest)?;
+        let target = Ipv6Addr::from_octets(take(&mut rest)?);
+
+        let mut target_mac = None;
+        while !rest.is_empty() {
+            let option_length = rest.get(1).filter(|length| **length > 0)?;
+            if let [OPTION_TARGET_MAC, 1, value @ ..] = rest {
+                target_mac = value.first_chunk().copied();
+            }
+            rest = rest.get(usize::from(*option_length) * 8..)?;
+        }
+
+        let is_valid = version >> 4 == 6
+            && protocol_and_hops == [PROTOCOL_ICMPV6, HOP_LIMIT]
+            && code == 0
+            && !source.is_multicast()
+            && !target.is_multicast()
+            && checksum(source, destination, message) == 0;
+        is_valid.then_some(Self {
+            kind,
+            source,
+            destination,
+            target,
+            target_mac,
+        })
     }
-    let is_valid = version >> 4 == 6
-        && protocol_and_hops == [PROTOCOL_ICMPV6, HOP_LIMIT]
-        && (kind, code) == (NEIGHBOR_SOLICITATION, 0)
+}
+
+fn parse_ndp(source_mac: Mac, packet: &[u8]) -> Option<Solicitation> {
+    let NdpPacket {
+        kind,
+        source,
+        destination,
+        target,
+        ..
+    } = NdpPacket::parse(packet)?;
+    let is_valid = kind == NEIGHBOR_SOLICITATION
         && is_unicast(source_mac)
-        && !source.is_multicast()
-        && !target.is_multicast()
         && (destination == solicited_node(target)
-            || destination == target && !source.is_unspecified())
-        && checksum(source, destination, message) == 0;
+            || destination == target && !source.is_unspecified());
     is_valid.then_some(Solicitation::Ndp {
         source_mac,
         source,
@@ -178,13 +306,19 @@ fn advertisement(target: (Mac, Ipv6Addr), to: (Mac, Ipv6Addr), flags: u8) -> Vec
         0,
         0,
     ];
-    let mut message = [
+    let message = [
         &header[..],
         &address.octets(),
         &[OPTION_TARGET_MAC, 1],
         &mac,
     ]
     .concat();
+    icmpv6(target, to, message)
+}
+
+/// The frame of a message whose checksum is still 0.
+fn icmpv6(from: (Mac, Ipv6Addr), to: (Mac, Ipv6Addr), mut message: Vec<u8>) -> Vec<u8> {
+    let (mac, address) = from;
     let sum = checksum(address, to.1, &message);
     message[2..4].copy_from_slice(&sum.to_be_bytes());
     let ethernet = [&to.0[..], &mac, &ETHERTYPE_IPV6.to_be_bytes()].concat();
@@ -254,6 +388,40 @@ mod tests {
                    fd000000000000000000000000000200 fd000000000000000000000000000001 \
                    88 00 17f6 60000000 fd000000000000000000000000000200 02 01 0200000000aa";
         assert_eq!(reply(NDP), bytes(ndp));
+    }
+
+    const ADDRESSES: [&str; 2] = ["10.0.0.200", "fd00::200"];
+
+    #[test]
+    fn the_answer_to_a_probe_names_the_owner() {
+        let prober = [2, 0, 0, 0, 0, 1];
+        for address in ADDRESSES.map(|text| text.parse().unwrap()) {
+            let frame = probe(address, prober);
+            assert_eq!(Advertisement::parse(&frame), None);
+            let request = Solicitation::parse(&frame).unwrap();
+            assert_eq!(request.prober(), Some(prober));
+            let expected = Advertisement { address, mac: MAC };
+            assert_eq!(Advertisement::parse(&request.reply(MAC)), Some(expected));
+        }
+    }
+
+    #[test]
+    fn only_a_whole_unsolicited_frame_is_an_advertisement() {
+        for address in ADDRESSES.map(|text| text.parse().unwrap()) {
+            for frame in unsolicited(address, MAC) {
+                let expected = Advertisement { address, mac: MAC };
+                assert_eq!(Advertisement::parse(&frame), Some(expected));
+                assert!((0..frame.len()).all(|end| Advertisement::parse(&frame[..end]).is_none()));
+            }
+        }
+    }
+
+    #[test]
+    fn an_ordinary_request_is_no_probe_or_advertisement() {
+        for frame in [ARP, NDP].map(bytes) {
+            assert_eq!(Solicitation::parse(&frame).unwrap().prober(), None);
+            assert_eq!(Advertisement::parse(&frame), None);
+        }
     }
 
     #[test]

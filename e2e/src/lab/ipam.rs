@@ -170,9 +170,13 @@ pub(super) async fn deploy(admin: &Admin, state: &StateDir, options: &IpamOption
     for node in Node::ALL {
         prepare_node(admin, node, mode).await?;
         let on_node = |workload| pod(workload, &pod_name(workload, node), node.name());
+        let state_file = state.node(node).join("announced.json");
         pods.push(configure(
             on_node(ANNOUNCER)?,
-            &[],
+            &[(
+                "CILIUM_L2_ANNOUNCEMENTS_STATE_FILE",
+                state_file.display().to_string(),
+            )],
             &options.announcer_args,
         )?);
         if PrimaryCni::from(options.mode) == PrimaryCni::Ipam {

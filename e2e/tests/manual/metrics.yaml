@@ -216,7 +216,9 @@ sections:
     cilium_operator_lbipam_services_matching: [gauge, "", ""]
     cilium_operator_lbipam_services_unsatisfied: [gauge, "", ""]
     culvert_ipam_l2_addresses: [gauge, "", ""]
-    culvert_ipam_l2_frames_total: [counter, family kind result, "`kind` is `solicited` or `unsolicited`; `result` is `sent` or `failed`."]
+    culvert_ipam_l2_frames_total: [counter, family kind result, "`kind` is `solicited`, `unsolicited` or `probe`; `result` is `sent` or `failed`."]
+    culvert_ipam_l2_unconfirmed_addresses: [gauge, "", "See [Without the API server](ipam.md#announcements-without-the-api-server)."]
+    culvert_ipam_l2_yields_total: [counter, "", ""]
     culvert_ipam_status_write_errors_total: [counter, kind, ""]
 
 - title: ipam (operator in the mode eni)

@@ -134,6 +134,7 @@ fn values_become_the_variables_of_their_own_workload() -> Result<()> {
             {
                 "IPAM": "none", "ENABLE_IPV6": "true", "ENABLE_L2_ANNOUNCEMENTS": "true",
                 "L2_ANNOUNCEMENTS_LEASE_DURATION": "20s", "DEVICES": "eth+,bond0",
+                "L2_ANNOUNCEMENTS_STATE_FILE": "/var/run/ipam-l2/announced.json",
             },
         ])
     );

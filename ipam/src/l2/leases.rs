@@ -1,24 +1,74 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The elections in which this node takes part, and garbage collection of their Leases.
+//! The watch of the Services' Leases, the elections in which this node takes part, and garbage collection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use cluster::lease::{Election, Leadership, LeaseSpec, LeaseTimes};
+use cluster::k8s_openapi::api::coordination::v1::Lease;
+use cluster::lease::{LeaseRecord, LeaseSpec, LeaseTimes};
+use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinHandle;
 
+use super::claim::Tenure;
+use super::election::Election;
 use super::plan::LEASE_PREFIX;
-use crate::api::{Api, Key, LEASES, MANAGER};
+use crate::api::{Api, Key, LEASES, MANAGER, WatchSpec};
 
 /// The interval of garbage collection, in lease durations.
 const COLLECTION_INTERVAL: u32 = 4;
+
+/// The last seen state of each Lease that exists or has an election. Clones share it.
+#[derive(Clone, Default)]
+pub(super) struct WatchedLeases(Arc<Mutex<BTreeMap<String, watch::Sender<Option<LeaseRecord>>>>>);
+
+impl WatchedLeases {
+    /// Watches all Leases of the namespace, because Cilium's have no label to select by. Never returns.
+    pub(super) async fn follow(self, api: Api, namespace: String) {
+        let mut store = api.watch::<Lease>(WatchSpec::all(&LEASES).in_namespace(namespace));
+        loop {
+            let mut keys = store.changed().await;
+            let mut leases = self.0.lock();
+            keys.retain(|key| key.name.starts_with(LEASE_PREFIX));
+            for key in keys {
+                let record = store.get(&key).map(LeaseRecord::from);
+                leases
+                    .entry(key.name)
+                    .or_default()
+                    .send_if_modified(|known| {
+                        let is_new = *known != record;
+                        *known = record;
+                        is_new
+                    });
+            }
+        }
+    }
+
+    fn subscribe(&self, name: &str) -> watch::Receiver<Option<LeaseRecord>> {
+        self.0
+            .lock()
+            .entry(name.to_owned())
+            .or_default()
+            .subscribe()
+    }
+
+    /// Forgets the deleted Leases that have no election, and returns the name and version of each that exists.
+    fn sweep(&self) -> Vec<(String, String)> {
+        let mut leases = self.0.lock();
+        leases.retain(|_, lease| lease.borrow().is_some() || !lease.is_closed());
+        let versions = leases.iter().filter_map(|(name, lease)| {
+            Some((name.clone(), lease.borrow().as_ref()?.version.clone()))
+        });
+        versions.collect()
+    }
+}
 
 pub(super) struct Elections {
     api: Api,
     /// Without a name.
     spec: LeaseSpec,
+    watched: WatchedLeases,
     running: BTreeMap<String, Candidacy>,
     /// Elections that may still be releasing their Lease.
     ending: BTreeMap<String, JoinHandle<()>>,
@@ -26,14 +76,20 @@ pub(super) struct Elections {
 }
 
 struct Candidacy {
-    leadership: Leadership,
+    tenure: watch::Receiver<Tenure>,
     /// Dropping it ends the election.
     _stop: oneshot::Sender<()>,
     task: JoinHandle<()>,
 }
 
 impl Elections {
-    pub(super) fn new(api: &Api, namespace: &str, node_name: &str, times: LeaseTimes) -> Self {
+    pub(super) fn new(
+        api: &Api,
+        namespace: &str,
+        node_name: &str,
+        times: LeaseTimes,
+        watched: WatchedLeases,
+    ) -> Self {
         Self {
             api: api.clone(),
             spec: LeaseSpec {
@@ -43,13 +99,14 @@ impl Elections {
                 manager: MANAGER,
                 times,
             },
+            watched,
             running: BTreeMap::new(),
             ending: BTreeMap::new(),
             changed: Arc::default(),
         }
     }
 
-    /// Completes after a Lease was acquired or lost. Cancel-safe.
+    /// Completes after a Lease was acquired, confirmed again or lost. Cancel-safe.
     pub(super) async fn changed(&self) {
         self.changed.notified().await;
     }
@@ -62,43 +119,41 @@ impl Elections {
             .extend(left.map(|(name, candidacy)| (name, candidacy.task)));
     }
 
-    /// Takes part in the election for a Lease, unless this node already does.
-    pub(super) fn join(&mut self, name: &str) -> &Leadership {
+    /// Takes part in the election for a Lease, unless this node already does. `initial` applies until it is read.
+    pub(super) fn join(&mut self, name: &str, initial: Tenure) -> &watch::Receiver<Tenure> {
         let candidacy = self.running.entry(name.to_owned()).or_insert_with(|| {
             let spec = LeaseSpec {
                 name: name.to_owned(),
                 ..self.spec.clone()
             };
-            let (election, leadership) = Election::new(self.api.client().clone(), spec);
+            let watched = self.watched.subscribe(name);
+            // This node could not release it, as when a link went down while the API server was.
+            let is_own = watched
+                .borrow()
+                .as_ref()
+                .is_some_and(|lease| lease.holder == spec.identity);
+            let (publish, tenure) =
+                watch::channel(if is_own { Tenure::Unconfirmed } else { initial });
+            let election = Election::new(self.api.client().clone(), spec, watched, publish);
             let (stop, stopped) = oneshot::channel();
             let previous = self.ending.remove(name);
-            let changes = notify_changes(leadership.clone(), self.changed.clone());
+            let changed = Arc::clone(&self.changed);
             let task = ops::task::spawn("L2 election", async move {
                 // Otherwise it could release the Lease after this election has renewed it.
                 if let Some(previous) = previous {
                     _ = previous.await;
                 }
-                tokio::select! {
-                    () = election.run(async { _ = stopped.await }, |_| {}) => {}
-                    () = changes => {}
-                }
+                election
+                    .run(async { _ = stopped.await }, || changed.notify_one())
+                    .await;
             });
             Candidacy {
-                leadership,
+                tenure,
                 _stop: stop,
                 task,
             }
         });
-        &candidacy.leadership
-    }
-}
-
-async fn notify_changes(leadership: Leadership, changed: Arc<Notify>) {
-    loop {
-        leadership.acquired().await;
-        changed.notify_one();
-        leadership.lost().await;
-        changed.notify_one();
+        &candidacy.tenure
     }
 }
 
@@ -107,36 +162,25 @@ pub(super) async fn collect(
     api: Api,
     namespace: String,
     times: LeaseTimes,
+    watched: WatchedLeases,
     in_use: watch::Receiver<Option<BTreeSet<String>>>,
 ) {
     let mut unused = BTreeSet::new();
     loop {
         tokio::time::sleep(times.duration.saturating_mul(COLLECTION_INTERVAL)).await;
         let earlier = std::mem::take(&mut unused);
-        let leases = api.list(&LEASES, &namespace).await.unwrap_or_else(|error| {
-            tracing::warn!(%error, "failed to list Leases");
-            Vec::new()
-        });
-        for lease in leases {
-            let field = |name| {
-                lease["metadata"][name]
-                    .as_str()
-                    .unwrap_or_default()
-                    .to_owned()
-            };
-            let (name, version) = (field("name"), field("resourceVersion"));
+        for seen in watched.sweep() {
+            let (name, version) = &seen;
             let is_in_use = in_use
                 .borrow()
                 .as_ref()
-                .is_none_or(|names| names.contains(&name));
-            if is_in_use || !name.starts_with(LEASE_PREFIX) {
+                .is_none_or(|names| names.contains(name));
+            if is_in_use {
                 continue;
             }
-            let (key, precondition) = (
-                Key::new(&namespace, &name),
-                json!({"resourceVersion": version}),
-            );
-            let seen = (name, version);
+
+            let key = Key::new(&namespace, name);
+            let precondition = json!({"resourceVersion": version});
             if earlier.contains(&seen)
                 && let Err(error) = api.delete(&LEASES, &key, &precondition).await
             {

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 
 use ipam_core::load_balancer::L2_CLASS;
 use ipam_core::service::{EndpointNodes, Service};
+use serde::{Deserialize, Serialize};
 
 use super::policy::Policy;
 use crate::api::Key;
@@ -15,7 +16,7 @@ use crate::api::Key;
 pub(super) const LEASE_PREFIX: &str = "cilium-l2announce-";
 
 /// An address on an interface.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Announcement {
     pub(super) interface: String,
     pub(super) address: IpAddr,

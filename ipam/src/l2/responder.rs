@@ -1,75 +1,86 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Packet sockets that answer ARP requests and Neighbor Solicitations, and send unsolicited advertisements.
+//! Packet sockets that answer ARP requests and Neighbor Solicitations, send unsolicited advertisements and probes, and
+//! notice other hosts' advertisements.
 //!
-//! The Lease is checked before each frame, so a node that was suspended or cut off from the API server is silent before
-//! another can take over. Sockets are open only on interfaces that have an address to announce.
+//! An address's [`Claim`] is checked before each frame. Sockets are open only on interfaces that have an address to
+//! announce.
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::{self, Read as _};
 use std::net::IpAddr;
 use std::os::fd::AsRawFd as _;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use cluster::lease::Leadership;
+use cluster::lease::LeaseTimes;
 use ipam_core::Family;
-use ipam_core::neighbor::{self, Mac, Solicitation};
+use ipam_core::neighbor::{self, Advertisement, Mac, Solicitation};
 use ops::metrics::Metrics;
 use parking_lot::Mutex;
 use socket2::{Domain, Protocol, SockFilter, SockRef, Socket, Type};
 use tokio::net::UdpSocket;
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
+use super::claim::{Claim, Tenure};
 use super::interfaces::Interface;
 use super::plan::Announcement;
 
 const ADDRESSES: &str = "culvert_ipam_l2_addresses";
+const UNCONFIRMED: &str = "culvert_ipam_l2_unconfirmed_addresses";
+const YIELDS: &str = "culvert_ipam_l2_yields_total";
 const FRAMES: &str = "culvert_ipam_l2_frames_total";
-/// How often a new address is advertised, in case a frame is lost.
-const UNSOLICITED_ROUNDS: u8 = 3;
 const MAX_FRAME_BYTES: usize = 1514;
 
 pub(super) struct Responder {
-    /// The time between rounds of unsolicited advertisements.
-    interval: Duration,
+    times: LeaseTimes,
     listeners: HashMap<(Interface, Family), Listener>,
 }
 
 impl Responder {
     /// Fails if the process may not open packet sockets.
-    pub(super) fn new(interval: Duration, metrics: &Metrics) -> io::Result<Self> {
+    pub(super) fn new(times: LeaseTimes, metrics: &Metrics) -> io::Result<Self> {
         Socket::new(Domain::PACKET, Type::RAW, None)?;
         metrics.describe(
             ADDRESSES,
             "Addresses that this node announces, counted per interface.",
         );
         metrics.describe(
+            UNCONFIRMED,
+            "Announced addresses whose Lease this node could not renew, counted per interface.",
+        );
+        metrics.describe(
+            YIELDS,
+            "Times that this node stopped answering because another host announced the address.",
+        );
+        metrics.describe(
             FRAMES,
             "ARP and NDP frames that this node has sent or failed to send.",
         );
         Ok(Self {
-            interval,
+            times,
             listeners: HashMap::new(),
         })
     }
 
-    /// Answers for exactly these addresses from now on. Call it periodically: it also repeats and retries.
+    /// Claims exactly these addresses from now on. Call it in each retry period: it also repeats, probes and retries.
     pub(super) fn update(
         &mut self,
         interfaces: &[Interface],
-        held: &BTreeMap<Announcement, Leadership>,
+        held: &BTreeMap<Announcement, watch::Receiver<Tenure>>,
     ) {
-        let mut wanted: HashMap<_, BTreeMap<IpAddr, Leadership>> = HashMap::new();
-        for (Announcement { interface, address }, leadership) in held {
+        let mut wanted: HashMap<_, BTreeMap<IpAddr, _>> = HashMap::new();
+        for (Announcement { interface, address }, tenure) in held {
             if let Some(interface) = interfaces.iter().find(|it| it.name == *interface) {
                 let addresses = wanted
                     .entry((interface.clone(), Family::of(*address)))
                     .or_default();
-                addresses.insert(*address, leadership.clone());
+                addresses.insert(*address, tenure.clone());
             }
         }
+
         self.listeners.retain(|key, _| wanted.contains_key(key));
         for (key, addresses) in wanted {
             let listener = match self.listeners.entry(key) {
@@ -82,13 +93,46 @@ impl Responder {
                     }
                 },
             };
-            listener.update(addresses, self.interval);
+            *listener.socket.own_macs.lock() = interfaces.iter().map(|it| it.mac).collect();
+            listener.update(addresses, self.times);
         }
-        let counts = self
-            .listeners
-            .values()
-            .map(|listener| listener.announced.len());
-        metrics::gauge!(ADDRESSES).set(counts.sum::<usize>() as f64);
+        self.update_gauges();
+    }
+
+    /// The addresses that this node has left to another host.
+    pub(super) fn yielded(&self) -> BTreeSet<Announcement> {
+        let mut yielded = BTreeSet::new();
+        for Listener {
+            interface, socket, ..
+        } in self.listeners.values()
+        {
+            for (address, announced) in &*socket.announced.lock() {
+                if announced.claim.has_yielded() {
+                    yielded.insert(Announcement {
+                        interface: interface.name.clone(),
+                        address: *address,
+                    });
+                }
+            }
+        }
+        yielded
+    }
+
+    fn update_gauges(&self) {
+        let now = Instant::now();
+        let mut answered = 0;
+        let mut unconfirmed = 0;
+        for listener in self.listeners.values() {
+            for announced in listener.socket.announced.lock().values() {
+                let tenure = *announced.tenure.borrow();
+                if announced.claim.answers(tenure, now) {
+                    answered += 1;
+                    unconfirmed += u32::from(!tenure.is_confirmed(now));
+                }
+            }
+        }
+        metrics::gauge!(ADDRESSES).set(answered);
+        metrics::gauge!(UNCONFIRMED).set(unconfirmed);
     }
 }
 
@@ -96,22 +140,25 @@ impl Responder {
 struct Listener {
     interface: Interface,
     socket: Arc<PacketSocket>,
-    announced: BTreeMap<IpAddr, Announced>,
     task: JoinHandle<()>,
 }
 
 struct Announced {
-    rounds: u8,
-    next_round: Instant,
+    tenure: watch::Receiver<Tenure>,
+    claim: Claim,
     /// Keeps the interface, and switches with MLD snooping, from filtering the solicitations for an IPv6 address.
     membership: Option<Socket>,
+    /// When joining that group may be tried again.
+    next_join: Instant,
 }
 
 struct PacketSocket {
     /// Not UDP: `recv` works on any datagram socket, and this type needs no `unsafe` to register one.
     fd: UdpSocket,
     mac: Mac,
-    leases: Mutex<BTreeMap<IpAddr, Leadership>>,
+    /// Of all interfaces for announcements. Two may be on one segment, and receive each other's frames.
+    own_macs: Mutex<BTreeSet<Mac>>,
+    announced: Mutex<BTreeMap<IpAddr, Announced>>,
 }
 
 impl Listener {
@@ -130,35 +177,37 @@ impl Listener {
         let socket = Arc::new(PacketSocket {
             fd: UdpSocket::from_std(socket.into())?,
             mac: interface.mac,
-            leases: Mutex::default(),
+            own_macs: Mutex::default(),
+            announced: Mutex::default(),
         });
         Ok(Self {
             interface: interface.clone(),
             task: ops::task::spawn("L2 responder", socket.clone().answer()),
             socket,
-            announced: BTreeMap::new(),
         })
     }
 
-    fn update(&mut self, addresses: BTreeMap<IpAddr, Leadership>, interval: Duration) {
-        let (interface, now) = (&self.interface.name, Instant::now());
-        self.announced
-            .retain(|address, _| addresses.contains_key(address));
-        *self.socket.leases.lock() = addresses.clone();
-        for address in addresses.into_keys() {
-            let announced = self.announced.entry(address).or_insert_with(|| {
+    fn update(&self, addresses: BTreeMap<IpAddr, watch::Receiver<Tenure>>, times: LeaseTimes) {
+        let interface = &self.interface.name;
+        let now = Instant::now();
+        let mut all = self.socket.announced.lock();
+        all.retain(|address, _| addresses.contains_key(address));
+
+        for (address, tenure) in addresses {
+            let announced = all.entry(address).or_insert_with(|| {
                 info!(%address, interface, "announcing an address");
                 Announced {
-                    rounds: 0,
-                    next_round: now,
+                    tenure: tenure.clone(),
+                    claim: Claim::new(times),
                     membership: None,
+                    next_join: now,
                 }
             });
-            if now < announced.next_round {
-                continue;
-            }
-            announced.next_round = now + interval;
-            if announced.membership.is_none() {
+            // An election replaces what was restored.
+            announced.tenure = tenure;
+
+            if announced.membership.is_none() && now >= announced.next_join {
+                announced.next_join = now + times.retry_period;
                 match join_group(&self.interface, address) {
                     Ok(membership) => announced.membership = membership,
                     Err(error) => {
@@ -166,11 +215,16 @@ impl Listener {
                     }
                 }
             }
-            if announced.rounds < UNSOLICITED_ROUNDS {
-                announced.rounds += 1;
+
+            let frames = announced.claim.tick(*announced.tenure.borrow(), now);
+            if frames.advertisement {
                 for frame in neighbor::unsolicited(address, self.socket.mac) {
                     self.socket.send(address, &frame, "unsolicited");
                 }
+            }
+            if frames.probe {
+                self.socket
+                    .send(address, &neighbor::probe(address, self.socket.mac), "probe");
             }
         }
     }
@@ -178,7 +232,7 @@ impl Listener {
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        self.socket.leases.lock().clear();
+        self.socket.announced.lock().clear();
         self.task.abort();
     }
 }
@@ -190,7 +244,9 @@ impl PacketSocket {
             match self.fd.recv(&mut frame).await {
                 Ok(length) => {
                     if let Some(request) = Solicitation::parse(&frame[..length]) {
-                        self.send(request.target(), &request.reply(self.mac), "solicited");
+                        self.on_request(request);
+                    } else if let Some(advertisement) = Advertisement::parse(&frame[..length]) {
+                        self.on_advertisement(advertisement);
                     }
                 }
                 // Reported once, when the interface goes down.
@@ -200,16 +256,38 @@ impl PacketSocket {
         }
     }
 
-    /// Sends a frame about `address`, if this node holds its Lease.
-    fn send(&self, address: IpAddr, frame: &[u8], kind: &'static str) {
-        if !self
-            .leases
-            .lock()
-            .get(&address)
-            .is_some_and(Leadership::is_held)
-        {
+    fn on_request(&self, request: Solicitation) {
+        let all = self.announced.lock();
+        let Some(Announced { tenure, claim, .. }) = all.get(&request.target()) else {
             return;
+        };
+
+        let tenure = *tenure.borrow();
+        let now = Instant::now();
+        let answers = match request.prober() {
+            Some(prober) if self.own_macs.lock().contains(&prober) => false,
+            Some(prober) => claim.answers_probe(tenure, now, self.mac, prober),
+            None => claim.answers(tenure, now),
+        };
+        if answers {
+            self.send(request.target(), &request.reply(self.mac), "solicited");
         }
+    }
+
+    fn on_advertisement(&self, Advertisement { address, mac }: Advertisement) {
+        let mut all = self.announced.lock();
+        let Some(Announced { tenure, claim, .. }) = all.get_mut(&address) else {
+            return;
+        };
+
+        if !self.own_macs.lock().contains(&mac) && claim.contest(*tenure.borrow(), Instant::now()) {
+            let by = mac.map(|byte| format!("{byte:02x}")).join(":");
+            warn!(%address, by, "another host announces an address whose Lease was not renewed, no longer answering");
+            metrics::counter!(YIELDS).increment(1);
+        }
+    }
+
+    fn send(&self, address: IpAddr, frame: &[u8], kind: &'static str) {
         let sent = SockRef::from(&self.fd).send(frame);
         let result = if sent.is_ok() { "sent" } else { "failed" };
         debug!(%address, kind, ?sent, "advertising an address");
@@ -232,9 +310,9 @@ fn join_group(interface: &Interface, address: IpAddr) -> io::Result<Option<Socke
 }
 
 /// A classic BPF program that passes frames to this host on this interface, not on its VLANs. Of IPv6 it passes only
-/// Neighbor Solicitations, so the node's traffic is not copied to this process.
+/// Neighbor Solicitations and Advertisements, so the node's traffic is not copied to this process.
 fn filter(interface: &Interface, family: Family) -> Vec<SockFilter> {
-    use libc::{BPF_ABS, BPF_B, BPF_JEQ, BPF_JGT, BPF_JMP, BPF_LD, BPF_RET, BPF_W};
+    use libc::{BPF_ABS, BPF_B, BPF_JEQ, BPF_JGE, BPF_JGT, BPF_JMP, BPF_LD, BPF_RET, BPF_W};
     const NEXT_HEADER_OFFSET: u32 = 20;
     const ICMP_TYPE_OFFSET: u32 = 54;
     let ancillary = |field: i32| (libc::SKF_AD_OFF + field).cast_unsigned();
@@ -265,9 +343,16 @@ fn filter(interface: &Interface, family: Family) -> Vec<SockFilter> {
         program.extend(require(
             BPF_B,
             ICMP_TYPE_OFFSET,
-            BPF_JEQ,
+            BPF_JGE,
             neighbor::NEIGHBOR_SOLICITATION.into(),
             true,
+        ));
+        program.extend(require(
+            BPF_B,
+            ICMP_TYPE_OFFSET,
+            BPF_JGT,
+            neighbor::NEIGHBOR_ADVERTISEMENT.into(),
+            false,
         ));
     }
     program.extend(require(

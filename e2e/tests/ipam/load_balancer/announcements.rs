@@ -2,6 +2,7 @@
 //! Two announcers and a client on one segment, without a pod network.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use e2e::handle::metrics::Metrics;
@@ -10,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::segment::{Mac, Segment, mac_of};
 use super::{IPS, SERVICES, SHARING_KEY, endpoints, policy, pool, service, wait_for_condition};
-use crate::fixture::{Api, Daemon, TestCluster, wait};
+use crate::fixture::{Api, Daemon, Host, TestCluster, wait};
 
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
 const POLICY: &str = "/apis/cilium.io/v2alpha1/ciliuml2announcementpolicies/main";
@@ -27,6 +28,8 @@ const EXPIRING: [&str; 2] = [
     "--l2-announcements-lease-duration=6s",
     "--l2-announcements-renew-deadline=5s",
 ];
+/// A renewal soon stops counting, but no other node takes over.
+const UNCONFIRMED: [&str; 2] = [NEVER_EXPIRING[0], EXPIRING[1]];
 
 /// The IPv4 and the IPv6 address with this host number.
 fn addresses(host: u8) -> [IpAddr; 2] {
@@ -41,6 +44,12 @@ fn marker(node: usize) -> u8 {
 fn requesting(host: u8) -> Value {
     let [v4, v6] = addresses(host);
     json!({IPS: format!("{v4},{v6}"), SHARING_KEY: "k"})
+}
+
+fn ip(host: &Host, arguments: &str) -> Result<()> {
+    let output = host.command("ip").args(arguments.split(' ')).output()?;
+    ensure!(output.status.success(), "ip {arguments}: {output:?}");
+    Ok(())
 }
 
 /// The Service `web` has the addresses 200.
@@ -159,6 +168,30 @@ impl Announcers {
         })
     }
 
+    /// Waits until the node answers for `web` and its marker, in both families, without a current Lease.
+    fn wait_until_unconfirmed(&self, node: usize) -> Result<()> {
+        wait("the holder's addresses are unconfirmed", || {
+            let metrics = Metrics::parse(&self.agents[node].metrics()?);
+            ensure!(metrics.sum("culvert_ipam_l2_unconfirmed_addresses", &[]) == 4.0);
+            Ok(())
+        })
+    }
+
+    /// Waits until the Lease of `web` has been written again, and requires that `holder` answers all the time.
+    fn answers_until_renewal(&mut self, holder: usize) -> Result<()> {
+        let renewed = self.lease("web")?["renewTime"].take();
+        wait("the Lease is renewed", || {
+            assert_eq!(self.answering(200, &[0, 1])?, Some(holder));
+            ensure!(self.lease("web")?["renewTime"] != renewed);
+            Ok(())
+        })
+    }
+
+    /// Sets the node's loopback device, over which it reaches the API server, `up` or `down`.
+    fn set_api_link(&self, node: usize, state: &str) -> Result<()> {
+        ip(&self.cluster.nodes[node], &format!("link set lo {state}"))
+    }
+
     /// Whether the node is in the solicited-node group of fd30::200.
     fn is_member(&self, node: usize) -> Result<bool> {
         let groups = self.cluster.nodes[node]
@@ -264,22 +297,116 @@ fn the_other_node_takes_over_from_one_that_is_suspended_or_killed() -> Result<()
 }
 
 #[test]
-fn a_holder_without_the_api_server_is_silent_before_its_lease_expires() -> Result<()> {
-    let mut lab = Announcers::start([NEVER_EXPIRING[0], EXPIRING[1]])?;
+fn the_holder_keeps_its_address_through_an_outage_of_the_api_server() -> Result<()> {
+    let mut lab = Announcers::start(EXPIRING)?;
     let holder = lab.holder("web", 200, &[0, 1])?;
+    let acquired = lab.lease("web")?["acquireTime"].take();
+
     lab.cluster.fault_proxy().block();
-    wait("the holder announces nothing", || {
-        let metrics = Metrics::parse(&lab.agents[holder].metrics()?);
-        ensure!(metrics.sum("culvert_ipam_l2_addresses", &[]) == 0.0);
+    wait("the Lease has expired for the other node", || {
+        assert_eq!(lab.answering(200, &[0, 1])?, Some(holder));
+        let log = lab.agents[1 - holder].log();
+        ensure!(
+            log.lines()
+                .any(|line| line.contains("failed to acquire") && line.contains("default-web"))
+        );
         Ok(())
     })?;
-    let unanswered = addresses(200).map(|address| lab.segment.ask(address).unwrap());
+    lab.wait_until_unconfirmed(holder)?;
+    assert_eq!(lab.answering(200, &[0, 1])?, Some(holder));
+
     lab.cluster.fault_proxy().open();
-    assert_eq!(lab.holder("web", 200, &[0, 1])?, holder);
-    assert!(
-        unanswered
-            .iter()
-            .all(|request| lab.segment.answers_to(*request).is_empty())
-    );
+    lab.answers_until_renewal(holder)?;
+    assert_eq!(lab.lease("web")?["acquireTime"], acquired);
+    Ok(())
+}
+
+#[test]
+fn the_holder_answers_while_the_api_server_is_slower_than_the_renew_deadline() -> Result<()> {
+    let mut lab = Announcers::start(UNCONFIRMED)?;
+    let holder = lab.holder("web", 200, &[0, 1])?;
+
+    // In each direction.
+    lab.cluster.fault_proxy().slow(Duration::from_secs(3));
+
+    (0..3).try_for_each(|_| lab.answers_until_renewal(holder))
+}
+
+#[test]
+fn a_holder_that_restarts_without_the_api_server_answers_again() -> Result<()> {
+    let mut lab = Announcers::start(UNCONFIRMED)?;
+    let holder = lab.holder("web", 200, &[0, 1])?;
+    lab.cluster.fault_proxy().block();
+    lab.wait_until_unconfirmed(holder)?;
+
+    for agent in &mut lab.agents {
+        agent.kill()?;
+        agent.restart()?;
+    }
+
+    lab.wait_until_unconfirmed(holder)?;
+    assert_eq!(lab.answering(200, &[0, 1])?, Some(holder));
+
+    // The API server overrules what was restored.
+    lab.api.delete(&format!("{SERVICES}/web"))?;
+    lab.cluster.fault_proxy().open();
+    lab.wait_for_answer(200, None)
+}
+
+#[test]
+fn a_holder_that_alone_has_lost_the_api_server_yields_to_the_next() -> Result<()> {
+    let mut lab = Announcers::start(EXPIRING)?;
+    let first = lab.holder("web", 200, &[0, 1])?;
+    let second = 1 - first;
+    lab.segment = Segment::open(&lab.cluster.client.netns)?;
+
+    lab.set_api_link(first, "down")?;
+    for address in addresses(200) {
+        lab.segment
+            .wait_for_unsolicited(address, lab.macs[second])?;
+    }
+    assert_eq!(lab.holder("web", 200, &[0, 1])?, second);
+
+    lab.set_api_link(first, "up")?;
+    lab.answers_until_renewal(second)
+}
+
+#[test]
+fn a_holder_that_missed_the_announcements_of_the_next_yields_too() -> Result<()> {
+    let mut lab = Announcers::start(EXPIRING)?;
+    let first = lab.holder("web", 200, &[0, 1])?;
+    let second = 1 - first;
+    lab.segment = Segment::open(&lab.cluster.client.netns)?;
+
+    // The node keeps its carrier, but receives nothing.
+    let port = format!("link set to-{}", 10 + first);
+    ip(&lab.cluster.switch, &format!("{port} nomaster"))?;
+    lab.set_api_link(first, "down")?;
+    wait("the next holder has sent all its announcements", || {
+        let seen = lab.segment.seen().iter();
+        let unsolicited = seen.filter(|it| it.to.is_none() && it.mac == lab.macs[second]);
+        // Three rounds of two ARP packets and one Neighbor Advertisement.
+        ensure!(
+            unsolicited
+                .filter(|it| addresses(200).contains(&it.address))
+                .count()
+                >= 9
+        );
+        Ok(())
+    })?;
+    let yields = |lab: &Announcers| {
+        lab.agents[first]
+            .log()
+            .matches("no longer answering")
+            .count()
+    };
+    assert_eq!(yields(&lab), 0);
+
+    ip(&lab.cluster.switch, &format!("{port} master link0"))?;
+    wait("the first holder has yielded both addresses", || {
+        ensure!(yields(&lab) == 2);
+        Ok(())
+    })?;
+    assert_eq!(lab.holder("web", 200, &[0, 1])?, second);
     Ok(())
 }

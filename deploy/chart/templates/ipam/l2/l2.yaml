@@ -50,7 +50,7 @@ rules:
 # One Lease for each Service, under Cilium's name, elects the node that answers.
 - apiGroups: [coordination.k8s.io]
   resources: [leases]
-  verbs: [get, list, create, patch, delete]
+  verbs: [get, list, watch, create, patch, delete]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -144,6 +144,7 @@ spec:
         {{- range $name, $value := $workload.env }}
         - {name: {{ quote $name }}, value: {{ toJson $value }}}
         {{- end }}
+        - {name: CILIUM_L2_ANNOUNCEMENTS_STATE_FILE, value: /var/run/ipam-l2/announced.json}
         - {name: ADMIN_ADDRESS, value: "[::]:9878"}
         - {name: RUST_LOG, value: {{ .Values.logLevel | quote }}}
         - {name: RUST_BACKTRACE, value: "1"}
@@ -176,4 +177,10 @@ spec:
           readOnlyRootFilesystem: true
           # For the packet socket.
           capabilities: {drop: [ALL], add: [NET_RAW]}
+        volumeMounts:
+        - {name: state, mountPath: /var/run/ipam-l2}
+      volumes:
+      # What the node announces, for a container that restarts while the API server is down.
+      - name: state
+        emptyDir: {medium: Memory, sizeLimit: 8Mi}
 {{- end }}
