@@ -110,12 +110,6 @@ impl Modules {
         is_leader: impl Fn() -> bool,
         drain: DrainSignal,
     ) {
-        metrics::describe_counter!(FETCHES, "Fetches of Wasm modules by the control plane");
-        metrics::describe_gauge!(
-            HELD_BYTES,
-            "Size of the Wasm modules that the control plane holds"
-        );
-
         let mut running = JoinSet::new();
         loop {
             let (due, next) = {

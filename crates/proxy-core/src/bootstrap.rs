@@ -83,7 +83,7 @@ pub fn xds_client(
     xds::Client::new(Box::new(connect), node, handlers, xds::ClientMetrics::new())
 }
 
-/// Like [`start_xds_client`], for the result of [`xds_client`].
+/// Starts the xDS client. The returned channel becomes true after the initial sync.
 pub fn spawn_xds_client(client: XdsClient) -> watch::Receiver<bool> {
     let synced = client.synced();
     task::spawn("xDS client", client.run());

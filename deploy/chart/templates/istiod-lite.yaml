@@ -166,6 +166,11 @@ rules:
   resources: [configmaps]
   resourceNames: [istiod-lite-authority, istiod-lite-plugins]
   verbs: [get, create, patch]
+# The last values of inputs that are not secret, for a replica that starts while it cannot read them.
+- apiGroups: [""]
+  resources: [configmaps]
+  resourceNames: [istiod-lite-public-keys{{ $suffix }}, istiod-lite-remote-exports{{ $suffix }}]
+  verbs: [get, create, patch]
 # Defaults for all Gateways of a class (label gateway.istio.io/defaults-for-class).
 - apiGroups: [""]
   resources: [configmaps]

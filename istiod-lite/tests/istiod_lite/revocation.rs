@@ -73,7 +73,10 @@ impl Fixture {
     }
 
     async fn renew(&self, token: TokenSource) -> Result<(), String> {
-        let ca = IstioCa::for_own_identity(self.plane(token)).with_output(Some(self.directory()));
+        // A client with a stored certificate as its output would start with that one, and not wait for the CA.
+        let is_first = !self.path("machine").join("key.pem").exists();
+        let output = is_first.then(|| self.directory());
+        let ca = IstioCa::for_own_identity(self.plane(token)).with_output(output);
         let certificates = Certificates::new(Arc::new(ca), Default::default(), Handle::current());
         let identity = "spiffe://cluster.local/ns/shop/sa/vm"
             .parse()

@@ -17,7 +17,7 @@ use model::index::remote::Reducer;
 use model::index::{Index, Startup};
 use model::input::gateway_api::report::{GatewayReport, ListenerReport};
 use model::installation::Installation;
-use model::output::xds::describe;
+use model::output::xds::{Content, describe};
 use model::{Condition, Mesh, NamespacedName, VipRanges};
 use serde_json::{Value, json};
 
@@ -154,12 +154,15 @@ async fn translated(manifest: &Path) -> String {
     }
     let mut resources = BTreeMap::new();
     for change in changes.resources {
-        let Some(body) = change.content.body().cloned() else {
-            assert!(!remotes.is_empty(), "a removal from an empty index");
-            continue;
-        };
         let key = change.key;
-        let described = describe::resource(key.kind, &body).expect("decodes");
+        let described = match change.content {
+            Content::Present(body) => describe::resource(key.kind, &body).expect("decodes"),
+            Content::Unknown => serde_json::json!({"unknown": true}),
+            Content::Absent => {
+                assert!(!remotes.is_empty(), "a removal from an empty index");
+                continue;
+            }
+        };
         let name = match key.waypoint {
             Some(waypoint) => format!("{} for {waypoint}", key.name),
             None => key.name.to_string(),

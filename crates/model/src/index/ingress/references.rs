@@ -168,18 +168,20 @@ pub(crate) struct Referenced {
 
 /// Says so if a listener has certificates, and none is for its hostname.
 pub(crate) fn uncovered_hostname(state: &State, listener: &wire::Listener) -> Option<String> {
-    let secrets = &listener.tls.as_ref()?.certificates;
     let hostname = &listener.hostname;
-    let covers = |secret: &String| {
-        secret.split_once('/').is_some_and(|(namespace, name)| {
-            let pair = state
-                .ingress
-                .secrets
-                .key_pair(&NamespacedName::new(namespace, name));
-            pair.is_ok_and(|pair| pair.covers(hostname))
-        })
-    };
-    (!hostname.is_empty() && !secrets.is_empty() && !secrets.iter().any(covers)).then(|| {
+    let names = listener.tls.as_ref()?.certificates.iter();
+    let valid = names.filter_map(|secret| {
+        let (namespace, name) = secret.split_once('/')?;
+        let pair = state
+            .ingress
+            .secrets
+            .key_pair(&NamespacedName::new(namespace, name));
+        Some((secret.as_str(), pair.ok()?))
+    });
+    let (secrets, pairs): (Vec<_>, Vec<_>) = valid.unzip();
+
+    let is_covered = pairs.iter().any(|pair| pair.covers(hostname));
+    (!hostname.is_empty() && !secrets.is_empty() && !is_covered).then(|| {
         let secrets = secrets.join(" or ");
         format!("the certificate in Secret {secrets} is not for {hostname}")
     })
