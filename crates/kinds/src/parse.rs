@@ -107,7 +107,8 @@ pub enum SecurityImpact {
     /// No security resource is lost.
     None,
     /// A security resource is lost. This placeholder has its metadata and status, and [`Loss::Spec`]. Plugins and
-    /// the kinds of `policy.linkerd.io` count as such, and also keep the readable fields of their spec.
+    /// the kinds of `policy.linkerd.io` count as such, as do objects with TLS origination. These also keep the
+    /// readable fields of their spec.
     Policy(PackedObject),
     /// The text may contain any security resource, in any namespace.
     Unknown,
@@ -115,9 +116,15 @@ pub enum SecurityImpact {
 
 impl SecurityImpact {
     fn assess(node: &Node<'_>, kind: Kind, failure: &DecodeError) -> Self {
+        let originates_tls = node.field("spec").is_some_and(|spec| match kind {
+            Kind::BackendTLSPolicy => true,
+            Kind::DestinationRule => readable::has_key(spec, "tls"),
+            _ => false,
+        });
+
         // The parser does not know whether Linkerd support is enabled, so Linkerd's kinds never block other objects.
         let unidentified = match kind {
-            _ if kind.group() == POLICY_GROUP => Self::None,
+            _ if kind.group() == POLICY_GROUP || originates_tls => Self::None,
             _ if kind.is_security() || kind.is_plugin() => Self::Unknown,
             _ => return Self::None,
         };
@@ -125,7 +132,7 @@ impl SecurityImpact {
             return unidentified;
         };
         let (mut rest, mut dropped) = (select_keys(node, &repair::SECTIONS), Vec::new());
-        if kind.is_plugin() || kind.is_linkerd() {
+        if kind.is_plugin() || kind.is_linkerd() || originates_tls {
             rest = select_keys(node, &["metadata", "spec", "status"]);
             let decodes = |part: Node<'_>| read(&part, &key).is_ok();
             readable::drop_unreadable(&mut rest, "", &decodes, &mut dropped);

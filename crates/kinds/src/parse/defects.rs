@@ -37,7 +37,15 @@ pub(super) fn unknown_keys(kind: Kind, ignored: Vec<IgnoredField>) -> impl Itera
         })
 }
 
-/// The [`null_fields`] that have no value.
+/// The TLS modes of a DestinationRule. Without a value they would read as `DISABLE`.
+const TLS_MODES: [&str; 4] = [
+    ".trafficPolicy.tls.mode",
+    ".trafficPolicy.portLevelSettings[].tls.mode",
+    ".subsets[].trafficPolicy.tls.mode",
+    ".subsets[].trafficPolicy.portLevelSettings[].tls.mode",
+];
+
+/// The [`null_fields`] and [`TLS_MODES`] that have no value.
 pub(super) fn empty_values(kind: Kind, object: &Node<'_>) -> Vec<Defect> {
     let mut defects = Vec::new();
     let Some(spec) = object.field("spec") else {
@@ -51,6 +59,11 @@ pub(super) fn empty_values(kind: Kind, object: &Node<'_>) -> Vec<Defect> {
     };
     for path in null_fields::paths(kind) {
         if !(SCOPE_KEYS.contains(&&path[1..]) && has_scope()) {
+            add_empty_values(spec, "spec", path, &mut defects);
+        }
+    }
+    if kind == Kind::DestinationRule {
+        for path in TLS_MODES {
             add_empty_values(spec, "spec", path, &mut defects);
         }
     }

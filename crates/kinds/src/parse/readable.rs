@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Finds the readable fields of a plugin that cannot be decoded. They may give its scope and its fail strategy.
+//! Finds the readable fields of an object that cannot be decoded. They may give its scope and its fail strategy.
 
 use crate::tree::{Node, Value};
 
@@ -29,4 +29,15 @@ pub(super) fn drop_unreadable<'i>(
         }
         is_readable
     });
+}
+
+/// Whether a mapping at any depth has this key.
+pub(super) fn has_key(node: &Node<'_>, wanted: &str) -> bool {
+    match &node.value {
+        Value::Mapping(entries) => entries
+            .iter()
+            .any(|(key, child)| **key == *wanted || has_key(child, wanted)),
+        Value::Sequence(items) => items.iter().any(|item| has_key(item, wanted)),
+        _ => false,
+    }
 }

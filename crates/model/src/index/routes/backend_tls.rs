@@ -28,6 +28,8 @@ const INVALID_REFERENCE: &str = "InvalidCACertificateRef";
 pub(crate) struct TlsPolicies {
     objects: Table<NamespacedName, BackendTls>,
     by_target: Links<ParentKey, NamespacedName>,
+    /// By [`BackendTls::intended`].
+    by_intended_target: Links<ParentKey, NamespacedName>,
 }
 
 impl TlsPolicies {
@@ -50,6 +52,9 @@ impl Component for TlsPolicies {
             after.iter().flat_map(BackendTls::target_keys).cloned(),
             change.work,
         );
+        let intended = after.iter().flat_map(|policy| &policy.intended);
+        self.by_intended_target
+            .set(change.name, intended.cloned(), change.work);
         self.objects.set(change.name, after, change.work);
         change.work.ensure(TlsPolicyStatus(change.name.clone()));
     }
@@ -149,17 +154,7 @@ pub(crate) fn tls_for(
     namespace: &str,
     port: u16,
 ) -> Result<Option<wire::Tls>, ResolveError> {
-    let service = state.mesh().parse_hostname(host).map(ParentKey::Service);
-    let entries = state
-        .workloads
-        .entries
-        .claimants_in(host, namespace)
-        .map(|(name, _)| name.clone());
-    let keys = service
-        .into_iter()
-        .chain(entries.map(ParentKey::ServiceEntry));
-    let keys = keys.filter(|key| *key.name().namespace == *namespace);
-    let policies = keys.filter_map(|key| {
+    let policies = targets_of_host(state, host, namespace).filter_map(|key| {
         let ports = ports_of(state, &key)?;
         let port = ports.iter().find(|candidate| candidate.port == port)?;
         let for_port = oldest_tls_policy(state, &key, Some(&port.name));
@@ -174,6 +169,33 @@ pub(crate) fn tls_for(
         let message = format!("BackendTLSPolicy {name} cannot be applied: {message}");
         ResolveError::new(ResolveError::PROTOCOL, message)
     })
+}
+
+/// A policy that may be meant for a host, but whose reference is invalid or names a port that the host does not have.
+pub(crate) fn mistaken_tls_policy(state: &State, host: &str, namespace: &str) -> Option<ObjectKey> {
+    let all = &state.routes.tls_policies;
+    let name = targets_of_host(state, host, namespace).find_map(|key| {
+        let ports = ports_of(state, &key)?;
+        let names_missing_port = |target: &Target| {
+            let is_missing = |name: &String| ports.iter().all(|port| port.name != *name);
+            target.key.as_ref() == Ok(&key) && target.port.as_ref().is_some_and(is_missing)
+        };
+        let with_missing_port = all.by_target.get(&key).find(|name| {
+            all.get(name)
+                .is_some_and(|policy| policy.targets.iter().any(names_missing_port))
+        });
+        with_missing_port.or_else(|| all.by_intended_target.get(&key).next())
+    })?;
+    Some(name.key(Kind::BackendTLSPolicy))
+}
+
+/// The Service and the ServiceEntries of a namespace that have a host.
+fn targets_of_host(state: &State, host: &str, namespace: &str) -> impl Iterator<Item = ParentKey> {
+    let service = state.mesh().parse_hostname(host).map(ParentKey::Service);
+    let entries = state.workloads.entries.claimants_in(host, namespace);
+    let entries = entries.map(|(name, _)| ParentKey::ServiceEntry(name.clone()));
+    let keys = service.into_iter().chain(entries);
+    keys.filter(move |key| *key.name().namespace == *namespace)
 }
 
 /// The oldest policy that targets this port of a service, or the whole service if `port` is `None`.

@@ -1,21 +1,24 @@
 // SPDX-License-Identifier: Apache-2.0
 //! DestinationRules: the traffic policy and subsets of a service port, and the condition of a rule.
 
+use std::collections::BTreeSet;
+
 use kinds::{Kind, ObjectKey};
 use proto::waypoint as wire;
 
-use super::backend_tls::tls_for;
+use super::backend_tls::{mistaken_tls_policy, tls_for};
 use super::unapplied::{amend_condition, check_host_used};
 use crate::index::derived::Derived;
 use crate::index::engine::{Derivation, Links, Table};
+use crate::index::findings::{Findings, add_finding};
 use crate::index::remote::derive::remote_subset;
 use crate::index::state::{Change, Component, State};
 use crate::input::istio::destination_rule::{self, DestinationRule};
 use crate::input::istio::endpoint::is_server_name;
 use crate::input::istio::service_entry::Resolution;
 use crate::input::kubernetes::service::Distribution;
-use crate::input::route::{Host, ResolveError, is_exported, matching_names};
-use crate::object::{Labels, NamespacedName, selects};
+use crate::input::route::{ResolveError, is_exported, matching_names};
+use crate::object::{Labels, NamespacedName, Problem, selects};
 use crate::output::xds::workload::EndpointSource;
 use crate::output::xds::{service, workload};
 use crate::status::{self, Verdict, summarize};
@@ -24,13 +27,23 @@ use crate::status::{self, Verdict, summarize};
 #[derive(Debug, Default)]
 pub(crate) struct DestinationRules {
     objects: Table<NamespacedName, DestinationRule>,
-    /// The host may be a wildcard.
-    by_host: Links<Host, NamespacedName>,
+    /// By `namespace/host`. The host may be a wildcard.
+    by_host: Links<String, NamespacedName>,
 }
 
 impl DestinationRules {
     pub(crate) fn get(&self, name: &NamespacedName) -> Option<&DestinationRule> {
         self.objects.get(name)
+    }
+
+    /// The rules of a namespace for exactly this host or wildcard, by name.
+    fn of_host<'r>(
+        &'r self,
+        namespace: &str,
+        host: &str,
+    ) -> impl Iterator<Item = (&'r NamespacedName, &'r DestinationRule)> + use<'r> {
+        let names = self.by_host.get(&workload::host_key(namespace, host));
+        names.filter_map(|name| self.objects.get_key_value(name))
     }
 }
 
@@ -41,15 +54,31 @@ impl Component for DestinationRules {
         let mesh = &change.settings.mesh;
         let after = change.parse(|object| destination_rule::parse(object, mesh));
 
-        self.by_host.set(
-            change.name,
-            after.as_ref().and_then(|rule| rule.host.clone()),
-            change.work,
-        );
+        let host = after.as_ref().and_then(|rule| rule.host.as_ref());
+        let key = host.map(|host| workload::host_key(&change.name.namespace, host));
+        self.by_host.set(change.name, key, change.work);
         self.objects.set(change.name, after, change.work);
         change
             .work
             .ensure(DestinationRuleStatus(change.name.clone()));
+    }
+
+    /// Reports the rules that ask for TLS, but lose to an older rule for the same host.
+    fn check(&self, _: &State, findings: &mut Findings) {
+        let mut rules = Vec::from_iter(self.objects.iter());
+        rules.retain(|(_, rule)| rule.host.is_some() && !rule.selects_clients);
+        rules.sort_by_key(|(_, rule)| rule.created);
+
+        let mut seen = BTreeSet::new();
+        for (name, rule) in rules {
+            let is_oldest = seen.insert((&name.namespace, &rule.host, &rule.export_to));
+            if !is_oldest && rule.forbids_any_plaintext() {
+                let reason = "an older rule has the same host: this one is ignored, but where it asks for TLS, \
+                              nothing is sent in plaintext";
+                let object = name.key(Kind::DestinationRule);
+                add_finding(findings, object, Problem::new("spec.host", reason));
+            }
+        }
     }
 }
 
@@ -80,6 +109,7 @@ impl Derivation for DestinationRuleStatus {
         let unapplied = rule
             .host
             .as_ref()
+            .filter(|_| !rule.selects_clients)
             .and_then(|host| check_host_used(state, host));
         Some(Derived::from_conditions([amend_condition(
             validity,
@@ -109,21 +139,15 @@ impl DestinationPort<'_> {
         state: &State,
     ) -> Result<Option<Box<wire::TrafficPolicy>>, ResolveError> {
         let tls = tls_for(state, self.host, self.namespace, self.port)?;
-        let rule = self.rule(state);
-        if let Some(rule) = rule
-            && !rule.block_reason.is_empty()
-        {
-            let message = format!(
-                "the DestinationRule of {} cannot be applied: {}",
-                self.host, rule.block_reason
-            );
-            return Err(ResolveError::new(ResolveError::PROTOCOL, message));
-        }
+        let rule = self.usable_rule(state)?;
 
         // A BackendTLSPolicy wins over the rule's TLS settings.
         let mut policy = rule.and_then(|rule| rule.policy(self.port));
         if tls.is_some() {
             policy.get_or_insert_default().tls = tls;
+        }
+        if policy.as_ref().is_none_or(|policy| policy.tls.is_none()) {
+            self.check_plaintext(state, None)?;
         }
         self.with_mesh_locality(state, policy)
             .map(|policy| self.with_server_name(state, policy))
@@ -137,9 +161,9 @@ impl DestinationPort<'_> {
         state: &State,
         subset: &str,
     ) -> Result<Box<wire::TrafficPolicy>, ResolveError> {
-        self.traffic_policy(state)?;
+        let tls = tls_for(state, self.host, self.namespace, self.port)?;
         let Some((labels, policy)) = self
-            .rule(state)
+            .usable_rule(state)?
             .and_then(|rule| rule.subset(subset, self.port))
         else {
             let message = format!(
@@ -149,8 +173,12 @@ impl DestinationPort<'_> {
             return Err(ResolveError::new(ResolveError::SUBSET, message));
         };
 
+        let tls = tls.or(policy.tls);
+        if tls.is_none() {
+            self.check_plaintext(state, Some(subset))?;
+        }
         let policy = wire::TrafficPolicy {
-            tls: tls_for(state, self.host, self.namespace, self.port)?.or(policy.tls),
+            tls,
             members: Some(wire::Members {
                 name: subset.to_owned(),
                 workloads: self.subset_members(state, labels),
@@ -161,26 +189,69 @@ impl DestinationPort<'_> {
         self.with_server_name(state, policy.unwrap_or_default())
     }
 
-    /// Searches the client's namespace, the host's and the root namespace for a rule that is exported to the client.
-    /// Within a namespace the most specific host wins, then the oldest rule.
-    fn rule(self, state: &State) -> Option<&DestinationRule> {
-        let rules = &state.routes.destination_rules;
+    /// The rule that applies.
+    ///
+    /// # Errors
+    /// If it blocks the host.
+    fn usable_rule(self, state: &State) -> Result<Option<&DestinationRule>, ResolveError> {
+        let rules = self.competing_rules(state).into_iter();
+        match rules.map(|(_, rule)| rule).next() {
+            Some(rule) if !rule.block_reason.is_empty() => {
+                let message = format!(
+                    "the DestinationRule of {} cannot be applied: {}",
+                    self.host, rule.block_reason
+                );
+                Err(ResolveError::new(ResolveError::PROTOCOL, message))
+            }
+            rule => Ok(rule),
+        }
+    }
+
+    /// Searches the client's namespace, the host's and the root namespace for rules that are exported to the client.
+    /// Returns those with the most specific host in the first namespace that has any. The oldest comes first, and applies.
+    fn competing_rules(self, state: &State) -> Vec<(&NamespacedName, &DestinationRule)> {
         let names: Vec<_> = matching_names(self.host).collect();
         for namespace in [self.client, self.namespace, state.root_namespace()] {
             for host in &names {
-                let own = rules
-                    .by_host
-                    .get(&**host)
-                    .filter(|name| *name.namespace == *namespace);
-                let own = own.filter_map(|name| rules.get(name));
-                let exported =
-                    own.filter(|rule| is_exported(&rule.export_to, namespace, self.client));
-                if let Some(rule) = exported.min_by_key(|rule| rule.created) {
-                    return Some(rule);
+                let own = state.routes.destination_rules.of_host(namespace, host);
+                let mut rules = Vec::from_iter(own.filter(|(_, rule)| {
+                    !rule.selects_clients && is_exported(&rule.export_to, namespace, self.client)
+                }));
+                if !rules.is_empty() {
+                    rules.sort_by_key(|(_, rule)| rule.created);
+                    return rules;
                 }
             }
         }
-        None
+        Vec::new()
+    }
+
+    /// Refuses plaintext if an object that is not applied asks for TLS.
+    ///
+    /// A rule with a `workloadSelector` is for clients in its own namespace. It counts if that is the client's namespace
+    /// or the host's, because the proxy cannot tell the selected clients from others. It never affects a third namespace.
+    fn check_plaintext(self, state: &State, subset: Option<&str>) -> Result<(), ResolveError> {
+        let mut ignored = Vec::from_iter(self.competing_rules(state).into_iter().skip(1));
+        for host in matching_names(self.host) {
+            for namespace in [self.client, self.namespace] {
+                let own = state.routes.destination_rules.of_host(namespace, &host);
+                ignored.extend(own.filter(|(_, rule)| rule.selects_clients));
+            }
+        }
+
+        let object = ignored
+            .into_iter()
+            .find(|(_, rule)| rule.forbids_plaintext(self.port, subset))
+            .map(|(name, _)| name.key(Kind::DestinationRule))
+            .or_else(|| mistaken_tls_policy(state, self.host, self.namespace));
+        let Some(object) = object else {
+            return Ok(());
+        };
+        let message = format!(
+            "{object} asks for TLS to {}, but cannot be applied",
+            self.host
+        );
+        Err(ResolveError::new(ResolveError::PROTOCOL, message))
     }
 
     /// The name of the Service that would have the host, if that is in the host's namespace.

@@ -4,7 +4,8 @@
 //! An invalid policy blocks routes to the service's port, because requests would otherwise be sent in plaintext or to
 //! an unverified server. The policy takes precedence over a DestinationRule's TLS settings.
 
-use kinds::{ParentReference, SubjectAltNameType};
+use kinds::restriction::resembles;
+use kinds::{ParentReference, PolicyTarget, SubjectAltNameType};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 
@@ -30,6 +31,8 @@ pub(crate) struct BackendTls {
     pub created: Option<i64>,
     /// The services that it applies to.
     pub targets: Vec<Target>,
+    /// The services that its invalid, excess or misplaced references may mean.
+    pub intended: Vec<ParentKey>,
     /// The SNI. The server's certificate must match it unless subject alternative names are set.
     pub server_name: String,
     /// DNS names and URIs. The server's certificate must have one of them.
@@ -108,6 +111,7 @@ pub(crate) fn parse(object: &kinds::BackendTLSPolicy) -> Parsed<BackendTls> {
         value: BackendTls {
             created: created(&object.metadata),
             targets: targets.collect(),
+            intended: intended_targets(object),
             server_name,
             sans,
             ca_certs,
@@ -118,7 +122,37 @@ pub(crate) fn parse(object: &kinds::BackendTLSPolicy) -> Parsed<BackendTls> {
     }
 }
 
-fn parse_target(spec: &kinds::PolicyTarget, namespace: &str) -> Target {
+fn intended_targets(object: &kinds::BackendTLSPolicy) -> Vec<ParentKey> {
+    let namespace = namespace_of(&object.metadata);
+    let mut lost = Vec::new();
+    for (position, target) in object.spec.target_refs.iter().enumerate() {
+        if position >= MAX_TARGETS || parse_target(target, namespace).key.is_err() {
+            lost.push(target.clone());
+        }
+    }
+    for value in object.spec.unknown_fields.values() {
+        let items = value
+            .as_array()
+            .map_or(std::slice::from_ref(value), Vec::as_slice);
+        lost.extend(
+            items
+                .iter()
+                .flat_map(|item| serde_json::from_value::<PolicyTarget>(item.clone())),
+        );
+    }
+
+    // Another kind may be a target for another implementation.
+    let mut keys = Vec::new();
+    for target in lost {
+        let name = NamespacedName::new(namespace, target.name.as_str());
+        let may_be = |kind| target.kind.is_empty() || resembles(&target.kind, kind);
+        keys.extend(may_be("Service").then(|| ParentKey::Service(name.clone())));
+        keys.extend(may_be("ServiceEntry").then_some(ParentKey::ServiceEntry(name)));
+    }
+    keys
+}
+
+fn parse_target(spec: &PolicyTarget, namespace: &str) -> Target {
     let name = NamespacedName::new(namespace, spec.name.as_str());
     let non_empty = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
     Target {

@@ -10,7 +10,7 @@ mod traffic_policy;
 
 use std::collections::BTreeMap;
 
-use kinds::destination_rule as dr;
+use kinds::{Defect, Loss, destination_rule as dr};
 use proto::waypoint as wire;
 
 use self::traffic_policy::PolicySpec;
@@ -23,6 +23,11 @@ use crate::object::{Labels, Parsed, Problem, created, namespace_of};
 const MAX_SUBSETS: usize = 256;
 const MAX_PORTS: usize = 256;
 
+const IGNORED: &str = "is an unknown field and is ignored";
+const MISTAKEN_TLS: &str = "is not known, and may be a TLS setting: nothing is sent to the host";
+const SELECTS_CLIENTS: &str = "selects client workloads, which waypoints do not support: the rule is ignored, \
+                               but where it asks for TLS, nothing is sent in plaintext";
+
 /// A validated DestinationRule.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct DestinationRule {
@@ -32,6 +37,8 @@ pub(crate) struct DestinationRule {
     pub host: Option<Host>,
     /// The namespaces in `exportTo`; empty for all.
     pub export_to: Vec<String>,
+    /// Whether it has a `workloadSelector`. Such a rule is never applied.
+    pub selects_clients: bool,
     /// The top-level traffic policy.
     policy: TrafficPolicy,
     subsets: BTreeMap<String, Subset>,
@@ -67,6 +74,13 @@ impl TrafficPolicy {
     fn for_port(&self, port: u16) -> Option<&PortSettings> {
         self.ports.get(&port).or(self.default.as_ref())
     }
+
+    /// The settings of any port for which it originates TLS.
+    fn any_tls(&self) -> Option<&tls::TlsSettings> {
+        let all = self.default.iter().chain(self.ports.values());
+        all.map(|settings| &settings.tls)
+            .find(|tls| tls.originates())
+    }
 }
 
 impl PortSettings {
@@ -85,6 +99,20 @@ impl PortSettings {
 }
 
 impl DestinationRule {
+    /// Whether it would send no plaintext to a port of the host, or of one of its subsets.
+    pub(crate) fn forbids_plaintext(&self, port: u16, subset: Option<&str>) -> bool {
+        let policy = match subset {
+            Some(name) => self.subset(name, port).map(|(_, policy)| policy),
+            None => self.policy(port),
+        };
+        !self.block_reason.is_empty() || policy.is_some_and(|policy| policy.tls.is_some())
+    }
+
+    /// Whether [`Self::forbids_plaintext`] holds for any port of the host.
+    pub(crate) fn forbids_any_plaintext(&self) -> bool {
+        !self.block_reason.is_empty() || self.policy.any_tls().is_some()
+    }
+
     /// The traffic policy for a port of the host.
     pub(crate) fn policy(&self, port: u16) -> Option<wire::TrafficPolicy> {
         let settings = self.policy.for_port(port)?;
@@ -128,11 +156,37 @@ impl Diagnostics {
     }
 
     fn warn_unknown(&mut self, at: &str, fields: &kinds::UnknownFields) {
-        for field in fields.keys() {
-            self.warn(
-                format!("{at}.{field}"),
-                "is an unknown field and is ignored",
-            );
+        for (key, value) in fields {
+            let field = format!("{at}.{key}");
+            if tls::may_be_setting(key, value) {
+                self.block(field, MISTAKEN_TLS);
+            } else {
+                self.warn(field, IGNORED);
+            }
+        }
+    }
+
+    /// Blocks the host if the parser may have dropped a TLS setting. The index reports the defect itself.
+    fn check_defect(&mut self, defect: &Defect) {
+        let may_hide_tls = match &defect.loss {
+            Loss::Spec => true,
+            Loss::Field { key, value } => {
+                defect.field.ends_with(".tls.mode") || tls::may_be_setting(key, value)
+            }
+            Loss::Nothing => false,
+        };
+        if may_hide_tls {
+            self.block_reasons.push(Problem::from(defect).to_string());
+        }
+    }
+
+    /// Reports a list entry that is not used. If it asks for TLS, that blocks the host.
+    fn discard(&mut self, field: String, reason: &str, tls: Option<&tls::TlsSettings>) {
+        if tls.is_some_and(tls::TlsSettings::originates) {
+            let reason = format!("{reason}, so TLS settings are lost: nothing is sent to the host");
+            self.block(field, &reason);
+        } else {
+            self.warn(field, reason);
         }
     }
 
@@ -191,16 +245,15 @@ pub(crate) fn parse(rule: &kinds::DestinationRule, mesh: &Mesh) -> Parsed<Destin
     let spec = &rule.spec;
     let mut diag = Diagnostics::default();
     diag.warn_unknown("spec", &spec.unknown_fields);
+    for defect in &rule.defects {
+        diag.check_defect(defect);
+    }
     if spec.workload_selector.is_some() {
-        diag.warn(
-            "spec.workloadSelector",
-            "selects client workloads, which waypoints do not support: the rule is ignored",
-        );
+        diag.warn("spec.workloadSelector", SELECTS_CLIENTS);
     }
     let namespace = namespace_of(&rule.metadata);
     let host = spec.host.to_ascii_lowercase();
     let host: Option<Host> = match is_hostname(&host) {
-        _ if spec.workload_selector.is_some() => None,
         _ if host.starts_with('*') => {
             let wildcard = parse_wildcard(&host);
             if wildcard.is_none() {
@@ -249,11 +302,9 @@ pub(crate) fn parse(rule: &kinds::DestinationRule, mesh: &Mesh) -> Parsed<Destin
                 &mut diag,
             ),
         };
-        if subsets.insert(subset.name.clone(), parsed).is_some() {
-            diag.warn(
-                format!("{at}.name"),
-                &format!("{:?} is duplicated: the last entry is used", subset.name),
-            );
+        if let Some(earlier) = subsets.insert(subset.name.clone(), parsed) {
+            let reason = format!("{:?} is duplicated: the last entry is used", subset.name);
+            diag.discard(format!("{at}.name"), &reason, earlier.policy.any_tls());
         }
     }
     Parsed {
@@ -261,6 +312,7 @@ pub(crate) fn parse(rule: &kinds::DestinationRule, mesh: &Mesh) -> Parsed<Destin
             created: created(&rule.metadata).unwrap_or_default(),
             host,
             export_to: spec.export_to.clone(),
+            selects_clients: spec.workload_selector.is_some(),
             policy,
             subsets,
             block_reason: diag.block_reasons.join("; "),
@@ -309,8 +361,9 @@ fn parse_policy(
         let at = format!("{at}.portLevelSettings[{position}]");
         diag.warn_unknown(&at, &entry.unknown_fields);
         let number = entry.port.as_ref().and_then(|port| port.number);
+        let tls = tls::parse(entry.tls.as_ref(), &at, cert_namespace, diag);
         let Some(port) = number.and_then(port_number) else {
-            diag.warn(format!("{at}.port"), "is not a valid port");
+            diag.discard(format!("{at}.port"), "is not a valid port", Some(&tls));
             continue;
         };
         let parts = PolicySpec {
@@ -321,11 +374,11 @@ fn parse_policy(
         };
         let settings = PortSettings {
             message: parts.to_proto(&at, diag),
-            tls: tls::parse(entry.tls.as_ref(), &at, cert_namespace, diag),
+            tls,
         };
-        if ports.insert(port, settings).is_some() {
+        if let Some(earlier) = ports.insert(port, settings) {
             let reason = format!("{port} is duplicated: the last entry is used");
-            diag.warn(format!("{at}.port"), &reason);
+            diag.discard(format!("{at}.port"), &reason, Some(&earlier.tls));
         }
     }
     let message = parts.to_proto(at, diag);

@@ -3,7 +3,9 @@
 //! because requests would otherwise be sent in plaintext or to an unverified server.
 
 use kinds::destination_rule as dr;
+use kinds::restriction::resembles;
 use proto::waypoint as wire;
+use serde_json::Value;
 
 use super::Diagnostics;
 use crate::input::istio::endpoint::{is_hostname, is_server_name};
@@ -15,6 +17,28 @@ const CREDENTIALS_DIR: &str = "/var/run/secrets/credentials";
 /// The maximum number of `subjectAltNames`.
 const MAX_SANS: usize = 64;
 const MAX_PATH_LEN: usize = 1024;
+
+/// The keys that only TLS settings have.
+const KEYS: [&str; 7] = [
+    "caCertificates",
+    "caCrl",
+    "clientCertificate",
+    "credentialName",
+    "privateKey",
+    "sni",
+    "subjectAltNames",
+];
+
+/// Whether a misspelt or misplaced key may be, or may hold, a setting of TLS origination.
+pub(super) fn may_be_setting(key: &str, value: &Value) -> bool {
+    KEYS.iter().any(|known| resembles(key, known))
+        || match value {
+            Value::String(text) => matches!(text.as_str(), "SIMPLE" | "MUTUAL"),
+            Value::Array(items) => items.iter().any(|item| may_be_setting(key, item)),
+            Value::Object(fields) => fields.iter().any(|(key, value)| may_be_setting(key, value)),
+            Value::Null | Value::Bool(_) | Value::Number(_) => false,
+        }
+}
 
 /// The TLS settings of a traffic policy.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -28,6 +52,10 @@ pub(super) enum TlsSettings {
 }
 
 impl TlsSettings {
+    pub(super) fn originates(&self) -> bool {
+        matches!(self, Self::Originate(_))
+    }
+
     /// The TLS to originate. Unset settings are inherited from `parent`.
     pub(super) fn or<'a>(&'a self, parent: &'a Self) -> Option<&'a wire::Tls> {
         match (self, parent) {
@@ -49,8 +77,21 @@ pub(super) fn parse(
     let Some(spec) = spec else {
         return TlsSettings::Unset;
     };
-    diag.warn_unknown(at, &spec.unknown_fields);
+    for field in spec.unknown_fields.keys() {
+        let field = format!("{at}.{field}");
+        match spec.mode {
+            Some(TlsMode::Disable | TlsMode::IstioMutual) => diag.warn(field, super::IGNORED),
+            _ => diag.block(field, super::MISTAKEN_TLS),
+        }
+    }
+
     let mutual = match &spec.mode {
+        // Clients that omit default values write `DISABLE` as `tls: {}`.
+        None if *spec != dr::ClientTls::default() => {
+            let reason = "is missing beside other TLS settings: nothing is sent to the host";
+            diag.block(format!("{at}.mode"), reason);
+            return TlsSettings::Disabled;
+        }
         None | Some(TlsMode::Disable | TlsMode::IstioMutual) => return TlsSettings::Disabled,
         Some(TlsMode::Simple) => false,
         Some(TlsMode::Mutual) => true,
