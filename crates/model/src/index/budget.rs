@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use kinds::{Kind, ObjectKey};
 
-use self::ledger::Ledger;
+pub(crate) use self::ledger::Ledger;
 pub(crate) use self::part::{Part, PartKind};
 use super::derived::Derived;
 use super::engine::{Derivation, Links, Tracker, Work};
@@ -118,7 +118,7 @@ impl Item {
         self
     }
 
-    /// For a route, which is charged only while its parent is admitted.
+    /// For a route or a policy that is charged only while its parent or its pod is admitted.
     #[must_use]
     pub(crate) fn after_parents(mut self) -> Self {
         self.stage = Stage::Routes;

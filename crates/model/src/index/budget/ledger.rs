@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 /// The bytes of each item of one account.
 #[derive(Debug)]
-pub(super) struct Ledger<K> {
+pub(crate) struct Ledger<K> {
     admitted: BTreeMap<K, usize>,
     admitted_bytes: usize,
     /// They all come after the admitted ones.
@@ -52,16 +52,16 @@ impl<K: Ord + Clone> Ledger<K> {
         self.precedes_waiting(item) && others.saturating_add(bytes) <= budget
     }
 
-    pub(super) fn is_refused(&self, item: &K) -> bool {
+    pub(crate) fn is_refused(&self, item: &K) -> bool {
         self.waiting.contains_key(item) || self.oversized.contains_key(item)
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.admitted.is_empty() && self.waiting.is_empty() && self.oversized.is_empty()
     }
 
     /// Sets or removes the bytes of an item. Returns the items that were then displaced or admitted.
-    pub(super) fn set(&mut self, item: &K, bytes: Option<usize>, budget: usize) -> Vec<K> {
+    pub(crate) fn set(&mut self, item: &K, bytes: Option<usize>, budget: usize) -> Vec<K> {
         self.admitted_bytes -= self.admitted.remove(item).unwrap_or(0);
         self.waiting.remove(item);
         self.oversized.remove(item);

@@ -88,8 +88,8 @@ pub(crate) struct SharedServices {
     merged: Table<NamespacedName, Merged>,
     /// The keys of `merged`, by the name of their members.
     published_as: Links<NamespacedName, NamespacedName>,
-    /// The keys of `merged` that no local Service has.
-    generated: Table<NamespacedName, ()>,
+    /// The keys of `merged` that no local Service has, each with the creation time of its oldest member.
+    generated: Table<NamespacedName, Option<i64>>,
     /// The position of each of those in the address ranges.
     offsets: Table<NamespacedName, u32>,
 }
@@ -194,6 +194,8 @@ struct Merge(NamespacedName);
 struct SharedService {
     /// `None` if another object has the name, or if it cannot be used.
     merged: Option<Merged>,
+    /// The creation time of its oldest member.
+    created: Option<i64>,
     generated: Option<Service>,
 }
 
@@ -223,6 +225,7 @@ impl Derivation for Merge {
         }
         let generated = generate(state, name, &merged);
         Some(Derived::from_stored(SharedService {
+            created: oldest_member(state, &merged),
             merged: Some(merged),
             generated,
         }))
@@ -232,7 +235,9 @@ impl Derivation for Merge {
         let name = &self.0;
         let shared = &mut state.remote.shared;
         let is_generated = service.merged.as_ref().is_some_and(Merged::is_generated);
-        shared.generated.set(name, is_generated.then_some(()), work);
+        shared
+            .generated
+            .set(name, is_generated.then_some(service.created), work);
         shared.published_as.set(
             name,
             service.merged.as_ref().map(|merged| merged.member.clone()),
@@ -247,7 +252,7 @@ impl Derivation for Merge {
     }
 }
 
-/// The offsets of all generated Services. Each may depend on the names before it.
+/// The offsets of all generated Services. Each may depend on the older ones.
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct GeneratedAddresses;
 
@@ -257,9 +262,9 @@ impl Derivation for GeneratedAddresses {
     const PRIORITY: Priority = Priority::Early;
 
     fn derive(&self, state: &State) -> Option<Derived<Self::Stored>> {
-        Some(Derived::from_stored(allocate::offsets(
-            state.remote.shared.generated.keys(),
-        )))
+        let generated = state.remote.shared.generated.iter();
+        let names = generated.map(|(name, created)| (name, *created));
+        Some(Derived::from_stored(allocate::offsets(names)))
     }
 
     fn store(&self, offsets: Self::Stored, state: &mut State, work: &mut Work) {
@@ -309,6 +314,20 @@ fn find_members(
         }
     }
     (merged.is_local || !merged.clusters.is_empty()).then_some(merged)
+}
+
+fn oldest_member(state: &State, merged: &Merged) -> Option<i64> {
+    let local = state
+        .workloads
+        .services
+        .get(&merged.member)
+        .filter(|_| merged.is_local);
+    let clusters = merged.clusters.iter();
+    let remote = clusters.filter_map(|id| state.remote.clusters.service(id, &merged.member));
+    let members = local
+        .into_iter()
+        .chain(remote.map(|service| &service.model));
+    members.filter_map(|service| service.created).min()
 }
 
 pub(crate) fn local_sharing(state: &State, name: &NamespacedName) -> Sharing {

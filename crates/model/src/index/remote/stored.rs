@@ -238,7 +238,7 @@ fn parse_name(text: String) -> Result<NamespacedName, StoredExportsError> {
     }
 }
 
-/// What is stored of a Service: its spec, labels and annotations, as JSON.
+/// What is stored of a Service: its spec, creation time, labels and annotations, as JSON.
 pub(super) fn manifest(service: &kinds::Service) -> Arc<str> {
     const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
@@ -248,6 +248,7 @@ pub(super) fn manifest(service: &kinds::Service) -> Arc<str> {
         metadata: kinds::ObjectMeta {
             name: service.metadata.name.clone(),
             namespace: service.metadata.namespace.clone(),
+            creation_timestamp: service.metadata.creation_timestamp.clone(),
             labels: service.metadata.labels.clone(),
             annotations: Some(annotations),
             ..Default::default()

@@ -2,6 +2,7 @@
 //! ServiceEntries, by their claims on hosts and addresses.
 
 mod allocate;
+mod listed;
 mod resources;
 
 use std::collections::BTreeSet;
@@ -12,17 +13,19 @@ use std::sync::Arc;
 use kinds::{Kind, ServiceEntryAddress};
 
 use self::allocate::Allocator;
+use self::listed::ListedAddresses;
 use self::resources::EntryResources;
 use super::addresses::single_ip;
 use super::hosts::owned_hosts;
 use super::workload_entry::has_workload;
-use crate::index::engine::{AddressIndex, LabelIndex, Links, SelectorIndex, Table};
+use crate::index::engine::{AddressIndex, LabelIndex, Links, SelectorIndex, Table, Work};
 use crate::index::findings::{Findings, add_finding, unmatched_selector};
 use crate::index::state::{Change, Component, State};
 use crate::index::statuses::{Origin, Status, Statuses};
 use crate::input::istio::endpoint::Endpoint;
 use crate::input::istio::service_entry::{ServiceEntry, addresses_of};
 use crate::input::route::Host;
+use crate::mesh::VipRanges;
 use crate::object::{Labels, NamespacedName, Problem};
 use crate::output::xds::workload;
 
@@ -46,6 +49,7 @@ pub(crate) struct ServiceEntries {
     admitted: Table<NamespacedName, ()>,
     /// `None` unless auto-allocation is enabled.
     allocator: Option<Allocator>,
+    listed: ListedAddresses,
     /// The entries whose addresses must be allocated again. That waits for the end of a batch, when all claims are known.
     unallocated: BTreeSet<NamespacedName>,
 }
@@ -144,29 +148,29 @@ impl ServiceEntries {
             let failures = allocated.exhausted.iter().map(|(host, range)| {
                 Problem::new(
                     "status.addresses",
-                    format!("{range} has no address left for {host}"),
+                    format!(
+                        "{range} has no address left for {host} in namespace {}",
+                        name.namespace
+                    ),
                 )
             });
             statuses.set(&object, Origin::Allocation, Vec::from_iter(failures).into());
         }
     }
-}
 
-impl Component for ServiceEntries {
-    const KINDS: &[Kind] = &[Kind::ServiceEntry];
-
-    fn apply(&mut self, change: &mut Change<'_>) {
-        let name = change.name;
-        let after = change
-            .parse(crate::input::istio::service_entry::parse)
-            .flatten();
+    fn set(
+        &mut self,
+        name: &NamespacedName,
+        after: Option<ServiceEntry>,
+        ranges: Option<VipRanges>,
+        work: &mut Work,
+    ) {
         let before = self.objects.get(name);
         if before == after.as_ref() {
             return;
         }
-        let work = &mut *change.work;
 
-        if let Some(ranges) = change.settings.mesh.auto_allocate {
+        if let Some(ranges) = ranges {
             let allocator = self.allocator.get_or_insert_with(|| Allocator::new(ranges));
             if let Some(before) = before {
                 allocator.release(name, before);
@@ -233,8 +237,32 @@ impl Component for ServiceEntries {
         self.objects.set(name, after, work);
         work.ensure(EntryResources(name.clone()));
     }
+}
+
+impl Component for ServiceEntries {
+    const KINDS: &[Kind] = &[Kind::ServiceEntry];
+
+    fn apply(&mut self, change: &mut Change<'_>) {
+        let name = change.name;
+        let after = change
+            .parse(crate::input::istio::service_entry::parse)
+            .flatten();
+        let ranges = change.settings.mesh.auto_allocate;
+        let changed = match ranges {
+            Some(ranges) => self.listed.set(name, after, ranges),
+            None => vec![(name.clone(), after)],
+        };
+        for (name, after) in changed {
+            self.set(&name, after, ranges, change.work);
+        }
+    }
 
     fn check(&self, state: &State, findings: &mut Findings) {
+        if let Some(ranges) = state.mesh().auto_allocate {
+            for (name, problem) in self.listed.problems(ranges) {
+                add_finding(findings, name.key(Kind::ServiceEntry), problem);
+            }
+        }
         for (name, entry) in self.objects.iter() {
             if !entry.selector.is_empty() && !has_workload(state, &name.namespace, &entry.selector)
             {

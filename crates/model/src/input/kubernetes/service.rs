@@ -12,12 +12,14 @@ use proto::waypoint;
 use proto::workload::{AppProtocol, IpFamilies};
 
 use crate::input::waypoint::{Bypass, Canary, IngressUse, WaypointChoice, parse_ingress_use};
-use crate::object::{Labels, Parsed, Problem, annotation};
+use crate::object::{Labels, Parsed, Problem, annotation, created};
 use crate::wellknown;
 
 /// The parts of a Service that the mesh needs.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Service {
+    /// The creation time, in seconds.
+    pub created: Option<i64>,
     /// Selects its pods. If empty, its endpoints come from EndpointSlices.
     pub selector: Labels,
     /// Its VIPs. Empty for a headless service.
@@ -160,6 +162,7 @@ pub(crate) fn parse(service: &core::Service) -> Option<Parsed<Service>> {
     let mut problems = Vec::new();
     let (distribution, distribution_explicit) = distribution(service, &spec);
     let value = Service {
+        created: created(&service.metadata),
         selector: spec.selector.clone().unwrap_or_default(),
         vips: vips(&spec, &mut problems),
         ports: ports(&spec, &mut problems),

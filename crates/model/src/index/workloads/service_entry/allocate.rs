@@ -4,8 +4,11 @@
 //! Allocated addresses are written to the entry's status and take effect only when read back from there, so they
 //! survive a restart. On a conflict the older entry wins, except that a user-specified address wins over an allocated one
 //! of the same namespace. A host that loses its address gets a new one.
+//!
+//! Any namespace may use a range until nine tenths of it are taken. From then on, it gets an address only while it has
+//! fewer than are free. No host loses an address for this.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
@@ -37,14 +40,13 @@ pub(super) struct Allocator {
     claims: BTreeMap<IpAddr, BTreeSet<Claim>>,
     /// Addresses that are allocated but not yet read back from the status.
     pending: BTreeMap<NamespacedName, Vec<(Arc<str>, IpAddr)>>,
-    pending_addresses: BTreeSet<IpAddr>,
 }
 
 /// The addresses of one entry's hosts.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Allocated {
     pub(super) addresses: Vec<(Arc<str>, IpAddr)>,
-    /// Hosts that got no address because a range is exhausted.
+    /// Hosts that got no address because a range, or their namespace's share of it, is exhausted.
     pub(super) exhausted: Vec<(Arc<str>, IpNet)>,
 }
 
@@ -57,7 +59,6 @@ impl Allocator {
             ],
             claims: BTreeMap::new(),
             pending: BTreeMap::new(),
-            pending_addresses: BTreeSet::new(),
         }
     }
 
@@ -71,7 +72,9 @@ impl Allocator {
         for (address, claim) in self.claims_of(name, entry) {
             let claims = self.claims.entry(address).or_default();
             affected.extend(claims.iter().map(|other| other.entry.clone()));
-            claims.insert(claim);
+            if claims.insert(claim) {
+                self.take(name, address);
+            }
         }
         affected
     }
@@ -79,11 +82,13 @@ impl Allocator {
     /// Removes an entry's claims.
     pub(super) fn release(&mut self, name: &NamespacedName, entry: &ServiceEntry) {
         for (address, claim) in self.claims_of(name, entry) {
-            if let Some(claims) = self.claims.get_mut(&address) {
-                claims.remove(&claim);
+            if let Some(claims) = self.claims.get_mut(&address)
+                && claims.remove(&claim)
+            {
                 if claims.is_empty() {
                     self.claims.remove(&address);
                 }
+                self.give_back(name, address);
             }
         }
     }
@@ -91,7 +96,7 @@ impl Allocator {
     /// Frees the pending addresses of a deleted entry.
     pub(super) fn remove_pending(&mut self, name: &NamespacedName) {
         for (_, address) in self.pending.remove(name).unwrap_or_default() {
-            self.pending_addresses.remove(&address);
+            self.give_back(name, address);
         }
     }
 
@@ -101,7 +106,7 @@ impl Allocator {
         let mut pending = self.pending.remove(name).unwrap_or_default();
         pending.sort_unstable();
         for (_, address) in &pending {
-            self.pending_addresses.remove(address);
+            self.give_back(name, *address);
         }
         let mut outcome = Allocated::default();
         for host in entry.hosts_needing_vips() {
@@ -112,10 +117,13 @@ impl Allocator {
                 let current = current.filter(|address| self.owns(*address, name, host));
                 let pending = addresses_of(&pending, host).find(in_range);
                 let pending = pending.filter(|address| self.is_free(*address));
-                match current.or(pending).or_else(|| self.next_free(family)) {
+                match current
+                    .or(pending)
+                    .or_else(|| self.cursors[family].next_free(&name.namespace))
+                {
                     Some(address) => {
                         if current.is_none() {
-                            self.pending_addresses.insert(address);
+                            self.take(name, address);
                             let list = self.pending.entry(name.clone()).or_default();
                             list.push((host.clone(), address));
                         }
@@ -163,28 +171,75 @@ impl Allocator {
     }
 
     fn is_free(&self, address: IpAddr) -> bool {
-        !self.claims.contains_key(&address) && !self.pending_addresses.contains(&address)
+        self.cursors
+            .iter()
+            .all(|cursor| !cursor.taken.contains(address))
     }
 
-    /// The next free address of a family, if there is any.
-    fn next_free(&mut self, family: usize) -> Option<IpAddr> {
-        // One of `taken + 1` consecutive addresses is free, unless the range is full.
-        let taken = self.claims.len() + self.pending_addresses.len();
-        for _ in 0..=taken {
-            let candidate = self.cursors[family].advance()?;
-            if self.is_free(candidate) {
-                return Some(candidate);
+    /// Counts a claim or a pending address of an entry.
+    fn take(&mut self, name: &NamespacedName, address: IpAddr) {
+        if let Some(cursor) = self.cursor_of(address) {
+            cursor.taken.insert(address);
+            let own = cursor.by_namespace.entry(name.namespace.clone());
+            own.or_default().insert(address);
+        }
+    }
+
+    fn give_back(&mut self, name: &NamespacedName, address: IpAddr) {
+        if let Some(cursor) = self.cursor_of(address)
+            && let Some(own) = cursor.by_namespace.get_mut(&name.namespace)
+        {
+            cursor.taken.remove(address);
+            own.remove(address);
+            if own.len() == 0 {
+                cursor.by_namespace.remove(&name.namespace);
             }
         }
-        None
+    }
+
+    /// The cursor that could return this address.
+    fn cursor_of(&mut self, address: IpAddr) -> Option<&mut RangeCursor> {
+        let mut cursors = self.cursors.iter_mut();
+        cursors.find(|cursor| cursor.range.contains(&address) && cursor.range.addr() != address)
     }
 }
 
-/// An address range and its allocation cursor.
+/// Addresses, each with the number of its uses.
+#[derive(Debug, Default)]
+struct Uses(HashMap<IpAddr, usize>);
+
+impl Uses {
+    fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    fn contains(&self, address: IpAddr) -> bool {
+        self.0.contains_key(&address)
+    }
+
+    fn insert(&mut self, address: IpAddr) {
+        *self.0.entry(address).or_default() += 1;
+    }
+
+    fn remove(&mut self, address: IpAddr) {
+        if let Some(count @ 2..) = self.0.remove(&address) {
+            self.0.insert(address, count - 1);
+        }
+    }
+}
+
+/// The number of addresses in a range, up to `usize::MAX`.
+pub(super) fn size_of_range(range: IpNet) -> usize {
+    2_usize.saturating_pow((range.max_prefix_len() - range.prefix_len()).into())
+}
+
+/// An address range, its claimed and pending addresses, and its allocation cursor.
 #[derive(Debug)]
 struct RangeCursor {
     range: IpNet,
     last: Option<IpAddr>,
+    taken: Uses,
+    by_namespace: HashMap<Arc<str>, Uses>,
 }
 
 impl RangeCursor {
@@ -192,6 +247,24 @@ impl RangeCursor {
         Self {
             range: range.trunc(),
             last: None,
+            taken: Uses::default(),
+            by_namespace: HashMap::new(),
+        }
+    }
+
+    /// The next free address, unless the namespace has its share.
+    fn next_free(&mut self, namespace: &str) -> Option<IpAddr> {
+        let size = size_of_range(self.range) - 1;
+        let free = size - self.taken.len();
+        let own = self.by_namespace.get(namespace).map_or(0, Uses::len);
+        if free <= size / 10 && own >= free {
+            return None;
+        }
+        loop {
+            let candidate = self.advance()?;
+            if !self.taken.contains(candidate) {
+                return Some(candidate);
+            }
         }
     }
 
