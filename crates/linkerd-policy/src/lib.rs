@@ -8,6 +8,7 @@
 //! | `workload` | the ports, probes and annotations of a workload |
 //! | `policies`, `ports` | all resources, and their resolution for a workload |
 //! | `inbound` | the result: the effective policy of a port |
+//! | `size` | what that result expands to |
 
 mod clients;
 mod inbound;
@@ -17,6 +18,7 @@ mod problem;
 mod resource;
 mod selector;
 mod settings;
+mod size;
 mod workload;
 
 pub use inbound::{
@@ -27,4 +29,5 @@ pub use policies::{NamespacePolicies, Policies, Source};
 pub use ports::complement;
 pub use resource::{Resource, ServerRoute};
 pub use settings::{DefaultPolicy, Settings, parse_ports};
+pub use size::PolicySize;
 pub use workload::{Defaults, Workload, WorkloadKind};

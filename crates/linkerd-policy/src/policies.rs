@@ -15,13 +15,18 @@ use crate::inbound::{
 };
 use crate::ports::{complement, difference, union};
 use crate::problem::Problems;
-use crate::resource::{AuthorizationPolicy, PortReference, Resource, Server, ServerRoute};
+use crate::resource::{
+    AuthorizationPolicy, PortReference, Resource, Server, ServerAuthorization, ServerRoute,
+};
 use crate::settings::{DefaultPolicy, Settings};
+use crate::size::{PolicySize, Size, count_rules};
 use crate::workload::{Defaults, Workload, WorkloadKind};
 
 /// All valid resources, by namespace, kind and name.
 #[derive(Debug, Default)]
-pub struct Policies(HashMap<String, BTreeMap<Kind, BTreeMap<String, Resource>>>);
+pub struct Policies(HashMap<String, BTreeMap<Kind, ByName>>);
+
+type ByName = BTreeMap<String, (Resource, Size)>;
 
 /// What decides the policy of a port.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -42,13 +47,16 @@ impl Policies {
         let kinds = self.0.entry(namespace.to_owned()).or_default();
         let named = kinds.entry(kind).or_default();
         let before = match resource {
-            Some(resource) => named.insert(name.to_owned(), resource),
+            Some(resource) => {
+                let size = Size::of(&resource);
+                named.insert(name.to_owned(), (resource, size))
+            }
             None => named.remove(name),
         };
         if kinds.values().all(BTreeMap::is_empty) {
             self.0.remove(namespace);
         }
-        before
+        before.map(|(resource, _)| resource)
     }
 
     /// The namespaces that have a resource, in arbitrary order.
@@ -64,7 +72,7 @@ impl Policies {
         }
     }
 
-    fn of_kind(&self, namespace: &str, kind: Kind) -> Option<&BTreeMap<String, Resource>> {
+    fn of_kind(&self, namespace: &str, kind: Kind) -> Option<&ByName> {
         self.0.get(namespace)?.get(&kind)
     }
 }
@@ -79,13 +87,14 @@ pub struct NamespacePolicies<'p> {
 
 impl<'p> NamespacePolicies<'p> {
     pub fn get(self, kind: Kind, name: &str) -> Option<&'p Resource> {
-        self.all.of_kind(self.name, kind)?.get(name)
+        let (resource, _) = self.all.of_kind(self.name, kind)?.get(name)?;
+        Some(resource)
     }
 
     /// The resources of a kind, by name.
     pub fn list(self, kind: Kind) -> impl Iterator<Item = (&'p str, &'p Resource)> {
         let resources = self.all.of_kind(self.name, kind).into_iter().flatten();
-        resources.map(|(name, resource)| (name.as_str(), resource))
+        resources.map(|(name, (resource, _))| (name.as_str(), resource))
     }
 
     /// The routes that name a Server as a parent.
@@ -176,11 +185,16 @@ impl<'p> NamespacePolicies<'p> {
         opaque
     }
 
-    /// The effective policy of one port of a workload.
-    pub fn inbound(self, workload: &Workload, namespace: &Defaults, port: u16) -> Inbound {
+    /// What decides the policy of one port of a workload.
+    pub fn source(self, workload: &Workload, namespace: &Defaults, port: u16) -> Source {
         let mut sources = self.sources(workload, namespace).into_iter();
         let source = sources.find(|(_, ports)| ports.contains(port));
-        let source = source.map_or(Source::Default(DefaultPolicy::Deny), |(source, _)| source);
+        source.map_or(Source::Default(DefaultPolicy::Deny), |(source, _)| source)
+    }
+
+    /// The effective policy of one port of a workload.
+    pub fn inbound(self, workload: &Workload, namespace: &Defaults, port: u16) -> Inbound {
+        let source = self.source(workload, namespace, port);
         let mut inbound = self.policy(&source);
         if inbound.server.is_default() && self.opaque_ports(workload, namespace).contains(port) {
             inbound.protocol = Protocol::Opaque;
@@ -241,20 +255,12 @@ impl<'p> NamespacePolicies<'p> {
             return;
         }
         inbound.rate_limit = self.rate_limit(name).cloned();
-        for (own, resource) in self.list(Kind::ServerAuthorization) {
-            if let Resource::ServerAuthorization(authorization) = resource
-                && authorization
-                    .server
-                    .as_ref()
-                    .is_none_or(|only| only == name)
-                && authorization.selector.matches(&server.labels)
-            {
-                inbound.authorizations.push(Authorization {
-                    reference: Reference::policy("ServerAuthorization", own),
-                    networks: authorization.networks.clone(),
-                    authentication: authorization.authentication.clone(),
-                });
-            }
+        for (own, authorization) in self.server_authorizations(name, server) {
+            inbound.authorizations.push(Authorization {
+                reference: Reference::policy("ServerAuthorization", own),
+                networks: authorization.networks.clone(),
+                authentication: authorization.authentication.clone(),
+            });
         }
         inbound
             .authorizations
@@ -282,6 +288,93 @@ impl<'p> NamespacePolicies<'p> {
         } else if !attached.is_empty() {
             inbound.http_routes = routes.collect();
         }
+    }
+
+    fn server_authorizations(
+        self,
+        name: &str,
+        server: &Server,
+    ) -> impl Iterator<Item = (&'p str, &'p ServerAuthorization)> {
+        self.list(Kind::ServerAuthorization)
+            .filter_map(move |(own, resource)| {
+                let Resource::ServerAuthorization(authorization) = resource else {
+                    return None;
+                };
+                let is_named = authorization
+                    .server
+                    .as_ref()
+                    .is_none_or(|only| only == name);
+                (is_named && authorization.selector.matches(&server.labels))
+                    .then_some((own, authorization))
+            })
+    }
+
+    /// An upper bound for what [`Self::policy`] expands to in a proxy, where each rule of a route repeats the
+    /// authorizations of the route and of the Server. It copies nothing.
+    pub fn size(self, source: &Source) -> PolicySize<'p> {
+        let mut size = PolicySize::default();
+        let server = match source {
+            Source::Server(name) => self.server(name).map(|server| (name, server)),
+            Source::Default(_) => None,
+        };
+        let Some((name, server)) = server else {
+            size.add_lists(2, 0);
+            return size;
+        };
+
+        let mut shared = self.authorization_bytes(Kind::LinkerdServer, name, &mut size);
+        for (own, _) in self.server_authorizations(name, server) {
+            let own = self.size_of(Kind::ServerAuthorization, own);
+            shared = shared.saturating_add(own.paired_with(own));
+        }
+        size.bytes = self.rate_limit(name).map_or(0, |limit| {
+            self.size_of(Kind::HTTPLocalRateLimitPolicy, &limit.name)
+                .bytes
+        });
+
+        // One list is for ztunnels, and one for waypoints.
+        size.add_lists(2, shared);
+        for (kind, name, route) in self.attached(name) {
+            let own = self.authorization_bytes(kind, name, &mut size);
+            let hostnames = route.hostnames.iter().map(String::len).sum();
+            let per_rule = shared.saturating_add(own).saturating_add(hostnames);
+            size.add_lists(count_rules(&route.rules).max(1), per_rule);
+            size.bytes = size.bytes.saturating_add(self.size_of(kind, name).bytes);
+        }
+        size
+    }
+
+    fn size_of(self, kind: Kind, name: &str) -> Size {
+        let stored = self
+            .all
+            .of_kind(self.name, kind)
+            .and_then(|all| all.get(name));
+        stored.map_or(Size::MINIMAL, |(_, size)| *size)
+    }
+
+    /// The size of [`Self::targeting`]. Adds the namespaces of the authentications to `total`.
+    fn authorization_bytes(self, kind: Kind, name: &str, total: &mut PolicySize<'p>) -> usize {
+        let mut bytes = 0_usize;
+        for (_, policy) in self.policies_of_target(kind, name) {
+            let mut identities = Size::MINIMAL;
+            let mut networks = Size::MINIMAL;
+            for reference in &policy.authentications {
+                let all = self.all.of_kind(&reference.namespace, reference.kind);
+                match all.and_then(|all| all.get(&reference.name)) {
+                    Some((Resource::MeshTls(_), size)) => identities = *size,
+                    Some((_, size)) => networks = *size,
+                    None => continue,
+                }
+                total.namespaces.insert(&reference.namespace);
+            }
+            bytes = bytes.saturating_add(identities.paired_with(networks));
+        }
+        bytes
+    }
+
+    /// The creation time of a Server.
+    pub fn created(self, server: &str) -> Option<i64> {
+        self.server(server)?.created
     }
 
     /// The protocol of a Server. `None` if it does not exist.
@@ -352,14 +445,21 @@ impl<'p> NamespacePolicies<'p> {
         })
     }
 
-    /// The AuthorizationPolicies of a Server or route. One with a missing authentication is left out.
-    fn targeting(self, kind: Kind, name: &str) -> Vec<Authorization> {
-        let policies = self
-            .authorization_policies()
-            .filter(|(_, policy)| match &policy.target {
+    fn policies_of_target(
+        self,
+        kind: Kind,
+        name: &str,
+    ) -> impl Iterator<Item = (&'p str, &'p AuthorizationPolicy)> {
+        self.authorization_policies()
+            .filter(move |(_, policy)| match &policy.target {
                 Some((target_kind, target)) => *target_kind == kind && target == name,
                 None => kind == Kind::LinkerdServer,
-            });
+            })
+    }
+
+    /// The AuthorizationPolicies of a Server or route. One with a missing authentication is left out.
+    fn targeting(self, kind: Kind, name: &str) -> Vec<Authorization> {
+        let policies = self.policies_of_target(kind, name);
         let resolve = |(name, policy): (&str, &AuthorizationPolicy)| {
             let mut identities = policy.account.clone().map(|account| vec![account]);
             let mut networks = Network::all();
@@ -369,8 +469,8 @@ impl<'p> NamespacePolicies<'p> {
                     .of_kind(&reference.namespace, reference.kind)?
                     .get(&reference.name)?
                 {
-                    Resource::MeshTls(listed) => identities = Some(listed.clone()),
-                    Resource::Networks(listed) => networks.clone_from(listed),
+                    (Resource::MeshTls(listed), _) => identities = Some(listed.clone()),
+                    (Resource::Networks(listed), _) => networks.clone_from(listed),
                     _ => return None,
                 }
             }

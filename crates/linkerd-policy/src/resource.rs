@@ -118,6 +118,15 @@ impl Resource {
         Kind::GRPCRoute,
     ];
 
+    /// The namespaces of the authentications that it requires.
+    pub fn authentication_namespaces(&self) -> impl Iterator<Item = &str> {
+        let references = match self {
+            Self::AuthorizationPolicy(policy) => policy.authentications.as_slice(),
+            _ => &[],
+        };
+        references.iter().map(|reference| &*reference.namespace)
+    }
+
     /// Validates an object. There is no resource if the object has no effect on inbound policy.
     pub fn parse(object: &Object, settings: &Settings) -> (Option<Self>, Vec<Problem>) {
         let mut found = Problems::from_defects(object.defects());

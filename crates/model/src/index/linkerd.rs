@@ -5,6 +5,7 @@
 mod annotations;
 mod destinations;
 pub(crate) mod egress;
+mod egress_ranges;
 mod endpoints;
 pub(crate) mod policy;
 mod rate_limit;

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Linkerd's resources and annotations. They are read only if Linkerd support is enabled.
 
+pub(crate) mod address_set;
 pub(crate) mod egress;
 pub(crate) mod external_workload;
 pub(crate) mod profile;

@@ -10,16 +10,18 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use ipnet::IpNet;
 use kinds::{Kind, ObjectKey};
 use proto::waypoint as wire;
 use proto::workload::AppProtocol;
 
+use super::egress_ranges::{Division, Ranges, divide};
 use super::route_tables::ParentPort;
 use super::routes::NEEDS_WAYPOINT;
 use crate::index::derived::{Derived, Resource};
-use crate::index::engine::{Derivation, Table};
+use crate::index::engine::{Derivation, Priority, Table, Work};
 use crate::index::routes::siblings::routes_for;
 use crate::index::routes::waypoint::{WaypointService, waypoint_resources};
 use crate::index::state::{Change, Component, State};
@@ -28,7 +30,7 @@ use crate::input::istio::mesh_config::Visibility;
 use crate::input::kubernetes::namespace::Namespace;
 use crate::input::kubernetes::service::{ServicePort, TargetPort, port_number};
 use crate::input::linkerd::egress::{
-    Block, EgressNetwork, GLOBAL_NAMESPACE, Refusal, TrafficPolicy, hostname, parse, subtract,
+    EgressNetwork, GLOBAL_NAMESPACE, Refusal, TrafficPolicy, hostname, parse,
 };
 use crate::input::route::{ParentKey, status};
 use crate::input::waypoint::binding::{Binding, DestinationKind};
@@ -42,11 +44,22 @@ use crate::status::{Condition, Verdict, WAYPOINT_MISSING, condition};
 #[derive(Debug, Default)]
 pub(crate) struct EgressNetworks {
     objects: Table<NamespacedName, EgressNetwork>,
+    /// By namespace.
+    divisions: Table<Arc<str>, Division>,
 }
 
 impl EgressNetworks {
     fn get(&self, name: &NamespacedName) -> Option<&EgressNetwork> {
         self.objects.get(name)
+    }
+
+    fn ranges(&self, name: &NamespacedName) -> Option<&Ranges> {
+        self.divisions.get(&name.namespace)?.get(name)
+    }
+
+    /// Whether a network is over the budget. It then denies its ranges, and its routes do not apply.
+    pub(super) fn is_refused(&self, name: &NamespacedName) -> bool {
+        self.ranges(name).is_some_and(|ranges| ranges.is_refused)
     }
 }
 
@@ -62,11 +75,42 @@ impl Component for EgressNetworks {
         });
 
         self.objects.set(change.name, after, change.work);
+        change
+            .work
+            .ensure(EgressRanges(change.name.namespace.clone()));
         change.work.ensure(EgressResources(change.name.clone()));
     }
 }
 
-/// The address ranges, routes and conditions of an EgressNetwork.
+/// The address ranges of the EgressNetworks of a namespace.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct EgressRanges(Arc<str>);
+
+impl Derivation for EgressRanges {
+    type Stored = Option<Division>;
+
+    const PRIORITY: Priority = Priority::Early;
+
+    fn derive(&self, state: &State) -> Option<Derived<Self::Stored>> {
+        let egress = &state.linkerd.egress;
+        let mut networks = egress.objects.in_namespace(&self.0).peekable();
+        networks.peek()?;
+
+        let global = match &*self.0 {
+            GLOBAL_NAMESPACE => None,
+            _ => egress.divisions.get(GLOBAL_NAMESPACE),
+        };
+        let mut derived = Derived::default();
+        derived.stored = Some(divide(state, networks, global, &mut derived.charges));
+        Some(derived)
+    }
+
+    fn store(&self, division: Self::Stored, state: &mut State, work: &mut Work) {
+        state.linkerd.egress.divisions.set(&self.0, division, work);
+    }
+}
+
+/// The services, routes and conditions of an EgressNetwork.
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct EgressResources(NamespacedName);
 
@@ -83,24 +127,11 @@ impl Derivation for EgressResources {
 }
 
 fn egress_denies(state: &State, name: &NamespacedName) -> bool {
-    (state.linkerd.egress.get(name)).is_some_and(|network| network.policy == TrafficPolicy::Deny)
-}
-
-/// The blocks of a namespace's EgressNetworks by precedence: the smallest, then the oldest, then by name.
-fn egress_blocks<'s>(state: &'s State, namespace: &str) -> Vec<(&'s NamespacedName, &'s Block)> {
-    let networks = state.linkerd.egress.objects.in_namespace(namespace);
-    let blocks = networks.flat_map(|(name, network)| {
-        network
-            .blocks
-            .iter()
-            .map(move |block| (network.created, name, block))
-    });
-    let mut blocks: Vec<_> = blocks.collect();
-    blocks.sort_by_key(|(created, name, block)| (block.size, *created, *name));
-    blocks
-        .into_iter()
-        .map(|(_, name, block)| (name, block))
-        .collect()
+    let egress = &state.linkerd.egress;
+    egress.is_refused(name)
+        || egress
+            .get(name)
+            .is_some_and(|network| network.policy == TrafficPolicy::Deny)
 }
 
 /// The EgressNetwork that applies to a client's connections to an address, and whether its policy is `Deny`.
@@ -109,12 +140,11 @@ pub(crate) fn linkerd_egress(
     ip: IpAddr,
     client_ns: &str,
 ) -> Option<(ObjectKey, bool)> {
-    let mut blocks = egress_blocks(state, client_ns);
-    if blocks.is_empty() {
-        blocks = egress_blocks(state, GLOBAL_NAMESPACE);
-    }
-    let contains = |block: &Block| block.ranges.iter().any(|range| range.contains(&ip));
-    let (name, _) = blocks.into_iter().find(|(_, block)| contains(block))?;
+    let divisions = &state.linkerd.egress.divisions;
+    let division = divisions
+        .get(client_ns)
+        .or_else(|| divisions.get(GLOBAL_NAMESPACE))?;
+    let (name, _) = division.iter().find(|(_, ranges)| ranges.contains(ip))?;
     Some((name.key(Kind::EgressNetwork), egress_denies(state, name)))
 }
 
@@ -143,34 +173,19 @@ pub(crate) fn egress_binding(state: &State, name: &NamespacedName) -> Option<Bin
 fn derive_egress_network(state: &State, name: &NamespacedName) -> Option<Derived> {
     let network = state.linkerd.egress.get(name)?;
     let mut derived = Derived::default();
-    let binding = egress_binding(state, name)?;
+    let Some(ranges) = state.linkerd.egress.ranges(name) else {
+        return Some(derived);
+    };
+    let binding = if ranges.is_refused {
+        Binding::Unbound
+    } else {
+        egress_binding(state, name)?
+    };
     let is_bound = matches!(binding, Binding::Bound { .. });
-    let blocks = egress_blocks(state, &name.namespace);
-    let mut ranges = Vec::new();
-    let mut taken = Vec::new();
-    for (owner, block) in &blocks {
-        if *owner == name {
-            ranges.extend(subtract(&block.ranges, &taken));
-        }
-        taken.extend(&block.ranges);
-    }
 
     let is_global = *name.namespace == *GLOBAL_NAMESPACE;
-    let global = (!is_global).then(|| egress_blocks(state, GLOBAL_NAMESPACE));
-    let global: Vec<IpNet> = global
-        .iter()
-        .flatten()
-        .flat_map(|(_, block)| block.ranges.clone())
-        .collect();
-    let mut add = |host: &str, mut ranges: Vec<IpNet>, waypoint: &Binding, unrouted| {
-        // Proxies prefer a single address to any range, so those of the global networks are repeated.
-        let is_single = |range: &&IpNet| range.prefix_len() == range.max_prefix_len();
-        let singles = global.iter().filter(is_single);
-        let singles: Vec<_> = singles
-            .filter(|ip| ranges.iter().any(|range| range.contains(*ip)))
-            .collect();
-        ranges.extend(singles);
-        let ranges = Vec::from_iter(BTreeSet::from_iter(ranges));
+    let mut add = |host: &str, ranges: BTreeSet<IpNet>, waypoint: &Binding, unrouted| {
+        let ranges = Vec::from_iter(ranges);
         let input = ServiceInput {
             name,
             namespace: &Namespace::default(),
@@ -195,23 +210,26 @@ fn derive_egress_network(state: &State, name: &NamespacedName) -> Option<Derived
     };
 
     let host = hostname(name);
-    let unrouted = if network.policy == TrafficPolicy::Deny && !is_bound {
+    let unrouted = if egress_denies(state, name) && !is_bound {
         Unrouted::Rejected
     } else {
         Unrouted::Passed
     };
-    add(&host, ranges, &binding, unrouted);
-
-    // A namespace with its own networks is exempt from the global ones, also where its own do not apply.
-    let exempt = subtract(&global, &taken);
-    if !exempt.is_empty() && blocks.first().is_some_and(|(first, _)| *first == name) {
+    let own = ranges.own.iter().chain(&ranges.repeated);
+    add(&host, own.copied().collect(), &binding, unrouted);
+    if !ranges.exempt.is_empty() {
         let host = format!("{}.{}.exempt.linkerd.invalid", name.name, name.namespace);
+        let exempt = ranges.exempt.iter().copied().collect();
         add(&host, exempt, &Binding::Unbound, Unrouted::Passed);
     }
+    if ranges.is_refused {
+        return Some(derived);
+    }
+
     let parent = ParentKey::EgressNetwork(name.clone());
     let at_waypoints = WaypointService {
         parent: &parent,
-        created: 0,
+        created: network.created.unwrap_or_default(),
         hosts: &[&host],
         ports: &egress_ports(state, name),
         binding: &binding,

@@ -20,6 +20,7 @@ use linkerd_policy::{
 use proto::{OUTDATED_WAYPOINT_POLICY, waypoint};
 
 use super::workload::is_enrolled;
+use crate::index::budget::{Charges, Item};
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{Derivation, Links, Table, Tracker, Work};
 use crate::index::findings::Findings;
@@ -33,12 +34,20 @@ use crate::input::kubernetes::pod::{Pod, PodNetwork, Tunnel};
 use crate::input::waypoint::WaypointChoice;
 use crate::input::waypoint::binding::Binding;
 use crate::object::{Labels, NamespacedName, Problem};
-use crate::output::xds::linkerd_policy::{PortPolicy, Translator};
+use crate::output::xds::linkerd_policy::{PortPolicy, Translator, count_ports, port_bytes};
 use crate::output::xds::ports;
 use crate::wellknown;
 
 /// Stands for "no limit" in a rate limit override, in requests per second.
 const UNLIMITED: u32 = 1_000_000;
+
+/// Up to this size a policy is not charged. The pods that reference it pay for its name.
+const FREE_BYTES: usize = 1024;
+
+/// What one identity of a waypoint adds to a policy.
+const IDENTITY_BYTES: usize = 128;
+
+const DENY: Source = Source::Default(DefaultPolicy::Deny);
 
 /// Linkerd's policy resources, and the policies that are derived from them.
 #[derive(Debug, Default)]
@@ -46,6 +55,8 @@ pub(crate) struct InboundPolicies {
     /// Read only through [`policy_resources`] and [`server_resources`], which record the read in `tracker`.
     resources: Policies,
     tracker: Tracker,
+    /// The AuthorizationPolicies that require an authentication of each namespace.
+    by_authentication: Links<String, NamespacedName>,
     /// The Servers as written, for findings.
     servers: BTreeMap<NamespacedName, ServerSpec>,
     pods: Table<NamespacedName, Workload>,
@@ -65,11 +76,10 @@ pub(crate) struct InboundPolicies {
 /// The parts of the policy resources that a derivation can depend on.
 #[derive(Hash)]
 enum Part<'a> {
+    /// The resources of a namespace, and the authentications that they require.
     Namespace(&'a str),
     /// The Servers of a namespace and their routes.
     Servers(&'a str),
-    /// Those of all namespaces, because an AuthorizationPolicy may refer to any.
-    Authentications,
 }
 
 /// The policies that a pod references.
@@ -162,7 +172,17 @@ impl InboundPolicies {
             .write(Part::Namespace(&name.namespace), change.work);
         match kind {
             Kind::MeshTLSAuthentication | Kind::NetworkAuthentication => {
-                self.tracker.write(Part::Authentications, change.work)
+                for policy in self.by_authentication.get(&*name.namespace) {
+                    self.tracker
+                        .write(Part::Namespace(&policy.namespace), change.work);
+                }
+            }
+            Kind::LinkerdAuthorizationPolicy => {
+                let namespaces = after
+                    .iter()
+                    .flat_map(|policy| policy.authentication_namespaces());
+                self.by_authentication
+                    .set(name, namespaces.map(str::to_owned), change.work);
             }
             Kind::LinkerdServer | Kind::HTTPRoute | Kind::LinkerdHTTPRoute | Kind::GRPCRoute => {
                 self.tracker
@@ -233,7 +253,6 @@ pub(crate) fn policy_resources<'s>(
     let settings = state.linkerd()?;
     let store = &state.linkerd.policies;
     store.tracker.read(Part::Namespace(namespace));
-    store.tracker.read(Part::Authentications);
     Some(store.resources.namespace(namespace, settings))
 }
 
@@ -254,11 +273,13 @@ pub(crate) fn effective_policy(state: &State, key: &ObjectKey, port: u16) -> Opt
         Kind::ExternalWorkload => (store.external_workloads.get(&name)?, &[][..]),
         _ => return None,
     };
-    let mut inbound = policy_resources(state, &name.namespace)?.inbound(
-        workload,
-        store.defaults(&name.namespace),
-        port,
-    );
+    let resources = policy_resources(state, &name.namespace)?;
+    let defaults = store.defaults(&name.namespace);
+    let size = resources.size(&resources.source(workload, defaults, port));
+    if size.bytes > state.settings.consent().namespace_budget {
+        return Some(resources.policy(&DENY));
+    }
+    let mut inbound = resources.inbound(workload, defaults, port);
 
     let shared = references.iter().filter_map(|name| store.shared.get(name));
     let covering = shared.filter(|policy| policy.ports.contains(port));
@@ -420,22 +441,78 @@ impl Derivation for SharedPolicy {
     fn derive(&self, state: &State) -> Option<Derived> {
         let name = &self.0;
         let policy = state.linkerd.policies.shared.get(name)?;
-        let inbound = policy_resources(state, &name.namespace)?.policy(&policy.source);
-        let waypoints: Vec<_> = policy
-            .waypoints
-            .iter()
-            .filter_map(|waypoint| admit_waypoint(state, waypoint))
-            .collect();
-
+        let resources = policy_resources(state, &name.namespace)?;
         let translator = Translator {
             mesh: state.mesh(),
             settings: state.linkerd()?,
         };
-        let message = translator.authorization(name, &policy.ports, &inbound, &waypoints);
-        Some(Derived::from_resources([Resource::authorization(
-            name, &message,
-        )]))
+
+        let mut derived = Derived::default();
+        let message = if admit_policy(state, name, policy, resources, &mut derived.charges) {
+            let waypoints = policy.waypoints.iter();
+            let waypoints = Vec::from_iter(waypoints.filter_map(|one| admit_waypoint(state, one)));
+            translator.authorization(
+                name,
+                &policy.ports,
+                &resources.policy(&policy.source),
+                &waypoints,
+            )
+        } else {
+            // A long list of ports may be what does not fit.
+            let all = PortSet::from_iter([1..=u16::MAX]);
+            let is_short = port_bytes(&policy.ports, 2) <= FREE_BYTES;
+            let ports = if is_short { &policy.ports } else { &all };
+            translator.authorization(name, ports, &resources.policy(&DENY), &[])
+        };
+        derived
+            .resources
+            .push(Resource::authorization(name, &message));
+        Some(derived)
     }
+}
+
+/// Charges a shared policy to its Server, or a default policy to the first pod that references it.
+fn admit_policy(
+    state: &State,
+    name: &NamespacedName,
+    policy: &PortPolicy,
+    resources: NamespacePolicies<'_>,
+    charges: &mut Charges,
+) -> bool {
+    let store = &state.linkerd.policies;
+    let size = resources.size(&policy.source);
+    let mut bytes = size
+        .bytes
+        .saturating_add(port_bytes(&policy.ports, size.lists));
+    if let Source::Server(_) = policy.source {
+        // Waypoints get the ports of routes and rate limits in full.
+        bytes = bytes.saturating_add(count_ports(&policy.ports) * size_of::<u32>());
+    }
+    for waypoint in &policy.waypoints {
+        let accounts = BTreeSet::from_iter(state.workloads.pods.gateway_accounts(waypoint));
+        bytes = bytes.saturating_add(accounts.len() * IDENTITY_BYTES);
+    }
+    if bytes <= FREE_BYTES {
+        return true;
+    }
+
+    let (object, created) = match &policy.source {
+        Source::Server(server) => (
+            ObjectKey::namespaced(Kind::LinkerdServer, &*name.namespace, server),
+            resources.created(server),
+        ),
+        Source::Default(_) => match store.references.get(name).next() {
+            Some(pod) => (pod.key(Kind::Pod), None),
+            None => return false,
+        },
+    };
+
+    // The policy exists only while one of its pods is admitted, so it comes after them.
+    let place = format!("as policy {}, which denies all connections", name.name);
+    let item = Item::new(object, created.unwrap_or_default(), place).after_parents();
+    let waypoints = policy.waypoints.iter().map(|waypoint| &*waypoint.namespace);
+    let item = waypoints.chain(size.namespaces).fold(item, Item::used_by);
+    charges.admit(state, item, bytes)
 }
 
 /// The authorization of a waypoint's identities. `None` if it has no pod.

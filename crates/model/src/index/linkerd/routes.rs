@@ -177,6 +177,9 @@ pub(crate) fn linkerd_outbound(
     let namespace = parent.namespace.as_deref().unwrap_or_default();
     let name = NamespacedName::new(namespace, parent.name.as_str());
     let (ports, key) = match parent.kind {
+        Kind::EgressNetwork if state.linkerd.egress.is_refused(&name) => {
+            (Vec::new(), ParentKey::EgressNetwork(name))
+        }
         Kind::EgressNetwork => (egress_ports(state, &name), ParentKey::EgressNetwork(name)),
         _ => {
             let ports = state

@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnet::IpNet;
 use kinds::Loss;
 
+use super::address_set::AddressSet;
 use crate::input::kubernetes::service::ServiceWaypoint;
 use crate::object::{NamespacedName, Problem, created};
 
@@ -44,22 +45,40 @@ pub(crate) enum Refusal {
 /// One entry of `spec.networks`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Block {
-    /// The entry's range without its exceptions.
-    pub ranges: Vec<IpNet>,
+    pub range: IpNet,
+    /// Its exceptions, and the cluster's networks that it overlaps.
+    except: Vec<IpNet>,
     /// The number of addresses. Of two blocks that contain an address, the smaller applies.
     pub size: u128,
 }
 
 impl Block {
     fn new(range: IpNet, except: &[IpNet]) -> Self {
-        let ranges = subtract(&[range], except);
+        let mut block = Self {
+            range,
+            except: except.to_vec(),
+            size: 0,
+        };
         let size = |range: &IpNet| {
             2_u128.saturating_pow((range.max_prefix_len() - range.prefix_len()).into())
         };
-        Self {
-            size: ranges.iter().map(size).fold(0, u128::saturating_add),
-            ranges,
-        }
+        block.size = block
+            .ranges()
+            .iter()
+            .map(size)
+            .fold(0, u128::saturating_add);
+        block
+    }
+
+    /// The range without its exceptions. They are not stored, because one exception can become 128 ranges.
+    pub(crate) fn ranges(&self) -> Vec<IpNet> {
+        AddressSet::from_iter(self.except.iter().copied()).gaps(self.range)
+    }
+
+    /// An upper bound for the ranges that it becomes, and that it splits other blocks into.
+    pub(crate) fn max_ranges(&self) -> usize {
+        let all = self.except.iter().chain([&self.range]);
+        all.map(|range| usize::from(range.prefix_len()) + 1).sum()
     }
 }
 
@@ -115,9 +134,11 @@ pub(crate) fn parse(
         policy = TrafficPolicy::Deny;
     }
     for block in &mut blocks {
-        let outside = subtract(&block.ranges, cluster);
-        if outside != block.ranges {
-            block.ranges = outside;
+        let ranges = block.ranges();
+        let is_overlapped = |network: &&IpNet| ranges.iter().any(|range| overlaps(range, network));
+        let overlapped = Vec::from_iter(cluster.iter().filter(is_overlapped));
+        if !overlapped.is_empty() {
+            block.except.extend(overlapped);
             refusal.get_or_insert(Refusal::Overlap);
         }
     }
@@ -159,23 +180,4 @@ fn blocks(specs: &[kinds::linkerd::Network]) -> Result<Vec<Block>, Problem> {
 
 fn overlaps(a: &IpNet, b: &IpNet) -> bool {
     a.contains(b) || b.contains(a)
-}
-
-/// The addresses of `ranges` that are in none of `holes`.
-pub(crate) fn subtract(ranges: &[IpNet], holes: &[IpNet]) -> Vec<IpNet> {
-    let mut rest = Vec::new();
-    for range in ranges {
-        let holes: Vec<_> = holes
-            .iter()
-            .copied()
-            .filter(|hole| overlaps(hole, range))
-            .collect();
-        if holes.is_empty() {
-            rest.push(*range);
-        } else if !holes.iter().any(|hole| hole.contains(range)) {
-            let halves = range.subnets(range.prefix_len() + 1).into_iter().flatten();
-            rest.extend(subtract(&halves.collect::<Vec<_>>(), &holes));
-        }
-    }
-    rest
 }

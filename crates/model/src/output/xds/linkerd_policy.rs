@@ -310,9 +310,22 @@ fn networks(networks: &[Network]) -> Vec<Others> {
     sets
 }
 
+/// An upper bound for the bytes of the ports in a policy with this many lists of authorizations.
+pub(crate) fn port_bytes(ports: &PortSet, lists: usize) -> usize {
+    const PORT_BYTES: usize = 4;
+
+    let count = count_ports(ports);
+    let listed = count.min(usize::from(u16::MAX).saturating_sub(count));
+    listed.saturating_mul(lists * PORT_BYTES)
+}
+
+pub(crate) fn count_ports(ports: &PortSet) -> usize {
+    ports.ranges().iter().map(|range| range.len()).sum()
+}
+
 /// Lists the ports or the other ports, whichever are fewer. `None` for all ports.
 fn port_clause(ports: &PortSet) -> Option<wire::Clause> {
-    let count: usize = ports.ranges().iter().map(|range| range.len()).sum();
+    let count = count_ports(ports);
     let mut condition = wire::Match::default();
     match count <= usize::from(u16::MAX / 2) {
         true => condition.destination_ports = numbers(ports),
