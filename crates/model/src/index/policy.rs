@@ -8,6 +8,7 @@ pub(crate) mod callers;
 pub(crate) mod peer_authentication;
 pub(crate) mod proxy_settings;
 pub(crate) mod request_authentication;
+pub(crate) mod request_policies;
 pub(crate) mod targets;
 pub(crate) mod telemetry;
 

@@ -4,6 +4,7 @@
 
 use proto::waypoint as wire;
 
+use crate::index::policy::request_policies::RequestPolicies;
 use crate::index::policy::targets::{policy_namespaces, selected_by_policy};
 use crate::index::state::State;
 use crate::input::istio::selector::WorkloadScope;
@@ -42,10 +43,11 @@ pub(crate) fn selects_only_gateways(state: &State, namespace: &str, scope: &Work
 }
 
 /// Adds what applies only to ingress gateways to their settings.
-pub(crate) fn add_gateway_policies(
-    state: &State,
+pub(crate) fn add_gateway_policies<'s>(
+    state: &'s State,
     gateway: &NamespacedName,
     message: &mut wire::Waypoint,
+    policies: &mut RequestPolicies<'s>,
 ) {
     let workloads = &state.ingress.workloads;
     let Some(workload) = workloads.all().get(gateway) else {
@@ -64,19 +66,14 @@ pub(crate) fn add_gateway_policies(
             .in_namespace(namespace)
         {
             if workloads.is_in_scope(Some(&policy.scope), gateway) {
-                message.policies.extend(policy.for_gateways.clone());
+                policies.authorization.extend(&policy.for_gateways);
             }
         }
 
         for (_, authentication) in authentications.objects().in_namespace(namespace) {
             if workloads.is_in_scope(authentication.scope.as_ref(), gateway) {
-                message.policies.extend(authentication.deny_policy.clone());
-                message.token_rules.extend(
-                    authentication
-                        .rules
-                        .iter()
-                        .map(|rule| authentications.with_jwks(rule)),
-                );
+                policies.authorization.extend(&authentication.deny_policy);
+                policies.jwt.add(authentication);
             }
         }
     }

@@ -317,7 +317,7 @@ pub(crate) fn selecting_policies<'s>(
 }
 
 /// The authorization policies that apply to a target.
-pub(crate) fn policies_for(state: &State, target: &TargetKey) -> Vec<wire::Policy> {
+pub(crate) fn policies_for<'s>(state: &'s State, target: &TargetKey) -> Vec<&'s wire::Policy> {
     let namespace = TargetKey::Namespace(match target {
         TargetKey::Gateway(name) | TargetKey::Service(name) | TargetKey::ServiceEntry(name) => {
             name.namespace.to_string()
@@ -330,11 +330,11 @@ pub(crate) fn policies_for(state: &State, target: &TargetKey) -> Vec<wire::Polic
 
     let policies = &state.policy.authorizations;
     let names = keys.clone().flat_map(|key| policies.by_target.get(key));
-    let own = names.filter_map(|name| policies.get(name)?.for_waypoints.clone());
+    let own = names.filter_map(|name| policies.get(name)?.for_waypoints.as_ref());
 
     // An invalid RequestAuthentication fails closed, as a DENY policy.
     let authentications = keys.flat_map(|key| state.policy.authentications.targeting(key));
-    let denials = authentications.filter_map(|authentication| authentication.deny_policy.clone());
+    let denials = authentications.filter_map(|authentication| authentication.deny_policy.as_ref());
     own.chain(denials).collect()
 }
 

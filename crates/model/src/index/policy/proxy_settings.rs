@@ -4,8 +4,7 @@
 use kinds::Kind;
 use proto::waypoint as wire;
 
-use super::authorization::policies_for;
-use super::request_authentication::jwt_rules_for;
+use super::request_policies::RequestPolicies;
 use super::telemetry::telemetry_for;
 use crate::index::budget::Item;
 use crate::index::derived::{Derived, Resource};
@@ -42,9 +41,9 @@ impl Derivation for ProxySettings {
             TargetKey::Gateway(name.clone()),
             TargetKey::GatewayClass(class),
         ];
-        let policies = targets
-            .iter()
-            .flat_map(|target| policies_for(state, target));
+        let outdated = outdated_waypoint_policy(state, name);
+        let mut policies = RequestPolicies::of_targets(state, &targets);
+        policies.authorization.extend(&outdated);
         let plugins = plugins_for_all_traffic(state, name);
 
         let config = state.mesh_config();
@@ -53,9 +52,7 @@ impl Derivation for ProxySettings {
         let mut message = wire::Waypoint {
             namespace: name.namespace.to_string(),
             name: name.name.to_string(),
-            policies: policies
-                .chain(outdated_waypoint_policy(state, name))
-                .collect(),
+            policies: Vec::new(),
             path_normalization: config.path_normalization.into(),
             trusted_hops: config.trusted_hops,
             trusted_gateways: gateway
@@ -63,10 +60,7 @@ impl Derivation for ProxySettings {
             trust_domains,
             authorizers: config.authorizers().collect(),
             explain: gateway.is_some_and(|gateway| gateway.explain_policies),
-            token_rules: targets
-                .iter()
-                .flat_map(|target| jwt_rules_for(state, target))
-                .collect(),
+            token_rules: Vec::new(),
             closures: plugins
                 .blocks
                 .into_iter()
@@ -75,27 +69,27 @@ impl Derivation for ProxySettings {
             plugins: plugins.references,
             telemetry: telemetry_for(state, name, None),
         };
-        add_gateway_policies(state, name, &mut message);
+        add_gateway_policies(state, name, &mut message, &mut policies);
 
         // A policy that matches in several ways applies once.
-        message
-            .policies
+        policies
+            .authorization
             .sort_by(|a, b| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
-        message.policies.dedup();
+        policies.authorization.dedup();
 
         // Every proxy of a namespace has a copy of the policies for all of it. One without settings refuses all traffic.
-        let resource =
-            Resource::for_proxy(ResourceType::Waypoint, name, &name.to_string(), &message);
         let object = state.ingress.gateways.objects().get(name);
         let created = object.map_or(0, |object| object.created);
         let place = "to its proxies, which refuse all traffic".to_owned();
         let item = Item::new(name.key(Kind::Gateway), created, place);
 
         let mut derived = Derived::default();
-        if derived
-            .charges
-            .admit(state, item, prost::Message::encoded_len(&message))
-        {
+        let bytes = prost::Message::encoded_len(&message) + policies.bytes(state);
+        if derived.charges.admit(state, item, bytes) {
+            message.policies = policies.copy_authorization();
+            message.token_rules = policies.jwt.to_proto(state);
+            let resource =
+                Resource::for_proxy(ResourceType::Waypoint, name, &name.to_string(), &message);
             derived.resources.push(resource);
         }
         Some(derived)

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use kinds::{Kind, ObjectKey};
+use prost::Message as _;
 use proto::waypoint as wire;
 
 use super::targets::{join_problems, resolve_targets};
@@ -46,7 +47,10 @@ impl RequestAuthentications {
         &self.objects
     }
 
-    pub(crate) fn targeting(&self, target: &TargetKey) -> impl Iterator<Item = &Authentication> {
+    pub(crate) fn targeting(
+        &self,
+        target: &TargetKey,
+    ) -> impl Iterator<Item = &Authentication> + use<'_> {
         self.by_target.get(target).filter_map(|name| self.get(name))
     }
 
@@ -57,7 +61,7 @@ impl RequestAuthentications {
     }
 
     /// A rule with its fetched JWKS, or with the reason why it has none.
-    pub(crate) fn with_jwks(&self, rule: &JwtRule) -> wire::TokenRule {
+    fn with_jwks(&self, rule: &JwtRule) -> wire::TokenRule {
         let mut message = rule.message.clone();
         if let Some(source) = &rule.jwks_source {
             match self.keys(rule, source) {
@@ -70,6 +74,18 @@ impl RequestAuthentications {
             }
         }
         message
+    }
+
+    /// The size of [`Self::with_jwks`], apart from a few bytes of framing.
+    fn rule_bytes(&self, rule: &JwtRule) -> usize {
+        let keys = rule
+            .jwks_source
+            .as_ref()
+            .and_then(|source| self.keys(rule, source));
+        match keys {
+            Some(keys) => rule.message.encoded_len() + keys.len(),
+            None => self.with_jwks(rule).encoded_len(),
+        }
     }
 
     fn is_refused(&self, rule: &JwtRule, source: &JwksSource) -> bool {
@@ -217,16 +233,48 @@ impl Derivation for RefusedSources {
     }
 }
 
-/// The JWT rules that apply to a target, with their fetched JWKS.
-pub(crate) fn jwt_rules_for(state: &State, target: &TargetKey) -> Vec<wire::TokenRule> {
-    let authentications = &state.policy.authentications;
-    let member = state.remote.shared.member_target(target);
-    let applying = member
-        .iter()
-        .chain([target])
-        .flat_map(|key| authentications.targeting(key));
-    let rules = applying.flat_map(|authentication| &authentication.rules);
-    rules.map(|rule| authentications.with_jwks(rule)).collect()
+/// JWT rules that are not copied yet. Each copy has its own JWKS, so they are charged first.
+#[derive(Default)]
+pub(crate) struct JwtRules<'s>(Vec<&'s Authentication>);
+
+impl<'s> JwtRules<'s> {
+    /// Those that apply to any of these targets.
+    pub(crate) fn of_targets(state: &'s State, targets: &[TargetKey]) -> Self {
+        let mut applying = Vec::new();
+        for target in targets {
+            let member = state.remote.shared.member_target(target);
+            for key in member.iter().chain([target]) {
+                applying.extend(state.policy.authentications.targeting(key));
+            }
+        }
+        Self(applying)
+    }
+
+    pub(crate) fn add(&mut self, authentication: &'s Authentication) {
+        self.0.push(authentication);
+    }
+
+    /// The size of [`Self::to_proto`].
+    pub(crate) fn bytes(&self, state: &State) -> usize {
+        let authentications = &state.policy.authentications;
+        self.rules()
+            .map(|rule| authentications.rule_bytes(rule))
+            .sum()
+    }
+
+    /// The rules with their fetched JWKS.
+    pub(crate) fn to_proto(&self, state: &State) -> Vec<wire::TokenRule> {
+        let authentications = &state.policy.authentications;
+        self.rules()
+            .map(|rule| authentications.with_jwks(rule))
+            .collect()
+    }
+
+    fn rules(&self) -> impl Iterator<Item = &JwtRule> {
+        self.0
+            .iter()
+            .flat_map(|authentication| &authentication.rules)
+    }
 }
 
 #[derive(Debug, PartialEq, Eq, Hash)]

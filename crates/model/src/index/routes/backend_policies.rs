@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use prost::Message as _;
 use proto::waypoint as wire;
 
 use super::admission::{Admission, Bytes, RouteGroup};
@@ -15,8 +14,7 @@ use super::backends::find_backend;
 use super::waypoint::WaypointService;
 use crate::index::budget::{Charges, Part, PartKind};
 use crate::index::plugins::chain::plugins_at_waypoint;
-use crate::index::policy::authorization::policies_for;
-use crate::index::policy::request_authentication::jwt_rules_for;
+use crate::index::policy::request_policies::RequestPolicies;
 use crate::index::state::State;
 use crate::index::workloads::binding::parent_service;
 use crate::index::workloads::hosts::service_of_host;
@@ -158,12 +156,7 @@ impl<'a> BackendPolicies<'a> {
 
 /// The size of the authorization policies and JWT rules of a target.
 pub(super) fn policy_bytes(state: &State, target: &TargetKey) -> usize {
-    let message = wire::Service {
-        policies: policies_for(state, target),
-        token_rules: jwt_rules_for(state, target),
-        ..wire::Service::default()
-    };
-    message.encoded_len()
+    RequestPolicies::of_targets(state, std::slice::from_ref(target)).bytes(state)
 }
 
 /// The policies for calls to a backend, if a waypoint other than `caller` serves it.
@@ -173,16 +166,13 @@ pub(super) fn backend_policies(
     caller: &NamespacedName,
 ) -> Option<wire::Service> {
     let source = PolicySource::find(state, backend).filter(|source| source.is_needed_by(caller))?;
-    let targets = source.targets.iter();
+    let policies = RequestPolicies::of_targets(state, &source.targets);
     let (namespace, hostname) = backend.clone();
     Some(wire::Service {
         namespace,
         hostname,
-        policies: targets
-            .clone()
-            .flat_map(|key| policies_for(state, key))
-            .collect(),
-        token_rules: targets.flat_map(|key| jwt_rules_for(state, key)).collect(),
+        policies: policies.copy_authorization(),
+        token_rules: policies.jwt.to_proto(state),
         ..wire::Service::default()
     })
 }

@@ -12,8 +12,7 @@ use crate::index::derived::Resource;
 use crate::index::linkerd::route_tables::add_linkerd_routes;
 use crate::index::linkerd::routes::profiles_for;
 use crate::index::plugins::chain::plugins_at_waypoint;
-use crate::index::policy::authorization::policies_for;
-use crate::index::policy::request_authentication::jwt_rules_for;
+use crate::index::policy::request_policies::RequestPolicies;
 use crate::index::policy::telemetry::telemetry_for;
 use crate::index::state::State;
 use crate::input::kubernetes::service::ServicePort;
@@ -82,7 +81,7 @@ pub(crate) fn waypoint_resources(
     let routes = admitted.filter(routes);
     let profiles = admitted.filter(profiles);
 
-    let target = parent.target();
+    let policies = RequestPolicies::of_targets(state, &[parent.target()]);
     let resources = service.hosts.iter().flat_map(|hostname| {
         let routed_host = mirrored_host.as_deref().unwrap_or(hostname);
         let virtual_services =
@@ -94,8 +93,8 @@ pub(crate) fn waypoint_resources(
             hostname,
             ports: service.ports,
             routes: &routes,
-            policies: policies_for(state, &target),
-            token_rules: jwt_rules_for(state, &target),
+            policies: policies.copy_authorization(),
+            token_rules: policies.jwt.to_proto(state),
             virtual_services: &virtual_services,
         };
         host_resources(
