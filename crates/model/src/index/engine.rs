@@ -101,6 +101,8 @@ pub(crate) struct Engine {
     readers: Readers,
     early: VecDeque<NodeId>,
     normal: VecDeque<NodeId>,
+    #[cfg(test)]
+    runs: usize,
 }
 
 /// A position in `Engine::nodes`. It has 32 bits because each recorded read holds one.
@@ -132,6 +134,10 @@ impl Engine {
         while let Some(id) = self.next(work) {
             let node = &mut self.nodes[id as usize];
             let outcome = node.key.0.run(state, work, statuses);
+            #[cfg(test)]
+            {
+                self.runs += 1;
+            }
             node.is_queued = false;
             node.has_subject = outcome.has_subject;
 
@@ -294,5 +300,7 @@ impl Hash for Key {
     }
 }
 
+#[cfg(test)]
+mod isolation_tests;
 #[cfg(test)]
 mod tests;

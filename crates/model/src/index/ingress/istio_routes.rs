@@ -64,7 +64,7 @@ pub(crate) fn derive_gateway_routes(
             continue;
         };
         reasons.insert(object, "selects no gateway that this is exported to");
-        for (gateway, workload) in state.ingress.workloads.all().iter() {
+        for (gateway, workload) in state.ingress.workloads.configured_by(object) {
             let plan = &workload.listeners;
             let Some(placed) = plan.objects.get(object) else {
                 continue;

@@ -34,6 +34,8 @@ pub(crate) struct GatewayWorkloads {
     workloads: Table<NamespacedName, GatewayWorkload>,
     /// The labels of each workload again. Policies read these, and so do not depend on listeners.
     labels: Table<NamespacedName, LabelSets>,
+    /// The gateways that each Istio Gateway configures.
+    by_istio_gateway: Links<NamespacedName, NamespacedName>,
 }
 
 /// The distinct label sets of a gateway's pods.
@@ -51,6 +53,15 @@ impl GatewayWorkloads {
     /// Those of all ingress gateways.
     pub(crate) fn all(&self) -> &Table<NamespacedName, GatewayWorkload> {
         &self.workloads
+    }
+
+    /// Those that an Istio Gateway configures.
+    pub(crate) fn configured_by(
+        &self,
+        object: &NamespacedName,
+    ) -> impl Iterator<Item = (&NamespacedName, &GatewayWorkload)> {
+        let gateways = self.by_istio_gateway.get(object);
+        gateways.filter_map(|gateway| self.workloads.get_key_value(gateway))
     }
 
     pub(crate) fn contains(&self, gateway: &NamespacedName) -> bool {
@@ -122,6 +133,10 @@ impl GatewayWorkloads {
             after.as_ref().map(|workload| workload.labels.clone()),
             work,
         );
+        let objects = after
+            .iter()
+            .flat_map(|workload| workload.listeners.objects.keys());
+        self.by_istio_gateway.set(gateway, objects.cloned(), work);
         self.workloads.set(gateway, after, work);
     }
 }

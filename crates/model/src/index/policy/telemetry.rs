@@ -1,6 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Telemetry resources: the merged configuration of each waypoint and namespace, and their conditions. They are few, so
-//! each lookup reads all of them.
+//! Telemetry resources: the merged configuration of each waypoint and namespace, and their conditions.
 
 use std::iter;
 use std::sync::Arc;
@@ -10,14 +9,14 @@ use proto::waypoint as wire;
 
 use super::targets::{join_problems, policy_namespaces, resolve_targets};
 use crate::index::derived::{Derived, Resource};
-use crate::index::engine::{Derivation, Table};
+use crate::index::engine::{Derivation, Links, Table, Work};
 use crate::index::ingress::gateway::is_ingress;
 use crate::index::ingress::policies::gateway_accepted;
 use crate::index::state::{Change, Component, State};
 use crate::input::istio::authorization_policy::status::waypoint_accepted;
 use crate::input::istio::mesh_config::ProviderKind;
 use crate::input::istio::selector::WorkloadScope;
-use crate::input::istio::target_refs::TargetKey;
+use crate::input::istio::target_refs::{TargetKey, valid_keys};
 use crate::input::istio::telemetry::{self, Sink, Telemetry, TelemetryScope, TrafficMode};
 use crate::object::{NamespacedName, Problem};
 use crate::output::xds::ResourceType;
@@ -27,22 +26,66 @@ use crate::status::{self, Verdict};
 #[derive(Debug, Default)]
 pub(crate) struct Telemetries {
     objects: Table<NamespacedName, Telemetry>,
+    /// With their creation time, so the oldest comes first.
+    by_scope: Links<Scope, (i64, NamespacedName)>,
+}
+
+/// What a lookup asks for. It reads no object of another scope.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum Scope {
+    Namespace(Arc<str>),
+    /// The objects of this namespace that have a selector.
+    Selectors(Arc<str>),
+    Target(TargetKey),
 }
 
 impl Telemetries {
-    fn oldest(&self, applies: impl Fn(&NamespacedName, &Telemetry) -> bool) -> Option<&Telemetry> {
-        let matching = self
-            .objects
-            .iter()
-            .filter(|(name, config)| applies(name, config));
-        let (_, oldest) = matching.min_by_key(|(name, config)| (config.created, *name))?;
-        Some(oldest)
+    fn set(&mut self, name: &NamespacedName, after: Option<Telemetry>, work: &mut Work) {
+        if let Some(before) = self.objects.get(name)
+            && after
+                .as_ref()
+                .is_none_or(|after| after.created != before.created)
+        {
+            self.by_scope.set(&(before.created, name.clone()), [], work);
+        }
+        if let Some(after) = &after {
+            let scopes = match &after.scope {
+                TelemetryScope::All => vec![Scope::Namespace(name.namespace.clone())],
+                TelemetryScope::Selected(_) => vec![Scope::Selectors(name.namespace.clone())],
+                TelemetryScope::Targets(_) => valid_keys(after.targets())
+                    .cloned()
+                    .map(Scope::Target)
+                    .collect(),
+            };
+            self.by_scope
+                .set(&(after.created, name.clone()), scopes, work);
+        }
+        self.objects.set(name, after, work);
+    }
+
+    fn oldest(&self, scope: &Scope) -> Option<&Telemetry> {
+        let (_, name) = self.by_scope.get(scope).next()?;
+        self.objects.get(name)
     }
 
     fn namespace_wide(&self, namespace: &str) -> Option<&Telemetry> {
-        self.oldest(|name, config| {
-            *name.namespace == *namespace && config.scope == TelemetryScope::All
-        })
+        self.oldest(&Scope::Namespace(namespace.into()))
+    }
+
+    /// The oldest that selects the pods of an ingress gateway.
+    fn selecting(&self, state: &State, gateway: &NamespacedName) -> Option<&Telemetry> {
+        let selects = |(_, name): &&(i64, NamespacedName)| {
+            let scope = self.objects.get(name).map(|config| &config.scope);
+            matches!(scope, Some(TelemetryScope::Selected(labels)) if state.ingress.workloads.is_selected(labels, gateway))
+        };
+        let namespaces = policy_namespaces(state, &gateway.namespace);
+        let candidates = namespaces.filter_map(|namespace| {
+            self.by_scope
+                .get(&Scope::Selectors(namespace.into()))
+                .find(selects)
+        });
+        let (_, name) = candidates.min()?;
+        self.objects.get(name)
     }
 }
 
@@ -53,7 +96,7 @@ impl Component for Telemetries {
         let root = &change.settings.mesh.root_namespace;
         let after = change.parse(|object| telemetry::parse(object, root));
 
-        self.objects.set(change.name, after, change.work);
+        self.set(change.name, after, change.work);
         change.work.ensure(TelemetryStatus(change.name.clone()));
         change
             .work
@@ -93,16 +136,11 @@ pub(crate) fn telemetry_for(
             .iter()
             .filter_map(|namespace| telemetries.namespace_wide(namespace)),
     );
-    levels.extend(telemetries.oldest(|name, config| {
-        let TelemetryScope::Selected(labels) = &config.scope else {
-            return false;
-        };
-        let is_in_reach =
-            name.namespace == waypoint.namespace || *name.namespace == *state.root_namespace();
-        is_in_reach && state.ingress.workloads.is_selected(labels, waypoint)
-    }));
-    for target in targets.iter().flatten() {
-        levels.extend(telemetries.oldest(|_, config| config.has_target(target)));
+    if is_ingress(state, waypoint) {
+        levels.extend(telemetries.selecting(state, waypoint));
+    }
+    for target in targets.into_iter().flatten() {
+        levels.extend(telemetries.oldest(&Scope::Target(target)));
     }
 
     let side = if service.is_none() && is_ingress(state, waypoint) {

@@ -19,10 +19,11 @@ use crate::index::statuses::Origin;
 use crate::input::istio::virtual_service::{self, Delegates, Source};
 use crate::input::route::tables::{AttachedRoute, Resolver};
 use crate::input::route::{
-    Host, Reference, ResolveError, Route, RouteId, Rules, is_exported, matching_names,
+    Reference, ResolveError, Route, RouteId, Rules, is_exported, matching_names,
 };
 use crate::input::waypoint::binding::Binding;
 use crate::object::{NamespacedName, Problem, created};
+use crate::output::xds::workload::host_key;
 use crate::status::{self, Condition, Verdict, summarize};
 
 const NO_EFFECT_MESSAGE: &str =
@@ -32,8 +33,8 @@ const NO_EFFECT_MESSAGE: &str =
 #[derive(Debug, Default)]
 pub(crate) struct VirtualServices {
     objects: Table<RouteId, Route>,
-    /// By their `spec.hosts`, which may be wildcards.
-    by_host: Links<Host, RouteId>,
+    /// By `namespace/host`, for each of their `spec.hosts`, which may be wildcards.
+    by_host: Links<String, RouteId>,
     /// The original objects of those that delegate or may be delegates.
     sources: Table<NamespacedName, Source>,
     /// Those that delegate to each delegate.
@@ -50,11 +51,9 @@ impl VirtualServices {
             kind: Kind::VirtualService,
             name: name.clone(),
         };
-        self.by_host.set(
-            &id,
-            after.iter().flat_map(|route| &route.hosts).cloned(),
-            work,
-        );
+        let hosts = after.iter().flat_map(|route| &route.hosts);
+        let keys = hosts.map(|host| host_key(&name.namespace, host));
+        self.by_host.set(&id, keys, work);
         self.objects.set(&id, after, work);
         work.ensure(RouteSize(id.clone()));
         work.ensure(RouteStatus(id));
@@ -202,12 +201,12 @@ pub(crate) fn virtual_services_for<'s>(
     let all = &state.routes.virtual_services;
     // A VirtualService may match the host more than once.
     let mut ids = BTreeSet::new();
-    for name in matching_names(host) {
-        ids.extend(
-            all.by_host
-                .get(&*name)
-                .filter(|id| may_route_service(id, namespace, binding)),
-        );
+    let waypoints = binding.gateways().map(|waypoint| &*waypoint.namespace);
+    for owner in BTreeSet::from_iter(waypoints.chain([namespace])) {
+        for name in matching_names(host) {
+            let own = all.by_host.get(&host_key(owner, &name));
+            ids.extend(own.filter(|id| may_route_service(id, namespace, binding)));
+        }
     }
 
     let attached = ids.into_iter().filter_map(|id| {

@@ -20,8 +20,7 @@ pub(crate) use self::defaults::{default_format, defaults};
 pub(crate) use self::merge::{connection_logs, merge};
 pub(crate) use self::parse::parse;
 pub(crate) use self::provider::{Sink, lookup_sink, parse_provider};
-use super::target_refs::valid_keys;
-use crate::input::istio::target_refs::{Target, TargetKey};
+use crate::input::istio::target_refs::Target;
 use crate::object::{Labels, Problem};
 
 #[derive(Debug, Clone, PartialEq)]
@@ -118,11 +117,6 @@ pub(crate) enum Signal {
 }
 
 impl Telemetry {
-    /// Whether it targets exactly this resource.
-    pub(crate) fn has_target(&self, key: &TargetKey) -> bool {
-        valid_keys(self.targets()).any(|target| target == key)
-    }
-
     /// Its target references.
     pub(crate) fn targets(&self) -> &[Target] {
         match &self.scope {
