@@ -167,8 +167,11 @@ impl TcpMetricKey {
             ("request_protocol", "tcp"),
             ("response_flags", flag.as_str()),
         ];
-        let register = |labels: &[(&str, &str)]| recorder.metrics.counter(name, labels);
         let with_overrides = |labels: &[(&str, &str)]| {
+            // Overrides can change the labels that name the namespace.
+            let namespace = ops::metrics::namespace_of(labels);
+            let register =
+                |labels: &[(&str, &str)]| recorder.metrics.counter_for(namespace, name, labels);
             MetricOverrides::apply(self.overrides.as_ref(), name, labels, register)
         };
         let counter = self

@@ -7,8 +7,8 @@
 //!
 //! Two limits bound memory. [`Metrics::expire`] drops a series that has no live handle and has not changed for
 //! [`Limits::idle_timeout`]; a series with a live handle is always exposed, and so is a gauge. A family has at most
-//! [`Limits::series_per_family`] series. Further label sets share one series labelled `overflow="true"`, so sums stay
-//! correct and the loss of detail is visible.
+//! [`Limits::series_per_family`] series, of which no namespace can take all. Further label sets share one series
+//! labelled `overflow="true"`, so sums stay correct and the loss of detail is visible.
 //!
 //! The registry is hand-written, in place of `metrics-exporter-prometheus`, for these two rules: cached handles must
 //! survive idle expiry, and the number of series must be capped.
@@ -18,6 +18,7 @@ mod expiry;
 mod handle_cache;
 mod process;
 mod runtime;
+mod shares;
 mod text;
 
 use std::collections::{BTreeMap, HashMap};
@@ -30,12 +31,14 @@ use parking_lot::RwLock;
 
 use cells::{CounterCell, GaugeCell, HistogramCell};
 pub use handle_cache::HandleCache;
+use shares::Shares;
+pub use shares::namespace_of;
 use text::escape;
 
 /// The cardinality and expiry limits of a registry.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// The maximum number of label sets per family, excluding the overflow series.
+    /// The maximum number of label sets per family, excluding the overflow series. A very long one counts as several.
     pub series_per_family: usize,
     /// How long a series without a live handle is still exposed.
     pub idle_timeout: Duration,
@@ -95,11 +98,14 @@ struct Family {
     /// The family's gauges only increase, and are exposed as counters.
     monotonic: bool,
     series: HashMap<Arc<str>, Series>,
+    shares: Shares,
 }
 
 #[derive(Debug, Clone)]
 struct Series {
     cell: Cell,
+    /// Whose share it counts against.
+    namespace: Option<Arc<str>>,
     last: LastChange,
 }
 
@@ -172,7 +178,22 @@ impl Metrics {
 
     /// The counter of a label set. A new series is exposed at once, with a value of zero.
     pub fn counter(&self, name: &str, labels: &[(&str, &str)]) -> Counter {
-        match self.cell(name, &label_text(labels.iter().copied()), Kind::Counter) {
+        self.counter_for(namespace_of(labels), name, labels)
+    }
+
+    /// As [`Self::counter`], for labels that a namespace can change. The series counts against its share.
+    pub fn counter_for(
+        &self,
+        namespace: Option<&str>,
+        name: &str,
+        labels: &[(&str, &str)],
+    ) -> Counter {
+        match self.cell(
+            namespace,
+            name,
+            &label_text(labels.iter().copied()),
+            Kind::Counter,
+        ) {
             Some(Cell::Counter(cell)) => Counter::from_arc(cell),
             _ => Counter::noop(),
         }
@@ -180,7 +201,12 @@ impl Metrics {
 
     /// The gauge of a label set.
     pub fn gauge(&self, name: &str, labels: &[(&str, &str)]) -> Gauge {
-        match self.cell(name, &label_text(labels.iter().copied()), Kind::Gauge) {
+        match self.cell(
+            namespace_of(labels),
+            name,
+            &label_text(labels.iter().copied()),
+            Kind::Gauge,
+        ) {
             Some(Cell::Gauge(cell)) => Gauge::from_arc(cell),
             _ => Gauge::noop(),
         }
@@ -188,7 +214,22 @@ impl Metrics {
 
     /// The histogram of a label set.
     pub fn histogram(&self, name: &str, labels: &[(&str, &str)]) -> Histogram {
-        match self.cell(name, &label_text(labels.iter().copied()), Kind::Histogram) {
+        self.histogram_for(namespace_of(labels), name, labels)
+    }
+
+    /// As [`Self::histogram`], for labels that a namespace can change. The series counts against its share.
+    pub fn histogram_for(
+        &self,
+        namespace: Option<&str>,
+        name: &str,
+        labels: &[(&str, &str)],
+    ) -> Histogram {
+        match self.cell(
+            namespace,
+            name,
+            &label_text(labels.iter().copied()),
+            Kind::Histogram,
+        ) {
             Some(Cell::Histogram(cell)) => Histogram::from_arc(cell),
             _ => Histogram::noop(),
         }
@@ -244,7 +285,7 @@ impl Metrics {
 
     /// Gets or creates a series. Returns `None` if the family has another metric type, because mixing types would make
     /// the whole page unparsable.
-    fn cell(&self, name: &str, labels: &str, kind: Kind) -> Option<Cell> {
+    fn cell(&self, namespace: Option<&str>, name: &str, labels: &str, kind: Kind) -> Option<Cell> {
         {
             let families = self.0.families.read();
             let existing = families.get(name).and_then(|f| f.series.get(labels));
@@ -263,7 +304,8 @@ impl Metrics {
             );
             return None;
         }
-        let full = family.series.len() >= self.0.limits.series_per_family
+        let limit = self.0.limits.series_per_family;
+        let full = !family.shares.has_room(namespace, labels, limit)
             && !family.series.contains_key(labels);
         let labels = if full { OVERFLOW_LABEL } else { labels };
         if let Some(series) = family.series.get(labels) {
@@ -277,8 +319,13 @@ impl Metrics {
                 Cell::Histogram(Arc::new(HistogramCell::new(bounds)))
             }
         };
+        let namespace = namespace.map(Arc::from);
+        if !full {
+            family.shares.add(namespace.as_ref(), labels);
+        }
         let series = Series {
             cell: cell.clone(),
+            namespace,
             last: LastChange {
                 value: 0,
                 changed: Instant::now(),
@@ -290,7 +337,7 @@ impl Metrics {
 
     fn cell_for_key(&self, key: &Key, kind: Kind) -> Option<Cell> {
         let labels = label_text(key.labels().map(|label| (label.key(), label.value())));
-        self.cell(key.name(), &labels, kind)
+        self.cell(None, key.name(), &labels, kind)
     }
 }
 
@@ -492,6 +539,49 @@ mod tests {
                 "x_total{overflow=\"true\"} 2"
             ]
         );
+    }
+
+    #[test]
+    fn a_namespace_with_many_series_leaves_room_for_another() {
+        let metrics = Metrics::new(Limits {
+            series_per_family: 100,
+            ..Limits::default()
+        });
+        let count = |namespace: &str, path: usize| {
+            let labels = [
+                ("destination_service_namespace", namespace),
+                ("path", &path.to_string()),
+            ];
+            metrics.counter("x_total", &labels).increment(1);
+        };
+        let series_of = |text: &str| {
+            samples(&metrics)
+                .iter()
+                .filter(|line| line.contains(text))
+                .count()
+        };
+        (0..200).for_each(|path| count("acme", path));
+        (0..10).for_each(|path| count("shop", path));
+        assert_eq!(["acme", "shop", "overflow"].map(series_of), [75, 10, 1]);
+
+        let start = Instant::now();
+        metrics.expire(start);
+        metrics.expire(start + Limits::default().idle_timeout);
+        (200..400).for_each(|path| count("acme", path));
+        assert_eq!(series_of("acme"), 75, "expired series still count");
+    }
+
+    #[test]
+    fn a_long_label_set_counts_as_several_series() {
+        let metrics = Metrics::new(Limits {
+            series_per_family: 100,
+            ..Limits::default()
+        });
+        for number in 0..100 {
+            let value = format!("{number:015000}");
+            metrics.counter("x_total", &[("n", &value)]).increment(1);
+        }
+        assert_eq!(metrics.series(), 10 + 1);
     }
 
     #[test]

@@ -19,7 +19,7 @@ use http::{HeaderMap, HeaderName, StatusCode, header, request};
 use hyper::body::Frame;
 use l7_rules::telemetry::{EvaluatedOverrides, MetricOverrides};
 use metrics::{Counter, Histogram};
-use ops::metrics::{HandleCache, Metrics};
+use ops::metrics::{HandleCache, Metrics, namespace_of};
 use ops::workers::WorkerId;
 use proxy_core::telemetry::{DisplayAddr, ServiceName, WorkloadLabels};
 use tracing::Level;
@@ -244,13 +244,17 @@ impl RequestMetrics {
         let metrics = &self.metrics;
         let overrides = key.overrides.as_ref();
         key.labels.with_pairs(self.reporter, &extra, |labels| {
+            // Overrides can change the labels that name the namespace.
+            let namespace = namespace_of(labels);
             let counter = |name| {
-                let register = |labels: &[(&str, &str)]| metrics.counter(name, labels);
+                let register =
+                    |labels: &[(&str, &str)]| metrics.counter_for(namespace, name, labels);
                 MetricOverrides::apply(overrides, name, labels, register)
                     .unwrap_or_else(Counter::noop)
             };
             let histogram = |name| {
-                let register = |labels: &[(&str, &str)]| metrics.histogram(name, labels);
+                let register =
+                    |labels: &[(&str, &str)]| metrics.histogram_for(namespace, name, labels);
                 MetricOverrides::apply(overrides, name, labels, register)
                     .unwrap_or_else(Histogram::noop)
             };

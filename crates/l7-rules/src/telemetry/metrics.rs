@@ -12,6 +12,9 @@ use super::{Expression, TelemetryAttrs};
 /// Maximum length of a tag value, in bytes.
 const MAX_TAG_VALUE_BYTES: usize = 256;
 
+/// Maximum length of all tag values of one request, in bytes. Workers cache them with the metric handles.
+const MAX_TOTAL_BYTES: usize = 8 << 10;
+
 /// The overrides in order. A later one wins over an earlier one.
 #[derive(Debug)]
 pub struct MetricOverrides(Box<[MetricOverride]>);
@@ -103,10 +106,13 @@ impl EvaluatedOverrides {
     /// Evaluates the tag expressions for one request or connection.
     pub fn evaluate(overrides: &Arc<MetricOverrides>, attrs: &TelemetryAttrs<'_>) -> Self {
         let tags = overrides.0.iter().flat_map(|entry| &entry.tags);
+        let mut room = MAX_TOTAL_BYTES;
         let values = tags.map(|(_, value)| {
             // Istio's value for a tag that cannot be evaluated.
             let text = value.eval_string(attrs).unwrap_or(Cow::Borrowed("unknown"));
-            text[..text.floor_char_boundary(MAX_TAG_VALUE_BYTES)].into()
+            let length = text.floor_char_boundary(MAX_TAG_VALUE_BYTES.min(room));
+            room -= length;
+            text[..length].into()
         });
         Self {
             values: values.collect(),

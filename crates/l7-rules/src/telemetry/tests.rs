@@ -373,6 +373,25 @@ fn overrides_disable_metrics_and_remove_or_set_tags() {
     );
 }
 
+#[test]
+fn the_tag_values_of_one_request_have_a_total_limit() {
+    let value = wire::Expression {
+        kind: Some(Kind::Text("x".repeat(256))),
+    };
+    let entry = wire::MetricOverride {
+        tags: (0..100).map(|n| (format!("t{n}"), value.clone())).collect(),
+        ..wire::MetricOverride::default()
+    };
+    let overrides = MetricOverrides::compile(&[entry], &mut Default::default(), &mut Vec::new());
+    let evaluated = EvaluatedOverrides::evaluate(&Arc::new(overrides.unwrap()), &attrs(&headers()));
+
+    let length = |labels: &[(&str, &str)]| labels.iter().map(|(_, value)| value.len()).sum();
+    assert_eq!(
+        MetricOverrides::apply(Some(&evaluated), "any", &[], length),
+        Some(8_usize << 10)
+    );
+}
+
 proptest! {
     #[test]
     fn arbitrary_formats_do_not_panic(format in "[%A-Z_():?a-z0-9é ]{0,40}") {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::{Cell, Family, LastChange, Series};
+use super::{Cell, Family, LastChange, OVERFLOW_LABEL, Series, Shares};
 
 /// Users subtract these families to count open connections, so their series that differ only in `response_flags` expire
 /// together.
@@ -36,9 +36,18 @@ pub(super) fn expire(families: &mut BTreeMap<String, Family>, now: Instant, time
     let connections: HashSet<_> = connections.iter().map(|text| without_flags(text)).collect();
     for (name, family) in families {
         let counts_connections = CONNECTION_FAMILIES.contains(&name.as_str());
+        let before = family.series.len();
         family.series.retain(|labels, series| {
             is_active(series) || counts_connections && connections.contains(&without_flags(labels))
         });
+        if family.series.len() < before {
+            family.shares = Shares::default();
+            for (labels, series) in &family.series {
+                if **labels != *OVERFLOW_LABEL {
+                    family.shares.add(series.namespace.as_ref(), labels);
+                }
+            }
+        }
     }
 }
 

@@ -1,6 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Parses a Telemetry resource and reports its unsupported settings.
 
+use std::collections::BTreeSet;
+
 use kinds::extension::{LogSelector, ProviderReference, TagOperation, WorkloadMode};
 use kinds::{UnknownFields, extension};
 use proto::waypoint as wire;
@@ -13,6 +15,9 @@ use crate::object::{Parsed, Problem, created, namespace_of};
 
 /// The maximum length of a tag name.
 const MAX_TAG_LEN: usize = 128;
+
+/// The maximum number of metric overrides and their tags, for each side. A proxy evaluates them for each request.
+const MAX_OVERRIDES: usize = 256;
 
 /// Parses a Telemetry.
 pub(crate) fn parse(object: &kinds::Telemetry, root_namespace: &str) -> Parsed<Telemetry> {
@@ -41,6 +46,7 @@ pub(crate) fn parse(object: &kinds::Telemetry, root_namespace: &str) -> Parsed<T
     let [tracing, client_tracing] = [TrafficMode::Server, TrafficMode::Client]
         .map(|side| tracing(&spec.tracing, side, &mut diag));
     let (mut metrics, mut client_metrics) = (Vec::new(), Vec::new());
+    let mut counts = [0; 2];
     for (i, section) in spec.metrics.iter().enumerate() {
         let at = format!("spec.metrics[{i}]");
         diag.warn_unknown(&at, &section.unknown_fields);
@@ -50,13 +56,26 @@ pub(crate) fn parse(object: &kinds::Telemetry, root_namespace: &str) -> Parsed<T
             diag.warn(format!("{at}.reportingInterval"), reason);
         }
         for (j, entry) in section.overrides.iter().enumerate() {
-            let parsed = metric(entry, &format!("{at}.overrides[{j}]"), &mut diag);
+            let at = format!("{at}.overrides[{j}]");
             let mode = traffic_mode(
                 entry
                     .r#match
                     .as_ref()
                     .and_then(|selector| selector.mode.as_ref()),
             );
+            let added = [TrafficMode::Client, TrafficMode::Server]
+                .map(|other| usize::from(mode != other) * (1 + entry.tag_overrides.len()));
+            let after = [0, 1].map(|side| counts[side] + added[side]);
+            if after.iter().any(|count| *count > MAX_OVERRIDES) {
+                let reason = format!(
+                    "exceeds the limit of {MAX_OVERRIDES} overrides and tags; it is ignored"
+                );
+                diag.warn(at, reason);
+                continue;
+            }
+            counts = after;
+
+            let parsed = metric(entry, &at, &mut diag);
             metrics.extend(parsed.clone().filter(|_| mode != TrafficMode::Client));
             client_metrics.extend(parsed.filter(|_| mode != TrafficMode::Server));
         }
@@ -82,13 +101,15 @@ pub(crate) fn parse(object: &kinds::Telemetry, root_namespace: &str) -> Parsed<T
 struct Diagnostics {
     problems: Vec<Problem>,
     provider_refs: Vec<ProviderRef>,
+    /// A tracing section is parsed once for each side, so its problems and references repeat.
+    seen_problems: BTreeSet<Problem>,
+    seen_references: BTreeSet<String>,
 }
 
 impl Diagnostics {
     fn warn(&mut self, field: impl Into<String>, reason: impl Into<String>) {
-        // A tracing section is parsed once for each side.
         let problem = Problem::new(field, reason);
-        if !self.problems.contains(&problem) {
+        if self.seen_problems.insert(problem.clone()) {
             self.problems.push(problem);
         }
     }
@@ -107,7 +128,7 @@ impl Diagnostics {
                 name: provider.name.clone(),
                 signal,
             };
-            if !self.provider_refs.contains(&reference) {
+            if self.seen_references.insert(reference.field.clone()) {
                 self.provider_refs.push(reference);
             }
         }

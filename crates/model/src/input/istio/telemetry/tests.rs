@@ -273,3 +273,19 @@ fn client_and_server_modes_have_separate_logs() {
         (Some(1), Some(0))
     );
 }
+
+#[test]
+fn overrides_with_too_many_tags_are_ignored_with_a_reason() {
+    let tags = |count: usize| {
+        let tags = (0..count).map(|n| (format!("t{n}"), json!({"value": "request.url_path"})));
+        json!({"tagOverrides": serde_json::Map::from_iter(tags)})
+    };
+    let parsed = telemetry(
+        "shop",
+        json!({"metrics": [{"overrides": [tags(200), tags(200), tags(1)]}]}),
+    );
+
+    let counts = parsed.value.metrics.iter().map(|entry| entry.tags.len());
+    assert_eq!(Vec::from_iter(counts), [200, 1]);
+    assert_eq!(parsed.problems[0].field, "spec.metrics[0].overrides[1]");
+}

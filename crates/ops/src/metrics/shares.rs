@@ -1,0 +1,50 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Divides the series of a family among namespaces.
+//!
+//! Any namespace may add series until three quarters of the limit are taken. From then on, it may only while it has
+//! fewer than are free.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+/// A series counts once for each started multiple of this in its label text. Istio's standard labels fit into one.
+const BYTES_PER_SERIES: usize = 1536;
+
+/// How many series a family has, in total and for each namespace.
+#[derive(Debug, Default)]
+pub(super) struct Shares {
+    total: usize,
+    by_namespace: HashMap<Arc<str>, usize>,
+}
+
+impl Shares {
+    /// Whether a new series fits. Without a namespace, only the limit counts.
+    pub(super) fn has_room(&self, namespace: Option<&str>, labels: &str, limit: usize) -> bool {
+        let free = limit.saturating_sub(self.total);
+        let own = namespace.and_then(|namespace| self.by_namespace.get(namespace));
+        weight(labels) <= free && (free > limit / 4 || own.is_none_or(|own| *own < free))
+    }
+
+    pub(super) fn add(&mut self, namespace: Option<&Arc<str>>, labels: &str) {
+        self.total += weight(labels);
+        if let Some(namespace) = namespace {
+            *self.by_namespace.entry(Arc::clone(namespace)).or_default() += weight(labels);
+        }
+    }
+}
+
+fn weight(labels: &str) -> usize {
+    labels.len().div_ceil(BYTES_PER_SERIES).max(1)
+}
+
+/// The namespace whose objects a label set describes, if it names any.
+pub fn namespace_of<'l>(labels: &[(&str, &'l str)]) -> Option<&'l str> {
+    labels.iter().find_map(|&(name, value)| match name {
+        "destination_service_namespace" | "destination_workload_namespace" => {
+            Some(value).filter(|value| *value != "unknown")
+        }
+        // `namespace/name`, which may follow a kind.
+        "route" | "policy" | "plugin" => value.split_once('/')?.0.rsplit(' ').next(),
+        _ => None,
+    })
+}
