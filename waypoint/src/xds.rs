@@ -8,12 +8,12 @@ mod gateway;
 pub(crate) mod node;
 mod plugins;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use l7_proxy::state::SharedState;
 use l7_rules::authz::jwt::JwtRule;
-use l7_rules::route::Service;
+use l7_rules::route::{RegexPool, Service};
 use l7_rules::settings::Settings;
 use mesh::NamespacedHostname;
 use prost::Message as _;
@@ -55,6 +55,9 @@ pub struct ServiceHandler {
     state: Arc<SharedState>,
     /// The service that each resource name last referred to.
     keys_by_name: HashMap<Arc<str>, NamespacedHostname>,
+    expressions: RegexPool,
+    /// The resources with expressions that the pool refused. They are compiled again when it has room.
+    waiting: BTreeMap<Arc<str>, Resource>,
 }
 
 impl ServiceHandler {
@@ -62,7 +65,22 @@ impl ServiceHandler {
         Self {
             state,
             keys_by_name: HashMap::new(),
+            expressions: RegexPool::default(),
+            waiting: BTreeMap::new(),
         }
+    }
+
+    fn compile(&mut self, resource: &Resource) -> Result<Service, String> {
+        let compiled = compile_service(resource, &mut self.expressions);
+        if compiled.is_err() {
+            self.expressions.remove(&resource.name);
+        }
+        if self.expressions.has_refused(&resource.name) {
+            self.waiting.insert(resource.name.clone(), resource.clone());
+        } else {
+            self.waiting.remove(&resource.name);
+        }
+        compiled
     }
 }
 
@@ -125,8 +143,12 @@ impl Handler for ServiceHandler {
 
     fn apply(&mut self, resources: Vec<Resource>, removed: Vec<String>) -> Vec<Rejection> {
         let (mut updated, mut rejections) = (Vec::new(), Vec::new());
+        for name in &removed {
+            self.expressions.remove(name);
+            self.waiting.remove(name.as_str());
+        }
         for resource in resources {
-            let compiled = compile_service(&resource);
+            let compiled = self.compile(&resource);
             if let Err(reason) = &compiled {
                 let (name, reason) = (resource.name.to_string(), reason.clone());
                 rejections.push(Rejection { name, reason });
@@ -146,6 +168,14 @@ impl Handler for ServiceHandler {
                 updated.push((key, compiled));
             }
         }
+        for resource in Vec::from_iter(self.waiting.values().cloned()) {
+            if self.expressions.has_room_for(&resource.name)
+                && let Some(key) = self.keys_by_name.get(&resource.name).cloned()
+            {
+                updated.push((key, self.compile(&resource)));
+            }
+        }
+
         let removed = removed.iter();
         let removed: Vec<_> = removed
             .filter_map(|name| self.keys_by_name.remove(name.as_str()))
@@ -155,10 +185,10 @@ impl Handler for ServiceHandler {
     }
 }
 
-fn compile_service(resource: &Resource) -> Result<Service, String> {
+fn compile_service(resource: &Resource, pool: &mut RegexPool) -> Result<Service, String> {
     let message = proto::waypoint::Service::decode(&*resource.body);
     let message = message.map_err(|error| format!("Service: {error}"))?;
-    let compiled = Service::compile(&message);
+    let compiled = Service::compile_in(pool, &resource.name, &message);
     let service = compiled.map_err(|error| {
         let (namespace, hostname) = (&message.namespace, &message.hostname);
         format!("Service {namespace}/{hostname}: {error}")

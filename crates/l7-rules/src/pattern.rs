@@ -5,12 +5,16 @@
 //! not be UTF-8.
 
 mod budget;
+mod lease;
+mod pool;
 
 use std::sync::Arc;
 
 use regex::bytes::{Captures, Regex, RegexBuilder};
 
-pub(crate) use self::budget::{Budget, Usage, charge_to, with_budgets};
+pub(crate) use self::budget::{Budget, Usage, charge_to, with_budgets, with_pool};
+pub(crate) use self::lease::Lease;
+pub use self::pool::RegexPool;
 
 /// Maximum length of an expression, in bytes. Gateway API allows 4096 for a header match.
 const MAX_REGEX_LEN: usize = 4096;
@@ -49,6 +53,8 @@ pub enum PatternError {
     TooLarge,
     #[error("the regular expressions of one namespace for one service or gateway may take {} MiB in total, and these take more", budget::NAMESPACE_BUDGET >> 20)]
     Budget,
+    #[error("the regular expressions of one namespace at one waypoint may take {} MiB for its own services and {} MiB for others, and these take more", pool::OWN_BYTES >> 20, pool::FOREIGN_BYTES >> 20)]
+    WaypointBudget,
     #[error("{0}")]
     Syntax(String),
     /// The replacement refers to a missing group or has an unknown escape.

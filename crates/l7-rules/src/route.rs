@@ -44,6 +44,7 @@ pub use tcp::{TcpTable, TcpTarget, TlsTable};
 
 use crate::authz::jwt::{JwtRule, JwtRuleError};
 use crate::authz::rbac::{Policy, PolicyError};
+pub use crate::pattern::RegexPool;
 use crate::plugin::{PluginError, PluginList};
 use crate::telemetry::Telemetry;
 use crate::traffic::TrafficPolicy;
@@ -310,6 +311,18 @@ impl Service {
     /// If the resource itself is malformed or ambiguous. It is then rejected as a whole.
     pub fn compile(service: &proto::waypoint::Service) -> Result<Self, ServiceError> {
         pattern::with_budgets(|| Self::compile_parts(service))
+    }
+
+    /// As [`Self::compile`], for the resource `name` of a waypoint whose services share `pool`.
+    ///
+    /// # Errors
+    /// As [`Self::compile`].
+    pub fn compile_in(
+        pool: &mut RegexPool,
+        name: &str,
+        service: &proto::waypoint::Service,
+    ) -> Result<Self, ServiceError> {
+        pattern::with_pool(pool, name, &service.namespace, || Self::compile(service))
     }
 
     fn compile_parts(service: &proto::waypoint::Service) -> Result<Self, ServiceError> {

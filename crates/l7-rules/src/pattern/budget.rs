@@ -6,6 +6,8 @@
 //! however many ports and rules repeat it. The budgets are local to the thread for the duration of [`with_budgets`],
 //! which keeps them out of the signature of everything that may hold an expression.
 //!
+//! A waypoint also limits the sum over its services, with a [`RegexPool`].
+//!
 //! A gateway has a resource for each route, so it keeps a [`Budget`] for each namespace, and charges all the namespace's
 //! routes to it again whenever one changes. That compiles no expression twice.
 
@@ -15,6 +17,7 @@ use std::sync::Arc;
 
 use regex::bytes::Regex;
 
+use super::pool::{Compilation, RegexPool};
 use super::{MAX_COMPILED_SIZE, PatternError};
 
 /// Bytes for the expressions of one namespace in one resource: 2,048 of up to 16 KiB compiled, or 128 of 256 KiB.
@@ -39,16 +42,16 @@ struct Budgets {
 pub(crate) struct Budget {
     spent: usize,
     charged: HashMap<Box<str>, Compiled>,
-    /// What was charged before [`Self::recharge`].
+    /// What was charged before [`Self::recharge`], or is in the pool.
     reusable: HashMap<Box<str>, Compiled>,
     usage: Usage,
 }
 
 #[derive(Debug, Clone)]
-struct Compiled {
+pub(super) struct Compiled {
     result: Result<Arc<Regex>, PatternError>,
     /// A failed attempt is charged too, which bounds the time that compiling takes.
-    cost: usize,
+    pub(super) cost: usize,
 }
 
 /// The expressions that one route asked for, in order.
@@ -63,6 +66,7 @@ struct Request {
 
 thread_local! {
     static BUDGETS: RefCell<Option<Budgets>> = const { RefCell::new(None) };
+    static POOL: RefCell<Option<Compilation>> = const { RefCell::new(None) };
 }
 
 /// Runs `build_resource`, which compiles one xDS resource, with fresh budgets.
@@ -71,6 +75,25 @@ pub(crate) fn with_budgets<T>(build_resource: impl FnOnce() -> T) -> T {
     let resource = build_resource();
     BUDGETS.set(outer);
     resource
+}
+
+/// Runs `build_service`, and charges its expressions to the pool in place of those of the resource's last version.
+pub(crate) fn with_pool<T>(
+    pool: &mut RegexPool,
+    resource: &str,
+    service_namespace: &str,
+    build_service: impl FnOnce() -> T,
+) -> T {
+    POOL.set(Some(Compilation::begin(
+        std::mem::take(pool),
+        resource,
+        service_namespace,
+    )));
+    let service = build_service();
+    if let Some(compilation) = POOL.take() {
+        *pool = compilation.finish(resource);
+    }
+    service
 }
 
 /// Charges the expressions that `build_route` compiles to a namespace.
@@ -94,8 +117,21 @@ pub(super) fn compile_within_budget(
 ) -> Result<Arc<Regex>, PatternError> {
     BUDGETS.with_borrow_mut(|budgets| match budgets {
         Some(budgets) => {
-            let budget = budgets.by_namespace.entry(budgets.namespace.clone());
-            budget.or_default().get_or_build(expression, build)
+            let namespace = &budgets.namespace;
+            let budget = budgets.by_namespace.entry(namespace.clone()).or_default();
+            POOL.with_borrow_mut(|pool| {
+                let Some(pool) = pool else {
+                    return budget.get_or_build(expression, build);
+                };
+                if let Some(compiled) = pool.find(namespace, expression)? {
+                    budget.reusable.insert(expression.into(), compiled);
+                }
+                let result = budget.get_or_build(expression, build);
+                if let Some(compiled) = budget.charged.get(expression) {
+                    pool.hold(namespace, expression, compiled);
+                }
+                result
+            })
         }
         None => Budget::default().get_or_build(expression, build),
     })

@@ -15,7 +15,7 @@ use super::RouteRequest;
 use super::conditions::Conditions;
 use super::http_table::path_matcher;
 use super::paths::PathMatcher;
-use crate::pattern;
+use crate::pattern::Lease;
 use crate::rate_limit::PortLimits;
 use crate::validate::split_host;
 
@@ -28,6 +28,7 @@ pub struct InboundPolicy {
     rate_limits: PortLimits,
     /// Why the routes are unusable, if they are.
     invalid: Option<String>,
+    _expressions: Lease,
 }
 
 #[derive(Debug)]
@@ -82,13 +83,14 @@ impl InboundPolicy {
                 .map(|route| Route::compile(route, &mut problems));
             routes = compiled.collect();
         };
-        pattern::with_budgets(|| pattern::charge_to(namespace, compile));
+        let expressions = Lease::new(namespace, compile);
         Ok(Self {
             callers: policy_set(message.callers)?,
             ports: message.ports.into(),
             routes: routes?,
             rate_limits: PortLimits::compile(&message.rate_limits)?,
             invalid: problems.into_iter().next(),
+            _expressions: expressions,
         })
     }
 
