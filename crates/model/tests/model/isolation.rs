@@ -1,12 +1,16 @@
 // SPDX-License-Identifier: Apache-2.0
 //! What the objects of one namespace can do to another, and what a refused object leaves open.
 
+mod addresses;
 mod budgets;
 mod consent;
 mod hosts;
+mod jwks;
+mod linkerd;
 mod listeners;
 mod routes;
 mod tenant;
+mod tls_origination;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,11 +18,11 @@ use std::path::Path;
 use bytes::Bytes;
 use kinds::{Document, Documents, Event, Kind, ObjectKey};
 use mesh::{AddressBatch, Store, Update};
-use model::Mesh;
 use model::consent::Consent;
 use model::index::{Changes, Index, Startup};
 use model::installation::Installation;
 use model::output::xds::{ResourceKey, ResourceType};
+use model::{Mesh, VipRanges};
 use serde_json::Value;
 
 use crate::translate::with_key_pair;
@@ -44,6 +48,13 @@ fn index_with(change: impl FnOnce(&mut Consent)) -> Index {
 }
 
 fn index_of(change: impl FnOnce(&mut Installation)) -> Index {
+    index_allocating(None, change)
+}
+
+fn index_allocating(
+    auto_allocate: Option<VipRanges>,
+    change: impl FnOnce(&mut Installation),
+) -> Index {
     let mut installation = Installation::new("istio-system".into(), &[]);
     change(&mut installation);
     let mesh = Mesh {
@@ -51,7 +62,7 @@ fn index_of(change: impl FnOnce(&mut Installation)) -> Index {
         cluster_domain: "cluster.local".into(),
         trust_domain: Default::default(),
         root_namespace: "istio-system".into(),
-        auto_allocate: None,
+        auto_allocate,
         dry_run_at_ztunnels: true,
     };
     Index::new(mesh).with_startup(Startup {

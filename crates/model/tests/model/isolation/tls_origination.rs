@@ -1,0 +1,169 @@
+// SPDX-License-Identifier: Apache-2.0
+//! TLS origination that is refused or mistaken closes its host, and never becomes plaintext.
+
+use kinds::parse::{self, Format, ParsedItem, SecurityImpact};
+use kinds::{Event, Kind};
+use model::output::xds::ResourceType;
+use proto::waypoint as wire;
+
+use super::Cluster;
+
+const SHOP: &str = "
+apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {name: wp, namespace: shop}
+spec: {gatewayClassName: istio-waypoint, listeners: [{name: mesh, port: 15008, protocol: HBONE}]}
+status: {addresses: [{value: 10.96.0.9}]}
+---
+apiVersion: networking.istio.io/v1
+kind: ServiceEntry
+metadata: {name: bank, namespace: shop, labels: {istio.io/use-waypoint: wp}}
+spec: {hosts: [bank.example], resolution: DNS, ports: [{name: http, number: 80, protocol: HTTP}]}
+";
+
+const SELECTED: &str =
+    "workloadSelector: {matchLabels: {app: a}}, trafficPolicy: {tls: {mode: SIMPLE}}";
+
+#[derive(Debug, PartialEq)]
+enum Sent {
+    Plaintext,
+    Tls,
+    Nothing,
+}
+
+fn rule(namespace: &str, name: &str, spec: &str) -> String {
+    format!(
+        "---\n{{apiVersion: networking.istio.io/v1, kind: DestinationRule, metadata: {{name: {name}, namespace: {namespace}}}, \
+         spec: {{host: bank.example, {spec}}}}}\n"
+    )
+}
+
+fn policy(spec: &str) -> String {
+    format!(
+        "---\n{{apiVersion: gateway.networking.k8s.io/v1, kind: BackendTLSPolicy, metadata: {{name: x, namespace: shop}}, \
+         spec: {{validation: {{hostname: bank.example, wellKnownCACertificates: System}}, {spec}}}}}\n"
+    )
+}
+
+/// Applies the objects as a source does: one that cannot be read becomes its placeholder.
+fn cluster(objects: &str) -> Cluster {
+    let mut cluster = Cluster::of(SHOP);
+    for item in parse::parse(objects, Format::Yaml) {
+        let object = match item {
+            ParsedItem::Object { object, .. } => object,
+            ParsedItem::Finding(finding) => match finding.impact {
+                SecurityImpact::Policy(placeholder) => placeholder.unpack(),
+                SecurityImpact::None | SecurityImpact::Unknown => continue,
+            },
+        };
+        cluster.apply_events(vec![Event::Applied(object)]);
+    }
+    cluster
+}
+
+fn sent(cluster: &Cluster) -> Sent {
+    let services = cluster.decoded::<wire::Service>(ResourceType::WaypointService);
+    let port = &services[0].ports[0];
+    if format!("{:?}", port.tables).contains("cannot be applied") {
+        Sent::Nothing
+    } else if port
+        .traffic_policy
+        .as_ref()
+        .is_some_and(|policy| policy.tls.is_some())
+    {
+        Sent::Tls
+    } else {
+        Sent::Plaintext
+    }
+}
+
+#[test]
+fn a_mistaken_rule_closes_its_host_with_a_finding() {
+    for spec in [
+        SELECTED,
+        "trafficPolicy: {tls: {mode: null}}",
+        "trafficPolicy: {tls: {sni: bank.example}}",
+        "trafficPolicy: {tls: {mdoe: SIMPLE}}",
+        "trafficPolicy: {tsl: {mode: SIMPLE}}",
+        "traficPolicy: {tls: {mode: MUTUAL}}",
+        "trafficPolicy: {connectionPool: {tls: {mode: SIMPLE}}}",
+        "trafficPolicy: {tls: {mode: SIMPLE, caCertificate: /etc/ca.pem}}",
+        "trafficPolicy: {tls: {mode: SIMPLE}, subjectAltNames: [x.example]}",
+        "trafficPolicy: {portLevelSettings: [{tls: {mode: SIMPLE}}]}",
+        "trafficPolicy: {portLevelSettings: [{port: {number: 80}, tls: {mode: SIMPLE}}, {port: {number: 80}}]}",
+        "trafficPolicy: {tls: {mode: SIMPLE}, connectionPool: {tcp: {maxConnections: many}}}",
+    ] {
+        let cluster = cluster(&rule("shop", "x", spec));
+        assert_eq!(sent(&cluster), Sent::Nothing, "{spec}");
+        assert_ne!(
+            cluster.findings(Kind::DestinationRule, "shop/x"),
+            "",
+            "{spec}"
+        );
+    }
+}
+
+#[test]
+fn a_rule_that_loses_to_an_older_one_still_forbids_plaintext() {
+    let objects = rule("shop", "a", "subsets: []")
+        + &rule("shop", "b", "trafficPolicy: {tls: {mode: SIMPLE}}");
+    let cluster = cluster(&objects);
+    assert_eq!(sent(&cluster), Sent::Nothing);
+    assert!(
+        cluster
+            .findings(Kind::DestinationRule, "shop/b")
+            .contains("an older rule")
+    );
+}
+
+#[test]
+fn rules_that_lose_no_tls_leave_the_host_open() {
+    let own = |spec| rule("shop", "x", spec);
+    let with_tls = rule("shop", "y", "trafficPolicy: {tls: {mode: SIMPLE}}");
+    for (objects, expected) in [
+        (own("trafficPolicy: {tls: {}}"), Sent::Plaintext),
+        (
+            own("trafficPolicy: {loadBalancr: {simple: RANDOM}}"),
+            Sent::Plaintext,
+        ),
+        (
+            own("trafficPolicy: {connectionPool: {tcp: {maxConnections: many}}}"),
+            Sent::Plaintext,
+        ),
+        (
+            own("workloadSelector: {}, trafficPolicy: {tls: {mode: ISTIO_MUTUAL}}"),
+            Sent::Plaintext,
+        ),
+        (rule("acme", "x", SELECTED), Sent::Plaintext),
+        (rule("istio-system", "x", SELECTED), Sent::Plaintext),
+        (own(SELECTED) + &with_tls, Sent::Tls),
+    ] {
+        assert_eq!(sent(&cluster(&objects)), expected, "{objects}");
+    }
+}
+
+#[test]
+fn a_policy_with_a_mistaken_target_closes_the_service_that_it_names() {
+    let entry = "group: networking.istio.io, kind: ServiceEntry, name: bank";
+    for (spec, expected) in [
+        (format!("targetRefs: [{{{entry}}}]"), Sent::Tls),
+        (
+            format!("targetRefs: [{{{entry}, sectionName: htp}}]"),
+            Sent::Nothing,
+        ),
+        (format!("targetRef: {{{entry}}}"), Sent::Nothing),
+        (
+            "targetRefs: [{group: '', kind: ServiceEntry, name: bank}]".to_owned(),
+            Sent::Nothing,
+        ),
+        (
+            "targetRefs: [{group: other.example, kind: Pool, name: bank}]".to_owned(),
+            Sent::Plaintext,
+        ),
+    ] {
+        assert_eq!(sent(&cluster(&policy(&spec))), expected, "{spec}");
+    }
+
+    let unreadable = policy(&format!("targetRefs: [{{{entry}}}]")).replace("System", "[System]");
+    assert_eq!(sent(&cluster(&unreadable)), Sent::Nothing);
+}
