@@ -60,3 +60,54 @@ async fn rejected_waypoint_settings_do_not_leave_the_previous_ones_active() {
     assert_eq!(rejected.len(), 1);
     assert!(env.state.read().settings.is_none());
 }
+
+/// A service of `shop` with a route of `acme`, whose expressions each take 1/128 of that namespace's budget.
+fn with_expressions(host: &str, count: usize) -> Vec<Resource> {
+    let rule = |number| wire::HttpRule {
+        matches: vec![wire::HttpMatch {
+            path: Some(wire::PathMatch {
+                kind: Some(wire::path_match::Kind::Regex(format!(
+                    "/{host}/{number}/[a-z]{{3000}}"
+                ))),
+            }),
+            ..wire::HttpMatch::default()
+        }],
+        ..wire::HttpRule::default()
+    };
+    let table = wire::RouteTable {
+        client_namespace: "acme".into(),
+        http: vec![wire::HttpRoute {
+            namespace: "acme".into(),
+            rules: (0..count).map(rule).collect(),
+            ..wire::HttpRoute::default()
+        }],
+        ..wire::RouteTable::default()
+    };
+    let message = wire::Service {
+        namespace: "shop".into(),
+        hostname: host.into(),
+        ports: vec![wire::Port {
+            number: 80,
+            tables: vec![table],
+            ..wire::Port::default()
+        }],
+        ..wire::Service::default()
+    };
+    resource(&format!("shop/{host}"), message.encode_to_vec())
+}
+
+#[tokio::test]
+async fn a_refused_expression_is_compiled_once_its_namespace_has_room() {
+    let env = TestEnv::new().await;
+    let refused = || {
+        let key = mesh::NamespacedHostname::new("shop", "b");
+        env.state.read().served[&key].problems().count()
+    };
+    let mut services = ServiceHandler::new(Arc::clone(&env.state));
+    assert_eq!(services.apply(with_expressions("a", 128), vec![]), []);
+    assert_eq!(services.apply(with_expressions("b", 1), vec![]), []);
+    assert_eq!(refused(), 1);
+
+    assert_eq!(services.apply(vec![], vec!["shop/a".into()]), []);
+    assert_eq!(refused(), 0);
+}

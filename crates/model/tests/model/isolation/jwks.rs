@@ -35,11 +35,11 @@ fn peak_mebibytes() -> usize {
 #[test]
 fn rules_over_the_budget_are_refused_without_copying_their_keys() {
     // Other tests in the same process would count in its peak memory.
-    const IS_ALONE: &str = "MODEL_TEST_IS_ALONE";
-    if env::var_os(IS_ALONE).is_none() {
+    const IS_ALONE: &str = "marks-the-child-process";
+    if env::args().all(|argument| argument != IS_ALONE) {
         let output = Command::new(env::current_exe().expect("the test program"))
             .arg("rules_over_the_budget_are_refused_without_copying_their_keys")
-            .env(IS_ALONE, "true")
+            .args(["--skip", IS_ALONE])
             .output()
             .expect("the test program starts");
         let text = String::from_utf8_lossy(&output.stdout);
