@@ -73,9 +73,12 @@ impl Fixture {
     }
 
     async fn renew(&self, token: TokenSource) -> Result<(), String> {
-        // A client with a stored certificate as its output would start with that one, and not wait for the CA.
-        let is_first = !self.path("machine").join("key.pem").exists();
-        let output = is_first.then(|| self.directory());
+        // A client starts with the certificate in its output, and would not wait for the CA.
+        let has_token = !matches!(token, TokenSource::None);
+        if has_token {
+            _ = fs::remove_file(self.path("machine").join("key.pem"));
+        }
+        let output = has_token.then(|| self.directory());
         let ca = IstioCa::for_own_identity(self.plane(token)).with_output(output);
         let certificates = Certificates::new(Arc::new(ca), Default::default(), Handle::current());
         let identity = "spiffe://cluster.local/ns/shop/sa/vm"
