@@ -383,8 +383,8 @@ impl Controller {
             let changed = *current != sources;
             if changed {
                 current.clone_from(&sources);
-                let names = sources.values().flatten().map(ToString::to_string);
-                let names: BTreeSet<_> = names.collect();
+                let names = sources.values().flatten().map(Input::of_jwks);
+                let names: BTreeSet<_> = names.map(|input| input.name).collect();
                 let unknown = &self.state.unknown_inputs;
                 unknown.retain(InputKind::Jwks, |name| names.contains(name));
             }

@@ -82,8 +82,10 @@ impl Input {
         Self::new(kind, &format_args!("{namespace}/{}", object.name))
     }
 
+    /// Each timeout has a fetch of its own, so one may have keys that another has seen revoked.
     pub(crate) fn of_jwks(source: &JwksSource) -> Self {
-        Self::new(InputKind::Jwks, source)
+        let name = format_args!("{source} (timeout {:?})", source.timeout);
+        Self::new(InputKind::Jwks, &name)
     }
 }
 
@@ -93,7 +95,7 @@ impl fmt::Display for Input {
     }
 }
 
-/// The inputs that are unknown now. Whoever reads an input keeps its entry current.
+/// The inputs that are unknown now. The reader of an input keeps its entry current.
 #[derive(Debug, Default)]
 pub(crate) struct UnknownInputs(Mutex<BTreeMap<Input, Unknown>>);
 
@@ -167,5 +169,21 @@ impl UnknownInputs {
                 age.set(oldest.unwrap_or_default() as f64);
             }
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn two_fetches_of_one_uri_are_stored_apart() {
+        let [fast, slow] = [1, 5].map(|seconds| {
+            let source = JwksSource::uri("https://issuer/keys", Duration::from_secs(seconds));
+            Input::of_jwks(&source)
+        });
+        assert_ne!(fast, slow);
     }
 }

@@ -170,7 +170,9 @@ impl FetchSettings {
             None => fetcher.fetch(&fetch.source).await?,
             Some(digest) => match fetcher.fetch(&fetch.source.pinned_to(digest)).await {
                 Err(error) if error.is_gone() && may_replace => {
-                    fetcher.fetch(&fetch.source).await?
+                    // Nothing is fetched again once it is held, so a damaged download must not replace the digest.
+                    let other = fetcher.fetch(&fetch.source).await?;
+                    Some(other).filter(Module::is_complete).ok_or(error)?
                 }
                 result => result?,
             },

@@ -28,6 +28,25 @@ pub fn sha256(bytes: &[u8]) -> String {
     digits.collect()
 }
 
+/// After its header of 8 bytes, a module has sections: an id, a size in LEB128, and that many bytes.
+pub(crate) fn has_whole_sections(module: &[u8]) -> bool {
+    fn after_section(section: &[u8]) -> Option<&[u8]> {
+        let rest = section.get(1..)?;
+        let last = rest.iter().take(5).position(|byte| byte & 0x80 == 0)?;
+        let (digits, content) = rest.split_at(last + 1);
+        let size = digits
+            .iter()
+            .rfold(0, |size, byte| size << 7 | usize::from(byte & 0x7f));
+        content.get(size..)
+    }
+
+    let mut rest = module.get(8..);
+    while let Some(section @ [_, ..]) = rest {
+        rest = after_section(section);
+    }
+    rest.is_some()
+}
+
 pub(crate) fn check_digest(expected: Option<&str>, actual: &str) -> Result<(), FetchError> {
     match expected {
         Some(expected) if expected != actual => Err(FetchError::Digest {
@@ -137,4 +156,18 @@ fn read_all(
         return Err(FetchError::TooLarge(limit));
     }
     Ok(bytes.into_boxed_slice().into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_truncated_module_is_recognized() {
+        let module = [b"\0asm\x01\0\0\0\x01\x80\x01".as_slice(), &[0; 128]].concat();
+        assert!(has_whole_sections(&module));
+        for length in [4, 9, 10, module.len() - 1] {
+            assert!(!has_whole_sections(&module[..length]), "{length}");
+        }
+    }
 }

@@ -129,6 +129,11 @@ impl Source {
 }
 
 impl Module {
+    /// Whether its last section ends where it does, which a truncated download rarely does.
+    pub fn is_complete(&self) -> bool {
+        content::has_whole_sections(&self.bytes)
+    }
+
     /// The digest of its bytes, which is computed on a blocking thread.
     ///
     /// # Errors

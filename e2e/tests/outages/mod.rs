@@ -131,11 +131,16 @@ fn a_gateway_is_replaced_without_the_issuer_and_the_registry() -> Result<()> {
 fn a_gateway_without_its_module_or_key_does_not_replace_a_working_one() -> Result<()> {
     let mesh = fixture();
     mesh.under_traffic(|| {
-        for (dependency, missing) in [
-            (Dependency::Registry, "WasmPlugin/edge/mark"),
-            (Dependency::Secrets, "Secret edge/site"),
+        for (dependency, fault, missing) in [
+            (
+                Dependency::Registry,
+                Fault::Refusing,
+                "WasmPlugin/edge/mark",
+            ),
+            (Dependency::Secrets, Fault::Refusing, "Secret edge/site"),
+            (Dependency::Secrets, Fault::Garbage, "Secret edge/site"),
         ] {
-            let outage = dependency.fail(&mesh, Fault::Refusing)?;
+            let outage = dependency.fail(&mesh, fault)?;
             mesh.restart(CONTROL_PLANE, Stop::Kill)?;
             mesh.wait_for_change()?;
 

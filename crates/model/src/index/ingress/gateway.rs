@@ -188,7 +188,8 @@ impl Derivation for GatewayListeners {
 
         let secrets = used_secrets(message);
         let unread = secrets.iter().filter(|secret| {
-            secret.namespace == name.namespace && state.ingress.secrets.is_unknown(secret)
+            secret.namespace == name.namespace
+                && state.ingress.secrets.may_have_had_key_pair(secret)
         });
         message.unread_certificates = unread.map(ToString::to_string).collect();
 

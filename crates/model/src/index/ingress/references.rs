@@ -77,6 +77,18 @@ impl Secrets {
         matches!(self.unread.get(name), Some(Unread::Unknown { .. }))
     }
 
+    /// Whether a gateway may have a key pair of a Secret that the index has not: it is unread, or half written. A
+    /// Secret of another kind, which any Istio Gateway can name, never had one.
+    pub(crate) fn may_have_had_key_pair(&self, name: &NamespacedName) -> bool {
+        match self.objects.get(name) {
+            Some(secret) if secret.key_pair.is_err() => ["tls.crt", "tls.key", "cert"]
+                .into_iter()
+                .any(|key| secret.object.get(key).is_some()),
+            Some(_) => false,
+            None => self.is_unknown(name),
+        }
+    }
+
     /// The certificate and key in a Secret, or why there are none.
     pub(crate) fn key_pair(&self, name: &NamespacedName) -> Result<&KeyPair, NoKeyPair> {
         match self.objects.get(name).map(|secret| &secret.key_pair) {
