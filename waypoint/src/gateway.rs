@@ -105,7 +105,7 @@ impl Gateway {
         self.publish(&secrets);
     }
 
-    /// A certificate that the control plane has not read yet, and that this process does not have.
+    /// A certificate that the control plane cannot send at present, and that this process does not have.
     pub(crate) fn missing_certificate(&self) -> Option<String> {
         let listeners = self.proxy.state.read().listeners.clone()?;
         let secrets = self.secrets.lock();

@@ -18,7 +18,7 @@ pub struct Listeners {
     pub proxy_protocol: bool,
     /// The name of the secret with the client certificate for backends; empty if there is none.
     pub backend_certificate: String,
-    /// The secrets that the control plane has not read yet.
+    /// The secrets that the control plane has not read yet, or has found half written.
     pub unread_certificates: Vec<String>,
     ports: BTreeMap<u16, ListenerPort>,
     problems: Vec<String>,
