@@ -379,6 +379,11 @@ impl<'a> Mesh<'a> {
                     "127.0.0.1:8080",
                     "/ready",
                 )?;
+
+                // Its pod template differs from the release's, so Kubernetes replaces the pod. The image is the same.
+                if self.source == Source::ApiServer {
+                    self.follow_waypoint(self.programs.released.join("waypoint"))?;
+                }
                 ("istiod-lite".to_owned(), program)
             }
             Step::NodeAgent(node) => {
@@ -412,10 +417,8 @@ impl<'a> Mesh<'a> {
             }
             Step::Waypoint => {
                 let program = self.programs.switch("waypoint")?;
-                let (old, _) = self.running.remove(&self.waypoint).context("waypoint")?;
-                self.waypoint = self.roll_waypoint()?;
-                wait_for_exit(old)?;
-                (self.waypoint.clone(), program)
+                self.start_waypoint_rollout()?;
+                return self.follow_waypoint(program);
             }
         };
         let process = lab.process(&daemon)?;
@@ -423,8 +426,7 @@ impl<'a> Mesh<'a> {
         Ok(())
     }
 
-    /// Starts another pod of the waypoint, and deletes the old one when that is ready. Returns the new pod.
-    fn roll_waypoint(&self) -> Result<String> {
+    fn start_waypoint_rollout(&self) -> Result<()> {
         let lab = self.lab;
         match self.source {
             Source::Directory => lab.apply(&WAYPOINT.pod_manifest("wp-2", Node::B))?,
@@ -440,6 +442,12 @@ spec:
 ",
             )?,
         };
+        Ok(())
+    }
+
+    /// Waits until another pod, which must run `program`, has replaced the waypoint's pod.
+    fn follow_waypoint(&mut self, program: PathBuf) -> Result<()> {
+        let lab = self.lab;
         let new = eventually("the waypoint has another pod", HANG_TIMEOUT, || {
             let pods = lab.state().pods()?;
             let mut names = pods.iter().map(|record| record.pod.to_string());
@@ -447,10 +455,17 @@ spec:
             new.context("no new pod yet")
         })?;
         lab.wait_ready(&new)?;
+
         if self.source == Source::Directory {
             lab.delete("pod", &self.waypoint)?;
         }
-        Ok(new)
+        let (old, _) = self.running.remove(&self.waypoint).context("waypoint")?;
+        wait_for_exit(old)?;
+
+        let process = lab.process(&new)?;
+        self.running.insert(new.clone(), (process, program));
+        self.waypoint = new;
+        Ok(())
     }
 
     fn check(&self, run: &FaultRun<'_>, number: usize) -> Result<()> {
