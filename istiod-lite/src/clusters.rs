@@ -5,6 +5,7 @@
 //! Events are debounced into batches. Resources are published before status is written, and status writes never delay a
 //! push.
 
+mod fetched;
 pub mod remote;
 pub mod source;
 pub(crate) mod stored;
@@ -15,28 +16,23 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use cluster::{Batch, Client, Event, Events, Kind, ObjectKey, Source, StatusWriter};
-use futures_util::{StreamExt as _, stream};
-use model::index::status::compute_updates;
-use model::index::{Changes, Index, Unread};
-use model::input::istio::request_authentication::{JwksSource, JwksSources};
+use cluster::{Batch, Client, Event, Events, Kind, Source};
+use model::index::{Changes, Index};
 use model::output::xds::ResourceType;
 use multicluster::{Clusters, RemoteClusters};
 use ops::health::ReadyHandle;
 use ops::shutdown::DrainSignal;
 use ops::task;
 use parking_lot::RwLock;
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use self::fetched::FetchedInputs;
 use self::stored::Restored;
-use crate::clock::now;
 use crate::config::Config;
-use crate::controllers::jwks::{JwksFetcher, JwksUpdate};
-use crate::controllers::leader::Leadership;
-use crate::controllers::status::{StatusQueue, write_all};
-use crate::controllers::{jwks, references};
-use crate::inputs::{Input, InputKind, UnknownInputs};
+use crate::controllers::jwks::JwksFetcher;
+use crate::controllers::status::{CONCURRENT_STATUS_WRITES, StatusQueue, StatusSink};
+use crate::inputs::UnknownInputs;
 use crate::modules::Modules;
 use crate::xds::cache::XdsCache;
 use crate::xds::connections::Connections;
@@ -55,19 +51,6 @@ const ROUTE_KINDS: [Kind; 5] = [
     Kind::TCPRoute,
     Kind::VirtualService,
 ];
-/// How long startup waits for JWKS, and again for the referenced CA bundles and Secrets, so that proxies are not first
-/// sent a configuration without them.
-const INITIAL_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a change waits for the objects that it newly references, so that a listener that switches to another
-/// certificate is never sent without one.
-const REFERENCE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Status updates are computed in chunks of this many objects, so that the index is locked only briefly.
-const STATUS_CHUNK: usize = 16;
-/// How many chunks are written to an API server at the same time.
-const CONCURRENT_STATUS_WRITES: usize = 4;
-/// Retry interval for status updates that could not be written, for example on a full disk or while another replica is
-/// the leader.
-const STATUS_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// How often policies are checked for different decisions while an Istio ztunnel is connected.
 const MIXED_ZTUNNELS_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -108,15 +91,7 @@ pub struct Controller {
     remote_timeout: Duration,
     state: SharedState,
     reported: BTreeSet<String>,
-    jwks_sources: watch::Sender<JwksSources>,
-    jwks_rx: mpsc::Receiver<JwksUpdate>,
-    /// The objects to poll. Without an API server, it has no receiver.
-    referenced: watch::Sender<references::Wanted>,
-    references: mpsc::Receiver<references::Updates>,
-    /// The control plane's own namespace.
-    namespace: String,
-    /// Empty after the first publication.
-    restored: Restored,
+    fetched: FetchedInputs,
 }
 
 /// Where the controller's objects come from.
@@ -124,13 +99,6 @@ pub(crate) struct Sources {
     pub(crate) own: Source,
     pub(crate) remotes: Option<RemoteClusters>,
     pub(crate) restored: Restored,
-}
-
-/// The status writer, and the leadership that decides whether this replica may use it.
-#[derive(Debug, Clone)]
-pub struct StatusSink {
-    pub writer: StatusWriter,
-    pub leadership: Leadership,
 }
 
 impl Controller {
@@ -144,38 +112,31 @@ impl Controller {
         ready: ReadyHandle,
         drain: DrainSignal,
     ) {
-        let (jwks_sources, sources_rx) = watch::channel(JwksSources::new());
-        // The controller drains this quickly, and a fetcher can wait.
-        let (jwks_tx, jwks_rx) = mpsc::channel(16);
-        let fetch = jwks::run(sources_rx, jwks_tx, fetcher, drain.clone());
-        task::spawn("JWKS fetcher", fetch);
-        let (referenced, wanted) = watch::channel(references::Wanted::default());
-        let (updates, references) = mpsc::channel(1);
         // Status files of different objects share directories, which a concurrent removal could delete.
         let concurrency = client.as_ref().map_or(1, |_| CONCURRENT_STATUS_WRITES);
-        if let Some(client) = client {
-            let (interval, unknown) = (config.poll_interval, Arc::clone(&state.unknown_inputs));
-            let fetch = references::run(wanted, updates, client, interval, unknown, drain.clone());
-            task::spawn("referenced objects", fetch);
-        }
         let controller = Self {
             source: sources.own,
             remotes: sources.remotes,
-            restored: sources.restored,
             remote_timeout: config.remote_cluster_timeout,
             state: state.clone(),
             reported: BTreeSet::new(),
-            jwks_sources,
-            jwks_rx,
-            referenced,
-            references,
-            namespace: config.installation.namespace.clone(),
+            fetched: FetchedInputs::start(
+                &state,
+                sources.restored,
+                fetcher,
+                client,
+                config,
+                &drain,
+            ),
         };
         let synced = Arc::new(Notify::new());
         let running = controller.run(ready, Arc::clone(&synced), drain.clone());
         task::spawn("controller", running);
-        let writing = write_conditions(state, (sink, concurrency), synced, drain);
-        task::spawn("status writer", writing);
+        task::spawn("status writer", async move {
+            synced.notified().await;
+            sink.run(state.index, state.status_queue, concurrency, drain)
+                .await;
+        });
     }
 
     async fn run(mut self, ready: ReadyHandle, synced: Arc<Notify>, drain: DrainSignal) {
@@ -184,17 +145,16 @@ impl Controller {
         };
         let (changes, mut problems) = (self.apply(batch.events), batch.problems);
         let restored = self
-            .restored
+            .fetched
+            .restored()
             .apply_remotes(&mut self.state.index.write(), &self.state.unknown_inputs);
         let changes = changes.merge(restored);
         let Some(changes) = self.with_remotes(changes, &mut problems, &drain).await else {
             return;
         };
-        let jwks_changes = self.initial_jwks().await;
-        let changes = changes.merge(jwks_changes);
-        let changes = self.with_references(changes, INITIAL_FETCH_TIMEOUT).await;
+        let changes = self.fetched.with_initial(changes).await;
         self.publish(changes, problems);
-        self.restored = Restored::default();
+        self.fetched.drop_restored();
         let counts = {
             let tables = self.state.xds_cache.read();
             let served = tables
@@ -231,15 +191,8 @@ impl Controller {
                     self.publish(changes, problems);
                     continue;
                 }
-                Some((source, keys)) = self.jwks_rx.recv() => {
-                    let changes = self.set_jwks(source, keys);
-                    let problems = self.state.source_problems.read().clone();
-                    self.publish(changes, problems);
-                    continue;
-                }
-                Some(updates) = self.references.recv() => {
-                    let changes = self.apply_references(updates);
-                    let changes = self.with_references(changes, REFERENCE_TIMEOUT).await;
+                Some(update) = self.fetched.next() => {
+                    let changes = self.fetched.apply(update).await;
                     let problems = self.state.source_problems.read().clone();
                     self.publish(changes, problems);
                     continue;
@@ -269,8 +222,7 @@ impl Controller {
                 false => self.debounce(batch).await,
             };
             let changes = self.apply(batch.events);
-            self.request_jwks();
-            let changes = self.with_references(changes, REFERENCE_TIMEOUT).await;
+            let changes = self.fetched.with_new(changes).await;
             self.publish(changes, batch.problems);
             published = Instant::now();
         }
@@ -376,136 +328,6 @@ impl Controller {
         self.publish(changes, problems);
     }
 
-    /// Updates and returns the set of JWKS to fetch.
-    fn request_jwks(&self) -> BTreeSet<JwksSource> {
-        let sources = self.state.index.write().jwks_sources();
-        self.jwks_sources.send_if_modified(|current| {
-            let changed = *current != sources;
-            if changed {
-                current.clone_from(&sources);
-                let names = sources.values().flatten().map(Input::of_jwks);
-                let names: BTreeSet<_> = names.map(|input| input.name).collect();
-                let unknown = &self.state.unknown_inputs;
-                unknown.retain(InputKind::Jwks, |name| names.contains(name));
-            }
-            changed
-        });
-        sources.into_values().flatten().collect()
-    }
-
-    /// Applies the result of a fetch. After a failure, the keys that were fetched or restored stay in use.
-    fn set_jwks(&self, source: JwksSource, keys: Result<String, String>) -> Changes {
-        let mut index = self.state.index.write();
-        let input = Input::of_jwks(&source);
-        match &keys {
-            Ok(_) => self.state.unknown_inputs.clear(&input),
-            Err(error) if index.fetched_jwks().any(|(_, other, _)| *other == source) => {
-                self.state.unknown_inputs.fail(input, error);
-            }
-            Err(_) => {}
-        }
-        index.set_jwks(source, keys)
-    }
-
-    /// Restores the stored JWKS, and waits until each fetch has succeeded or failed, for at most
-    /// [`INITIAL_FETCH_TIMEOUT`].
-    async fn initial_jwks(&mut self) -> Changes {
-        let mut missing = self.request_jwks();
-        let mut changes = Changes::default();
-        for source in &missing {
-            if let Some(keys) = self.restored.jwks(source, &self.state.unknown_inputs) {
-                let restored = self.state.index.write().set_jwks(source.clone(), Ok(keys));
-                changes = changes.merge(restored);
-            }
-        }
-
-        let deadline = Instant::now() + INITIAL_FETCH_TIMEOUT;
-        while !missing.is_empty() {
-            match tokio::time::timeout_at(deadline, self.jwks_rx.recv()).await {
-                Ok(Some((source, keys))) => {
-                    missing.remove(&source);
-                    changes = changes.merge(self.set_jwks(source, keys));
-                }
-                Ok(None) | Err(_) => break,
-            }
-        }
-        changes
-    }
-
-    /// Updates the set of objects to poll, waits for the new ones for at most `timeout`, and adds what they change.
-    async fn with_references(&mut self, mut changes: Changes, timeout: Duration) -> Changes {
-        if self.referenced.is_closed() {
-            return changes;
-        }
-        let deadline = Instant::now() + timeout;
-        let mut missing = BTreeSet::new();
-        loop {
-            // What an object refers to, such as the Secret with a certificate's CA, is known only after its change.
-            if let Some(unknown) = self.request_references(&mut missing) {
-                changes = changes.merge(unknown);
-                continue;
-            }
-            if missing.is_empty() {
-                return changes;
-            }
-
-            let updates = tokio::time::timeout_at(deadline, self.references.recv()).await;
-            let Ok(Some(updates)) = updates else {
-                return changes;
-            };
-            for object in updates.objects() {
-                missing.remove(object);
-            }
-            changes = changes.merge(self.apply_references(updates));
-        }
-    }
-
-    fn apply_references(&self, updates: references::Updates) -> Changes {
-        self.referenced.send_if_modified(|wanted| {
-            for object in updates.objects() {
-                wanted.unread.remove(object);
-            }
-            // The poller has nothing to do for it.
-            false
-        });
-        updates.apply(&mut self.state.index.write())
-    }
-
-    /// Updates the set of objects to poll. The new ones are added to `missing`, and are unknown until they are read.
-    /// Returns what that changes, or `None` if there is no new one.
-    fn request_references(&self, missing: &mut BTreeSet<ObjectKey>) -> Option<Changes> {
-        let mut index = self.state.index.write();
-        let mut wanted = references::Wanted::from_index(&index, &self.namespace);
-        let (new, dropped) = {
-            let current = self.referenced.borrow();
-            wanted.unread.clone_from(&current.unread);
-            if *current == wanted {
-                return None;
-            }
-            let (before, after) = (current.objects(), wanted.objects());
-            let owned =
-                |objects: BTreeSet<&ObjectKey>| Vec::from_iter(objects.into_iter().cloned());
-            (owned(&after - &before), owned(&before - &after))
-        };
-
-        let mut unread = Vec::new();
-        for object in dropped {
-            missing.remove(&object);
-            wanted.unread.remove(&object);
-            unread.push((object, None));
-        }
-        for object in new {
-            let authorities = self
-                .restored
-                .authorities(&object, &self.state.unknown_inputs);
-            missing.insert(object.clone());
-            wanted.unread.insert(object.clone());
-            unread.push((object, Some(Unread::Unknown { authorities })));
-        }
-        self.referenced.send_replace(wanted);
-        Some(index.set_unread(unread))
-    }
-
     /// Extends `batch` with the events that arrive within the debounce window. A route from an API server ends the
     /// window: it goes to few proxies, so merging it with others saves little.
     async fn debounce(&mut self, mut batch: Batch) -> Batch {
@@ -536,7 +358,7 @@ impl Controller {
             "applied cluster changes"
         );
         let modules = &self.state.modules;
-        modules.publish(changes.resources, self.restored.inputs());
+        modules.publish(changes.resources, self.fetched.restored().inputs());
         let problems = {
             let index = self.state.index.read();
             let problems = index
@@ -564,54 +386,5 @@ impl Controller {
         let count = u32::try_from(problems.len()).unwrap_or(u32::MAX);
         metrics::gauge!("culvert_config_problems").set(f64::from(count));
         self.reported = problems;
-    }
-}
-
-async fn write_conditions(
-    state: SharedState,
-    (sink, concurrency): (StatusSink, usize),
-    synced: Arc<Notify>,
-    drain: DrainSignal,
-) {
-    synced.notified().await;
-    let StatusSink { writer, leadership } = sink;
-    let queue = &state.status_queue;
-    let (index, cleaner) = (Arc::clone(&state.index), writer.clone());
-    let retained = tokio::task::spawn_blocking(move || {
-        cleaner.retain(|object| index.read().status_target(object).is_some())
-    });
-    if let Ok(Err(error)) = retained.await {
-        tracing::warn!(%error, "failed to remove stale status conditions");
-    }
-    let mut failed = BTreeSet::new();
-    loop {
-        tokio::select! {
-            () = queue.notify.notified() => {}
-            () = tokio::time::sleep(STATUS_RETRY_INTERVAL), if !failed.is_empty() => {}
-            () = drain.requested() => return,
-        }
-        queue.pending.lock().append(&mut failed);
-        let objects = mem::take(&mut *queue.pending.lock());
-        if !leadership.is_held() {
-            // A deleted object took its status with it. Dropping it bounds the queue on a non-leader.
-            let index = state.index.read();
-            failed = objects;
-            failed.retain(|object| index.status_target(object).is_some());
-            continue;
-        }
-        let write = |chunk: Vec<ObjectKey>| {
-            let (index, writer, leadership) =
-                (Arc::clone(&state.index), writer.clone(), leadership.clone());
-            tokio::task::spawn_blocking(move || {
-                let updates = compute_updates(&index.read(), &chunk.into_iter().collect(), now());
-                write_all(&writer, &leadership, &updates)
-            })
-        };
-        let chunks = stream::iter(objects).chunks(STATUS_CHUNK);
-        let mut results = chunks.map(write).buffer_unordered(concurrency);
-        while let Some(result) = results.next().await {
-            // The runtime reports a panic in there; the next change retries.
-            failed.append(&mut result.unwrap_or_default());
-        }
     }
 }

@@ -2,15 +2,30 @@
 //! Writes status updates to the cluster.
 
 use std::collections::BTreeSet;
+use std::mem;
+use std::sync::Arc;
+use std::time::Duration;
 
 use cluster::status::WriteOutcome;
 use cluster::{ObjectKey, StatusPatch, StatusWriter};
-use model::index::status::StatusUpdate;
+use futures_util::{StreamExt as _, stream};
+use model::index::Index;
+use model::index::status::{StatusUpdate, compute_updates};
 use model::wellknown::FIELD_MANAGER;
-use parking_lot::Mutex;
+use ops::shutdown::DrainSignal;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
+use crate::clock::now;
 use crate::controllers::leader::Leadership;
+
+/// Status updates are computed in chunks of this many objects, so that the index is locked only briefly.
+const STATUS_CHUNK: usize = 16;
+/// How many chunks are written to an API server at the same time.
+pub(crate) const CONCURRENT_STATUS_WRITES: usize = 4;
+/// Retry interval for status updates that could not be written, for example on a full disk or while another replica is
+/// the leader.
+const STATUS_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Work queue of objects whose status may need an update.
 #[derive(Debug, Default)]
@@ -24,6 +39,67 @@ impl StatusQueue {
         if !objects.is_empty() {
             self.pending.lock().extend(objects);
             self.notify.notify_one();
+        }
+    }
+}
+
+/// The status writer, and the leadership that decides whether this replica may use it.
+#[derive(Debug, Clone)]
+pub(crate) struct StatusSink {
+    pub(crate) writer: StatusWriter,
+    pub(crate) leadership: Leadership,
+}
+
+impl StatusSink {
+    /// Writes the status of the queued objects until the drain, at most `concurrency` chunks at a time.
+    pub(crate) async fn run(
+        self,
+        index: Arc<RwLock<Index>>,
+        queue: Arc<StatusQueue>,
+        concurrency: usize,
+        drain: DrainSignal,
+    ) {
+        let Self { writer, leadership } = self;
+        let (objects, cleaner) = (Arc::clone(&index), writer.clone());
+        let retained = tokio::task::spawn_blocking(move || {
+            cleaner.retain(|object| objects.read().status_target(object).is_some())
+        });
+        if let Ok(Err(error)) = retained.await {
+            tracing::warn!(%error, "failed to remove stale status conditions");
+        }
+
+        let mut failed = BTreeSet::new();
+        loop {
+            tokio::select! {
+                () = queue.notify.notified() => {}
+                () = tokio::time::sleep(STATUS_RETRY_INTERVAL), if !failed.is_empty() => {}
+                () = drain.requested() => return,
+            }
+            queue.pending.lock().append(&mut failed);
+            let objects = mem::take(&mut *queue.pending.lock());
+            if !leadership.is_held() {
+                // A deleted object took its status with it. Dropping it bounds the queue on a non-leader.
+                let index = index.read();
+                failed = objects;
+                failed.retain(|object| index.status_target(object).is_some());
+                continue;
+            }
+
+            let write = |chunk: Vec<ObjectKey>| {
+                let (index, writer, leadership) =
+                    (Arc::clone(&index), writer.clone(), leadership.clone());
+                tokio::task::spawn_blocking(move || {
+                    let updates =
+                        compute_updates(&index.read(), &chunk.into_iter().collect(), now());
+                    write_all(&writer, &leadership, &updates)
+                })
+            };
+            let chunks = stream::iter(objects).chunks(STATUS_CHUNK);
+            let mut results = chunks.map(write).buffer_unordered(concurrency);
+            while let Some(result) = results.next().await {
+                // The runtime reports a panic in there; the next change retries.
+                failed.append(&mut result.unwrap_or_default());
+            }
         }
     }
 }

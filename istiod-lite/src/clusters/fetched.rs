@@ -1,0 +1,256 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The inputs that objects refer to, and that are fetched apart from the watches: JWKS, Secrets and ConfigMaps.
+//!
+//! Tells the fetchers what the index needs, waits a bounded time for what is new, and applies their results to the index.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::{Client, ObjectKey};
+use model::index::{Changes, Unread};
+use model::input::istio::request_authentication::{JwksSource, JwksSources};
+use ops::shutdown::DrainSignal;
+use ops::task;
+use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
+
+use super::SharedState;
+use super::stored::Restored;
+use crate::config::Config;
+use crate::controllers::jwks::{JwksFetcher, JwksUpdate};
+use crate::controllers::{jwks, references};
+use crate::inputs::{Input, InputKind};
+
+/// How long startup waits for JWKS, and again for the referenced CA bundles and Secrets, so that proxies are not first
+/// sent a configuration without them.
+const INITIAL_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a change waits for the objects that it newly references, so that a listener that switches to another
+/// certificate is never sent without one.
+const REFERENCE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The result of a fetch.
+pub(super) enum Update {
+    Jwks(JwksUpdate),
+    References(references::Updates),
+}
+
+#[derive(Debug)]
+pub(super) struct FetchedInputs {
+    state: SharedState,
+    jwks_sources: watch::Sender<JwksSources>,
+    jwks_rx: mpsc::Receiver<JwksUpdate>,
+    /// The objects to poll. Without an API server, it has no receiver.
+    referenced: watch::Sender<references::Wanted>,
+    references: mpsc::Receiver<references::Updates>,
+    /// The control plane's own namespace.
+    namespace: String,
+    /// Empty after the first publication.
+    restored: Restored,
+}
+
+impl FetchedInputs {
+    /// Spawns the fetchers.
+    pub(super) fn start(
+        state: &SharedState,
+        restored: Restored,
+        fetcher: JwksFetcher,
+        client: Option<Client>,
+        config: &Config,
+        drain: &DrainSignal,
+    ) -> Self {
+        let (jwks_sources, sources_rx) = watch::channel(JwksSources::new());
+        // The controller drains this quickly, and a fetcher can wait.
+        let (jwks_tx, jwks_rx) = mpsc::channel(16);
+        let fetch = jwks::run(sources_rx, jwks_tx, fetcher, drain.clone());
+        task::spawn("JWKS fetcher", fetch);
+
+        let (referenced, wanted) = watch::channel(references::Wanted::default());
+        let (updates, references) = mpsc::channel(1);
+        if let Some(client) = client {
+            let interval = config.poll_interval;
+            let unknown = Arc::clone(&state.unknown_inputs);
+            let fetch = references::run(wanted, updates, client, interval, unknown, drain.clone());
+            task::spawn("referenced objects", fetch);
+        }
+
+        Self {
+            state: state.clone(),
+            jwks_sources,
+            jwks_rx,
+            referenced,
+            references,
+            namespace: config.installation.namespace.clone(),
+            restored,
+        }
+    }
+
+    pub(super) fn restored(&self) -> &Restored {
+        &self.restored
+    }
+
+    pub(super) fn drop_restored(&mut self) {
+        self.restored = Restored::default();
+    }
+
+    /// Adds the stored and the first fetched values to the changes of the initial sync.
+    pub(super) async fn with_initial(&mut self, changes: Changes) -> Changes {
+        let changes = changes.merge(self.initial_jwks().await);
+        self.with_references(changes, INITIAL_FETCH_TIMEOUT).await
+    }
+
+    /// Requests what changed objects newly refer to, and adds what arrives in time.
+    pub(super) async fn with_new(&mut self, changes: Changes) -> Changes {
+        self.request_jwks();
+        self.with_references(changes, REFERENCE_TIMEOUT).await
+    }
+
+    /// Waits for the result of a fetch. Cancel safe.
+    pub(super) async fn next(&mut self) -> Option<Update> {
+        tokio::select! {
+            Some(update) = self.jwks_rx.recv() => Some(Update::Jwks(update)),
+            Some(updates) = self.references.recv() => Some(Update::References(updates)),
+            else => None,
+        }
+    }
+
+    pub(super) async fn apply(&mut self, update: Update) -> Changes {
+        match update {
+            Update::Jwks((source, keys)) => self.set_jwks(source, keys),
+            Update::References(updates) => {
+                let changes = self.apply_references(updates);
+                self.with_references(changes, REFERENCE_TIMEOUT).await
+            }
+        }
+    }
+
+    /// Updates and returns the set of JWKS to fetch.
+    fn request_jwks(&self) -> BTreeSet<JwksSource> {
+        let sources = self.state.index.write().jwks_sources();
+        self.jwks_sources.send_if_modified(|current| {
+            let changed = *current != sources;
+            if changed {
+                current.clone_from(&sources);
+                let names = sources.values().flatten().map(Input::of_jwks);
+                let names: BTreeSet<_> = names.map(|input| input.name).collect();
+                let unknown = &self.state.unknown_inputs;
+                unknown.retain(InputKind::Jwks, |name| names.contains(name));
+            }
+            changed
+        });
+        sources.into_values().flatten().collect()
+    }
+
+    /// Applies the result of a fetch. After a failure, the keys that were fetched or restored stay in use.
+    fn set_jwks(&self, source: JwksSource, keys: Result<String, String>) -> Changes {
+        let mut index = self.state.index.write();
+        let input = Input::of_jwks(&source);
+        match &keys {
+            Ok(_) => self.state.unknown_inputs.clear(&input),
+            Err(error) if index.fetched_jwks().any(|(_, other, _)| *other == source) => {
+                self.state.unknown_inputs.fail(input, error);
+            }
+            Err(_) => {}
+        }
+        index.set_jwks(source, keys)
+    }
+
+    /// Restores the stored JWKS, and waits until each fetch has succeeded or failed, for at most
+    /// [`INITIAL_FETCH_TIMEOUT`].
+    async fn initial_jwks(&mut self) -> Changes {
+        let mut missing = self.request_jwks();
+        let mut changes = Changes::default();
+        for source in &missing {
+            if let Some(keys) = self.restored.jwks(source, &self.state.unknown_inputs) {
+                let restored = self.state.index.write().set_jwks(source.clone(), Ok(keys));
+                changes = changes.merge(restored);
+            }
+        }
+
+        let deadline = Instant::now() + INITIAL_FETCH_TIMEOUT;
+        while !missing.is_empty() {
+            match tokio::time::timeout_at(deadline, self.jwks_rx.recv()).await {
+                Ok(Some((source, keys))) => {
+                    missing.remove(&source);
+                    changes = changes.merge(self.set_jwks(source, keys));
+                }
+                Ok(None) | Err(_) => break,
+            }
+        }
+        changes
+    }
+
+    /// Updates the set of objects to poll, waits for the new ones for at most `timeout`, and adds what they change.
+    async fn with_references(&mut self, mut changes: Changes, timeout: Duration) -> Changes {
+        if self.referenced.is_closed() {
+            return changes;
+        }
+        let deadline = Instant::now() + timeout;
+        let mut missing = BTreeSet::new();
+        loop {
+            // What an object refers to, such as the Secret with a certificate's CA, is known only after its change.
+            if let Some(unknown) = self.request_references(&mut missing) {
+                changes = changes.merge(unknown);
+                continue;
+            }
+            if missing.is_empty() {
+                return changes;
+            }
+
+            let updates = tokio::time::timeout_at(deadline, self.references.recv()).await;
+            let Ok(Some(updates)) = updates else {
+                return changes;
+            };
+            for object in updates.objects() {
+                missing.remove(object);
+            }
+            changes = changes.merge(self.apply_references(updates));
+        }
+    }
+
+    fn apply_references(&self, updates: references::Updates) -> Changes {
+        self.referenced.send_if_modified(|wanted| {
+            for object in updates.objects() {
+                wanted.unread.remove(object);
+            }
+            // The poller has nothing to do for it.
+            false
+        });
+        updates.apply(&mut self.state.index.write())
+    }
+
+    /// Updates the set of objects to poll. The new ones are added to `missing`, and are unknown until they are read.
+    /// Returns what that changes, or `None` if there is no new one.
+    fn request_references(&self, missing: &mut BTreeSet<ObjectKey>) -> Option<Changes> {
+        let mut index = self.state.index.write();
+        let mut wanted = references::Wanted::from_index(&index, &self.namespace);
+        let (new, dropped) = {
+            let current = self.referenced.borrow();
+            wanted.unread.clone_from(&current.unread);
+            if *current == wanted {
+                return None;
+            }
+            let (before, after) = (current.objects(), wanted.objects());
+            let owned =
+                |objects: BTreeSet<&ObjectKey>| Vec::from_iter(objects.into_iter().cloned());
+            (owned(&after - &before), owned(&before - &after))
+        };
+
+        let mut unread = Vec::new();
+        for object in dropped {
+            missing.remove(&object);
+            wanted.unread.remove(&object);
+            unread.push((object, None));
+        }
+        for object in new {
+            let authorities = self
+                .restored
+                .authorities(&object, &self.state.unknown_inputs);
+            missing.insert(object.clone());
+            wanted.unread.insert(object.clone());
+            unread.push((object, Some(Unread::Unknown { authorities })));
+        }
+        self.referenced.send_replace(wanted);
+        Some(index.set_unread(unread))
+    }
+}
