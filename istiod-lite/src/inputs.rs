@@ -82,10 +82,8 @@ impl Input {
         Self::new(kind, &format_args!("{namespace}/{}", object.name))
     }
 
-    /// Each timeout has a fetch of its own, so one may have keys that another has seen revoked.
     pub(crate) fn of_jwks(source: &JwksSource) -> Self {
-        let name = format_args!("{source} (timeout {:?})", source.timeout);
-        Self::new(InputKind::Jwks, &name)
+        Self::new(InputKind::Jwks, &source.id())
     }
 }
 

@@ -119,7 +119,10 @@ impl SharedState {
         let mut xds = self.xds.write();
         for (name, config) in updated {
             match config {
-                Ok(config) => {
+                Ok(mut config) => {
+                    if let Some(previous) = xds.served.get(&name) {
+                        config.keep_jwt_keys(previous);
+                    }
                     xds.rejected.remove(&name);
                     xds.served.insert(name, Arc::new(config));
                 }
@@ -138,8 +141,13 @@ impl SharedState {
     }
 
     /// Replaces the waypoint-wide settings and notifies the subscribers.
-    pub fn update_settings(&self, settings: Option<Settings>) {
-        self.xds.write().settings = settings.map(Arc::new);
+    pub fn update_settings(&self, mut settings: Option<Settings>) {
+        let mut xds = self.xds.write();
+        if let (Some(settings), Some(previous)) = (&mut settings, &xds.settings) {
+            l7_rules::authz::jwt::keep_keys(&mut settings.jwt_rules, &previous.jwt_rules);
+        }
+        xds.settings = settings.map(Arc::new);
+        drop(xds);
         self.changed.send_modify(|count| *count += 1);
     }
 

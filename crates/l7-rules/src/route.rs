@@ -42,7 +42,7 @@ use serde_json::{Map, Value};
 use spiffe::SpiffeId;
 pub use tcp::{TcpTable, TcpTarget, TlsTable};
 
-use crate::authz::jwt::{JwtRule, JwtRuleError};
+use crate::authz::jwt::{JwtRule, JwtRuleError, keep_keys};
 use crate::authz::rbac::{Policy, PolicyError};
 pub use crate::pattern::RegexPool;
 use crate::plugin::{PluginError, PluginList};
@@ -368,6 +368,11 @@ impl Service {
     /// The JWT rules that target this service.
     pub fn jwt_rules(&self) -> &[JwtRule] {
         &self.jwt_rules
+    }
+
+    /// Takes the keys that the control plane does not know from the service's previous configuration.
+    pub fn keep_jwt_keys(&mut self, previous: &Self) {
+        keep_keys(&mut self.jwt_rules, &previous.jwt_rules);
     }
 
     /// The authorization policies that target this service.

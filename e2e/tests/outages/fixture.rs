@@ -23,6 +23,8 @@ use super::server::Server;
 use crate::wasm::host::Host;
 use crate::wasm::modules::minimal;
 
+const STORED_KEYS: &str = "configmap/istiod-lite-public-keys";
+
 pub(super) const CONTROL_PLANE: &str = "istiod-lite";
 pub(super) const AGENT: &str = "istio-cni-node-b";
 pub(super) const ZTUNNEL: &str = "ztunnel-b";
@@ -283,10 +285,15 @@ impl Mesh {
         use base64::Engine as _;
 
         let path = r"jsonpath={.binaryData.inputs\.pb\.gz}";
-        let name = "configmap/istiod-lite-public-keys";
-        let text = self
-            .lab
-            .run_ok(&["kubectl", "get", "-n", "istio-system", name, "-o", path])?;
+        let text = self.lab.run_ok(&[
+            "kubectl",
+            "get",
+            "-n",
+            "istio-system",
+            STORED_KEYS,
+            "-o",
+            path,
+        ])?;
         let compressed = base64::prelude::BASE64_STANDARD.decode(text.trim())?;
         let mut plain = Vec::new();
         std::io::copy(
@@ -312,6 +319,21 @@ impl Mesh {
         })?;
         eventually(&format!("{daemon} is restarted"), HANG_TIMEOUT, || {
             ensure!(self.lab.process(daemon)? != old, "it is the old process");
+            Ok(())
+        })
+    }
+
+    /// Restarts the control plane, and waits until it reports that it has no JWKS.
+    pub(super) fn restart_without_stored_keys(&self) -> Result<()> {
+        // Stopped, it cannot store them again.
+        self.lab.process(CONTROL_PLANE)?.signal(Signal::SIGSTOP)?;
+        self.lab
+            .run_ok(&["kubectl", "delete", "-n", "istio-system", STORED_KEYS])?;
+        self.restart(CONTROL_PLANE, Stop::Kill)?;
+
+        eventually("the control plane has no keys", HANG_TIMEOUT, || {
+            let problems = format!("{:?}", self.problems()?.objects);
+            ensure!(problems.contains("a proxy that has none yet"), "{problems}");
             Ok(())
         })
     }

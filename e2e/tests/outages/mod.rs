@@ -50,6 +50,18 @@ fn the_control_plane_restarts_without_its_inputs() -> Result<()> {
 }
 
 #[test]
+fn proxies_keep_their_keys_when_the_control_plane_restarts_without_a_stored_copy() -> Result<()> {
+    let mesh = fixture();
+    let outage = Dependency::Issuer.fail(&mesh, Fault::Refusing)?;
+    mesh.restart_without_stored_keys()?;
+    mesh.wait_for_change()?;
+    mesh.check_site()?;
+
+    drop(outage);
+    mesh.wait_for_recovery()
+}
+
+#[test]
 fn daemons_restart_without_the_api_server() -> Result<()> {
     let mesh = fixture();
     mesh.under_traffic(|| {

@@ -797,6 +797,7 @@ fn waypoint_settings_and_policies() {
                 audiences: vec![text("a")],
                 keys: text("k"),
                 no_keys: text("n"),
+                keys_source: String::new(),
                 headers: vec![waypoint::TokenHeader {
                     name: text("h"),
                     prefix: text("p"),

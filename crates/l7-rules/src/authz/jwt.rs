@@ -14,6 +14,9 @@
 mod locations;
 mod verify;
 
+use std::collections::HashMap;
+use std::sync::Arc;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
@@ -37,7 +40,11 @@ pub struct JwtRule {
     issuer: Box<str>,
     /// The JWT must have one of these; if empty, any audience is accepted.
     audiences: Box<[Box<str>]>,
-    keys: Result<Jwks, String>,
+    keys: Result<Arc<Jwks>, String>,
+    /// Identifies the fetch that its keys come from; empty if they are not fetched.
+    keys_source: Box<str>,
+    /// Whether the control plane has not read that source.
+    is_source_unknown: bool,
     locations: JwtLocations,
     /// Whether the JWT is forwarded upstream.
     forward: bool,
@@ -87,7 +94,9 @@ impl JwtRule {
             resource: rule.of.as_str().into(),
             issuer: rule.issuer.as_str().into(),
             audiences: boxed(&rule.audiences),
-            keys: parse_keys(rule),
+            keys: parse_keys(rule).map(Arc::new),
+            keys_source: rule.keys_source.as_str().into(),
+            is_source_unknown: !rule.keys_source.is_empty() && !rule.no_keys.is_empty(),
             locations: JwtLocations::compile(rule, |name| header("headers", name))?,
             forward: rule.forward,
             payload_header: payload
@@ -124,6 +133,20 @@ impl JwtRule {
     /// Whether it has no usable key, so that no JWT can be verified.
     pub fn is_keyless(&self) -> bool {
         self.keys.is_err()
+    }
+}
+
+/// Gives each rule whose JWKS the control plane does not know the keys that the `previous` rules had from its source.
+pub fn keep_keys(rules: &mut [JwtRule], previous: &[JwtRule]) {
+    let known = previous
+        .iter()
+        .filter_map(|rule| Some((&rule.keys_source, rule.keys.as_ref().ok()?)));
+    let known: HashMap<_, _> = known.collect();
+
+    for rule in rules.iter_mut().filter(|rule| rule.is_source_unknown) {
+        if let Some(keys) = known.get(&rule.keys_source) {
+            rule.keys = Ok(Arc::clone(keys));
+        }
     }
 }
 

@@ -442,3 +442,32 @@ fn base64url_decoding_is_strict() {
         assert_eq!(base64url(text).as_deref(), bytes, "{text}");
     }
 }
+
+#[test]
+fn keys_are_kept_only_while_their_own_source_is_unknown() {
+    let fetched = wire::TokenRule {
+        keys_source: "https://a/keys".into(),
+        ..Issuer::new("https://a").rule()
+    };
+    let inline = Issuer::new("https://a").rule();
+
+    for (previous, keys_source, no_keys, is_kept) in [
+        (&fetched, "https://a/keys", "not fetched yet", true),
+        (&fetched, "https://b/keys", "not fetched yet", false),
+        (&fetched, "", "too many sources", false),
+        // The issuer has withdrawn all keys.
+        (&fetched, "https://a/keys", "", false),
+        (&inline, "", "the jwks is invalid", false),
+    ] {
+        let next = wire::TokenRule {
+            keys: r#"{"keys": []}"#.into(),
+            keys_source: keys_source.into(),
+            no_keys: no_keys.into(),
+            ..fetched.clone()
+        };
+        let mut rules = [JwtRule::compile(&next).unwrap()];
+        keep_keys(&mut rules, &[JwtRule::compile(previous).unwrap()]);
+
+        assert_eq!(!rules[0].is_keyless(), is_kept, "{next:?}");
+    }
+}

@@ -64,6 +64,10 @@ impl RequestAuthentications {
     fn with_jwks(&self, rule: &JwtRule) -> wire::TokenRule {
         let mut message = rule.message.clone();
         if let Some(source) = &rule.jwks_source {
+            // Nothing refreshes the keys of a refused source, so no proxy may keep them.
+            if self.is_refused(rule, source) {
+                message.keys_source.clear();
+            }
             match self.keys(rule, source) {
                 Some(jwks) => message.keys.clone_from(jwks),
                 None => {
@@ -117,7 +121,8 @@ impl RequestAuthentications {
             let failure = self.failure(rule, source)?;
             let effect = match self.keys(rule, source) {
                 Some(_) => "the keys that were fetched last stay in use",
-                None => "tokens of this issuer are rejected",
+                None if self.is_refused(rule, source) => "tokens of this issuer are rejected",
+                None => "a proxy that has none yet rejects tokens of this issuer",
             };
             Some(Problem::new(
                 format!("spec.jwtRules[{index}].{}", source.location.field()),
@@ -399,7 +404,10 @@ mod tests {
             index.set_jwks(source, result.map(Into::into).map_err(Into::into));
             problems(&index).concat()
         };
-        assert!(fetch(Err("silent")).ends_with("silent, so tokens of this issuer are rejected"));
+        assert!(
+            fetch(Err("silent"))
+                .ends_with("silent, so a proxy that has none yet rejects tokens of this issuer")
+        );
         assert_eq!(fetch(Ok("keys")), "");
         assert!(
             fetch(Err("gone")).ends_with("gone, so the keys that were fetched last stay in use")

@@ -92,6 +92,11 @@ impl JwksSource {
             timeout,
         }
     }
+
+    /// Identifies its fetch. Each timeout has a fetch of its own, so one may have keys that another has seen revoked.
+    pub fn id(&self) -> String {
+        format!("{self} (timeout {:?})", self.timeout)
+    }
 }
 
 impl JwksLocation {
@@ -327,6 +332,7 @@ fn translate_rule(
         inline_keys: !keys.is_empty(),
         keys,
         no_keys: no_keys.unwrap_or_default(),
+        keys_source: jwks_source.as_ref().map(JwksSource::id).unwrap_or_default(),
         headers,
         params: spec.from_params.clone(),
         cookies: spec.from_cookies.clone(),
