@@ -202,6 +202,7 @@ fn plugins(
         compiler_program: "/proc/self/exe".into(),
         max_compile_memory_bytes: reader.number("WASM_MAX_COMPILE_MEMORY_BYTES"),
         compile_time: positive_duration(reader, "WASM_COMPILE_CPU_TIME"),
+        max_namespace_cpu_percent: reader.number_within("WASM_MAX_NAMESPACE_CPU_PERCENT", 1..=100),
         max_namespace_memory_bytes: reader.number("WASM_MAX_NAMESPACE_MEMORY_BYTES"),
         max_foreign_memory_bytes: reader.number("WASM_MAX_FOREIGN_MEMORY_BYTES"),
         host_variables: HostVariables(allowed.collect()),

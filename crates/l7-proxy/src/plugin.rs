@@ -14,7 +14,7 @@ use l7_rules::plugin::{OnFailure, PluginRef};
 use tokio::sync::watch;
 
 #[cfg(feature = "wasm")]
-pub use self::runtime::{Cluster, Environment, PluginStatus, RunningPlugin};
+pub use self::runtime::{Cluster, CpuShare, Environment, PluginStatus, RunningPlugin};
 use crate::failure::{Failure, PluginFault};
 use crate::telemetry::Recorder;
 

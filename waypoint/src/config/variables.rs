@@ -239,6 +239,11 @@ pub const VARIABLES: &[Variable] = &[
         "memory of the machine code and all VMs of one foreign namespace's plugins; as much again to compile one of its modules",
     ),
     variable(
+        "WASM_MAX_NAMESPACE_CPU_PERCENT",
+        "25",
+        "share of each worker's time for one foreign namespace's plugins; their timers get a fifth of it",
+    ),
+    variable(
         "WASM_MAX_FOREIGN_MEMORY_BYTES",
         "536870912",
         "memory of the machine code and all VMs of all foreign namespaces together",

@@ -35,6 +35,7 @@ pub struct PluginsConfig {
     pub max_memory_bytes: usize,
     pub max_namespace_memory_bytes: usize,
     pub max_foreign_memory_bytes: usize,
+    pub max_namespace_cpu_percent: u32,
     pub max_buffer_bytes: usize,
     pub max_shared_bytes: usize,
     pub max_callouts: usize,

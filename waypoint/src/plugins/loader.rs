@@ -254,6 +254,7 @@ impl Loader {
             cpu_time: self.config.compile_time,
         };
         let budget = self.tenants.memory_budget(plugin);
+        let share = self.tenants.cpu_share(plugin, self.proxy.workers.count());
         let proxy = Arc::clone(&self.proxy);
 
         // The thread holds the permit, even after its load is cancelled.
@@ -268,7 +269,8 @@ impl Loader {
                         Some(budget) => runtime.plugin_within(module, config, budget),
                         None => Ok(runtime.plugin(module, config)),
                     };
-                    let started = plugin.and_then(|plugin| RunningPlugin::start(&proxy, plugin));
+                    let started = plugin
+                        .and_then(|plugin| RunningPlugin::start(&proxy, plugin, share.as_ref()));
                     started.map_err(|error| start_failure(&error))
                 }));
             }

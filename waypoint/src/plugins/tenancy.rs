@@ -3,11 +3,12 @@
 //!
 //! Each namespace has its own slots for loading, and its own memory budget. Foreign namespaces also share a total of
 //! each, which is at least twice a namespace's share by default. The proxy's own and the root namespace are outside that
-//! total, and have no memory budget: they control the proxy's pod anyway.
+//! total, and have neither a memory budget nor a share of the CPU: they control the proxy's pod anyway.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
+use l7_proxy::plugin::CpuShare;
 use parking_lot::Mutex;
 use proto::waypoint as wire;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -31,6 +32,7 @@ pub(super) struct Tenants {
     foreign_memory: MemoryBudget,
     queues: Mutex<HashMap<QueueKey, Weak<LoadQueue>>>,
     budgets: Mutex<HashMap<String, MemoryBudget>>,
+    cpu_shares: Mutex<HashMap<String, Arc<CpuShare>>>,
 }
 
 #[derive(PartialEq, Eq, Hash)]
@@ -69,6 +71,7 @@ impl Tenants {
             foreign_memory: MemoryBudget::new(name, config.max_foreign_memory_bytes, None),
             queues: Mutex::default(),
             budgets: Mutex::default(),
+            cpu_shares: Mutex::default(),
         }
     }
 
@@ -96,6 +99,26 @@ impl Tenants {
         queues.retain(|_, queue| queue.strong_count() > 0);
         queues.insert(key, Arc::downgrade(&queue));
         queue
+    }
+
+    /// The share of the plugin's namespace, if that is foreign.
+    pub(super) fn cpu_share(&self, plugin: &wire::Plugin, workers: usize) -> Option<Arc<CpuShare>> {
+        if !self.config.is_foreign(plugin) {
+            return None;
+        }
+
+        let mut shares = self.cpu_shares.lock();
+        shares.retain(|_, share| Arc::strong_count(share) > 1);
+        let share = shares
+            .entry(plugin.namespace.clone())
+            .or_insert_with_key(|namespace| {
+                Arc::new(CpuShare::new(
+                    namespace,
+                    self.config.max_namespace_cpu_percent,
+                    workers,
+                ))
+            });
+        Some(Arc::clone(share))
     }
 
     /// The budget of the plugin's namespace, if that is foreign.

@@ -393,6 +393,29 @@ async fn the_memory_of_foreign_plugins_is_limited_for_each_namespace_and_in_tota
 }
 
 #[tokio::test]
+async fn a_foreign_plugin_that_computes_on_its_timer_is_reported() {
+    const BUSY: &str = r#"(module
+        (import "env" "proxy_set_tick_period_milliseconds" (func $period (param i32) (result i32)))
+        (memory (export "memory") 1)
+        (func (export "proxy_abi_version_0_2_1"))
+        (func (export "proxy_on_memory_allocate") (param i32) (result i32) (i32.const 8))
+        (func (export "proxy_on_configure") (param i32 i32) (result i32)
+            (drop (call $period (i32.const 10))) (i32.const 1))
+        (func (export "proxy_on_tick") (param i32) (local $left i32)
+            (local.set $left (i32.const 20000000))
+            (loop $again (br_if $again (local.tee $left (i32.sub (local.get $left) (i32.const 1)))))))"#;
+
+    let fixture = Fixture::new(&[("WASM_MAX_NAMESPACE_CPU_PERCENT", "5")]).await;
+    fixture.write("busy", &wat::parse_str(BUSY).unwrap());
+    fixture.send("busy", &fixture.plugin_in("acme", "busy"));
+
+    let mut states = fixture.handler().states().unwrap();
+    let failed = states.wait_for(|all| all.iter().any(|one| one.state() == State::Failed));
+    let states = with_timeout(failed).await.unwrap();
+    assert_failed(&states[0], "namespace acme take more than 5 %");
+}
+
+#[tokio::test]
 async fn a_module_that_exceeds_a_limit_of_the_compiler_is_refused() {
     let functions = "(func)".repeat(50_000);
     let module = GUEST.replacen("(func", &format!("{functions}(func"), 1);

@@ -64,7 +64,7 @@ fn start(env: &TestEnv, (runtime, module): (&Runtime, &Module), key: &str, confi
         configuration: configuration.into(),
         ..PluginConfig::default()
     };
-    let plugin = RunningPlugin::start(env.waypoint(), runtime.plugin(module.clone(), config));
+    let plugin = RunningPlugin::start(env.waypoint(), runtime.plugin(module.clone(), config), None);
     let state = PluginState::Running(plugin.unwrap());
     env.waypoint().plugins.set(key, state);
 }

@@ -21,6 +21,7 @@
 mod body;
 mod callout;
 mod chain;
+mod cpu_share;
 mod exchange;
 mod head;
 mod host;
@@ -36,6 +37,7 @@ use l7_rules::route::Protocol;
 use ops::workers::{WorkerId, Workers};
 
 pub(crate) use self::chain::Chain;
+pub use self::cpu_share::CpuShare;
 pub(crate) use self::exchange::{Direction, Interrupt, PluginReply};
 pub(crate) use self::head::{Head, Pseudo};
 pub(crate) use self::properties::{Connection, ConnectionFacts, RequestFacts};

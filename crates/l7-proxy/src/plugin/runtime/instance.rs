@@ -7,8 +7,10 @@ use std::time::Duration;
 use l7_rules::plugin::PluginKind;
 use parking_lot::Mutex;
 use tokio::sync::{SetOnce, watch};
-use wasm::{Action, Peer, StreamType, Trap, Vm};
+use tokio::time::Instant;
+use wasm::{Action, Peer, StreamType, Trap, TrapCause, Vm};
 
+use super::cpu_share::{Work, WorkerShare};
 use super::exchange::{Direction, SharedExchange, Stage};
 use super::host::ProxyHost;
 use crate::failure::PluginFault;
@@ -17,6 +19,8 @@ pub(super) struct Instance {
     /// Only its worker locks it. `None` after a trap.
     vm: Mutex<Option<Box<Vm<ProxyHost>>>>,
     pub(super) trap: SetOnce<Trap>,
+    /// `None` for a plugin whose namespace controls the proxy.
+    pub(super) share: Option<WorkerShare>,
     /// For each [`StreamType`], whether the guest has a callback for its data or trailers.
     reads_data: [bool; 4],
     pub(super) buffer_limit: usize,
@@ -37,7 +41,11 @@ pub(super) enum VmState {
 pub(super) type VmHandle = Arc<watch::Receiver<VmState>>;
 
 impl Instance {
-    pub(super) fn new(vm: Vm<ProxyHost>, limits: &wasm::Limits) -> Arc<Self> {
+    pub(super) fn new(
+        vm: Vm<ProxyHost>,
+        limits: &wasm::Limits,
+        share: Option<WorkerShare>,
+    ) -> Arc<Self> {
         use wasm::MapType::{RequestTrailers, ResponseTrailers};
         Arc::new(Self {
             reads_data: [
@@ -48,6 +56,7 @@ impl Instance {
             ],
             vm: Mutex::new(Some(Box::new(vm))),
             trap: SetOnce::new(),
+            share,
             buffer_limit: limits.buffer_bytes,
             pause_timeout: 2 * limits.callout_timeout,
         })
@@ -62,9 +71,29 @@ impl Instance {
         &self,
         call: impl FnOnce(&mut Vm<ProxyHost>) -> Result<T, Trap>,
     ) -> Option<T> {
+        self.call_for(Work::Stream, call)
+    }
+
+    pub(super) fn call_for<T>(
+        &self,
+        work: Work,
+        call: impl FnOnce(&mut Vm<ProxyHost>) -> Result<T, Trap>,
+    ) -> Option<T> {
         let mut slot = self.vm.lock();
         let vm = slot.as_mut()?;
-        let result = call(vm);
+        let result = match &self.share {
+            None => call(vm),
+            Some(share) if share.is_overdrawn() => Err(Trap {
+                callback: "a callback",
+                cause: TrapCause::Other(share.reason().to_string()),
+            }),
+            Some(share) => {
+                let start = Instant::now();
+                let result = call(vm);
+                share.charge(start, work);
+                result
+            }
+        };
         vm.host_mut().end_callback();
         result.map_err(|trap| self.fail(&mut slot, trap)).ok()
     }

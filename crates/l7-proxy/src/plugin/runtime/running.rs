@@ -17,6 +17,7 @@ use wasm::{LoadError, Trap, TrapCause, Vm};
 
 use super::Environment;
 use super::callout::Event;
+use super::cpu_share::{CpuShare, Work, WorkerShare};
 use super::host::{HostEvents, ProxyHost};
 use super::instance::{Instance, VmHandle, VmState};
 use crate::failure::PluginFault;
@@ -40,6 +41,9 @@ const CHEAP_BACKOFF: Duration = Duration::from_secs(1);
 /// A VM that has run for this long is restarted without a delay.
 const STABLE_AFTER: Duration = Duration::from_secs(30);
 
+/// How often it is checked whether a namespace's plugins wait for their share of the CPU.
+const SHARE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// How long a replaced version may finish its callouts, after its last stream has ended.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -59,6 +63,8 @@ pub struct PluginStatus {
     pub last_failure: Option<String>,
     /// The delay and its cause, for each worker whose restart is delayed.
     backoffs: BTreeMap<usize, Arc<str>>,
+    /// The cause, for each worker on which it waits for its namespace's share of the CPU.
+    throttled: BTreeMap<usize, Arc<str>>,
 }
 
 impl RunningPlugin {
@@ -66,7 +72,11 @@ impl RunningPlugin {
     ///
     /// # Errors
     /// If the guest traps or rejects its configuration.
-    pub fn start(proxy: &Arc<impl Environment>, plugin: wasm::Plugin) -> Result<Self, LoadError> {
+    pub fn start(
+        proxy: &Arc<impl Environment>,
+        plugin: wasm::Plugin,
+        share: Option<&Arc<CpuShare>>,
+    ) -> Result<Self, LoadError> {
         let status = watch::Sender::<PluginStatus>::default();
         let environment = Arc::downgrade(proxy) as Weak<dyn Environment>;
         let mut per_worker = Vec::new();
@@ -78,6 +88,7 @@ impl RunningPlugin {
                 worker,
                 status: status.clone(),
                 start_time: Arc::default(),
+                share: share.map(|share| share.on(worker)),
             };
             let (instance, events) = supervisor.start_vm()?;
             let (state, handle) = watch::channel(VmState::Ready(Arc::clone(&instance)));
@@ -95,9 +106,16 @@ impl RunningPlugin {
         self.status.borrow().clone()
     }
 
-    /// Why a worker's restart is delayed, or `None` if none is. Waits until that differs from `known`.
+    /// Why a worker's VM or its restart is delayed, or `None` if none is. Waits until that differs from `known`.
     pub async fn next_backoff(&self, known: Option<&str>) -> Option<Arc<str>> {
-        let first = |status: &PluginStatus| status.backoffs.values().next().cloned();
+        let first = |status: &PluginStatus| {
+            status
+                .backoffs
+                .values()
+                .chain(status.throttled.values())
+                .next()
+                .cloned()
+        };
         let mut status = self.status.subscribe();
         let changed = status.wait_for(|status| first(status).as_deref() != known);
         // Cannot fail: `self` has a sender.
@@ -122,6 +140,11 @@ impl Plugins {
             None => Box::pin(wait_until_started(&handle)).await,
         };
         let instance = instance.map_err(|reason| (PluginFault::Trapped, reason))?;
+
+        if let Some(share) = instance.share.as_ref().filter(|share| share.is_throttled()) {
+            let waited = Box::pin(timeout(LOAD_WAIT_TIMEOUT, share.wait())).await;
+            waited.map_err(|_| (PluginFault::Trapped, Arc::clone(share.reason())))?;
+        }
         Ok((instance, handle))
     }
 
@@ -179,6 +202,7 @@ struct Supervisor {
     status: watch::Sender<PluginStatus>,
     /// How long the latest attempt to start a VM took.
     start_time: Arc<Mutex<Duration>>,
+    share: Option<WorkerShare>,
 }
 
 impl Supervisor {
@@ -188,7 +212,31 @@ impl Supervisor {
         let vm = Vm::start(&self.plugin, host);
         *self.start_time.lock() = started_at.elapsed();
         let vm = vm?;
-        Ok((Instance::new(vm, self.plugin.limits()), events))
+        Ok((
+            Instance::new(vm, self.plugin.limits(), self.share.clone()),
+            events,
+        ))
+    }
+
+    /// Keeps [`PluginStatus::throttled`] current. Never returns.
+    async fn report_throttling(&self) {
+        let Some(share) = &self.share else {
+            return pending().await;
+        };
+        let worker = self.worker.index();
+        loop {
+            sleep(SHARE_CHECK_INTERVAL).await;
+            self.status.send_if_modified(|status| {
+                if share.is_throttled() {
+                    status
+                        .throttled
+                        .insert(worker, Arc::clone(share.reason()))
+                        .is_none()
+                } else {
+                    status.throttled.remove(&worker).is_some()
+                }
+            });
+        }
     }
 
     async fn run(
@@ -205,6 +253,7 @@ impl Supervisor {
                 trap = instance.trap.wait() => trap.clone(),
                 () = state.closed() => break,
                 () = deliver_events(&instance, &mut events, |_| false) => continue,
+                () = self.report_throttling() => continue,
             };
             if started_at.elapsed() >= STABLE_AFTER {
                 backoff = Duration::ZERO;
@@ -286,22 +335,28 @@ async fn deliver_events(
                 Some(at) => sleep_until(at).await,
                 None => pending().await,
             }
+            wait_for_share(instance).await;
         });
+        let queue_ready = async {
+            wait_for_share(instance).await;
+            events.queue_ready.notified().await;
+        };
         tokio::select! {
             Ok(()) = events.tick_period.changed() => next_tick = events.next_tick(),
             () = tick => {
                 // A period that the guest has changed since is handled in the next round.
                 if !events.tick_period.has_changed().unwrap_or(true) {
-                    instance.call(Vm::on_tick);
+                    instance.call_for(Work::Background, Vm::on_tick);
                 }
                 next_tick = events.next_tick();
             }
-            () = events.queue_ready.notified() => {
-                if instance.call(Vm::on_queue_ready) == Some(true) {
+            () = queue_ready => {
+                if instance.call_for(Work::Background, Vm::on_queue_ready) == Some(true) {
                     events.queue_ready.notify_one();
                 }
             }
             Some((id, event)) = events.callouts.recv() => {
+                wait_for_share(instance).await;
                 instance.call(|vm| {
                     if event.is_last() {
                         vm.host_mut().callouts.remove(id);
@@ -315,6 +370,12 @@ async fn deliver_events(
         }
         // A guest that always has an event must not keep the worker from its connections.
         yield_now().await;
+    }
+}
+
+async fn wait_for_share(instance: &Instance) {
+    if let Some(share) = &instance.share {
+        share.wait().await;
     }
 }
 
