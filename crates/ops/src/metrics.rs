@@ -106,6 +106,8 @@ struct Series {
     cell: Cell,
     /// Whose share it counts against.
     namespace: Option<Arc<str>>,
+    /// How many series it counts as.
+    weight: usize,
     last: LastChange,
 }
 
@@ -305,7 +307,9 @@ impl Metrics {
             return None;
         }
         let limit = self.0.limits.series_per_family;
-        let full = !family.shares.has_room(namespace, labels, limit)
+        let bounds = (kind == Kind::Histogram).then(|| family.buckets.unwrap_or(DEFAULT_BUCKETS));
+        let weight = shares::weight(labels, bounds);
+        let full = !family.shares.has_room(namespace, weight, limit)
             && !family.series.contains_key(labels);
         let labels = if full { OVERFLOW_LABEL } else { labels };
         if let Some(series) = family.series.get(labels) {
@@ -315,17 +319,17 @@ impl Metrics {
             Kind::Counter => Cell::Counter(Arc::default()),
             Kind::Gauge => Cell::Gauge(Arc::default()),
             Kind::Histogram => {
-                let bounds = family.buckets.unwrap_or(DEFAULT_BUCKETS);
-                Cell::Histogram(Arc::new(HistogramCell::new(bounds)))
+                Cell::Histogram(Arc::new(HistogramCell::new(bounds.unwrap_or_default())))
             }
         };
         let namespace = namespace.map(Arc::from);
         if !full {
-            family.shares.add(namespace.as_ref(), labels);
+            family.shares.add(namespace.as_ref(), weight);
         }
         let series = Series {
             cell: cell.clone(),
             namespace,
+            weight,
             last: LastChange {
                 value: 0,
                 changed: Instant::now(),
@@ -510,6 +514,24 @@ mod tests {
             ["x_total{a=\"held\"} 5"],
             "a live handle was detached"
         );
+    }
+
+    #[test]
+    fn the_text_of_a_histogram_is_bounded_whatever_its_labels() {
+        const SERIES: usize = 100;
+        for length in [10, 1000, 10_000] {
+            let metrics = Metrics::new(Limits {
+                series_per_family: SERIES,
+                ..Limits::default()
+            });
+            for number in 0..2 * SERIES {
+                let path = format!("{number:0length$}");
+                metrics.histogram("seconds", &[("path", &path)]).record(1.0);
+            }
+
+            let bytes = metrics.render().len();
+            assert!(bytes < SERIES * 5000, "{length}: {bytes}");
+        }
     }
 
     #[test]

@@ -44,7 +44,7 @@ pub(super) fn expire(families: &mut BTreeMap<String, Family>, now: Instant, time
             family.shares = Shares::default();
             for (labels, series) in &family.series {
                 if **labels != *OVERFLOW_LABEL {
-                    family.shares.add(series.namespace.as_ref(), labels);
+                    family.shares.add(series.namespace.as_ref(), series.weight);
                 }
             }
         }

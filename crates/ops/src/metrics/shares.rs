@@ -9,6 +9,8 @@ use std::sync::Arc;
 
 /// A series counts once for each started multiple of this in its label text. Istio's standard labels fit into one.
 const BYTES_PER_SERIES: usize = 1536;
+/// The same for the lines of a histogram, each of which repeats the labels. This bounds the size of a scrape.
+const BYTES_PER_HISTOGRAM: usize = 4096;
 
 /// How many series a family has, in total and for each namespace.
 #[derive(Debug, Default)]
@@ -19,22 +21,30 @@ pub(super) struct Shares {
 
 impl Shares {
     /// Whether a new series fits. Without a namespace, only the limit counts.
-    pub(super) fn has_room(&self, namespace: Option<&str>, labels: &str, limit: usize) -> bool {
+    pub(super) fn has_room(&self, namespace: Option<&str>, weight: usize, limit: usize) -> bool {
         let free = limit.saturating_sub(self.total);
         let own = namespace.and_then(|namespace| self.by_namespace.get(namespace));
-        weight(labels) <= free && (free > limit / 4 || own.is_none_or(|own| *own < free))
+        weight <= free && (free > limit / 4 || own.is_none_or(|own| *own < free))
     }
 
-    pub(super) fn add(&mut self, namespace: Option<&Arc<str>>, labels: &str) {
-        self.total += weight(labels);
+    pub(super) fn add(&mut self, namespace: Option<&Arc<str>>, weight: usize) {
+        self.total += weight;
         if let Some(namespace) = namespace {
-            *self.by_namespace.entry(Arc::clone(namespace)).or_default() += weight(labels);
+            *self.by_namespace.entry(Arc::clone(namespace)).or_default() += weight;
         }
     }
 }
 
-fn weight(labels: &str) -> usize {
-    labels.len().div_ceil(BYTES_PER_SERIES).max(1)
+/// How many series a label set counts as. `buckets` is set for a histogram.
+pub(super) fn weight(labels: &str, buckets: Option<&[f64]>) -> usize {
+    // `+Inf`, the count and the sum have lines too.
+    let lines = buckets.map_or(0, |bounds| bounds.len() + 3);
+    let as_histogram = (lines * labels.len()).div_ceil(BYTES_PER_HISTOGRAM);
+    labels
+        .len()
+        .div_ceil(BYTES_PER_SERIES)
+        .max(as_histogram)
+        .max(1)
 }
 
 /// The namespace whose objects a label set describes, if it names any.
@@ -44,7 +54,25 @@ pub fn namespace_of<'l>(labels: &[(&str, &'l str)]) -> Option<&'l str> {
             Some(value).filter(|value| *value != "unknown")
         }
         // `namespace/name`, which may follow a kind.
-        "route" | "policy" | "plugin" => value.split_once('/')?.0.rsplit(' ').next(),
+        "route" | "policy" => value.split_once('/')?.0.rsplit(' ').next(),
+        // `kind/namespace/name`.
+        "plugin" => value.rsplit('/').nth(1),
         _ => None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_label_names_its_objects_namespace() {
+        for label in [
+            ("route", "HTTPRoute acme/web"),
+            ("policy", "acme/closed"),
+            ("plugin", "WasmPlugin/acme/count"),
+        ] {
+            assert_eq!(namespace_of(&[label]), Some("acme"), "{label:?}");
+        }
+    }
 }
