@@ -61,6 +61,14 @@ impl FetchError {
         }
     }
 
+    /// Whether the server has sent something that turned out to be unusable.
+    pub fn is_in_content(&self) -> bool {
+        matches!(
+            self,
+            Self::TooLarge(_) | Self::Archive(_) | Self::NotWasm | Self::Digest { .. }
+        )
+    }
+
     /// Whether the same request may succeed a moment later.
     pub(crate) fn is_transient(&self) -> bool {
         match self {

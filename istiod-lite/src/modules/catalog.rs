@@ -24,6 +24,9 @@ const LOOKUPS_PER_NAMESPACE: usize = 4;
 /// The delay before a failed fetch is repeated. It doubles each time.
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// A download that is unpacked and then refused has cost CPU time. It delays all retries of its namespace by this multiple
+/// of its duration, so that their cost does not grow with the number of plugins.
+const PAUSE_PER_COST: u32 = 20;
 
 #[derive(Debug)]
 pub(super) struct Catalog {
@@ -75,6 +78,7 @@ struct Entry {
 /// A fetch to run. Its result must be recorded.
 pub(super) struct Fetch {
     key: Key,
+    started_at: Instant,
     pub(super) source: Source,
     /// The digest of the source, if a module is pinned.
     pub(super) pinned: Option<String>,
@@ -388,6 +392,7 @@ impl Catalog {
                 limit: self.remaining_budget(&key.namespace),
                 lookups: self.lookups_of(&key.namespace),
                 key,
+                started_at: now,
                 source,
                 pinned,
             });
@@ -426,6 +431,9 @@ impl Catalog {
             return;
         };
 
+        let was_unpacked = result
+            .as_ref()
+            .map_or_else(FetchError::is_in_content, |_| true);
         let before = (entry.pin.clone(), entry.error.clone());
         match result {
             Ok((module, content_sha256)) if module.bytes.len() <= remaining => {
@@ -460,10 +468,36 @@ impl Catalog {
             }
         }
 
+        let is_wasted = was_unpacked && entry.error.is_some();
         // Proxies are sent the error only while there is no digest.
         if entry.pin != before.0 || (entry.pin.is_none() && entry.error != before.1) {
             self.mark_changed(key);
         }
+        if is_wasted {
+            let cost = now.saturating_duration_since(fetch.started_at);
+            self.delay_retries(
+                &key.namespace,
+                MAX_RETRY_DELAY.min(cost * PAUSE_PER_COST),
+                now,
+            );
+        }
+    }
+
+    /// Keeps the order of the retries, so that each gets its turn.
+    fn delay_retries(&mut self, namespace: &str, pause: Duration, now: Instant) {
+        let own = self
+            .entries
+            .iter_mut()
+            .filter(|(key, _)| key.namespace == namespace);
+        let mut failed = Vec::from_iter(
+            own.map(|(_, entry)| entry)
+                .filter(|entry| entry.error.is_some()),
+        );
+        let first = failed.iter().map(|entry| entry.due).min();
+        let shift = first.map_or(Duration::ZERO, |first| {
+            (now + pause).saturating_duration_since(first)
+        });
+        failed.iter_mut().for_each(|entry| entry.due += shift);
     }
 
     fn mark_changed(&mut self, key: &Key) {

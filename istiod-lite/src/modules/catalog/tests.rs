@@ -221,3 +221,28 @@ fn silent_registries_delay_only_their_namespace() {
     apply(&mut catalog, &private("a"));
     assert_eq!(due(&mut catalog).len(), 1);
 }
+
+#[test]
+fn the_cost_of_retries_does_not_grow_with_the_number_of_plugins() {
+    const COST: Duration = Duration::from_millis(200);
+
+    let mut catalog = catalog();
+    for number in 0..64 {
+        let (name, url) = (number.to_string(), format!("https://a.test/{number}"));
+        apply(&mut catalog, &plugin("acme", &name, &url));
+    }
+
+    let end = Instant::now() + Duration::from_secs(600);
+    let mut urls = Vec::new();
+    while let Some(due) = catalog.next_deadline().filter(|due| *due < end) {
+        for fetch in catalog.take_due(due) {
+            catalog.record(&fetch, Err(FetchError::NotWasm), due + COST);
+            urls.push(fetch.key);
+        }
+    }
+
+    // At one retry in a minute for each plugin, there would be 640.
+    let retries = &urls[64..];
+    assert!(retries.len() <= 2 * 600 / 4, "{}", retries.len());
+    assert_eq!(BTreeSet::from_iter(retries).len(), 64);
+}
