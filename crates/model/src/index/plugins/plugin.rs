@@ -10,8 +10,9 @@ use prost::Message as _;
 use proto::waypoint as wire;
 
 use super::load_state::loaded_condition;
+use crate::index::budget::Item;
 use crate::index::derived::{Derived, Resource};
-use crate::index::engine::{Derivation, Links, Table};
+use crate::index::engine::{Derivation, Links, Priority, Table, Work};
 use crate::index::ingress::policies::{gateway_accepted, gateways_in_scope};
 use crate::index::policy::targets::{resolve_targets, service_of_target};
 use crate::index::state::{Change, Component, State};
@@ -32,8 +33,8 @@ pub(crate) struct PluginObjects {
     objects: Table<PluginId, Plugin>,
     by_namespace: Links<Arc<str>, PluginId>,
     by_target: Links<TargetKey, PluginId>,
-    /// Those that exceed [`MAX_PLUGINS`].
-    excess: Table<PluginId, ()>,
+    /// The newest plugin that is run, with its creation time, of each namespace that exceeds [`MAX_PLUGINS`].
+    last_admitted: Table<Arc<str>, (Option<i64>, PluginId)>,
 }
 
 impl PluginObjects {
@@ -46,7 +47,11 @@ impl PluginObjects {
     }
 
     pub(crate) fn is_excess(&self, id: &PluginId) -> bool {
-        self.excess.contains_key(id)
+        let last = self.last_admitted.get(&id.name.namespace);
+        last.is_some_and(|(created, last)| {
+            self.get(id)
+                .is_some_and(|plugin| (plugin.created, id) > (*created, last))
+        })
     }
 
     pub(crate) fn in_namespace(
@@ -105,18 +110,32 @@ impl Component for PluginObjects {
             work,
         );
         self.objects.set(&id, after, work);
-
-        let mut by_age: Vec<_> = self
-            .in_namespace(namespace)
-            .map(|(id, plugin)| (plugin.created, id.clone()))
-            .collect();
-        by_age.sort_unstable();
-        self.excess.set(&id, None, work);
-        for (rank, (_, other)) in by_age.iter().enumerate() {
-            self.excess
-                .set(other, (rank >= MAX_PLUGINS).then_some(()), work);
-        }
+        work.ensure(LastAdmitted(namespace.clone()));
         work.ensure(PluginResources(id));
+    }
+}
+
+/// Which plugins of a namespace are run, if not all are.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct LastAdmitted(Arc<str>);
+
+impl Derivation for LastAdmitted {
+    type Stored = Option<(Option<i64>, PluginId)>;
+
+    const PRIORITY: Priority = Priority::Early;
+
+    fn derive(&self, state: &State) -> Option<Derived<Self::Stored>> {
+        let plugins = state.plugins.objects.in_namespace(&self.0);
+        let mut by_age = Vec::from_iter(plugins.map(|(id, plugin)| (plugin.created, id)));
+        if by_age.len() <= MAX_PLUGINS {
+            return None;
+        }
+        let (_, (created, id), _) = by_age.select_nth_unstable(MAX_PLUGINS - 1);
+        Some(Derived::from_stored(Some((*created, (*id).clone()))))
+    }
+
+    fn store(&self, last: Self::Stored, state: &mut State, work: &mut Work) {
+        state.plugins.objects.last_admitted.set(&self.0, last, work);
     }
 }
 
@@ -191,16 +210,41 @@ impl Derivation for PluginResources {
             secret_error,
         ));
 
-        // All proxies share one copy of the body.
         let body = Bytes::from(message.encode_to_vec());
-        let resource = |proxy| Resource {
-            key: ResourceKey::new(ResourceType::Plugin, Some(proxy), id.to_string()),
-            content: Content::Present(body.clone()),
-        };
-        Some(Derived {
-            resources: proxies.into_keys().map(resource).collect(),
-            ..Derived::from_conditions(conditions)
-        })
+        let mut by_namespace = BTreeMap::<_, Vec<_>>::new();
+        for proxy in proxies.into_keys() {
+            by_namespace
+                .entry(proxy.namespace.clone())
+                .or_default()
+                .push(proxy);
+        }
+
+        // Each proxy has a copy in the xDS cache. One that refers to a plugin without having it follows the fail strategy.
+        let mut derived = Derived::from_conditions(conditions);
+        for (namespace, proxies) in by_namespace {
+            let place = format!(
+                "to the proxies of namespace {namespace}; {}",
+                plugin.effect()
+            );
+            let item = Item::new(
+                id.name.key(id.kind),
+                plugin.created.unwrap_or_default(),
+                place,
+            );
+            let item = item.used_by(&namespace).after_parents();
+            if derived
+                .charges
+                .admit(state, item, body.len() * proxies.len())
+            {
+                derived
+                    .resources
+                    .extend(proxies.into_iter().map(|proxy| Resource {
+                        key: ResourceKey::new(ResourceType::Plugin, Some(proxy), id.to_string()),
+                        content: Content::Present(body.clone()),
+                    }));
+            }
+        }
+        Some(derived)
     }
 }
 

@@ -147,6 +147,13 @@ fn oversized_inputs() -> Vec<(Kind, &'static str, Vec<Value>)> {
             json!({"gatewayClassName": "istio", "listeners": listeners}),
         )
     });
+    let config = json!({"text": "x".repeat(64 << 10)});
+    let mut large_plugin = object(
+        Kind::WasmPlugin,
+        "big",
+        json!({"url": "https://a.example/m", "pluginConfig": config}),
+    );
+    large_plugin["apiVersion"] = json!("extensions.istio.io/v1alpha1");
     let selector = json!({"app": "m"});
     let selecting_services = times(100, |n| {
         let ports = times(
@@ -242,6 +249,11 @@ fn oversized_inputs() -> Vec<(Kind, &'static str, Vec<Value>)> {
                 vec![entry(1000, &json!({"labels": {"app": "m"}}))],
             ]
             .concat(),
+        ),
+        (
+            Kind::WasmPlugin,
+            "big",
+            [gateways.clone(), vec![large_plugin]].concat(),
         ),
         (
             Kind::Gateway,
