@@ -35,6 +35,7 @@ mod open_enum;
 mod packed;
 pub mod parse;
 mod problem;
+pub mod quantity;
 pub mod restriction;
 mod schema;
 mod secret;

@@ -227,7 +227,8 @@ fn set(
 ) -> Result<(), String> {
     let expected = |what: &str| format!("{given:?} is not {what}");
     let duration = || seconds(given).ok_or_else(|| expected("a duration such as 500ms"));
-    let amount = || quantity(given).ok_or_else(|| expected("a quantity such as 100m or 64Mi"));
+    let amount =
+        || kinds::quantity::parse(given).ok_or_else(|| expected("a quantity such as 100m or 64Mi"));
     let list = || {
         given
             .split(',')
@@ -329,23 +330,5 @@ fn seconds(mut text: &str) -> Option<f64> {
         if text.is_empty() {
             return Some(total);
         }
-    }
-}
-
-/// Parses a Kubernetes quantity.
-fn quantity(text: &str) -> Option<f64> {
-    let (number, suffix) = leading_number(text)?;
-    let power = |suffixes: &[&str]| {
-        (1..)
-            .zip(suffixes)
-            .find(|(_, s)| **s == suffix)
-            .map(|(n, _)| n)
-    };
-    if let Some(n) = power(&["n", "u", "m", "", "k", "M", "G", "T", "P", "E"]) {
-        Some(number / 1000f64.powi(4 - n))
-    } else if let Some(n) = power(&["Ki", "Mi", "Gi", "Ti", "Pi", "Ei"]) {
-        Some(number * 1024f64.powi(n))
-    } else {
-        text.parse().ok()
     }
 }

@@ -7,7 +7,7 @@
 //!
 //! [`model::deployment`] decides what to write.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,6 +36,11 @@ const RECONCILE_INTERVAL: Duration = Duration::from_secs(2);
 const REPORT_DELAY: Duration = Duration::from_millis(100);
 /// How often to poll the objects that are not watched: ConfigMaps and Services that Gateways reference.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
+
+/// How long the reads and the writes of one round may take before new events are looked at. Each namespace has
+/// [`MIN_TURNS`] of each anyway, which is enough for one Gateway.
+const MAX_ROUND: Duration = Duration::from_secs(1);
+const MIN_TURNS: usize = 6;
 
 /// The watches that the controller needs.
 pub(crate) fn watch_specs(root_namespace: &str) -> [WatchSpec; 9] {
@@ -84,7 +89,12 @@ pub(crate) async fn run(
             if poll {
                 last_poll = Some(Instant::now());
             }
-            for object in state.lookups(poll) {
+            let deadline = Instant::now() + MAX_ROUND;
+            for (turn, object) in in_turns(state.lookups(poll), |object| object) {
+                // The next round has the others, unless they are only refreshed.
+                if !poll && turn >= MIN_TURNS && Instant::now() > deadline {
+                    break;
+                }
                 let found = get(&client, &path(&object)).await;
                 record_result(&mut failing, &object, found.as_ref().err());
                 if let Ok(found) = found {
@@ -101,8 +111,9 @@ pub(crate) async fn run(
                 }
             }
             let has_tasks = !tasks.is_empty();
-            for task in tasks {
-                if !leadership.is_held() {
+            let deadline = Instant::now() + MAX_ROUND;
+            for (turn, task) in in_turns(tasks, WriteTask::object) {
+                if !leadership.is_held() || turn >= MIN_TURNS && Instant::now() > deadline {
                     break;
                 }
                 let result = execute(&client, &task).await;
@@ -129,6 +140,21 @@ pub(crate) async fn run(
             () = drain.requested() => return,
         }
     }
+}
+
+/// Interleaves the requests of the namespaces, and keeps the order within each. Returns each with its position there.
+fn in_turns<T>(requests: Vec<T>, object: impl Fn(&T) -> &ObjectKey) -> Vec<(usize, T)> {
+    let mut counts = BTreeMap::<_, usize>::new();
+    let mut turns = Vec::new();
+    for request in requests {
+        let count = counts
+            .entry(object(&request).namespace.clone())
+            .or_default();
+        turns.push((*count, request));
+        *count += 1;
+    }
+    turns.sort_by_key(|(turn, _)| *turn);
+    turns
 }
 
 /// Whether the API server objects to the request itself. It answers an apply with a field of the wrong type with 500.
@@ -208,4 +234,20 @@ async fn remove(client: &Client, object: &ObjectKey, uid: &str) -> Result<Value,
 /// The object's API path in the first version of its group. The name must be a valid object name.
 fn path(object: &ObjectKey) -> String {
     WatchSpec::all(object.kind).path_of(object)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_namespace_does_not_wait_for_all_requests_of_another() {
+        let keys = [("acme", "a"), ("acme", "b"), ("acme", "c"), ("shop", "d")];
+        let keys =
+            keys.map(|(namespace, name)| ObjectKey::namespaced(Kind::Service, namespace, name));
+
+        let turns = in_turns(keys.into(), |key| key);
+        let turns = Vec::from_iter(turns.iter().map(|(turn, key)| (*turn, &*key.name)));
+        assert_eq!(turns, [(0, "a"), (0, "d"), (1, "b"), (2, "c")]);
+    }
 }

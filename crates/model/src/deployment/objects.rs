@@ -54,11 +54,30 @@ pub(super) fn is_subset(desired: &Value, actual: &Value) -> bool {
                     .get(name)
                     .map_or(is_zero_value(field), |actual| is_subset(field, actual))
         }),
-        (Value::Array(desired), Value::Array(actual)) => desired
-            .iter()
-            .all(|item| actual.iter().any(|actual| is_subset(item, actual))),
-        _ => desired == actual,
+        (Value::Array(desired), Value::Array(actual)) => {
+            desired.iter().enumerate().all(|(position, item)| {
+                // The order is usually the same.
+                let (before, from) = actual.split_at(position.min(actual.len()));
+                from.iter()
+                    .chain(before)
+                    .any(|actual| is_subset(item, actual))
+            })
+        }
+        _ => desired == actual || is_same_quantity(desired, actual),
     }
+}
+
+/// The API server writes `1000m` as `1`, and a number as a string.
+fn is_same_quantity(desired: &Value, actual: &Value) -> bool {
+    let quantity = |value: &Value| {
+        value
+            .as_f64()
+            .or_else(|| kinds::quantity::parse(value.as_str()?))
+    };
+    let both = quantity(desired)
+        .zip(quantity(actual))
+        .filter(|_| actual.is_string());
+    both.is_some_and(|(desired, actual)| (desired - actual).abs() <= desired.abs() * 1e-12)
 }
 
 /// Whether this is a zero value, which the API server omits.

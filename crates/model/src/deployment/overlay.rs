@@ -4,6 +4,7 @@
 //! replaced, and `null` deletes. No I/O.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use kinds::Kind;
 use serde_json::{Map, Value};
@@ -16,14 +17,21 @@ const ENTRY_KINDS: [(&str, Kind); 5] = [
     ("horizontalPodAutoscaler", Kind::HorizontalPodAutoscaler),
     ("podDisruptionBudget", Kind::PodDisruptionBudget),
 ];
-/// Maximum size of one entry. Merging a list is quadratic in its length.
 const MAX_ENTRY_BYTES: usize = 64 << 10;
+/// Merging and comparing a list are quadratic in its length.
+const MAX_LIST_ITEMS: usize = 256;
+/// For the patches of a namespace, each of which counts once for each Gateway that uses it. Every reconcile applies them.
+pub(super) const MAX_NAMESPACE_BYTES: usize = 512 << 10;
 /// List merge keys. The first one that every element has is used.
 const MERGE_KEYS: [&str; 4] = ["name", "containerPort", "port", "mountPath"];
 
 /// The patches of one ConfigMap, by kind.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(super) struct Overlay(BTreeMap<Kind, Value>);
+pub(super) struct Overlay {
+    patches: Arc<BTreeMap<Kind, Value>>,
+    /// Their size as JSON, in which YAML aliases are expanded.
+    pub(super) bytes: usize,
+}
 
 impl Overlay {
     /// Parses the data of a ConfigMap.
@@ -50,6 +58,11 @@ impl Overlay {
             if !patch.is_object() {
                 return Err(format!("data.{name}: is not an object"));
             }
+            if longest_list(&patch) > MAX_LIST_ITEMS {
+                return Err(format!(
+                    "data.{name}: has a list of more than {MAX_LIST_ITEMS} items"
+                ));
+            }
             for identity in [
                 "/apiVersion",
                 "/kind",
@@ -75,13 +88,16 @@ impl Overlay {
             }
             patches.insert(*kind, patch);
         }
-        Ok(Self(patches))
+        Ok(Self {
+            bytes: patches.values().map(|patch| patch.to_string().len()).sum(),
+            patches: Arc::new(patches),
+        })
     }
 
     /// The object with the patch for its kind, if there is one.
     pub(super) fn patched(&self, kind: Kind, object: &Value) -> Value {
         let mut object = object.clone();
-        if let Some(patch) = self.0.get(&kind) {
+        if let Some(patch) = self.patches.get(&kind) {
             merge(&mut object, patch);
         }
         object
@@ -99,7 +115,15 @@ pub(super) struct Overlays {
 
 impl Overlays {
     pub(super) fn has_patch(&self, kind: Kind) -> bool {
-        self.class.0.contains_key(&kind) || self.own.0.contains_key(&kind)
+        self.class.patches.contains_key(&kind) || self.own.patches.contains_key(&kind)
+    }
+}
+
+fn longest_list(value: &Value) -> usize {
+    match value {
+        Value::Array(items) => items.iter().map(longest_list).fold(items.len(), usize::max),
+        Value::Object(fields) => fields.values().map(longest_list).max().unwrap_or_default(),
+        _ => 0,
     }
 }
 

@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 use super::class::Role;
 use super::mode::{DeployMode, deploy_mode, parameters};
 use super::objects::{belongs_to_another, is_owned, is_subset, may_apply};
-use super::overlay::{Overlay, Overlays};
+use super::overlay::{MAX_NAMESPACE_BYTES, Overlay, Overlays};
 use super::plan::{ObjectNames, PlannedObject, WaypointSettings};
 use super::refusal::{ApplyFailures, missing_consent};
 use super::status::{GatewayResources, GatewayState};
@@ -20,7 +20,7 @@ use crate::consent::Consent;
 use crate::index::Index;
 use crate::input::gateway_api::report::GatewayReport;
 use crate::installation::DEFAULT_REVISION;
-use crate::object::{NamespacedName, Problem, annotation, label, namespace_of};
+use crate::object::{NamespacedName, Problem, annotation, created, label, namespace_of};
 use crate::status::NOT_PERMITTED;
 use crate::wellknown;
 
@@ -81,6 +81,8 @@ pub struct Reconciler {
     managed: BTreeMap<ObjectKey, Value>,
     /// Polled objects: those that a Gateway references, and those whose name one of ours needs. `None` if not found.
     polled: BTreeMap<ObjectKey, Option<Value>>,
+    /// The parsed form of the polled ConfigMaps.
+    parsed: BTreeMap<ObjectKey, Result<Overlay, String>>,
     failures: ApplyFailures,
 }
 
@@ -101,6 +103,7 @@ impl Reconciler {
             defaults: BTreeMap::new(),
             managed: BTreeMap::new(),
             polled: BTreeMap::new(),
+            parsed: BTreeMap::new(),
             failures: ApplyFailures::default(),
         }
     }
@@ -190,6 +193,7 @@ impl Reconciler {
             .flat_map(|(_, gateway, role)| self.dependencies(gateway, role))
             .collect();
         self.polled.retain(|key, _| needed.contains(key));
+        self.parsed.retain(|key, _| needed.contains(key));
     }
 
     fn apply_event(&mut self, event: Event) {
@@ -254,6 +258,14 @@ impl Reconciler {
     }
 
     pub fn cache_lookup(&mut self, object: ObjectKey, found: Option<Value>) {
+        if object.kind == Kind::ConfigMap && self.polled.get(&object) != Some(&found) {
+            self.parsed.remove(&object);
+            if let Some(found) = &found {
+                let parsed = Overlay::parse(found["data"].as_object().unwrap_or(&Map::new()));
+                let parsed = parsed.map_err(|error| format!("{object}: {error}"));
+                self.parsed.insert(object.clone(), parsed);
+            }
+        }
         self.polled.insert(object, found);
     }
 
@@ -327,6 +339,7 @@ impl Reconciler {
             }
         }
         let domain = &self.settings.cluster_domain;
+        let over_budget = self.over_patch_budget();
         for (key, gateway, role) in self.managed_gateways() {
             let report = self.reports.get(key).filter(|_| role == Role::Ingress);
             let meta = &gateway.metadata;
@@ -363,6 +376,13 @@ impl Reconciler {
                         name: service.name,
                         namespace: service.namespace.unwrap_or_default(),
                     })
+                }),
+                DeployMode::Managed if over_budget.contains(key) => Some(GatewayState::Invalid {
+                    reason: NOT_PERMITTED,
+                    message: format!(
+                        "spec.infrastructure.parametersRef: the patches of the namespace's Gateways have more than {} KiB in total",
+                        MAX_NAMESPACE_BYTES >> 10
+                    ),
                 }),
                 DeployMode::Managed => {
                     let state = self.deploy(gateway, (role, report.map(Arc::as_ref)), &mut tasks);
@@ -407,6 +427,32 @@ impl Reconciler {
         let pending: BTreeSet<&ObjectKey> = tasks.iter().map(WriteTask::object).collect();
         self.failures.retain(|object| pending.contains(object));
         tasks
+    }
+
+    /// The Gateways whose patches do not fit beside those of the older Gateways of their namespace.
+    fn over_patch_budget(&self) -> BTreeSet<&ObjectKey> {
+        let patched = self.managed_gateways().filter_map(|(key, gateway, _)| {
+            let overlay = self
+                .parsed
+                .get(&parameters(gateway).ok()??)?
+                .as_ref()
+                .ok()?;
+            Some((created(&gateway.metadata), key, overlay.bytes))
+        });
+        let mut by_age = Vec::from_iter(patched);
+        by_age.sort_unstable();
+
+        let mut used = BTreeMap::<_, usize>::new();
+        let mut refused = BTreeSet::new();
+        for (_, key, bytes) in by_age {
+            let used = used.entry(&key.namespace).or_default();
+            if *used + bytes > MAX_NAMESPACE_BYTES {
+                refused.insert(key);
+            } else {
+                *used += bytes;
+            }
+        }
+        refused
     }
 
     fn check_network_gateway(&self, gateway: &kinds::Gateway) -> Result<(), String> {
@@ -551,14 +597,11 @@ impl Reconciler {
         let gateway_overlay = match parameters(gateway) {
             Err(message) => Err(format!("{field}: {message}")),
             Ok(None) => Ok(Overlay::default()),
-            Ok(Some(config)) => match self.polled.get(&config)? {
-                None => Err(format!("{field}: {config} not found")),
-                Some(found) => {
-                    let empty = Map::new();
-                    let data = found["data"].as_object().unwrap_or(&empty);
-                    Overlay::parse(data).map_err(|error| format!("{config}: {error}"))
-                }
-            },
+            Ok(Some(config)) if !self.polled.contains_key(&config) => return None,
+            Ok(Some(config)) => {
+                let parsed = self.parsed.get(&config).cloned();
+                parsed.unwrap_or_else(|| Err(format!("{field}: {config} not found")))
+            }
         };
         let class_overlay = self.class_overlay(&gateway.spec.gateway_class_name);
         Some(class_overlay.and_then(|class| gateway_overlay.map(|own| Overlays { class, own })))

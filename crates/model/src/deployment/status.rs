@@ -5,13 +5,13 @@ use std::net::IpAddr;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
-use kinds::ObjectKey;
+use kinds::{Kind, ObjectKey};
 use serde_json::{Value, json};
 
 use super::class::Role;
 use super::east_west;
 use super::mode::requested_ips;
-use super::plan::is_hbone;
+use super::plan::{ObjectNames, is_hbone};
 use super::state::WriteTask;
 use crate::status::{APPLY_FAILED, Condition, NOT_PERMITTED, Verdict, condition};
 
@@ -110,16 +110,24 @@ pub(super) fn gateway_status(
         .map(|address| json!(address))
         .collect();
     let (accepted, programmed, addresses) = match state {
-        GatewayState::Invalid { reason, message } => (
-            condition(ACCEPTED, Verdict::False, reason, message),
-            condition(
-                PROGRAMMED,
-                Verdict::False,
-                "Invalid",
-                "the Gateway is not accepted",
-            ),
-            assigned,
-        ),
+        GatewayState::Invalid { reason, message } => {
+            // Istio would deploy it. Without an address its services would have no waypoint, and so no L7 policy.
+            let mut addresses = assigned;
+            if role == Role::Waypoint && *reason == NOT_PERMITTED && addresses.is_empty() {
+                let service = ObjectNames::new(gateway).key(Kind::Service);
+                let host = format!(
+                    "{}.{}.svc.{domain}",
+                    service.name,
+                    service.namespace.unwrap_or_default()
+                );
+                addresses.push(json!({"type": "Hostname", "value": host}));
+            }
+            (
+                condition(ACCEPTED, Verdict::False, reason, message),
+                unprogrammed("Invalid", "the Gateway is not accepted"),
+                addresses,
+            )
+        }
         GatewayState::NameConflict(object) => {
             let message = format!("{object} already exists and is not managed by this Gateway");
             (

@@ -185,6 +185,70 @@ fn a_refused_patch_leaves_a_running_gateway_as_it_is() {
 }
 
 #[test]
+fn a_refused_waypoint_keeps_its_services_bound() {
+    let mut fixture = Fixture::with_parameters(&json!({}));
+    fixture.assert_refuses(&patch("pod", "hostPID: true"), "hostPID");
+    assert_eq!(fixture.addresses(), ["waypoint.shop.svc.cluster.local"]);
+}
+
+#[test]
+fn a_patch_with_a_very_long_list_is_invalid() {
+    let mut fixture = Fixture::with_parameters(&json!({}));
+    fixture.reconcile_with(&patch("proxy", &format!("args: [{}]", "a,".repeat(257))));
+    assert!(
+        fixture
+            .condition("Accepted")
+            .2
+            .ends_with("has a list of more than 256 items")
+    );
+}
+
+#[test]
+fn a_patch_counts_for_each_gateway_of_its_namespace() {
+    let mut fixture = Fixture::with_parameters(&json!({}));
+    for number in 0..9 {
+        let mut other = kinds::Gateway::clone(&fixture.state.gateways[&fixture.gateway]);
+        other.metadata.name = Some(format!("first-{number}"));
+        let key = ObjectKey::namespaced(Kind::Gateway, "shop", format!("first-{number}"));
+        fixture.state.gateways.insert(key, Arc::new(other));
+    }
+
+    let writes = fixture.reconcile_with(&patch(
+        "proxy",
+        &format!("args: [{}]", "a".repeat(60 << 10)),
+    ));
+    let deployments = writes
+        .iter()
+        .filter(|write| write.starts_with("apply Deployment"));
+    assert_eq!(deployments.count(), 8);
+    assert!(
+        fixture
+            .condition("Accepted")
+            .2
+            .ends_with("more than 512 KiB in total")
+    );
+}
+
+#[test]
+fn quantities_that_the_api_server_rewrites_are_not_applied_again() {
+    let mut fixture = Fixture::with_parameters(&json!({}));
+    fixture.assert_deploys(&patch(
+        "proxy",
+        "resources: {limits: {cpu: 1000m, memory: 1024Mi}, requests: {cpu: 0.5}}",
+    ));
+    let mut store = |limit: &str| {
+        let proxy =
+            &mut fixture.managed(Kind::Deployment)["spec"]["template"]["spec"]["containers"][0];
+        proxy["resources"]["limits"] = json!({"cpu": limit, "memory": "1Gi"});
+        proxy["resources"]["requests"]["cpu"] = json!("500m");
+        fixture.reconcile().contains(&ALL_WRITES[1].to_owned())
+    };
+
+    assert!(!store("1"));
+    assert!(store("2"));
+}
+
+#[test]
 fn an_invalid_name_reaches_no_request() {
     for key in [
         wellknown::GATEWAY_NAME_OVERRIDE,
