@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Connects to endpoints: HBONE to mesh endpoints, Linkerd's mutual TLS to sidecars and plain TCP to others, with TLS
-//! origination if configured.
+//! Connects to endpoints: HBONE to mesh endpoints, Linkerd's mutual TLS to sidecars and plain TCP to others, with a
+//! PROXY protocol header and TLS origination if configured.
 
 use std::net::SocketAddr;
 use std::slice;
@@ -14,11 +14,13 @@ use l7_rules::detect::HttpVersion;
 use l7_rules::traffic::affinity::HashInput;
 use l7_rules::traffic::circuit_breaker::BreakerResource;
 use l7_rules::traffic::tls::TlsSettings;
-use l7_rules::traffic::{ConnectionSettings, LbPolicy};
+use l7_rules::traffic::{ConnectionSettings, LbPolicy, ProxyProtocol};
 use linkerd_bridge::Payload;
 use linkerd_bridge::header::SessionProtocol;
 use mesh::{Endpoint, Service};
+use proxy_core::proxy_protocol::ProxyHeader;
 use proxy_core::telemetry::{WorkloadLabels, baggage};
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -97,7 +99,7 @@ pub(crate) async fn connect(
         let guard = proxy.endpoints.start_attempt(&dest_state, &picked);
         let (endpoint, domain) = (picked.endpoint(), picked.domain.clone());
         let attempt = async {
-            let resolved = resolve(proxy, destination, picked).await?;
+            let resolved = resolve(proxy, downstream, destination, picked).await?;
             let options = (&policy.connections, None);
             let connecting = connect_endpoint(proxy, downstream, destination, options, &resolved);
             let connected = match domain {
@@ -147,6 +149,7 @@ pub(crate) async fn connect(
 /// be authorized for the endpoint.
 pub(crate) async fn resolve(
     proxy: &Proxy,
+    downstream: &DownstreamPeer,
     destination: &Destination,
     picked: PickedEndpoint,
 ) -> Result<ResolvedEndpoint, Failure> {
@@ -180,7 +183,35 @@ pub(crate) async fn resolve(
         let checked = caller.check_endpoint(&proxy.state.read(), service, &resolved);
         checked.map_err(Failure::Denied)?;
     }
+
+    // The service's waypoint applies the traffic policy itself.
+    if let Some(version) = destination.policy().proxy_protocol
+        && !matches!(resolved.transport, UpstreamTransport::Waypoint(_))
+    {
+        resolved.proxy_header = Some(proxy_header(version, downstream, resolved.address));
+    }
     Ok(resolved)
+}
+
+/// Names the client, and the address that it dialled, or else the endpoint's.
+fn proxy_header(
+    version: ProxyProtocol,
+    downstream: &DownstreamPeer,
+    endpoint: SocketAddr,
+) -> Arc<[u8]> {
+    let header = ProxyHeader {
+        source: downstream.addr,
+        destination: match downstream.authority {
+            Authority::Addr(dialled) => dialled,
+            Authority::Host(..) => endpoint,
+        },
+        identity: None,
+        service: None,
+    };
+    match version {
+        ProxyProtocol::V1 => header.encode_v1().into(),
+        ProxyProtocol::V2 => header.encode().into(),
+    }
 }
 
 /// Makes one connect attempt. `version` is the HTTP version, or `None` for opaque TCP.
@@ -194,6 +225,15 @@ pub(crate) async fn connect_endpoint(
     let connecting = async {
         let mut connected =
             open_transport(proxy, downstream, destination, version, resolved).await?;
+        if let Some(header) = &resolved.proxy_header {
+            let written = write_header(&mut connected.stream, header);
+            let to = resolved.address;
+            let written = Box::pin(within(CONNECT_TIMEOUT, to, written)).await?;
+            written.map_err(|error| Failure::Connect {
+                to,
+                error: Arc::new(error),
+            })?;
+        }
         if let Some(tls) = &resolved.tls {
             // Boxed because the future is large and rarely needed.
             let handshake = Box::pin(originate_tls(
@@ -227,6 +267,12 @@ pub(crate) async fn within<T>(
 ) -> Result<T, Failure> {
     let result = timeout(limit, future).await;
     result.map_err(|_| Failure::ConnectTimeout { to, limit })
+}
+
+/// Flushes, because the server may be the one to speak first.
+async fn write_header(stream: &mut UpstreamStream, header: &[u8]) -> std::io::Result<()> {
+    stream.write_all(header).await?;
+    stream.flush().await
 }
 
 async fn originate_tls(
@@ -288,7 +334,7 @@ async fn open_transport(
         UpstreamTransport::Plain => Ok(UpstreamStream::Plain(connect_tcp(to).await?).into()),
         UpstreamTransport::Linkerd(sidecar) => {
             let payload = match version {
-                _ if resolved.tls.is_some() => Payload::Opaque,
+                _ if resolved.tls.is_some() || resolved.proxy_header.is_some() => Payload::Opaque,
                 Some(HttpVersion::Http1) => Payload::Http(SessionProtocol::Http1),
                 Some(HttpVersion::Http2) => Payload::Http(SessionProtocol::Http2),
                 None => Payload::Unknown,

@@ -44,6 +44,15 @@ pub struct TrafficPolicy {
     pub locality: Option<LocalityPolicy>,
     /// TLS origination settings, if any.
     pub tls: Option<Arc<TlsSettings>>,
+    /// The header that starts each connection, before TLS.
+    pub proxy_protocol: Option<ProxyProtocol>,
+}
+
+/// A version of the PROXY protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ProxyProtocol {
+    V1,
+    V2,
 }
 
 /// A subset of a service's endpoints.
@@ -89,6 +98,11 @@ impl TrafficPolicy {
         let warmup = balancer.and_then(|balancer| balancer.warmup.as_ref());
         let limits = policy.limits.as_ref();
         let budget = policy.retry_budget.as_ref();
+        let (proxy_protocol, tls) = match &policy.proxy_protocol {
+            Some(header) => (Some(ProxyProtocol::compile(header.version)?), &header.tls),
+            None => (None, &policy.tls),
+        };
+
         Ok(Self {
             balancing: LbPolicy::compile(balancer.and_then(|balancer| balancer.choice.as_ref()))?,
             slow_start: warmup.map_or(Ok(SlowStart::default()), slow_start)?,
@@ -113,8 +127,8 @@ impl TrafficPolicy {
                 .and_then(|balancer| balancer.locality.as_ref())
                 .map(LocalityPolicy::compile)
                 .transpose()?,
-            tls: policy
-                .tls
+            proxy_protocol,
+            tls: tls
                 .as_ref()
                 .map(|tls| TlsSettings::compile(tls).map(Arc::new))
                 .transpose()?,
@@ -129,6 +143,16 @@ impl TrafficPolicy {
     /// The subset's workload uids; `None` means all endpoints.
     pub fn workloads(&self) -> Option<&Arc<BTreeSet<String>>> {
         self.subset.as_ref().map(|subset| &subset.workloads)
+    }
+}
+
+impl ProxyProtocol {
+    fn compile(version: u32) -> Result<Self, String> {
+        match version {
+            1 => Ok(Self::V1),
+            2 => Ok(Self::V2),
+            _ => Err(format!("proxy_protocol.version: unknown value {version}")),
+        }
     }
 }
 
@@ -253,6 +277,7 @@ mod tests {
     #[test]
     fn configured_fields_are_compiled() {
         let configured = wire::TrafficPolicy {
+            proxy_protocol: None,
             load_balancer: Some(wire::LoadBalancer {
                 choice: Some(Choice::Simple(Simple::RoundRobin.into())),
                 warmup: Some(wire::Warmup {

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The PROXY protocol (<https://www.haproxy.org/download/2.9/doc/proxy-protocol.txt>). A gateway reads the header of a
 //! load balancer. ztunnel writes a version 2 header, which gives an application the source and original destination of
-//! a tunneled connection.
+//! a tunneled connection. A waypoint or gateway writes either version, if a DestinationRule asks for it.
 //!
 //! Two TLVs, in the format that Istio's waypoints read, add the source identity and the addressed service.
 
@@ -67,6 +67,37 @@ impl ProxyHeader<'_> {
         header.extend_from_slice(&length.to_be_bytes());
         header.extend_from_slice(&body);
         header
+    }
+
+    /// Encodes only the addresses, as the text of version 1.
+    pub fn encode_v1(&self) -> Vec<u8> {
+        let addresses = match (
+            self.source.ip().to_canonical(),
+            self.destination.ip().to_canonical(),
+        ) {
+            (IpAddr::V4(source), IpAddr::V4(destination)) => format!("TCP4 {source} {destination}"),
+            (source, destination) => {
+                format!(
+                    "TCP6 {} {}",
+                    hex_groups(to_ipv6(source)),
+                    hex_groups(to_ipv6(destination))
+                )
+            }
+        };
+        format!(
+            "PROXY {addresses} {} {}\r\n",
+            self.source.port(),
+            self.destination.port()
+        )
+        .into_bytes()
+    }
+}
+
+/// Version 1 allows only hexadecimal groups, but `Display` writes a mapped address with dots.
+fn hex_groups(address: Ipv6Addr) -> String {
+    match address.segments() {
+        [0, 0, 0, 0, 0, 0xffff, high, low] => format!("::ffff:{high:x}:{low:x}"),
+        _ => address.to_string(),
     }
 }
 

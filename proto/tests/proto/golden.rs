@@ -649,6 +649,7 @@ fn waypoint_traffic_policies() {
     };
     let key = |from| waypoint::HashKey { from: Some(from) };
     let policy = waypoint::TrafficPolicy {
+        proxy_protocol: None,
         load_balancer: Some(waypoint::LoadBalancer {
             choice: Some(Choice::Hash(key(From::Cookie(cookie)))),
             warmup: Some(waypoint::Warmup {
@@ -745,6 +746,7 @@ fn waypoint_localities_and_tls() {
     let policy = waypoint::TrafficPolicy {
         tls: Some(waypoint::Tls {
             server_name_from_request: false,
+            insecure_skip_verify: false,
             server_name: text("s"),
             subject_alt_names: vec![text("n")],
             authorities: text("a"),

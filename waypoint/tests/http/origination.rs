@@ -9,7 +9,7 @@ use http_body_util::Full;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use proto::waypoint::{ClientCertificate, Protocol, Tls, TrafficPolicy};
+use proto::waypoint::{ClientCertificate, Protocol, ProxyProtocol, Tls, TrafficPolicy};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::server::WebPkiClientVerifier;
@@ -203,6 +203,66 @@ async fn an_external_server_gets_the_sni_and_is_verified_by_its_certificate() {
         };
         env.serve_with_policy("named", Protocol::Http1, vec![], policy(tls));
         assert_eq!(env.get(vip, "/").await.status, 200, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn insecure_skip_verify_accepts_a_server_of_another_name_and_ca() {
+    let mut env = TestEnv::new().await;
+    let acceptor = ExternalCa::new().acceptor(&[dns("other.example.com")], false);
+    let vip = env.add_service("far", &[start_https_server(acceptor).await]);
+    let ca = ExternalCa::new();
+
+    // The second must not reuse the connection or the session of the first.
+    for (insecure_skip_verify, status) in [(true, 200), (false, 503)] {
+        let tls = Tls {
+            insecure_skip_verify,
+            ..ca.tls()
+        };
+        env.serve_with_policy("far", Protocol::Http1, vec![], policy(tls));
+        assert_eq!(env.get(vip, "/").await.status, status);
+    }
+}
+
+#[tokio::test]
+async fn the_proxy_protocol_header_precedes_tls() {
+    let ca = ExternalCa::new();
+    let mut env = TestEnv::new().await;
+    let listener = TcpListener::bind(("127.0.0.2", 0)).await.unwrap();
+    let vip = env.add_service("far", &[listener.local_addr().unwrap()]);
+
+    for (version, start) in [(1, b"PROXY "), (2, b"\r\n\r\n\0\r")] {
+        let policy = TrafficPolicy {
+            proxy_protocol: Some(ProxyProtocol {
+                version,
+                tls: Some(ca.tls()),
+            }),
+            ..TrafficPolicy::default()
+        };
+        env.serve_with_policy("far", Protocol::Http1, vec![], Some(policy));
+
+        let server = async {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            let mut header = Vec::new();
+            while proxy_core::proxy_protocol::parse(&header)
+                .unwrap()
+                .is_none()
+            {
+                header.push(socket.read_u8().await.unwrap());
+            }
+            let acceptor = ca.acceptor(&[dns(SERVER_NAME)], false);
+            tokio::spawn(serve_tls(acceptor.accept(socket).await.unwrap()));
+            header
+        };
+        let (response, header) =
+            with_timeout(async { tokio::join!(env.get(vip, "/"), server) }).await;
+
+        assert_eq!(response.status, 200, "{response:?}");
+        assert!(header.starts_with(start), "{header:?}");
+        assert!(header.ends_with(&match version {
+            1 => format!(" {}\r\n", vip.port()).into_bytes(),
+            _ => vip.port().to_be_bytes().to_vec(),
+        }));
     }
 }
 

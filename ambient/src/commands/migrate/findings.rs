@@ -163,9 +163,6 @@ fn stops_working(document: &Document, system_namespace: &str) -> Option<Finding>
 /// Reports the TLS settings, at any depth of a DestinationRule, that make a waypoint reject the host.
 fn add_tls_settings(rule: &Document, field: &str, value: &Value, findings: &mut BTreeSet<Finding>) {
     let message = match (field.rsplit_once(".tls."), value) {
-        (Some((_, "insecureSkipVerify")), Value::Bool(true)) => {
-            "Culvert always verifies the server, so it refuses this host; set caCertificates instead"
-        }
         (Some((_, "credentialName")), Value::String(_)) => {
             "Culvert does not send Secrets to waypoints; mount this one in the waypoint first (docs/guides/egress-and-dns.md)"
         }

@@ -112,10 +112,6 @@ fn objects_that_need_envoy_sidecars_or_istiod_stop_working() {
             "spec.lua",
         ),
         (
-            rule("insecureSkipVerify: true"),
-            "spec.subsets[0].trafficPolicy.tls.insecureSkipVerify",
-        ),
-        (
             rule("credentialName: bank"),
             "spec.subsets[0].trafficPolicy.tls.credentialName",
         ),

@@ -44,6 +44,14 @@ open_enum! {
 }
 
 open_enum! {
+    /// The version of the PROXY protocol header on upstream connections.
+    ProxyProtocolVersion {
+        V1 = "V1",
+        V2 = "V2",
+    }
+}
+
+open_enum! {
     /// The TLS mode for upstream connections.
     TlsMode {
         Disable = "DISABLE",
@@ -91,9 +99,17 @@ pub struct TrafficPolicy {
     pub outlier_detection: Option<OutlierDetection>,
     pub tls: Option<ClientTls>,
     pub port_level_settings: Vec<PortPolicy>,
-    pub proxy_protocol: Option<serde_json::Value>,
+    pub proxy_protocol: Option<ProxyProtocol>,
     pub tunnel: Option<serde_json::Value>,
     pub retry_budget: Option<RetryBudget>,
+    #[serde(flatten)]
+    pub unknown_fields: UnknownFields,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ProxyProtocol {
+    pub version: Option<ProxyProtocolVersion>,
     #[serde(flatten)]
     pub unknown_fields: UnknownFields,
 }

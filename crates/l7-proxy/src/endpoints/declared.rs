@@ -136,6 +136,7 @@ mod tests {
             ("shop", "10.96.0.2", "has a waypoint"),
         ] {
             let resolved = ResolvedEndpoint {
+                proxy_header: None,
                 workload: workload("networking.istio.io/ServiceEntry", namespace, ip).into(),
                 port: 80,
                 address: SocketAddr::new(ip.parse().unwrap(), 80),

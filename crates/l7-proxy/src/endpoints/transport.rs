@@ -57,6 +57,8 @@ pub struct ResolvedEndpoint {
     pub address: SocketAddr,
     pub transport: UpstreamTransport,
     pub tls: Option<Arc<TlsSettings>>,
+    /// The PROXY protocol header that starts the connection. It names one client, which then has the connection alone.
+    pub proxy_header: Option<Arc<[u8]>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -155,6 +157,7 @@ impl PickedEndpoint {
             address,
             transport: self.transport,
             tls: self.tls,
+            proxy_header: None,
         }
     }
 }

@@ -464,7 +464,7 @@ impl Forwarder<'_> {
         &self,
         choice: PickedEndpoint,
     ) -> Result<ResolvedEndpoint, Failure> {
-        connect::resolve(self.proxy, &self.target.destination, choice).await
+        connect::resolve(self.proxy, self.peer, &self.target.destination, choice).await
     }
 
     /// Checks the endpoint's inbound policy for the client, or for the waypoint if the request is its own.

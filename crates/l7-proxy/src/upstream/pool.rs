@@ -43,6 +43,7 @@ struct ConnectionKey {
     address: SocketAddr,
     transport: UpstreamTransport,
     tls: Option<Arc<TlsSettings>>,
+    proxy_header: Option<Arc<[u8]>>,
     version: HttpVersion,
 }
 
@@ -53,15 +54,17 @@ impl ConnectionKey {
             address: endpoint.address,
             transport: endpoint.transport.clone(),
             tls: endpoint.tls.clone(),
+            proxy_header: endpoint.proxy_header.clone(),
             version,
         }
     }
 }
 
-/// Hashes only the address and version: few endpoints share an address, and identities are long.
+/// Hashes only the address, client and version: few endpoints share an address, and identities are long.
 impl Hash for ConnectionKey {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.address.hash(state);
+        self.proxy_header.hash(state);
         self.version.hash(state);
     }
 }

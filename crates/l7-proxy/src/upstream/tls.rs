@@ -7,8 +7,8 @@
 //! connection to an endpoint ────────────────────────────────────────┘
 //! ```
 //!
-//! The server's certificate is always verified. The rule gives the expected names, the CA certificates and the paths of
-//! the client certificate and key. The private key is loaded only for use in handshakes.
+//! The server's certificate is verified unless the rule says otherwise. The rule gives the expected names, the CA
+//! certificates and the paths of the client certificate and key. The private key is loaded only for use in handshakes.
 
 mod configs;
 mod verifier;

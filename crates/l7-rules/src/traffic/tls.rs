@@ -28,6 +28,8 @@ pub enum CaSource {
     File(Arc<str>),
     /// Inline PEM.
     Inline(Arc<str>),
+    /// None: any certificate is accepted, whatever its issuer, names and validity period.
+    Unverified,
 }
 
 /// A subject alternative name.
@@ -78,6 +80,7 @@ impl TlsSettings {
             }
         });
         let ca = match (wire.given_authorities.as_str(), wire.authorities.as_str()) {
+            _ if wire.insecure_skip_verify => CaSource::Unverified,
             ("", "") => CaSource::System,
             ("", file) => CaSource::File(file.into()),
             (pem, _) => CaSource::Inline(pem.into()),

@@ -18,6 +18,35 @@ fn check(header: ProxyHeader<'_>, expected: &[&[u8]]) {
 }
 
 #[test]
+fn version_1_is_a_line_with_addresses_of_one_family() {
+    for (source, destination, expected) in [
+        (
+            "10.0.0.1:4",
+            "10.96.0.2:80",
+            "PROXY TCP4 10.0.0.1 10.96.0.2 4 80\r\n",
+        ),
+        (
+            "[fd00::1]:4",
+            "[fd00::2]:80",
+            "PROXY TCP6 fd00::1 fd00::2 4 80\r\n",
+        ),
+        (
+            "10.0.0.1:4",
+            "[fd00::2]:80",
+            "PROXY TCP6 ::ffff:a00:1 fd00::2 4 80\r\n",
+        ),
+    ] {
+        let header = ProxyHeader {
+            source: address(source),
+            destination: address(destination),
+            identity: None,
+            service: None,
+        };
+        assert_eq!(String::from_utf8(header.encode_v1()).unwrap(), expected);
+    }
+}
+
+#[test]
 fn two_ipv4_addresses_take_twelve_bytes() {
     let header = ProxyHeader {
         source: address("10.0.0.1:40000"),

@@ -48,6 +48,7 @@ async fn fixture(max_idle: usize) -> Fixture {
         clock_hold: Some(clock_hold),
         pool: HttpPool::new(max_idle, HeaderLimits::default()),
         endpoint: ResolvedEndpoint {
+            proxy_header: None,
             workload: Arc::new(Workload::new("app", "shop", identity)),
             port: address.port(),
             address,

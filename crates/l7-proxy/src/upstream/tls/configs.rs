@@ -20,7 +20,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore};
 use zeroize::Zeroizing;
 
-use super::verifier::SanVerifier;
+use super::verifier::{AnyServer, SanVerifier};
 use crate::client_key::certified_key;
 
 /// How long a loaded configuration and a load failure are cached.
@@ -114,7 +114,7 @@ impl FileContents {
     fn read(tls: &TlsSettings) -> Result<Self, String> {
         let ca = match &tls.ca {
             CaSource::File(path) => Some(read_file(path)),
-            CaSource::System | CaSource::Inline(_) => None,
+            CaSource::System | CaSource::Inline(_) | CaSource::Unverified => None,
         };
         let client_cert = tls.client_cert.as_ref().map(|client_cert| {
             let key = read_file(&client_cert.key).map(Zeroizing::new)?;
@@ -177,14 +177,18 @@ fn build(tls: &TlsSettings, contents: &FileContents) -> Result<ClientConfig, Str
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?;
-    let builder = match tls.names.is_empty() && ca_certs.is_empty() {
-        true => builder.with_root_certificates(roots),
-        false => {
-            let verifier = SanVerifier::new(roots, ca_certs, Arc::clone(&tls.names), provider)?;
-            builder
-                .dangerous()
-                .with_custom_certificate_verifier(Arc::new(verifier))
-        }
+    let builder = if tls.ca == CaSource::Unverified {
+        let verifier = AnyServer(provider.signature_verification_algorithms);
+        builder
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier))
+    } else if tls.names.is_empty() && ca_certs.is_empty() {
+        builder.with_root_certificates(roots)
+    } else {
+        let verifier = SanVerifier::new(roots, ca_certs, Arc::clone(&tls.names), provider)?;
+        builder
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier))
     };
     Ok(match (&tls.client_cert, &contents.client_cert) {
         (Some(files), Some((chain, key))) => {

@@ -15,6 +15,7 @@ use crate::index::remote::derive::remote_subset;
 use crate::index::state::{Change, Component, State};
 use crate::input::istio::destination_rule::{self, DestinationRule};
 use crate::input::istio::endpoint::is_server_name;
+use crate::input::istio::mesh_config::InsecureSkipVerify;
 use crate::input::istio::service_entry::Resolution;
 use crate::input::kubernetes::service::Distribution;
 use crate::input::route::{ResolveError, is_exported, matching_names};
@@ -94,12 +95,16 @@ impl Derivation for DestinationRuleStatus {
 
     fn derive(&self, state: &State) -> Option<Derived> {
         let rule = state.routes.destination_rules.get(&self.0)?;
-        let validity = if !rule.block_reason.is_empty() {
-            status::waypoint_accepted(
-                Verdict::False,
-                "UnsupportedValue",
-                rule.block_reason.clone(),
-            )
+        let forbidden = rule
+            .unverified
+            .first()
+            .filter(|_| forbids_unverified(state));
+        let forbidden = forbidden.map(|field| Problem::new(field, FORBIDDEN));
+        let refusal = rule.blocked_by_default().map(str::to_owned);
+        let refusal = refusal.or_else(|| forbidden.as_ref().map(Problem::to_string));
+
+        let validity = if let Some(reason) = refusal {
+            status::waypoint_accepted(Verdict::False, "UnsupportedValue", reason)
         } else if rule.problems.is_empty() {
             status::waypoint_accepted(Verdict::True, "Accepted", String::new())
         } else {
@@ -111,13 +116,18 @@ impl Derivation for DestinationRuleStatus {
             .as_ref()
             .filter(|_| !rule.selects_clients)
             .and_then(|host| check_host_used(state, host));
-        Some(Derived::from_conditions([amend_condition(
-            validity,
-            "spec.host",
-            unapplied.as_slice(),
-            1,
-        )]))
+        let condition = amend_condition(validity, "spec.host", unapplied.as_slice(), 1);
+        Some(Derived {
+            problems: forbidden.into_iter().collect(),
+            ..Derived::from_conditions([condition])
+        })
     }
+}
+
+const FORBIDDEN: &str = "the mesh configuration forbids it: its traffic is refused";
+
+fn forbids_unverified(state: &State) -> bool {
+    state.mesh_config().settings.insecure_skip_verify == InsecureSkipVerify::Forbid
 }
 
 /// One port of a host, as the clients in one namespace reach it.
@@ -139,7 +149,7 @@ impl DestinationPort<'_> {
         state: &State,
     ) -> Result<Option<Box<wire::TrafficPolicy>>, ResolveError> {
         let tls = tls_for(state, self.host, self.namespace, self.port)?;
-        let rule = self.usable_rule(state)?;
+        let rule = self.usable_rule(state, None)?;
 
         // A BackendTLSPolicy wins over the rule's TLS settings.
         let mut policy = rule.and_then(|rule| rule.policy(self.port));
@@ -150,7 +160,7 @@ impl DestinationPort<'_> {
             self.check_plaintext(state, None)?;
         }
         self.with_mesh_locality(state, policy)
-            .map(|policy| self.with_server_name(state, policy))
+            .map(|policy| self.finish(state, policy))
             .transpose()
     }
 
@@ -163,7 +173,7 @@ impl DestinationPort<'_> {
     ) -> Result<Box<wire::TrafficPolicy>, ResolveError> {
         let tls = tls_for(state, self.host, self.namespace, self.port)?;
         let Some((labels, policy)) = self
-            .usable_rule(state)?
+            .usable_rule(state, Some(subset))?
             .and_then(|rule| rule.subset(subset, self.port))
         else {
             let message = format!(
@@ -186,25 +196,55 @@ impl DestinationPort<'_> {
             ..policy
         };
         let policy = self.with_mesh_locality(state, Some(policy));
-        self.with_server_name(state, policy.unwrap_or_default())
+        self.finish(state, policy.unwrap_or_default())
     }
 
     /// The rule that applies.
     ///
     /// # Errors
-    /// If it blocks the host.
-    fn usable_rule(self, state: &State) -> Result<Option<&DestinationRule>, ResolveError> {
-        let rules = self.competing_rules(state).into_iter();
-        match rules.map(|(_, rule)| rule).next() {
-            Some(rule) if !rule.block_reason.is_empty() => {
-                let message = format!(
-                    "the DestinationRule of {} cannot be applied: {}",
-                    self.host, rule.block_reason
-                );
-                Err(ResolveError::new(ResolveError::PROTOCOL, message))
-            }
-            rule => Ok(rule),
+    /// If it blocks the port.
+    fn usable_rule<'s>(
+        self,
+        state: &'s State,
+        subset: Option<&str>,
+    ) -> Result<Option<&'s DestinationRule>, ResolveError> {
+        let rule = self.competing_rules(state).first().map(|(_, rule)| *rule);
+        match rule.and_then(|rule| rule.blocked(self.port, subset)) {
+            Some(reason) => Err(self.unusable(reason)),
+            None => Ok(rule),
         }
+    }
+
+    fn unusable(self, reason: &str) -> ResolveError {
+        let message = format!(
+            "the DestinationRule of {} cannot be applied: {reason}",
+            self.host
+        );
+        ResolveError::new(ResolveError::PROTOCOL, message)
+    }
+
+    /// The policy in the form that proxies get.
+    fn finish(
+        self,
+        state: &State,
+        policy: wire::TrafficPolicy,
+    ) -> Result<Box<wire::TrafficPolicy>, ResolveError> {
+        let is_unverified = policy
+            .tls
+            .as_ref()
+            .is_some_and(|tls| tls.insecure_skip_verify);
+        if is_unverified && forbids_unverified(state) {
+            return Err(self.unusable(&format!("insecureSkipVerify: {FORBIDDEN}")));
+        }
+
+        let mut policy = self.with_server_name(state, policy)?;
+        if let Some(header) = &mut policy.proxy_protocol {
+            header.tls = policy.tls.replace(wire::Tls {
+                server_name: "this version does not support the PROXY protocol".to_owned(),
+                ..wire::Tls::default()
+            });
+        }
+        Ok(policy)
     }
 
     /// Searches the client's namespace, the host's and the root namespace for rules that are exported to the client.

@@ -2,7 +2,7 @@
 //! Translates a DestinationRule: load balancing, connection pools, outlier detection, TLS origination and subsets.
 //!
 //! An unsupported setting that only tunes traffic is reported and ignored. One that would change what is sent on the
-//! wire blocks all traffic to the host until the rule is fixed.
+//! wire blocks the port, subset or host that it applies to until the rule is fixed.
 
 mod locality;
 mod tls;
@@ -24,7 +24,9 @@ const MAX_SUBSETS: usize = 256;
 const MAX_PORTS: usize = 256;
 
 const IGNORED: &str = "is an unknown field and is ignored";
-const MISTAKEN_TLS: &str = "is not known, and may be a TLS setting: nothing is sent to the host";
+const MISTAKEN_TLS: &str = "is not known, and may be a TLS setting: its traffic is refused";
+const ANY_SERVER: &str = "accepts any server, so anyone on the path can read and change the traffic: \
+                          set caCertificates instead";
 const SELECTS_CLIENTS: &str = "selects client workloads, which waypoints do not support: the rule is ignored, \
                                but where it asks for TLS, nothing is sent in plaintext";
 
@@ -42,8 +44,10 @@ pub(crate) struct DestinationRule {
     /// The top-level traffic policy.
     policy: TrafficPolicy,
     subsets: BTreeMap<String, Subset>,
-    /// Why traffic to the host is blocked; empty if it is not.
-    pub block_reason: String,
+    /// Why all traffic to the host is blocked; empty if it is not.
+    block_reason: String,
+    /// The fields that switch off the verification of servers.
+    pub unverified: Vec<String>,
     /// The problems to report in its status.
     pub problems: Vec<Problem>,
 }
@@ -54,6 +58,8 @@ struct TrafficPolicy {
     default: Option<PortSettings>,
     /// Port-level settings, which replace the default.
     ports: BTreeMap<u16, PortSettings>,
+    /// Why all its ports are blocked; empty if they are not.
+    block_reason: String,
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -61,6 +67,8 @@ struct PortSettings {
     /// All settings except TLS.
     message: wire::TrafficPolicy,
     tls: tls::TlsSettings,
+    /// Why the ports that have these settings are blocked; empty if they are not.
+    block_reason: String,
 }
 
 /// A subset of a host's endpoints.
@@ -73,6 +81,20 @@ struct Subset {
 impl TrafficPolicy {
     fn for_port(&self, port: u16) -> Option<&PortSettings> {
         self.ports.get(&port).or(self.default.as_ref())
+    }
+
+    /// Why a port is blocked, if it is.
+    fn blocked(&self, port: u16) -> Option<&str> {
+        let own = self.for_port(port).map(|settings| &settings.block_reason);
+        let mut reasons = [&self.block_reason].into_iter().chain(own);
+        reasons
+            .find(|reason| !reason.is_empty())
+            .map(String::as_str)
+    }
+
+    fn has_blocked_port(&self) -> bool {
+        let mut all = self.default.iter().chain(self.ports.values());
+        !self.block_reason.is_empty() || all.any(|settings| !settings.block_reason.is_empty())
     }
 
     /// The settings of any port for which it originates TLS.
@@ -94,23 +116,41 @@ impl PortSettings {
             retry_budget: own.retry_budget.or(inherited.retry_budget),
             members: own.members,
             tls: self.tls.or(&parent.tls).cloned(),
+            proxy_protocol: own.proxy_protocol.or(inherited.proxy_protocol),
         }
     }
 }
 
 impl DestinationRule {
+    /// Why no traffic may be sent to a port of the host, or of one of its subsets.
+    pub(crate) fn blocked(&self, port: u16, subset: Option<&str>) -> Option<&str> {
+        let subset = subset.and_then(|name| self.subsets.get(name));
+        Some(self.block_reason.as_str())
+            .filter(|reason| !reason.is_empty())
+            .or_else(|| self.policy.blocked(port))
+            .or_else(|| subset?.policy.blocked(port))
+    }
+
+    /// Why the ports without settings of their own are blocked.
+    pub(crate) fn blocked_by_default(&self) -> Option<&str> {
+        // No settings are for port 0.
+        self.blocked(0, None)
+    }
+
     /// Whether it would send no plaintext to a port of the host, or of one of its subsets.
     pub(crate) fn forbids_plaintext(&self, port: u16, subset: Option<&str>) -> bool {
         let policy = match subset {
             Some(name) => self.subset(name, port).map(|(_, policy)| policy),
             None => self.policy(port),
         };
-        !self.block_reason.is_empty() || policy.is_some_and(|policy| policy.tls.is_some())
+        self.blocked(port, subset).is_some() || policy.is_some_and(|policy| policy.tls.is_some())
     }
 
     /// Whether [`Self::forbids_plaintext`] holds for any port of the host.
     pub(crate) fn forbids_any_plaintext(&self) -> bool {
-        !self.block_reason.is_empty() || self.policy.any_tls().is_some()
+        !self.block_reason.is_empty()
+            || self.policy.has_blocked_port()
+            || self.policy.any_tls().is_some()
     }
 
     /// The traffic policy for a port of the host.
@@ -129,11 +169,12 @@ impl DestinationRule {
     }
 }
 
-/// Collects warnings, and errors that block traffic to the host.
+/// Collects warnings, and errors that block traffic.
 #[derive(Default)]
 struct Diagnostics {
     problems: Vec<Problem>,
     block_reasons: Vec<String>,
+    unverified: Vec<String>,
 }
 
 impl Diagnostics {
@@ -145,6 +186,26 @@ impl Diagnostics {
         let problem = Problem::new(field, reason);
         self.block_reasons.push(problem.to_string());
         self.problems.push(problem);
+    }
+
+    /// Runs `parse`, and returns its errors apart, so that they block only what it has parsed.
+    fn scoped<T>(&mut self, parse: impl FnOnce(&mut Self) -> T) -> (T, String) {
+        let outer = std::mem::take(&mut self.block_reasons);
+        let parsed = parse(self);
+        let own = std::mem::replace(&mut self.block_reasons, outer);
+        (parsed, own.join("; "))
+    }
+
+    /// Widens the errors of an entry that is not used to the scope around it.
+    fn block_all(&mut self, reason: String) {
+        if !reason.is_empty() {
+            self.block_reasons.push(reason);
+        }
+    }
+
+    fn accept_any_server(&mut self, field: String) {
+        self.warn(&field, ANY_SERVER);
+        self.unverified.push(field);
     }
 
     fn warn_unused(&mut self, at: &str, fields: &[(bool, &str)]) {
@@ -171,7 +232,9 @@ impl Diagnostics {
         let may_hide_tls = match &defect.loss {
             Loss::Spec => true,
             Loss::Field { key, value } => {
-                defect.field.ends_with(".tls.mode") || tls::may_be_setting(key, value)
+                defect.field.ends_with(".tls.mode")
+                    || defect.field.contains(".proxyProtocol")
+                    || tls::may_be_setting(key, value)
             }
             Loss::Nothing => false,
         };
@@ -183,7 +246,7 @@ impl Diagnostics {
     /// Reports a list entry that is not used. If it asks for TLS, that blocks the host.
     fn discard(&mut self, field: String, reason: &str, tls: Option<&tls::TlsSettings>) {
         if tls.is_some_and(tls::TlsSettings::originates) {
-            let reason = format!("{reason}, so TLS settings are lost: nothing is sent to the host");
+            let reason = format!("{reason}, so TLS settings are lost: its traffic is refused");
             self.block(field, &reason);
         } else {
             self.warn(field, reason);
@@ -305,6 +368,9 @@ pub(crate) fn parse(rule: &kinds::DestinationRule, mesh: &Mesh) -> Parsed<Destin
         if let Some(earlier) = subsets.insert(subset.name.clone(), parsed) {
             let reason = format!("{:?} is duplicated: the last entry is used", subset.name);
             diag.discard(format!("{at}.name"), &reason, earlier.policy.any_tls());
+            if earlier.policy.has_blocked_port() {
+                diag.block_all(format!("{at}.name: {reason}, and the other is invalid"));
+            }
         }
     }
     Parsed {
@@ -316,6 +382,7 @@ pub(crate) fn parse(rule: &kinds::DestinationRule, mesh: &Mesh) -> Parsed<Destin
             policy,
             subsets,
             block_reason: diag.block_reasons.join("; "),
+            unverified: diag.unverified,
             problems: diag.problems.clone(),
         },
         problems: diag.problems,
@@ -331,17 +398,25 @@ fn parse_policy(
     let Some(spec) = spec else {
         return TrafficPolicy::default();
     };
+    let (policy, block_reason) = diag.scoped(|diag| parse_ports(spec, at, cert_namespace, diag));
+    TrafficPolicy {
+        block_reason,
+        ..policy
+    }
+}
+
+fn parse_ports(
+    spec: &dr::TrafficPolicy,
+    at: &str,
+    cert_namespace: &str,
+    diag: &mut Diagnostics,
+) -> TrafficPolicy {
     diag.warn_unknown(at, &spec.unknown_fields);
-    for (is_set, field) in [
-        (spec.proxy_protocol.is_some(), "proxyProtocol"),
-        (spec.tunnel.is_some(), "tunnel"),
-    ] {
-        if is_set {
-            diag.block(
-                format!("{at}.{field}"),
-                "is not supported: nothing is sent to the host",
-            );
-        }
+    if spec.tunnel.is_some() {
+        diag.block(
+            format!("{at}.tunnel"),
+            "is not supported: its traffic is refused",
+        );
     }
     let parts = PolicySpec {
         balancer: spec.load_balancer.as_ref(),
@@ -359,13 +434,17 @@ fn parse_policy(
     let mut ports = BTreeMap::new();
     for (position, entry) in spec.port_level_settings.iter().take(MAX_PORTS).enumerate() {
         let at = format!("{at}.portLevelSettings[{position}]");
-        diag.warn_unknown(&at, &entry.unknown_fields);
+        let (tls, block_reason) = diag.scoped(|diag| {
+            diag.warn_unknown(&at, &entry.unknown_fields);
+            tls::parse(entry.tls.as_ref(), &at, cert_namespace, diag)
+        });
         let number = entry.port.as_ref().and_then(|port| port.number);
-        let tls = tls::parse(entry.tls.as_ref(), &at, cert_namespace, diag);
         let Some(port) = number.and_then(port_number) else {
             diag.discard(format!("{at}.port"), "is not a valid port", Some(&tls));
+            diag.block_all(block_reason);
             continue;
         };
+
         let parts = PolicySpec {
             balancer: entry.load_balancer.as_ref(),
             pool: entry.connection_pool.as_ref(),
@@ -375,24 +454,55 @@ fn parse_policy(
         let settings = PortSettings {
             message: parts.to_proto(&at, diag),
             tls,
+            block_reason,
         };
         if let Some(earlier) = ports.insert(port, settings) {
             let reason = format!("{port} is duplicated: the last entry is used");
             diag.discard(format!("{at}.port"), &reason, Some(&earlier.tls));
+            diag.block_all(earlier.block_reason);
         }
     }
-    let message = parts.to_proto(at, diag);
+
+    let mut message = parts.to_proto(at, diag);
     // Port-level settings have no retry budget to replace it with.
     for settings in ports.values_mut() {
         settings.message.retry_budget = message.retry_budget;
     }
+
+    // As in Istio, a port with settings of its own has no PROXY protocol header.
+    let (tls, block_reason) = diag.scoped(|diag| {
+        let header = spec.proxy_protocol.as_ref();
+        message.proxy_protocol = header.map(|header| parse_proxy_protocol(header, at, diag));
+        tls::parse(spec.tls.as_ref(), at, cert_namespace, diag)
+    });
     TrafficPolicy {
         default: Some(PortSettings {
             message,
-            tls: tls::parse(spec.tls.as_ref(), at, cert_namespace, diag),
+            tls,
+            block_reason,
         }),
         ports,
+        block_reason: String::new(),
     }
+}
+
+fn parse_proxy_protocol(
+    spec: &dr::ProxyProtocol,
+    at: &str,
+    diag: &mut Diagnostics,
+) -> wire::ProxyProtocol {
+    let at = format!("{at}.proxyProtocol");
+    diag.warn_unknown(&at, &spec.unknown_fields);
+    let version = match &spec.version {
+        None | Some(dr::ProxyProtocolVersion::V1) => 1,
+        Some(dr::ProxyProtocolVersion::V2) => 2,
+        Some(version @ dr::ProxyProtocolVersion::Unknown(_)) => {
+            let reason = format!("{version} is not supported: its traffic is refused");
+            diag.block(format!("{at}.version"), &reason);
+            0
+        }
+    };
+    wire::ProxyProtocol { version, tls: None }
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ pub(crate) use self::providers::{Provider, ProviderKind};
 use self::service_scope::ServiceScope;
 use self::settings::Keys;
 pub use self::settings::Settings;
-pub(crate) use self::settings::{Encoding, SourceBehindWaypoint, field};
+pub(crate) use self::settings::{Encoding, InsecureSkipVerify, SourceBehindWaypoint, field};
 use crate::object::{Labels, Problem};
 use crate::wellknown;
 
@@ -323,6 +323,23 @@ mod tests {
             data: Some([("mesh".to_owned(), mesh.to_owned())].into()),
             ..core::ConfigMap::default()
         })
+    }
+
+    #[test]
+    fn a_mistake_in_insecure_skip_verify_forbids_it() {
+        use InsecureSkipVerify::{Allow, Forbid};
+
+        for (mesh, expected, problems) in [
+            ("{}", Allow, 0),
+            ("insecureSkipVerify: ALLOW", Allow, 0),
+            ("insecureSkipVerify: FORBID", Forbid, 0),
+            ("insecureSkipVerify: false", Forbid, 1),
+            ("insecureSkipVerfy: FORBID", Forbid, 1),
+        ] {
+            let settings = config(mesh).unwrap().settings;
+            assert_eq!(settings.insecure_skip_verify, expected, "{mesh}");
+            assert_eq!(settings.problems.len(), problems, "{mesh}");
+        }
     }
 
     #[test]

@@ -69,7 +69,7 @@ fn port_and_subset_settings_override_the_top_level_policy() {
     );
     assert_eq!(subset("none"), None);
     assert!(
-        rule.block_reason.is_empty() && rule.problems.is_empty(),
+        rule.blocked_by_default().is_none() && rule.problems.is_empty(),
         "{:?}",
         rule.problems
     );
@@ -83,16 +83,17 @@ fn unsupported_wire_settings_block_the_host() {
             "spec.trafficPolicy.tls.mode",
         ),
         (
-            json!({"proxyProtocol": {"version": "V2"}}),
-            "spec.trafficPolicy.proxyProtocol",
+            json!({"proxyProtocol": {"version": "V3"}}),
+            "spec.trafficPolicy.proxyProtocol.version",
         ),
         (
             json!({"portLevelSettings": [{"port": {"number": 1}, "tls": {"mode": "MUTUAL"}}]}),
             "spec.trafficPolicy.portLevelSettings[0].tls.clientCertificate",
         ),
+        (json!({"tunnel": {}}), "spec.trafficPolicy.tunnel"),
         (
-            json!({"tls": {"mode": "SIMPLE", "insecureSkipVerify": true}}),
-            "spec.trafficPolicy.tls.insecureSkipVerify",
+            json!({"proxyProtocl": {}}),
+            "spec.trafficPolicy.proxyProtocl",
         ),
         (
             json!({"tls": {"mode": "SIMPLE", "caCrl": "/crl.pem"}}),
@@ -120,17 +121,62 @@ fn unsupported_wire_settings_block_the_host() {
         ),
     ] {
         let rule = parse_spec(json!({"host": "a.example.com", "trafficPolicy": policy}));
-        assert!(
-            rule.block_reason.starts_with(field),
-            "{}",
-            rule.block_reason
-        );
+        let reason = rule.blocked(1, None).unwrap();
+        assert!(reason.starts_with(field), "{reason}");
     }
     for mode in ["DISABLE", "ISTIO_MUTUAL"] {
         let policy = json!({"tls": {"mode": mode}});
         let rule = parse_spec(json!({"host": "a.example.com", "trafficPolicy": policy}));
-        assert_eq!(rule.block_reason, "");
+        assert_eq!(rule.blocked(1, None), None);
     }
+}
+
+#[test]
+fn an_unsupported_setting_blocks_only_its_port_or_subset() {
+    let unsupported = json!({"mode": "SIMPLE", "caCrl": "/crl.pem"});
+    let rule = parse_spec(json!({
+        "host": "a.example.com",
+        "trafficPolicy": {"portLevelSettings": [{"port": {"number": 443}, "tls": unsupported}]},
+        "subsets": [{"name": "good"}, {"name": "bad", "trafficPolicy": {"tls": unsupported}}],
+    }));
+
+    for (port, subset, is_blocked) in [
+        (80, None, false),
+        (443, None, true),
+        (80, Some("good"), false),
+        (443, Some("good"), true),
+        (80, Some("bad"), true),
+    ] {
+        assert_eq!(
+            rule.blocked(port, subset).is_some(),
+            is_blocked,
+            "{port} {subset:?}"
+        );
+    }
+}
+
+#[test]
+fn an_invalid_entry_without_a_port_blocks_all_ports() {
+    let entry = json!({"port": {"number": 0}, "tls": {"mode": "LATER"}});
+    let rule = parse_spec(
+        json!({"host": "a.example.com", "trafficPolicy": {"portLevelSettings": [entry]}}),
+    );
+    assert!(rule.blocked(80, None).is_some());
+}
+
+#[test]
+fn subsets_inherit_the_proxy_protocol_but_port_level_settings_do_not() {
+    let rule = parse_spec(json!({
+        "host": "a.example.com",
+        "trafficPolicy": {"proxyProtocol": {}, "portLevelSettings": [{"port": {"number": 81}}]},
+        "subsets": [{"name": "old"}, {"name": "new", "trafficPolicy": {"proxyProtocol": {"version": "V2"}}}],
+    }));
+    let version = |policy: wire::TrafficPolicy| policy.proxy_protocol.map(|header| header.version);
+
+    assert_eq!(version(rule.policy(80).unwrap()), Some(1));
+    assert_eq!(version(rule.policy(81).unwrap()), None);
+    assert_eq!(version(rule.subset("old", 80).unwrap().1), Some(1));
+    assert_eq!(version(rule.subset("new", 80).unwrap().1), Some(2));
 }
 
 #[test]
@@ -170,7 +216,7 @@ fn unusable_settings_are_reported_by_field() {
 fn tls_origination_refers_to_files_on_the_waypoint() {
     let check = |tls: Value, expected: wire::Tls| {
         let rule = parse_spec(json!({"host": "a.example.com", "trafficPolicy": {"tls": tls}}));
-        assert_eq!(rule.block_reason, "");
+        assert_eq!(rule.blocked(1, None), None);
         assert_eq!(
             rule.policy(443).and_then(|policy| policy.tls),
             Some(expected)

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! TLS origination from waypoints to servers outside the mesh. An unsupported setting blocks traffic to the host,
-//! because requests would otherwise be sent in plaintext or to an unverified server.
+//! TLS origination from waypoints to servers outside the mesh. An unsupported setting blocks the traffic that it
+//! applies to, because requests would otherwise be sent in plaintext or to an unverified server.
 
 use kinds::destination_rule as dr;
 use kinds::restriction::resembles;
@@ -18,13 +18,14 @@ const CREDENTIALS_DIR: &str = "/var/run/secrets/credentials";
 const MAX_SANS: usize = 64;
 const MAX_PATH_LEN: usize = 1024;
 
-/// The keys that only TLS settings have.
-const KEYS: [&str; 7] = [
+/// The keys that only the settings of TLS and of the PROXY protocol have.
+const KEYS: [&str; 8] = [
     "caCertificates",
     "caCrl",
     "clientCertificate",
     "credentialName",
     "privateKey",
+    "proxyProtocol",
     "sni",
     "subjectAltNames",
 ];
@@ -88,7 +89,7 @@ pub(super) fn parse(
     let mutual = match &spec.mode {
         // Clients that omit default values write `DISABLE` as `tls: {}`.
         None if *spec != dr::ClientTls::default() => {
-            let reason = "is missing beside other TLS settings: nothing is sent to the host";
+            let reason = "is missing beside other TLS settings: its traffic is refused";
             diag.block(format!("{at}.mode"), reason);
             return TlsSettings::Disabled;
         }
@@ -96,20 +97,19 @@ pub(super) fn parse(
         Some(TlsMode::Simple) => false,
         Some(TlsMode::Mutual) => true,
         Some(mode @ TlsMode::Unknown(_)) => {
-            let reason = format!("{mode} is not supported: nothing is sent to the host");
+            let reason = format!("{mode} is not supported: its traffic is refused");
             diag.block(format!("{at}.mode"), &reason);
             return TlsSettings::Disabled;
         }
     };
-    if spec.insecure_skip_verify == Some(true) {
-        let reason =
-            "is not supported, because it would accept any server: set caCertificates instead";
-        diag.block(format!("{at}.insecureSkipVerify"), reason);
+    let insecure_skip_verify = spec.insecure_skip_verify == Some(true);
+    if insecure_skip_verify {
+        diag.accept_any_server(format!("{at}.insecureSkipVerify"));
     }
     if !spec.ca_crl.is_empty() {
         diag.block(
             format!("{at}.caCrl"),
-            "is not supported: nothing is sent to the host",
+            "is not supported: its traffic is refused",
         );
     }
     let sni = spec.sni.to_ascii_lowercase();
@@ -134,6 +134,7 @@ pub(super) fn parse(
             }),
         given_authorities: String::new(),
         server_name_from_request: false,
+        insecure_skip_verify,
     })
 }
 

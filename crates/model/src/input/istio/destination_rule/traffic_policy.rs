@@ -21,6 +21,7 @@ pub(super) struct PolicySpec<'a> {
 impl PolicySpec<'_> {
     pub(super) fn to_proto(self, at: &str, diag: &mut Diagnostics) -> wire::TrafficPolicy {
         wire::TrafficPolicy {
+            proxy_protocol: None,
             load_balancer: self
                 .balancer
                 .map(|spec| balancer(spec, &format!("{at}.loadBalancer"), diag)),

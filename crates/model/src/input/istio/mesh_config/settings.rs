@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use kinds::destination_rule::LocalitySetting;
+use kinds::restriction::resembles;
 use kinds::virtual_service::Retries;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -40,6 +41,8 @@ pub struct Settings {
     pub extra_roots: String,
     /// A Culvert extension: which identities ztunnel treats as the source of a connection from a waypoint.
     pub(crate) source_behind_waypoint: SourceBehindWaypoint,
+    /// A Culvert extension: whether a DestinationRule may skip the verification of servers.
+    pub(crate) insecure_skip_verify: InsecureSkipVerify,
     /// The invalid and unsupported keys.
     pub problems: Vec<Problem>,
 }
@@ -64,6 +67,16 @@ pub(crate) enum SourceBehindWaypoint {
     WaypointAndCaller,
     /// Only the waypoint, as in Istio.
     Waypoint,
+}
+
+/// `insecureSkipVerify`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
+#[serde(rename_all = "UPPERCASE")]
+pub(crate) enum InsecureSkipVerify {
+    /// As in Istio.
+    #[default]
+    Allow,
+    Forbid,
 }
 
 /// `accessLogEncoding`.
@@ -118,6 +131,7 @@ pub(super) fn parse(top: Keys, proxy: Keys) -> Settings {
         retries: reader.take("defaultHttpRetryPolicy"),
         locality: reader.take("localityLbSetting"),
         source_behind_waypoint: reader.take("sourceBehindWaypoint").unwrap_or_default(),
+        insecure_skip_verify: reader.insecure_skip_verify(),
         extra_roots: reader.extra_roots(),
         problems: reader.problems,
     };
@@ -154,6 +168,23 @@ impl KeyReader {
         parse(&text)
             .map_err(|reason| self.ignore(key, &reason))
             .ok()
+    }
+
+    /// The key exists only to forbid, so a misspelt key or value forbids.
+    fn insecure_skip_verify(&mut self) -> InsecureSkipVerify {
+        const KEY: &str = "insecureSkipVerify";
+
+        let Some(key) = self.keys.keys().find(|key| resembles(key, KEY)).cloned() else {
+            return InsecureSkipVerify::default();
+        };
+        let value = self.keys.remove(&key).filter(|_| key == KEY);
+        value
+            .and_then(|value| serde_json::from_value(value).ok())
+            .unwrap_or_else(|| {
+                let reason = format!("is not {KEY} with the value ALLOW or FORBID; FORBID applies");
+                self.problems.push(Problem::new(field(&key), reason));
+                InsecureSkipVerify::Forbid
+            })
     }
 
     /// Skips entries that are restricted to trust domains or signers, because proxies cannot restrict a root.
