@@ -471,3 +471,24 @@ fn keys_are_kept_only_while_their_own_source_is_unknown() {
         assert_eq!(!rules[0].is_keyless(), is_kept, "{next:?}");
     }
 }
+
+#[test]
+fn an_audience_matches_with_or_without_its_scheme_and_last_slash() {
+    let issuer = Issuer::new("https://a");
+    let rules = [wire::TokenRule {
+        audiences: vec!["https://api.example/".into()],
+        ..issuer.rule()
+    }];
+
+    for (audience, expected) in [
+        ("https://api.example", None),
+        ("http://api.example/", None),
+        ("api.example", None),
+        ("api.example//", Some(JwtError::Audience)),
+        ("api.example/v1", Some(JwtError::Audience)),
+        ("ftp://api.example", Some(JwtError::Audience)),
+    ] {
+        let token = issuer.token(json!({"aud": audience}));
+        assert_eq!(rejection(&rules, &token), expected, "{audience}");
+    }
+}

@@ -85,7 +85,10 @@ pub(super) fn verify(
     if time("exp")?.is_some_and(|until| until < (now - CLOCK_SKEW_SECS) as f64) {
         return Err(JwtError::Expired);
     }
-    let is_allowed = |text: &str| rule.audiences.iter().any(|audience| **audience == *text);
+    let is_allowed = |text: &str| {
+        let mut audiences = rule.audiences.iter();
+        audiences.any(|audience| bare_audience(audience) == bare_audience(text))
+    };
     if !rule.audiences.is_empty() && !any_string(claims.get("aud"), is_allowed) {
         return Err(JwtError::Audience);
     }
@@ -106,4 +109,13 @@ fn json_object(bytes: &[u8]) -> Option<Map<String, Value>> {
         Ok(Value::Object(object)) => Some(object),
         _ => None,
     }
+}
+
+/// An audience without `http://` or `https://` and without a last slash, which is how Envoy compares them.
+fn bare_audience(audience: &str) -> &str {
+    let rest = audience
+        .strip_prefix("http://")
+        .or_else(|| audience.strip_prefix("https://"));
+    let rest = rest.unwrap_or(audience);
+    rest.strip_suffix('/').unwrap_or(rest)
 }
