@@ -128,3 +128,16 @@ fn a_query_goes_to_the_server_that_the_pod_addressed() {
         assert_eq!(rcode(&["web.shop", "--server", &server]), "NOERROR");
     }
 }
+
+#[test]
+fn a_zone_transfer_reaches_the_server_that_the_pod_addressed() {
+    let (lab, _lock) = lab();
+    for transport in ["--udp", "--tcp"] {
+        let arguments = ["host.lab.example", "AXFR", transport];
+        let [captured, direct] =
+            ["shop/client", "outside/legacy"].map(|pod| query_ok(lab, pod, &arguments));
+
+        assert_eq!(captured.message().unwrap().rcode, "NOERROR");
+        assert_eq!(response_bytes(&captured), response_bytes(&direct));
+    }
+}

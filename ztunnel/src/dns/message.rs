@@ -370,6 +370,29 @@ pub fn is_response_to(query: &Query, id: u16, message: &[u8]) -> bool {
     }
 }
 
+/// How many bytes of a message [`is_for_zone_server`] needs at most.
+pub const ZONE_CHECK_LEN: usize = HEADER_LEN + MAX_NAME + 4;
+
+/// Whether a message is for a zone's own server rather than for a resolver: an update, a notification or a zone transfer.
+pub fn is_for_zone_server(message: &[u8]) -> bool {
+    if message.len() < HEADER_LEN || message[2] & RESPONSE != 0 {
+        return false;
+    }
+    let record_type = question(message).and_then(|question| u16_at(message, question.end - 4));
+    message[2] & OPCODE != 0
+        || matches!(
+            record_type.map(RecordType),
+            Some(RecordType::AXFR | RecordType::IXFR)
+        )
+}
+
+/// Whether `response` has the ID and the opcode of `request`, which has a whole header.
+pub fn is_reply_to(request: &[u8], response: &[u8]) -> bool {
+    response.len() >= HEADER_LEN
+        && response[..2] == request[..2]
+        && response[2] & (RESPONSE | OPCODE) == RESPONSE | request[2] & OPCODE
+}
+
 /// Whether the TC flag is set.
 pub fn is_truncated(response: &[u8]) -> bool {
     response.get(2).is_some_and(|byte| byte & TRUNCATED != 0)

@@ -214,6 +214,29 @@ pub(crate) async fn query_server(
     result.map_err(|failure| UpstreamError::NoResponse(vec![failure]))
 }
 
+/// Sends a datagram to a server unchanged, because it may be signed, and returns the reply unchanged.
+///
+/// # Errors
+/// The server failed or timed out.
+pub(crate) async fn relay_datagram(
+    context: SocketContext<'_>,
+    server: SocketAddr,
+    request: &[u8],
+) -> Result<Vec<u8>, UpstreamError> {
+    let is_reply = |response: &[u8]| message::is_reply_to(request, response);
+    let failure = match timeout(
+        SINGLE_SERVER_TIMEOUT,
+        over_udp(context, server, request, is_reply),
+    )
+    .await
+    {
+        Ok(Ok(response)) => return Ok(response),
+        Ok(Err(error)) => format!("{server}: {error}"),
+        Err(_) => format!("{server}: no response within {SINGLE_SERVER_TIMEOUT:?}"),
+    };
+    Err(UpstreamError::NoResponse(vec![failure]))
+}
+
 /// Whether a response ends the failover. As in the C library's resolver, SERVFAIL, NOTIMP and REFUSED do not.
 fn is_final(response: &[u8]) -> bool {
     !matches!(
@@ -233,8 +256,9 @@ async fn attempt(
     let id = rand::random();
     let mut message = query.bytes().to_vec();
     message::set_id(&mut message, id);
+    let is_reply = |response: &[u8]| message::is_response_to(query, id, response);
     let result = match transport {
-        Transport::Udp => timeout(limit, over_udp(context, server, query, id, &message)).await,
+        Transport::Udp => timeout(limit, over_udp(context, server, &message, is_reply)).await,
         Transport::Tcp => timeout(limit, over_tcp(context, server, query, id, &message)).await,
     };
     let result = result.map_err(|_| format!("{server}: no response within {limit:?}"))?;
@@ -246,9 +270,8 @@ async fn attempt(
 async fn over_udp(
     context: SocketContext<'_>,
     server: SocketAddr,
-    query: &Query,
-    id: u16,
     message: &[u8],
+    is_reply: impl Fn(&[u8]) -> bool,
 ) -> io::Result<Vec<u8>> {
     let socket = capture::socket::udp_connect(context.netns, server, context.mark)?;
     let socket = UdpSocket::from_std(socket)?;
@@ -264,7 +287,7 @@ async fn over_udp(
             Ok(response)
         };
         let mut response = socket.async_io(interest, receive).await?;
-        if message::is_response_to(query, id, &response) {
+        if is_reply(&response) {
             response.shrink_to_fit();
             return Ok(response);
         }

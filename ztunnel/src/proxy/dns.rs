@@ -9,6 +9,9 @@
 //! another record type becomes NODATA, since the name exists. A repeated query is served from the pod's cache, with
 //! reduced TTLs.
 //!
+//! Updates, notifications and zone transfers go unchanged to the server that the pod addressed. Over TCP, their connection
+//! becomes an outbound connection.
+//!
 //! Names of individual pods of a headless service (`web-0.web.shop.svc.cluster.local`) are forwarded too: the control
 //! plane sends the pods, but not these names.
 //!

@@ -349,3 +349,30 @@ proptest! {
         prop_assert_eq!(query.family(), None);
     }
 }
+
+#[test]
+fn updates_and_zone_transfers_are_for_the_zones_server() {
+    let with_flags = |flags: u8| {
+        let mut message = query("corp.example", TYPE::SOA);
+        message[2] |= flags;
+        message
+    };
+    let of_type = |number: u8| {
+        let mut message = query("corp.example", TYPE::A);
+        let end = question(&message).unwrap().end;
+        message[end - 3] = number;
+        message
+    };
+
+    for (name, message, expected) in [
+        ("query", with_flags(0), false),
+        ("NOTIFY", with_flags(4 << 3), true),
+        ("UPDATE", with_flags(5 << 3), true),
+        ("response", with_flags(5 << 3 | RESPONSE), false),
+        ("IXFR", of_type(251), true),
+        ("AXFR", of_type(252), true),
+        ("too short", with_flags(5 << 3)[..11].to_vec(), false),
+    ] {
+        assert_eq!(is_for_zone_server(&message), expected, "{name}");
+    }
+}

@@ -15,7 +15,7 @@ use crate::dns::answer::{self, ExtendedError, Transport};
 use crate::dns::cache::Cache;
 use crate::dns::message::{self, Query, QueryError, Rcode};
 use crate::dns::names::{Decision, NameScope};
-use crate::dns::upstreams::{UpstreamError, query_server};
+use crate::dns::upstreams::{UpstreamError, query_server, relay_datagram};
 use crate::failure::Failure;
 use crate::proxy::context::PodContext;
 
@@ -76,6 +76,18 @@ pub(super) struct QueryOrigin {
     pub(super) original: Option<SocketAddr>,
 }
 
+/// The server that the pod addressed, unless it is this proxy itself.
+pub(super) fn addressed_server(pod: &PodContext, origin: QueryOrigin) -> Option<SocketAddr> {
+    let port = origin.listener.port();
+    let original = match origin.transport {
+        Transport::Tcp => origin.original,
+        Transport::Udp => capture::conntrack::original_udp_dst(&pod.netns, origin.peer, port)
+            .inspect_err(|error| warn!(%error, "a DNS query's destination is unknown, using the node's servers"))
+            .ok()?,
+    };
+    original.filter(|server| server.port() != port)
+}
+
 impl DnsProxy {
     /// Returns the response to a pod's message, or `None` if no response can be sent.
     pub(super) async fn respond(
@@ -85,6 +97,17 @@ impl DnsProxy {
         origin: QueryOrigin,
         message: &[u8],
     ) -> Option<Vec<u8>> {
+        if origin.transport == Transport::Udp
+            && message.len() <= message::MAX_QUERY_SIZE
+            && message::is_for_zone_server(message)
+            && let Some(server) = addressed_server(pod, origin)
+        {
+            return match relay_datagram(pod.dns_sockets(), server, message).await {
+                Ok(response) => Some(response),
+                Err(error) => self.reject(pod, origin, message, QueryFailure::Upstream(error)),
+            };
+        }
+
         let query = match Query::parse(message) {
             Ok(query) => query,
             Err(error) => {
@@ -135,15 +158,7 @@ impl DnsProxy {
 
     /// The server that the pod addressed, unless it is one of the node's upstreams or this proxy itself.
     fn custom_server(&self, pod: &PodContext, origin: QueryOrigin) -> Option<SocketAddr> {
-        let port = origin.listener.port();
-        let original = match origin.transport {
-            Transport::Tcp => origin.original,
-            Transport::Udp => capture::conntrack::original_udp_dst(&pod.netns, origin.peer, port)
-                .inspect_err(|error| warn!(%error, "a DNS query's destination is unknown, using the node's servers"))
-                .ok()?,
-        };
-        original
-            .filter(|server| server.port() != port && !self.resolver.upstreams.contains(*server))
+        addressed_server(pod, origin).filter(|server| !self.resolver.upstreams.contains(*server))
     }
 
     /// Records an upstream response, and turns NXDOMAIN into NODATA for a mesh name.

@@ -14,25 +14,29 @@ use capture::Netns;
 use capture::socket::ListenOptions;
 use parking_lot::Mutex;
 use socket2::SockRef;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
+use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::{Instrument as _, debug, info_span, warn};
 
-use super::lookup::{QueryFailure, QueryOrigin};
+use super::lookup::{QueryFailure, QueryOrigin, addressed_server};
 use super::{DnsProxy, MAX_CONNECTIONS_PER_POD, MAX_QUERIES_PER_CONNECTION, MAX_QUERIES_PER_POD};
 use crate::config::{DnsListen, InPodConfig, Ipv6, PortReuse};
 use crate::dns::answer::Transport;
 use crate::dns::cache::Cache;
-use crate::dns::message::{MAX_QUERY_SIZE, QueryError};
+use crate::dns::message::{MAX_QUERY_SIZE, QueryError, ZONE_CHECK_LEN, is_for_zone_server};
 use crate::dns::upstreams::framed;
 use crate::proxy::context::PodContext;
+use crate::proxy::outbound;
 
 /// Delay after a receive error, so that a broken socket does not spin.
 const RECV_ERROR_DELAY: Duration = Duration::from_millis(100);
+
+/// How often a message that has arrived in part is looked at again.
+const PEEK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// DNS sockets that are bound inside a pod but not served yet.
 #[derive(Default)]
@@ -216,14 +220,14 @@ impl PodDnsServer {
         }
     }
 
-    async fn serve_connection(self: Arc<Self>, socket: TcpStream, peer: SocketAddr) {
+    async fn serve_connection(self: Arc<Self>, mut socket: TcpStream, peer: SocketAddr) {
         let listener = match socket.local_addr() {
             Ok(listener) => listener,
             Err(error) => return debug!(%peer, %error, "connection ended before it was served"),
         };
         let _ = socket.set_nodelay(true);
         let original = capture::socket::original_dst(&socket).ok();
-        let (reader, writer) = socket.into_split();
+        let (reader, writer) = socket.split();
         let (responses, queue) = mpsc::channel(MAX_QUERIES_PER_CONNECTION);
         let origin = QueryOrigin {
             transport: Transport::Tcp,
@@ -232,36 +236,54 @@ impl PodDnsServer {
             original,
         };
         let idle_timeout = self.proxy.settings.tcp_idle_timeout;
-        tokio::join!(
-            self.read_queries(reader, origin, responses),
+        let (zone_server, ()) = tokio::join!(
+            Arc::clone(&self).read_queries(reader, origin, responses),
             write_responses(writer, queue, idle_timeout)
         );
+
+        // From here on it is an ordinary connection, with a tunnel if the server is in the mesh.
+        if let Some(server) = zone_server {
+            let pod = Arc::clone(&self.pod);
+            outbound::serve(pod, self.pod.home, socket, peer, server).await;
+        }
     }
 
     /// Queries are pipelined, and responses may be sent out of order (RFC 7766 §6.2.1.1).
+    ///
+    /// Leaves an update or a zone transfer unread, and returns the server that it is for.
     async fn read_queries(
         self: Arc<Self>,
-        mut reader: OwnedReadHalf,
+        mut reader: ReadHalf<'_>,
         origin: QueryOrigin,
         responses: mpsc::Sender<Vec<u8>>,
-    ) {
+    ) -> Option<SocketAddr> {
+        let addressed = addressed_server(&self.pod, origin);
         let drain = self.pod.drain_signal();
         let idle_timeout = self.proxy.settings.tcp_idle_timeout;
         let mut in_flight = JoinSet::new();
-        loop {
+        let zone_server = loop {
             while in_flight.len() >= MAX_QUERIES_PER_CONNECTION {
                 in_flight.join_next().await;
             }
             while in_flight.try_join_next().is_some() {}
+
+            let next = async {
+                if addressed.is_some() && is_for_zone_server(&peek_message(&mut reader).await?) {
+                    return Ok(None);
+                }
+                read_message(&mut reader).await.map(Some)
+            };
             let message = tokio::select! {
                 biased;
-                () = drain.requested() => break,
-                () = responses.closed() => break,
-                read = timeout(idle_timeout, read_message(&mut reader)) => match read {
-                    Ok(Ok(message)) => message,
-                    Ok(Err(_)) | Err(_) => break,
+                () = drain.requested() => break None,
+                () = responses.closed() => break None,
+                read = timeout(idle_timeout, next) => match read {
+                    Ok(Ok(Some(message))) => message,
+                    Ok(Ok(None)) => break addressed,
+                    Ok(Err(_)) | Err(_) => break None,
                 },
             };
+
             let error = match self.try_acquire() {
                 Ok(permits) if message.len() <= MAX_QUERY_SIZE => {
                     let (server, responses) = (Arc::clone(&self), responses.clone());
@@ -282,15 +304,35 @@ impl PodDnsServer {
                 let _closed = responses.send(response).await;
             }
             if too_long {
-                break;
+                break None;
             }
-        }
+        };
         while in_flight.join_next().await.is_some() {}
+        zone_server
+    }
+}
+
+/// Returns the start of the next message, up to [`ZONE_CHECK_LEN`] bytes, without reading it.
+async fn peek_message(reader: &mut ReadHalf<'_>) -> io::Result<Vec<u8>> {
+    let mut buffer = [0; 2 + ZONE_CHECK_LEN];
+    loop {
+        let peeked = reader.peek(&mut buffer).await?;
+        let length = usize::from(u16::from_be_bytes([buffer[0], buffer[1]]));
+        let end = 2 + length.min(ZONE_CHECK_LEN);
+        if peeked >= end {
+            return Ok(buffer[2..end].to_vec());
+        }
+
+        // The socket stays readable while it has a part of the message, so there is no event to wait for.
+        if reader.ready(Interest::READABLE).await?.is_read_closed() {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        tokio::time::sleep(PEEK_INTERVAL).await;
     }
 }
 
 /// Reads the next message, up to [`MAX_QUERY_SIZE`] + 1 bytes. The rest of an oversized message is not read.
-async fn read_message(reader: &mut OwnedReadHalf) -> io::Result<Vec<u8>> {
+async fn read_message(reader: &mut ReadHalf<'_>) -> io::Result<Vec<u8>> {
     let length = usize::from(reader.read_u16().await?);
     let mut message = vec![0; length.min(MAX_QUERY_SIZE + 1)];
     reader.read_exact(&mut message).await?;
@@ -298,7 +340,7 @@ async fn read_message(reader: &mut OwnedReadHalf) -> io::Result<Vec<u8>> {
 }
 
 async fn write_responses(
-    mut writer: OwnedWriteHalf,
+    mut writer: WriteHalf<'_>,
     mut queue: mpsc::Receiver<Vec<u8>>,
     idle_timeout: Duration,
 ) {
