@@ -56,6 +56,7 @@ const TRAFFIC_HEADER: &str = "\
 struct Crd {
     kind: Kind,
     description: &'static str,
+    /// Empty if it has none.
     short_name: &'static str,
     /// Printer columns besides the age: name and JSON path.
     columns: &'static [(&'static str, &'static str)],
@@ -211,6 +212,22 @@ fn traffic_crds() -> Vec<Crd> {
     ]
 }
 
+/// The kinds that are only reported. Their CRDs let a chart that has one of them install.
+fn reported_crds() -> [Crd; 4] {
+    let any = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
+    [
+        (Kind::EnvoyFilter, "Not supported and has no effect", ""),
+        (Kind::ProxyConfig, "Not supported and has no effect", ""),
+        (Kind::Sidecar, "Not supported and has no effect", ""),
+        (
+            Kind::WorkloadGroup,
+            "A template for the WorkloadEntries of machines",
+            "wg",
+        ),
+    ]
+    .map(|(kind, description, short_name)| Crd::new(kind, description, short_name, any.clone()))
+}
+
 impl Crd {
     fn object(&self) -> Value {
         let (plural, group) = (self.kind.plural(), self.kind.group());
@@ -279,7 +296,7 @@ impl Crd {
                 "names": {
                     "kind": self.kind.name(), "listKind": format!("{}List", self.kind.name()),
                     "plural": plural, "singular": self.kind.name().to_lowercase(),
-                    "shortNames": [self.short_name],
+                    "shortNames": Vec::from_iter(Some(self.short_name).filter(|name| !name.is_empty())),
                     "categories": ["istio-io", group.replace('.', "-")],
                 },
                 "versions": versions,
@@ -400,7 +417,10 @@ fn assert_in_schema(value: &Value, schema: &Value, path: &str) {
 fn deployed_custom_resource_definitions_match_the_types() {
     let all = files().into_iter().flat_map(|file| file.2);
     let policies = all.flat_map(|crd| admission::objects(crd.kind, &crd.spec));
-    let crds = files().map(|(file, header, crds)| {
+    let crds = files().map(|(file, header, mut crds)| {
+        if header == TRAFFIC_HEADER {
+            crds.extend(reported_crds());
+        }
         let objects = crds.iter().map(Crd::object);
         (file, header, objects.collect::<Vec<_>>())
     });

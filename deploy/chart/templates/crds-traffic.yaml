@@ -408,6 +408,13 @@ spec:
                               x-kubernetes-preserve-unknown-fields: true
                             type: array
                           proxyProtocol:
+                            properties:
+                              version:
+                                enum:
+                                  - V1
+                                  - V2
+                                type: string
+                            type: object
                             x-kubernetes-preserve-unknown-fields: true
                           retryBudget:
                             properties:
@@ -803,6 +810,13 @@ spec:
                         x-kubernetes-preserve-unknown-fields: true
                       type: array
                     proxyProtocol:
+                      properties:
+                        version:
+                          enum:
+                            - V1
+                            - V2
+                          type: string
+                      type: object
                       x-kubernetes-preserve-unknown-fields: true
                     retryBudget:
                       properties:
@@ -2453,6 +2467,299 @@ spec:
           x-kubernetes-preserve-unknown-fields: true
       served: true
       storage: true
+      subresources:
+        status: {}
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  annotations: {helm.sh/resource-policy: keep}
+  labels:
+    app: istiod
+  name: envoyfilters.networking.istio.io
+spec:
+  group: networking.istio.io
+  names:
+    categories:
+      - istio-io
+      - networking-istio-io
+    kind: EnvoyFilter
+    listKind: EnvoyFilterList
+    plural: envoyfilters
+    shortNames: []
+    singular: envoyfilter
+  scope: Namespaced
+  versions:
+    - additionalPrinterColumns: &additionalPrinterColumns
+        - jsonPath: .metadata.creationTimestamp
+          name: Age
+          type: date
+      name: v1alpha3
+      schema: &schema
+        openAPIV3Schema:
+          description: Not supported and has no effect
+          properties:
+            spec:
+              type: object
+              x-kubernetes-preserve-unknown-fields: true
+            status:
+              properties:
+                conditions:
+                  items:
+                    properties:
+                      lastTransitionTime:
+                        type: string
+                      message:
+                        type: string
+                      observedGeneration:
+                        x-kubernetes-int-or-string: true
+                      reason:
+                        type: string
+                      status:
+                        type: string
+                      type:
+                        type: string
+                    required:
+                      - type
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                  type: array
+                  x-kubernetes-list-map-keys:
+                    - type
+                  x-kubernetes-list-type: map
+              type: object
+              x-kubernetes-preserve-unknown-fields: true
+          type: object
+          x-kubernetes-preserve-unknown-fields: true
+      served: true
+      storage: true
+      subresources:
+        status: {}
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  annotations: {helm.sh/resource-policy: keep}
+  labels:
+    app: istiod
+  name: proxyconfigs.networking.istio.io
+spec:
+  group: networking.istio.io
+  names:
+    categories:
+      - istio-io
+      - networking-istio-io
+    kind: ProxyConfig
+    listKind: ProxyConfigList
+    plural: proxyconfigs
+    shortNames: []
+    singular: proxyconfig
+  scope: Namespaced
+  versions:
+    - additionalPrinterColumns: &additionalPrinterColumns
+        - jsonPath: .metadata.creationTimestamp
+          name: Age
+          type: date
+      name: v1beta1
+      schema: &schema
+        openAPIV3Schema:
+          description: Not supported and has no effect
+          properties:
+            spec:
+              type: object
+              x-kubernetes-preserve-unknown-fields: true
+            status:
+              properties:
+                conditions:
+                  items:
+                    properties:
+                      lastTransitionTime:
+                        type: string
+                      message:
+                        type: string
+                      observedGeneration:
+                        x-kubernetes-int-or-string: true
+                      reason:
+                        type: string
+                      status:
+                        type: string
+                      type:
+                        type: string
+                    required:
+                      - type
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                  type: array
+                  x-kubernetes-list-map-keys:
+                    - type
+                  x-kubernetes-list-type: map
+              type: object
+              x-kubernetes-preserve-unknown-fields: true
+          type: object
+          x-kubernetes-preserve-unknown-fields: true
+      served: true
+      storage: true
+      subresources:
+        status: {}
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  annotations: {helm.sh/resource-policy: keep}
+  labels:
+    app: istiod
+  name: sidecars.networking.istio.io
+spec:
+  group: networking.istio.io
+  names:
+    categories:
+      - istio-io
+      - networking-istio-io
+    kind: Sidecar
+    listKind: SidecarList
+    plural: sidecars
+    shortNames: []
+    singular: sidecar
+  scope: Namespaced
+  versions:
+    - additionalPrinterColumns: &additionalPrinterColumns
+        - jsonPath: .metadata.creationTimestamp
+          name: Age
+          type: date
+      name: v1
+      schema: &schema
+        openAPIV3Schema:
+          description: Not supported and has no effect
+          properties:
+            spec:
+              type: object
+              x-kubernetes-preserve-unknown-fields: true
+            status:
+              properties:
+                conditions:
+                  items:
+                    properties:
+                      lastTransitionTime:
+                        type: string
+                      message:
+                        type: string
+                      observedGeneration:
+                        x-kubernetes-int-or-string: true
+                      reason:
+                        type: string
+                      status:
+                        type: string
+                      type:
+                        type: string
+                    required:
+                      - type
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                  type: array
+                  x-kubernetes-list-map-keys:
+                    - type
+                  x-kubernetes-list-type: map
+              type: object
+              x-kubernetes-preserve-unknown-fields: true
+          type: object
+          x-kubernetes-preserve-unknown-fields: true
+      served: true
+      storage: true
+      subresources:
+        status: {}
+    - additionalPrinterColumns: *additionalPrinterColumns
+      name: v1beta1
+      schema: *schema
+      served: true
+      storage: false
+      subresources:
+        status: {}
+    - additionalPrinterColumns: *additionalPrinterColumns
+      name: v1alpha3
+      schema: *schema
+      served: true
+      storage: false
+      subresources:
+        status: {}
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  annotations: {helm.sh/resource-policy: keep}
+  labels:
+    app: istiod
+  name: workloadgroups.networking.istio.io
+spec:
+  group: networking.istio.io
+  names:
+    categories:
+      - istio-io
+      - networking-istio-io
+    kind: WorkloadGroup
+    listKind: WorkloadGroupList
+    plural: workloadgroups
+    shortNames:
+      - wg
+    singular: workloadgroup
+  scope: Namespaced
+  versions:
+    - additionalPrinterColumns: &additionalPrinterColumns
+        - jsonPath: .metadata.creationTimestamp
+          name: Age
+          type: date
+      name: v1
+      schema: &schema
+        openAPIV3Schema:
+          description: A template for the WorkloadEntries of machines
+          properties:
+            spec:
+              type: object
+              x-kubernetes-preserve-unknown-fields: true
+            status:
+              properties:
+                conditions:
+                  items:
+                    properties:
+                      lastTransitionTime:
+                        type: string
+                      message:
+                        type: string
+                      observedGeneration:
+                        x-kubernetes-int-or-string: true
+                      reason:
+                        type: string
+                      status:
+                        type: string
+                      type:
+                        type: string
+                    required:
+                      - type
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                  type: array
+                  x-kubernetes-list-map-keys:
+                    - type
+                  x-kubernetes-list-type: map
+              type: object
+              x-kubernetes-preserve-unknown-fields: true
+          type: object
+          x-kubernetes-preserve-unknown-fields: true
+      served: true
+      storage: true
+      subresources:
+        status: {}
+    - additionalPrinterColumns: *additionalPrinterColumns
+      name: v1beta1
+      schema: *schema
+      served: true
+      storage: false
+      subresources:
+        status: {}
+    - additionalPrinterColumns: *additionalPrinterColumns
+      name: v1alpha3
+      schema: *schema
+      served: true
+      storage: false
       subresources:
         status: {}
 {{- end }}
