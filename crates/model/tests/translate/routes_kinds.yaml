@@ -109,3 +109,19 @@ spec:
     - {group: networking.istio.io, kind: Hostname, name: api.example.com, port: 80}
     - {group: networking.istio.io, kind: Hostname, name: api.example.com, port: 443}
     - {group: networking.istio.io, kind: Hostname, name: www.example.com, port: 80}
+---
+# A TLSRoute without hostnames takes every connection, or the server names that no other TLSRoute has.
+apiVersion: v1
+kind: Service
+metadata: {name: any, namespace: mesh}
+spec: {clusterIP: 10.96.0.201, ports: [{name: tcp, port: 9000}, {name: tls, port: 443}]}
+---
+apiVersion: gateway.networking.k8s.io/v1alpha2
+kind: TLSRoute
+metadata: {name: any, namespace: mesh}
+spec: {parentRefs: [{group: "", kind: Service, name: any}], rules: [{backendRefs: [{name: echo, port: 443}]}]}
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: TLSRoute
+metadata: {name: named, namespace: mesh}
+spec: {parentRefs: [{group: "", kind: Service, name: any}], hostnames: [a.example], rules: [{backendRefs: [{name: any, port: 443}]}]}

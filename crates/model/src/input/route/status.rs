@@ -132,9 +132,14 @@ fn check_attachment(
         let message = "the service has no such port, or it is not a TCP port";
         return Err(("NoMatchingParent", message.to_owned()));
     }
+    let attached = service.routes.iter().find(|attached| attached.id == id);
+    let supports = |protocol| match attached {
+        Some(attached) => attached.supports(protocol),
+        None => id.precedence().supports(protocol),
+    };
     let suitable: Vec<_> = selected
         .into_iter()
-        .filter(|(_, protocol)| id.precedence().supports(*protocol))
+        .filter(|(_, protocol)| supports(*protocol))
         .collect();
     let Some((first, protocol)) = suitable.first() else {
         let message = "none of the selected ports has a protocol that this route kind supports";

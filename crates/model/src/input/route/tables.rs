@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use proto::waypoint as wire;
 use proto::waypoint::gateway_route::Route as WireRoute;
 
+use super::ParentKey;
 use super::{
     Backend, BackendRef, Filter, HttpRule, Parent, Reachability, Reference, ResolveError, Route,
     RouteId, Rules, TrafficKind, tcp_ports, weighted,
@@ -221,8 +222,19 @@ fn port_tables(
 impl AttachedRoute<'_> {
     /// Whether the route applies to a port, regardless of other routes.
     pub(crate) fn applies_to(&self, port: &ServicePort, protocol: wire::Protocol) -> bool {
+        self.supports(protocol) && self.parents.iter().any(|parent| parent.selects(port))
+    }
+
+    pub(crate) fn supports(&self, protocol: wire::Protocol) -> bool {
         self.id.precedence().supports(protocol)
-            && self.parents.iter().any(|parent| parent.selects(port))
+            || protocol == wire::Protocol::Tcp && self.takes_any_connection()
+    }
+
+    /// Whether it is a TLSRoute without hostnames. Istio gives that every connection, and Linkerd only those with TLS.
+    fn takes_any_connection(&self) -> bool {
+        let is_egress = |parent: &&Parent| matches!(parent.object, ParentKey::EgressNetwork(_));
+        matches!(&self.route.rules, Rules::Tls { hostnames, .. } if hostnames.is_empty())
+            && !self.parents.iter().any(is_egress)
     }
 }
 
@@ -248,10 +260,25 @@ fn table(
         client_namespace: clients.to_owned(),
         ..wire::RouteTable::default()
     };
+
+    let needs_server_name = !routes
+        .iter()
+        .all(|attached| attached.takes_any_connection());
     for attached in routes {
         match route(attached.id, attached.route, port, resolver) {
             Some(WireRoute::Http(route)) => table.http.push(route),
-            Some(WireRoute::Tls(route)) => table.tls.push(route),
+            Some(WireRoute::Tls(mut route)) if needs_server_name => {
+                if route.hostnames.is_empty() {
+                    route.hostnames.push("*".to_owned());
+                }
+                table.tls.push(route);
+            }
+            Some(WireRoute::Tls(route)) => table.tcp.push(wire::TcpRoute {
+                namespace: route.namespace,
+                name: route.name,
+                created: route.created,
+                backends: route.backends,
+            }),
             Some(WireRoute::Tcp(route)) => table.tcp.push(route),
             None => {}
         }

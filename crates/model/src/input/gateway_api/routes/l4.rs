@@ -14,7 +14,7 @@ use crate::object::{created, namespace_of};
 /// The maximum number of hostnames of a TLSRoute.
 const MAX_HOSTNAMES: usize = 1024;
 
-/// Parses a TLSRoute.
+/// Parses a TLSRoute. Without hostnames, which `v1alpha2` allows, it matches every server name.
 pub(crate) fn tls(route: &kinds::TLSRoute) -> Route {
     let mut errors = RouteErrors::default();
     let hostnames = hostnames(&route.spec.hostnames, &mut errors);
@@ -89,9 +89,6 @@ fn parse(
 fn hostnames(texts: &[String], errors: &mut RouteErrors) -> Vec<String> {
     const FIELD: &str = "spec.hostnames";
     errors.check_len(MAX_HOSTNAMES, texts.len(), FIELD);
-    if texts.is_empty() {
-        errors.add(FIELD, "must not be empty");
-    }
     let mut parsed = Vec::new();
     for (position, text) in texts.iter().take(MAX_HOSTNAMES).enumerate() {
         match parse_hostname(text) {
