@@ -13,6 +13,7 @@ use foldhash::HashMap;
 use l7_rules::gateway::{Listeners, RouteUpdate, Routes};
 use l7_rules::route;
 use l7_rules::settings::Settings;
+use mesh::workload::TunnelProtocol;
 use mesh::{Changes, NamespacedHostname, Store, Workload};
 use parking_lot::{RwLock, RwLockReadGuard};
 use rustls::client::ResolvesClientCert;
@@ -41,6 +42,13 @@ pub struct XdsState {
 }
 
 impl XdsState {
+    /// Whether this is an ingress gateway whose pod is in the mesh, so that ztunnel carries its traffic.
+    pub fn is_captured_gateway(&self, local: &LocalInfo) -> bool {
+        self.listeners.is_some()
+            && own_workload(&self.mesh, local)
+                .is_ok_and(|pod| pod.protocol == TunnelProtocol::Hbone && !pod.native_tunnel)
+    }
+
     /// The client certificate that an ingress gateway presents to backends, if it names one.
     ///
     /// # Errors

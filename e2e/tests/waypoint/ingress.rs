@@ -167,6 +167,70 @@ fn telemetry_adds_a_metric_label() -> Result<()> {
 }
 
 #[test]
+fn metrics_are_served_on_envoys_port_too() {
+    let report = traffic_ok(
+        &ingress().pod,
+        &["get", "127.0.0.1:15090", "/stats/prometheus"],
+    );
+    assert!(report.response.unwrap().contains("istio_requests_total"));
+}
+
+#[test]
+fn a_gateway_in_the_mesh_can_be_a_services_waypoint() -> Result<()> {
+    ingress();
+    lab().apply(
+        "apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata:
+  name: middle
+  namespace: edge
+  labels: {istio.io/dataplane-mode: ambient}
+  annotations: {networking.istio.io/service-type: ClusterIP}
+spec:
+  gatewayClassName: istio
+  listeners: [{name: http, port: 80, protocol: HTTP}, {name: tunnel, port: 15008, protocol: TCP}]
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: behind, namespace: edge, labels: {app: behind}}
+spec:
+  nodeName: node-b
+  terminationGracePeriodSeconds: 1
+  containers: [{name: app, image: culvert/app, readinessProbe: {httpGet: {path: /healthz, port: 8080}}}]
+---
+apiVersion: v1
+kind: Service
+metadata: {name: behind, namespace: edge, labels: {istio.io/use-waypoint: middle}}
+spec: {selector: {app: behind}, clusterIP: 10.96.3.2, ports: [{name: http, port: 80, targetPort: 8080}]}
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata: {name: middle, namespace: edge}
+spec:
+  parentRefs: [{name: middle}]
+  rules:
+  - filters: [{type: ResponseHeaderModifier, responseHeaderModifier: {set: [{name: x-via, value: middle}]}}]
+    backendRefs: [{name: behind, port: 80}]
+",
+    )?;
+
+    eventually("the gateway routes the request", HANG_TIMEOUT, || {
+        let report = lab().traffic("shop/client", &["get", "10.96.3.2:80", "/"])?;
+        let has_passed = report.headers.iter().any(|line| line == "x-via: middle");
+        ensure!(report.is_done() && has_passed, "{report:?}");
+        Ok(())
+    })?;
+    lab().wait_for_access_log(Node::B, "the gateway's tunnel", |entry| {
+        entry.is("dst.workload", "behind")
+            && entry.is(
+                "src.identity",
+                "spiffe://cluster.local/ns/edge/sa/middle-istio",
+            )
+    })?;
+    Ok(())
+}
+
+#[test]
 fn istios_gateway_adds_a_listener_with_the_routes_of_a_virtual_service() -> Result<()> {
     let ingress = ingress();
     let certificate = ServerCertificate::generate(lab(), "istio.example.com", "istio.crt")?;

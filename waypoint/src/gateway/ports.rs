@@ -6,13 +6,15 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ops::admin::Routes;
 use ops::health::ReadyHandle;
 use ops::shutdown::{self, Shutdown};
+use proxy_core::admin::spawn_server;
 use proxy_core::config::AdminPorts;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 use super::{Gateway, connection};
 
@@ -24,6 +26,9 @@ const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(180))
     .with_interval(Duration::from_secs(30))
     .with_retries(3);
+
+/// Where an Istio gateway serves metrics too, and where its PodMonitors scrape them.
+const ENVOY_STATS_PORT: u16 = 15090;
 
 const UNBOUND_PORTS: (&str, &str) = (
     "culvert_gateway_unbound_ports",
@@ -45,10 +50,22 @@ pub async fn serve(gateway: Arc<Gateway>, ready: ReadyHandle) {
     });
     let mut ports = Ports::default();
     let mut is_ready = false;
+    let mut envoy_stats = None;
     loop {
         let listeners = snapshots.borrow_and_update().listeners.clone();
         let wanted = listeners.iter().flat_map(|listeners| listeners.ports());
-        let wanted: BTreeSet<u16> = wanted.map(|port| port.target_port).collect();
+        let mut wanted: BTreeSet<u16> = wanted.map(|port| port.target_port).collect();
+        // ztunnel listens there. A gateway that is a waypoint has the listener only to get the port into its Service.
+        if proxy.state.read().is_captured_gateway(&proxy.local) {
+            wanted.remove(&hbone::wire::PORT);
+        }
+
+        // The port is not reserved, so a listener may have it.
+        if wanted.contains(&ENVOY_STATS_PORT) {
+            envoy_stats = None;
+        } else if envoy_stats.is_none() && listeners.is_some() {
+            envoy_stats = serve_envoy_stats(&gateway);
+        }
         ports.reconcile(&gateway, &wanted);
         unbound.set((wanted.len() - ports.open.len()) as f64);
         let is_bound = |port: &u16| is_reserved(*port) || ports.open.contains_key(port);
@@ -72,6 +89,23 @@ pub async fn serve(gateway: Arc<Gateway>, ready: ReadyHandle) {
     }
     ports.open.clear();
     while ports.tasks.join_next().await.is_some() {}
+}
+
+/// Serves until the result is dropped. `None` if the port is in use.
+fn serve_envoy_stats(gateway: &Gateway) -> Option<Shutdown> {
+    let socket = ops::listen::bind((gateway.config.address, ENVOY_STATS_PORT).into());
+    let socket = socket
+        .inspect_err(|error| debug!(port = ENVOY_STATS_PORT, %error, "cannot serve metrics"))
+        .ok()?;
+
+    let (close, closed) = shutdown::channel();
+    spawn_server(
+        Routes::new().metrics(gateway.metrics.clone()),
+        socket,
+        "stats",
+        closed,
+    );
+    Some(close)
 }
 
 #[derive(Default)]

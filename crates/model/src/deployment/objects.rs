@@ -39,6 +39,15 @@ pub(super) fn belongs_to_another(object: &Value, gateway: &kinds::Gateway) -> bo
     !is_owned(object, gateway) && (has_other_owner || has_other_label)
 }
 
+/// Whether a Deployment or Service selects the Gateway's pods, and was not deployed for another Gateway.
+pub(super) fn selects_its_pods(object: &Value, gateway: &kinds::Gateway) -> bool {
+    let own_label = label_value(gateway.metadata.name.as_deref().unwrap_or_default());
+    let selector = &object["spec"]["selector"];
+    let mut selectors = [selector, &selector["matchLabels"]].into_iter();
+    selectors.any(|labels| labels[wellknown::GATEWAY_NAME] == *own_label)
+        && !belongs_to_another(object, gateway)
+}
+
 fn owners(object: &Value) -> impl Iterator<Item = &Value> {
     let owners = object["metadata"]["ownerReferences"].as_array();
     owners.into_iter().flatten()

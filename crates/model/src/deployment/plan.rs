@@ -20,6 +20,7 @@ use crate::wellknown;
 /// Annotation of a deployed object: a hash of what was applied. It changes when a field is no longer rendered, which
 /// a comparison with the object cannot tell from a field that someone else added.
 pub(super) const APPLIED_HASH: &str = "culvert.io/applied-hash";
+const DATAPLANE_MODE: &str = "istio.io/dataplane-mode";
 const CLASS_NAME: &str = "gateway.networking.k8s.io/gateway-class-name";
 /// Prefixes of the labels and annotations that are not copied from the Gateway.
 const NOT_COPIED: [&str; 4] = [
@@ -255,6 +256,8 @@ struct CommonMetadata {
     /// The value of the label that selects its pods.
     selected: String,
     network: String,
+    /// The value of its pods' label [`DATAPLANE_MODE`].
+    dataplane_mode: String,
     labels: BTreeMap<String, String>,
     annotations: BTreeMap<String, String>,
 }
@@ -290,6 +293,14 @@ impl CommonMetadata {
         ] {
             labels.insert(key.to_owned(), value.to_owned());
         }
+
+        // Only an ingress gateway can be captured by ztunnel: the others end tunnels themselves.
+        let mode = labels.get(DATAPLANE_MODE).map(String::as_str);
+        let mode = mode
+            .or(label(meta, DATAPLANE_MODE))
+            .filter(|_| role == Role::Ingress);
+        let dataplane_mode = mode.unwrap_or("none").to_owned();
+
         if !network.is_empty() {
             labels.insert(wellknown::NETWORK.to_owned(), network.clone());
         }
@@ -297,6 +308,7 @@ impl CommonMetadata {
             gateway: name,
             selected,
             network,
+            dataplane_mode,
             labels,
             annotations,
         }
@@ -386,9 +398,8 @@ pub(super) fn is_hbone(listener: &kinds::Listener) -> bool {
 
 fn deployment(common: &CommonMetadata, settings: &WaypointSettings, names: &ObjectNames) -> Value {
     let mut labels = common.labels.clone();
-    // The proxy is neither captured by ztunnel nor injected with a sidecar.
     for (key, value) in [
-        ("istio.io/dataplane-mode", "none"),
+        (DATAPLANE_MODE, common.dataplane_mode.as_str()),
         ("sidecar.istio.io/inject", "false"),
         (wellknown::CANONICAL_NAME[0], common.selected.as_str()),
         (wellknown::CANONICAL_REVISION[0], "latest"),

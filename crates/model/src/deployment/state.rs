@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 
 use super::class::Role;
 use super::mode::{DeployMode, deploy_mode, parameters};
-use super::objects::{belongs_to_another, is_owned, is_subset, may_apply};
+use super::objects::{belongs_to_another, is_owned, is_subset, may_apply, selects_its_pods};
 use super::overlay::{MAX_NAMESPACE_BYTES, Overlay, Overlays};
 use super::plan::{ObjectNames, PlannedObject, WaypointSettings};
 use super::refusal::{ApplyFailures, missing_consent};
@@ -503,8 +503,18 @@ impl Reconciler {
         let names_account =
             annotation(&gateway.metadata, wellknown::GATEWAY_SERVICE_ACCOUNT).is_some();
         let mut borrowed_account = None;
+        let mut user_objects = BTreeMap::new();
         for PlannedObject { key, .. } in &objects {
             if self.is_taken(key, gateway, role, tasks)? {
+                // As in Istio, the user's own Deployment or Service is used as it is.
+                if let Some(Some(object)) = self.polled.get(key)
+                    && matches!(key.kind, Kind::Deployment | Kind::Service)
+                    && selects_its_pods(object, gateway)
+                {
+                    user_objects.insert(key.clone(), object);
+                    continue;
+                }
+
                 // A service account that the Gateway names may be the user's own, or be shared.
                 if key.kind != Kind::ServiceAccount || !names_account {
                     return Some(GatewayState::NameConflict(key.clone()));
@@ -527,20 +537,24 @@ impl Reconciler {
         for PlannedObject { key, body, .. } in objects {
             let actual = self.managed.get(&key);
             let is_current = actual.is_some_and(|actual| is_subset(&body, actual));
-            if !is_current && borrowed_account.as_ref() != Some(&key) {
+            if !is_current
+                && borrowed_account.as_ref() != Some(&key)
+                && !user_objects.contains_key(&key)
+            {
                 failure = failure.or(self.failures.message(&key, &body));
                 writes.push(WriteTask::Apply { object: key, body });
             }
         }
 
-        let deployment = self.managed.get(&names.key(Kind::Deployment));
+        let existing = |key: &ObjectKey| self.managed.get(key).or(user_objects.get(key).copied());
+        let deployment = existing(&names.key(Kind::Deployment));
         // A Gateway without a valid listener gets no pods and no load balancer, but keeps those that it has.
         if deployment.is_some() || report.is_none_or(GatewayReport::is_accepted) {
             tasks.append(&mut writes);
         }
         let service = names.key(Kind::Service);
         Some(GatewayState::Valid(GatewayResources {
-            service: self.managed.get(&service),
+            service: existing(&service),
             deployment: Some(deployment),
             failure,
             name: service.name,

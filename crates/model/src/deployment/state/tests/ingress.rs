@@ -151,6 +151,56 @@ fn removed_ports_and_labels_are_removed_from_the_objects() {
 }
 
 #[test]
+fn only_an_ingress_gateway_keeps_its_dataplane_mode() {
+    const MODE: &str = "istio.io/dataplane-mode";
+
+    for (labels, class, deployment, expected) in [
+        (json!({}), "istio", "edge-istio", "none"),
+        (json!({MODE: "ambient"}), "istio", "edge-istio", "ambient"),
+        (json!({MODE: "ambient"}), "istio-waypoint", "edge", "none"),
+    ] {
+        let mut cluster = Cluster::default();
+        cluster.set_gateway(
+            "edge",
+            &json!({"metadata": {"labels": labels}, "spec": {"gatewayClassName": class}}),
+        );
+        let template = &cluster.get(Kind::Deployment, deployment)["spec"]["template"];
+        assert_eq!(template["metadata"]["labels"][MODE], expected, "{class}");
+    }
+}
+
+#[test]
+fn the_users_own_deployment_and_service_are_used_as_they_are() {
+    let selector = json!({"gateway.networking.k8s.io/gateway-name": "edge"});
+    let metadata = json!({"namespace": "shop", "name": "edge-istio"});
+    let own = [
+        (
+            Kind::Service,
+            json!({"metadata": metadata, "spec": {"selector": selector, "clusterIP": "10.96.0.7"}}),
+        ),
+        (
+            Kind::Deployment,
+            json!({
+                "metadata": metadata, "spec": {"selector": {"matchLabels": selector}, "template": {}}, "status": {"readyReplicas": 1},
+            }),
+        ),
+    ];
+    let mut cluster = Cluster::default();
+    for (kind, object) in &own {
+        cluster.0.insert(
+            ObjectKey::namespaced(*kind, "shop", "edge-istio"),
+            object.clone(),
+        );
+    }
+    cluster.set_gateway("edge", &json!({}));
+
+    assert_eq!(cluster.reason("edge", "Programmed"), "Programmed");
+    for (kind, object) in &own {
+        assert_eq!(cluster.get(*kind, "edge-istio"), object);
+    }
+}
+
+#[test]
 fn gateways_cannot_share_objects_except_a_service_account_that_they_name() {
     let annotated = |key: &str| json!({"metadata": {"annotations": {key: "edge-istio"}}});
     let mut cluster = Cluster::default();
