@@ -78,6 +78,7 @@ fn service(routes: usize) -> Service {
         name: "x-canary".into(),
         value: Some(Value::Exact("yes".into())),
         inverted: false,
+        missing_as_empty: false,
     };
     let route = |index: usize| HttpRoute {
         rate_limit: None,

@@ -579,6 +579,7 @@ fn waypoint_rules_in_order() {
         name: text("a"),
         value: None,
         inverted: true,
+        missing_as_empty: false,
     };
     check(header, "0a 01 61 20 01");
 }

@@ -116,6 +116,7 @@ async fn a_route_can_match_on_verified_claims() {
                     name: name.into(),
                     value: Some(wire::value_match::Value::Exact("admin".into())),
                     inverted: false,
+                    missing_as_empty: false,
                 })
                 .into_iter()
                 .collect(),

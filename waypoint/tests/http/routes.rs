@@ -27,6 +27,7 @@ fn if_header(name: &str, value: &str) -> HttpMatch {
             name: name.into(),
             value: Some(Value::Exact(value.into())),
             inverted: false,
+            missing_as_empty: false,
         }],
         ..HttpMatch::default()
     }

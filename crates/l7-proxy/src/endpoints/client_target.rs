@@ -95,8 +95,10 @@ impl ClientTarget<'_> {
         let host = host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase();
         let is_name = matches!(ServerName::try_from(&*host), Ok(ServerName::DnsName(_)));
         if !host.ends_with(suffix) || !is_name {
-            let reason = format!("{host:?} is not a name under its wildcard");
-            return Err(denial(service, &reason));
+            let service = service.key();
+            let reason =
+                format_args!("service {service}: {host:?} is not a name under its wildcard");
+            return Err(Failure::no_route(reason));
         }
         // Check the host itself and each narrower wildcard.
         let narrower = host

@@ -28,6 +28,8 @@ pub(super) struct Conditions {
     headers: Box<[(HeaderKey, ValueMatcher)]>,
     /// Inverted header conditions, none of which may match.
     without: Box<[(HeaderKey, ValueMatcher)]>,
+    /// The headers that an inverted condition would match if they were missing.
+    required: Box<[HeaderName]>,
     query: Box<[(Box<str>, ValueMatcher)]>,
     expression: Option<Box<Expression>>,
     dialect: Dialect,
@@ -78,6 +80,7 @@ impl Conditions {
         }
         let mut headers: Vec<(HeaderKey, ValueMatcher)> = Vec::with_capacity(wire.headers.len());
         let mut without: Vec<(HeaderKey, ValueMatcher)> = Vec::new();
+        let mut required = Vec::new();
         for condition in &wire.headers {
             let Some(name) = HeaderKey::parse(&condition.name) else {
                 possible = false;
@@ -90,6 +93,13 @@ impl Conditions {
                 let value = ValueMatcher::compile(condition, &context, problems);
                 // Inverting an invalid condition would exclude too much, so drop it. The rule returns an error anyway.
                 if problems.len() == before {
+                    if let HeaderKey::Header(header) = &name
+                        && condition.missing_as_empty
+                        && header != header::HOST
+                        && value.matches(b"")
+                    {
+                        required.push(header.clone());
+                    }
                     without.push((name, value));
                 }
                 continue;
@@ -121,6 +131,7 @@ impl Conditions {
             method,
             headers: headers.into(),
             without: without.into(),
+            required: required.into(),
             query: query.into(),
             dialect,
         })
@@ -138,6 +149,10 @@ impl Conditions {
         method.is_none_or(|method| method == request.method)
             && self.headers.iter().all(header)
             && !self.without.iter().any(header)
+            && self
+                .required
+                .iter()
+                .all(|name| request.headers.contains_key(name))
             && query.all(|(name, value)| value.matches_query(name, request.query, self.dialect))
             && (self.expression.as_ref()).is_none_or(|expression| expression.matches(request))
     }
@@ -278,6 +293,7 @@ mod tests {
                 name: name.into(),
                 value: Some(value),
                 inverted,
+                missing_as_empty: false,
             }],
             ..HttpMatch::default()
         };

@@ -113,7 +113,7 @@ impl Filters {
                 }
                 Kind::Mirror(mirror) => mirrors.extend(compile_mirror(mirror)?),
                 Kind::Cors(wire) => {
-                    let cors = Cors::compile(wire).map_err(FilterError::Cors)?;
+                    let cors = Cors::compile(wire, dialect).map_err(FilterError::Cors)?;
                     let cors = cors.with_dialect(dialect, wire.max_age);
                     set_once(&mut compiled.cors, cors, "CORS")?;
                 }

@@ -76,6 +76,7 @@ fn conditions(text: &str) -> HttpMatch {
                 false => Value::Exact(value),
             }),
             inverted: false,
+            missing_as_empty: false,
         }
     };
     for token in text.split_whitespace() {

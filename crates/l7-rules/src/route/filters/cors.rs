@@ -80,7 +80,10 @@ pub(crate) enum CorsError {
 }
 
 impl Cors {
-    pub(super) fn compile(cors: &proto::waypoint::Cors) -> Result<Self, CorsError> {
+    pub(super) fn compile(
+        cors: &proto::waypoint::Cors,
+        dialect: Dialect,
+    ) -> Result<Self, CorsError> {
         let origins = match is_any(&cors.allow_origins, "origins")? {
             true => Origins::Any,
             false => {
@@ -93,7 +96,7 @@ impl Cors {
                 Origins::List(compiled?, patterns.collect::<Result<_, _>>()?)
             }
         };
-        let expose = match AllowList::compile(&cors.expose_headers, "exposed headers")? {
+        let expose = match AllowList::compile(&cors.expose_headers, "exposed headers", dialect)? {
             // For a request with credentials, browsers treat `*` as a literal header name.
             AllowList::Any => (!cors.allow_credentials).then(|| HeaderValue::from_static("*")),
             AllowList::List(list) => list,
@@ -101,8 +104,8 @@ impl Cors {
         Ok(Self {
             origins,
             credentials: cors.allow_credentials,
-            methods: AllowList::compile(&cors.allow_methods, "methods")?,
-            headers: AllowList::compile(&cors.allow_headers, "headers")?,
+            methods: AllowList::compile(&cors.allow_methods, "methods", dialect)?,
+            headers: AllowList::compile(&cors.allow_headers, "headers", dialect)?,
             expose,
             max_age: HeaderValue::from(match cors.max_age {
                 // Gateway API's default.
@@ -205,7 +208,7 @@ impl Cors {
 }
 
 impl AllowList {
-    fn compile(list: &[String], field: &'static str) -> Result<Self, CorsError> {
+    fn compile(list: &[String], field: &'static str, dialect: Dialect) -> Result<Self, CorsError> {
         if is_any(list, field)? {
             return Ok(Self::Any);
         }
@@ -215,7 +218,7 @@ impl AllowList {
                 return Err(CorsError::Token(field, entry.clone()));
             }
         }
-        let joined = list.join(", ");
+        let joined = list.join(if dialect == Dialect::Istio { "," } else { ", " });
         let invalid = |_| CorsError::Token(field, joined.clone());
         let value = HeaderValue::from_str(&joined).map_err(invalid)?;
         Ok(Self::List((!list.is_empty()).then_some(value)))

@@ -194,19 +194,19 @@ impl Redirect {
             Scheme::Http => ("http", 80),
             Scheme::Https => ("https", 443),
         };
+        let host_port = split_host(request.authority).and_then(|(_, port)| port);
+        let kept_port = host_port.filter(|_| self.dialect == Dialect::Istio && self.host.is_none());
         let port = match (self.port, self.scheme) {
             (Some(port), _) => port,
             (None, _) if self.dialect == Dialect::Istio => {
-                let host_port = split_host(request.authority).and_then(|(_, port)| port);
-                host_port
-                    .filter(|port| self.host.is_none() && *port != 80)
-                    .unwrap_or(default_port)
+                kept_port.filter(|port| *port != 80).unwrap_or(default_port)
             }
             (None, Some(_)) => default_port,
             (None, None) => request.port,
         };
         let mut url = format!("{name}://{host}");
-        if port != default_port {
+        // Istio leaves `Host` as the client has written it, if nothing in it changes.
+        if port != default_port || kept_port == Some(port) && name == request.scheme {
             url.push(':');
             url.push_str(&port.to_string());
         }
@@ -250,5 +250,40 @@ fn parse_host(hostname: &str) -> Result<Option<&str>, LocationError> {
     match split_host(hostname) {
         Some((host, None)) => Ok(Some(host)),
         _ => Err(LocationError::Host(hostname.to_owned())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_istio_keeps_a_default_port_that_the_client_has_written() {
+        for (dialect, scheme, authority, expected) in [
+            (Dialect::Istio, "", "app:80", "http://app:80/"),
+            (Dialect::Istio, "", "app", "http://app/"),
+            (Dialect::Istio, "https", "app:80", "https://app:80/"),
+            (Dialect::default(), "", "app:80", "http://app/"),
+        ] {
+            let wire = proto::waypoint::Redirect {
+                scheme: scheme.to_owned(),
+                port: 80,
+                ..Default::default()
+            };
+            let request = RouteRequest {
+                method: &http::Method::GET,
+                scheme: "http",
+                authority,
+                port: 80,
+                path: "/",
+                query: None,
+                headers: &http::HeaderMap::new(),
+                claims: None,
+                downstream: None,
+            };
+
+            let redirect = Redirect::compile(&wire, dialect).unwrap();
+            assert_eq!(redirect.location(&request, 0).unwrap(), expected);
+        }
     }
 }

@@ -3,7 +3,8 @@
 
 use super::*;
 
-/// `^start` is a string prefix match on the path; `!name:value` is an inverted header match.
+/// `^start` is a string prefix match on the path. `!name:value` is an inverted header match, which with `!!` compares a
+/// missing header as an empty one.
 fn ordered(rules: &[(&str, &str)]) -> HttpTable {
     let ordered = |(spec, backend): &(&str, &str)| {
         let mut wire = HttpMatch::default();
@@ -12,7 +13,8 @@ fn ordered(rules: &[(&str, &str)]) -> HttpTable {
                 (Some(start), _) => wire.path = path(Path::Start(start.into())),
                 (None, Some(header)) => wire.headers.push(ValueMatch {
                     inverted: true,
-                    ..conditions(header).headers.remove(0)
+                    missing_as_empty: header.starts_with('!'),
+                    ..conditions(header.trim_start_matches('!')).headers.remove(0)
                 }),
                 (None, None) => {
                     let more = conditions(token);
@@ -63,6 +65,13 @@ fn header_matches_can_be_inverted() {
     assert_eq!(goes_to(&both, "/ x:2"), "some-other");
     assert_eq!(goes_to(&both, "/ x:1"), "rest");
     assert_eq!(goes_to(&both, "/"), "rest");
+}
+
+#[test]
+fn a_missing_header_can_be_compared_as_an_empty_one() {
+    let table = ordered(&[("!!x~.*", "never"), ("!!x~a*", "other"), ("!!x:1", "not-1")]);
+    assert_eq!(goes_to(&table, "/"), "not-1");
+    assert_eq!(goes_to(&table, "/ x:b"), "other");
 }
 
 #[test]

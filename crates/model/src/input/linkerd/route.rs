@@ -187,6 +187,7 @@ pub(crate) fn restrict_to_hosts(rule: &mut wire::HttpRule, hostnames: &[String])
                 r"(?i:{hosts})\.?(?::[0-9]+)?"
             ))),
             inverted: false,
+            missing_as_empty: false,
         });
     }
 }

@@ -35,7 +35,7 @@ fn route(name: &str) -> Cors {
         "C4" => wire("https://*.foo.com", "*", "*", true),
         _ => wire("https://*.foo.com", "*", "*", false),
     };
-    Cors::compile(&wire).unwrap()
+    Cors::compile(&wire, Dialect::default()).unwrap()
 }
 
 /// The CORS response headers without their `access-control-` prefix, or the verdict if there are none.
@@ -164,7 +164,7 @@ fn only_real_preflights_get_a_preflight_response() {
 #[test]
 fn origins_are_compared_whole() {
     let allows = |pattern: &str, origin: &str| {
-        let cors = Cors::compile(&wire(pattern, "", "", false)).unwrap();
+        let cors = Cors::compile(&wire(pattern, "", "", false), Dialect::default()).unwrap();
         cors.allows(&origin.parse().unwrap())
     };
     for (pattern, origin, expected) in [
@@ -200,7 +200,11 @@ fn origins_are_compared_whole() {
 
 #[test]
 fn invalid_filter_reports_the_cause() {
-    let error = |wire: Wire| Cors::compile(&wire).unwrap_err().to_string();
+    let error = |wire: Wire| {
+        Cors::compile(&wire, Dialect::default())
+            .unwrap_err()
+            .to_string()
+    };
     for origin in [
         "a.com",
         "https://",
@@ -242,7 +246,12 @@ fn wildcard_expose_headers_applies_only_without_credentials() {
     for (credentials, expected) in [(false, true), (true, false)] {
         let mut wire = wire("*", "", "", credentials);
         wire.expose_headers = list("*");
-        let actual = outcome(&Cors::compile(&wire).unwrap(), "GET", "https://a", &[]);
+        let actual = outcome(
+            &Cors::compile(&wire, Dialect::default()).unwrap(),
+            "GET",
+            "https://a",
+            &[],
+        );
         assert_eq!(actual.contains("expose-headers: *"), expected);
     }
 }
@@ -252,7 +261,7 @@ fn origins_match_by_regex_and_unmatched_preflights_can_be_forwarded() {
     const GET: &[(&str, &str)] = &[("method", "GET")];
     let mut config = wire("https://exact.com", "GET", "", false);
     config.origin_patterns = list(r"https://[a-c]\.example http://.*");
-    let cors = Cors::compile(&config).unwrap();
+    let cors = Cors::compile(&config, Dialect::default()).unwrap();
     let origin = |origin: &str| outcome(&cors, "GET", origin, &[]);
     for good in ["https://exact.com", "https://b.example", "http://any:81"] {
         assert_eq!(origin(good), format!("allow-origin: {good}"));
@@ -268,9 +277,16 @@ fn origins_match_by_regex_and_unmatched_preflights_can_be_forwarded() {
         "refused"
     );
     config.forward_preflights = true;
-    let cors = Cors::compile(&config).unwrap();
+    let cors = Cors::compile(&config, Dialect::default()).unwrap();
     assert_eq!(outcome(&cors, "OPTIONS", "https://d.example", GET), "plain");
     config.origin_patterns = list("(");
-    let bad = Cors::compile(&config).unwrap_err();
+    let bad = Cors::compile(&config, Dialect::default()).unwrap_err();
     assert_eq!(bad.to_string(), "origin \"(\": unclosed group");
+}
+
+#[test]
+fn istio_joins_a_list_without_spaces() {
+    let list = ["PUT".to_owned(), "GET".to_owned()];
+    let list = AllowList::compile(&list, "methods", Dialect::Istio).unwrap();
+    assert_eq!(list.header_value(None, false).unwrap(), "PUT,GET");
 }

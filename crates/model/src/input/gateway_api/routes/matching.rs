@@ -280,6 +280,7 @@ fn value_match(spec: &kinds::RouteValueMatch) -> Result<wire::ValueMatch, String
         name: spec.name.clone(),
         value: Some(value),
         inverted: false,
+        missing_as_empty: false,
     })
 }
 

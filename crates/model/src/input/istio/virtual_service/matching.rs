@@ -99,6 +99,7 @@ fn parse_match(
                 name: name.to_owned(),
                 value: Some(value),
                 inverted: false,
+                missing_as_empty: false,
             }),
             Some(Err(reason)) => errors.add(format!("{at}.{field}"), reason),
         }
@@ -230,11 +231,14 @@ fn value_matches(
     errors.check_len(MAX_VALUES, specs.len(), at);
     let mut parsed = Vec::new();
     for (name, spec) in specs.iter().take(MAX_VALUES) {
-        match parse_matcher(spec).and_then(value_match) {
+        let matcher = parse_matcher(spec);
+        let tests_presence = matches!(matcher, Ok(Matcher::Any));
+        match matcher.and_then(value_match) {
             Ok(value) => parsed.push(wire::ValueMatch {
                 name: name.clone(),
                 value: Some(value),
                 inverted,
+                missing_as_empty: inverted && !tests_presence,
             }),
             Err(reason) => errors.add(format!("{at}[{name}]"), reason),
         }
