@@ -84,6 +84,7 @@ fn requests(times: usize) {
         traceparent: Some(TraceParent::new(0x1234_5678_9abc_def0, 7)),
         network: None,
         caller: None,
+        enforced: None,
     };
     let mut requests = RequestBench::new();
     for _ in 0..times {
@@ -194,6 +195,7 @@ fn access_history(times: usize) {
                 .unwrap(),
         ),
         claimed_caller: None,
+        claimed_rules: None,
         destination: ([10, 1, 1, 1], 8080).into(),
     };
     let all: Vec<InboundAttributes> = (0..8).map(from_client).collect();

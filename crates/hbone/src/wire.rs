@@ -27,6 +27,7 @@ const FORWARDED: HeaderName = HeaderName::from_static("forwarded");
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 const FORWARDED_NETWORK: HeaderName = HeaderName::from_static("x-forwarded-network");
 const CALLER: HeaderName = HeaderName::from_static("x-culvert-caller");
+const ENFORCED: HeaderName = HeaderName::from_static("x-culvert-enforced");
 
 /// Maximum length of a metadata header, in bytes; longer ones count as absent.
 const MAX_HEADER: usize = 8 * 1024;
@@ -46,6 +47,8 @@ pub struct ConnectRequest {
     pub network: Option<String>,
     /// The identity on whose behalf a waypoint connects. Only as trustworthy as the peer that sends it.
     pub caller: Option<SpiffeId>,
+    /// The digest of the destination's rules that a waypoint enforces on this stream's requests. As trustworthy as `caller`.
+    pub enforced: Option<u64>,
 }
 
 /// Why a request is not a valid CONNECT.
@@ -69,6 +72,7 @@ impl ConnectRequest {
             traceparent: None,
             network: None,
             caller: None,
+            enforced: None,
         }
     }
 
@@ -99,6 +103,9 @@ impl ConnectRequest {
         {
             headers.insert(CALLER, value);
         }
+        if let Some(digest) = self.enforced {
+            headers.insert(ENFORCED, digest.into());
+        }
         Ok(request)
     }
 
@@ -116,6 +123,7 @@ impl ConnectRequest {
             traceparent: first_value(headers, &TRACEPARENT).and_then(TraceParent::parse),
             network: first_value(headers, &FORWARDED_NETWORK).map(str::to_owned),
             caller: single_value(headers, &CALLER).and_then(|caller| caller.parse().ok()),
+            enforced: single_value(headers, &ENFORCED).and_then(|digest| digest.parse().ok()),
         })
     }
 }

@@ -33,6 +33,8 @@ use crate::endpoints::{
 };
 use crate::failover;
 use crate::failure::Failure;
+use crate::policy::inbound::InboundCaller;
+use crate::policy::request_rules::EndpointRules;
 use crate::proxy::Proxy;
 use crate::state::own_workload;
 use crate::upstream::tls::TlsClient;
@@ -100,6 +102,7 @@ pub(crate) async fn connect(
         let (endpoint, domain) = (picked.endpoint(), picked.domain.clone());
         let attempt = async {
             let resolved = resolve(proxy, downstream, destination, picked).await?;
+            check_request_rules(proxy, downstream, &resolved)?;
             let options = (&policy.connections, None);
             let connecting = connect_endpoint(proxy, downstream, destination, options, &resolved);
             let connected = match domain {
@@ -143,6 +146,22 @@ pub(crate) async fn connect(
         };
         proxy.recorder.count_connect_retry();
     }
+}
+
+/// Denies an opaque connection that a rule with HTTP conditions may match.
+fn check_request_rules(
+    proxy: &Proxy,
+    downstream: &DownstreamPeer,
+    endpoint: &ResolvedEndpoint,
+) -> Result<(), Failure> {
+    let xds = proxy.state.read();
+    let Some(rules) = EndpointRules::find(&xds, &endpoint.workload, endpoint.address.port()) else {
+        return Ok(());
+    };
+    rules.at(endpoint.address).check_connection(InboundCaller {
+        identity: downstream.identity.as_ref(),
+        ip: downstream.addr.ip(),
+    })
 }
 
 /// Resolves an endpoint's address and checks that it may be used. For a route from another namespace, the client must
@@ -352,11 +371,16 @@ async fn open_transport(
             });
             Ok(UpstreamStream::Linkerd(connecting.await?).into())
         }
-        UpstreamTransport::Tunnel { expected, caller } => {
+        UpstreamTransport::Tunnel {
+            expected,
+            caller,
+            enforced,
+        } => {
             let address = SocketAddr::new(to.ip(), PORT);
             let key = tunnel_key(&proxy.local, expected, address);
             let request = ConnectRequest {
                 caller: caller.clone(),
+                enforced: enforced.map(|digest| digest.0),
                 ..request_for(Authority::from(to))
             };
             let opened = pool.open(&key, &DirectDialer, request).await;

@@ -4,10 +4,11 @@
 //! A waypoint enforces two kinds of policy. L4 policies that select the waypoint's own pod are checked when a
 //! connection is accepted, regardless of its destination. Policies that target its Gateway, its GatewayClass or the
 //! requested service are checked for each request and each opaque TCP connection. Policies that select the endpoints
-//! are enforced by their ztunnels.
+//! are enforced by their ztunnels, apart from [`inbound`] and [`request_rules`].
 
 pub(crate) mod cross_namespace;
 pub mod inbound;
+pub(crate) mod request_rules;
 pub mod tracker;
 
 use std::net::{IpAddr, SocketAddr};

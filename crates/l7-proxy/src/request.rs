@@ -58,7 +58,8 @@ use self::target::{CurrentPort, UpstreamTarget};
 use self::upgrade::UpgradeRequest;
 use self::uri::{NormalizedUri, normalize_uri};
 use crate::body::{AnyBody, RequestBody};
-use crate::downstream::DownstreamConnection;
+use crate::downstream::{DownstreamConnection, DownstreamPeer};
+use crate::policy::request_rules::Credentials;
 use crate::policy::{ConnectionAttrs, EffectivePolicies};
 use crate::request::response_body::ResponseBody;
 use crate::telemetry::request_record::RequestRecord;
@@ -103,6 +104,8 @@ struct RequestContext<'c> {
     filters: FilterState,
     /// Set once the request is authorized for the backend of a cross-namespace route.
     backend_attrs: Option<Box<ConnectionAttrs>>,
+    /// Set once the request is routed, until it is forwarded.
+    credentials: Credentials,
     /// For an upgrade request: the authorized handshakes, which are rechecked after policy changes.
     handshakes: Option<Vec<recheck::UpgradeHandshake>>,
 }
@@ -118,6 +121,18 @@ struct ClientRequest {
 }
 
 impl ClientRequest {
+    fn take_credentials(
+        &mut self,
+        policies: &EffectivePolicies,
+        peer: &DownstreamPeer,
+    ) -> Credentials {
+        let hops = policies.settings.hops_trusted_from(peer.identity.as_ref());
+        Credentials {
+            claims: self.jwt.take().map(|jwt| Arc::new(jwt.claims)),
+            remote_ip: l7_rules::authz::rbac::remote_ip(peer.addr.ip(), &self.head.headers, hops),
+        }
+    }
+
     /// The attributes that routes match on.
     fn route_attrs<'r>(&'r self, downstream: &'r DownstreamConnection) -> RouteRequest<'r> {
         let Self { head, uri, jwt, .. } = self;
@@ -152,6 +167,7 @@ impl<'c> RequestContext<'c> {
             extra_headers: ExtraHeaders::default(),
             filters: FilterState::default(),
             backend_attrs: None,
+            credentials: Credentials::default(),
             handshakes: None,
         }
     }
@@ -225,13 +241,14 @@ impl<'c> RequestContext<'c> {
 
         let (hash_key, cookie) = self.affinity(&target, &request.head, &request.uri);
         let upgrade = request.upgrade.clone();
+        self.credentials = request.take_credentials(&policies, &self.downstream.peer);
         let request = self.upstream_request(*{ request }, forward, rewritten.as_deref())?;
         let retry = port.map_or(&SAFE_RETRIES, |port| &port.retry);
         let timeouts = forward.map_or(Timeouts::default(), |forward| forward.timeouts);
         let mut forwarder = Forwarder {
             proxy: &self.downstream.proxy,
             peer: &self.downstream.peer,
-            origin: Origin::Client,
+            origin: Origin::Client(std::mem::take(&mut self.credentials)),
             target: target.for_request(&request.head.headers),
             retry: forward.map_or(retry, |forward| forward.retry),
             deadlines: timeouts.start(start),

@@ -16,8 +16,8 @@ use std::sync::Arc;
 use spiffe::SpiffeId;
 
 use crate::policy::{
-    Action, Clause, Enforcement, Match, Policy, Rule, ServiceAccountMatch, Sources, StringMatch,
-    Values,
+    Action, Clause, Enforcement, Match, Policy, RequestRules, Rule, RulesDigest,
+    ServiceAccountMatch, Sources, StringMatch, Values,
 };
 
 /// The policies that apply to one workload.
@@ -28,6 +28,8 @@ pub struct PolicySet {
     dry_run: Vec<Arc<Policy>>,
     /// Keys of policies that the workload references but that have not been received.
     pub missing: Vec<Arc<str>>,
+    /// Whether the [`RequestRules`] are skipped.
+    skips_request_rules: bool,
 }
 
 impl PolicySet {
@@ -58,6 +60,36 @@ impl PolicySet {
             ..policy.clone()
         }));
         set
+    }
+
+    /// The rules that a waypoint enforces for each request, with their policies.
+    pub fn request_rules(&self) -> impl Iterator<Item = (&Policy, &RequestRules)> {
+        let policies = self.deny.iter();
+        policies.filter_map(|policy| Some((&**policy, policy.request_rules.as_deref()?)))
+    }
+
+    /// `None` if there are no [`Self::request_rules`].
+    pub fn request_rules_digest(&self) -> Option<RulesDigest> {
+        let digests = self.request_rules().map(|(_, rules)| rules.digest.0);
+        digests.reduce(u64::wrapping_add).map(RulesDigest)
+    }
+
+    /// The set for a connection whose requests a waypoint has checked against [`Self::request_rules`].
+    #[must_use]
+    pub fn without_request_rules(self) -> Self {
+        Self {
+            skips_request_rules: true,
+            ..self
+        }
+    }
+
+    /// The first of the [`Self::request_rules`] that denies a connection without requests.
+    pub fn request_rule_for(&self, connection: &Connection<'_>) -> Option<RuleName> {
+        let connection = &canonicalize(connection);
+        self.request_rules().find_map(|(policy, _)| {
+            let is_considered = |index| is_request_rule(policy, index);
+            Some(first_matching_of(policy, connection, is_considered)?.1)
+        })
     }
 
     /// The policies that are evaluated and logged but not enforced.
@@ -207,7 +239,9 @@ impl fmt::Display for RuleName {
 pub fn authorize(policies: &PolicySet, connection: &Connection<'_>) -> Decision {
     let connection = &canonicalize(connection);
     for policy in &policies.deny {
-        if let Some((rule, name)) = first_matching_rule(policy, connection) {
+        let is_considered =
+            |index| !(policies.skips_request_rules && is_request_rule(policy, index));
+        if let Some((rule, name)) = first_matching_of(policy, connection, is_considered) {
             let reason = if rule.has_unparsable() {
                 DenyReason::UnparsableRule(name)
             } else {
@@ -296,10 +330,23 @@ fn canonicalize<'a>(connection: &Connection<'a>) -> Connection<'a> {
     }
 }
 
+fn is_request_rule(policy: &Policy, index: usize) -> bool {
+    let mut indexes = policy.request_rules.iter().flat_map(|rules| &rules.indexes);
+    indexes.any(|other| *other as usize == index)
+}
+
 /// Returns the first rule that matches or, in a DENY policy, might match.
 fn first_matching_rule<'p>(
     policy: &'p Policy,
     connection: &Connection<'_>,
+) -> Option<(&'p Rule, RuleName)> {
+    first_matching_of(policy, connection, |_| true)
+}
+
+fn first_matching_of<'p>(
+    policy: &'p Policy,
+    connection: &Connection<'_>,
+    is_considered: impl Fn(usize) -> bool,
 ) -> Option<(&'p Rule, RuleName)> {
     let connection = &Connection {
         caller: connection
@@ -312,7 +359,7 @@ fn first_matching_rule<'p>(
         Action::Allow | Action::Deny => rule_matches(rule, connection),
     };
     let mut rules = policy.rules.iter().enumerate();
-    let (index, rule) = rules.find(|(_, rule)| matches(rule))?;
+    let (index, rule) = rules.find(|(index, rule)| matches(rule) && is_considered(*index))?;
     let name = RuleName {
         policy: PolicyName::from_policy(policy),
         rule: index,

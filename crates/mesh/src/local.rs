@@ -294,6 +294,7 @@ fn policy(entry: PolicyEntry) -> Policy {
         rules: rules.collect(),
         sources: Sources::default(),
         at_waypoints: None,
+        request_rules: None,
         enforcement: if entry.dry_run {
             Enforcement::DryRun
         } else {

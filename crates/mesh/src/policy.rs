@@ -17,7 +17,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use spiffe::SpiffeId;
 
-pub use self::waypoint_rules::WaypointRules;
+pub use self::waypoint_rules::{RequestRules, RulesDigest, WaypointRules};
 
 /// An authorization policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,6 +34,8 @@ pub struct Policy {
     pub sources: Sources,
     /// What a waypoint enforces before it sends traffic to a workload with this policy.
     pub at_waypoints: Option<Arc<WaypointRules>>,
+    /// Set if some of its DENY rules have conditions that only a waypoint can evaluate.
+    pub request_rules: Option<Arc<RequestRules>>,
 }
 
 impl Policy {

@@ -336,6 +336,11 @@ impl Store {
         self.policies.add_referenced(workload, PolicySet::default())
     }
 
+    /// Whether any policy has rules that a waypoint enforces for each request.
+    pub fn has_request_rules(&self) -> bool {
+        self.policies.has_request_rules()
+    }
+
     /// Whether the workload's policies reference an identity other than `peer`, so that they need the original client's
     /// identity.
     pub fn policies_need_caller(&self, workload: &Workload, peer: &SpiffeId) -> bool {

@@ -157,6 +157,11 @@ impl<'d> Analysis<'d> {
         problems
     }
 
+    /// Whether the mesh configuration has `httpOnlyDeny: IGNORE`.
+    pub fn ignores_http_only_deny(&self) -> bool {
+        self.index.ignores_http_only_deny()
+    }
+
     /// The L4 policies that Istio's ztunnel evaluates differently, because their pods are behind a waypoint.
     pub fn caller_dependent_policies(&self) -> Vec<Diagnostic> {
         let policies = self.index.caller_dependent_policies().into_iter();

@@ -17,6 +17,7 @@ mod jwt;
 mod localities;
 mod on_behalf_of;
 mod policies;
+mod request_rules;
 mod rolling_update;
 mod routes;
 mod stat;

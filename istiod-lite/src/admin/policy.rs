@@ -51,8 +51,8 @@ fn translate(index: &Index, body: &[u8]) -> Result<Translation, String> {
         .iter()
         .map(ToString::to_string)
         .collect();
-    let ztunnel = model.authorization.as_ref().map(|resource| ZtunnelRequest {
-        authorization: BASE64.encode(index.for_ztunnels(resource).encode_to_vec()),
+    let ztunnel = index.for_ztunnels(model).map(|resource| ZtunnelRequest {
+        authorization: BASE64.encode(resource.encode_to_vec()),
         workloads: index.selected_pod_uids(namespace, &model.scope),
     });
     let waypoint = model.for_waypoints.as_ref().map(|resource| {

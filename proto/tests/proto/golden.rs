@@ -288,6 +288,7 @@ fn security_authorization() {
             extensions: vec![extension()],
             peer_only: true,
             at_waypoints: vec![1],
+            request_rules: None,
         },
         "0a 01 6e | 12 01 73 | 18 02 | 20 01 | 2a 07 0a 05 12 03 4a 01 50 | 30 01 |
          3a 03 0a 01 65 | c8 3e 01 | d2 3e 01 01",

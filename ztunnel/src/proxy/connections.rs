@@ -12,6 +12,7 @@ use std::task::{Context, Poll, Waker};
 
 use admin_api::UnknownFields;
 use admin_api::ztunnel as api;
+use mesh::policy::RulesDigest;
 use ops::workers::WorkerId;
 use parking_lot::Mutex;
 use slab::Slab;
@@ -38,6 +39,8 @@ pub struct InboundAttributes {
     pub identity: Option<SpiffeId>,
     /// The original client that the peer claims to act for. Trusted only while the peer is a waypoint of the pod.
     pub claimed_caller: Option<SpiffeId>,
+    /// The request rules that the peer claims to enforce. Trusted like the caller.
+    pub claimed_rules: Option<RulesDigest>,
     pub destination: SocketAddr,
 }
 
@@ -438,6 +441,7 @@ mod tests {
             source_ip: [10, 0, 0, 1].into(),
             identity: None,
             claimed_caller: None,
+            claimed_rules: None,
             destination,
         })
     }

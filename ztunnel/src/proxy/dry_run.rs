@@ -117,6 +117,7 @@ mod tests {
             enforcement: Enforcement::Enforced,
             sources: mesh::policy::Sources::default(),
             at_waypoints: None,
+            request_rules: None,
         })
     }
 

@@ -97,6 +97,7 @@ async fn handle(
         source_ip: peer.ip(),
         identity: None,
         claimed_caller: None,
+        claimed_rules: None,
         destination,
     };
     let view = ConnectionView {

@@ -58,10 +58,14 @@ pub(super) fn collect(documents: &Documents, system_namespace: &str) -> Vec<Find
             add_tls_settings(document, "spec", &rule.spec, &mut findings);
         }
     }
-    findings.extend(policies::differences(&documents.objects));
     findings.extend(settings::differences(&documents.objects, system_namespace));
     let installation = Installation::new(system_namespace.to_owned(), &[REVISION.to_owned()]);
     let analysis = Analysis::new(&documents.objects, installation);
+    let mut differences = policies::differences(&documents.objects);
+    if analysis.ignores_http_only_deny() {
+        differences.retain(|finding| finding.message != policies::HTTP_ONLY_DENY);
+    }
+    findings.extend(differences);
     for problem in analysis.caller_dependent_policies() {
         findings.insert(Finding::from_problem(Effect::DecidesDifferently, &problem));
     }

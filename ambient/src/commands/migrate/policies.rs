@@ -22,8 +22,9 @@ const HTTP_FIELDS: [&str; 10] = [
     "notRemoteIpBlocks",
 ];
 
-const HTTP_ONLY_DENY: &str = "has only HTTP attributes, which ztunnel cannot see. Istio skips it; Culvert takes it as matching \
-    every connection, and denies. Attach the policy to a waypoint with targetRefs, or delete the rule";
+pub(super) const HTTP_ONLY_DENY: &str = "has only HTTP attributes, which ztunnel cannot see. Istio skips it; Culvert enforces it at the pod's \
+    waypoint, and denies all other connections. Set httpOnlyDeny: IGNORE in the mesh configuration for Istio's behaviour, or \
+    attach the policy to a waypoint with targetRefs";
 const EMPTY_SELECTOR: &str = "has no labels. Istio applies the policy to no workload; Culvert applies it to all of its scope. \
     Add labels, or delete the policy";
 const TRUST_DOMAINS: &str = "Istio's ztunnel ignores trust domains; Culvert's enforces them";

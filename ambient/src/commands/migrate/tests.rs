@@ -252,6 +252,28 @@ fn a_policy_on_callers_behind_a_waypoint_differs_unless_the_mesh_follows_istio()
 }
 
 #[test]
+fn a_deny_with_only_http_attributes_differs_unless_the_mesh_follows_istio() {
+    let deny = policy("action: DENY, rules: [{to: [{operation: {paths: [/a]}}]}]");
+    let differs = |manifests: &str| {
+        let mut findings = analyze(manifests).into_iter();
+        findings.any(|finding| {
+            finding.effect == DecidesDifferently && finding.message.contains("httpOnlyDeny: IGNORE")
+        })
+    };
+    assert!(differs(&deny));
+
+    let setting = object(
+        "v1",
+        "ConfigMap",
+        "",
+        "data: {mesh: 'httpOnlyDeny: IGNORE'}",
+    );
+    assert!(!differs(
+        &(deny + &setting.replace("istio-a", "istio-culvert"))
+    ));
+}
+
+#[test]
 fn an_istio_setting_is_listed_until_culverts_install_repeats_it() {
     let workload = |kind, name, container: &str, volume: &str| {
         let volumes = format!("[{{name: {volume}, hostPath: {{path: /own/bin}}}}]");

@@ -11,6 +11,7 @@ use hbone::wire::Authority;
 use l7_rules::traffic::tls::TlsSettings;
 use mesh::balance::{self, EndpointAddress, NoNextHop, PortRule, Upstream};
 use mesh::failover::FailureDomain;
+use mesh::policy::RulesDigest;
 use mesh::workload::{Linkerd, TunnelProtocol};
 use mesh::{Endpoint, GatewayAddress, GatewayDestination, PickContext, Service, Workload};
 use proxy_core::telemetry::WorkloadLabels;
@@ -70,6 +71,8 @@ pub enum UpstreamTransport {
         expected: Arc<[SpiffeId]>,
         /// The client's identity, if the endpoint's policies need it. The stream is then not shared with other clients.
         caller: Option<SpiffeId>,
+        /// The endpoint's request rules, if every request on the stream is checked against them.
+        enforced: Option<RulesDigest>,
     },
     /// Linkerd's mutual TLS to the endpoint's sidecar.
     Linkerd(Arc<Linkerd>),
@@ -356,6 +359,7 @@ pub(super) fn direct_transport(
         TunnelProtocol::Hbone => UpstreamTransport::Tunnel {
             expected: balance::server_identities(workload, service),
             caller: None,
+            enforced: None,
         },
     }
 }

@@ -204,7 +204,9 @@ impl Caller {
             caller: None,
             destination,
         };
-        match mesh::authorize(&xds.mesh.policies_for(workload), &connection) {
+        // The request rules are checked for every endpoint, whatever the route.
+        let policies = xds.mesh.policies_for(workload).without_request_rules();
+        match mesh::authorize(&policies, &connection) {
             Decision::Allow { .. } => Ok(()),
             Decision::Deny { reason } => Err(reason.to_string()),
         }

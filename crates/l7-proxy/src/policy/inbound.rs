@@ -20,6 +20,7 @@ use spiffe::SpiffeId;
 use crate::endpoints::ResolvedEndpoint;
 use crate::failure::Failure;
 use crate::policy::ConnectionAttrs;
+use crate::policy::request_rules::{Credentials, EndpointRules};
 use crate::state::XdsState;
 
 /// On whose behalf traffic is sent to an endpoint.
@@ -111,7 +112,11 @@ impl InboundCaller<'_> {
 
     /// Authorizes an opaque connection again.
     pub(crate) fn connection_denial(self, xds: &XdsState, to: &Endpoint) -> Option<Arc<str>> {
-        Some(self.check::<()>(xds, to, None).err()?.to_string().into())
+        let failure = self.check::<()>(xds, to, None).err().or_else(|| {
+            let rules = EndpointRules::find(xds, xds.mesh.workload(&to.workload)?, to.port)?;
+            rules.check_connection(self).err()
+        });
+        Some(failure?.to_string().into())
     }
 
     /// Authorizes a request, or an opaque connection if there is none. Returns the policy that allows it only because
@@ -208,16 +213,27 @@ pub fn check_service(
                 workload: workload.uid.clone(),
                 port,
             };
-            audited = InboundCaller::from(caller)
-                .decide(xds, &to, request)?
-                .or(audited);
+            let caller = InboundCaller::from(caller);
+            audited = caller.decide(xds, &to, request)?.or(audited);
+
+            match (EndpointRules::find(xds, workload, port), request) {
+                (None, _) => {}
+                (Some(rules), None) => rules.check_connection(caller)?,
+                (Some(rules), Some(request)) => {
+                    let credentials = Credentials {
+                        claims: request.claims.cloned().map(Arc::new),
+                        remote_ip: Some(caller.ip),
+                    };
+                    rules.check_request(caller, &credentials, request)?;
+                }
+            }
         }
     }
     Ok(audited)
 }
 
 /// The request as the endpoint will see it.
-fn route_request<B>(request: &Request<B>, port: u16) -> RouteRequest<'_> {
+pub(crate) fn route_request<B>(request: &Request<B>, port: u16) -> RouteRequest<'_> {
     let (uri, headers) = (request.uri(), request.headers());
     let host = headers
         .get(header::HOST)

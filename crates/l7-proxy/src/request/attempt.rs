@@ -31,10 +31,13 @@ use crate::body::RequestBody;
 use crate::body::timer::{AttemptTimer, UploadProgress};
 use crate::connect;
 use crate::downstream::DownstreamPeer;
-use crate::endpoints::{ClientTarget, EndpointGuard, PickInput, PickedEndpoint, ResolvedEndpoint};
+use crate::endpoints::{
+    ClientTarget, EndpointGuard, PickInput, PickedEndpoint, ResolvedEndpoint, UpstreamTransport,
+};
 use crate::failover;
 use crate::failure::{Failure, Flag};
 use crate::policy::inbound::{self, InboundCaller};
+use crate::policy::request_rules::{Credentials, EndpointRules};
 use crate::proxy::Proxy;
 use crate::telemetry::request_record::RequestRecord;
 use crate::upstream::pool::{Lease, SendError};
@@ -70,9 +73,8 @@ pub(super) struct Forwarder<'a> {
 }
 
 /// On whose behalf a request is sent.
-#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Origin {
-    Client,
+    Client(Credentials),
     Proxy,
 }
 
@@ -390,8 +392,8 @@ impl Forwarder<'_> {
         payload: &mut RetryBody,
         record: &mut RequestRecord,
     ) -> Result<(Response<Incoming>, Lease), AttemptError> {
-        let chosen = self.resolve(choice).await?;
-        self.authorize_endpoint(&chosen, request)?;
+        let mut chosen = self.resolve(choice).await?;
+        self.authorize_endpoint(&mut chosen, request)?;
         let service = self.target.destination.service();
         record.record_attempt(&chosen, service.map(|service| service.as_ref().into()));
         let domain = remote.and_then(|remote| remote.domain.as_ref());
@@ -467,27 +469,58 @@ impl Forwarder<'_> {
         connect::resolve(self.proxy, self.peer, &self.target.destination, choice).await
     }
 
-    /// Checks the endpoint's inbound policy for the client, or for the waypoint if the request is its own.
+    /// Checks the endpoint's request rules and inbound policy for the client, or for the waypoint if the request is its own.
     pub(super) fn authorize_endpoint<B>(
         &self,
-        chosen: &ResolvedEndpoint,
+        chosen: &mut ResolvedEndpoint,
         request: &Request<B>,
     ) -> Result<(), Failure> {
+        let local = &self.proxy.local;
+        let (caller, credentials) = match &self.origin {
+            Origin::Client(credentials) => {
+                let identity = self.peer.identity.as_ref();
+                (
+                    InboundCaller {
+                        identity,
+                        ip: self.peer.addr.ip(),
+                    },
+                    credentials,
+                )
+            }
+            Origin::Proxy => (
+                InboundCaller {
+                    identity: Some(&local.identity),
+                    ip: local.address,
+                },
+                &Credentials {
+                    claims: None,
+                    remote_ip: Some(local.address),
+                },
+            ),
+        };
+        let xds = self.proxy.state.read();
+
+        let port = chosen.address.port();
+        if let UpstreamTransport::Tunnel { enforced, .. } = &mut chosen.transport
+            && let Some(rules) = EndpointRules::find(&xds, &chosen.workload, port)
+        {
+            let request = inbound::route_request(request, port);
+            *enforced = rules
+                .at(chosen.address)
+                .check_request(caller, credentials, &request)?;
+        }
+
         if !inbound::applies(&chosen.workload) {
             return Ok(());
         }
-        let (ip, identity) = match self.origin {
-            Origin::Client => (self.peer.addr.ip(), self.peer.identity.as_ref()),
-            Origin::Proxy => (self.proxy.local.address, Some(&self.proxy.local.identity)),
-        };
-        let xds = self.proxy.state.read();
         let to = inbound::target(&xds, chosen);
-        if let Some(policy) = (InboundCaller { identity, ip }).check(&xds, &to, Some(request))? {
+        if let Some(policy) = caller.check(&xds, &to, Some(request))? {
+            let source = (caller.ip, caller.identity);
             self.proxy
                 .recorder
-                .record_audit(self.peer.worker, &policy, (ip, identity), &to);
+                .record_audit(self.peer.worker, &policy, source, &to);
         }
-        (InboundCaller { identity, ip }).check_rate(&xds, &to, &self.proxy.rate_limits)
+        caller.check_rate(&xds, &to, &self.proxy.rate_limits)
     }
 
     pub(super) fn pick(
@@ -506,7 +539,7 @@ impl Forwarder<'_> {
 
     fn pick_untried(&self, tried: &[Endpoint]) -> Result<PickedEndpoint, Failure> {
         let proxy = self.proxy;
-        let client = (self.origin == Origin::Client).then_some(self.peer);
+        let client = matches!(self.origin, Origin::Client(_)).then_some(self.peer);
         let input = PickInput {
             destination: &self.target.destination,
             policy: &self.target.policy,

@@ -45,7 +45,8 @@ impl RequestContext<'_> {
                 request_body.tee()
             };
             self.record.propagate_to_mirror(&mut head.headers);
-            send(self.downstream, target, head, mirror_body);
+            let origin = Origin::Client(self.credentials.clone());
+            send(self.downstream, origin, target, head, mirror_body);
         }
     }
 
@@ -73,6 +74,7 @@ impl RequestContext<'_> {
 /// Sends a mirrored request in a background task and discards the response.
 fn send(
     downstream: &Arc<DownstreamConnection>,
+    origin: Origin,
     target: UpstreamTarget,
     head: OutgoingHead,
     mirror_body: AnyBody,
@@ -86,7 +88,7 @@ fn send(
         let forwarder = Forwarder {
             proxy: &downstream.proxy,
             peer: &downstream.peer,
-            origin: Origin::Client,
+            origin,
             target,
             retry: &RetryPolicy::safe(),
             deadlines: Timeouts::default().start(Instant::now()),

@@ -40,8 +40,8 @@ impl Forwarder<'_> {
             tried.push(choice.endpoint());
             let domain = choice.domain.clone();
             let connected = async {
-                let chosen = self.resolve(choice).await?;
-                self.authorize_endpoint(&chosen, &head)?;
+                let mut chosen = self.resolve(choice).await?;
+                self.authorize_endpoint(&mut chosen, &head)?;
                 let lease = self.checkout(&chosen, version, domain.as_ref(), &tried);
                 Ok::<_, Failure>((lease.await?, chosen.address))
             };

@@ -141,6 +141,11 @@ pub enum PolicyError {
 }
 
 impl Policy {
+    /// Decodes and compiles a policy. `None` if it is malformed.
+    pub fn from_encoded(encoded: &[u8]) -> Option<Self> {
+        Self::compile(&prost::Message::decode(encoded).ok()?).ok()
+    }
+
     /// Compiles a policy.
     ///
     /// # Errors

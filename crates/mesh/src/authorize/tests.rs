@@ -28,6 +28,7 @@ fn policy_of_rules(name: &str, action: Action, rules: Vec<Rule>) -> Arc<Policy> 
         enforcement: Enforcement::Enforced,
         sources: Sources::default(),
         at_waypoints: None,
+        request_rules: None,
     })
 }
 

@@ -8,8 +8,8 @@ use proto::security as wire;
 
 use super::{ConvertError, FieldError, parse_enum, parse_ip, required};
 use crate::policy::{
-    Action, Clause, Enforcement, Match, Policy, PolicyScope, Rule, ServiceAccountMatch, Sources,
-    StringMatch, Unparsable, Values, WaypointRules,
+    Action, Clause, Enforcement, Match, Policy, PolicyScope, RequestRules, Rule,
+    ServiceAccountMatch, Sources, StringMatch, Unparsable, Values, WaypointRules,
 };
 
 /// Converts a policy. An invalid match value is kept as unparsable.
@@ -51,6 +51,9 @@ fn convert(wire: wire::Authorization) -> Result<Policy, FieldError> {
         },
         at_waypoints: (!wire.at_waypoints.is_empty())
             .then(|| Arc::new(WaypointRules::new(wire.at_waypoints.into()))),
+        request_rules: wire
+            .request_rules
+            .map(|rules| Arc::new(RequestRules::new(rules.rules.into(), rules.policy.into()))),
         name: wire.name.into(),
         namespace: wire.namespace.into(),
     })

@@ -1,8 +1,36 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The part of a policy that only waypoints read.
+//! The parts of a policy that only waypoints enforce.
 
 use std::any::Any;
 use std::sync::OnceLock;
+
+use xxhash_rust::xxh64::xxh64;
+
+/// The DENY rules of a policy that have HTTP conditions.
+///
+/// ztunnel has them without those conditions, so they deny more. A waypoint enforces them whole, and names the version
+/// that it has in each CONNECT request. ztunnel skips them if that is its own version.
+#[derive(Debug, PartialEq, Eq)]
+pub struct RequestRules {
+    /// Their indexes in [`super::Policy::rules`].
+    pub(crate) indexes: Box<[u32]>,
+    pub(crate) digest: RulesDigest,
+    pub whole: WaypointRules,
+}
+
+/// Identifies the versions of all [`RequestRules`] of a workload. Releases must agree on how it is computed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct RulesDigest(pub u64);
+
+impl RequestRules {
+    pub(crate) fn new(indexes: Box<[u32]>, encoded: Box<[u8]>) -> Self {
+        Self {
+            indexes,
+            digest: RulesDigest(xxh64(&encoded, 0)),
+            whole: WaypointRules::new(encoded),
+        }
+    }
+}
 
 /// Encoded rules. The waypoint, which knows their type, compiles them on first use.
 #[derive(Debug)]

@@ -18,6 +18,8 @@ pub(super) struct PolicyIndex {
     global: BTreeMap<Arc<str>, Arc<Policy>>,
     /// Keys of the policies that match on the source identity.
     identity_based: HashSet<Arc<str>>,
+    /// How many policies have request rules.
+    with_request_rules: usize,
 }
 
 impl PolicyIndex {
@@ -32,6 +34,7 @@ impl PolicyIndex {
         if policy.has_identity_conditions() {
             self.identity_based.insert(key.clone());
         }
+        self.with_request_rules += usize::from(policy.request_rules.is_some());
         match policy.scope {
             PolicyScope::WorkloadSelector => {}
             PolicyScope::Namespace if !policy.namespace.is_empty() => {
@@ -53,6 +56,7 @@ impl PolicyIndex {
         };
         self.global.remove(key);
         self.identity_based.remove(key);
+        self.with_request_rules -= usize::from(policy.request_rules.is_some());
         if let Some(namespace) = self.by_namespace.get_mut(&policy.namespace) {
             namespace.remove(key);
             if namespace.is_empty() {
@@ -64,6 +68,10 @@ impl PolicyIndex {
 
     pub(super) fn get(&self, key: &str) -> Option<&Arc<Policy>> {
         self.by_key.get(key)
+    }
+
+    pub(super) fn has_request_rules(&self) -> bool {
+        self.with_request_rules > 0
     }
 
     /// All policies that apply to connections to a workload.

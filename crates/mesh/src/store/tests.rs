@@ -47,6 +47,7 @@ pub(crate) fn policy(namespace: &str, name: &str, scope: PolicyScope) -> Policy 
         enforcement: Enforcement::Enforced,
         sources: crate::policy::Sources::default(),
         at_waypoints: None,
+        request_rules: None,
     }
 }
 

@@ -267,8 +267,13 @@ impl Index {
     }
 
     /// A policy as sent to ztunnels, with the mesh's `sourceBehindWaypoint` applied.
-    pub fn for_ztunnels(&self, policy: &Authorization) -> Authorization {
+    pub fn for_ztunnels(&self, policy: &Policy) -> Option<Authorization> {
         authorization::for_ztunnels(&self.state, policy)
+    }
+
+    /// Whether the mesh configuration has `httpOnlyDeny: IGNORE`.
+    pub fn ignores_http_only_deny(&self) -> bool {
+        authorization::ignores_http_only_deny(&self.state)
     }
 
     /// The policies whose decision can depend on which ztunnel a pod's node runs, each with an explanation.

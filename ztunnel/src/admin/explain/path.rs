@@ -300,15 +300,20 @@ impl PathTracer<'_> {
         // The waypoint names the original client only if a policy needs it, and only the pod's own waypoint is trusted.
         let needs_caller = store.policies_need_caller(&workload, &waypoint.identity);
         let peer = (&waypoint.identity, waypoint_ip);
-        let forwards_caller =
-            needs_caller && route::is_trusted_waypoint(store, &workload, self.ctx.network, peer);
+        let is_trusted = route::is_trusted_waypoint(store, &workload, self.ctx.network, peer);
+        let forwards_caller = needs_caller && is_trusted;
         let connection = mesh::Connection {
             source_ip: waypoint_ip,
             identity: Some(&waypoint.identity),
             caller: forwards_caller.then_some(&self.source.identity),
             destination: to,
         };
-        let verdict = evaluate(&store.policies_for(&workload), &connection);
+        let mut policies = store.policies_for(&workload);
+        if is_trusted {
+            // The waypoint's own explanation covers them.
+            policies = policies.without_request_rules();
+        }
+        let verdict = evaluate(&policies, &connection);
         let expected = balance::server_identities(&workload, service.map(|service| &**service));
         let tunnel = SocketAddr::new(ip, capture::contract::INBOUND_HBONE_PORT);
         let hop = TunnelHop {

@@ -67,6 +67,7 @@ fn policy(name: &str, action: Action, principal: Option<&str>) -> Policy {
         enforcement: Enforcement::Enforced,
         sources: mesh::policy::Sources::default(),
         at_waypoints: None,
+        request_rules: None,
     }
 }
 

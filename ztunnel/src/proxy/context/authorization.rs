@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use admin_api::dry_run::ChangedConnections;
-use mesh::{Decision, DenyReason, Workload};
+use mesh::{Decision, DenyReason, PolicySet, Workload};
 use proxy_core::dry_run::current_minute;
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, info};
@@ -80,7 +80,7 @@ impl PodContext {
         let policies = self.shared.mesh.read().policies_for(&workload);
         let connection = self.policy_input(attrs, &workload);
         let dry_runs = policies.dry_run(&connection);
-        (mesh::authorize(&policies, &connection), dry_runs)
+        (self.decide(&policies, attrs, &workload), dry_runs)
     }
 
     fn record_recent(&self, attrs: &InboundAttributes) {
@@ -112,8 +112,8 @@ impl PodContext {
             let policy_report = report.add_pod(policy, evicted);
             for (attrs, count) in &recent {
                 let (connection, count) = (self.policy_input(attrs, &workload), *count);
-                let current = mesh::authorize(&policies, &connection);
-                let proposed = mesh::authorize(&with_candidate, &connection);
+                let current = self.decide(&policies, attrs, &workload);
+                let proposed = self.decide(&with_candidate, attrs, &workload);
                 let change = change_between(current.is_allowed(), proposed.is_allowed());
                 add_connections(policy_report, change, count, || ChangedConnections {
                     source: connection.identity.map(ToString::to_string),
@@ -129,17 +129,43 @@ impl PodContext {
         }
     }
 
+    /// Skips the request rules if the pod's waypoint enforces the same version of them.
+    fn decide(
+        &self,
+        policies: &PolicySet,
+        attrs: &InboundAttributes,
+        workload: &Workload,
+    ) -> Decision {
+        let connection = self.policy_input(attrs, workload);
+        if attrs.claimed_rules.is_some()
+            && attrs.claimed_rules == policies.request_rules_digest()
+            && connection
+                .identity
+                .is_some_and(|peer| self.is_waypoint_of(workload, peer, attrs))
+        {
+            return mesh::authorize(&policies.clone().without_request_rules(), &connection);
+        }
+        mesh::authorize(policies, &connection)
+    }
+
+    fn is_waypoint_of(
+        &self,
+        workload: &Workload,
+        peer: &spiffe::SpiffeId,
+        attrs: &InboundAttributes,
+    ) -> bool {
+        let network = &self.shared.settings.network;
+        let store = self.shared.mesh.read();
+        route::is_trusted_waypoint(&store, workload, network, (peer, attrs.source_ip))
+    }
+
     /// Builds the input of policy evaluation from the current mesh state.
     fn policy_input<'f>(
         &self,
         attrs: &'f InboundAttributes,
         workload: &Workload,
     ) -> mesh::Connection<'f> {
-        attrs.connection(|peer| {
-            let network = &self.shared.settings.network;
-            let store = self.shared.mesh.read();
-            route::is_trusted_waypoint(&store, workload, network, (peer, attrs.source_ip))
-        })
+        attrs.connection(|peer| self.is_waypoint_of(workload, peer, attrs))
     }
 
     fn log_decision(&self, attrs: &InboundAttributes, decision: &str) {
@@ -177,7 +203,8 @@ impl PodContext {
             return false;
         };
         let shared = &self.shared;
-        let (Some(on_demand), Some(_)) = (&shared.on_demand, &attrs.claimed_caller) else {
+        let claims_waypoint = attrs.claimed_caller.is_some() || attrs.claimed_rules.is_some();
+        let Some(on_demand) = shared.on_demand.as_ref().filter(|_| claims_waypoint) else {
             return true;
         };
         on_demand.prefetch(&shared.mesh, |store| {
@@ -210,7 +237,7 @@ impl PodContext {
             if exempt && attrs.identity.is_none() {
                 return ReauthResult::Keep(LEFT_MESH_VERDICT.into());
             }
-            let decision = mesh::authorize(&policies, &self.policy_input(attrs, &workload));
+            let decision = self.decide(&policies, attrs, &workload);
             let waiting = missing_deadline.is_some_and(|until| now < until);
             let verdict = verdict_text(&decision, attrs.identity.as_ref());
             match decision {

@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use hbone::wire::ConnectRequest;
 use http::StatusCode;
+use mesh::policy::RulesDigest;
 use mesh::{Service, Workload};
 use ops::workers::WorkerId;
 use proxy_core::proxy_protocol::ProxyHeader;
@@ -131,6 +132,7 @@ impl InboundContext {
             source_ip: self.peer.ip(),
             identity: Some(identity.clone()),
             claimed_caller: request.caller.clone(),
+            claimed_rules: request.enforced.map(RulesDigest),
             destination,
         };
         let view = ConnectionView {
@@ -176,7 +178,7 @@ impl InboundContext {
                 let authority = &request.authority;
                 let mut keys =
                     route::required_keys::inbound(store, &workload, local_ip, network, authority);
-                if request.caller.is_some() {
+                if request.caller.is_some() || request.enforced.is_some() {
                     keys.add_waypoint_check(store, &workload, self.peer.ip(), network);
                 }
                 keys

@@ -386,6 +386,7 @@ impl Hop {
             traceparent: Some(TraceParent::new(ctx.trace, rand::random())),
             network: None,
             caller: None,
+            enforced: None,
         }
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh::Endpoint;
+use mesh::policy::RulesDigest;
 use prost::Message;
 use proxy_core::telemetry::{ServiceName, WorkloadLabels};
 
@@ -88,6 +89,8 @@ struct InboundState {
     identity: Option<String>,
     #[prost(string, optional, tag = 2)]
     claimed_caller: Option<String>,
+    #[prost(fixed64, optional, tag = 3)]
+    claimed_rules: Option<u64>,
 }
 
 #[derive(Message)]
@@ -156,6 +159,7 @@ impl ConnectionState {
             inbound: attrs.map(|attrs| InboundState {
                 identity: text(&attrs.identity),
                 claimed_caller: text(&attrs.claimed_caller),
+                claimed_rules: attrs.claimed_rules.map(|digest| digest.0),
             }),
             endpoint: endpoint.map(|endpoint| EndpointState {
                 workload: endpoint.workload.to_string(),
@@ -189,6 +193,7 @@ impl ConnectionState {
                 source_ip: source.ip(),
                 identity: parse_optional(inbound.identity, "identity")?,
                 claimed_caller: parse_optional(inbound.claimed_caller, "claimed caller")?,
+                claimed_rules: inbound.claimed_rules.map(RulesDigest),
                 destination: actual_dst,
             }),
             None => None,

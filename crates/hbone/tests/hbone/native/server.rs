@@ -55,6 +55,7 @@ async fn headers_arrive_and_the_response_describes_the_destination() {
         traceparent: Some(TraceParent::new(1, 2)),
         network: Some("other".into()),
         caller: Some(id("caller")),
+        enforced: Some(7),
     };
     let opened = mesh.pool.open(&mesh.key, &mesh.dial, request.clone());
     let (_stream, info) = soon(opened).await.unwrap();

@@ -24,6 +24,7 @@ use crate::input::istio::authorization_policy::status::{
     unless_invalid, waypoint_accepted, ztunnel_accepted, ztunnels_differ,
 };
 use crate::input::istio::authorization_policy::{Policy, cidr_groups, translate_with_groups};
+use crate::input::istio::mesh_config::HttpOnlyDeny;
 use crate::input::istio::target_refs::{TargetKey, valid_keys};
 use crate::object::{Labels, NamespacedName, Parsed, Problem};
 use crate::wellknown;
@@ -277,22 +278,29 @@ impl Derivation for PolicyResource {
             derived.conditions.push(ztunnels_differ(message.clone()));
             derived.problems.push(Problem::new("spec.rules", message));
         }
-        if let Some(authorization) = &policy.authorization {
-            derived.resources.push(Resource::authorization(
-                name,
-                &for_ztunnels(state, authorization),
-            ));
+        if let Some(authorization) = for_ztunnels(state, policy) {
+            derived
+                .resources
+                .push(Resource::authorization(name, &authorization));
         }
         Some(derived)
     }
 }
 
-/// A policy as sent to ztunnels, with the mesh's `sourceBehindWaypoint` applied.
-pub(crate) fn for_ztunnels(state: &State, policy: &Authorization) -> Authorization {
-    Authorization {
-        peer_only: is_peer_only(state),
-        ..policy.clone()
+pub(crate) fn ignores_http_only_deny(state: &State) -> bool {
+    state.mesh_config().settings.http_only_deny == HttpOnlyDeny::Ignore
+}
+
+/// A policy as sent to ztunnels, with the mesh's `sourceBehindWaypoint` and `httpOnlyDeny` applied.
+pub(crate) fn for_ztunnels(state: &State, policy: &Policy) -> Option<Authorization> {
+    let mut message = policy.authorization.clone()?;
+    message.peer_only = is_peer_only(state);
+    if let Some(rules) = &policy.istio_rules
+        && ignores_http_only_deny(state)
+    {
+        message.rules.clone_from(rules);
     }
+    Some(message)
 }
 
 /// The policy names for a workload: the AuthorizationPolicies that select it, then the one that enforces its mTLS mode.

@@ -11,7 +11,8 @@
 //! | an invalid value in a negative list (`notIpBlocks`) | the rule is dropped | that value excludes nothing |
 //!
 //! So a DENY rule with only HTTP attributes denies every connection in its scope, as a sidecar does for non-HTTP
-//! traffic. The policy's status condition reports this. [`fail_closed`] handles errors that affect the whole policy.
+//! traffic. The policy's status condition reports this. The whole rule goes along for waypoints, whose requests are then
+//! exempt. [`fail_closed`] handles errors that affect the whole policy.
 
 mod accounts;
 pub(crate) mod callers;
@@ -43,6 +44,8 @@ pub struct Policy {
     pub scope: WorkloadScope,
     /// The message for ztunnel; None if ztunnel does not enforce the policy.
     pub authorization: Option<wire::Authorization>,
+    /// Its rules as Istio sends them, if it has request rules: an entry with only HTTP conditions matches nothing.
+    pub(crate) istio_rules: Option<Vec<wire::Rule>>,
     /// The ztunnel status to report.
     pub(crate) acceptance: Acceptance,
     /// The targets of a waypoint policy.
@@ -154,6 +157,7 @@ fn translate_intact(
     let mut value = Policy {
         scope: WorkloadScope::All,
         authorization: None,
+        istio_rules: None,
         acceptance: Acceptance::NotForZtunnel,
         targets: Vec::new(),
         for_waypoints: None,
@@ -203,7 +207,13 @@ fn translate_intact(
     };
     let compiled = compile(&spec.rules, action, namespace);
     value.acceptance = acceptance(action, &compiled, warnings);
+    let request_rules = value
+        .for_gateways
+        .as_ref()
+        .and_then(|whole| compiled.request_rules(whole));
+    value.istio_rules = request_rules.as_ref().map(|_| compiled.istio_rules);
     value.authorization = Some(wire::Authorization {
+        request_rules,
         name: policy.metadata.name.clone().unwrap_or_default(),
         namespace: namespace.to_owned(),
         scope: match &value.scope {
@@ -225,11 +235,14 @@ fn is_true(text: Option<&str>) -> bool {
     text.and_then(parse_bool) == Some(true)
 }
 
+const DENY_AT_WAYPOINTS: &str = "a pod's waypoint enforces the rules that use them; for other connections they deny whatever their other \
+                                 conditions match, unless the mesh sets httpOnlyDeny: IGNORE";
+
 fn acceptance(action: wire::Action, compiled: &Compiled, warnings: Option<String>) -> Acceptance {
     let unsupported = &compiled.unsupported;
     let effect = match action {
         wire::Action::Allow => "rules that use them allow nothing",
-        wire::Action::Deny => "rules that use them deny whatever their other conditions match",
+        wire::Action::Deny => DENY_AT_WAYPOINTS,
     };
     let mut reasons = Vec::new();
     if !unsupported.is_empty() {
@@ -259,8 +272,30 @@ fn consequence(action: wire::Action) -> &'static str {
 #[derive(Default)]
 struct Compiled {
     rules: Vec<wire::Rule>,
+    /// As [`Policy::istio_rules`].
+    istio_rules: Vec<wire::Rule>,
+    /// The valid DENY rules with unsupported attributes: their positions in the spec, and in `rules`.
+    request_positions: Vec<u32>,
+    request_indexes: Vec<u32>,
     unsupported: Vec<String>,
     problems: Vec<Problem>,
+}
+
+impl Compiled {
+    /// `whole` is the policy in the form for waypoints.
+    fn request_rules(&self, whole: &wp::Policy) -> Option<wire::RequestRules> {
+        if self.request_positions.is_empty() || whole.dry_run {
+            return None;
+        }
+        let mut policy = whole.clone();
+        policy
+            .rules
+            .retain(|rule| self.request_positions.binary_search(&rule.index).is_ok());
+        Some(wire::RequestRules {
+            rules: self.request_indexes.clone(),
+            policy: prost::Message::encode_to_vec(&policy),
+        })
+    }
 }
 
 fn compile(rules: &[kinds::Rule], action: wire::Action, namespace: &str) -> Compiled {
@@ -282,8 +317,26 @@ fn compile(rules: &[kinds::Rule], action: wire::Action, namespace: &str) -> Comp
                     reason: format!("{}; {}", problem.reason, consequence(action)),
                 }));
         }
-        if is_complete || action == wire::Action::Deny {
+        if !is_complete && action != wire::Action::Deny {
+            continue;
+        }
+
+        let first = compiled.rules.len();
+        if !is_complete && entries().all(|entry| entry.problems.is_empty()) {
+            // As in an ALLOW rule, an entry without conditions stays, and never matches.
+            compiled
+                .istio_rules
+                .extend(wire_rules(clauses.clone(), wire::Action::Allow));
             compiled.rules.extend(wire_rules(clauses, action));
+            compiled.request_positions.push(position as u32);
+            compiled
+                .request_indexes
+                .extend(first as u32..compiled.rules.len() as u32);
+        } else {
+            compiled.rules.extend(wire_rules(clauses, action));
+            compiled
+                .istio_rules
+                .extend_from_slice(&compiled.rules[first..]);
         }
     }
     compiled

@@ -16,7 +16,9 @@ pub(crate) use self::providers::{Provider, ProviderKind};
 use self::service_scope::ServiceScope;
 use self::settings::Keys;
 pub use self::settings::Settings;
-pub(crate) use self::settings::{Encoding, InsecureSkipVerify, SourceBehindWaypoint, field};
+pub(crate) use self::settings::{
+    Encoding, HttpOnlyDeny, InsecureSkipVerify, SourceBehindWaypoint, field,
+};
 use crate::object::{Labels, Problem};
 use crate::wellknown;
 

@@ -9,7 +9,7 @@ use super::values::ValueError;
 use crate::object::Problem;
 
 /// One entry of a clause.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct ClauseEntry {
     /// The conditions that a connection must meet.
     pub conditions: wire::Match,

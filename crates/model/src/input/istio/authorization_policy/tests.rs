@@ -55,6 +55,31 @@ fn a_deny_rule_with_only_http_attributes_denies_everything_and_is_reported() {
 }
 
 #[test]
+fn only_valid_deny_rules_with_http_attributes_are_left_to_waypoints() {
+    let parsed = translated(json!({"action": "DENY", "rules": [
+        {"to": [{"operation": {"ports": ["81"]}}]},
+        {"to": [{"operation": {"paths": ["/admin"]}}]},
+        {"to": [{"operation": {"paths": ["/admin"], "ports": ["none"]}}]},
+    ]}));
+    let sent = parsed.value.authorization.expect("sent");
+    let request_rules = sent.request_rules.expect("request rules");
+    let whole: wp::Policy = prost::Message::decode(&*request_rules.policy).unwrap();
+
+    assert_eq!(request_rules.rules, [1]);
+    assert_eq!(
+        Vec::from_iter(whole.rules.iter().map(|rule| rule.index)),
+        [1]
+    );
+
+    // In Istio's form, only that rule changes: an empty match matches nothing.
+    let mut expected = sent.rules;
+    expected[1].clauses = vec![wire::Clause {
+        matches: vec![wire::Match::default()],
+    }];
+    assert_eq!(parsed.value.istio_rules, Some(expected));
+}
+
+#[test]
 fn an_unknown_action_denies_everything_and_is_reported() {
     let parsed = translated(json!({"action": "FROB", "rules": [{}]}));
     assert_eq!(parsed.problems[0].field, "spec.action");

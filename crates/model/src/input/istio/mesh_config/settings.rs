@@ -43,6 +43,8 @@ pub struct Settings {
     pub(crate) source_behind_waypoint: SourceBehindWaypoint,
     /// A Culvert extension: whether a DestinationRule may skip the verification of servers.
     pub(crate) insecure_skip_verify: InsecureSkipVerify,
+    /// A Culvert extension: what ztunnel makes of the entries of a DENY rule that have only HTTP conditions.
+    pub(crate) http_only_deny: HttpOnlyDeny,
     /// The invalid and unsupported keys.
     pub problems: Vec<Problem>,
 }
@@ -77,6 +79,17 @@ pub(crate) enum InsecureSkipVerify {
     #[default]
     Allow,
     Forbid,
+}
+
+/// `httpOnlyDeny`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
+#[serde(rename_all = "UPPERCASE")]
+pub(crate) enum HttpOnlyDeny {
+    /// They match every connection.
+    #[default]
+    Match,
+    /// They match none, as in Istio.
+    Ignore,
 }
 
 /// `accessLogEncoding`.
@@ -132,6 +145,7 @@ pub(super) fn parse(top: Keys, proxy: Keys) -> Settings {
         locality: reader.take("localityLbSetting"),
         source_behind_waypoint: reader.take("sourceBehindWaypoint").unwrap_or_default(),
         insecure_skip_verify: reader.insecure_skip_verify(),
+        http_only_deny: reader.take("httpOnlyDeny").unwrap_or_default(),
         extra_roots: reader.extra_roots(),
         problems: reader.problems,
     };

@@ -1,0 +1,118 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Enforces the DENY rules with HTTP conditions of the policies that select an endpoint. No I/O.
+//!
+//! The endpoint's ztunnel cannot see requests, so it denies all that such a rule may match. A waypoint checks each request
+//! as the endpoint will get it, and tells that ztunnel which version of the rules it has used. A replica that lacks the
+//! rules, or has another version, is therefore denied.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+
+use l7_rules::authz::rbac::{self, AccessContext, RequestAttrs, ServerName};
+use l7_rules::route::RouteRequest;
+use mesh::policy::RulesDigest;
+use mesh::workload::TunnelProtocol;
+use mesh::{Connection, DenyReason, PolicySet, Workload};
+use serde_json::{Map, Value};
+
+use super::inbound::InboundCaller;
+use crate::failure::Failure;
+use crate::state::XdsState;
+
+/// What authenticating a request has shown, besides the client's mesh identity.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Credentials {
+    /// The claims of its verified JWT.
+    pub claims: Option<Arc<Map<String, Value>>>,
+    /// The client behind the trusted proxies; `None` if their entry is not an address.
+    pub remote_ip: Option<IpAddr>,
+}
+
+/// The request rules of one port of an endpoint.
+pub(crate) struct EndpointRules<'x> {
+    xds: &'x XdsState,
+    policies: PolicySet,
+    destination: SocketAddr,
+}
+
+impl<'x> EndpointRules<'x> {
+    /// `None` if there are none to enforce. An ingress gateway is an ordinary client, and enforces none.
+    pub(crate) fn find(xds: &'x XdsState, workload: &Workload, port: u16) -> Option<Self> {
+        if !xds.mesh.has_request_rules()
+            || xds.listeners.is_some()
+            || workload.protocol_for(port) != TunnelProtocol::Hbone
+        {
+            return None;
+        }
+        let ip = workload.addresses.first().copied();
+        Some(Self {
+            xds,
+            policies: xds.mesh.policies_for(workload),
+            destination: SocketAddr::new(ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), port),
+        })
+    }
+
+    /// Replaces the endpoint's first address with the one that is dialled.
+    pub(crate) fn at(self, destination: SocketAddr) -> Self {
+        Self {
+            destination,
+            ..self
+        }
+    }
+
+    /// Authorizes an opaque connection, to which HTTP conditions do not apply.
+    pub(crate) fn check_connection(&self, caller: InboundCaller<'_>) -> Result<(), Failure> {
+        let connection = Connection {
+            source_ip: caller.ip,
+            identity: caller.identity,
+            caller: None,
+            destination: self.destination,
+        };
+        match self.policies.request_rule_for(&connection) {
+            Some(rule) => Err(denied(DenyReason::Rule(rule))),
+            None => Ok(()),
+        }
+    }
+
+    /// Authorizes a request. Returns the digest of the rules, if there are any.
+    pub(crate) fn check_request(
+        &self,
+        caller: InboundCaller<'_>,
+        credentials: &Credentials,
+        request: &RouteRequest<'_>,
+    ) -> Result<Option<RulesDigest>, Failure> {
+        let settings = self.xds.settings.as_ref();
+        let access = AccessContext {
+            identity: caller.identity,
+            source_ip: caller.ip,
+            remote_ip: credentials.remote_ip,
+            destination_ips: &[self.destination.ip().to_canonical()],
+            destination_port: self.destination.port(),
+            trust_domains: settings.map_or(&[], |settings| &settings.trust_domains),
+            server_name: ServerName::Absent,
+            request: Some(RequestAttrs {
+                method: request.method.as_str(),
+                authority: request.authority,
+                path: request.path,
+                headers: request.headers,
+                jwt: credentials.claims.as_deref(),
+                assumption: None,
+            }),
+        };
+
+        for (policy, rules) in self.policies.request_rules() {
+            let Some(Some(compiled)) = rules.whole.compiled(rbac::Policy::from_encoded) else {
+                return Err(denied(format_args!("policy {} is malformed", policy.key())));
+            };
+            let verdict = rbac::decide([compiled].into_iter(), &access).verdict;
+            if verdict.is_denied() {
+                return Err(denied(verdict));
+            }
+        }
+        Ok(self.policies.request_rules_digest())
+    }
+}
+
+fn denied(reason: impl ToString) -> Failure {
+    Failure::Denied(reason.to_string().into())
+}
