@@ -48,7 +48,7 @@ use crate::cni::server::CniCall;
 use crate::rules::nftables::SetMembers;
 use crate::rules::plan::HostOptions;
 use crate::rules::program;
-use crate::zds::server::PodAcks;
+use crate::zds::server::{PodAcks, Ztunnels};
 use crate::zds::session::{DesiredPod, DesiredPods};
 use cni_add::PendingAdd;
 use cni_del::PendingDel;
@@ -67,6 +67,7 @@ pub(crate) struct AgentParts {
     pub rule_check_interval: Duration,
     pub calls: mpsc::Receiver<CniCall>,
     pub acks: watch::Receiver<PodAcks>,
+    pub ztunnels: Ztunnels,
     pub desired: watch::Sender<Option<Arc<DesiredPods>>>,
     pub ready: ReadyHandle,
 }
@@ -512,7 +513,10 @@ impl Agent {
 
     /// The earliest deadline or retry time.
     fn next_wakeup(&self) -> Option<Instant> {
+        // An ADD that is past its deadline waits for as long as a ztunnel is connected.
+        let recheck = self.polled_at + Duration::from_millis(250);
         let deadlines = self.pending_adds.iter().map(PendingAdd::deadline);
+        let deadlines = deadlines.map(|at| if at > self.polled_at { at } else { recheck });
         deadlines
             .chain(self.pending_dels.iter().map(PendingDel::deadline))
             .chain(self.parts.state.next_retry(self.polled_at))

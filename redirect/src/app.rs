@@ -105,6 +105,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         rule_check_interval: config.rule_check_interval,
         calls,
         acks,
+        ztunnels: zds.ztunnels(),
         desired,
         ready,
     };

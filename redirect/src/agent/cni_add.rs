@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! CNI ADD handling. A call stays pending until the pod may start, is rejected, or the deadline passes.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use capture::{Netns, NetnsId};
@@ -48,8 +49,8 @@ impl PendingAdd {
             + match self.stage {
                 // How long the pod watch may lag behind the container runtime.
                 AddStage::AwaitingPod => timeout * 2 / 5,
-                // Respond before the plugin times out, so that it can report the reason.
-                AddStage::Registered { .. } => timeout * 9 / 10,
+                // Without a ztunnel, respond before the server reports the call as in progress.
+                AddStage::Registered { .. } => timeout * 7 / 10,
             }
     }
 }
@@ -133,6 +134,21 @@ impl Agent {
         let path = host_path(root, &sandbox.netns);
         let netns = Netns::open(&path)
             .map_err(|cause| format!("network namespace {}: {cause}", path.display()))?;
+
+        // A repeated call continues the work of the first.
+        let is_same = |known: &Arc<Sandbox>| {
+            known.container_id == sandbox.container_id && known.netns_id() == netns.id()
+        };
+        if self.netns.contains_key(uid)
+            && self
+                .parts
+                .state
+                .sandboxes()
+                .any(|known| known.uid == uid && is_same(known))
+        {
+            return Ok(netns.id());
+        }
+
         if sandbox.ips.is_empty()
             && let Some(pod) = self.parts.state.pod(&sandbox.namespace, &sandbox.name)
         {
@@ -173,7 +189,7 @@ impl Agent {
                     ))
                 }),
                 AddStage::Registered { uid, netns } => match self.add_result(uid, *netns) {
-                    None if now >= pending.deadline() => {
+                    None if now >= pending.deadline() && !self.parts.ztunnels.is_connected() => {
                         Some(Err("ztunnel has not acknowledged the pod in time".into()))
                     }
                     result => result,
@@ -191,6 +207,7 @@ impl Agent {
                     }
                     _ = pending.reply.send(outcome);
                 }
+                None if pending.reply.is_closed() => {}
                 None => self.pending_adds.push(pending),
             }
         }

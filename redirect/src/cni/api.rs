@@ -95,6 +95,12 @@ pub(crate) fn add_timeout(configured_ms: Option<u32>) -> Duration {
     Duration::from_millis(configured_ms.unwrap_or(5000).into())
 }
 
+/// The status with which the agent answers an ADD that is still in progress. The plugin then repeats the call.
+pub(crate) const IN_PROGRESS: u16 = 202;
+
+/// How often the plugin sends one ADD. By default that takes about a minute, and the kubelet waits for longer.
+pub(crate) const MAX_ADD_CALLS: usize = 12;
+
 /// How long the plugin waits for the agent on DEL and GC: 500 ms by default, so that pod deletion is never blocked.
 pub(crate) fn del_timeout(configured_ms: Option<u32>) -> Duration {
     Duration::from_millis(configured_ms.unwrap_or(500).into())

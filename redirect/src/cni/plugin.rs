@@ -139,14 +139,7 @@ fn add(environment: &BTreeMap<String, String>, stdin: &[u8]) -> Result<String, C
             ),
             details: cause,
         };
-        let reply = call_agent(
-            &config.socket(),
-            "POST",
-            api::ADD,
-            &body,
-            api::add_timeout(config.add_timeout_ms),
-        )
-        .map_err(|cause| not_ready(cause.to_string()))?;
+        let reply = call_add(&config, &body).map_err(|cause| not_ready(cause.to_string()))?;
         // Istio's agent responds with an empty body.
         if !reply.is_empty() {
             serde_json::from_slice::<AddReply>(&reply)
@@ -154,6 +147,22 @@ fn add(environment: &BTreeMap<String, String>, stdin: &[u8]) -> Result<String, C
         }
     }
     Ok(config.result())
+}
+
+/// Repeats the call while the agent works on the pod. After a failure the runtime would destroy the sandbox, and on a busy
+/// node the work would start again without end.
+fn call_add(config: &PluginConfig, body: &[u8]) -> Result<Vec<u8>, AgentError> {
+    let timeout = api::add_timeout(config.add_timeout_ms);
+    let mut calls = 1;
+    loop {
+        match call_agent(&config.socket(), "POST", api::ADD, body, timeout) {
+            Err(AgentError::Rejected {
+                status: api::IN_PROGRESS,
+                ..
+            }) if calls < api::MAX_ADD_CALLS => calls += 1,
+            result => return result,
+        }
+    }
 }
 
 fn check(environment: &BTreeMap<String, String>, stdin: &[u8]) -> Result<String, CniError> {

@@ -3,7 +3,7 @@
 //! channel.
 //!
 //! Responds with 400 to an empty or undecodable body, with 500 and the reason if the agent fails the call, and with 200
-//! if the pod may start.
+//! if the pod may start. An ADD without a result shortly before the plugin's timeout gets [`api::IN_PROGRESS`].
 
 use std::io;
 use std::os::unix::fs::PermissionsExt;
@@ -105,7 +105,7 @@ async fn respond(
         }
     };
     match (method, path.as_str()) {
-        (Method::POST, api::ADD) => reply(dispatch_json(&body, &calls, CniCall::Add).await),
+        (Method::POST, api::ADD) => reply(dispatch_add(&body, &calls).await),
         (Method::POST, api::CHECK) => reply(dispatch_json(&body, &calls, CniCall::Check).await),
         (Method::POST, api::DEL) => reply(dispatch_json(&body, &calls, CniCall::Del).await.map(Ok)),
         (Method::POST, api::GC) => reply(dispatch_json(&body, &calls, CniCall::Gc).await.map(Ok)),
@@ -119,13 +119,37 @@ async fn respond(
 
 struct CallError(StatusCode, String);
 
+/// The event loop goes on with a call that is no longer awaited, so the plugin's next call finds that work done.
+async fn dispatch_add(
+    body: &[u8],
+    calls: &mpsc::Sender<CniCall>,
+) -> Result<Result<AddReply, String>, CallError> {
+    let request: AddRequest = parse(body)?;
+    let limit = api::add_timeout(request.timeout_ms) * 4 / 5;
+    let result = dispatch(calls, |sender| CniCall::Add(request, sender));
+    tokio::time::timeout(limit, result)
+        .await
+        .unwrap_or_else(|_| {
+            let status =
+                StatusCode::from_u16(api::IN_PROGRESS).expect("broken invariant: it is a status");
+            Err(CallError(
+                status,
+                "the node is busy, and the pod is not captured yet".to_owned(),
+            ))
+        })
+}
+
+fn parse<Q: serde::de::DeserializeOwned>(body: &[u8]) -> Result<Q, CallError> {
+    serde_json::from_slice(body)
+        .map_err(|error| CallError(StatusCode::BAD_REQUEST, format!("body: {error}")))
+}
+
 async fn dispatch_json<Q: serde::de::DeserializeOwned, A>(
     body: &[u8],
     calls: &mpsc::Sender<CniCall>,
     make_call: impl FnOnce(Q, oneshot::Sender<A>) -> CniCall,
 ) -> Result<A, CallError> {
-    let request = serde_json::from_slice(body)
-        .map_err(|error| CallError(StatusCode::BAD_REQUEST, format!("body: {error}")))?;
+    let request = parse(body)?;
     dispatch(calls, |sender| make_call(request, sender)).await
 }
 
@@ -173,4 +197,21 @@ fn response_with(status: StatusCode, body: impl Into<Bytes>) -> Response<Full<By
     let mut response = Response::new(Full::new(body.into()));
     *response.status_mut() = status;
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_add_without_a_result_is_in_progress_before_the_plugin_times_out() {
+        let (calls, mut queue) = mpsc::channel(1);
+        let body =
+            br#"{"Netns": "/run/netns/a", "PodName": "a", "PodNamespace": "shop", "IPs": []}"#;
+
+        let response =
+            tokio::time::timeout(api::add_timeout(None), dispatch_add(body, &calls)).await;
+        assert_eq!(reply(response.unwrap()).status(), api::IN_PROGRESS);
+        assert!(matches!(queue.try_recv(), Ok(CniCall::Add(..))));
+    }
 }

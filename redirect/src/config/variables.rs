@@ -71,7 +71,7 @@ const VARIABLES: &[Variable] = &[
     variable("ISTIO_OWNED_CNI_CONFIG_FILENAME", "02-istio-cni.conflist",
         "The name of the plugin's own file").flag("owned-cni-config-filename"),
     variable("CNI_ADD_TIMEOUT_MS", "5000",
-        "Milliseconds that the CNI plugin waits for the agent when a pod starts").flag("cni-add-timeout-ms"),
+        "Milliseconds that the CNI plugin waits for the agent when a pod starts; up to 12 times while the agent reports that it is busy").flag("cni-add-timeout-ms"),
     variable("CNI_DEL_TIMEOUT_MS", "500",
         "Milliseconds that the CNI plugin waits for the agent when a pod is removed").flag("cni-del-timeout-ms"),
     variable("POD_NAMESPACE", "istio-system",

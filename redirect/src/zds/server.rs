@@ -108,6 +108,16 @@ pub struct ZdsServer {
     shared: SharedState,
 }
 
+/// The ztunnels that are connected. One that does not answer is disconnected.
+#[derive(Debug, Clone)]
+pub(crate) struct Ztunnels(Arc<Mutex<BTreeSet<u64>>>);
+
+impl Ztunnels {
+    pub(crate) fn is_connected(&self) -> bool {
+        !self.0.lock().is_empty()
+    }
+}
+
 #[derive(Debug, Clone)]
 struct SharedState {
     desired: watch::Receiver<Option<Arc<DesiredPods>>>,
@@ -136,6 +146,10 @@ impl ZdsServer {
             },
             receiver,
         ))
+    }
+
+    pub(crate) fn ztunnels(&self) -> Ztunnels {
+        Ztunnels(Arc::clone(&self.shared.connections))
     }
 
     pub async fn run(mut self) {

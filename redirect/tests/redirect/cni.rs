@@ -101,36 +101,38 @@ fn config(version: &str, run_dir: &Path) -> Value {
 /// Starts a fake agent that serves one request. The thread returns the request line and the body.
 fn agent(run_dir: &Path, response: &'static str) -> std::thread::JoinHandle<(String, Value)> {
     let listener = UnixListener::bind(run_dir.join("pluginevent.sock")).unwrap();
-    std::thread::spawn(move || {
-        let (mut stream, _) = listener.accept().unwrap();
-        let mut bytes = Vec::new();
-        let (head, body) = loop {
-            let mut buffer = [0; 4096];
-            let length = stream.read(&mut buffer).unwrap();
-            bytes.extend(&buffer[..length]);
-            let text = String::from_utf8(bytes.clone()).unwrap();
-            let Some((head, body)) = text.split_once("\r\n\r\n") else {
-                continue;
-            };
-            let length: usize = head
-                .lines()
-                .find_map(|line| line.strip_prefix("Content-Length: "))
-                .unwrap()
-                .parse()
-                .unwrap();
-            if body.len() == length {
-                break (head.to_owned(), body.to_owned());
-            }
+    std::thread::spawn(move || serve_request(&listener, response))
+}
+
+fn serve_request(listener: &UnixListener, response: &str) -> (String, Value) {
+    let (mut stream, _) = listener.accept().unwrap();
+    let mut bytes = Vec::new();
+    let (head, body) = loop {
+        let mut buffer = [0; 4096];
+        let length = stream.read(&mut buffer).unwrap();
+        bytes.extend(&buffer[..length]);
+        let text = String::from_utf8(bytes.clone()).unwrap();
+        let Some((head, body)) = text.split_once("\r\n\r\n") else {
+            continue;
         };
-        // DEL and GC succeed without the response, and wait only briefly for it.
-        let _plugin_may_be_gone = stream.write_all(response.as_bytes());
-        let body = if body.is_empty() {
-            Value::Null
-        } else {
-            serde_json::from_str(&body).unwrap()
-        };
-        (head.lines().next().unwrap().to_owned(), body)
-    })
+        let length: usize = head
+            .lines()
+            .find_map(|line| line.strip_prefix("Content-Length: "))
+            .unwrap()
+            .parse()
+            .unwrap();
+        if body.len() == length {
+            break (head.to_owned(), body.to_owned());
+        }
+    };
+    // DEL and GC succeed without the response, and wait only briefly for it.
+    let _plugin_may_be_gone = stream.write_all(response.as_bytes());
+    let body = if body.is_empty() {
+        Value::Null
+    } else {
+        serde_json::from_str(&body).unwrap()
+    };
+    (head.lines().next().unwrap().to_owned(), body)
 }
 
 const ENROLLED: &str = "HTTP/1.1 200 OK\r\nContent-Length: 17\r\n\r\n{\"enrolled\":true}";
@@ -246,6 +248,26 @@ fn an_agent_error_is_returned_with_its_reason() {
         error["details"].as_str().unwrap().contains("no room"),
         "{error}"
     );
+}
+
+#[test]
+fn an_add_that_is_in_progress_is_repeated_a_limited_number_of_times() {
+    const IN_PROGRESS: &str = "HTTP/1.1 202 Accepted\r\nContent-Length: 4\r\n\r\nbusy";
+
+    for (last, is_success) in [(ENROLLED, true), (IN_PROGRESS, false)] {
+        let dir = tempfile::tempdir().unwrap();
+        let listener = UnixListener::bind(dir.path().join("pluginevent.sock")).unwrap();
+        let agent = std::thread::spawn(move || {
+            let responses = [IN_PROGRESS; 11].into_iter().chain([last]);
+            Vec::from_iter(responses.map(|response| serve_request(&listener, response)))
+        });
+
+        let output = call("ADD", POD, &config("1.1.0", dir.path()).to_string());
+        assert_eq!(output.success, is_success, "{}", output.stdout);
+        assert_eq!(output.stdout.contains("busy"), !is_success);
+        let requests = agent.join().unwrap();
+        assert!(requests.iter().all(|request| *request == requests[0]));
+    }
 }
 
 #[test]
