@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-# The mesh's per-node components: the proxy and the node agent, with the same capabilities as in a real deployment.
+# The mesh's per-node components: the proxy and the node agent, with the capabilities, labels and annotations of deploy/base.
 # $(LAB_...) are placeholders for the lab's paths and settings. The agent's token is for the API server, if the lab has one.
 apiVersion: v1
 kind: ServiceAccount
@@ -14,7 +14,8 @@ kind: Pod
 metadata:
   name: istio-cni-node-a
   namespace: istio-system
-  labels: {k8s-app: istio-cni-node, istio.io/dataplane-mode: none}
+  labels: {k8s-app: istio-cni-node, istio.io/dataplane-mode: none, sidecar.istio.io/inject: "false"}
+  annotations: {prometheus.io/scrape: "true", prometheus.io/port: "15014"}
 spec:
   nodeName: node-a
   hostNetwork: true
@@ -48,7 +49,8 @@ kind: Pod
 metadata:
   name: ztunnel-a
   namespace: istio-system
-  labels: {app: ztunnel, istio.io/dataplane-mode: none}
+  labels: {app: ztunnel, istio.io/dataplane-mode: none, sidecar.istio.io/inject: "false"}
+  annotations: {prometheus.io/scrape: "true", prometheus.io/port: "15020"}
 spec:
   nodeName: node-a
   hostNetwork: true
@@ -92,7 +94,8 @@ kind: Pod
 metadata:
   name: istio-cni-node-b
   namespace: istio-system
-  labels: {k8s-app: istio-cni-node, istio.io/dataplane-mode: none}
+  labels: {k8s-app: istio-cni-node, istio.io/dataplane-mode: none, sidecar.istio.io/inject: "false"}
+  annotations: {prometheus.io/scrape: "true", prometheus.io/port: "15014"}
 spec:
   nodeName: node-b
   hostNetwork: true
@@ -126,7 +129,8 @@ kind: Pod
 metadata:
   name: ztunnel-b
   namespace: istio-system
-  labels: {app: ztunnel, istio.io/dataplane-mode: none}
+  labels: {app: ztunnel, istio.io/dataplane-mode: none, sidecar.istio.io/inject: "false"}
+  annotations: {prometheus.io/scrape: "true", prometheus.io/port: "15020"}
 spec:
   nodeName: node-b
   hostNetwork: true

@@ -156,8 +156,10 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
+    use crate::lab::mirror;
     use crate::manifests;
     use crate::manifests::deploy;
+    use crate::topology::Cluster;
 
     /// The capabilities of each container that runs `image`.
     fn grants(objects: &[Value], image: &str) -> Vec<CapabilityGrant> {
@@ -207,5 +209,30 @@ mod tests {
         }
         let control_plane = grants(&cluster, "culvert/istiod-lite");
         assert_eq!(control_plane, [super::super::control_plane::GRANT]);
+    }
+
+    #[test]
+    fn daemons_have_the_labels_and_annotations_that_a_cluster_gives_them() {
+        let built_in = manifests::BUILT_IN.into_iter();
+        let mut lab: Vec<Value> = built_in
+            .flat_map(|(_, text)| manifests::documents(text).unwrap())
+            .collect();
+        lab.push(mirror::pod(Cluster::First, mirror::Readiness::Ready));
+        let container = |pod: &Value| pod["spec"]["containers"][0]["name"].clone();
+
+        let objects = deploy::objects().unwrap();
+        for template in objects.iter().filter_map(deploy::template_pod) {
+            let name = container(&template);
+            let pods: Vec<&Value> = lab.iter().filter(|pod| container(pod) == name).collect();
+            assert!(!pods.is_empty(), "the lab has no container {name}");
+            for pod in pods {
+                for field in ["labels", "annotations"] {
+                    assert_eq!(
+                        pod["metadata"][field], template["metadata"][field],
+                        "{name}"
+                    );
+                }
+            }
+        }
     }
 }

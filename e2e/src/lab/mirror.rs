@@ -27,7 +27,11 @@ pub(crate) fn pod(cluster: Cluster, readiness: Readiness) -> Value {
     let (image, ready) = ("culvert/istiod-lite", readiness == Readiness::Ready);
     json!({
         "apiVersion": "v1", "kind": "Pod",
-        "metadata": {"namespace": namespace, "name": name, "labels": {"app": "istiod", "istio.io/dataplane-mode": "none"}},
+        "metadata": {
+            "namespace": namespace, "name": name,
+            "labels": {"app": "istiod", "istio": "pilot", "istio.io/dataplane-mode": "none", "sidecar.istio.io/inject": "false"},
+            "annotations": {"prometheus.io/scrape": "true", "prometheus.io/port": "15014"},
+        },
         "spec": {"nodeName": cluster.node().name(), "hostNetwork": true, "containers": [{"name": "discovery", "image": image, "env": [{"name": "CLUSTER_ID", "value": cluster.id()}]}]},
         "status": {
             "phase": "Running",

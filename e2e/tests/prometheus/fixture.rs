@@ -1,8 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! A lab with an API server, a Prometheus pod that runs the shipped configuration, and traffic for every panel.
 
-use std::fs;
-
 use anyhow::{Context as _, Result, ensure};
 use e2e::handle::waypoints::Waypoint;
 use e2e::handle::{HANG_TIMEOUT, Lab, SharedLab, eventually};
@@ -22,15 +20,6 @@ const WAYPOINT: Waypoint = Waypoint {
     waypoint_for: "service",
     vip_suffix: 50,
 };
-
-/// The lab's pods, and the file in `deploy/base` that defines them on a cluster.
-const DAEMONS: [(&str, &str); 5] = [
-    ("ztunnel-a", "ztunnel.yaml"),
-    ("ztunnel-b", "ztunnel.yaml"),
-    ("istio-cni-node-a", "redirect.yaml"),
-    ("istio-cni-node-b", "redirect.yaml"),
-    ("istiod-lite", "istiod-lite.yaml"),
-];
 
 pub(crate) struct Fixture {
     pub lab: &'static Lab,
@@ -62,17 +51,8 @@ impl Fixture {
         self.lab.run_ok(&[&prefix, arguments].concat())
     }
 
-    /// Gives the lab's daemons the labels and annotations of `deploy/base`, and the control plane's pod its address.
-    /// The lab rewrites that pod when the control plane restarts.
-    pub(crate) fn expose_daemons(&self) -> Result<()> {
-        for (pod, file) in DAEMONS {
-            let text = fs::read_to_string(format!("{DEPLOY}/base/{file}"))?;
-            let objects: Vec<Value> = serde_saphyr::from_multiple(&text)?;
-            let mut objects = objects.iter();
-            let metadata = objects.find_map(|object| object.pointer("/spec/template/metadata"));
-            let patch = json!({"metadata": metadata.context("no pod template")?});
-            self.kubectl(&["patch", "pod", pod, "--patch", &patch.to_string()])?;
-        }
+    /// Gives the control plane's pod its address. The lab rewrites that pod when the control plane restarts.
+    pub(crate) fn expose_control_plane(&self) -> Result<()> {
         let ip = Cluster::First.control_plane().v4;
         let patch = json!({"status": {"podIP": ip, "podIPs": [{"ip": ip}]}});
         let patch = format!("--patch={patch}");

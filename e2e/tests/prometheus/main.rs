@@ -91,7 +91,7 @@ fn every_component_is_one_target(fixture: &Fixture) -> Result<()> {
     let roles = "control-plane gateway node-agent node-agent waypoint ztunnel ztunnel";
     let roles: Vec<_> = roles.split(' ').collect();
     eventually("the control plane is scraped", HANG_TIMEOUT, || {
-        fixture.expose_daemons()?;
+        fixture.expose_control_plane()?;
         ensure!(!fixture.query("pilot_xds == 4")?.is_empty(), "not yet");
         Ok(())
     })?;
