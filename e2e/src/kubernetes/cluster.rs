@@ -205,8 +205,8 @@ impl Cluster {
         Ok(path)
     }
 
-    /// Starts Kubernetes' own controllers: namespaces, service accounts, the root CA publisher, endpoints, Deployments
-    /// and their pods, and garbage collection. They discover CRDs installed later within 30 s.
+    /// Starts Kubernetes' own controllers: namespaces, service accounts, the root CA publisher, endpoints, workloads
+    /// and their pods, role aggregation and garbage collection. They discover CRDs installed later within 30 s.
     ///
     /// # Errors
     /// The kube-controller-manager binary is missing.

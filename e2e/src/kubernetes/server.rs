@@ -87,7 +87,9 @@ pub const API_SERVER: &str = "kube-apiserver";
 const CONTROLLER_MANAGER: &str = "kube-controller-manager";
 const CONTROLLERS: &str = "namespace-controller,serviceaccount-controller,root-ca-certificate-publisher-controller,\
     endpointslice-controller,deployment-controller,replicaset-controller,statefulset-controller,daemonset-controller,\
-    garbage-collector-controller,serviceaccount-token-controller";
+    garbage-collector-controller,serviceaccount-token-controller,endpoints-controller,\
+    endpointslice-mirroring-controller,job-controller,cronjob-controller,ttl-after-finished-controller,\
+    clusterrole-aggregation-controller";
 
 impl Server {
     /// Starts etcd and the API server, which may not be ready yet on return.

@@ -15,6 +15,7 @@ mod fixture;
 mod format_v1;
 mod format_v2;
 mod helm;
+mod in_cluster;
 mod ingress;
 mod kind_suite;
 mod lab;
