@@ -19,7 +19,7 @@ pub mod tokens;
 pub use admin::{Admin, DeleteMode, TokenRequest, path, permissive_crd};
 pub use cluster::{AuditedWrite, Cluster};
 pub use fault_proxy::FaultProxy;
-pub use server::{API_SERVER, ServerOptions};
+pub use server::{API_SERVER, PodAccess, ServerOptions};
 
 /// A random version 4 UUID.
 pub(crate) fn random_uid() -> String {

@@ -92,6 +92,15 @@ pub struct LabOptions {
     pub runtime: Option<PathBuf>,
 }
 
+impl LabOptions {
+    fn mesh_source(&self) -> MeshSource {
+        match self.runtime {
+            Some(_) => MeshSource::InstalledLater,
+            None => MeshSource::BuiltIn,
+        }
+    }
+}
+
 /// Where a lab's mesh comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MeshSource {
@@ -176,6 +185,9 @@ fn set_up_and_run(options: &LabOptions) -> Result<()> {
     {
         network::join_link(cluster.api_server())?;
     }
+    if options.api_server && options.mesh_source() == MeshSource::BuiltIn {
+        network::route_to_pods(options.layout, options.ipam.mode.into())?;
+    }
     progress("two nodes and the link between them are up");
 
     let record = LabRecord {
@@ -220,10 +232,7 @@ async fn run_cluster(options: &LabOptions, state: &StateDir, record: &LabRecord)
     let issuer = Rc::new(TokenIssuer::generate()?);
     let layout = options.layout;
     let primary = PrimaryCni::from(options.ipam.mode);
-    let mesh = match options.runtime {
-        Some(_) => MeshSource::InstalledLater,
-        None => MeshSource::BuiltIn,
-    };
+    let mesh = options.mesh_source();
     let linkerd = match options.linkerd {
         true => LinkerdSupport::On,
         false => LinkerdSupport::Off,

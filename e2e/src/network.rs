@@ -122,6 +122,27 @@ pub(crate) fn join_link(addresses: IpPair) -> Result<()> {
     })
 }
 
+/// Adds routes to the pods in the calling process's namespace, which has joined the link. Where both clusters have the
+/// same pod range, it leads to the first.
+pub(crate) fn route_to_pods(layout: Layout, primary: PrimaryCni) -> Result<()> {
+    let nodes = match layout {
+        Layout::OneCluster | Layout::FlatNetwork => &Node::ALL,
+        Layout::TwoNetworks => layout.nodes(Cluster::First),
+    };
+    let lab_netns = Netns::current().context("the lab's own network namespace")?;
+    with_netlink(&lab_netns, async move |netlink| {
+        let bridge = link_index(&netlink, LINK_BRIDGE).await?;
+        if primary == PrimaryCni::Ipam {
+            // Only the nodes know where a pod's address is.
+            return route_via(&netlink, None, Node::A.uplink(), bridge).await;
+        }
+        for node in nodes {
+            route_via(&netlink, Some(node.pod_network()), node.uplink(), bridge).await?;
+        }
+        Ok(())
+    })
+}
+
 /// Creates a namespace on the bridge between the nodes, with a route to each network through its node.
 fn attach_host(
     state: &StateDir,

@@ -44,6 +44,26 @@ pub struct ServerOptions {
     pub service_cidrs: String,
     /// The log directory, with one file per binary.
     pub log_dir: PathBuf,
+    pub pods: PodAccess,
+}
+
+/// Whether the server and its cluster's pods reach each other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PodAccess {
+    /// No pods run, or their runtime connects them itself.
+    None,
+    /// The server calls webhooks in pods.
+    InCluster,
+}
+
+impl PodAccess {
+    fn flags(self) -> Vec<String> {
+        match self {
+            Self::None => Vec::new(),
+            // The server's host has no kube-proxy, so it connects to a Service's endpoints.
+            Self::InCluster => vec!["--enable-aggregator-routing".to_owned()],
+        }
+    }
 }
 
 impl ServerOptions {
@@ -53,6 +73,7 @@ impl ServerOptions {
             address: free_port()?,
             service_cidrs: "10.96.0.0/16".to_owned(),
             log_dir: dir.to_owned(),
+            pods: PodAccess::None,
         })
     }
 }
@@ -286,6 +307,7 @@ fn spawn_api_server(
             file("audit-log-path", AUDIT_LOG),
         ])
         .arg(format!("--service-account-issuer={ISSUER}"))
+        .args(options.pods.flags())
         .args([
             "--authorization-mode=RBAC",
             "--endpoint-reconciler-type=none",

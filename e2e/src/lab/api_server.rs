@@ -18,7 +18,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::host::environment::{Environment, GATEWAY_API, private_directory};
 use crate::kubernetes::tokens::ISSUER;
-use crate::kubernetes::{API_SERVER, Admin, Cluster, ServerOptions, TokenRequest, permissive_crd};
+use crate::kubernetes::{
+    API_SERVER, Admin, Cluster, PodAccess, ServerOptions, TokenRequest, permissive_crd,
+};
 use crate::lab::mirror::{self, Readiness};
 use crate::lab::objects::{self, ObjectStore};
 use crate::lab::{MeshSource, control_plane, kubelet_server, probe, progress};
@@ -55,6 +57,10 @@ impl ApiServer {
             log_dir: match state.cluster() {
                 topology::Cluster::First => state.logs(),
                 topology::Cluster::Second => dir.clone(),
+            },
+            pods: match mesh {
+                MeshSource::BuiltIn => PodAccess::InCluster,
+                MeshSource::InstalledLater => PodAccess::None,
             },
         };
         let mut cluster = Cluster::start_at(&dir, settings).await?;

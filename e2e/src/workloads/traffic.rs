@@ -2,6 +2,7 @@
 //! Test traffic for the lab: small servers that run in pods ([`server`]), and clients that print the exact outcome of
 //! their connection as one JSON object ([`client`]). [`load`] generates continuous traffic and streams events.
 
+mod admission;
 mod chain;
 pub(crate) mod client;
 pub(crate) mod http;

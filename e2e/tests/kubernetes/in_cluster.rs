@@ -3,12 +3,22 @@
 //! configuration, and admission webhooks.
 
 use anyhow::{Result, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use e2e::handle::{HANG_TIMEOUT, Lab, eventually};
 
 use super::lab::lab;
 
 fn kubectl(lab: &Lab, arguments: &[&str]) -> Result<String> {
     lab.run_ok(&[&["kubectl"], arguments].concat())
+}
+
+/// Applies a manifest with kubectl, which takes every kind.
+fn apply(lab: &Lab, manifest: &str) -> Result<()> {
+    let file = tempfile::NamedTempFile::new()?;
+    std::fs::write(&file, manifest)?;
+    let argument = format!("--filename={}", file.path().display());
+    kubectl(lab, &["apply", &argument]).map(drop)
 }
 
 #[test]
@@ -25,4 +35,49 @@ fn a_service_has_an_endpoints_object_with_its_ready_pods() -> Result<()> {
         ensure!(listed == expected, "they list {listed:?}");
         Ok(())
     })
+}
+
+#[test]
+fn the_api_server_calls_a_webhook_behind_a_service() -> Result<()> {
+    let (lab, _up) = lab();
+    let issued = rcgen::generate_simple_self_signed(["webhook.admission.svc".to_owned()])?;
+    let certificate = issued.cert.pem();
+    let key_pair = certificate.clone() + &issued.signing_key.serialize_pem();
+    let manifest = include_str!("in_cluster/webhook.yaml")
+        .replace("CERTIFICATE", &BASE64.encode(certificate))
+        .replace("KEY_PAIR", &BASE64.encode(key_pair));
+    apply(lab, &manifest)?;
+
+    let create = [
+        "create",
+        "configmap",
+        "--namespace=admission",
+        "--dry-run=server",
+    ];
+    for pod in ["meshed", "plain"] {
+        lab.wait_ready(&format!("admission/{pod}"))?;
+        let selector = format!("app={pod}");
+        kubectl(
+            lab,
+            &[
+                "set",
+                "selector",
+                "--namespace=admission",
+                "service/webhook",
+                &selector,
+            ],
+        )?;
+        eventually(&format!("the pod {pod} denies"), HANG_TIMEOUT, || {
+            let output = lab.run(&[&["kubectl"][..], &create, &["reviewed"]].concat())?;
+            let denial = format!("denied the request: denied by {pod}");
+            ensure!(output.stderr.contains(&denial), "{output:?}");
+            Ok(())
+        })?;
+    }
+
+    kubectl(
+        lab,
+        &["delete", "validatingwebhookconfiguration/in-cluster"],
+    )?;
+    lab.delete("namespace", "admission")
 }

@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::workloads::traffic::payload::Receipt;
-use crate::workloads::traffic::{http, proxy_protocol, tls, web};
+use crate::workloads::traffic::{admission, http, proxy_protocol, tls, web};
 
 /// The protocol served on a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,6 +33,8 @@ pub(crate) enum ServerKind {
     Http,
     /// The same over TLS, with the certificate and key from `TLS_FILE`. `/` also returns the SNI.
     Https,
+    /// An admission webhook, with the same certificate: see [`admission`].
+    Admission,
     /// Echoes all bytes.
     Echo,
     /// Sends a greeting first, then echoes.
@@ -48,10 +50,11 @@ pub(crate) enum ServerKind {
 }
 
 impl ServerKind {
-    pub(crate) const ALL: [(Self, &'static str, u16); 8] = [
+    pub(crate) const ALL: [(Self, &'static str, u16); 9] = [
         (Self::Http, "http", 8080),
         (Self::Web, "web", 8090),
         (Self::Https, "https", 8443),
+        (Self::Admission, "admission", 9443),
         (Self::Echo, "echo", 9000),
         (Self::Greet, "greet", 9001),
         (Self::Sink, "sink", 9002),
@@ -236,6 +239,10 @@ fn handle_connection<'a>(
                 let local = stream.local_addr()?;
                 let (stream, sni) = tls::accept(stream, state.tls_file.as_deref()).await?;
                 serve_http(stream, Addresses { peer, local }, sni.as_deref(), state).await
+            }
+            ServerKind::Admission => {
+                let (stream, _sni) = tls::accept(stream, state.tls_file.as_deref()).await?;
+                admission::serve(stream, &state.name).await
             }
             ServerKind::Web => web::serve(stream, &state.name, &state.closing, &state.tasks).await,
             ServerKind::Proxied => proxy_protocol::serve(stream, peer, &state.name).await,
