@@ -4,10 +4,12 @@
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: ztunnel, namespace: istio-system}
+automountServiceAccountToken: false
 ---
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: istio-cni, namespace: istio-system}
+automountServiceAccountToken: false
 ---
 apiVersion: v1
 kind: Pod

@@ -16,7 +16,7 @@ mod clusters;
 mod ipam;
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
 use cluster::{Kind, ObjectKey};
@@ -180,6 +180,9 @@ pub fn load_balancer(host: u8) -> IpPair {
 
 /// The port of the API server.
 pub(crate) const API_SERVER_PORT: u16 = 6443;
+/// The address of the Service `default/kubernetes`: the first of the Service range.
+pub(crate) const API_SERVICE: SocketAddr =
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 96, 0, 1)), 443);
 
 /// A named part of the lab with its own network namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 //!
 //! There are no images, so the root directory is assembled from the host's. Each entry of `/` is bind-mounted read-only
 //! into a per-container directory. A directory that needs a new mount point is assembled entry by entry in the same
-//! way, so no mount point is ever created on the host. `/tmp` is always assembled, which makes it writable.
+//! way, so no mount point is ever created on the host. `/tmp` is assembled too, which makes it writable.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -29,6 +29,17 @@ pub(crate) struct ContainerView {
     /// The directory that becomes `/`. Without mounts it is unused, and the process sees the lab's own files.
     pub root: PathBuf,
     pub mounts: Vec<Mount>,
+    #[serde(default)]
+    pub host_files: HostFiles,
+}
+
+/// What a container with mounts may do with the host's files.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum HostFiles {
+    #[default]
+    ReadOnly,
+    /// As without mounts. `/tmp` is the host's.
+    Writable,
 }
 
 /// A file or directory of the lab, mounted at a path in the container.
@@ -91,8 +102,10 @@ impl ContainerView {
         let directory = self.directory.as_deref().map(resolve).transpose()?;
         let mut excluded: Vec<PathBuf> = mounts.iter().map(|(target, _)| target.clone()).collect();
         excluded.extend(directory.clone().filter(|directory| !directory.exists()));
-        assemble(Path::new("/"), &root, &excluded)?;
-        protect_host(&root)?;
+        assemble(Path::new("/"), &root, &excluded, self.host_files)?;
+        if self.host_files == HostFiles::ReadOnly {
+            protect_host(&root)?;
+        }
 
         for (target, mount) in &mounts {
             attach(&mount.source, &below(&root, target))
@@ -129,7 +142,12 @@ fn below(root: &Path, path: &Path) -> PathBuf {
 }
 
 /// Bind-mounts the entries of the host's `directory` below `root`, except the paths in `excluded`.
-fn assemble(directory: &Path, root: &Path, excluded: &[PathBuf]) -> Result<()> {
+fn assemble(
+    directory: &Path,
+    root: &Path,
+    excluded: &[PathBuf],
+    host_files: HostFiles,
+) -> Result<()> {
     std::fs::create_dir_all(below(root, directory))?;
     // A directory that this user cannot list is empty in the container.
     for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
@@ -143,8 +161,9 @@ fn assemble(directory: &Path, root: &Path, excluded: &[PathBuf]) -> Result<()> {
         let contains_target = |target: &PathBuf| {
             target.starts_with(&path) && !(is_kernel_fs(&path) && target.exists())
         };
-        if kind.is_dir() && (path == Path::new("/tmp") || excluded.iter().any(contains_target)) {
-            assemble(&path, root, excluded)?;
+        let is_own_tmp = host_files == HostFiles::ReadOnly && path == Path::new("/tmp");
+        if kind.is_dir() && (is_own_tmp || excluded.iter().any(contains_target)) {
+            assemble(&path, root, excluded, host_files)?;
             continue;
         }
         let target = below(root, &path);

@@ -11,6 +11,17 @@ use rcgen::{
 };
 use serde_json::json;
 
+use crate::topology::API_SERVICE;
+
+const SERVER_NAMES: [&str; 6] = [
+    "127.0.0.1",
+    "localhost",
+    "kubernetes",
+    "kubernetes.default",
+    "kubernetes.default.svc",
+    "kubernetes.default.svc.cluster.local",
+];
+
 /// The users: the test's administrator, and two for the replicas under test.
 pub(super) const USERS: [&str; 3] = ["admin", "replica-a", "replica-b"];
 
@@ -25,10 +36,8 @@ pub(super) fn write(dir: &Path, address: IpAddr) -> Result<()> {
     save(dir, "ca.crt", &ca.self_signed(&key)?.pem())?;
     let issuer = Issuer::new(ca, key);
 
-    let mut names = ["127.0.0.1", "localhost", "kubernetes.default.svc"]
-        .map(str::to_owned)
-        .to_vec();
-    names.push(address.to_string());
+    let mut names = SERVER_NAMES.map(str::to_owned).to_vec();
+    names.extend([address.to_string(), API_SERVICE.ip().to_string()]);
     let mut server = CertificateParams::new(names)?;
     server.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     sign(dir, "server", &server, &issuer)?;

@@ -52,16 +52,23 @@ pub struct ServerOptions {
 pub enum PodAccess {
     /// No pods run, or their runtime connects them itself.
     None,
-    /// The server calls webhooks in pods.
+    /// Pods get a token and reach the server through the Service `kubernetes`. The server calls their webhooks.
     InCluster,
 }
 
 impl PodAccess {
     fn flags(self) -> Vec<String> {
         match self {
-            Self::None => Vec::new(),
-            // The server's host has no kube-proxy, so it connects to a Service's endpoints.
-            Self::InCluster => vec!["--enable-aggregator-routing".to_owned()],
+            Self::None => vec![
+                "--endpoint-reconciler-type=none".to_owned(),
+                // This plugin requires the `default` service account, which only a controller creates.
+                "--disable-admission-plugins=ServiceAccount".to_owned(),
+            ],
+            Self::InCluster => vec![
+                format!("--api-audiences={ISSUER},kubernetes.default.svc"),
+                // The server's host has no kube-proxy, so it connects to a Service's endpoints.
+                "--enable-aggregator-routing".to_owned(),
+            ],
         }
     }
 }
@@ -310,11 +317,8 @@ fn spawn_api_server(
         .args(options.pods.flags())
         .args([
             "--authorization-mode=RBAC",
-            "--endpoint-reconciler-type=none",
             "--allow-privileged=true",
             "--profiling=false",
-            // This plugin requires the `default` service account, which nothing creates here.
-            "--disable-admission-plugins=ServiceAccount",
         ]);
     spawn_with_priority(api, &log_path(options, API_SERVER))
 }

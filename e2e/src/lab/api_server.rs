@@ -21,7 +21,7 @@ use crate::kubernetes::tokens::ISSUER;
 use crate::kubernetes::{
     API_SERVER, Admin, Cluster, PodAccess, ServerOptions, TokenRequest, permissive_crd,
 };
-use crate::lab::mirror::{self, Readiness};
+use crate::lab::mirror::{self, Readiness, SERVICE_ACCOUNT};
 use crate::lab::objects::{self, ObjectStore};
 use crate::lab::{MeshSource, control_plane, kubelet_server, probe, progress};
 use crate::state::{StateDir, write_atomically, write_json};
@@ -29,8 +29,6 @@ use crate::topology::{self, API_SERVER_PORT, IpamMode, Layout, Location, SYSTEM_
 
 /// Dual-stack, like the built-in Services.
 const SERVICE_CIDRS: &str = "10.96.0.0/16,fd96::/108";
-/// The control plane's service account.
-const SERVICE_ACCOUNT: &str = "istiod";
 const TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
 const RENEW_RETRY_DELAY: Duration = Duration::from_secs(5);
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);

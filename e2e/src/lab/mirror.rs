@@ -10,6 +10,9 @@ use serde_json::{Value, json};
 use crate::state::StateDir;
 use crate::topology::{Cluster, Location, PodName, SYSTEM_NAMESPACE};
 
+/// The control plane's service account.
+pub(super) const SERVICE_ACCOUNT: &str = "istiod";
+
 pub(crate) fn name() -> PodName {
     PodName::new(SYSTEM_NAMESPACE, "istiod-lite")
 }
@@ -32,7 +35,10 @@ pub(crate) fn pod(cluster: Cluster, readiness: Readiness) -> Value {
             "labels": {"app": "istiod", "istio": "pilot", "istio.io/dataplane-mode": "none", "sidecar.istio.io/inject": "false"},
             "annotations": {"prometheus.io/scrape": "true", "prometheus.io/port": "15014"},
         },
-        "spec": {"nodeName": cluster.node().name(), "hostNetwork": true, "containers": [{"name": "discovery", "image": image, "env": [{"name": "CLUSTER_ID", "value": cluster.id()}]}]},
+        "spec": {
+            "nodeName": cluster.node().name(), "hostNetwork": true, "serviceAccountName": SERVICE_ACCOUNT,
+            "containers": [{"name": "discovery", "image": image, "env": [{"name": "CLUSTER_ID", "value": cluster.id()}]}],
+        },
         "status": {
             "phase": "Running",
             "conditions": [{"type": "Ready", "status": if ready { "True" } else { "False" }}],

@@ -2,6 +2,7 @@
 //! A container's environment: `env`, `envFrom`, the downward API and the expansion of `$(NAME)`.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 use anyhow::{Context as _, Result, bail};
 use cluster::k8s_openapi::api::core::v1::{Container, EnvVarSource};
@@ -13,7 +14,17 @@ use crate::lab::volumes::DataRef;
 /// Variables that a container can reference as `$(NAME)` in its arguments and environment.
 pub(super) type Variables = BTreeMap<String, String>;
 
-/// Builds a container's environment. `lab` holds the `LAB_*` variables.
+/// The variables with which a client in a pod finds the API server.
+pub(super) fn api_server_variables(address: SocketAddr) -> Variables {
+    let port = address.port().to_string();
+    Variables::from([
+        ("KUBERNETES_SERVICE_HOST".into(), address.ip().to_string()),
+        ("KUBERNETES_SERVICE_PORT".into(), port.clone()),
+        ("KUBERNETES_SERVICE_PORT_HTTPS".into(), port),
+    ])
+}
+
+/// Builds a container's environment on top of `defaults`. `lab` holds the `LAB_*` variables.
 ///
 /// # Errors
 /// A ConfigMap, Secret or key that is not optional is missing, or a field is unknown.
@@ -22,9 +33,10 @@ pub(crate) async fn container_env(
     container: &Container,
     objects: &ObjectStore,
     lab: &Variables,
+    defaults: Variables,
 ) -> Result<Variables> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let mut environment = Variables::new();
+    let mut environment = defaults;
     for source in container.env_from.iter().flatten() {
         let map = source.config_map_ref.iter();
         let map = map.map(|map| DataRef::config_map(&map.name, map.optional));

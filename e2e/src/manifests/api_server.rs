@@ -2,12 +2,17 @@
 //! `apply`, `delete` and `label` for a lab with an API server. They act like `kubectl`, after the same validation as
 //! for files.
 
+use std::time::{Duration, Instant};
+
 use anyhow::{Context as _, Result};
 use cluster::{Kind, RequestError};
 use serde_json::{Value, json};
 
 use super::{Applied, Input, Key, Labels, Outcome};
+use crate::host::HANG_TIMEOUT;
 use crate::kubernetes::{Admin, DeleteMode};
+
+const ACCOUNT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Applies validated objects in dependency order.
 ///
@@ -31,7 +36,7 @@ pub(crate) async fn apply(admin: &Admin, input: &Input) -> Result<Vec<Applied>> 
             object.remove("status");
         }
         let before = resource_version(admin.find(&document).await?);
-        let after = match admin.apply(&document).await {
+        let after = match apply_object(admin, &document).await {
             Err(error) if key.kind.is_for_ipam() && is_not_found(&error) => {
                 let outcome = Outcome::Skipped;
                 applied.push(Applied { key, outcome });
@@ -54,6 +59,27 @@ pub(crate) async fn apply(admin: &Admin, input: &Input) -> Result<Vec<Applied>> 
         applied.push(Applied { key, outcome });
     }
     Ok(applied)
+}
+
+/// Applies one object. A pod of a new namespace waits for the controller that creates the account `default`.
+async fn apply_object(admin: &Admin, object: &Value) -> Result<Value> {
+    let deadline = Instant::now() + HANG_TIMEOUT;
+    loop {
+        match admin.apply(object).await {
+            Err(error) if lacks_default_account(&error) && Instant::now() < deadline => {
+                tokio::time::sleep(ACCOUNT_RETRY_DELAY).await;
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
+/// The admission plugin gives this cause only in its message.
+fn lacks_default_account(error: &anyhow::Error) -> bool {
+    let Some(RequestError::Status { message, .. }) = error.downcast_ref() else {
+        return false;
+    };
+    message.contains(r#"serviceaccount "default" not found"#)
 }
 
 /// Deletes an object. Returns false if it does not exist.

@@ -9,6 +9,8 @@ use e2e::handle::{HANG_TIMEOUT, Lab, eventually};
 
 use super::lab::lab;
 
+const ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+
 fn kubectl(lab: &Lab, arguments: &[&str]) -> Result<String> {
     lab.run_ok(&[&["kubectl"], arguments].concat())
 }
@@ -80,4 +82,71 @@ fn the_api_server_calls_a_webhook_behind_a_service() -> Result<()> {
         &["delete", "validatingwebhookconfiguration/in-cluster"],
     )?;
     lab.delete("namespace", "admission")
+}
+
+#[test]
+fn kubectl_in_a_job_uses_the_rights_of_its_account() -> Result<()> {
+    let (lab, _up) = lab();
+    let program = lab.state().kubernetes().join("kubectl").canonicalize()?;
+    let manifest = include_str!("in_cluster/clients.yaml");
+    apply(
+        lab,
+        &manifest.replace("KUBECTL", &program.to_string_lossy()),
+    )?;
+
+    for job in ["meshed", "plain", "host-network"] {
+        let job = format!("job/{job}");
+        eventually(&format!("{job} succeeds"), HANG_TIMEOUT, || {
+            let succeeded = "--output=jsonpath={.status.succeeded}";
+            let count = kubectl(lab, &["get", "--namespace=clients", &job, succeeded])?;
+            ensure!(count == "1", "{count:?} pods have succeeded");
+            Ok(())
+        })?;
+        let log = kubectl(lab, &["logs", "--namespace=clients", &job])?;
+        ensure!(log.trim() == "serviceaccount/reader", "{job}: {log}");
+    }
+
+    lab.delete("namespace", "clients")
+}
+
+#[test]
+fn a_meshed_pod_authenticates_with_a_token_for_the_short_audience() -> Result<()> {
+    let (lab, _up) = lab();
+    let audience = "--audience=kubernetes.default.svc";
+    let token = kubectl(
+        lab,
+        &["create", "token", "--namespace=shop", "vault", audience],
+    )?;
+
+    let program = lab.state().kubernetes().join("kubectl");
+    let user = lab.run_ok(&[
+        "exec",
+        "shop/client",
+        "--",
+        &program.to_string_lossy(),
+        "--kubeconfig=/dev/null",
+        "--cache-dir=",
+        "--server=https://kubernetes.default.svc",
+        &format!("--certificate-authority={ACCOUNT_DIR}/ca.crt"),
+        &format!("--token={}", token.trim()),
+        "auth",
+        "whoami",
+        "--output=jsonpath={.status.userInfo.username}",
+    ])?;
+    ensure!(user == "system:serviceaccount:shop:vault", "{user}");
+    Ok(())
+}
+
+#[test]
+fn a_command_beside_a_built_in_program_can_copy_its_namespace_file_to_the_host() -> Result<()> {
+    let (lab, _up) = lab();
+    let dir = tempfile::tempdir()?;
+    let source = format!("{ACCOUNT_DIR}/namespace");
+    let target = dir.path().to_string_lossy();
+
+    lab.run_ok(&["exec", "shop/client", "--", "cp", &source, &target])?;
+
+    let copied = std::fs::read_to_string(dir.path().join("namespace"))?;
+    ensure!(copied == "shop", "{copied}");
+    Ok(())
 }

@@ -8,6 +8,7 @@
 //!
 //! The containers of a Linkerd sidecar are special: see [`linkerd`].
 
+use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
@@ -19,17 +20,21 @@ use super::container_state::{ContainerRole, ContainerState};
 use super::image::{ENTRYPOINT, LocalImage};
 use super::{KubeletState, linkerd, stand_in};
 use crate::host::environment::{Environment, private_directory};
-use crate::isolation::container_view::{ContainerView, Mount};
+use crate::isolation::container_view::{ContainerView, HostFiles, Mount};
 use crate::isolation::launch::CapabilityGrant;
 use crate::lab::container::ProcessSpec;
 use crate::lab::probe::ReadinessProbe;
 use crate::lab::variables::{self, Variables, expand};
 use crate::lab::volumes::{is_projected, safe_join};
 use crate::state::write_json;
-use crate::topology::{CONTROL_PLANE_NAME, Node, PodName, SYSTEM_NAMESPACE};
+use crate::topology::{
+    API_SERVER_PORT, API_SERVICE, CONTROL_PLANE_NAME, Node, PodName, SYSTEM_NAMESPACE,
+};
 
 /// The kernel's limit, as Kubernetes applies it.
 const MAX_HOSTNAME: usize = 63;
+/// Where the API server mounts a pod's token.
+const SERVICE_ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
 /// The inputs that the containers of one pod share.
 pub(super) struct PodPlan<'a> {
@@ -99,7 +104,9 @@ impl PodPlan<'_> {
         }
 
         let objects = &self.shared.objects;
-        let env = variables::container_env(self.pod, container, objects, &self.variables).await?;
+        let defaults = self.default_environment();
+        let env = variables::container_env(self.pod, container, objects, &self.variables, defaults)
+            .await?;
         let image = container.image.as_deref().unwrap_or_default();
         let local_image = LocalImage::find(&Environment::from_process(), image);
         let command = container
@@ -127,6 +134,11 @@ impl PodPlan<'_> {
         let built_in = binaries.for_image(image)?.filter(|_| on_host.is_none());
         if built_in.is_none() {
             view.mounts.insert(0, self.hosts_file()?);
+        }
+        // A command that `exec` runs beside one of the lab's programs can write the user's files, with or without the
+        // token that an API server adds to every pod.
+        if matches!(&view.mounts[..], [only] if only.target == Path::new(SERVICE_ACCOUNT_DIR)) {
+            view.host_files = HostFiles::Writable;
         }
         let running = match (on_host, built_in, command) {
             (Some(process), ..) => {
@@ -168,6 +180,21 @@ impl PodPlan<'_> {
         write_json(&self.view_file(container), &view)?;
         running.log_unsupported_volumes(container, self.spec);
         Ok(running)
+    }
+
+    /// The variables that a kubelet gives every container.
+    fn default_environment(&self) -> Variables {
+        if !self.shared.objects.has_api_server() {
+            return Variables::new();
+        }
+        variables::api_server_variables(match self.spec.host_network {
+            // Cluster IPs do not work from the lab's nodes.
+            Some(true) => {
+                let server = self.shared.state.cluster().api_server();
+                SocketAddr::new(server.v4.into(), API_SERVER_PORT)
+            }
+            _ => API_SERVICE,
+        })
     }
 
     fn view_file(&self, container: &Container) -> PathBuf {
@@ -247,6 +274,7 @@ impl PodPlan<'_> {
             directory: directory.map(|path| Path::new("/").join(path)),
             root: self.dir.join(format!(".{}.root", container.name)),
             mounts,
+            host_files: HostFiles::ReadOnly,
         })
     }
 
