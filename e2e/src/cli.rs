@@ -29,6 +29,7 @@ use crate::host::environment::Environment;
 use crate::isolation::namespaces;
 use crate::isolation::namespaces::JoinScope;
 use crate::lab::LabOptions;
+use crate::lab::given_ca::GivenCa;
 use crate::network::{link, routes};
 use crate::output::{OutputFormat, printable};
 use crate::state::{DiskMode, StateDir, process_start_time};
@@ -245,6 +246,9 @@ pub async fn local<T>(future: impl Future<Output = T>) -> T {
 fn start(environment: &Environment, name: &str, up: &UpArgs) -> Result<ExitCode> {
     // Fail before building anything if the lab is already running.
     drop(StateDir::for_lab(&environment.state_root()?, name)?.lock()?);
+    if let Some(dir) = &up.cluster.ca {
+        GivenCa::read(dir)?;
+    }
     let executable = std::env::current_exe().context("cannot find the current executable")?;
     let build = |programs: &[&str]| match &up.bin_dir {
         Some(dir) => dir
@@ -285,7 +289,9 @@ fn start(environment: &Environment, name: &str, up: &UpArgs) -> Result<ExitCode>
         false if up.ipam.mode.is_some() => LabVariant::Ipam(&up.ipam),
         false => LabVariant::Default,
     };
-    let mut lab = Lab::start_with(environment, &options, variant, |line| eprintln!("  {line}"))?;
+    let mut lab = Lab::start_with(environment, &options, variant, &up.cluster, |line| {
+        eprintln!("  {line}")
+    })?;
     let _link = up
         .link
         .as_ref()
@@ -385,6 +391,7 @@ fn enter_lab(options: &LabOptions) -> Result<ExitCode> {
             command.arg("--linkerd");
         }
         command.args(options.ipam.arguments());
+        command.args(options.cluster.arguments());
         if let Some(dir) = &options.runtime {
             command.arg("--runtime").arg(dir);
         }

@@ -34,6 +34,7 @@ pub use self::process::{LabProcess, memory};
 pub use crate::host::HANG_TIMEOUT;
 use crate::host::environment::Environment;
 use crate::lab::LabEvent;
+use crate::lab::cluster_options::ClusterOptions;
 use crate::lab::container::BinaryPaths;
 use crate::lab::ipam::IpamOptions;
 use crate::logs;
@@ -91,7 +92,14 @@ impl Lab {
         options: &StartOptions,
         on_progress: impl FnMut(&str),
     ) -> Result<Self> {
-        Self::start_with(environment, options, LabVariant::Default, on_progress)
+        let cluster = ClusterOptions::default();
+        Self::start_with(
+            environment,
+            options,
+            LabVariant::Default,
+            &cluster,
+            on_progress,
+        )
     }
 
     /// Starts a lab with an empty cluster: see [`crate::lab::LabOptions::runtime`].
@@ -104,6 +112,7 @@ impl Lab {
             environment,
             start,
             LabVariant::Empty(runtime),
+            &ClusterOptions::default(),
             |_progress| {},
         )
     }
@@ -114,13 +123,21 @@ impl Lab {
         start: &StartOptions,
         ipam: &IpamOptions,
     ) -> Result<Self> {
-        Self::start_with(environment, start, LabVariant::Ipam(ipam), |_progress| {})
+        let cluster = ClusterOptions::default();
+        Self::start_with(
+            environment,
+            start,
+            LabVariant::Ipam(ipam),
+            &cluster,
+            |_progress| {},
+        )
     }
 
     pub(crate) fn start_with(
         environment: &Environment,
         options: &StartOptions,
         variant: LabVariant<'_>,
+        cluster: &ClusterOptions,
         mut on_progress: impl FnMut(&str),
     ) -> Result<Self> {
         let state = StateDir::for_lab(&environment.state_root()?, &options.name)?;
@@ -157,6 +174,7 @@ impl Lab {
             }
             LabVariant::Empty(dir) => command.arg("--runtime").arg(dir),
         };
+        command.args(cluster.arguments());
         if options.keep {
             command.arg("--keep");
         }
@@ -323,6 +341,8 @@ pub struct SharedLab {
     disks: DiskMode,
     api_server: bool,
     variant: LabVariant<'static>,
+    /// Returns the cluster's options, and writes the files that they name into the given directory.
+    cluster: Option<fn(&Path) -> Result<ClusterOptions>>,
     lab: OnceLock<Result<Lab, String>>,
 }
 
@@ -342,6 +362,7 @@ impl SharedLab {
             disks: DiskMode::Shared,
             api_server: false,
             variant: LabVariant::Default,
+            cluster: None,
             lab: OnceLock::new(),
         }
     }
@@ -365,6 +386,13 @@ impl SharedLab {
         self
     }
 
+    /// Sets the cluster's options. `cluster` gets a directory for the files that they name.
+    #[must_use]
+    pub const fn with_cluster(mut self, cluster: fn(&Path) -> Result<ClusterOptions>) -> Self {
+        self.cluster = Some(cluster);
+        self
+    }
+
     /// Like [`Self::new`], with small disks that a test can fill.
     pub const fn with_small_disks(file: &'static str, executable: &'static str) -> Self {
         Self {
@@ -375,6 +403,7 @@ impl SharedLab {
             disks: DiskMode::Small,
             api_server: false,
             variant: LabVariant::Default,
+            cluster: None,
             lab: OnceLock::new(),
         }
     }
@@ -393,6 +422,7 @@ impl SharedLab {
             disks: DiskMode::Shared,
             api_server: false,
             variant: LabVariant::Default,
+            cluster: None,
             lab: OnceLock::new(),
         }
     }
@@ -424,6 +454,10 @@ impl SharedLab {
             }
             None => None,
         };
+        let cluster = match self.cluster {
+            Some(cluster) => cluster(dir.path())?,
+            None => ClusterOptions::default(),
+        };
         let mut programs = crate::host::binaries::BINARIES.to_vec();
         // It links the clusters.
         programs
@@ -439,7 +473,13 @@ impl SharedLab {
             disks: self.disks,
             api_server: self.api_server,
         };
-        let lab = Lab::start_with(&environment, &options, self.variant, |_progress| {});
+        let lab = Lab::start_with(
+            &environment,
+            &options,
+            self.variant,
+            &cluster,
+            |_progress| {},
+        );
         let lab = lab.inspect_err(|_| print_logs_of_failed_start(&environment, &options.name))?;
         lab.wait_for_ready_pods()?;
         Ok(lab)

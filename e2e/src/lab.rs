@@ -8,9 +8,11 @@
 mod api_server;
 pub mod ca;
 pub mod cgroups;
+pub mod cluster_options;
 pub(crate) mod container;
 pub(crate) mod control_plane;
 mod controllers;
+pub(crate) mod given_ca;
 pub mod ipam;
 mod kubelet;
 pub(crate) mod kubelet_server;
@@ -43,8 +45,10 @@ use crate::isolation::{launch, namespaces};
 use crate::kubernetes::tokens::TokenIssuer;
 use crate::lab::api_server::ApiServer;
 use crate::lab::cgroups::Cgroups;
+use crate::lab::cluster_options::ClusterOptions;
 use crate::lab::container::BinaryPaths;
 use crate::lab::control_plane::ControlPlane;
+use crate::lab::given_ca::GivenCa;
 use crate::lab::ipam::IpamOptions;
 use crate::lab::kubelet::Kubelet;
 use crate::lab::linkerd::{Installation, LinkerdSupport};
@@ -86,6 +90,8 @@ pub struct LabOptions {
     pub linkerd: bool,
     #[command(flatten)]
     pub ipam: IpamOptions,
+    #[command(flatten)]
+    pub cluster: ClusterOptions,
     /// Start with an empty cluster. The executables `container` and `cni` in this directory run the mesh that is
     /// installed later
     #[arg(long, requires = "api_server")]
@@ -260,6 +266,9 @@ async fn run_cluster(options: &LabOptions, state: &StateDir, record: &LabRecord)
         write_json(&state.jwks(), &issuer.jwks()?)?;
         issuer.save(state.root())?;
         apply_built_in(&objects, state.cluster(), layout, mesh, &redirect_env).await?;
+        if let Some(dir) = &options.cluster.ca {
+            GivenCa::read(dir)?.install(&state, &objects).await?;
+        }
         if let Some(server) = servers.get(index) {
             ipam::deploy(server.admin(), &state, &options.ipam).await?;
         }

@@ -6,6 +6,7 @@ mod applications;
 mod architecture;
 mod capture;
 mod cli;
+mod cluster_options;
 mod compatibility;
 mod disk;
 mod dns;

@@ -10,6 +10,7 @@ use super::pods::{ExecArgs, LogsArgs};
 use crate::control_plane::conformance;
 use crate::isolation::launch::Launch;
 use crate::lab::LabOptions;
+use crate::lab::cluster_options::ClusterOptions;
 use crate::lab::ipam::IpamOptions;
 use crate::network::link::LinkConfig;
 use crate::output::OutputFormat;
@@ -204,17 +205,19 @@ pub(super) struct UpArgs {
         long,
         value_enum,
         default_value = "one-cluster",
-        conflicts_with_all = ["once", "ipam"]
+        conflicts_with_all = ["once", "ipam", "ca"]
     )]
     pub(super) layout: Layout,
     /// Keep the cluster's objects in a real API server, with Kubernetes' controllers (installed on first use, or from KUBEBUILDER_ASSETS)
     #[arg(long)]
     pub(super) api_server: bool,
     /// Enable Linkerd support, with a new trust anchor and issuer; sidecars run the proxy that LINKERD_PROXY names
-    #[arg(long, conflicts_with_all = ["layout", "ipam"])]
+    #[arg(long, conflicts_with_all = ["layout", "ipam", "ca"])]
     pub(super) linkerd: bool,
     #[command(flatten)]
     pub(super) ipam: IpamOptions,
+    #[command(flatten)]
+    pub(super) cluster: ClusterOptions,
     /// Start without running the checks
     #[arg(long, conflicts_with = "once")]
     pub(super) no_tour: bool,
