@@ -278,7 +278,7 @@ fn start(environment: &Environment, name: &str, up: &UpArgs) -> Result<ExitCode>
         layout: up.layout,
         keep: up.keep,
         disks: DiskMode::Shared,
-        api_server: up.api_server || up.ipam.mode.is_some(),
+        api_server: up.api_server || up.ipam.mode.is_some() || up.cluster.needs_api_server(),
     };
     let environment = &match options.api_server {
         true => crate::host::tools::with_gateway_api(environment)?,

@@ -36,7 +36,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -206,6 +206,7 @@ fn set_up_and_run(options: &LabOptions) -> Result<()> {
         disks: options.disks,
         api_server: options.api_server,
         ipam: options.ipam.mode,
+        ip_family: options.cluster.ip_family,
     };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -239,6 +240,7 @@ async fn run_cluster(options: &LabOptions, state: &StateDir, record: &LabRecord)
     let layout = options.layout;
     let primary = PrimaryCni::from(options.ipam.mode);
     let mesh = options.mesh_source();
+    let ip_family = options.cluster.ip_family;
     let linkerd = match options.linkerd {
         true => LinkerdSupport::On,
         false => LinkerdSupport::Off,
@@ -256,7 +258,8 @@ async fn run_cluster(options: &LabOptions, state: &StateDir, record: &LabRecord)
         .map(|cluster| state.for_cluster(*cluster));
     let states: Vec<StateDir> = states.collect();
     let servers = states.iter().filter(|_| options.api_server);
-    let servers = try_join_all(servers.map(|state| ApiServer::start(state, layout, mesh))).await?;
+    let servers =
+        try_join_all(servers.map(|state| ApiServer::start(state, layout, mesh, ip_family))).await?;
     let mut clusters = Vec::new();
     for (index, state) in states.into_iter().enumerate() {
         let objects = match servers.get(index) {
@@ -265,7 +268,7 @@ async fn run_cluster(options: &LabOptions, state: &StateDir, record: &LabRecord)
         };
         write_json(&state.jwks(), &issuer.jwks()?)?;
         issuer.save(state.root())?;
-        apply_built_in(&objects, state.cluster(), layout, mesh, &redirect_env).await?;
+        apply_built_in(&objects, state.cluster(), options, &redirect_env).await?;
         if let Some(dir) = &options.cluster.ca {
             GivenCa::read(dir)?.install(&state, &objects).await?;
         }
@@ -350,6 +353,7 @@ async fn run_cluster(options: &LabOptions, state: &StateDir, record: &LabRecord)
             state,
             layout,
             primary,
+            ip_family,
             binaries.clone(),
             objects,
             cgroups.clone(),
@@ -387,19 +391,20 @@ async fn run_cluster(options: &LabOptions, state: &StateDir, record: &LabRecord)
 async fn apply_built_in(
     objects: &ObjectStore,
     cluster: Cluster,
-    layout: Layout,
-    mesh: MeshSource,
+    options: &LabOptions,
     redirect_env: &[(&str, String)],
 ) -> Result<()> {
+    let layout = options.layout;
     for (name, text) in manifests::BUILT_IN {
-        if mesh == MeshSource::InstalledLater && name != "cluster.yaml" {
+        if options.mesh_source() == MeshSource::InstalledLater && name != "cluster.yaml" {
             continue;
         }
         let text = manifests::on_nodes(text, layout.nodes(cluster))
             .with_context(|| format!("built-in {name}"))?;
-        let text = with_redirect_env(text, redirect_env)?;
+        let mut documents = options.cluster.adapt(manifests::documents(&text)?);
+        add_redirect_env(&mut documents, redirect_env);
         objects
-            .apply(name, &text)
+            .apply(name, &linkerd::to_manifest(&documents))
             .await
             .with_context(|| format!("built-in {name}"))?;
     }
@@ -413,12 +418,8 @@ async fn apply_built_in(
 }
 
 /// Adds environment variables to the node agents of a manifest.
-fn with_redirect_env(manifest: String, variables: &[(&str, String)]) -> Result<String> {
-    if variables.is_empty() {
-        return Ok(manifest);
-    }
-    let mut documents = manifests::documents(&manifest)?;
-    for document in &mut documents {
+fn add_redirect_env(documents: &mut [Value], variables: &[(&str, String)]) {
+    for document in documents {
         if let Some(container) = document.pointer_mut("/spec/containers/0")
             && container["image"] == "culvert/redirect"
             && let Some(env) = container["env"].as_array_mut()
@@ -427,7 +428,6 @@ fn with_redirect_env(manifest: String, variables: &[(&str, String)]) -> Result<S
             env.extend(entries.map(|(name, value)| json!({"name": name, "value": value})));
         }
     }
-    Ok(linkerd::to_manifest(&documents))
 }
 
 const START_TIMEOUT: Duration = Duration::from_secs(180);

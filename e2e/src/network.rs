@@ -194,14 +194,20 @@ pub fn remove(path: &Path) -> Result<()> {
     Ok(())
 }
 
+/// One address of a pod, with the default gateway of its family.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct PodAddress {
+    pub address: IpAddr,
+    pub gateway: IpAddr,
+}
+
 /// Connects a pod to the node's bridge with a veth pair, as a primary CNI plugin does. Returns the MAC address of the
 /// pod's eth0.
 pub(crate) fn attach_pod(
     node: &Netns,
     pod: &Netns,
     host_device: &str,
-    addresses: IpPair,
-    gateway: IpPair,
+    addresses: Vec<PodAddress>,
 ) -> Result<String> {
     let target = pod.as_fd().as_raw_fd();
     let host = host_device.to_owned();
@@ -242,8 +248,10 @@ pub(crate) fn attach_pod(
     with_netlink(pod, async move |netlink| {
         let device = link_index(&netlink, UPLINK).await?;
         set_link(&netlink, LinkUnspec::new_with_index(device).up()).await?;
-        add_addresses(&netlink, device, addresses).await?;
-        route_via(&netlink, None, gateway, device).await?;
+        for PodAddress { address, gateway } in addresses {
+            add_address(&netlink, device, address).await?;
+            add_route(&netlink, None, gateway, device).await?;
+        }
         mac_address(&netlink, UPLINK).await
     })
 }
@@ -439,21 +447,18 @@ pub(crate) async fn set_link(
 }
 
 async fn add_addresses(netlink: &Handle, device: u32, addresses: IpPair) -> Result<()> {
-    for (address, prefix) in prefixes(addresses) {
-        let request = netlink.address().add(device, address, prefix);
-        request
-            .execute()
-            .await
-            .with_context(|| format!("cannot add the address {address}"))?;
+    for address in addresses.both() {
+        add_address(netlink, device, address).await?;
     }
     Ok(())
 }
 
-fn prefixes(addresses: IpPair) -> [(IpAddr, u8); 2] {
-    [
-        (addresses.v4.into(), POD_PREFIX.v4),
-        (addresses.v6.into(), POD_PREFIX.v6),
-    ]
+async fn add_address(netlink: &Handle, device: u32, address: IpAddr) -> Result<()> {
+    let request = netlink
+        .address()
+        .add(device, address, POD_PREFIX.of(address));
+    let added = request.execute().await;
+    added.with_context(|| format!("cannot add the address {address}"))
 }
 
 /// Adds a route to a network, or the default route, for both families.
@@ -463,26 +468,38 @@ async fn route_via(
     gateway: IpPair,
     device: u32,
 ) -> Result<()> {
-    let mut v4 = RouteMessageBuilder::<Ipv4Addr>::new()
-        .gateway(gateway.v4)
+    add_route(
+        netlink,
+        network.map(|network| network.v4.into()),
+        gateway.v4.into(),
+        device,
+    )
+    .await?;
+    add_route(
+        netlink,
+        network.map(|network| network.v6.into()),
+        gateway.v6.into(),
+        device,
+    )
+    .await
+}
+
+/// Adds a route to a network, or the default route, in the family of `gateway`.
+async fn add_route(
+    netlink: &Handle,
+    network: Option<IpAddr>,
+    gateway: IpAddr,
+    device: u32,
+) -> Result<()> {
+    let (destination, prefix) = match (network, gateway) {
+        (Some(network), _) => (network, POD_PREFIX.of(network)),
+        (None, IpAddr::V4(_)) => (Ipv4Addr::UNSPECIFIED.into(), 0),
+        (None, IpAddr::V6(_)) => (Ipv6Addr::UNSPECIFIED.into(), 0),
+    };
+    let route = RouteMessageBuilder::<IpAddr>::new()
+        .destination_prefix(destination, prefix)?
+        .gateway(gateway)?
         .output_interface(device);
-    let mut v6 = RouteMessageBuilder::<Ipv6Addr>::new()
-        .gateway(gateway.v6)
-        .output_interface(device);
-    if let Some(network) = network {
-        v4 = v4.destination_prefix(network.v4, POD_PREFIX.v4);
-        v6 = v6.destination_prefix(network.v6, POD_PREFIX.v6);
-    }
-    netlink
-        .route()
-        .add(v4.build())
-        .execute()
-        .await
-        .with_context(|| format!("cannot add a route via {}", gateway.v4))?;
-    netlink
-        .route()
-        .add(v6.build())
-        .execute()
-        .await
-        .with_context(|| format!("cannot add a route via {}", gateway.v6))
+    let added = netlink.route().add(route.build()).execute().await;
+    added.with_context(|| format!("cannot add a route via {gateway}"))
 }

@@ -25,7 +25,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::host::environment::private_directory;
-use crate::topology::{Cluster, IpPair, IpamMode, Layout, Location, Node, PodName};
+use crate::topology::{Cluster, IpFamily, IpPair, IpamMode, Layout, Location, Node, PodName};
 
 /// The paths of one lab.
 #[derive(Debug, Clone)]
@@ -343,6 +343,8 @@ pub struct LabRecord {
     pub api_server: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipam: Option<IpamMode>,
+    #[serde(default)]
+    pub ip_family: IpFamily,
 }
 
 /// Where the lab's files are stored.
@@ -373,6 +375,7 @@ pub struct PodRecord {
     pub uid: String,
     pub node: Node,
     pub netns: PathBuf,
+    /// In an IPv4 cluster, the IPv6 address is reserved for the pod but not assigned.
     pub addresses: Option<IpPair>,
     pub host_network: bool,
     /// Its containers, with pids in the lab's pid namespace.

@@ -13,6 +13,7 @@
 //! Every IPv4 address has an IPv6 counterpart: 10.77.x.y is fd77:x::y.
 
 mod clusters;
+mod ip_family;
 mod ipam;
 
 use std::fmt;
@@ -23,6 +24,7 @@ use cluster::{Kind, ObjectKey};
 use serde::{Deserialize, Serialize};
 
 pub use self::clusters::{Cluster, Layout};
+pub use self::ip_family::IpFamily;
 pub use self::ipam::{IpamMode, PrimaryCni};
 
 /// The trust domain, cluster ID and system namespace of the lab's cluster.
@@ -126,6 +128,16 @@ pub(crate) const POD_PREFIX: PrefixPair = PrefixPair { v4: 24, v6: 64 };
 pub struct PrefixPair {
     pub v4: u8,
     pub v6: u8,
+}
+
+impl PrefixPair {
+    /// The length for the family of `address`.
+    pub(crate) fn of(self, address: IpAddr) -> u8 {
+        match address {
+            IpAddr::V4(_) => self.v4,
+            IpAddr::V6(_) => self.v6,
+        }
+    }
 }
 
 /// An IPv4 address and its IPv6 counterpart.

@@ -23,6 +23,7 @@ use anyhow::Result;
 use serde::{Deserialize, Serialize};
 
 use crate::handle::LabHandle;
+use crate::topology::IpFamily;
 pub use crate::tour::scenarios::{Expectation, Scenario, all};
 
 /// The results of the tour.
@@ -150,7 +151,11 @@ pub use crate::tour::table::Colour;
 pub fn run(lab: &LabHandle, mut progress: impl FnMut(&str)) -> Result<TourReport> {
     lab.wait_for_ready_pods()?;
     let mut scenarios = Vec::new();
+    let ip_family = lab.state().read_record()?.ip_family;
     for scenario in all() {
+        if ip_family == IpFamily::Ipv4 && scenario.target.is_ipv6() {
+            continue;
+        }
         progress(&format!(
             "{}: {} → {}",
             scenario.path, scenario.source, scenario.destination

@@ -8,6 +8,7 @@ use anyhow::{Result, ensure};
 use e2e::handle::{Lab, STRICT_POLICY, SharedLab};
 use e2e::lab::ca::Ca;
 use e2e::lab::cluster_options::ClusterOptions;
+use e2e::topology::IpFamily;
 
 static SHARED: SharedLab =
     SharedLab::with_api_server("options", env!("CARGO_BIN_EXE_e2e")).with_cluster(options);
@@ -21,6 +22,7 @@ fn options(dir: &Path) -> Result<ClusterOptions> {
     CA.write_to(dir, &[&CA.root])?;
     Ok(ClusterOptions {
         ca: Some(dir.to_owned()),
+        ip_family: IpFamily::Ipv4,
     })
 }
 
@@ -48,5 +50,31 @@ fn the_mesh_uses_the_given_ca_as_its_only_root() -> Result<()> {
         ],
     )?;
     ensure!(secrets.trim() == "secret/cacerts", "{secrets}");
+    Ok(())
+}
+
+#[test]
+fn pods_and_services_list_only_an_ipv4_address() -> Result<()> {
+    let lab = SHARED.lab();
+    let get = |object: &str, field: &str| {
+        let output = format!("--output=jsonpath={{{field}}}");
+        kubectl(lab, &["get", "--namespace=shop", object, &output])
+    };
+
+    let pod_ip = lab.v4(CLIENT, 0)?.ip().to_string();
+    assert_eq!(get("pod/client", ".status.podIPs[*].ip")?, pod_ip);
+    // This Service prefers both families.
+    assert_eq!(get("service/web", ".spec.clusterIPs[*]")?, "10.96.0.10");
+    Ok(())
+}
+
+#[test]
+fn a_pod_has_no_global_ipv6_address() -> Result<()> {
+    let lab = SHARED.lab();
+
+    let table = lab.run_ok(&["exec", CLIENT, "--", "cat", "/proc/net/if_inet6"])?;
+
+    let is_local = |line: &str| line.ends_with(" lo") || line.starts_with("fe80");
+    ensure!(table.lines().all(is_local), "{table}");
     Ok(())
 }

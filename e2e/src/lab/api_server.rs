@@ -25,10 +25,12 @@ use crate::lab::mirror::{self, Readiness, SERVICE_ACCOUNT};
 use crate::lab::objects::{self, ObjectStore};
 use crate::lab::{MeshSource, control_plane, kubelet_server, probe, progress};
 use crate::state::{StateDir, write_atomically, write_json};
-use crate::topology::{self, API_SERVER_PORT, IpamMode, Layout, Location, SYSTEM_NAMESPACE};
+use crate::topology::{
+    self, API_SERVER_PORT, IpFamily, IpamMode, Layout, Location, SYSTEM_NAMESPACE,
+};
 
-/// Dual-stack, like the built-in Services.
-const SERVICE_CIDRS: &str = "10.96.0.0/16,fd96::/108";
+const IPV4_SERVICE_CIDR: &str = "10.96.0.0/16";
+const IPV6_SERVICE_CIDR: &str = "fd96::/108";
 const TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
 const RENEW_RETRY_DELAY: Duration = Duration::from_secs(5);
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
@@ -46,12 +48,20 @@ pub(super) struct ApiServer {
 
 impl ApiServer {
     /// Starts the server. Returns when it is ready and has the CRDs and RBAC objects that the mesh needs.
-    pub(super) async fn start(state: &StateDir, layout: Layout, mesh: MeshSource) -> Result<Self> {
+    pub(super) async fn start(
+        state: &StateDir,
+        layout: Layout,
+        mesh: MeshSource,
+        ip_family: IpFamily,
+    ) -> Result<Self> {
         let dir = state.kubernetes();
         private_directory(&dir)?;
         let settings = ServerOptions {
             address: SocketAddr::new(state.cluster().api_server().v4.into(), API_SERVER_PORT),
-            service_cidrs: SERVICE_CIDRS.to_owned(),
+            service_cidrs: match ip_family {
+                IpFamily::Dual => format!("{IPV4_SERVICE_CIDR},{IPV6_SERVICE_CIDR}"),
+                IpFamily::Ipv4 => IPV4_SERVICE_CIDR.to_owned(),
+            },
             log_dir: match state.cluster() {
                 topology::Cluster::First => state.logs(),
                 topology::Cluster::Second => dir.clone(),

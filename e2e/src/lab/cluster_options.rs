@@ -4,12 +4,25 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use serde_json::Value;
+
+use crate::topology::IpFamily;
+
 /// How a lab's cluster differs from the default.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct ClusterOptions {
     /// Sign workload certificates with the CA in this directory: ca-cert.pem, ca-key.pem, root-cert.pem, cert-chain.pem, and optionally ca-crl.pem
     #[arg(long, value_name = "DIR")]
     pub ca: Option<PathBuf>,
+    /// IP families of pods and Services
+    #[arg(
+        long,
+        value_enum,
+        value_name = "FAMILY",
+        default_value = "dual",
+        conflicts_with = "ipam"
+    )]
+    pub ip_family: IpFamily,
 }
 
 impl ClusterOptions {
@@ -19,6 +32,30 @@ impl ClusterOptions {
         if let Some(dir) = &self.ca {
             arguments.extend(["--ca".into(), dir.into()]);
         }
+        if self.ip_family == IpFamily::Ipv4 {
+            arguments.push("--ip-family=ipv4".into());
+        }
         arguments
+    }
+
+    pub(crate) fn needs_api_server(&self) -> bool {
+        self.ip_family != IpFamily::Dual
+    }
+
+    /// Changes the objects of a built-in manifest to fit this cluster.
+    pub(super) fn adapt(&self, mut objects: Vec<Value>) -> Vec<Value> {
+        if self.ip_family == IpFamily::Ipv4 {
+            objects.iter_mut().for_each(remove_ipv6);
+        }
+        objects
+    }
+}
+
+/// Makes a built-in Service single-stack. Each lists IPv4 first.
+fn remove_ipv6(object: &mut Value) {
+    for field in ["/spec/clusterIPs", "/spec/ipFamilies"] {
+        if let Some(Value::Array(entries)) = object.pointer_mut(field) {
+            entries.truncate(1);
+        }
     }
 }

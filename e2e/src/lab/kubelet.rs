@@ -42,7 +42,7 @@ use crate::lab::objects::ObjectStore;
 use crate::lab::progress;
 use crate::lab::sandbox::SandboxRuntime;
 use crate::state::StateDir;
-use crate::topology::{Layout, Location, Node, PodName, PrimaryCni};
+use crate::topology::{IpFamily, Layout, Location, Node, PodName, PrimaryCni};
 
 /// Backoff between attempts to write to the API server.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
@@ -68,6 +68,7 @@ struct KubeletState {
     state: StateDir,
     /// The network of the cluster's pods.
     network: &'static str,
+    ip_family: IpFamily,
     hbone_engine: String,
     binaries: Rc<BinaryPaths>,
     objects: Rc<ObjectStore>,
@@ -99,6 +100,7 @@ impl Kubelet {
         state: StateDir,
         layout: Layout,
         primary: PrimaryCni,
+        ip_family: IpFamily,
         binaries: Rc<BinaryPaths>,
         objects: Rc<ObjectStore>,
         cgroups: Rc<Cgroups>,
@@ -109,7 +111,14 @@ impl Kubelet {
         for node in layout.nodes(state.cluster()).iter().copied() {
             runtimes.insert(
                 node,
-                SandboxRuntime::new(state.clone(), layout, primary, node, binaries.clone())?,
+                SandboxRuntime::new(
+                    state.clone(),
+                    layout,
+                    primary,
+                    ip_family,
+                    node,
+                    binaries.clone(),
+                )?,
             );
             namespaces.insert(
                 node,
@@ -119,6 +128,7 @@ impl Kubelet {
         let (counts, ready) = watch::channel(PodCounts::default());
         let shared = Rc::new(KubeletState {
             network: layout.network(state.cluster()),
+            ip_family,
             hbone_engine: Environment::from_process().hbone_engine().to_owned(),
             state,
             binaries,

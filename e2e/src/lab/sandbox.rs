@@ -9,6 +9,7 @@
 //! agents write that file.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::rc::Rc;
@@ -22,9 +23,9 @@ use tokio::process::Command;
 use crate::host::environment::private_directory;
 use crate::isolation::launch::{CapabilityGrant, Isolation, Launch};
 use crate::lab::container::BinaryPaths;
-use crate::network::{self, UPLINK};
+use crate::network::{self, PodAddress, UPLINK};
 use crate::state::{StateDir, read_json, write_json};
-use crate::topology::{IpPair, Layout, Location, Node, POD_PREFIX, PodName, PrimaryCni};
+use crate::topology::{IpFamily, IpPair, Layout, Location, Node, POD_PREFIX, PodName, PrimaryCni};
 
 const PRIMARY_PLUGIN: &str = "lab-primary";
 const IPAM_PLUGIN: &str = "ipam-cni";
@@ -41,6 +42,7 @@ pub(super) struct SandboxRuntime {
     /// See [`Layout::pod_range`].
     pod_range: Node,
     primary: PrimaryCni,
+    ip_family: IpFamily,
     binaries: Rc<BinaryPaths>,
     hosts: std::cell::RefCell<HostAllocator>,
 }
@@ -114,6 +116,7 @@ impl SandboxRuntime {
         state: StateDir,
         layout: Layout,
         primary: PrimaryCni,
+        ip_family: IpFamily,
         node: Node,
         binaries: Rc<BinaryPaths>,
     ) -> Result<Self> {
@@ -122,6 +125,7 @@ impl SandboxRuntime {
             node,
             pod_range: layout.pod_range(node),
             primary,
+            ip_family,
             binaries,
             hosts: Default::default(),
         };
@@ -239,7 +243,10 @@ impl SandboxRuntime {
                     .with_context(|| format!("{} returned no result for ADD", plugin["type"]))?,
             };
         }
-        sandbox.addresses()
+        match sandbox.host {
+            Some(host) => Ok(self.pod_range.pod(host)),
+            None => sandbox.addresses(),
+        }
     }
 
     /// Removes the sandbox. Runs every step, and returns the first error.
@@ -308,16 +315,32 @@ impl SandboxRuntime {
 
     /// Simulates the primary CNI plugin's ADD, and returns its result.
     async fn primary_add(&self, sandbox: &Sandbox, host: u8) -> Result<Value> {
-        let (node_path, pod_path, device) =
-            (self.node_netns(), sandbox.netns.clone(), host_device(host));
-        let (addresses, gateway, host_device) = (
-            self.pod_range.pod(host),
-            self.pod_range.gateway(),
-            device.clone(),
-        );
+        let device = host_device(host);
+        let addresses = self.ip_family.select(self.pod_range.pod(host));
+        let gateways = self.ip_family.select(self.pod_range.gateway());
+        let assigned = addresses.into_iter().zip(gateways);
+        let assigned: Vec<PodAddress> = assigned
+            .map(|(address, gateway)| PodAddress { address, gateway })
+            .collect();
+
+        let mut ips = Vec::new();
+        let mut routes = Vec::new();
+        for PodAddress { address, gateway } in &assigned {
+            let cidr = format!("{address}/{}", POD_PREFIX.of(*address));
+            ips.push(json!({"address": cidr, "gateway": gateway, "interface": 1}));
+            let everywhere = match gateway {
+                IpAddr::V4(_) => "0.0.0.0/0",
+                IpAddr::V6(_) => "::/0",
+            };
+            routes.push(json!({"dst": everywhere, "gw": gateway}));
+        }
+
+        let node_path = self.node_netns();
+        let pod_path = sandbox.netns.clone();
+        let host_device = device.clone();
         let mac = blocking(move || {
             let (node, pod) = (Netns::open(node_path)?, Netns::open(pod_path)?);
-            network::attach_pod(&node, &pod, &host_device, addresses, gateway)
+            network::attach_pod(&node, &pod, &host_device, assigned)
         })
         .await
         .with_context(|| format!("primary plugin: {}", sandbox.pod))?;
@@ -327,11 +350,8 @@ impl SandboxRuntime {
                 {"name": device},
                 {"name": UPLINK, "mac": mac, "sandbox": sandbox.netns},
             ],
-            "ips": [
-                {"address": format!("{}/{}", addresses.v4, POD_PREFIX.v4), "gateway": gateway.v4, "interface": 1},
-                {"address": format!("{}/{}", addresses.v6, POD_PREFIX.v6), "gateway": gateway.v6, "interface": 1},
-            ],
-            "routes": [{"dst": "0.0.0.0/0", "gw": gateway.v4}, {"dst": "::/0", "gw": gateway.v6}],
+            "ips": ips,
+            "routes": routes,
             "dns": {},
         }))
     }

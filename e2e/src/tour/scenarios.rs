@@ -43,6 +43,16 @@ pub enum Target {
     },
 }
 
+impl Target {
+    pub(super) fn is_ipv6(self) -> bool {
+        match self {
+            Self::Pod { family, .. } => matches!(family, Family::V6),
+            Self::Address(text) => text.starts_with('['),
+            Self::Name { .. } => false,
+        }
+    }
+}
+
 #[derive(Debug, Clone, Copy)]
 pub enum Family {
     V4,

@@ -517,6 +517,7 @@ impl PodRunner {
             node: self.node,
             netns: network.map(|network| self.netns(network)),
             addresses: network.map(|network| self.addresses(network)),
+            ip_family: self.shared.ip_family,
             host_network: self.host_network(),
             containers,
             phase,

@@ -5,12 +5,12 @@ use std::path::PathBuf;
 
 use cluster::StatusPatch;
 use kinds::Pod;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::container_state::{ContainerRole, ContainerState};
 use crate::manifests::now;
 use crate::state::{Phase, PodRecord};
-use crate::topology::{IpPair, Node, PodName};
+use crate::topology::{IpFamily, IpPair, Node, PodName};
 
 /// The state of a pod at one moment.
 pub(super) struct PodStatus<'a> {
@@ -19,6 +19,7 @@ pub(super) struct PodStatus<'a> {
     /// `None` until the pod has a network.
     pub(super) netns: Option<PathBuf>,
     pub(super) addresses: Option<IpPair>,
+    pub(super) ip_family: IpFamily,
     pub(super) host_network: bool,
     pub(super) containers: &'a [ContainerState],
     pub(super) phase: Phase,
@@ -41,11 +42,15 @@ impl PodStatus<'_> {
             }
             condition
         };
+        let ip_list = |pair: IpPair| -> Value {
+            let addresses = self.ip_family.select(pair).into_iter();
+            addresses.map(|ip| json!({"ip": ip})).collect()
+        };
         let host = self.node.uplink();
         let mut status = json!({
             "phase": self.phase,
             "hostIP": host.v4,
-            "hostIPs": host.both().map(|ip| json!({"ip": ip})),
+            "hostIPs": ip_list(host),
             "conditions": [
                 condition("Initialized", self.containers.iter().all(|container| container.role != ContainerRole::Init || container.ready)),
                 condition("PodReadyToStartContainers", self.netns.is_some()),
@@ -76,7 +81,7 @@ impl PodStatus<'_> {
         }
         if let Some(addresses) = self.addresses {
             status["podIP"] = json!(addresses.v4);
-            status["podIPs"] = json!(addresses.both().map(|ip| json!({"ip": ip})));
+            status["podIPs"] = ip_list(addresses);
             status["startTime"] = json!(
                 self.pod
                     .metadata
@@ -85,7 +90,7 @@ impl PodStatus<'_> {
                     .map_or_else(|| json!(now()), |time| json!(time))
             );
         }
-        let serde_json::Value::Object(status) = status else {
+        let Value::Object(status) = status else {
             unreachable!("broken invariant: status is an object")
         };
         StatusPatch {
