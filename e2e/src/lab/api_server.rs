@@ -118,6 +118,13 @@ impl ApiServer {
                 },
             });
             self.admin.merge_status(&patch, &patch).await?;
+
+            // The DaemonSet controller matches node selectors against the labels that a kubelet adds.
+            let labels =
+                json!({"kubernetes.io/os": "linux", "kubernetes.io/hostname": node.name()});
+            self.admin
+                .merge(&patch, &json!({"metadata": {"labels": labels}}))
+                .await?;
         }
         let mirror = sync_mirror_pod(self.state.clone(), self.admin.clone());
         tokio::task::spawn_local(self.stop.clone().run_until_cancelled_owned(mirror));

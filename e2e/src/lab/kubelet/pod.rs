@@ -495,7 +495,8 @@ impl PodRunner {
         message: Option<String>,
     ) -> bool {
         let status = self.status(network, containers, phase, message);
-        let written = self.write_status(status.patch()).await;
+        let patch = status.patch(self.last_status.borrow().as_ref());
+        let written = self.write_status(patch).await;
         if let Err(error) = &written {
             progress(format!("{}: cannot write its status: {error:#}", self.name));
         }

@@ -32,11 +32,16 @@ impl PodStatus<'_> {
         !self.containers.is_empty() && self.containers.iter().all(|container| container.ready)
     }
 
-    pub(super) fn patch(&self) -> StatusPatch {
+    /// The new status. A condition that is as in `previous` keeps its transition time, from which controllers count
+    /// `minReadySeconds`.
+    pub(super) fn patch(&self, previous: Option<&StatusPatch>) -> StatusPatch {
         let ready = self.is_ready();
         let condition = |kind: &str, is_true: bool| {
+            let status = if is_true { "True" } else { "False" };
+            let since = previous.and_then(|previous| transition_time(previous, kind, status));
+            let since = since.map_or_else(now, str::to_owned);
             let mut condition =
-                json!({"type": kind, "status": if is_true { "True" } else { "False" }});
+                json!({"type": kind, "status": status, "lastTransitionTime": since});
             if let Some(message) = self.message.as_ref().filter(|_| !is_true) {
                 condition["message"] = json!(message);
             }
@@ -116,6 +121,14 @@ impl PodStatus<'_> {
             message: self.message.clone(),
         }
     }
+}
+
+/// When the condition `kind` got this status, if it has it.
+fn transition_time<'a>(patch: &'a StatusPatch, kind: &str, status: &str) -> Option<&'a str> {
+    let mut conditions = patch.status.get("conditions")?.as_array()?.iter();
+    let found =
+        conditions.find(|condition| condition["type"] == kind && condition["status"] == status)?;
+    found["lastTransitionTime"].as_str()
 }
 
 /// The phase of a pod whose containers have been planned.
