@@ -289,10 +289,7 @@ fn clear_state_dir(state: &StateDir) -> Result<()> {
 
 /// The name of a node's ztunnel pod.
 pub fn proxy_of(node: Node) -> &'static str {
-    match node {
-        Node::A => "ztunnel-a",
-        Node::B => "ztunnel-b",
-    }
+    node.ztunnel()
 }
 
 /// A manifest for [`Shared::with_manifest`] that gives both ztunnels these environment variables.

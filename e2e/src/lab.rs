@@ -27,6 +27,7 @@ mod sandbox;
 pub mod services;
 mod variables;
 mod volumes;
+mod ztunnel_daemon_set;
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -45,7 +46,7 @@ use crate::isolation::{launch, namespaces};
 use crate::kubernetes::tokens::TokenIssuer;
 use crate::lab::api_server::ApiServer;
 use crate::lab::cgroups::Cgroups;
-use crate::lab::cluster_options::ClusterOptions;
+use crate::lab::cluster_options::{ClusterOptions, ZtunnelKind};
 use crate::lab::container::BinaryPaths;
 use crate::lab::control_plane::ControlPlane;
 use crate::lab::given_ca::GivenCa;
@@ -369,6 +370,16 @@ async fn run_cluster(options: &LabOptions, state: &StateDir, record: &LabRecord)
             }
         }
     }
+    if options.cluster.ztunnel == ZtunnelKind::DaemonSet {
+        let admins = servers.iter().map(ApiServer::admin);
+        let available = try_join_all(admins.map(ztunnel_daemon_set::wait_available));
+        tokio::select! {
+            outcome = tokio::time::timeout_at(deadline, available) => {
+                outcome.context("the DaemonSet ztunnel did not become available")??;
+            }
+            () = stop.cancelled() => return Ok(()),
+        }
+    }
     LabEvent::Ready.emit();
 
     stop.cancelled().await;
@@ -401,7 +412,7 @@ async fn apply_built_in(
         }
         let text = manifests::on_nodes(text, layout.nodes(cluster))
             .with_context(|| format!("built-in {name}"))?;
-        let mut documents = options.cluster.adapt(manifests::documents(&text)?);
+        let mut documents = options.cluster.adapt(manifests::documents(&text)?)?;
         add_redirect_env(&mut documents, redirect_env);
         objects
             .apply(name, &linkerd::to_manifest(&documents))

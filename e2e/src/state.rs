@@ -25,7 +25,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::host::environment::private_directory;
-use crate::topology::{Cluster, IpFamily, IpPair, IpamMode, Layout, Location, Node, PodName};
+use crate::topology::{
+    Cluster, IpFamily, IpPair, IpamMode, Layout, Location, Node, PodName, SYSTEM_NAMESPACE,
+};
 
 /// The paths of one lab.
 #[derive(Debug, Clone)]
@@ -300,8 +302,27 @@ impl StateDir {
         Ok(pods)
     }
 
+    /// The pod that a name stands for. Where a DaemonSet runs the ztunnels, `ztunnel-a` is its pod on node-a, and during
+    /// a rollout the newer one once that is ready. Any other name stands for itself.
+    pub(crate) fn resolve_pod(&self, pod: &PodName) -> PodName {
+        let is_named = |node: &Node| *pod == PodName::new(SYSTEM_NAMESPACE, node.ztunnel());
+        let node = Node::ALL.into_iter().find(is_named);
+        let Some(node) = node.filter(|_| !self.pod_record(pod).exists()) else {
+            return pod.clone();
+        };
+
+        let records = self.pods().unwrap_or_default().into_iter();
+        let candidates = records.filter(|record| record.node == node && record.is_ztunnel());
+        // Pids rise in the lab's pid namespace.
+        let newest = candidates.max_by_key(|record| {
+            let container = record.containers.first();
+            container.map(|container| (container.ready, container.pid))
+        });
+        newest.map_or_else(|| pod.clone(), |record| record.pod)
+    }
+
     pub(crate) fn read_pod(&self, pod: &PodName) -> Result<PodRecord> {
-        let path = self.pod_record(pod);
+        let path = self.pod_record(&self.resolve_pod(pod));
         if !path.exists() {
             let known: Vec<String> = self
                 .pods()?
@@ -382,6 +403,12 @@ pub struct PodRecord {
     pub containers: Vec<ContainerRecord>,
     pub phase: Phase,
     pub message: Option<String>,
+}
+
+impl PodRecord {
+    pub(crate) fn is_ztunnel(&self) -> bool {
+        self.pod.namespace == SYSTEM_NAMESPACE && self.pod.name.starts_with("ztunnel-")
+    }
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

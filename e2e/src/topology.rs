@@ -61,6 +61,14 @@ impl Node {
         }
     }
 
+    /// The name by which the lab's commands know the node's ztunnel.
+    pub(crate) fn ztunnel(self) -> &'static str {
+        match self {
+            Self::A => "ztunnel-a",
+            Self::B => "ztunnel-b",
+        }
+    }
+
     /// The node that has this address, or whose pod has it.
     pub(crate) fn from_address(address: IpAddr) -> Option<Self> {
         Self::ALL.into_iter().find(|node| {

@@ -15,7 +15,7 @@ use crate::handle::access_log::Entry;
 use crate::handle::metrics::Metrics;
 use crate::host::environment::Environment;
 use crate::state::{PodRecord, StateDir};
-use crate::topology::{Cluster, Node, PodName};
+use crate::topology::{Cluster, Node, PodName, SYSTEM_NAMESPACE};
 use crate::workloads::traffic::Report;
 
 /// Daemons buffer log lines for 5 ms. Waiting this long before a read ensures that the log has all earlier events.
@@ -260,11 +260,9 @@ impl LabHandle {
 
     /// Finds the log file of a pod, or of a daemon named without its namespace.
     pub(crate) fn log_path(&self, name: &str) -> Result<PathBuf> {
-        let in_system = format!("{}_{name}", crate::topology::SYSTEM_NAMESPACE);
-        let pod = name
-            .parse::<PodName>()
-            .map(|pod| pod.slug())
-            .unwrap_or_default();
+        let slug = |pod: PodName| self.state.resolve_pod(&pod).slug();
+        let in_system = slug(PodName::new(SYSTEM_NAMESPACE, name));
+        let pod = name.parse::<PodName>().map(slug).unwrap_or_default();
         let candidates = [name, in_system.as_str(), pod.as_str()];
         let found = candidates
             .iter()
@@ -322,9 +320,21 @@ impl LabHandle {
         )
     }
 
+    /// Where a node's ztunnel has its admin and metrics ports: in a DaemonSet's pod, or else on the node.
+    pub(super) fn proxy_location(&self, node: Node) -> String {
+        let name = PodName::new(SYSTEM_NAMESPACE, proxy_of(node));
+        match self.state.resolve_pod(&name) {
+            pod if pod == name => node.name().to_owned(),
+            pod => pod.to_string(),
+        }
+    }
+
     /// The metrics of a node's proxy.
     pub fn metrics(&self, node: Node) -> Result<Metrics> {
-        let report = self.traffic(node.name(), &["get", "127.0.0.1:15020", "/metrics"])?;
+        let report = self.traffic(
+            &self.proxy_location(node),
+            &["get", "127.0.0.1:15020", "/metrics"],
+        )?;
         ensure!(report.is_done(), "metrics of {node}: {}", report.outcome);
         Ok(Metrics::parse(&report.response.unwrap_or_default()))
     }

@@ -20,7 +20,10 @@ pub const STRICT_POLICY: &str = "istio-system/istio_converted_static_strict";
 impl LabHandle {
     /// The config dump of a node's ztunnel.
     pub fn config_dump(&self, node: Node) -> Result<Value> {
-        let report = self.traffic(node.name(), &["get", "127.0.0.1:15000", "/config_dump"])?;
+        let report = self.traffic(
+            &self.proxy_location(node),
+            &["get", "127.0.0.1:15000", "/config_dump"],
+        )?;
         ensure!(
             report.is_done(),
             "config dump of {node}: {}",

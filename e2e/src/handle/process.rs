@@ -47,8 +47,11 @@ impl LabHandle {
 
     /// Like [`Self::kill`], but the lab does not restart it until [`Self::allow_start`].
     pub fn keep_down(&self, name: &str) -> Result<()> {
-        std::fs::write(self.state().stay_down_file(&log_name(name)?), [])
-            .with_context(|| format!("cannot keep {name} down"))?;
+        std::fs::write(
+            self.state().stay_down_file(&log_name(self.state(), name)?),
+            [],
+        )
+        .with_context(|| format!("cannot keep {name} down"))?;
         self.kill(name)
     }
 
@@ -66,7 +69,7 @@ impl LabHandle {
     /// for the handover between the two.
     pub fn upgrade(&self, name: &str, variables: &[(&str, &str)]) -> Result<LabProcess> {
         let old = self.process(name)?;
-        let request = self.state().upgrade_request(&log_name(name)?);
+        let request = self.state().upgrade_request(&log_name(self.state(), name)?);
         let text: String = variables
             .iter()
             .map(|(name, value)| format!("{name}={value}\n"))
@@ -85,7 +88,7 @@ impl LabHandle {
 
     /// Lets the lab restart a daemon or pod after [`Self::keep_down`].
     pub fn allow_start(&self, name: &str) -> Result<()> {
-        std::fs::remove_file(self.state().stay_down_file(&log_name(name)?))
+        std::fs::remove_file(self.state().stay_down_file(&log_name(self.state(), name)?))
             .with_context(|| format!("{name} was not killed with --stay-down"))
     }
 }
@@ -215,11 +218,11 @@ fn pod_name(name: &str) -> Result<PodName> {
 }
 
 /// The name of the log of a daemon or pod.
-fn log_name(name: &str) -> Result<String> {
+fn log_name(state: &StateDir, name: &str) -> Result<String> {
     match control_plane(name) {
         Some(cluster) => Ok(cluster.daemon().to_owned()),
         None if api_server(name).is_some() => Ok(name.to_owned()),
-        None => Ok(pod_name(name)?.slug()),
+        None => Ok(state.resolve_pod(&pod_name(name)?).slug()),
     }
 }
 

@@ -169,7 +169,8 @@ pub async fn gather(lab: &LabHandle) -> Result<LabStatus> {
             .problems
             .extend(message.map(|message| format!("Pod {}: {message}", record.pod)));
     }
-    for record in records.iter().filter(|record| record.host_network) {
+    let is_daemon = |record: &&PodRecord| record.host_network || record.is_ztunnel();
+    for record in records.iter().filter(is_daemon) {
         status.daemons.push(daemon_status(record));
     }
     for object in &objects {

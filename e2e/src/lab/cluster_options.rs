@@ -4,8 +4,10 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use anyhow::Result;
 use serde_json::Value;
 
+use super::ztunnel_daemon_set;
 use crate::topology::IpFamily;
 
 /// How a lab's cluster differs from the default.
@@ -23,6 +25,20 @@ pub struct ClusterOptions {
         conflicts_with = "ipam"
     )]
     pub ip_family: IpFamily,
+    /// How the ztunnels run
+    #[arg(long, value_enum, value_name = "KIND", default_value = "pods")]
+    pub ztunnel: ZtunnelKind,
+}
+
+/// The kind of object that runs a lab's ztunnels.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum ZtunnelKind {
+    /// The pods ztunnel-a and ztunnel-b, in their node's network namespace.
+    #[default]
+    Pods,
+    /// The DaemonSet of deploy/base; implies --api-server.
+    #[value(name = "daemonset")]
+    DaemonSet,
 }
 
 impl ClusterOptions {
@@ -35,19 +51,28 @@ impl ClusterOptions {
         if self.ip_family == IpFamily::Ipv4 {
             arguments.push("--ip-family=ipv4".into());
         }
+        if self.ztunnel == ZtunnelKind::DaemonSet {
+            arguments.push("--ztunnel=daemonset".into());
+        }
         arguments
     }
 
     pub(crate) fn needs_api_server(&self) -> bool {
-        self.ip_family != IpFamily::Dual
+        self.ip_family != IpFamily::Dual || self.ztunnel == ZtunnelKind::DaemonSet
     }
 
     /// Changes the objects of a built-in manifest to fit this cluster.
-    pub(super) fn adapt(&self, mut objects: Vec<Value>) -> Vec<Value> {
+    pub(super) fn adapt(&self, mut objects: Vec<Value>) -> Result<Vec<Value>> {
         if self.ip_family == IpFamily::Ipv4 {
             objects.iter_mut().for_each(remove_ipv6);
         }
-        objects
+        if self.ztunnel == ZtunnelKind::DaemonSet
+            && objects.iter().any(ztunnel_daemon_set::replaces)
+        {
+            objects.retain(|object| !ztunnel_daemon_set::replaces(object));
+            objects.push(ztunnel_daemon_set::object()?);
+        }
+        Ok(objects)
     }
 }
 
