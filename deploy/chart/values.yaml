@@ -103,6 +103,8 @@ cni:
 ztunnel:
   # The time that a terminating pod has to move its connections to the new pod, and to drain those that cannot move.
   gracePeriodSeconds: 30
+  # With `networking.istio.io/tunnel: http`, pods of the mesh read ztunnel's metrics through HBONE.
+  podLabels: {}
   requests: {cpu: 200m, memory: 512Mi}
   limits: {}
   nodeSelector: {}

@@ -151,7 +151,7 @@ fn kustomize_and_helm_render_the_same_objects() -> Result<()> {
             crds += 1;
         }
     }
-    assert_eq!(crds, 11, "each CRD occurs once");
+    assert_eq!(crds, 15, "each CRD occurs once");
     let rendered = helm(&[])?;
     assert_eq!(changes(&expected, &rendered), BTreeMap::new());
     assert_eq!(rendered.len(), expected.len());
@@ -326,6 +326,14 @@ fn a_platform_sets_the_node_directories_unless_overridden() -> Result<()> {
         changed["Role istio-system/culvert-privileged "]["rules"][0]["verbs"],
         json!(["use"])
     );
+    Ok(())
+}
+
+#[test]
+fn ztunnel_pods_take_labels_but_keep_their_own() -> Result<()> {
+    let label = ZTUNNEL.replace("/template/spec", "/template/metadata/labels/tier");
+    check(&["ztunnel.podLabels.tier=node"], &[(&label, json!("node"))])?;
+    assert!(helm(&["ztunnel.podLabels.app=other"]).is_err());
     Ok(())
 }
 
@@ -586,7 +594,7 @@ fn crds_can_be_omitted_and_mesh_config_can_be_set() -> Result<()> {
     let is_crd = |name: &&String| name.starts_with("CustomResourceDefinition ");
     let expected: Vec<&String> = all.keys().filter(|name| !is_crd(name)).collect();
     assert_eq!(without.keys().collect::<Vec<_>>(), expected);
-    assert_eq!(all.len() - without.len(), 11);
+    assert_eq!(all.len() - without.len(), 15);
 
     let with = helm(&[
         "meshConfig.trustDomainAliases[0]=old.example",
@@ -858,7 +866,7 @@ fn the_installation_guides_overlay_works_as_documented() -> Result<()> {
             ensure!(to.starts_with("REGISTRY/culvert/"), "{at}: {to}");
         }
     }
-    assert_eq!(crds, 11);
-    assert_eq!(changed.len(), 11 + 4, "{changed:?}");
+    assert_eq!(crds, 15);
+    assert_eq!(changed.len(), 15 + 4, "{changed:?}");
     Ok(())
 }

@@ -13,6 +13,7 @@ mod dedicated;
 mod lifecycle;
 mod memory_trim;
 mod node;
+mod own_pod;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -205,6 +206,12 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
             }))
         }
         None => {
+            let own_pod = own_pod::serve(
+                config.node.clone(),
+                own_netns.clone(),
+                Arc::clone(&mesh),
+                Arc::clone(&proxies),
+            );
             let zds = ZdsClient::new(
                 config.inpod.socket.clone(),
                 own_netns,
@@ -219,6 +226,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
             );
             task::spawn("ZDS client", async move {
                 initial_sync.await;
+                task::spawn("own pod", own_pod);
                 zds.run().await;
             });
             None

@@ -33,6 +33,9 @@ spec:
         app: ztunnel{{ $suffix }}
         istio.io/dataplane-mode: none
         sidecar.istio.io/inject: "false"
+        {{- range $key, $value := .Values.ztunnel.podLabels }}
+        {{ quote $key }}: {{ quote $value }}
+        {{- end }}
       annotations:
         prometheus.io/scrape: "true"
         prometheus.io/port: "15020"

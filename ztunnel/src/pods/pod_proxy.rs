@@ -14,7 +14,7 @@ use super::listener::Listener;
 use super::listener_kind::{self, ListenerKind};
 use super::state::Pod;
 use crate::hot_restart::NamedSockets;
-use crate::proxy::context::{PodContext, SharedState, StartError};
+use crate::proxy::context::{Capture, PodContext, SharedState, StartError};
 use crate::proxy::dns::{self, DnsProxy};
 
 pub(crate) struct PodProxy {
@@ -27,14 +27,19 @@ impl PodProxy {
     /// Starts serving a pod, reusing any listeners inherited from the previous process.
     pub(super) fn start(
         pod: &Pod<Netns>,
+        capture: Capture,
         shared: &Arc<SharedState>,
         dns_proxy: Option<&Arc<DnsProxy>>,
         accept_switch: &watch::Sender<bool>,
         mut inherited: NamedSockets,
     ) -> Result<Self, StartError> {
-        let context =
-            PodContext::new(pod.uid.clone(), pod.info.clone(), pod.netns.clone(), shared)?;
+        let Pod { uid, info, netns } = pod.clone();
+        let context = PodContext::new(uid, info, netns, capture, shared)?;
         let settings = &shared.settings;
+        let (kinds, dns_proxy) = match capture {
+            Capture::Redirected => (ListenerKind::all(settings.socks5), dns_proxy),
+            Capture::None => (&[ListenerKind::Hbone][..], None),
+        };
         let listen_error = |port| move |error| StartError::Listen { port, error };
         let dns_listeners = dns_proxy.map(|proxy| {
             let address = proxy.settings.listen;
@@ -42,7 +47,7 @@ impl PodProxy {
         });
         let dns_listeners = dns_listeners.transpose()?;
         let mut listeners = Vec::new();
-        for &kind in ListenerKind::all(settings.socks5) {
+        for &kind in kinds {
             let socket = match inherited.take(kind.name()) {
                 Some(socket) => listener_kind::inherit(socket),
                 None => kind.listen(&pod.netns, &settings.inpod),

@@ -22,7 +22,7 @@ use super::state::Pod;
 use crate::binding::{BindingError, PodInfo};
 use crate::hot_restart::NamedSockets;
 use crate::limits::PodLimitersView;
-use crate::proxy::context::{PodContext, SharedState, StartError};
+use crate::proxy::context::{Capture, PodContext, SharedState, StartError};
 use crate::proxy::dns::DnsProxy;
 use crate::proxy::dry_run::{DryRunCandidates, DryRunReport};
 use crate::proxy::resume::ServedPods;
@@ -74,9 +74,24 @@ impl Proxies {
         pod: &Pod<Netns>,
         inherited: NamedSockets,
     ) -> Result<(), StartError> {
+        self.start_with(pod, Capture::Redirected, inherited)
+    }
+
+    /// Starts the proxy of ztunnel's own pod, which only accepts tunnels.
+    pub(crate) fn start_own(&self, pod: &Pod<Netns>) -> Result<(), StartError> {
+        self.start_with(pod, Capture::None, NamedSockets::default())
+    }
+
+    fn start_with(
+        &self,
+        pod: &Pod<Netns>,
+        capture: Capture,
+        inherited: NamedSockets,
+    ) -> Result<(), StartError> {
         let handed_over = inherited.len();
         let proxy = PodProxy::start(
             pod,
+            capture,
             &self.shared,
             self.dns_proxy.as_ref(),
             &self.accept_switch,

@@ -105,6 +105,14 @@ pub(crate) enum StartError {
     Source(io::Error),
 }
 
+/// Whether a pod's network namespace has the rules that redirect its traffic to the proxy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Capture {
+    Redirected,
+    /// ztunnel's own pod.
+    None,
+}
+
 /// What the connection handlers of one pod share.
 pub(crate) struct PodContext {
     pub uid: PodUid,
@@ -143,11 +151,16 @@ impl PodContext {
         uid: PodUid,
         info: PodInfo,
         netns: Netns,
+        capture: Capture,
         shared: &Arc<SharedState>,
     ) -> Result<Arc<Self>, StartError> {
         let addresses = AddressCache::read(&netns).map_err(StartError::Addresses)?;
         let started = Instant::now();
-        let source = SourceMode::detect(&netns, &shared.settings.inpod)?;
+        let source = match capture {
+            Capture::Redirected => SourceMode::detect(&netns, &shared.settings.inpod)?,
+            // Only the capture rules route a reply to the client's address back to the proxy.
+            Capture::None => SourceMode::Own,
+        };
         let workers = shared.workers.count();
         let (drain, _) = ops::shutdown::channel();
         Ok(Arc::new(Self {

@@ -370,6 +370,10 @@ const ZTUNNEL: Template = Template {
     file: "ztunnel.yaml",
     lines: &[
         (
+            r#"        sidecar.istio.io/inject: "false""#,
+            "LINE\n        {{- range $key, $value := .Values.ztunnel.podLabels }}\n        {{ quote $key }}: {{ quote $value }}\n        {{- end }}",
+        ),
+        (
             "      nodeSelector: {kubernetes.io/os: linux}",
             r#"      nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") (.Values.ztunnel.nodeSelector | default dict) | toJson }}
       {{- if $settings.labelledNodes }}
