@@ -13,6 +13,7 @@ use std::time::Duration;
 use ca::authenticate::NodeAccount;
 use ca::signing::{CertLifetimes, ServingName};
 use cluster::lease::LeaseTimes;
+use identity::tls::KeyExchange;
 use model::consent::{ALL_NAMESPACES, Consent, IstioGatewayScope};
 use model::deployment::PodSettings;
 use model::installation::Installation;
@@ -397,7 +398,9 @@ fn waypoint_pods(reader: &mut Reader<'_>) -> PodSettings {
     let image = reader.optional("WAYPOINT_IMAGE");
     let pull_policy = reader.choice("WAYPOINT_IMAGE_PULL_POLICY");
     let is_openshift = reader.text_with_default("PLATFORM") == "openshift";
+    let key_exchange = reader.value("COMPLIANCE_POLICY", KeyExchange::parse);
     PodSettings {
+        is_post_quantum: key_exchange == KeyExchange::PostQuantum,
         image: image.unwrap_or_else(|| default_image.to_owned()),
         pull_policy: (!pull_policy.is_empty()).then_some(pull_policy),
         pull_secrets: reader.list("WAYPOINT_IMAGE_PULL_SECRETS"),

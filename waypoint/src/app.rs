@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use identity::tls::{self, KeyExchange};
+use identity::tls;
 use identity::{ControlPlane, IstioCa};
 use l7_proxy::otlp;
 use l7_proxy::proxy::{Proxy, ProxyParts};
@@ -51,7 +51,7 @@ const TRIM_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs the waypoint until a signal or the admin port requests shutdown.
 pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
-    tls::install_provider(&config.cipher_suites, KeyExchange::Any)?;
+    tls::install_provider(&config.cipher_suites, config.key_exchange)?;
     let metrics = bootstrap::install_metrics("waypoint", &config.local.istio_version)?;
     let readiness = Readiness::default();
     let xds_ready = readiness.register("control plane");

@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
 use http::HeaderValue;
-use identity::tls::CipherSuites;
+use identity::tls::{CipherSuites, KeyExchange};
 use identity::{ControlPlaneConfig, TokenSource};
 use l7_proxy::dial_guard::DialGuard;
 use l7_proxy::gateway::HttpLimits;
@@ -52,6 +52,7 @@ pub struct Config {
     pub certificates: CertificateConfig,
     pub hbone: hbone::Config,
     pub cipher_suites: CipherSuites,
+    pub key_exchange: KeyExchange,
     pub limits: Limits,
     pub drain_deadline: Duration,
     pub drain_idle_timeout: Duration,
@@ -91,6 +92,7 @@ impl Config {
             ..hbone::Config::default()
         };
         let cipher_suites = reader.value("MESH_CIPHER_SUITES", CipherSuites::parse);
+        let key_exchange = reader.value("COMPLIANCE_POLICY", KeyExchange::parse);
         let limits = Limits {
             tunnels: positive_number(&mut reader, "MAX_TUNNELS", 1_000_000),
             connections: positive_number(&mut reader, "MAX_CONNECTIONS", 10_000_000),
@@ -126,6 +128,7 @@ impl Config {
             certificates,
             hbone,
             cipher_suites,
+            key_exchange,
             limits,
             drain_deadline,
             drain_idle_timeout,

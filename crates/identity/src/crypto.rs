@@ -3,8 +3,8 @@
 
 use std::sync::{Arc, OnceLock};
 
-use rustls::SupportedCipherSuite;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
+use rustls::{NamedGroup, SupportedCipherSuite};
 
 /// Which key exchange groups a process offers and accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -14,6 +14,23 @@ pub enum KeyExchange {
     Any,
     /// X25519MLKEM768 only.
     PostQuantum,
+}
+
+impl KeyExchange {
+    /// Parses the value of Istio's `COMPLIANCE_POLICY`.
+    ///
+    /// # Errors
+    /// If the policy cannot be met.
+    pub fn parse(policy: &str) -> Result<Self, String> {
+        match policy {
+            "" => Ok(Self::Any),
+            "pqc" => Ok(Self::PostQuantum),
+            _ => Err(
+                "cannot be met: only pqc is supported, and this build is not FIPS validated"
+                    .to_owned(),
+            ),
+        }
+    }
 }
 
 /// The cipher suites that a process offers and accepts, the preferred one first. The client's order decides.
@@ -88,6 +105,20 @@ fn build(suites: &CipherSuites, key_exchange: KeyExchange) -> Arc<CryptoProvider
 /// The mesh's crypto provider: the one from [`install_provider`], or one with the default algorithms.
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::clone(PROVIDER.get_or_init(|| build(&CipherSuites::default(), KeyExchange::default())))
+}
+
+/// The crypto provider for clients and backends outside the mesh. It has all of rustls's algorithms, unless the mesh's
+/// provider allows only the post-quantum key exchange.
+pub fn public_provider() -> Arc<CryptoProvider> {
+    let mut public = aws_lc_rs::default_provider();
+    let groups = &provider().kx_groups;
+    if groups
+        .iter()
+        .all(|group| group.name() == NamedGroup::X25519MLKEM768)
+    {
+        public.kx_groups.clone_from(groups);
+    }
+    Arc::new(public)
 }
 
 /// Describes the TLS version, cipher suite and group that this process prefers.

@@ -31,6 +31,7 @@ pub use self::reason::handshake_reason;
 use crate::certificate::{linkerd_id, parse, sole_spiffe_id, uri_sans, validity};
 pub use crate::crypto::{
     CipherSuites, KeyExchange, ProviderInUse, describe_preferred, install_provider, provider,
+    public_provider,
 };
 use crate::path_validation::{self, PeerChain, VerifyOptions};
 use crate::{PeerRole, PeerValidity, RevocationChecker, RevocationList, WorkloadCertificate};

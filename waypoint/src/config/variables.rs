@@ -279,6 +279,11 @@ pub const VARIABLES: &[Variable] = &[
         "CPU time of each step of a VM's start",
     ),
     variable(
+        "COMPLIANCE_POLICY",
+        "",
+        "pqc: only the key exchange X25519MLKEM768, with peers, the control plane, a gateway's clients and TLS backends",
+    ),
+    variable(
         "MESH_CIPHER_SUITES",
         CipherSuites::DEFAULT,
         "cipher suites for tunnels and the control plane, the preferred one first; the client's order decides",

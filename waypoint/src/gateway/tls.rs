@@ -14,7 +14,7 @@ use std::sync::{Arc, LazyLock};
 use proto::waypoint::ServerTls;
 use proto::waypoint::listener::Kind;
 use rustls::crypto::CryptoProvider;
-use rustls::crypto::aws_lc_rs::{Ticketer, default_provider};
+use rustls::crypto::aws_lc_rs::Ticketer;
 use rustls::pki_types::CertificateDer;
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -27,7 +27,7 @@ pub(super) use self::mesh::{MeshClient, MeshTermination};
 use super::secret::Secret;
 
 /// Unlike the mesh's provider, it has TLS 1.2 and ChaCha20, which outside clients need.
-static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(default_provider()));
+static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(identity::tls::public_provider);
 
 /// Bytes of encrypted records that a connection may queue, and so the most that one system call writes.
 pub(super) const SEND_BUFFER_BYTES: usize = 256 << 10;

@@ -40,17 +40,7 @@ pub(super) fn key_exchange(reader: &mut Reader<'_>, warnings: &mut ConfigWarning
             "is ignored: only TLS 1.3 is supported, and TLS 1.2 peers cannot connect",
         );
     }
-    match reader.text("COMPLIANCE_POLICY").as_deref() {
-        None | Some("") => KeyExchange::Any,
-        Some("pqc") => KeyExchange::PostQuantum,
-        Some(other) => {
-            let reason = format!(
-                "{other:?} cannot be met: only pqc is supported, and this build is not FIPS validated"
-            );
-            reader.add_error("COMPLIANCE_POLICY", &reason);
-            KeyExchange::Any
-        }
-    }
+    reader.value("COMPLIANCE_POLICY", KeyExchange::parse)
 }
 
 pub(super) fn decision_log(reader: &mut Reader<'_>, warnings: &mut ConfigWarnings) -> DecisionLog {

@@ -67,6 +67,8 @@ pub struct PodSettings {
     pub pull_secrets: Vec<String>,
     /// The user and group ID; None where the platform assigns them, as OpenShift does.
     pub user: Option<u32>,
+    /// Whether the proxies allow only the post-quantum key exchange.
+    pub is_post_quantum: bool,
 }
 
 impl PodSettings {
@@ -486,7 +488,10 @@ fn container(common: &CommonMetadata, settings: &WaypointSettings) -> Value {
         ("SERVICE_ACCOUNT", "spec.serviceAccountName"),
     ]
     .map(|(name, path)| json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}}));
-    let env: Vec<Value> = literal.into_iter().chain(downward_api).collect();
+    let mut env: Vec<Value> = literal.into_iter().chain(downward_api).collect();
+    if settings.pods.is_post_quantum {
+        env.push(json!({"name": "COMPLIANCE_POLICY", "value": "pqc"}));
+    }
     let ready = json!({"path": "/healthz/ready", "port": STATUS_PORT});
     json!({
         "name": "istio-proxy", "image": settings.pods.image, "args": ["proxy", "waypoint"], "env": env,

@@ -94,6 +94,7 @@ fn programmed(snapshot: &Snapshot, gateway: &Value) -> Value {
 fn settings(cluster: Cluster) -> WaypointSettings {
     WaypointSettings {
         pods: PodSettings {
+            is_post_quantum: false,
             image: "culvert/waypoint".to_owned(),
             pull_policy: None,
             pull_secrets: Vec::new(),

@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 use aws_lc_rs::digest::{Context, SHA256};
 use l7_rules::traffic::tls::{CaSource, ClientCertFiles, TlsSettings};
 use parking_lot::Mutex;
-use rustls::crypto::aws_lc_rs as cryptography;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -168,7 +167,7 @@ fn read_file(path: &str) -> Result<Vec<u8>, String> {
 }
 
 fn build(tls: &TlsSettings, contents: &FileContents) -> Result<ClientConfig, String> {
-    let provider = Arc::new(cryptography::default_provider());
+    let provider = identity::tls::public_provider();
     let (roots, ca_certs) = match (&tls.ca, &contents.ca) {
         (CaSource::File(path), Some(pem)) => parse_roots(&format!("file {path}"), pem)?,
         (CaSource::Inline(pem), _) => parse_roots("inline CA certificates", pem.as_bytes())?,

@@ -9,6 +9,7 @@ use super::*;
 fn settings() -> WaypointSettings {
     WaypointSettings {
         pods: plan::PodSettings {
+            is_post_quantum: false,
             image: "registry.example/waypoint:1".to_owned(),
             pull_policy: None,
             pull_secrets: Vec::new(),
