@@ -180,6 +180,11 @@ pub(crate) async fn resolve(
         .hostnames
         .resolve_endpoint(picked, proxy.local.address)
         .await?;
+    let is_captured = proxy.state.read().is_captured_gateway(&proxy.local);
+    if is_captured && (is_client_chosen || resolved.workload.is_declared()) {
+        let mesh = &proxy.state.read().mesh;
+        declared::check_captured(mesh, own_workload(mesh, &proxy.local)?, &resolved)?;
+    }
     if is_client_chosen && let Some(service) = destination.service() {
         let mesh = &proxy.state.read().mesh;
         client_target::check_address(mesh, &proxy.local.network, service, resolved.address.ip())?;
@@ -209,7 +214,33 @@ pub(crate) async fn resolve(
     {
         resolved.proxy_header = Some(proxy_header(version, downstream, resolved.address));
     }
+    if is_captured {
+        let may_dial = destination.service().is_some_and(|service| {
+            service.is_kubernetes() || *service.namespace == *proxy.local.namespace
+        });
+        leave_tunnel_to_ztunnel(&mut resolved, may_dial)?;
+    }
     Ok(resolved)
+}
+
+/// The ztunnel of a gateway in the mesh opens the tunnel, and would refuse one inside another. It finds a waypoint by the
+/// service's address, so `may_dial` says that no entry of the gateway's namespace can have that address too.
+fn leave_tunnel_to_ztunnel(resolved: &mut ResolvedEndpoint, may_dial: bool) -> Result<(), Failure> {
+    match &resolved.transport {
+        UpstreamTransport::Tunnel { .. } => {}
+        UpstreamTransport::Waypoint(waypoint) => match waypoint.authority() {
+            Authority::Addr(service) if may_dial => resolved.address = service,
+            _ => {
+                return Err(Failure::Unreachable {
+                    workload: resolved.workload.uid.clone(),
+                    reason: "a gateway in the mesh reaches a waypoint only through a cluster IP",
+                });
+            }
+        },
+        _ => return Ok(()),
+    }
+    resolved.transport = UpstreamTransport::Plain;
+    Ok(())
 }
 
 /// Names the client, and the address that it dialled, or else the endpoint's.

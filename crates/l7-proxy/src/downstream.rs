@@ -206,6 +206,30 @@ impl DownstreamConnection {
             || (is_other(&self.proxy.local.namespace) && backends.any(|to| is_other(&to.namespace)))
     }
 
+    /// Refuses a backend of a cross-namespace route that would be reached with the identity of an ingress gateway, which
+    /// needs a ReferenceGrant for each namespace. A gateway looks like any other client from another namespace.
+    ///
+    /// # Errors
+    /// The reason for the denial.
+    pub(crate) fn check_ingress(&self, to: &l7_rules::route::Destination) -> Result<(), Arc<str>> {
+        let Some(service) = self.destination.service() else {
+            return Ok(());
+        };
+        let is_other = |namespace: &str| namespace != &*service.namespace;
+        if service.ingress_use_waypoint
+            && is_other(&self.proxy.local.namespace)
+            && is_other(&to.namespace)
+            && is_other(self.peer.namespace())
+        {
+            let (service, backend) = (service.key(), &to.hostname);
+            return Err(format!(
+                "{service} has ingress-use-waypoint at a shared waypoint, so only its own clients reach {backend} through it"
+            )
+            .into());
+        }
+        Ok(())
+    }
+
     /// Computed on the first request.
     pub(crate) fn client_headers(&self) -> &ClientHeaders {
         self.client_headers.get_or_init(|| {

@@ -150,16 +150,6 @@ impl Endpoints {
             Destination::Listener(_) => return Err(Failure::no_route(RouteError::NoRoute)),
         };
 
-        // Its ztunnel opens the tunnel, and would refuse one inside another.
-        if matches!(picked.transport, UpstreamTransport::Tunnel { .. })
-            && state.is_captured_gateway(local)
-        {
-            let transport = UpstreamTransport::Plain;
-            return Ok(PickedEndpoint {
-                transport,
-                ..picked
-            });
-        }
         Ok(match input.caller {
             Some(client) => picked.with_caller(client, state, local),
             None => picked,

@@ -262,8 +262,14 @@ impl<'c> RequestContext<'c> {
         #[cfg(feature = "wasm")]
         let forwarding = plugins::forward(&self.filters, &mut forwarder, &mut request, record);
         let response = forwarding.await?;
-        if let Some([.., handshake]) = self.handshakes.as_deref_mut() {
-            handshake.sent = Some((response.1.endpoint.clone(), request.head.clone()));
+        if let Some([.., handshake]) = self.handshakes.as_deref_mut()
+            && let Origin::Client(credentials) = &forwarder.origin
+        {
+            handshake.sent = Some(recheck::SentRequest {
+                endpoint: response.1.endpoint.clone(),
+                head: request.head.clone(),
+                credentials: credentials.clone(),
+            });
         }
         self.client_response(response, forward, cookie, (upgrade, client_upgrade))
     }

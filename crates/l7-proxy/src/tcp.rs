@@ -16,6 +16,7 @@ use hbone::{PeekedBytes, RelayEnd, RelayOutcome, Side, StopToken};
 use l7_rules::detect::sni;
 use l7_rules::detect::sni::{ClientHelloInfo, SniParser};
 use l7_rules::route::{self, Protocol, RouteError, Table};
+use l7_rules::settings::TrafficKind;
 use mesh::Service;
 use proxy_core::telemetry::NearSide;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
@@ -183,7 +184,11 @@ pub(crate) fn authorize(downstream: &DownstreamConnection) -> Result<DecisionLog
     if let Some(history) = &downstream.history {
         history.record(&policies.tcp_context(attrs));
     }
-    if policies.is_empty() {
+    if policies.is_empty()
+        && policies
+            .deny_all_reason(attrs, TrafficKind::Opaque)
+            .is_none()
+    {
         return Ok(DecisionLog::default());
     }
     match policies.authorize_tcp(attrs) {
@@ -284,6 +289,7 @@ async fn connect_by_route(
         let service = backend_service(&xds, to)?;
         let mut caller = None;
         if is_cross_namespace {
+            downstream.check_ingress(to).map_err(Failure::Denied)?;
             let backend =
                 CrossNamespaceBackend::lookup(&xds, attrs, to).map_err(Failure::Denied)?;
             backend.check_connection().map_err(Failure::Denied)?;

@@ -42,6 +42,25 @@ spec:
     backendRefs: [{name: paths, port: 80}]
   - backendRefs: [{name: paths, port: 80}]
 ---
+apiVersion: v1
+kind: Service
+metadata: {name: rewritten, namespace: guarded, labels: {istio.io/use-waypoint: wp}}
+spec:
+  selector: {app: paths}
+  clusterIP: 10.96.3.19
+  clusterIPs: [10.96.3.19]
+  ports: [{name: http, port: 80, targetPort: 8080}]
+---
+apiVersion: networking.istio.io/v1
+kind: VirtualService
+metadata: {name: rewritten, namespace: guarded}
+spec:
+  hosts: [rewritten]
+  http:
+  - match: [{uri: {prefix: /pub}}]
+    rewrite: {uri: /static/}
+    route: [{destination: {host: rewritten}}]
+---
 apiVersion: security.istio.io/v1
 kind: AuthorizationPolicy
 metadata: {name: paths, namespace: guarded}
@@ -82,6 +101,9 @@ fn only_the_requests_that_the_waypoint_has_checked_reach_the_pod() -> anyhow::Re
             Ok(())
         })?;
     }
+
+    let rewritten = lab.traffic("shop/client", &["get", "10.96.3.19:80", "/pub../admin"])?;
+    assert_eq!(rewritten.outcome, denied);
 
     let pod = lab.v4("guarded/paths", 8080)?.to_string();
     lab.require_denied("shop/client", &["get", &pod, "/"])?;

@@ -360,8 +360,11 @@ async fn a_cross_namespace_tcp_route_is_reauthorized_against_the_backends_polici
     let mut env = TestEnv::new().await;
     let app = env.add_service("app", &[]);
     env.add_service("db", &[tcp_echo().await]);
-    let route = |namespace: &str| {
-        let target = wire::tcp_backend::Target::Destination(destination("db"));
+    let route = |namespace: &str, protocol: Protocol| {
+        let target = wire::tcp_backend::Target::Destination(wire::Destination {
+            protocol: protocol.into(),
+            ..destination("db")
+        });
         let table = wire::RouteTable {
             tcp: vec![wire::TcpRoute {
                 namespace: namespace.into(),
@@ -375,8 +378,12 @@ async fn a_cross_namespace_tcp_route_is_reauthorized_against_the_backends_polici
         };
         env.serve_tables("app", Protocol::Tcp, vec![table], None);
     };
-    route(OTHER_NAMESPACE);
+    route(OTHER_NAMESPACE, Protocol::Http1);
     serve(&env, &service("db", vec![]));
+    assert!(env.try_connect(app).await.is_err());
+    assert!(last_failure(&env).contains("needs an HTTP route"));
+
+    route(OTHER_NAMESPACE, Protocol::Tcp);
     let mut open = env.connect(app).await;
     open.write_u8(7).await.unwrap();
     assert_eq!(with_timeout(open.read_u8()).await.unwrap(), 7);
@@ -388,7 +395,7 @@ async fn a_cross_namespace_tcp_route_is_reauthorized_against_the_backends_polici
     assert_eq!(env.reauthorize(), 1);
     assert!(env.try_connect(app).await.is_err());
     assert!(last_failure(&env).contains("backend shop/db"));
-    route("shop");
+    route("shop", Protocol::Http1);
     assert!(env.try_connect(app).await.is_ok());
 }
 
@@ -429,4 +436,12 @@ async fn a_namespace_that_shares_the_waypoint_cannot_bypass_a_policy_via_its_own
     serve(&env, &service("safe", deny(path_prefix("/admin"))));
     assert_eq!(env.get(address, "/").await.status, 200);
     assert_eq!(env.get(address, "/admin").await.status, 403);
+
+    env.state.update_mesh(|mesh| {
+        let mut service = (**mesh.service(OTHER_NAMESPACE, &own.hostname).unwrap()).clone();
+        service.ingress_use_waypoint = true;
+        mesh.upsert_service(service)
+    });
+    assert_eq!(env.get(address, "/").await.status, 403);
+    assert!(last_failure(&env).contains("ingress-use-waypoint"));
 }

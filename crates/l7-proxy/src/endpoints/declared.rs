@@ -81,6 +81,35 @@ pub(crate) fn resolve(
     })
 }
 
+/// For an ingress gateway in the mesh, whose ztunnel routes every connection with the gateway's identity.
+///
+/// # Errors
+/// The endpoint is of another namespace, and its address is that of a third namespace's mesh workload, or of any service:
+/// ztunnel would choose that service's endpoint, which can be anything.
+pub(crate) fn check_captured(
+    mesh: &Store,
+    gateway_pod: &Workload,
+    resolved: &ResolvedEndpoint,
+) -> Result<(), Failure> {
+    let (endpoint, ip) = (&resolved.workload, resolved.address.ip().to_canonical());
+    let is_foreign = match mesh.find(&gateway_pod.network, ip, Some(&gateway_pod.namespace)) {
+        Some(AddressOwner::Service(service)) => {
+            service.ports.is_empty() || service.ports.target(resolved.address.port()).is_some()
+        }
+        Some(AddressOwner::Workload(owner)) => {
+            owner.is_protected() && owner.namespace != endpoint.namespace
+        }
+        None => false,
+    };
+    if is_foreign && endpoint.namespace != gateway_pod.namespace {
+        return Err(Failure::Unreachable {
+            workload: endpoint.uid.clone(),
+            reason: "its address is that of a service, or of a mesh workload in another namespace",
+        });
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use mesh::workload::{Membership, TunnelProtocol};
@@ -95,6 +124,36 @@ mod tests {
         let mut workload = Workload::new(format!("c/{kind}/{namespace}/w"), namespace, identity);
         workload.addresses = [address.parse().unwrap()].into();
         workload
+    }
+
+    #[test]
+    fn a_captured_gateway_dials_a_service_only_for_its_own_namespace() {
+        let mut mesh = Store::new(None);
+        let mut entry = Service::new("strict", "ledger.example");
+        entry.vips = vec![NetworkAddress {
+            network: "".into(),
+            address: [240, 240, 0, 1].into(),
+        }];
+        mesh.upsert_service(entry);
+        let gateway_pod = workload("/Pod", "shop", "10.0.0.9");
+
+        for (namespace, ip, is_allowed) in [
+            ("acme", "240.240.0.1", false),
+            ("acme", "192.0.2.1", true),
+            ("strict", "240.240.0.1", false),
+            ("shop", "240.240.0.1", true),
+        ] {
+            let resolved = ResolvedEndpoint {
+                proxy_header: None,
+                workload: workload("networking.istio.io/ServiceEntry", namespace, ip).into(),
+                port: 80,
+                address: SocketAddr::new(ip.parse().unwrap(), 80),
+                transport: UpstreamTransport::Plain,
+                tls: None,
+            };
+            let checked = check_captured(&mesh, &gateway_pod, &resolved);
+            assert_eq!(checked.is_ok(), is_allowed, "{namespace}, {ip}");
+        }
     }
 
     #[test]

@@ -12,6 +12,7 @@
 //! | without a waypoint | the endpoint's L4 policies |
 //!
 //! The backend's HTTP plugins run with its policies. Its network plugins must be among those of the client's connection.
+//! Opaque TCP would skip those and the removal of forged headers, so it is refused at an HTTP port behind a waypoint.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -37,6 +38,8 @@ pub(crate) struct CrossNamespaceBackend {
     /// Set if the endpoint's L4 policies must also allow the caller.
     pub caller: Option<Caller>,
     service: Arc<Service>,
+    /// Whether a waypoint would treat a direct call as HTTP, and so check and edit its requests.
+    needs_http: bool,
 }
 
 /// The backend and endpoint of an open TCP connection on a cross-namespace route, so that a policy change can close it.
@@ -119,7 +122,17 @@ impl CrossNamespaceBackend {
             identity: connection.identity.clone(),
             ip: connection.source_ip,
         });
+        let needs_http = match to.protocol {
+            Protocol::Tcp | Protocol::Tls => false,
+            Protocol::Detect => {
+                policies.has_jwt_rules() || policies.any_plugin(PluginKind::Http, to.port).is_some()
+            }
+            Protocol::Http1 | Protocol::Http2 | Protocol::Grpc | Protocol::WebSocket => {
+                has_waypoint
+            }
+        };
         let backend = Self {
+            needs_http,
             policies,
             attrs,
             caller,
@@ -137,6 +150,11 @@ impl CrossNamespaceBackend {
     /// # Errors
     /// The reason for the denial.
     pub(crate) fn check_connection(&self) -> Result<(), Arc<str>> {
+        if self.needs_http {
+            return Err(self.denial(
+                "its waypoint checks HTTP requests on this port, so it needs an HTTP route",
+            ));
+        }
         let decision = self.policies.authorize_tcp(&self.attrs);
         decision.map(drop).map_err(|reason| self.denial(&reason))
     }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use l7_rules::authz::rbac::{self, AccessContext, RequestAttrs, ServerName};
 use l7_rules::route::RouteRequest;
+use l7_rules::validate::path;
 use mesh::policy::RulesDigest;
 use mesh::workload::TunnelProtocol;
 use mesh::{Connection, DenyReason, PolicySet, Workload};
@@ -81,6 +82,28 @@ impl<'x> EndpointRules<'x> {
         credentials: &Credentials,
         request: &RouteRequest<'_>,
     ) -> Result<Option<RulesDigest>, Failure> {
+        // A rewrite can form a dot segment, which the endpoint may or may not resolve.
+        let settings = self.xds.settings.as_ref();
+        let mode = settings.map(|settings| settings.normalization);
+        let normalized = path::normalize(request.path, mode.unwrap_or_default());
+        let digest = self.policies.request_rules_digest();
+        match normalized {
+            Ok(path) if path == request.path => {}
+            Ok(path) => self.decide(caller, credentials, request, &path)?,
+            Err(error) if digest.is_some() => return Err(denied(error)),
+            Err(_) => {}
+        }
+        self.decide(caller, credentials, request, request.path)?;
+        Ok(digest)
+    }
+
+    fn decide(
+        &self,
+        caller: InboundCaller<'_>,
+        credentials: &Credentials,
+        request: &RouteRequest<'_>,
+        path: &str,
+    ) -> Result<(), Failure> {
         let settings = self.xds.settings.as_ref();
         let access = AccessContext {
             identity: caller.identity,
@@ -93,7 +116,7 @@ impl<'x> EndpointRules<'x> {
             request: Some(RequestAttrs {
                 method: request.method.as_str(),
                 authority: request.authority,
-                path: request.path,
+                path,
                 headers: request.headers,
                 jwt: credentials.claims.as_deref(),
                 assumption: None,
@@ -109,7 +132,7 @@ impl<'x> EndpointRules<'x> {
                 return Err(denied(verdict));
             }
         }
-        Ok(self.policies.request_rules_digest())
+        Ok(())
     }
 }
 

@@ -11,12 +11,13 @@ use l7_rules::traffic::timeouts::Timeouts;
 use super::RequestContext;
 use super::attempt::{Forwarder, Origin};
 use super::outgoing::{OutgoingHead, REQUEST_ID};
-use super::reauthorize::RewrittenRequest;
+use super::reauthorize::{AuthorizedMirror, RewrittenRequest};
 use super::target::UpstreamTarget;
 use crate::body;
 use crate::body::{AnyBody, RequestBody};
 use crate::downstream::DownstreamConnection;
 use crate::failure::Failure;
+use crate::policy::request_rules::Credentials;
 
 impl RequestContext<'_> {
     /// Sends the request to the route's mirrors. `rewritten` is set for a cross-namespace route.
@@ -33,10 +34,10 @@ impl RequestContext<'_> {
                 None => self
                     .backend_target(destination, None)
                     .ok()
-                    .map(|target| (head.clone(), target)),
+                    .map(|target| (head.clone(), target, self.credentials.clone())),
                 Some(rewritten) => self.cross_namespace_mirror(rewritten, destination, head),
             };
-            let Some((mut head, target)) = prepared else {
+            let Some((mut head, target, credentials)) = prepared else {
                 continue;
             };
             let mirror_body = if is_empty {
@@ -45,7 +46,7 @@ impl RequestContext<'_> {
                 request_body.tee()
             };
             self.record.propagate_to_mirror(&mut head.headers);
-            let origin = Origin::Client(self.credentials.clone());
+            let origin = Origin::Client(credentials);
             send(self.downstream, origin, target, head, mirror_body);
         }
     }
@@ -55,19 +56,28 @@ impl RequestContext<'_> {
         rewritten: &RewrittenRequest,
         to: &Destination,
         original: &OutgoingHead,
-    ) -> Option<(OutgoingHead, UpstreamTarget)> {
+    ) -> Option<(OutgoingHead, UpstreamTarget, Credentials)> {
         let authorized = self
             .authorize_mirror(rewritten, to)
             .map_err(Failure::Denied);
         let recorder = &self.downstream.proxy.recorder;
-        let (mut head, caller) = authorized
+        let AuthorizedMirror {
+            mut head,
+            caller,
+            jwt,
+        } = authorized
             .inspect_err(|failure| recorder.record_rejection(self.record.conn(), failure))
             .ok()?;
         let target = self.backend_target(to, caller).ok()?;
         if let Some(id) = original.headers.get(REQUEST_ID) {
             head.headers.insert(REQUEST_ID, id.clone());
         }
-        Some((self.outgoing_head(head, &rewritten.uri, None).ok()?, target))
+        let credentials = Credentials {
+            claims: jwt.map(|jwt| Arc::new(jwt.claims)),
+            ..self.credentials
+        };
+        let head = self.outgoing_head(head, &rewritten.uri, None).ok()?;
+        Some((head, target, credentials))
     }
 }
 

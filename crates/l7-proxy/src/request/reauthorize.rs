@@ -34,6 +34,14 @@ pub(super) struct RewrittenRequest {
     ext_authz_headers: Vec<HeaderName>,
 }
 
+pub(super) struct AuthorizedMirror {
+    pub(super) head: Parts,
+    /// The caller that the mirror's endpoint must allow.
+    pub(super) caller: Option<Caller>,
+    /// As verified by the mirror's own rules.
+    pub(super) jwt: Option<VerifiedJwt>,
+}
+
 impl RewrittenRequest {
     /// The request head for one backend, with the client's JWTs restored.
     fn head_for(&self, backend: &CrossNamespaceBackend, ctx: &RequestContext<'_>) -> Parts {
@@ -109,7 +117,11 @@ impl RequestContext<'_> {
             backend.attrs.service == connection.service && to.port == connection.destination.port();
         let target = self.backend_target(to, backend.caller.clone())?;
         let ClientRequest {
-            head, uri, body, ..
+            head,
+            uri,
+            body,
+            jwt,
+            ..
         } = request;
         *uri = rewritten.uri.clone();
         if is_same_port && rewritten.is_unchanged {
@@ -127,11 +139,13 @@ impl RequestContext<'_> {
         FILTERS_WITH_PLUGINS
             .on_authorized(self, &mut request)
             .await?;
+        // The parent service's rules may trust any key, so its claims say nothing to the backend's endpoint.
+        *jwt = request.jwt;
         rewritten.remove_jwt_headers(head);
         Ok(target)
     }
 
-    /// Returns the head of a mirrored request, and the caller that the mirror's endpoint must allow.
+    /// Authorizes the copy of a request for a mirror.
     ///
     /// # Errors
     /// If the client may not reach the mirror.
@@ -139,7 +153,7 @@ impl RequestContext<'_> {
         &self,
         rewritten: &RewrittenRequest,
         to: &Destination,
-    ) -> Result<(Parts, Option<Caller>), Arc<str>> {
+    ) -> Result<AuthorizedMirror, Arc<str>> {
         let backend = self.backend(to)?;
         let CrossNamespaceBackend {
             policies, attrs, ..
@@ -167,10 +181,15 @@ impl RequestContext<'_> {
             return Err(backend.denial(&verdict.to_string()));
         }
         rewritten.remove_jwt_headers(&mut head);
-        Ok((head, backend.caller))
+        Ok(AuthorizedMirror {
+            head,
+            caller: backend.caller,
+            jwt,
+        })
     }
 
     fn backend(&self, to: &Destination) -> Result<CrossNamespaceBackend, Arc<str>> {
+        self.downstream.check_ingress(to)?;
         let xds = self.downstream.proxy.state.read();
         CrossNamespaceBackend::lookup(&xds, self.downstream.tracked.attrs(), to)
     }

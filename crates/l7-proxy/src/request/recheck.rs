@@ -9,9 +9,11 @@ use l7_rules::route;
 
 use super::uri::NormalizedUri;
 use crate::downstream::DownstreamConnection;
+use crate::failure::Failure;
 use crate::policy::EffectivePolicies;
 use crate::policy::cross_namespace::CrossNamespaceBackend;
-use crate::policy::inbound::InboundCaller;
+use crate::policy::inbound::{self, InboundCaller};
+use crate::policy::request_rules::{Credentials, EndpointRules};
 use crate::state::XdsState;
 
 /// An upgrade request as it was authorized. A recheck does not verify the JWT or call ext_authz again.
@@ -21,17 +23,39 @@ pub(super) struct UpgradeHandshake {
     pub(super) jwt: Option<VerifiedJwt>,
     /// Set if it was authorized for the backend of a cross-namespace route.
     pub(super) backend: Option<route::Destination>,
-    /// In the last handshake: the endpoint, and the request as it was sent there.
-    pub(super) sent: Option<(mesh::Endpoint, http::Request<()>)>,
+    /// Set in the last handshake.
+    pub(super) sent: Option<SentRequest>,
+}
+
+/// A request as it was sent to an endpoint.
+pub(super) struct SentRequest {
+    pub(super) endpoint: mesh::Endpoint,
+    pub(super) head: http::Request<()>,
+    pub(super) credentials: Credentials,
+}
+
+impl SentRequest {
+    fn check(&self, xds: &XdsState, caller: InboundCaller<'_>) -> Result<(), Failure> {
+        let Self { endpoint, head, .. } = self;
+        caller.check(xds, endpoint, Some(head))?;
+
+        let workload = xds.mesh.workload(&endpoint.workload);
+        if let Some(rules) =
+            workload.and_then(|workload| EndpointRules::find(xds, workload, endpoint.port))
+        {
+            let request = inbound::route_request(head, endpoint.port);
+            rules.check_request(caller, &self.credentials, &request)?;
+        }
+        Ok(())
+    }
 }
 
 impl UpgradeHandshake {
     /// The reason why the request is denied now, if it is. Missing configuration does not close an open connection.
     fn denial(&self, xds: &XdsState, downstream: &DownstreamConnection) -> Option<Arc<str>> {
         let connection = downstream.tracked.attrs();
-        if let Some((endpoint, request)) = &self.sent
-            && let Err(failure) =
-                InboundCaller::from(connection).check(xds, endpoint, Some(request))
+        if let Some(sent) = &self.sent
+            && let Err(failure) = sent.check(xds, connection.into())
         {
             return Some(failure.to_string().into());
         }

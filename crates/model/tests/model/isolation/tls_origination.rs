@@ -6,7 +6,7 @@ use kinds::{Event, Kind};
 use model::output::xds::ResourceType;
 use proto::waypoint as wire;
 
-use super::Cluster;
+use super::{Cluster, manifests};
 
 const SHOP: &str = "
 apiVersion: gateway.networking.k8s.io/v1
@@ -99,6 +99,25 @@ fn a_mistaken_rule_closes_its_host_with_a_finding() {
             cluster.findings(Kind::DestinationRule, "shop/x"),
             "",
             "{spec}"
+        );
+    }
+}
+
+#[test]
+fn the_mesh_configuration_can_forbid_unverified_tls() {
+    let unverified = "trafficPolicy: {tls: {mode: SIMPLE, insecureSkipVerify: true}}";
+    let mut cluster = cluster(&rule("shop", "x", unverified));
+    for (setting, expected) in [("FORBID", Sent::Nothing), ("ALLOW", Sent::Tls)] {
+        cluster.apply(&manifests(&format!(
+            "{{apiVersion: v1, kind: ConfigMap, metadata: {{name: istio, namespace: istio-system}}, \
+             data: {{mesh: 'insecureSkipVerify: {setting}'}}}}"
+        )));
+        assert_eq!(sent(&cluster), expected);
+        let findings = cluster.findings(Kind::DestinationRule, "shop/x");
+        assert_eq!(
+            findings.contains("forbids"),
+            setting == "FORBID",
+            "{findings}"
         );
     }
 }

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | its action is ambiguous | a DENY of everything |
 //! | ALLOW | an ALLOW without rules |
-//! | any other action | written; without rules, its action applies to everything |
+//! | any other action | written; without rules or with too large ones, its action applies to everything |
 //!
 //! A selector keeps its valid labels, so it covers at least the intended workloads. A key that affects only its own
 //! rule is handled when the rule is translated.
@@ -20,6 +20,8 @@ use crate::object::{Problem, annotation, namespace_of, parse_bool};
 
 /// Keys of an entry of `from`, `to` or `when`. Directly in a rule, they show that another rule has lost that entry.
 const ENTRY_KEYS: [&str; 5] = ["source", "operation", "key", "values", "notValues"];
+/// How many bytes of `to` and `when` may be copied for the sources that become rules of their own.
+const MAX_COPIED_BYTES: usize = 64 << 10;
 
 /// Finds the defects that affect the whole policy.
 pub(super) fn find_defects(policy: &kinds::AuthorizationPolicy) -> DefectReport {
@@ -55,6 +57,13 @@ pub(super) fn find_defects(policy: &kinds::AuthorizationPolicy) -> DefectReport 
     {
         defects.add_invalid("spec.rules", format!("is required by the {action} action"));
     }
+    if expands_too_far(spec) {
+        let reason = format!(
+            "each source with principals and trustDomains needs a copy of its rule's other conditions, \
+             and these take more than {MAX_COPIED_BYTES} bytes; put the trust domains into the principals"
+        );
+        defects.add_invalid("spec.rules", reason);
+    }
     add_unclear_dry_run(&policy.metadata, &mut defects);
     for (index, rule) in spec.rules.iter().enumerate() {
         let path = format!("spec.rules[{index}]");
@@ -68,6 +77,23 @@ pub(super) fn find_defects(policy: &kinds::AuthorizationPolicy) -> DefectReport 
         }
     }
     defects
+}
+
+/// Whether the rules for ztunnel would be far larger than the policy.
+fn expands_too_far(spec: &kinds::AuthorizationPolicySpec) -> bool {
+    let copied = spec.rules.iter().map(|rule| {
+        let sources = rule.from.iter().map(|from| &from.source);
+        let copies = sources
+            .filter(|source| !source.trust_domains.is_empty() && !source.principals.is_empty())
+            .count();
+        match copies {
+            0 | 1 => 0,
+            _ => copies * serde_json::to_vec(&(&rule.to, &rule.when)).map_or(0, |json| json.len()),
+        }
+    });
+    let is_for_ztunnel = (spec.selector.is_some() || !super::has_references(spec))
+        && !matches!(spec.action, Some(Action::Audit | Action::Custom));
+    is_for_ztunnel && copied.sum::<usize>() > MAX_COPIED_BYTES
 }
 
 /// An ALLOW that was meant as a dry run would admit its callers.
@@ -141,8 +167,8 @@ pub(super) fn substitute(
             spec.rules.clear();
             "the policy allows nothing"
         }
-        Some(_) if spec.rules.is_empty() => {
-            spec.rules.push(kinds::Rule::default());
+        Some(_) if spec.rules.is_empty() || expands_too_far(spec) => {
+            spec.rules = vec![kinds::Rule::default()];
             "the policy's action applies to everything"
         }
         Some(_) => "the policy's rules apply",

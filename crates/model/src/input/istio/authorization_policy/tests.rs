@@ -197,3 +197,15 @@ fn a_selector_without_labels_selects_the_whole_namespace() {
     );
     assert_eq!(parsed.problems[0].field, "spec.selector");
 }
+
+#[test]
+fn rules_that_would_be_copied_too_often_fail_closed() {
+    let source = json!({"source": {"principals": ["a/ns/b/sa/c"], "trustDomains": ["a"]}});
+    let operation = json!({"operation": {"ports": ["80"]}});
+    for (action, sources, expected) in [("ALLOW", 4, 4), ("ALLOW", 500, 0), ("DENY", 500, 1)] {
+        let rule = json!({"from": vec![&source; sources], "to": vec![&operation; 20]});
+        let policy = translated(json!({"action": action, "rules": [rule]})).value;
+        assert_eq!(policy.invalid.is_some(), sources == 500);
+        assert_eq!(policy.authorization.expect("sent").rules.len(), expected);
+    }
+}
