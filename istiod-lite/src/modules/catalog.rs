@@ -475,29 +475,26 @@ impl Catalog {
         }
         if is_wasted {
             let cost = now.saturating_duration_since(fetch.started_at);
-            self.delay_retries(
-                &key.namespace,
-                MAX_RETRY_DELAY.min(cost * PAUSE_PER_COST),
-                now,
-            );
+            self.delay_retries(key, MAX_RETRY_DELAY.min(cost * PAUSE_PER_COST), now);
         }
     }
 
-    /// Keeps the order of the retries, so that each gets its turn.
-    fn delay_retries(&mut self, namespace: &str, pause: Duration, now: Instant) {
-        let own = self
-            .entries
-            .iter_mut()
-            .filter(|(key, _)| key.namespace == namespace);
-        let mut failed = Vec::from_iter(
-            own.map(|(_, entry)| entry)
-                .filter(|entry| entry.error.is_some()),
-        );
+    /// Keeps the order of the namespace's retries and puts `key` last, so that each gets its turn.
+    fn delay_retries(&mut self, key: &Key, pause: Duration, now: Instant) {
+        let others = self.entries.iter_mut().filter(|(other, entry)| {
+            other.namespace == key.namespace && *other != key && entry.error.is_some()
+        });
+        let mut failed = Vec::from_iter(others.map(|(_, entry)| entry));
         let first = failed.iter().map(|entry| entry.due).min();
         let shift = first.map_or(Duration::ZERO, |first| {
             (now + pause).saturating_duration_since(first)
         });
         failed.iter_mut().for_each(|entry| entry.due += shift);
+
+        let last = failed.iter().map(|entry| entry.due).max().unwrap_or(now);
+        if let Some(entry) = self.entries.get_mut(key) {
+            entry.due = entry.due.max(last + pause);
+        }
     }
 
     fn mark_changed(&mut self, key: &Key) {
