@@ -94,7 +94,23 @@ pub async fn start(
     let cluster_ready = readiness.register("cluster");
     let ca_ready = readiness.register("certificate authority");
     let cluster = ClusterBackend::open(&config.source).await?;
-    let index = new_index(&mut config, &cluster).await?;
+    let (deployed, storage) = match cluster.client() {
+        None => {
+            let storage = Location::Directory(config.ca.state_dir.clone());
+            (config.installation.clone(), storage)
+        }
+        Some(client) => {
+            let deployed = api_reads::as_deployed(&config.installation, &client).await;
+            (
+                deployed.clone(),
+                Location::ApiServer(client, Box::new(deployed)),
+            )
+        }
+    };
+    let (input_writer, restored) = InputWriter::open(storage, &config).await;
+    let unknown_inputs = Arc::new(UnknownInputs::default());
+    let last_valid = || restored.mesh_config(&unknown_inputs);
+    let index = new_index(&mut config, &cluster, last_valid).await?;
     let (ca_source, material) = open_ca_source(&config, &cluster).await?;
     let lifetimes = config.ca.lifetimes;
     let settle_time = config.ca.root_settle_time;
@@ -109,24 +125,16 @@ pub async fn start(
     let monitoring_address = monitoring_listener.local_addr()?;
 
     let namespace = &config.installation.namespace;
-    let (deployed, istiod) = match cluster.client() {
-        None => (config.installation.clone(), None),
+    let istiod = match cluster.client() {
+        None => None,
         Some(client) => {
-            let deployed = api_reads::as_deployed(&config.installation, &client).await;
             let timers = (config.poll_interval, config.takeover_delay);
-            let istiod = IstiodDetector::start(client, namespace, timers, drain.clone()).await;
-            (deployed, Some(istiod))
+            Some(IstiodDetector::start(client, namespace, timers, drain.clone()).await)
         }
     };
-    let storage = match cluster.client() {
-        None => Location::Directory(config.ca.state_dir.clone()),
-        Some(client) => Location::ApiServer(client, Box::new(deployed.clone())),
-    };
-    let (input_writer, restored) = InputWriter::open(storage, &config).await;
 
     let remotes = cluster.remotes(&config, restored.clusters(), &metrics)?;
     let xds_cache = Arc::new(XdsCache::default());
-    let unknown_inputs = Arc::new(UnknownInputs::default());
     let modules = Modules::new(
         Arc::clone(&xds_cache),
         Arc::clone(&unknown_inputs),
@@ -382,10 +390,14 @@ impl ServerHandle {
 
 /// Reads the mesh configuration and creates the empty index. Copies its trust domain into `config` unless one is set
 /// explicitly.
-async fn new_index(config: &mut Config, cluster: &ClusterBackend) -> anyhow::Result<Index> {
+async fn new_index(
+    config: &mut Config,
+    cluster: &ClusterBackend,
+    last_valid: impl Fn() -> Option<String>,
+) -> anyhow::Result<Index> {
     let installation = config.installation.clone();
     let mesh_config = cluster
-        .mesh_config(&installation, &config.ca.state_dir)
+        .mesh_config(&installation, &config.ca.state_dir, last_valid)
         .await?;
     if let Some(domain) = &mesh_config.settings.trust_domain
         && !config.trust_domain_is_set

@@ -51,8 +51,9 @@ const ROUTE_KINDS: [Kind; 5] = [
     Kind::TCPRoute,
     Kind::VirtualService,
 ];
-/// How often policies are checked for different decisions while an Istio ztunnel is connected.
-const MIXED_ZTUNNELS_INTERVAL: Duration = Duration::from_secs(2);
+/// How often policies are checked for different decisions while an Istio ztunnel is connected, and unknown remote
+/// clusters for having been read or unlinked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The state shared by all components of the control plane.
 #[derive(Debug, Clone)]
@@ -153,6 +154,9 @@ impl Controller {
             return;
         };
         let changes = self.fetched.with_initial(changes).await;
+        // On a flat network, a proxy that loses a remote pod would send plaintext to its address.
+        let unknown = remote::unknown_clusters(&self.state);
+        self.state.xds_cache.set_unknown_clusters(unknown);
         self.publish(changes, problems);
         self.fetched.drop_restored();
         let counts = {
@@ -179,8 +183,8 @@ impl Controller {
         ready.ready();
         synced.notify_one();
         let mut published = Instant::now();
-        let mut mixed_check = tokio::time::interval(MIXED_ZTUNNELS_INTERVAL);
-        mixed_check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut periodic = tokio::time::interval(CHECK_INTERVAL);
+        periodic.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut mixed_checked = None;
         loop {
             let batch = tokio::select! {
@@ -209,8 +213,10 @@ impl Controller {
                     self.publish(changes, problems);
                     continue;
                 }
-                _ = mixed_check.tick() => {
+                _ = periodic.tick() => {
                     self.check_mixed_ztunnels(&mut mixed_checked);
+                    let unknown = remote::unknown_clusters(&self.state);
+                    self.state.xds_cache.retain_unknown_clusters(&unknown);
                     continue;
                 }
                 () = drain.requested() => return,

@@ -37,15 +37,17 @@ pub(crate) enum InputKind {
     Jwks = 2,
     RemoteCluster = 3,
     WasmModule = 4,
+    MeshConfig = 5,
 }
 
 impl InputKind {
-    const ALL: [Self; 5] = [
+    const ALL: [Self; 6] = [
         Self::Secret,
         Self::ConfigMap,
         Self::Jwks,
         Self::RemoteCluster,
         Self::WasmModule,
+        Self::MeshConfig,
     ];
 
     fn label(self) -> &'static str {
@@ -55,6 +57,7 @@ impl InputKind {
             Self::Jwks => "JWKS",
             Self::RemoteCluster => "cluster",
             Self::WasmModule => "module",
+            Self::MeshConfig => "MeshConfig",
         }
     }
 }
@@ -80,6 +83,10 @@ impl Input {
         };
         let namespace = object.namespace.as_deref().unwrap_or_default();
         Self::new(kind, &format_args!("{namespace}/{}", object.name))
+    }
+
+    pub(crate) fn mesh_config() -> Self {
+        Self::new(InputKind::MeshConfig, model::wellknown::MESH_CONFIG)
     }
 
     pub(crate) fn of_jwks(source: &JwksSource) -> Self {
@@ -114,13 +121,15 @@ impl UnknownInputs {
         inputs.insert(input, Unknown { since, error });
     }
 
+    /// Records a failed read of an input whose value is from `since`.
+    pub(crate) fn fail_since(&self, input: Input, since: SystemTime, error: &impl ToString) {
+        let error = error.to_string();
+        self.0.lock().insert(input, Unknown { since, error });
+    }
+
     /// Records that the stored value of an input is in use.
     pub(crate) fn restore(&self, stored: &StoredInput) {
-        let unknown = Unknown {
-            since: stored.read_at,
-            error: "it is not read yet".to_owned(),
-        };
-        self.0.lock().insert(stored.input.clone(), unknown);
+        self.fail_since(stored.input.clone(), stored.read_at, &"it is not read yet");
     }
 
     /// Records that an input was read, or is no longer needed.

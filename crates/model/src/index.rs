@@ -48,7 +48,7 @@ use self::statuses::{Origin, Status, Statuses};
 use self::workloads::hosts::service_of_host;
 use crate::consent::Consent;
 use crate::input::istio::mesh_config::MeshConfig;
-use crate::input::istio::request_authentication::{JwksSource, JwksSources};
+use crate::input::istio::request_authentication::{FetchedJwks, JwksSource, JwksSources};
 use crate::input::lints;
 use crate::installation::Installation;
 use crate::mesh::Mesh;
@@ -157,7 +157,7 @@ impl Index {
             (!selectors.is_empty()).then(|| DiscoveryFilter::new(selectors.clone(), always));
         self.state
             .mesh_configs
-            .set_startup_selectors(&startup.config, &mut self.work);
+            .set_startup(&startup.config, &mut self.work);
 
         settings.startup = startup;
         self
@@ -206,7 +206,7 @@ impl Index {
     }
 
     /// Applies the result of a JWKS fetch. A failure is reported, and keeps the previous JWKS.
-    pub fn set_jwks(&mut self, source: JwksSource, jwks: Result<String, String>) -> Changes {
+    pub fn set_jwks(&mut self, source: JwksSource, jwks: Result<FetchedJwks, String>) -> Changes {
         self.state
             .policy
             .authentications

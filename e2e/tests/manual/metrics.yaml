@@ -158,7 +158,7 @@ sections:
     culvert_status_write_conflicts_total: [counter, "", "Status writes that found a newer version of the object."]
     culvert_status_write_failures_total: [counter, "", "Status writes that failed otherwise."]
     culvert_unknown_input_age_seconds: [gauge, kind, ""]
-    culvert_unknown_inputs: [gauge, kind, "`kind` is `Secret`, `ConfigMap`, `JWKS`, `cluster` or `module`. See [Outages](../outages.md#an-input-cannot-be-read)."]
+    culvert_unknown_inputs: [gauge, kind, "`kind` is `Secret`, `ConfigMap`, `JWKS`, `cluster`, `module` or `MeshConfig`. See [Outages](../outages.md#an-input-cannot-be-read)."]
     culvert_wasm_module_bytes: [gauge, "", "Size of the Wasm modules that the replica holds."]
     culvert_wasm_module_fetches_total: [counter, result, "Fetches of Wasm modules: `fetched` or `failed`."]
     culvert_waypoint_write_failures_total: [counter, "", "Failed reads and writes of a waypoint's Kubernetes objects, and refused patches."]

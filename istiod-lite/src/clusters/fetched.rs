@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use cluster::{Client, ObjectKey};
 use model::index::{Changes, Unread};
-use model::input::istio::request_authentication::{JwksSource, JwksSources};
+use model::input::istio::request_authentication::{FetchedJwks, JwksSource, JwksSources};
 use ops::shutdown::DrainSignal;
 use ops::task;
 use tokio::sync::{mpsc, watch};
@@ -147,12 +147,15 @@ impl FetchedInputs {
         let input = Input::of_jwks(&source);
         match &keys {
             Ok(_) => self.state.unknown_inputs.clear(&input),
-            Err(error) if index.fetched_jwks().any(|(_, other, _)| *other == source) => {
-                self.state.unknown_inputs.fail(input, error);
+            Err(error) => {
+                let last = index.fetched_jwks().find(|(_, other, _)| **other == source);
+                if let Some((_, _, jwks)) = last {
+                    let unknown = &self.state.unknown_inputs;
+                    unknown.fail_since(input, jwks.read_at, error);
+                }
             }
-            Err(_) => {}
         }
-        index.set_jwks(source, keys)
+        index.set_jwks(source, keys.map(FetchedJwks::new))
     }
 
     /// Restores the stored JWKS, and waits until each fetch has succeeded or failed, for at most

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Remote clusters in the control plane: applies their changes to the index, and reports their state.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use admin_api::istiod::clusters::{ClusterStatus, GatewayStatus, SyncStatus};
@@ -65,6 +66,15 @@ pub(super) fn apply(state: &SharedState, remote_changes: Vec<RemoteChange>) -> C
         .fold(Changes::default(), Changes::merge);
     state.remotes_changed.store(true, Ordering::Relaxed);
     changes
+}
+
+/// The linked clusters of which nothing has been read or restored.
+pub(super) fn unknown_clusters(state: &SharedState) -> BTreeSet<String> {
+    let statuses = state.remotes.iter().flat_map(|remotes| remotes.statuses());
+    let linked: Vec<_> = statuses.map(|status| status.id).collect();
+    let index = state.index.read();
+    let is_unknown = |id: &String| *id != state.own_cluster.id && !index.has_remote(id);
+    linked.into_iter().filter(is_unknown).collect()
 }
 
 /// The entries of `/debug/clusterz`: the own cluster, then the remote ones by name.

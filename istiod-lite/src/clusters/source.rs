@@ -4,8 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::Context as _;
+use cluster::k8s_openapi::api::core::v1::ConfigMap;
 use cluster::{
     Api, Client, Connection, Directory, Event, Kind, Object, Source, StatusWriter, WatchSpec,
 };
@@ -26,6 +28,7 @@ use crate::controllers::status::field_manager;
 
 /// The subdirectory of the state directory that keeps the last valid version of each manifest file.
 const SAVED_MANIFESTS: &str = "last-valid-manifests";
+const MESH_CONFIG_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The backend that stores the cluster's objects.
 #[derive(Debug)]
@@ -105,8 +108,8 @@ impl ClusterBackend {
         )?))
     }
 
-    /// Reads the mesh configuration once, for the keys that take effect at startup. Waits for the API server. Invalid
-    /// YAML counts as absent; the index reports it.
+    /// Reads the mesh configuration, for the keys that take effect at startup. If it is invalid, `last_valid` gives its
+    /// earlier text. Without one this waits, because the defaults would drop the policies of the root namespace.
     ///
     /// # Errors
     /// If the directory cannot be read.
@@ -114,37 +117,66 @@ impl ClusterBackend {
         &self,
         installation: &Installation,
         state: &Path,
+        last_valid: impl Fn() -> Option<String>,
     ) -> anyhow::Result<MeshConfig> {
-        let names = installation.mesh_config_maps();
-        let mut configs = BTreeMap::new();
-        if let Some(client) = self.client() {
-            for name in &names {
-                if let Some(object) =
-                    api_reads::read(installation, &client, "configmaps", name).await
-                {
-                    configs.insert(
-                        name.clone(),
-                        mesh_config::parse_startup_keys(&serde_json::from_value(object)?),
-                    );
-                }
+        let mut logged = None;
+        loop {
+            let Some(config_map) = self.mesh_config_map(installation, state).await? else {
+                return Ok(MeshConfig::default());
+            };
+            let problem = match mesh_config::parse(&config_map) {
+                Ok(config) => return Ok(config),
+                Err(problem) => problem.to_string(),
+            };
+
+            let name = config_map.metadata.name.unwrap_or_default();
+            if let Some(Ok(config)) = last_valid().map(|text| mesh_config::parse_text(&name, &text))
+            {
+                return Ok(config);
             }
-        } else if let Self::Directory(path) = self {
-            let mut source = Directory::open_persistent(path, state.join(SAVED_MANIFESTS))?;
-            for event in source.next().await.events {
-                if let Event::Applied(object) = &event
-                    && let Object::ConfigMap(config) = object
-                    && object.namespace() == installation.namespace
-                    && names.iter().any(|name| name == object.name())
-                {
-                    configs.insert(
-                        object.name().to_owned(),
-                        mesh_config::parse_startup_keys(config),
-                    );
+            if logged.as_ref() != Some(&problem) {
+                tracing::error!(
+                    config_map = name,
+                    problem,
+                    "not starting: the mesh configuration is invalid, and no earlier one is stored; correct it"
+                );
+                logged = Some(problem);
+            }
+            tokio::time::sleep(MESH_CONFIG_RETRY_INTERVAL).await;
+        }
+    }
+
+    /// The ConfigMap that takes precedence. Waits for the API server.
+    async fn mesh_config_map(
+        &self,
+        installation: &Installation,
+        state: &Path,
+    ) -> anyhow::Result<Option<ConfigMap>> {
+        let names = installation.mesh_config_maps();
+        match self {
+            Self::ApiServer { client, .. } => {
+                for name in &names {
+                    let object = api_reads::read(installation, client, "configmaps", name).await;
+                    if let Some(object) = object {
+                        return Ok(Some(serde_json::from_value(object)?));
+                    }
                 }
+                Ok(None)
+            }
+            Self::Directory(path) => {
+                let mut source = Directory::open_persistent(path, state.join(SAVED_MANIFESTS))?;
+                let mut found = BTreeMap::new();
+                for event in source.next().await.events {
+                    if let Event::Applied(object) = &event
+                        && let Object::ConfigMap(config) = object
+                        && object.namespace() == installation.namespace
+                    {
+                        found.insert(object.name().to_owned(), ConfigMap::clone(config));
+                    }
+                }
+                Ok(names.iter().find_map(|name| found.remove(name)))
             }
         }
-        let first = names.iter().find_map(|name| configs.remove(name)?);
-        Ok(first.unwrap_or_default())
     }
 
     /// Creates the status writer for these revisions. Call it within the runtime that will do the writes.

@@ -9,13 +9,13 @@ use admin_api::istiod::clusters::SyncStatus;
 use cluster::ObjectKey;
 use model::index::remote::Update;
 use model::index::{Changes, Index};
-use model::input::istio::request_authentication::JwksSource;
+use model::input::istio::request_authentication::{FetchedJwks, JwksSource};
 use ops::shutdown::DrainSignal;
 
 use super::SharedState;
 use crate::controllers::leader::Leadership;
 use crate::controllers::references::Wanted;
-use crate::inputs::storage::{Document, Location, Storage, Values};
+use crate::inputs::storage::{Document, InputValue, Location, Storage, Values};
 use crate::inputs::{Input, InputKind, StoredInput, UnknownInputs};
 
 /// How long a replica that stops may take for its last write.
@@ -54,8 +54,17 @@ impl Restored {
         changes
     }
 
-    pub(super) fn jwks(&self, source: &JwksSource, unknown: &UnknownInputs) -> Option<String> {
-        self.text(&Input::of_jwks(source), unknown)
+    /// The last valid text of the mesh configuration.
+    pub(crate) fn mesh_config(&self, unknown: &UnknownInputs) -> Option<String> {
+        self.text(&Input::mesh_config(), unknown)
+    }
+
+    pub(super) fn jwks(&self, source: &JwksSource, unknown: &UnknownInputs) -> Option<FetchedJwks> {
+        let input = Input::of_jwks(source);
+        Some(FetchedJwks {
+            keys: self.text(&input, unknown)?,
+            read_at: self.0.get(&input)?.read_at,
+        })
     }
 
     pub(super) fn authorities(
@@ -124,6 +133,7 @@ impl InputWriter {
         let rounds = async {
             loop {
                 track_remotes(&state);
+                track_mesh_config(&state);
                 is_leader = leadership.is_held();
                 if is_leader {
                     self.write(&state, Storage::is_due).await;
@@ -174,22 +184,31 @@ impl InputWriter {
 
     fn key_values(&self, state: &SharedState) -> Values {
         let mut values = Values::new();
-        let mut add = |namespace: &str, input, value: &[u8]| {
-            let inputs = values.entry(format!("namespace {namespace}")).or_default();
-            inputs.insert(input, value.to_vec());
+        let mut add = |owner: String, input, value: InputValue| {
+            values.entry(owner).or_default().insert(input, value);
         };
+        let owner = |namespace: &str| format!("namespace {namespace}");
         for (namespace, input, pin) in state.modules.pins() {
-            add(&namespace, input, &pin);
+            add(owner(&namespace), input, pin.into());
         }
 
         let index = state.index.read();
+        if let Some(text) = index.mesh_config_text() {
+            let input = Input::mesh_config();
+            add(input.to_string(), input, text.as_bytes().to_vec().into());
+        }
         for (namespace, source, jwks) in index.fetched_jwks() {
-            add(namespace, Input::of_jwks(source), jwks.as_bytes());
+            let value = InputValue {
+                bytes: jwks.keys.as_bytes().to_vec(),
+                read_at: Some(jwks.read_at),
+            };
+            add(owner(namespace), Input::of_jwks(source), value);
         }
         if let Some(ca_namespace) = &self.polled_in {
             for (namespace, object) in Wanted::from_index(&index, ca_namespace).by_namespace() {
                 if let Some(pem) = index.authorities_of(object) {
-                    add(namespace, Input::of_object(object), pem.as_bytes());
+                    let value = pem.as_bytes().to_vec().into();
+                    add(owner(namespace), Input::of_object(object), value);
                 }
             }
         }
@@ -200,9 +219,16 @@ impl InputWriter {
 fn remote_values(index: &Index) -> Values {
     let exports = index.stored_exports().map(|(cluster, exports)| {
         let input = Input::new(InputKind::RemoteCluster, cluster);
-        (input.to_string(), [(input, exports)].into())
+        (input.to_string(), [(input, exports.into())].into())
     });
     exports.collect()
+}
+
+fn track_mesh_config(state: &SharedState) {
+    match state.index.read().mesh_config_error() {
+        Some(error) => state.unknown_inputs.fail(Input::mesh_config(), &error),
+        None => state.unknown_inputs.clear(&Input::mesh_config()),
+    }
 }
 
 /// Lists the remote clusters whose exports are in use although they are not being read.

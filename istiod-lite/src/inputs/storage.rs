@@ -5,7 +5,7 @@
 //! namespace takes their room.
 
 use std::collections::BTreeMap;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
@@ -32,7 +32,7 @@ const BYTES_PER_SECOND: u64 = 16 << 10;
 /// One ConfigMap or file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Document {
-    /// The JWKS, CA certificates and module digests of each namespace.
+    /// The mesh configuration, and the JWKS, CA certificates and module digests of each namespace.
     Keys,
     /// The exports of each remote cluster.
     Remotes,
@@ -55,7 +55,27 @@ impl Document {
 }
 
 /// The current values of the inputs of one document, by their owner.
-pub(crate) type Values = BTreeMap<String, BTreeMap<Input, Vec<u8>>>;
+pub(crate) type Values = BTreeMap<String, BTreeMap<Input, InputValue>>;
+
+pub(crate) struct InputValue {
+    pub(crate) bytes: Vec<u8>,
+    /// When it was last read, for an input that is read only at long intervals.
+    pub(crate) read_at: Option<SystemTime>,
+}
+
+impl From<Vec<u8>> for InputValue {
+    fn from(bytes: Vec<u8>) -> Self {
+        let read_at = None;
+        Self { bytes, read_at }
+    }
+}
+
+/// Another read of the same bytes needs no write.
+impl Hash for InputValue {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.bytes.hash(state);
+    }
+}
 
 /// Where documents are kept.
 #[derive(Clone)]
@@ -74,6 +94,8 @@ pub(crate) struct Storage {
     /// A hash of the values, and when they were written.
     written: Option<(u64, Instant)>,
     next_write: Instant,
+    /// What an earlier leader has read later than this replica.
+    newer: BTreeMap<Input, StoredInput>,
     /// What is wrong with the last write.
     problems: Vec<String>,
 }
@@ -87,6 +109,7 @@ impl Storage {
             may_exist: false,
             written: None,
             next_write: Instant::now(),
+            newer: BTreeMap::new(),
             problems: Vec::new(),
         }
     }
@@ -149,7 +172,9 @@ impl Storage {
         }
 
         let name = self.document.name();
-        let problems = match self.encode_and_write(owners(values, unknown)).await {
+        let mut owners = owners(values, unknown);
+        self.keep_newer(&mut owners).await;
+        let problems = match self.encode_and_write(owners).await {
             Ok(left_out) => {
                 self.written = Some((hash, Instant::now()));
                 let problem = |owner| format!("{name} has no room for the inputs of {owner}");
@@ -164,6 +189,26 @@ impl Storage {
             tracing::warn!(problem, "inputs are not stored for the next start");
         }
         self.problems = problems;
+    }
+
+    /// A replica that has missed a change, such as a revoked key, must not undo it when it becomes the leader.
+    async fn keep_newer(&mut self, owners: &mut [Owner]) {
+        let mut stored = std::mem::take(&mut self.newer);
+        if self.written.is_none() {
+            let loaded = self.load().await.into_iter();
+            stored = loaded.map(|entry| (entry.input.clone(), entry)).collect();
+        }
+
+        let now = SystemTime::now();
+        for own in owners.iter_mut().flat_map(|owner| &mut owner.inputs) {
+            if let Some(entry) = stored.get(&own.input)
+                && own.read_at < entry.read_at
+                && entry.read_at <= now
+            {
+                own.clone_from(entry);
+                self.newer.insert(entry.input.clone(), entry.clone());
+            }
+        }
     }
 
     /// Returns the owners that do not fit.
@@ -225,10 +270,10 @@ impl Storage {
 /// An unknown input keeps its time, so that writing it again does not make it younger.
 fn owners(values: Values, unknown: &UnknownInputs) -> Vec<Owner> {
     let now = SystemTime::now();
-    let stored = |(input, value)| StoredInput {
-        read_at: unknown.since(&input).unwrap_or(now),
+    let stored = |(input, value): (Input, InputValue)| StoredInput {
+        read_at: value.read_at.or(unknown.since(&input)).unwrap_or(now),
         input,
-        value,
+        value: value.bytes,
     };
     let owners = values.into_iter().map(|(name, inputs)| Owner {
         name,
@@ -261,7 +306,7 @@ mod tests {
         });
         unknown.fail(stale.clone(), &"refused");
 
-        let inputs = [(current.clone(), vec![1]), (stale.clone(), vec![2])];
+        let inputs = [&current, &stale].map(|input| (input.clone(), vec![1].into()));
         let values = Values::from([("shop".to_owned(), inputs.into())]);
         storage(&directory, 3 * HOUR).store(values, &unknown).await;
 
@@ -272,10 +317,32 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_new_leader_replaces_only_values_that_were_read_before_its_own() {
+        let directory = tempfile::tempdir().unwrap();
+        let unknown = UnknownInputs::default();
+        let values = |byte, age: u32| {
+            let value = InputValue {
+                bytes: vec![byte],
+                read_at: Some(SystemTime::now() - age * HOUR),
+            };
+            let inputs = [(Input::new(InputKind::Jwks, "a"), value)];
+            Values::from([("shop".to_owned(), inputs.into())])
+        };
+        let mut first = storage(&directory, 9 * HOUR);
+        first.store(values(1, 2), &unknown).await;
+
+        let mut second = storage(&directory, 9 * HOUR);
+        for (byte, age, expected) in [(2, 4, 1), (3, 3, 1), (4, 1, 4)] {
+            second.store(values(byte, age), &unknown).await;
+            assert_eq!(first.load().await[0].value, [expected]);
+        }
+    }
+
+    #[tokio::test]
     async fn removing_the_last_input_empties_the_document() {
         let directory = tempfile::tempdir().unwrap();
         let unknown = UnknownInputs::default();
-        let inputs = [(Input::new(InputKind::Jwks, "a"), vec![1])];
+        let inputs = [(Input::new(InputKind::Jwks, "a"), vec![1].into())];
         let values = Values::from([("shop".to_owned(), inputs.into())]);
         storage(&directory, HOUR).store(values, &unknown).await;
 

@@ -99,6 +99,9 @@ pub struct ResourceTable {
     removed_at: PagedMap<u64>,
     /// The resources that are unknown and not in `live`. A client that has one keeps it.
     unknown: BTreeSet<Arc<str>>,
+    /// The remote clusters whose workloads are all unknown. A workload's name is `CLUSTER/GROUP/KIND/…`, and a service's
+    /// has only two parts.
+    unknown_clusters: BTreeSet<String>,
     /// Tombstones up to this generation may have been evicted.
     horizon: u64,
 }
@@ -124,7 +127,9 @@ impl ResourceTable {
 
     /// Whether a client should keep its copy of a resource that is not here.
     pub(super) fn is_unknown(&self, name: &str) -> bool {
+        let cluster = name.split_once('/').filter(|(_, rest)| rest.contains('/'));
         self.unknown.contains(name)
+            || cluster.is_some_and(|(cluster, _)| self.unknown_clusters.contains(cluster))
     }
 
     /// All resources, by name.
@@ -364,6 +369,41 @@ impl XdsCache {
             for change in served {
                 tables.served_plugins.apply(generation, change);
             }
+            generation
+        };
+        self.generation.send_replace(generation);
+    }
+
+    /// Makes reconnecting clients keep the workloads of these remote clusters. Call it before the first publication.
+    pub fn set_unknown_clusters(&self, clusters: BTreeSet<String>) {
+        let mut tables = self.tables.write();
+        tables.types[ResourceType::Address as usize]
+            .shared
+            .unknown_clusters = clusters;
+    }
+
+    /// Ends [`Self::set_unknown_clusters`] for the clusters that are no longer `unknown`. Only a client knows which
+    /// workloads it has kept, so all must then reconnect.
+    pub fn retain_unknown_clusters(&self, unknown: &BTreeSet<String>) {
+        let addresses = ResourceType::Address;
+        if self
+            .read()
+            .table(addresses)
+            .unknown_clusters
+            .is_subset(unknown)
+        {
+            return;
+        }
+
+        let generation = {
+            let mut tables = self.tables.write();
+            tables.generation += 1;
+            let generation = tables.generation;
+            let table = &mut tables.types[addresses as usize].shared;
+            table
+                .unknown_clusters
+                .retain(|cluster| unknown.contains(cluster));
+            table.horizon = generation;
             generation
         };
         self.generation.send_replace(generation);

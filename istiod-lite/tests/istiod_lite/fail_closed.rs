@@ -68,3 +68,25 @@ async fn a_policy_whose_file_broke_is_still_served_after_a_restart() {
     );
     assert!(server.page("/debug/problems").await.contains("deny.json"));
 }
+
+#[tokio::test]
+async fn the_last_valid_mesh_configuration_outlasts_a_restart() {
+    let mesh = |text: &str| {
+        let metadata = json!({"name": "istio", "namespace": "istio-system"});
+        json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"mesh": text}})
+    };
+    let files = [
+        ("mesh.json", mesh("rootNamespace: shop")),
+        ("deny.json", policy()),
+    ];
+    let mut server = TestServer::start(&files).await;
+    page_shows(&server, "/ready", "HTTP/1.1 200").await;
+    server.put("mesh.json", &mesh("rootNamespace: ["));
+    page_shows(&server, "/debug/problems", r#""MeshConfig""#).await;
+
+    server.restart().await;
+    page_shows(&server, "/ready", "HTTP/1.1 200").await;
+    page_shows(&server, "/debug/problems", r#""MeshConfig""#).await;
+    let dump = server.page("/debug/config_dump").await;
+    assert!(dump.contains(r#""GLOBAL""#), "{dump}");
+}

@@ -84,12 +84,19 @@ struct Fixture {
 
 impl Fixture {
     async fn start(manifests: &[&str]) -> Self {
+        Self::start_after(None, manifests).await
+    }
+
+    /// `last_valid` is the mesh configuration that an earlier control plane has stored.
+    async fn start_after(last_valid: Option<&str>, manifests: &[&str]) -> Self {
         let (manifest_dir, state) = (write_dir(manifests), write_dir(&[]));
         let installation = Installation::new("istio-system".into(), &["culvert".into()]);
         let source = SourceConfig::Directory(manifest_dir.path().into());
         let cluster = ClusterBackend::open(&source).await.expect("opened");
         let config = cluster
-            .mesh_config(&installation, state.path())
+            .mesh_config(&installation, state.path(), || {
+                last_valid.map(str::to_owned)
+            })
             .await
             .expect("read");
         let index = Index::new(Mesh {
@@ -251,27 +258,43 @@ async fn policies_of_the_configured_root_namespace_are_mesh_wide() {
 }
 
 #[tokio::test]
-async fn an_error_in_another_key_does_not_affect_the_startup_keys() {
-    let mesh = "
-rootNamespace: istio-config
-discoverySelectors: [{matchLabels: {mesh: b}}]
-pathNormalization: {normalization: SOME}";
-    let fixture = Fixture::start(&[SHOP, &config_map("istio", mesh)]).await;
-    assert_eq!(fixture.reported(), ["pathNormalization.normalization"]);
-    assert_eq!(fixture.index.root_namespace(), "istio-config");
-    assert!(fixture.resources.is_empty());
+async fn an_invalid_configuration_at_startup_leaves_the_stored_one_active() {
+    let stored = "{rootNamespace: istio-config, discoverySelectors: [{matchLabels: {mesh: b}}]}";
+    for invalid in [
+        "pathNormalization: {normalization: SOME}",
+        "discoverySelectors: [{matchExpressions: [{key: mesh, operator: NotIn, values: []}]}]",
+        "discoverySelectors: [{matchLabels: mesh}]",
+        "rootNamespace: [",
+    ] {
+        let manifests = [SHOP, &config_map("istio", invalid)];
+        let mut fixture = Fixture::start_after(Some(stored), &manifests).await;
+        assert_eq!(fixture.index.mesh_config_text(), Some(stored));
+        assert!(fixture.index.mesh_config_error().is_some(), "{invalid}");
+        assert_eq!(fixture.index.root_namespace(), "istio-config");
+        assert!(fixture.resources.is_empty(), "{invalid}");
+
+        fixture.configure("rootNamespace: istio-config").await;
+        assert_eq!(fixture.index.mesh_config_error(), None);
+        assert!(fixture.index.discovers("shop"), "{invalid}");
+    }
 }
 
 #[tokio::test]
-async fn an_invalid_discovery_selector_at_startup_hides_no_namespace() {
-    for selectors in [
-        "[{matchExpressions: [{key: mesh, operator: NotIn, values: []}]}]",
-        "[{matchLabels: mesh}]",
-    ] {
-        let mesh = format!("discoverySelectors: {selectors}");
-        let fixture = Fixture::start(&[SHOP, &config_map("istio", &mesh)]).await;
-        assert!(fixture.index.discovers("shop"), "{selectors}");
-    }
+async fn startup_waits_for_a_valid_configuration_if_none_is_stored() {
+    let manifests = write_dir(&[&config_map("istio", "rootNamespace: [")]);
+    let source = SourceConfig::Directory(manifests.path().into());
+    let cluster = ClusterBackend::open(&source).await.expect("opened");
+    let installation = Installation::new("istio-system".into(), &[]);
+
+    let repair = || {
+        let repaired = config_map("istio", "rootNamespace: istio-config");
+        std::fs::write(manifests.path().join("0.yaml"), repaired).expect("written");
+        None
+    };
+    let state = write_dir(&[]);
+    let config = cluster.mesh_config(&installation, state.path(), repair);
+    let root = config.await.expect("read").settings.root_namespace;
+    assert_eq!(root.as_deref(), Some("istio-config"));
 }
 
 #[tokio::test]

@@ -802,6 +802,7 @@ fn waypoint_settings_and_policies() {
                 keys: text("k"),
                 no_keys: text("n"),
                 keys_source: String::new(),
+                keys_read_at: 0,
                 headers: vec![waypoint::TokenHeader {
                     name: text("h"),
                     prefix: text("p"),

@@ -16,6 +16,7 @@ mod verify;
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -43,8 +44,8 @@ pub struct JwtRule {
     keys: Result<Arc<Jwks>, String>,
     /// Identifies the fetch that its keys come from; empty if they are not fetched.
     keys_source: Box<str>,
-    /// Whether the control plane has not read that source.
-    is_source_unknown: bool,
+    /// When a control plane read the keys from that source. The epoch if it has not.
+    keys_read_at: SystemTime,
     locations: JwtLocations,
     /// Whether the JWT is forwarded upstream.
     forward: bool,
@@ -89,6 +90,7 @@ impl JwtRule {
             let name = header("claim_headers", &output.header)?;
             Ok((name, output.claim.as_str().into()))
         });
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default();
         let boxed = |list: &[String]| list.iter().map(|item| item.as_str().into()).collect();
         Ok(Self {
             resource: rule.of.as_str().into(),
@@ -96,7 +98,8 @@ impl JwtRule {
             audiences: boxed(&rule.audiences),
             keys: parse_keys(rule).map(Arc::new),
             keys_source: rule.keys_source.as_str().into(),
-            is_source_unknown: !rule.keys_source.is_empty() && !rule.no_keys.is_empty(),
+            // A time in the future would keep these keys past their revocation.
+            keys_read_at: UNIX_EPOCH + Duration::from_millis(rule.keys_read_at).min(now),
             locations: JwtLocations::compile(rule, |name| header("headers", name))?,
             forward: rule.forward,
             payload_header: payload
@@ -136,16 +139,18 @@ impl JwtRule {
     }
 }
 
-/// Gives each rule whose JWKS the control plane does not know the keys that the `previous` rules had from its source.
+/// Gives each rule the keys that the `previous` rules had from its source, if those were read later. A control plane that
+/// cannot reach the issuer has older keys or none, and must not undo a revocation.
 pub fn keep_keys(rules: &mut [JwtRule], previous: &[JwtRule]) {
-    let known = previous
-        .iter()
-        .filter_map(|rule| Some((&rule.keys_source, rule.keys.as_ref().ok()?)));
-    let known: HashMap<_, _> = known.collect();
+    let fetched = previous.iter().filter(|rule| !rule.keys_source.is_empty());
+    let known: HashMap<_, _> = fetched.map(|rule| (&rule.keys_source, rule)).collect();
 
-    for rule in rules.iter_mut().filter(|rule| rule.is_source_unknown) {
-        if let Some(keys) = known.get(&rule.keys_source) {
-            rule.keys = Ok(Arc::clone(keys));
+    for rule in rules {
+        if let Some(previous) = known.get(&rule.keys_source)
+            && previous.keys_read_at > rule.keys_read_at
+        {
+            rule.keys.clone_from(&previous.keys);
+            rule.keys_read_at = previous.keys_read_at;
         }
     }
 }

@@ -20,6 +20,10 @@ use crate::object::{NamespacedName, Problem};
 pub(crate) struct MeshConfigs {
     /// The last valid form of each.
     candidates: BTreeMap<String, MeshConfig>,
+    /// Why the current form of each is invalid.
+    errors: BTreeMap<String, String>,
+    /// The configuration at startup, until its ConfigMap is first applied. That may be invalid.
+    startup: Option<MeshConfig>,
     config: Value<MeshConfig>,
     defaults: Value<MeshDefaults>,
     /// The ConfigMap that gets the problems: the active one, or else the one that was deleted last.
@@ -35,8 +39,18 @@ impl MeshConfigs {
         self.defaults.get()
     }
 
-    /// Sets the discovery selectors that apply until a fully valid configuration arrives.
-    pub(crate) fn set_startup_selectors(&mut self, config: &MeshConfig, work: &mut Work) {
+    /// Why the ConfigMap that takes precedence is invalid.
+    pub(crate) fn error(&self, settings: &Settings) -> Option<&str> {
+        let exists =
+            |name: &&String| self.errors.contains_key(*name) || self.candidates.contains_key(*name);
+        let names = settings.startup.installation.mesh_config_maps();
+        let error = self.errors.get(names.iter().find(exists)?)?;
+        Some(error)
+    }
+
+    /// Its discovery selectors apply at once, because objects may arrive before the ConfigMap.
+    pub(crate) fn set_startup(&mut self, config: &MeshConfig, work: &mut Work) {
+        self.startup = Some(config.clone());
         self.config
             .get_mut(work)
             .discovery_selectors
@@ -52,12 +66,23 @@ impl Component for MeshConfigs {
             return;
         }
         let name = change.name.name.to_string();
+        let is_origin = |config: &mut MeshConfig| {
+            let origin = config.origin.as_ref();
+            origin.is_some_and(|origin| origin.config_map == name)
+        };
+        let startup = self.startup.take_if(is_origin);
+        self.errors.remove(&name);
         match change
             .object::<kinds::ConfigMap>()
             .map(|object| mesh_config::parse(object))
         {
             Some(Ok(config)) => self.candidates.insert(name.clone(), config),
-            Some(Err(problem)) => return change.problems.push(problem),
+            Some(Err(problem)) => {
+                self.errors.insert(name.clone(), problem.to_string());
+                change.problems.push(problem);
+                let Some(config) = startup else { return };
+                self.candidates.insert(name.clone(), config)
+            }
             None => self.candidates.remove(&name),
         };
 

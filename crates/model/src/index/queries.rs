@@ -17,7 +17,7 @@ use super::{Index, findings, ingress, mesh_config};
 use crate::input::gateway_api::attachment::GatewayParent;
 use crate::input::gateway_api::report::GatewayReport;
 use crate::input::istio::authorization_policy::Policy;
-use crate::input::istio::request_authentication::JwksSource;
+use crate::input::istio::request_authentication::{FetchedJwks, JwksSource};
 use crate::input::istio::selector::WorkloadScope;
 use crate::input::istio::target_refs::TargetKey;
 use crate::input::kubernetes::pod::{Pod, PodPhase, Tunnel};
@@ -249,8 +249,19 @@ impl Index {
     }
 
     /// The JWKS that was last fetched from each source, with each namespace that uses it.
-    pub fn fetched_jwks(&self) -> impl Iterator<Item = (&str, &JwksSource, &str)> {
+    pub fn fetched_jwks(&self) -> impl Iterator<Item = (&str, &JwksSource, &FetchedJwks)> {
         self.state.policy.authentications.fetched_jwks()
+    }
+
+    /// The text of the active mesh configuration, if a ConfigMap has a valid one.
+    pub fn mesh_config_text(&self) -> Option<&str> {
+        let origin = self.state.mesh_config().origin.as_ref()?;
+        Some(&origin.text)
+    }
+
+    /// Why the ConfigMap with the mesh configuration is invalid, if it is.
+    pub fn mesh_config_error(&self) -> Option<&str> {
+        self.state.mesh_configs.error(&self.state.settings)
     }
 
     /// Whether any WasmPlugin or TrafficExtension exists.

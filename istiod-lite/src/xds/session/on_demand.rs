@@ -182,7 +182,7 @@ impl SentNames {
     /// Reports a key without a match as removed, or adds it as an alias of the services that it matches.
     fn report_key(&self, view: OnDemandView<'_, '_>, key: &str, delta: &mut Delta<'_>) {
         let matches = view.lookup.matches(key);
-        if matches.is_empty() {
+        if matches.is_empty() && !view.table.is_unknown(key) {
             delta.removed.push(key.to_owned());
         }
         let is_service = |name: &&&Arc<str>| {

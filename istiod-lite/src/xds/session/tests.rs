@@ -580,6 +580,34 @@ fn a_reconnecting_client_keeps_an_unknown_resource_until_it_is_absent() {
 }
 
 #[test]
+fn a_reconnecting_client_keeps_the_workloads_of_an_unknown_cluster() {
+    let mut client = Client::new(&[]);
+    client
+        .cache
+        .set_unknown_clusters(["west".to_owned()].into());
+    let held = ["west//Pod/a/b", "east//Pod/a/b", "west/service.example"];
+    let reconnect = |client: &mut Client| {
+        client.session = Session::default();
+        client.subscribe(POLICY);
+        client.settle();
+        client.request(DeltaDiscoveryRequest {
+            initial_resource_versions: held.map(|name| (name.into(), "old".into())).into(),
+            ..wildcard(ResourceType::Address)
+        });
+        client.settle().remove(0).2
+    };
+    assert_eq!(reconnect(&mut client), [held[1], held[2]]);
+
+    client
+        .cache
+        .retain_unknown_clusters(&["west".to_owned()].into());
+    assert_eq!(client.pushed(), []);
+    client.cache.retain_unknown_clusters(&[].into());
+    assert!(client.session.push(&client.cache.read()).is_err());
+    assert_eq!(reconnect(&mut client).len(), held.len());
+}
+
+#[test]
 fn a_new_client_gets_the_last_content_of_an_unknown_resource() {
     let mut client = instance(Some("a"));
     client.cache.publish(vec![unknown("x/s")]);

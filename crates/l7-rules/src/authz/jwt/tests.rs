@@ -444,31 +444,42 @@ fn base64url_decoding_is_strict() {
 }
 
 #[test]
-fn keys_are_kept_only_while_their_own_source_is_unknown() {
-    let fetched = wire::TokenRule {
+fn keys_are_kept_only_if_they_are_the_newer_ones_of_their_source() {
+    let fetched = |keys_read_at| wire::TokenRule {
         keys_source: "https://a/keys".into(),
+        keys_read_at,
         ..Issuer::new("https://a").rule()
+    };
+    let withdrawn = |keys_source: &str, keys_read_at| wire::TokenRule {
+        keys: r#"{"keys": []}"#.into(),
+        keys_source: keys_source.into(),
+        ..fetched(keys_read_at)
+    };
+    let unknown = |keys_source| wire::TokenRule {
+        no_keys: "not fetched yet".into(),
+        ..withdrawn(keys_source, 0)
     };
     let inline = Issuer::new("https://a").rule();
 
-    for (previous, keys_source, no_keys, is_kept) in [
-        (&fetched, "https://a/keys", "not fetched yet", true),
-        (&fetched, "https://b/keys", "not fetched yet", false),
-        (&fetched, "", "too many sources", false),
-        // The issuer has withdrawn all keys.
-        (&fetched, "https://a/keys", "", false),
-        (&inline, "", "the jwks is invalid", false),
+    for (previous, next, has_keys) in [
+        (fetched(2), unknown("https://a/keys"), true),
+        (fetched(2), unknown("https://b/keys"), false),
+        (fetched(2), unknown(""), false),
+        (inline, unknown(""), false),
+        (fetched(2), withdrawn("https://a/keys", 3), false),
+        (fetched(2), withdrawn("https://a/keys", 1), true),
+        (withdrawn("https://a/keys", 2), fetched(1), false),
+        (
+            fetched(u64::MAX),
+            withdrawn("https://a/keys", u64::MAX - 1),
+            false,
+        ),
     ] {
-        let next = wire::TokenRule {
-            keys: r#"{"keys": []}"#.into(),
-            keys_source: keys_source.into(),
-            no_keys: no_keys.into(),
-            ..fetched.clone()
-        };
+        let previous = [JwtRule::compile(&previous).unwrap()];
         let mut rules = [JwtRule::compile(&next).unwrap()];
-        keep_keys(&mut rules, &[JwtRule::compile(previous).unwrap()]);
+        keep_keys(&mut rules, &previous);
 
-        assert_eq!(!rules[0].is_keyless(), is_kept, "{next:?}");
+        assert_eq!(!rules[0].is_keyless(), has_keys, "{next:?}");
     }
 }
 

@@ -187,8 +187,12 @@ impl Derivation for GatewayListeners {
         );
 
         let secrets = used_secrets(message);
+        // Another namespace can stop a rollout only through a Secret that the Gateway itself names.
+        let own_listeners = spec.iter().flat_map(|spec| &spec.listeners);
+        let references = own_listeners.flat_map(|listener| &listener.certificates);
+        let named: BTreeSet<_> = references.flat_map(|reference| &reference.target).collect();
         let unread = secrets.iter().filter(|secret| {
-            secret.namespace == name.namespace
+            (secret.namespace == name.namespace || named.contains(secret))
                 && state.ingress.secrets.may_have_had_key_pair(secret)
         });
         message.unread_certificates = unread.map(ToString::to_string).collect();

@@ -81,9 +81,17 @@ impl Secrets {
     /// Secret of another kind, which any Istio Gateway can name, never had one.
     pub(crate) fn may_have_had_key_pair(&self, name: &NamespacedName) -> bool {
         match self.objects.get(name) {
-            Some(secret) if secret.key_pair.is_err() => ["tls.crt", "tls.key", "cert"]
-                .into_iter()
-                .any(|key| secret.object.get(key).is_some()),
+            Some(Secret {
+                object,
+                key_pair: Err(_),
+                ..
+            }) => {
+                // The values may be empty, or not text.
+                let keys = object.keys();
+                let has_key = |key| keys.contains(key);
+                object.secret_type.as_deref() == Some("kubernetes.io/tls")
+                    || ["tls.crt", "tls.key", "cert"].into_iter().any(has_key)
+            }
             Some(_) => false,
             None => self.is_unknown(name),
         }

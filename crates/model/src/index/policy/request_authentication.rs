@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
 use kinds::{Kind, ObjectKey};
 use prost::Message as _;
@@ -15,7 +16,7 @@ use crate::index::ingress::policies::gateway_accepted;
 use crate::index::state::{Change, Component, State};
 use crate::input::istio::authorization_policy::status::{unless_invalid, waypoint_accepted};
 use crate::input::istio::request_authentication::{
-    self, Authentication, JwksSource, JwksSources, JwtRule,
+    self, Authentication, FetchedJwks, JwksSource, JwksSources, JwtRule,
 };
 use crate::input::istio::selector::WorkloadScope;
 use crate::input::istio::target_refs::{TargetKey, valid_keys};
@@ -33,7 +34,7 @@ pub(crate) struct RequestAuthentications {
     /// The sources of a namespace that are over its limit.
     refused: Table<Arc<str>, BTreeSet<JwksSource>>,
     /// The JWKS that was last fetched from each source.
-    jwks: Table<JwksSource, String>,
+    jwks: Table<JwksSource, FetchedJwks>,
     /// Why the last fetch from a source failed.
     failures: Table<JwksSource, String>,
 }
@@ -54,10 +55,9 @@ impl RequestAuthentications {
         self.by_target.get(target).filter_map(|name| self.get(name))
     }
 
-    pub(crate) fn fetched_jwks(&self) -> impl Iterator<Item = (&str, &JwksSource, &str)> {
-        self.sources().filter_map(|(namespace, source)| {
-            Some((&**namespace, source, self.jwks.get(source)?.as_str()))
-        })
+    pub(crate) fn fetched_jwks(&self) -> impl Iterator<Item = (&str, &JwksSource, &FetchedJwks)> {
+        self.sources()
+            .filter_map(|(namespace, source)| Some((&**namespace, source, self.jwks.get(source)?)))
     }
 
     /// A rule with its fetched JWKS, or with the reason why it has none.
@@ -69,7 +69,11 @@ impl RequestAuthentications {
                 message.keys_source.clear();
             }
             match self.keys(rule, source) {
-                Some(jwks) => message.keys.clone_from(jwks),
+                Some(jwks) => {
+                    message.keys.clone_from(&jwks.keys);
+                    let read_at = jwks.read_at.duration_since(UNIX_EPOCH).unwrap_or_default();
+                    message.keys_read_at = read_at.as_millis().try_into().unwrap_or(u64::MAX);
+                }
                 None => {
                     let failure = self.failure(rule, source);
                     message.no_keys =
@@ -87,7 +91,7 @@ impl RequestAuthentications {
             .as_ref()
             .and_then(|source| self.keys(rule, source));
         match keys {
-            Some(keys) => rule.message.encoded_len() + keys.len(),
+            Some(jwks) => rule.message.encoded_len() + jwks.keys.len(),
             None => self.with_jwks(rule).encoded_len(),
         }
     }
@@ -97,7 +101,7 @@ impl RequestAuthentications {
         refused.is_some_and(|refused| refused.contains(source))
     }
 
-    fn keys(&self, rule: &JwtRule, source: &JwksSource) -> Option<&String> {
+    fn keys(&self, rule: &JwtRule, source: &JwksSource) -> Option<&FetchedJwks> {
         self.jwks
             .get(source)
             .filter(|_| !self.is_refused(rule, source))
@@ -137,7 +141,7 @@ impl RequestAuthentications {
     pub(crate) fn set_jwks(
         &mut self,
         source: &JwksSource,
-        jwks: Result<String, String>,
+        jwks: Result<FetchedJwks, String>,
         work: &mut Work,
     ) {
         if !self.sources().any(|(_, used)| used == source) {
@@ -162,11 +166,11 @@ impl RequestAuthentications {
         }
 
         let used: BTreeSet<_> = by_namespace.values().flatten().collect();
-        for results in [&mut self.jwks, &mut self.failures] {
-            let unused = results.keys().filter(|source| !used.contains(source));
-            for source in unused.cloned().collect::<Vec<_>>() {
-                results.set(&source, None, work);
-            }
+        let known = self.jwks.keys().chain(self.failures.keys());
+        let unused = known.filter(|source| !used.contains(source));
+        for source in unused.cloned().collect::<Vec<_>>() {
+            self.jwks.set(&source, None, work);
+            self.failures.set(&source, None, work);
         }
         by_namespace
     }
@@ -401,7 +405,8 @@ mod tests {
         index.apply([applied("shop", 1)]);
         let mut fetch = |result: Result<&str, &str>| {
             let source = JwksSource::uri(uri(0), Duration::from_secs(5));
-            index.set_jwks(source, result.map(Into::into).map_err(Into::into));
+            let result = result.map(|keys| FetchedJwks::new(keys.to_owned()));
+            index.set_jwks(source, result.map_err(Into::into));
             problems(&index).concat()
         };
         assert!(

@@ -43,6 +43,15 @@ pub struct MeshConfig {
     pub(crate) service_scope: ServiceScope,
     /// The other keys.
     pub settings: Settings,
+    /// `None` for the defaults that apply without a ConfigMap.
+    pub(crate) origin: Option<Origin>,
+}
+
+/// What a configuration was parsed from.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Origin {
+    pub(crate) config_map: String,
+    pub(crate) text: String,
 }
 
 /// Which clients can see the ServiceEntries of a namespace.
@@ -122,16 +131,23 @@ fn invalid(name: &str, reason: String) -> wire::Authorizer {
 ///
 /// # Errors
 /// If a part of it is invalid. The previous configuration then stays active.
-pub(crate) fn parse(config: &core::ConfigMap) -> Result<MeshConfig, Problem> {
+pub fn parse(config: &core::ConfigMap) -> Result<MeshConfig, Problem> {
+    let data = config.data.as_ref();
+    let text = data.and_then(|data| data.get(wellknown::MESH_KEY));
+    let name = config.metadata.name.as_deref().unwrap_or_default();
+    parse_text(name, text.map_or("", String::as_str))
+}
+
+/// Parses `text` as the mesh configuration in the ConfigMap of that name.
+///
+/// # Errors
+/// If a part of it is invalid.
+pub fn parse_text(config_map: &str, text: &str) -> Result<MeshConfig, Problem> {
     let problem = |field: &str, reason: String| {
         Problem::new(
             format!("data.{}{field}", wellknown::MESH_KEY),
             format!("{reason}; the previous configuration stays active"),
         )
-    };
-    let data = config.data.as_ref();
-    let Some(text) = data.and_then(|data| data.get(wellknown::MESH_KEY)) else {
-        return Ok(MeshConfig::default());
     };
     kinds::check_yaml(text).map_err(|reason| problem("", reason))?;
     let raw: Option<RawMeshConfig> = serde_saphyr::from_str(text)
@@ -174,32 +190,10 @@ pub(crate) fn parse(config: &core::ConfigMap) -> Result<MeshConfig, Problem> {
         discovery_selectors,
         service_scope: service_scope.unwrap_or_default(),
         settings: settings::parse(raw.other, proxy.other),
-    })
-}
-
-/// Parses only the keys that take effect at startup, so that an error in another key cannot change the trust domain or
-/// the scope of policies on restart. Returns `None` if the YAML is invalid.
-pub fn parse_startup_keys(config: &core::ConfigMap) -> Option<MeshConfig> {
-    let Some(text) = config
-        .data
-        .as_ref()
-        .and_then(|data| data.get(wellknown::MESH_KEY))
-    else {
-        return Some(MeshConfig::default());
-    };
-    kinds::check_yaml(text).ok()?;
-    let mut keys = serde_saphyr::from_str::<Option<Keys>>(text)
-        .ok()?
-        .unwrap_or_default();
-    let selectors = keys.remove("discoverySelectors").unwrap_or_default();
-    let selectors: Vec<kinds::LabelSelector> =
-        serde_json::from_value(selectors).unwrap_or_default();
-
-    // With an invalid selector all namespaces are read, as in Istio. Hiding one would remove its policies.
-    Some(MeshConfig {
-        discovery_selectors: parse_selectors(&selectors).unwrap_or_default(),
-        settings: settings::parse(keys, Keys::new()),
-        ..MeshConfig::default()
+        origin: Some(Origin {
+            config_map: config_map.to_owned(),
+            text: text.to_owned(),
+        }),
     })
 }
 
@@ -336,6 +330,7 @@ mod tests {
             ("insecureSkipVerify: ALLOW", Allow, 0),
             ("insecureSkipVerify: FORBID", Forbid, 0),
             ("insecureSkipVerify: false", Forbid, 1),
+            ("insecureSkipVerify:", Forbid, 1),
             ("insecureSkipVerfy: FORBID", Forbid, 1),
         ] {
             let settings = config(mesh).unwrap().settings;
@@ -465,9 +460,13 @@ defaultConfig: {gatewayTopology: {numTrustedProxies: 2}, discoveryAddress: x}
                 "{text:?}"
             );
         }
+        let empty = parse(&core::ConfigMap::default()).expect("valid");
         assert_eq!(
-            parse(&core::ConfigMap::default()),
-            Ok(MeshConfig::default())
+            MeshConfig {
+                origin: None,
+                ..empty
+            },
+            MeshConfig::default()
         );
     }
 

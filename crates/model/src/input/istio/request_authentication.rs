@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use http::HeaderName;
 use proto::waypoint as wire;
@@ -111,6 +111,23 @@ impl JwksLocation {
 
 /// The JWKS sources that each namespace uses.
 pub type JwksSources = BTreeMap<Arc<str>, BTreeSet<JwksSource>>;
+
+/// The keys of a source.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FetchedJwks {
+    /// The JWKS document.
+    pub keys: String,
+    /// When the issuer last returned it.
+    pub read_at: SystemTime,
+}
+
+impl FetchedJwks {
+    /// Keys that the issuer has just returned.
+    pub fn new(keys: String) -> Self {
+        let read_at = SystemTime::now();
+        Self { keys, read_at }
+    }
+}
 
 impl fmt::Display for JwksSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -333,6 +350,7 @@ fn translate_rule(
         keys,
         no_keys: no_keys.unwrap_or_default(),
         keys_source: jwks_source.as_ref().map(JwksSource::id).unwrap_or_default(),
+        keys_read_at: 0,
         headers,
         params: spec.from_params.clone(),
         cookies: spec.from_cookies.clone(),

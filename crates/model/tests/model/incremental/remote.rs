@@ -3,7 +3,7 @@
 
 use model::index::Startup;
 use model::index::remote::{KINDS, Reducer, Update};
-use model::input::istio::mesh_config::parse_startup_keys;
+use model::input::istio::mesh_config::parse_text;
 use model::installation::Installation;
 
 use super::*;
@@ -334,13 +334,11 @@ fn remote_services_are_ignored_while_off_under_the_own_name_and_in_undiscovered_
 
     let mesh_config =
         json!({"discoverySelectors": [{"matchLabels": {"topology.istio.io/network": "yes"}}]});
-    let config =
-        serde_json::from_value(json!({"data": {"mesh": mesh_config.to_string()}})).unwrap();
     let mut index = Index::new(mesh())
         .with_multi_cluster(true)
         .with_startup(Startup {
             installation: Installation::new("root".to_owned(), &[]),
-            config: parse_startup_keys(&config).unwrap(),
+            config: parse_text("istio", &mesh_config.to_string()).unwrap(),
             multi_root: false,
         });
     assert_eq!(pushed(&mut index, "e"), 0);

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! A fetched JWKS is charged for each rule before it is copied.
 
+use model::input::istio::request_authentication::FetchedJwks;
 use std::process::Command;
 use std::{env, fs};
 
@@ -63,7 +64,8 @@ fn rules_over_the_budget_are_refused_without_copying_their_keys() {
 
     let before = peak_mebibytes();
     for source in cluster.index.jwks_sources().into_values().flatten() {
-        cluster.index.set_jwks(source, Ok("k".repeat(250_000)));
+        let jwks = FetchedJwks::new("k".repeat(250_000));
+        cluster.index.set_jwks(source, Ok(jwks));
     }
 
     let growth = peak_mebibytes() - before;

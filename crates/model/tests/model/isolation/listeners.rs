@@ -345,3 +345,21 @@ fn an_unread_secret_trusts_only_the_stored_authorities() {
         assert!(!is_open(&cluster, ADMIN));
     }
 }
+
+#[test]
+fn a_new_gateway_pod_waits_for_a_secret_that_may_have_had_a_key_pair() {
+    for (content, waits) in [
+        ("stringData: {tls.crt: $CERTIFICATE}", true),
+        ("stringData: {tls.crt: '', tls.key: ''}", true),
+        ("data: {cert: /w==}", true),
+        ("type: kubernetes.io/tls", true),
+        ("stringData: {password: secret}", false),
+    ] {
+        let mut cluster = cluster(&manifests(COMMON), &server_setup("SIMPLE").objects);
+        cluster.apply(&manifests(&format!(
+            "{{apiVersion: v1, kind: Secret, metadata: {{name: wild, namespace: shop}}, {content}}}"
+        )));
+        let gateway: wire::Gateway = cluster.decoded(ResourceType::Gateway).remove(0);
+        assert_eq!(!gateway.unread_certificates.is_empty(), waits, "{content}");
+    }
+}

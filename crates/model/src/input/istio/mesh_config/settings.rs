@@ -117,7 +117,7 @@ pub(super) fn parse(top: Keys, proxy: Keys) -> Settings {
         keys: top
             .into_iter()
             .chain(proxy)
-            .filter(|(_, value)| is_set(value))
+            .filter(|(key, value)| is_set(value) || key == "insecureSkipVerify")
             .collect(),
         problems: Vec::new(),
     };

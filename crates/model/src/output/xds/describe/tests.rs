@@ -103,7 +103,7 @@ fn jwt_signing_keys_are_not_rendered() {
     for kind in [Waypoint, WaypointService] {
         let text = rendered(kind);
         assert!(text.contains("TokenRule.issuer"), "{text}");
-        assert!(!text.contains("TokenRule.keys"), "{text}");
+        assert!(!text.contains("TokenRule.keys\""), "{text}");
     }
 }
 
