@@ -149,7 +149,7 @@ fn a_virtual_service_has_istios_semantics() {
         ("GET /present", "404 NR"),
         (
             "OPTIONS /cors origin=capacitor://localhost access-control-request-method=PUT",
-            "200 access-control-allow-methods=GET, PUT access-control-allow-origin=capacitor://localhost access-control-max-age=604800 vary=origin",
+            "200 access-control-allow-methods=GET,PUT access-control-allow-origin=capacitor://localhost access-control-max-age=604800 vary=origin",
         ),
         (
             "OPTIONS /cors origin=https://a.example access-control-request-method=PUT",
