@@ -81,10 +81,10 @@ pub fn build(state: &StateDir, layout: Layout, primary: PrimaryCni) -> Result<()
     let (host, routes) = (Location::External, pods_of(Cluster::First));
     attach_host(state, &lab_netns, &host, "to-external", external(), routes)?;
     // `connect` needs a route to a load balancer or a Service. Their rules, or a ztunnel's, then replace the destination.
-    let mut default_routes = vec![host];
+    let mut default_routes = vec![host, Location::ControlPlane(Cluster::First)];
     if primary == PrimaryCni::Ipam {
         // Only the nodes know where a pod's address is.
-        default_routes.extend([Location::Resolver, Location::ControlPlane(Cluster::First)]);
+        default_routes.push(Location::Resolver);
     }
     for location in default_routes {
         let netns = Netns::open(state.netns(&location)).context("a host's namespace")?;
