@@ -54,6 +54,20 @@ pub(crate) async fn read(
     resource: &str,
     name: &str,
 ) -> Option<Value> {
+    let object = try_read(installation, client, resource, name).await;
+    object.unwrap_or_else(|error| {
+        tracing::warn!(resource, name, %error, "access forbidden, starting without the object");
+        None
+    })
+}
+
+/// As [`read`], for an object that must not count as absent on 403.
+pub(crate) async fn try_read(
+    installation: &Installation,
+    client: &Client,
+    resource: &str,
+    name: &str,
+) -> Result<Option<Value>, RequestError> {
     let path = format!(
         "/api/v1/namespaces/{}/{resource}/{name}",
         installation.namespace
@@ -61,11 +75,8 @@ pub(crate) async fn read(
     let mut logged = false;
     loop {
         match get(client, &path).await {
-            Ok(object) => return object,
-            Err(error) if error.code() == Some(403) => {
-                tracing::warn!(path, %error, "access forbidden, starting without the object");
-                return None;
-            }
+            Ok(object) => return Ok(object),
+            Err(error) if error.code() == Some(403) => return Err(error),
             Err(error) if !logged => {
                 logged = true;
                 tracing::warn!(path, %error, "waiting for the API server");

@@ -68,13 +68,16 @@ pub(super) fn apply(state: &SharedState, remote_changes: Vec<RemoteChange>) -> C
     changes
 }
 
-/// The linked clusters of which nothing has been read or restored.
+/// The linked clusters that are not being read. Their stored exports may be older than what the proxies have.
 pub(super) fn unknown_clusters(state: &SharedState) -> BTreeSet<String> {
     let statuses = state.remotes.iter().flat_map(|remotes| remotes.statuses());
-    let linked: Vec<_> = statuses.map(|status| status.id).collect();
+    let statuses: Vec<_> = statuses.collect();
     let index = state.index.read();
-    let is_unknown = |id: &String| *id != state.own_cluster.id && !index.has_remote(id);
-    linked.into_iter().filter(is_unknown).collect()
+    let unknown = statuses.into_iter().filter(|status| {
+        let is_read = status.sync_status == SyncStatus::Synced && index.has_remote(&status.id);
+        !is_read && status.id != state.own_cluster.id
+    });
+    unknown.map(|status| status.id).collect()
 }
 
 /// The entries of `/debug/clusterz`: the own cluster, then the remote ones by name.

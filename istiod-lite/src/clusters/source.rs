@@ -44,6 +44,12 @@ pub enum ClusterBackend {
     },
 }
 
+enum MeshConfigMap {
+    Present(Box<ConfigMap>),
+    Absent,
+    Forbidden { name: String, error: String },
+}
+
 impl ClusterBackend {
     /// Loads the connection settings.
     ///
@@ -108,7 +114,7 @@ impl ClusterBackend {
         )?))
     }
 
-    /// Reads the mesh configuration, for the keys that take effect at startup. If it is invalid, `last_valid` gives its
+    /// Reads the mesh configuration, for the keys that take effect at startup. If it is unusable, `last_valid` gives its
     /// earlier text. Without one this waits, because the defaults would drop the policies of the root namespace.
     ///
     /// # Errors
@@ -121,15 +127,18 @@ impl ClusterBackend {
     ) -> anyhow::Result<MeshConfig> {
         let mut logged = None;
         loop {
-            let Some(config_map) = self.mesh_config_map(installation, state).await? else {
-                return Ok(MeshConfig::default());
-            };
-            let problem = match mesh_config::parse(&config_map) {
-                Ok(config) => return Ok(config),
-                Err(problem) => problem.to_string(),
+            let (name, problem) = match self.mesh_config_map(installation, state).await? {
+                MeshConfigMap::Absent => return Ok(MeshConfig::default()),
+                MeshConfigMap::Forbidden { name, error } => (name, error),
+                MeshConfigMap::Present(config_map) => match mesh_config::parse(&config_map) {
+                    Ok(config) => return Ok(config),
+                    Err(problem) => (
+                        config_map.metadata.name.unwrap_or_default(),
+                        problem.to_string(),
+                    ),
+                },
             };
 
-            let name = config_map.metadata.name.unwrap_or_default();
             if let Some(Ok(config)) = last_valid().map(|text| mesh_config::parse_text(&name, &text))
             {
                 return Ok(config);
@@ -138,7 +147,7 @@ impl ClusterBackend {
                 tracing::error!(
                     config_map = name,
                     problem,
-                    "not starting: the mesh configuration is invalid, and no earlier one is stored; correct it"
+                    "not starting: the mesh configuration is invalid or unreadable, and no earlier one is stored; correct it"
                 );
                 logged = Some(problem);
             }
@@ -151,17 +160,23 @@ impl ClusterBackend {
         &self,
         installation: &Installation,
         state: &Path,
-    ) -> anyhow::Result<Option<ConfigMap>> {
+    ) -> anyhow::Result<MeshConfigMap> {
         let names = installation.mesh_config_maps();
         match self {
             Self::ApiServer { client, .. } => {
-                for name in &names {
-                    let object = api_reads::read(installation, client, "configmaps", name).await;
-                    if let Some(object) = object {
-                        return Ok(Some(serde_json::from_value(object)?));
+                for name in names {
+                    match api_reads::try_read(installation, client, "configmaps", &name).await {
+                        Ok(Some(object)) => {
+                            return Ok(MeshConfigMap::Present(serde_json::from_value(object)?));
+                        }
+                        Ok(None) => {}
+                        Err(error) => {
+                            let error = error.to_string();
+                            return Ok(MeshConfigMap::Forbidden { name, error });
+                        }
                     }
                 }
-                Ok(None)
+                Ok(MeshConfigMap::Absent)
             }
             Self::Directory(path) => {
                 let mut source = Directory::open_persistent(path, state.join(SAVED_MANIFESTS))?;
@@ -171,10 +186,11 @@ impl ClusterBackend {
                         && let Object::ConfigMap(config) = object
                         && object.namespace() == installation.namespace
                     {
-                        found.insert(object.name().to_owned(), ConfigMap::clone(config));
+                        found.insert(object.name().to_owned(), Box::new(ConfigMap::clone(config)));
                     }
                 }
-                Ok(names.iter().find_map(|name| found.remove(name)))
+                let first = names.iter().find_map(|name| found.remove(name));
+                Ok(first.map_or(MeshConfigMap::Absent, MeshConfigMap::Present))
             }
         }
     }

@@ -265,6 +265,8 @@ async fn an_invalid_configuration_at_startup_leaves_the_stored_one_active() {
         "discoverySelectors: [{matchExpressions: [{key: mesh, operator: NotIn, values: []}]}]",
         "discoverySelectors: [{matchLabels: mesh}]",
         "rootNamespace: [",
+        "rootNamespace: 'istio-config '",
+        "trustDomain: [a]",
     ] {
         let manifests = [SHOP, &config_map("istio", invalid)];
         let mut fixture = Fixture::start_after(Some(stored), &manifests).await;

@@ -178,6 +178,15 @@ pub fn parse_text(config_map: &str, text: &str) -> Result<MeshConfig, Problem> {
     proxy
         .other
         .extend(others.map(|(key, value)| (format!("gatewayTopology.{key}"), value)));
+    let settings = settings::parse(raw.other, proxy.other);
+    // Ignoring one of these would change every identity, or drop the mesh-wide policies.
+    for key in ["trustDomain", "rootNamespace"] {
+        let mut problems = settings.problems.iter();
+        if let Some(invalid) = problems.find(|problem| problem.field == field(key)) {
+            let reason = invalid.reason.trim_end_matches(settings::IGNORED);
+            return Err(problem(&format!(".{key}"), reason.to_owned()));
+        }
+    }
     Ok(MeshConfig {
         visibility,
         path_normalization: normalization,
@@ -189,7 +198,7 @@ pub fn parse_text(config_map: &str, text: &str) -> Result<MeshConfig, Problem> {
         providers: providers::parse(raw.extension_providers),
         discovery_selectors,
         service_scope: service_scope.unwrap_or_default(),
-        settings: settings::parse(raw.other, proxy.other),
+        settings,
         origin: Some(Origin {
             config_map: config_map.to_owned(),
             text: text.to_owned(),

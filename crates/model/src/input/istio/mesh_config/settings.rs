@@ -159,6 +159,9 @@ pub(super) fn parse(top: Keys, proxy: Keys) -> Settings {
     settings
 }
 
+/// Ends the reason of a key with an invalid value.
+pub(super) const IGNORED: &str = "; it is ignored";
+
 struct KeyReader {
     keys: Keys,
     problems: Vec<Problem>,
@@ -167,7 +170,7 @@ struct KeyReader {
 impl KeyReader {
     fn ignore(&mut self, key: &str, reason: &str) {
         self.problems
-            .push(Problem::new(field(key), format!("{reason}; it is ignored")));
+            .push(Problem::new(field(key), format!("{reason}{IGNORED}")));
     }
 
     fn take<T: DeserializeOwned>(&mut self, key: &str) -> Option<T> {
