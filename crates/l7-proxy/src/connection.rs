@@ -10,6 +10,8 @@
 //!
 //! Connecting during detection means that server-first protocols need not wait for the client. If the destination was
 //! last detected as HTTP, the waypoint connects only after the client has been silent for 500 ms.
+//!
+//! A client must not get a request relayed as opaque TCP, by an unusual request line or by pausing in it.
 
 #[cfg(feature = "wasm")]
 mod plugins;
@@ -22,6 +24,7 @@ use bytes::BytesMut;
 use futures_util::future::Either;
 use hbone::PeekedBytes;
 use l7_rules::detect;
+use l7_rules::detect::first_line::{FirstLine, FirstLineScanner};
 use l7_rules::detect::{DetectedProtocol, HttpVersion};
 use l7_rules::plugin::PluginKind;
 use l7_rules::route::{Protocol, Table};
@@ -155,8 +158,17 @@ async fn detect_and_serve<T: Transport>(
     let key = cache_key(&downstream.destination);
     let mut peeked = [BytesMut::new(), BytesMut::new()];
     let detection = sniff(&downstream, &mut client, &mut peeked, cache.is_http(&key));
-    let detection = Box::pin(detection).await;
+    let mut detection = Box::pin(detection).await;
     let [near, far] = peeked.map(BytesMut::freeze);
+
+    let first_line = FirstLineScanner::default().feed(&near);
+    if let Detection::Opaque(_) = detection {
+        if detect::is_http2_server(&far) {
+            detection = Detection::Http(HttpVersion::Http2);
+        } else if first_line == Some(FirstLine::Request) {
+            detection = Detection::Http(HttpVersion::Http1);
+        }
+    }
     match detection {
         Detection::Http(version) => {
             cache.update(&key, true);
@@ -165,12 +177,22 @@ async fn detect_and_serve<T: Transport>(
         Detection::Opaque(upstream) => {
             cache.update(&key, false);
             let peeked = PeekedBytes { near, far };
+            let payload = match first_line {
+                Some(_) => tcp::Payload::Opaque,
+                None => tcp::Payload::MayBecomeHttp,
+            };
             let decision = tcp::authorize(&downstream);
             match decision
                 .and_then(|log| tcp::authorize_endpoint(&downstream, &upstream).map(|()| log))
             {
                 Ok(decision) => {
-                    let relay = tcp::relay::<T>(&downstream, client, peeked, (*upstream, decision));
+                    let relay = tcp::relay::<T>(
+                        &downstream,
+                        client,
+                        peeked,
+                        payload,
+                        (*upstream, decision),
+                    );
                     Box::pin(relay).await;
                 }
                 Err(failure) => {

@@ -6,6 +6,7 @@
 //! reset on failure.
 
 pub(crate) mod accepted;
+mod scanned;
 mod tls_relay;
 
 use std::sync::Arc;
@@ -70,7 +71,14 @@ pub(crate) async fn serve<T: Transport>(downstream: &DownstreamConnection, mut i
     match incoming.accept() {
         Ok(client) => {
             let peeked = PeekedBytes::default();
-            relay::<T>(downstream, client, peeked, (upstream, decision)).await;
+            relay::<T>(
+                downstream,
+                client,
+                peeked,
+                Payload::Opaque,
+                (upstream, decision),
+            )
+            .await;
         }
         Err(failure) => downstream.record_rejection(&failure),
     }
@@ -154,7 +162,14 @@ async fn serve_with_sni<T: Transport>(
                 near: buf.freeze(),
                 ..PeekedBytes::default()
             };
-            relay::<T>(downstream, client, peeked, (upstream, decision)).await;
+            relay::<T>(
+                downstream,
+                client,
+                peeked,
+                Payload::Opaque,
+                (upstream, decision),
+            )
+            .await;
         }
         Err(failure) => {
             T::reset(&mut client);
@@ -342,11 +357,20 @@ fn backend_service(xds: &XdsState, to: &route::Destination) -> Result<Arc<Servic
     service.ok_or_else(|| Failure::no_route(format_args!("unknown service {namespace}/{hostname}")))
 }
 
+/// What is known about the protocol of a connection that is relayed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Payload {
+    Opaque,
+    /// The port declares no protocol, and the client's first line is incomplete.
+    MayBecomeHttp,
+}
+
 /// Relays in both directions, starting with the bytes that were already read.
 pub(crate) async fn relay<T: Transport>(
     downstream: &DownstreamConnection,
     client: T::Stream,
     peeked: PeekedBytes,
+    payload: Payload,
     (upstream, decision): (UpstreamConnection, DecisionLog),
 ) {
     let (proxy, peer, tracked) = (&downstream.proxy, &downstream.peer, &downstream.tracked);
@@ -383,6 +407,12 @@ pub(crate) async fn relay<T: Transport>(
         record
     };
     match stream {
+        stream if payload == Payload::MayBecomeHttp => {
+            let record = open(NearSide::Client);
+            let relay = scanned::relay::<T>(client, stream, peeked, record.meter(), tracked.stop());
+            let result = Box::pin(relay).await;
+            record.close(result);
+        }
         UpstreamStream::Tunnel(stream) => {
             let record = open(NearSide::Client);
             let relay = T::relay_to_tunnel(client, stream, peeked, record.meter(), tracked.stop());

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Protocol detection from a client's first bytes. No I/O.
 
+pub mod first_line;
 pub mod sni;
 
 /// The HTTP/2 connection preface (RFC 9113 §3.4).
@@ -45,6 +46,11 @@ pub fn may_be_greeting(bytes: &[u8]) -> bool {
     let target = tokens.nth(1).unwrap_or_default();
     let starts: [&[u8]; 3] = [b"/", b"*", b"http://"];
     !bytes.is_empty() && !starts.iter().any(|start| target.starts_with(start))
+}
+
+/// Whether a server's first bytes are a SETTINGS frame, which it may send before the client's preface (RFC 9113 §3.4).
+pub fn is_http2_server(bytes: &[u8]) -> bool {
+    matches!(bytes, [0, 0, length, 4, 0, 0, 0, 0, 0, ..] if length % 6 == 0)
 }
 
 fn http2_preface(bytes: &[u8]) -> DetectedProtocol {

@@ -10,7 +10,7 @@ use proto::waypoint::pattern::Kind;
 use proto::waypoint::{self as wire, Attribute, PolicyAction, Protocol};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use crate::harness::{TestEnv, application, http_server, with_timeout};
+use crate::harness::{TestEnv, application, http_server, tcp_echo, with_timeout};
 use crate::policies::{condition, policy};
 
 /// Sends raw bytes and returns the response head with whatever body has arrived by then or, on `close`, all of it.
@@ -183,4 +183,54 @@ async fn headers_over_the_limit_get_431_however_large() {
         let head = format!("GET / HTTP/1.1\r\nhost: a\r\nx: {}", "a".repeat(size));
         assert_eq!(status(&env, vip, &head).await, expected, "{size}");
     }
+}
+
+#[tokio::test]
+async fn an_unusual_request_line_on_an_undeclared_port_cannot_forge_an_identity() {
+    let mut env = TestEnv::new().await;
+    let vip = env.add_service("app", &[application("app").await]);
+    env.serve("app", Protocol::Detect, vec![]);
+
+    let long = format!("GET /{}", "a".repeat(40_000));
+    for start in ["get /", "\r\nGET /", "G3T /", &long] {
+        let headers = "host: a\r\nx-forwarded-client-cert: forged\r\nconnection: close";
+        let response = send(&env, vip, &format!("{start} HTTP/1.1\r\n{headers}\r\n\r\n")).await;
+        assert!(
+            response.starts_with("HTTP/1.1 ") && !response.contains("forged"),
+            "{start:.9}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_request_that_pauses_until_it_is_relayed_as_tcp_is_denied() {
+    let mut env = TestEnv::new().await;
+    let vip = env.add_service("app", &[tcp_echo().await]);
+    env.serve("app", Protocol::Detect, vec![]);
+
+    for (first, rest) in [(b'G', "ET / HTTP/1.1\r\n"), (b'P', "RI * HTTP/2.0\r\n")] {
+        let mut stream = env.connect(vip).await;
+        stream.write_u8(first).await.unwrap();
+        assert_eq!(with_timeout(stream.read_u8()).await.unwrap(), first);
+
+        stream.write_all(rest.as_bytes()).await.unwrap();
+        assert!(with_timeout(stream.read_u8()).await.is_err());
+    }
+    env.wait_for_metric(&["istio_tcp_connections_closed_total", "DENY"])
+        .await;
+}
+
+#[tokio::test]
+async fn an_http2_server_that_sends_its_settings_first_is_detected() {
+    let listener = tokio::net::TcpListener::bind("127.0.0.2:0").await.unwrap();
+    let mut env = TestEnv::new().await;
+    let vip = env.add_service("app", &[listener.local_addr().unwrap()]);
+    env.serve("app", Protocol::Detect, vec![]);
+
+    let _silent_client = env.connect(vip).await;
+    let (mut server, _) = with_timeout(listener.accept()).await.unwrap();
+    server.write_all(b"\0\0\0\x04\0\0\0\0\0").await.unwrap();
+
+    // Requests use the pool, so the connection that was opened for a relay is closed.
+    assert!(with_timeout(server.read_u8()).await.is_err());
 }
