@@ -29,6 +29,7 @@ spec:
   clusterIPs: [10.96.3.1]
   ports:
   - {name: http, port: 80, targetPort: 8080}
+  - {name: http-consumer, port: 81, targetPort: 8080}
   - {name: tcp-echo, port: 9000}
 ---
 apiVersion: gateway.networking.k8s.io/v1
@@ -60,6 +61,20 @@ spec:
   - match: [{uri: {prefix: /pub}}]
     rewrite: {uri: /static/}
     route: [{destination: {host: rewritten}}]
+---
+apiVersion: v1
+kind: Service
+metadata: {name: paths-direct, namespace: guarded, labels: {istio.io/use-waypoint: none}}
+spec:
+  selector: {app: paths}
+  ports: [{name: http, port: 80, targetPort: 8080}]
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata: {name: paths-direct, namespace: shop}
+spec:
+  parentRefs: [{group: "", kind: Service, name: paths, namespace: guarded, port: 81}]
+  rules: [{backendRefs: [{name: paths-direct, namespace: guarded, port: 80}]}]
 ---
 apiVersion: security.istio.io/v1
 kind: AuthorizationPolicy
@@ -104,6 +119,10 @@ fn only_the_requests_that_the_waypoint_has_checked_reach_the_pod() -> anyhow::Re
 
     let rewritten = lab.traffic("shop/client", &["get", "10.96.3.19:80", "/pub../admin"])?;
     assert_eq!(rewritten.outcome, denied);
+
+    // A direct call to the backend of this consumer route is denied.
+    let rerouted = lab.traffic("shop/client", &["get", "10.96.3.1:81", "/"])?;
+    assert_eq!(rerouted.outcome, denied);
 
     let pod = lab.v4("guarded/paths", 8080)?.to_string();
     lab.require_denied("shop/client", &["get", &pod, "/"])?;

@@ -196,15 +196,15 @@ impl Caller {
                 format!("its endpoint {} is behind a waypoint", workload.uid),
             ),
             UpstreamTransport::Tunnel { .. } | UpstreamTransport::Linkerd(_) if pod.is_some() => {
-                self.check_policies(xds, workload, endpoint.address)
+                self.check_policies(xds, service, workload, endpoint.address)
             }
             UpstreamTransport::Tunnel { .. } | UpstreamTransport::Linkerd(_) => {
                 check_address(xds, service, endpoint)
-                    .and_then(|()| self.check_policies(xds, workload, endpoint.address))
+                    .and_then(|()| self.check_policies(xds, service, workload, endpoint.address))
             }
             UpstreamTransport::Gateway(_) | UpstreamTransport::Waypoint(_) => {
                 let ip = workload.addresses.first().copied().unwrap_or(ip);
-                self.check_policies(xds, workload, SocketAddr::new(ip, endpoint.port))
+                self.check_policies(xds, service, workload, SocketAddr::new(ip, endpoint.port))
             }
         };
         result.map_err(|reason| denial(&service.namespace, &service.hostname, &reason))
@@ -213,6 +213,7 @@ impl Caller {
     fn check_policies(
         &self,
         xds: &XdsState,
+        service: &Service,
         workload: &Workload,
         destination: SocketAddr,
     ) -> Result<(), String> {
@@ -222,8 +223,12 @@ impl Caller {
             caller: None,
             destination,
         };
-        // The request rules are checked for every endpoint, whatever the route.
-        let policies = xds.mesh.policies_for(workload).without_request_rules();
+
+        // Only a call through a waypoint is exempt from these rules, which are then checked for each request.
+        let mut policies = xds.mesh.policies_for(workload);
+        if service.waypoints().next().is_some() {
+            policies = policies.without_request_rules();
+        }
         match mesh::authorize(&policies, &connection) {
             Decision::Allow { .. } => Ok(()),
             Decision::Deny { reason } => Err(reason.to_string()),
