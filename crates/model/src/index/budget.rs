@@ -58,6 +58,8 @@ enum Holder {
     ControlPlane,
     /// See [`Item::for_claims`].
     Claims,
+    /// See [`Item::for_policies`].
+    Policies,
 }
 
 /// What an item is of its object, in the order of admission.
@@ -138,6 +140,13 @@ impl Item {
     pub(crate) fn for_claims(mut self) -> Self {
         self.account.holder = Holder::Claims;
         self.place.push_str(", not even to refuse its clients");
+        self
+    }
+
+    /// For an AuthorizationPolicy. These have accounts of their own, because the size of other items depends on them.
+    #[must_use]
+    pub(crate) fn for_policies(mut self) -> Self {
+        self.account.holder = Holder::Policies;
         self
     }
 

@@ -3,6 +3,7 @@
 //! conditions.
 
 pub(crate) mod authorization;
+mod budget;
 pub(crate) mod bypass;
 pub(crate) mod callers;
 pub(crate) mod peer_authentication;

@@ -9,9 +9,11 @@ use kinds::{Kind, ObjectKey};
 use proto::security::Authorization;
 use proto::waypoint as wire;
 
+use super::budget::{admit_groups, admit_rules};
 use super::callers::is_peer_only;
 use super::peer_authentication::mtls_policy_name;
 use super::targets::{gateways_of_target, policy_namespaces, resolve_targets, unmatched_scope};
+use crate::index::budget::Charges;
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{Derivation, Links, Priority, SelectorIndex, Table, Value, Work};
 use crate::index::findings::{Findings, add_finding};
@@ -19,7 +21,7 @@ use crate::index::ingress::gateway::is_ingress;
 use crate::index::ingress::policies::{gateway_accepted, selects_only_gateways};
 use crate::index::state::{Change, Component, Settings, State};
 use crate::index::statuses::Origin;
-use crate::input::istio::authorization_policy::cidr_groups::CidrGroups;
+use crate::input::istio::authorization_policy::cidr_groups::{CidrGroups, UsableGroups};
 use crate::input::istio::authorization_policy::status::{
     unless_invalid, waypoint_accepted, ztunnel_accepted, ztunnels_differ,
 };
@@ -28,6 +30,9 @@ use crate::input::istio::mesh_config::HttpOnlyDeny;
 use crate::input::istio::target_refs::{TargetKey, valid_keys};
 use crate::object::{Labels, NamespacedName, Parsed, Problem};
 use crate::wellknown;
+
+const TOKEN_NOT_REQUIRED: &str = "with httpOnlyDeny: IGNORE, as in Istio, waypoints do not enforce its rules that require a token; \
+                                  attach the policy and its RequestAuthentication to the waypoint with targetRefs";
 
 /// The translated policies, by what they apply to.
 #[derive(Debug, Default)]
@@ -58,12 +63,14 @@ impl AuthorizationPolicies {
         policy: &kinds::AuthorizationPolicy,
         settings: &Settings,
     ) -> Parsed<Policy> {
-        let groups = settings
-            .startup
-            .installation
-            .cidr_groups
-            .then(|| self.cidr_groups.get());
-        translate_with_groups(policy, &settings.mesh.root_namespace, groups)
+        translate_with_groups(policy, &settings.mesh.root_namespace, self.groups(settings))
+    }
+
+    fn groups(&self, settings: &Settings) -> UsableGroups<'_> {
+        let is_enabled = settings.startup.installation.cidr_groups;
+        is_enabled
+            .then(|| self.cidr_groups.get())
+            .ok_or(cidr_groups::DISABLED)
     }
 
     pub(crate) fn set_caller_dependent(
@@ -216,9 +223,16 @@ impl Derivation for TranslationWithGroups {
 
     fn derive(&self, state: &State) -> Option<Derived<Option<Policy>>> {
         let policies = &state.policy.authorizations;
+        let policy = policies.with_groups.get(&self.0)?;
+
+        let mut charges = Charges::default();
+        let groups = policies.groups(&state.settings);
+        let groups =
+            groups.and_then(|groups| admit_groups(state, &self.0, policy, groups, &mut charges));
         let Parsed { value, problems } =
-            policies.translate(policies.with_groups.get(&self.0)?, &state.settings);
+            translate_with_groups(policy, state.root_namespace(), groups);
         Some(Derived {
+            charges,
             problems,
             ..Derived::from_stored(Some(value))
         })
@@ -278,7 +292,22 @@ impl Derivation for PolicyResource {
             derived.conditions.push(ztunnels_differ(message.clone()));
             derived.problems.push(Problem::new("spec.rules", message));
         }
-        if let Some(authorization) = for_ztunnels(state, policy) {
+        if let Some(mut authorization) = for_ztunnels(state, policy) {
+            let written = policy.authorization.as_ref();
+            if written.is_some_and(|written| written.request_rules != authorization.request_rules)
+                && !selects_only_gateways(state, &name.namespace, &policy.scope)
+            {
+                derived
+                    .problems
+                    .push(Problem::new("spec.rules", TOKEN_NOT_REQUIRED));
+            }
+            admit_rules(
+                state,
+                name,
+                policy,
+                &mut authorization,
+                &mut derived.charges,
+            );
             derived
                 .resources
                 .push(Resource::authorization(name, &authorization));
@@ -295,10 +324,11 @@ pub(crate) fn ignores_http_only_deny(state: &State) -> bool {
 pub(crate) fn for_ztunnels(state: &State, policy: &Policy) -> Option<Authorization> {
     let mut message = policy.authorization.clone()?;
     message.peer_only = is_peer_only(state);
-    if let Some(rules) = &policy.istio_rules
+    if let Some(istio) = &policy.istio_rules
         && ignores_http_only_deny(state)
     {
-        message.rules.clone_from(rules);
+        message.rules.clone_from(&istio.rules);
+        message.request_rules.clone_from(&istio.request_rules);
     }
     Some(message)
 }

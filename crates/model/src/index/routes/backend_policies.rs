@@ -19,8 +19,9 @@ use crate::index::state::State;
 use crate::index::workloads::binding::parent_service;
 use crate::index::workloads::hosts::service_of_host;
 use crate::input::istio::target_refs::TargetKey;
+use crate::input::route::status::ParentService;
 use crate::input::route::tables::{AttachedRoute, Resolver as _};
-use crate::input::route::{ParentKey, Reference, RouteId};
+use crate::input::route::{ParentKey, Reference, ResolveError, Route, RouteId, TrafficKind};
 use crate::object::NamespacedName;
 
 /// The namespace and the host of a backend.
@@ -229,4 +230,37 @@ fn unique_owner(state: &State, namespace: &str, host: &str) -> Option<ParentKey>
         .next()
         .is_none()
         .then(|| ParentKey::ServiceEntry(name.clone()))
+}
+
+/// The field and the error of each backend of a cross-namespace TCP or TLS route that is an HTTP port behind a waypoint.
+/// The waypoint refuses those connections, because they would skip the checks of requests.
+pub(super) fn backends_that_need_http(
+    state: &State,
+    id: &RouteId,
+    route: &Route,
+    parent: &ParentService<'_>,
+) -> Vec<(String, ResolveError)> {
+    let Some(waypoint) = parent.binding.gateways().next() else {
+        return Vec::new();
+    };
+    let is_other = |namespace: &str| *namespace != *id.name.namespace;
+
+    let opaque = route
+        .targets()
+        .filter(|(traffic, _)| matches!(traffic, TrafficKind::Tcp));
+    let refused = opaque.filter_map(|(traffic, target)| {
+        let to = state.resolve(id, &target.reference, (None, traffic)).ok()?;
+        let is_cross_namespace = is_other(parent.namespace) || (is_other(&waypoint.namespace) && is_other(&to.namespace));
+        if !is_cross_namespace || matches!(to.protocol(), wire::Protocol::Tcp | wire::Protocol::Tls | wire::Protocol::Detect) {
+            return None;
+        }
+
+        let message = format!(
+            "port {} of {} is an HTTP port behind a waypoint, so a route from another namespace must be an HTTP route",
+            to.port, to.hostname
+        );
+        PolicySource::find(state, &(to.namespace, to.hostname))?;
+        Some((target.field.clone(), ResolveError::new(ResolveError::PROTOCOL, message)))
+    });
+    refused.collect()
 }

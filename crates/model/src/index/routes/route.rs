@@ -6,6 +6,7 @@ use std::borrow::Cow;
 
 use kinds::{Kind, Object, ObjectKey};
 
+use super::backend_policies::backends_that_need_http;
 use super::backends::backend_host;
 use super::siblings::{MAX_ROUTES, Siblings, attached_routes};
 use super::size::{RouteSize, is_oversized};
@@ -245,7 +246,12 @@ impl RouteStatus {
             routes: &competing,
         });
         let place = place_of(&parent.object);
-        let unresolved = with_refused_backends(state, id, &place, unresolved);
+        let mut unresolved = with_refused_backends(state, id, &place, unresolved);
+        if let Some(service) = &service
+            && !is_oversized(state, id)
+        {
+            unresolved.extend(backends_that_need_http(state, id, route, service));
+        }
         let mut conditions = status::conditions(id, route, parent, service, &unresolved);
 
         // A Linkerd sidecar applies routes without a waypoint.

@@ -24,28 +24,33 @@ pub(crate) mod status;
 mod values;
 mod waypoint;
 
+use std::collections::BTreeMap;
+use std::ops::Range;
+
 use proto::{security as wire, waypoint as wp};
 
 pub(crate) use self::accounts::NamedAccount;
-use self::cidr_groups::CidrGroups;
+use self::cidr_groups::UsableGroups;
 use self::matching::ClauseEntry;
 use crate::input::istio::defects::summary;
 use crate::input::istio::selector::{WorkloadScope, parse_scope};
 use crate::input::istio::target_refs::{
     Target, TargetRefs, parse_targets, target_warnings, targets_may_be_lost,
 };
-use crate::object::{Parsed, Problem, annotation, namespace_of, parse_bool};
+use crate::object::{Parsed, Problem, annotation, created, namespace_of, parse_bool};
 use crate::wellknown;
 
 /// A translated AuthorizationPolicy.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Policy {
+    /// Its creation time, in seconds.
+    pub(crate) created: i64,
     /// The workloads that it selects.
     pub scope: WorkloadScope,
     /// The message for ztunnel; None if ztunnel does not enforce the policy.
     pub authorization: Option<wire::Authorization>,
-    /// Its rules as Istio sends them, if it has request rules: an entry with only HTTP conditions matches nothing.
-    pub(crate) istio_rules: Option<Vec<wire::Rule>>,
+    /// Set if it has request rules.
+    pub(crate) istio_rules: Option<IstioRules>,
     /// The ztunnel status to report.
     pub(crate) acceptance: Acceptance,
     /// The targets of a waypoint policy.
@@ -60,6 +65,16 @@ pub struct Policy {
     pub invalid: Option<String>,
     /// The service accounts that its sources name without wildcards.
     pub(crate) accounts: Vec<NamedAccount>,
+}
+
+/// The rules of a DENY policy with `httpOnlyDeny: IGNORE`.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct IstioRules {
+    /// As Istio sends them: an entry with only HTTP conditions matches nothing.
+    pub(crate) rules: Vec<wire::Rule>,
+    /// Without the rules that match a request that has no verified token. A RequestAuthentication with a selector does not
+    /// apply at the waypoint, so those would deny valid tokens too.
+    pub(crate) request_rules: Option<wire::RequestRules>,
 }
 
 /// How far ztunnel enforces a policy.
@@ -87,14 +102,14 @@ impl Policy {
 
 /// Translates a policy, with CIDR groups disabled.
 pub fn translate(policy: &kinds::AuthorizationPolicy, root_namespace: &str) -> Parsed<Policy> {
-    translate_with_groups(policy, root_namespace, None)
+    translate_with_groups(policy, root_namespace, Err(cidr_groups::DISABLED))
 }
 
-/// Translates a policy. `groups` is `None` if CIDR groups are disabled.
+/// Translates a policy.
 pub(crate) fn translate_with_groups(
     policy: &kinds::AuthorizationPolicy,
     root_namespace: &str,
-    groups: Option<&CidrGroups>,
+    groups: UsableGroups<'_>,
 ) -> Parsed<Policy> {
     let defects = fail_closed::find_defects(policy);
     let (mut substitute, effect) = match defects.is_serious() {
@@ -155,6 +170,7 @@ fn translate_intact(
     let spec = &policy.spec;
     let namespace = namespace_of(&policy.metadata);
     let mut value = Policy {
+        created: created(&policy.metadata).unwrap_or_default(),
         scope: WorkloadScope::All,
         authorization: None,
         istio_rules: None,
@@ -207,11 +223,15 @@ fn translate_intact(
     };
     let compiled = compile(&spec.rules, action, namespace);
     value.acceptance = acceptance(action, &compiled, warnings);
-    let request_rules = value
-        .for_gateways
-        .as_ref()
-        .and_then(|whole| compiled.request_rules(whole));
-    value.istio_rules = request_rules.as_ref().map(|_| compiled.istio_rules);
+    let whole = value.for_gateways.as_ref();
+    let request_rules = whole.and_then(|whole| compiled.request_rules(whole, |_| true));
+    if request_rules.is_some() {
+        value.istio_rules = Some(IstioRules {
+            request_rules: whole
+                .and_then(|whole| compiled.request_rules(whole, |rule| !requires_token(rule))),
+            rules: compiled.istio_rules,
+        });
+    }
     value.authorization = Some(wire::Authorization {
         request_rules,
         name: policy.metadata.name.clone().unwrap_or_default(),
@@ -272,30 +292,53 @@ fn consequence(action: wire::Action) -> &'static str {
 #[derive(Default)]
 struct Compiled {
     rules: Vec<wire::Rule>,
-    /// As [`Policy::istio_rules`].
+    /// As [`IstioRules::rules`].
     istio_rules: Vec<wire::Rule>,
     /// The valid DENY rules with unsupported attributes: their positions in the spec, and in `rules`.
-    request_positions: Vec<u32>,
-    request_indexes: Vec<u32>,
+    request_indexes: BTreeMap<u32, Range<u32>>,
     unsupported: Vec<String>,
     problems: Vec<Problem>,
 }
 
 impl Compiled {
     /// `whole` is the policy in the form for waypoints.
-    fn request_rules(&self, whole: &wp::Policy) -> Option<wire::RequestRules> {
-        if self.request_positions.is_empty() || whole.dry_run {
+    fn request_rules(
+        &self,
+        whole: &wp::Policy,
+        is_included: impl Fn(&wp::PolicyRule) -> bool,
+    ) -> Option<wire::RequestRules> {
+        if self.request_indexes.is_empty() || whole.dry_run {
             return None;
         }
         let mut policy = whole.clone();
         policy
             .rules
-            .retain(|rule| self.request_positions.binary_search(&rule.index).is_ok());
-        Some(wire::RequestRules {
-            rules: self.request_indexes.clone(),
+            .retain(|rule| self.request_indexes.contains_key(&rule.index) && is_included(rule));
+
+        let indexes = policy
+            .rules
+            .iter()
+            .flat_map(|rule| self.request_indexes[&rule.index].clone());
+        (!policy.rules.is_empty()).then(|| wire::RequestRules {
+            rules: indexes.collect(),
             policy: prost::Message::encode_to_vec(&policy),
         })
     }
+}
+
+/// Whether a DENY rule has a condition that every request without a verified token matches.
+fn requires_token(rule: &wp::PolicyRule) -> bool {
+    use wp::Attribute::{Audience, Claim, Presenter, RequestPrincipal};
+
+    let matches = rule.clauses.iter().flat_map(|clause| &clause.matches);
+    let mut conditions = matches.flat_map(|matcher| &matcher.conditions);
+    conditions.any(|condition| {
+        condition.negated
+            && matches!(
+                condition.attribute(),
+                RequestPrincipal | Audience | Presenter | Claim
+            )
+    })
 }
 
 fn compile(rules: &[kinds::Rule], action: wire::Action, namespace: &str) -> Compiled {
@@ -328,10 +371,9 @@ fn compile(rules: &[kinds::Rule], action: wire::Action, namespace: &str) -> Comp
                 .istio_rules
                 .extend(wire_rules(clauses.clone(), wire::Action::Allow));
             compiled.rules.extend(wire_rules(clauses, action));
-            compiled.request_positions.push(position as u32);
             compiled
                 .request_indexes
-                .extend(first as u32..compiled.rules.len() as u32);
+                .insert(position as u32, first as u32..compiled.rules.len() as u32);
         } else {
             compiled.rules.extend(wire_rules(clauses, action));
             compiled

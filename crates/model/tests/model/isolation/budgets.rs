@@ -6,7 +6,7 @@ use model::output::xds::ResourceType;
 use proto::{security, waypoint as wire};
 use serde_json::{Value, json};
 
-use super::{Cluster, index_with, key, manifests};
+use super::{Cluster, index_of, index_with, key, manifests};
 
 const BUDGET: usize = 1 << 20;
 
@@ -418,4 +418,76 @@ fn a_refused_service_entry_keeps_its_hosts_addresses_and_waypoint() {
             "{service:?}"
         );
     }
+}
+
+fn sent_rules(cluster: &Cluster, name: &str) -> Vec<security::Rule> {
+    let policies = cluster.decoded::<security::Authorization>(ResourceType::Authorization);
+    let policy = policies.into_iter().find(|policy| policy.name == name);
+    policy.expect("the policy is sent").rules
+}
+
+#[test]
+fn policies_over_the_budget_fail_closed() {
+    let rules = times(
+        1000,
+        |n| json!({"to": [{"operation": {"ports": [(n + 1).to_string()]}}]}),
+    );
+    for (action, refused) in [("ALLOW", vec![]), ("DENY", vec![security::Rule::default()])] {
+        let spec = json!({"action": action, "rules": rules});
+        let cluster = cluster(&times(5, |n| {
+            object(Kind::AuthorizationPolicy, &format!("p{n}"), spec.clone())
+        }));
+
+        assert_eq!(sent_rules(&cluster, "p0").len(), 1000);
+        assert_eq!(sent_rules(&cluster, "p4"), refused);
+        let findings = cluster.findings(Kind::AuthorizationPolicy, "acme/p4");
+        assert!(findings.contains("NAMESPACE_BUDGET_MIB"), "{findings}");
+    }
+}
+
+#[test]
+fn a_cidr_group_is_copied_only_while_the_budget_has_room() {
+    let index = index_of(|installation| {
+        installation.cidr_groups = true;
+        installation.consent.namespace_budget = BUDGET;
+    });
+    let mut objects = times(2, |n| {
+        let mut policy = object(
+            Kind::AuthorizationPolicy,
+            &format!("p{n}"),
+            json!({"rules": times(20, |_| json!({}))}),
+        );
+        policy["metadata"]["annotations"] = json!({"culvert.io/source-cidr-groups": "office"});
+        policy
+    });
+    let cidrs = times(250, |n| format!("10.0.{n}.0/24").into());
+    objects.push(json!({"apiVersion": "cilium.io/v2", "kind": "CiliumCIDRGroup", "metadata": {"name": "office"}, "spec": {"externalCIDRs": cidrs}}));
+    let mut cluster = Cluster::new(index, &objects);
+    assert_eq!(sent_rules(&cluster, "p1"), []);
+    let findings = cluster.findings(Kind::AuthorizationPolicy, "acme/p1");
+    assert!(findings.contains("with its CIDR groups"), "{findings}");
+
+    cluster.delete(Kind::AuthorizationPolicy, "acme/p0");
+
+    assert_eq!(sent_rules(&cluster, "p1").len(), 20);
+}
+
+#[test]
+fn a_consumer_tcp_route_to_an_http_port_reports_its_backend() {
+    let web =
+        json!([{"group": "", "kind": "Service", "name": "web", "namespace": "shop", "port": 80}]);
+    let mut route = object(
+        Kind::TCPRoute,
+        "raw",
+        json!({"parentRefs": web, "rules": [{"backendRefs": web}]}),
+    );
+    route["apiVersion"] = "gateway.networking.k8s.io/v1alpha2".into();
+    let cluster = cluster(&[route]);
+
+    let parents = cluster.index.parents(&key(Kind::TCPRoute, "acme/raw"));
+    let mut conditions = parents[0].conditions.iter();
+    assert!(
+        conditions.any(|condition| condition.reason == "UnsupportedProtocol"),
+        "{parents:?}"
+    );
 }

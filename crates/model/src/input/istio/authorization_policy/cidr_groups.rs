@@ -2,7 +2,8 @@
 //! CiliumCIDRGroups in an AuthorizationPolicy. Each annotation adds one `when` condition to every rule, so proxies see
 //! only CIDRs.
 //!
-//! A group is unusable if it is missing, invalid or empty, or if CIDR groups are disabled. That fails closed:
+//! A group is unusable if it is missing, invalid or empty, if CIDR groups are disabled, or if the policy is over its
+//! namespace's budget. That fails closed:
 //!
 //! | an unusable group | in an ALLOW policy | with any other action |
 //! |---|---|---|
@@ -21,6 +22,8 @@ use crate::wellknown;
 
 /// The limit on the CIDRs of one annotation, multiplied by the policy's rules. Each rule carries a copy.
 const MAX_EXPANDED_CIDRS: usize = 65_536;
+/// What one CIDR of one rule takes, in all forms of its policy.
+const CIDR_BYTES: usize = 128;
 pub(crate) const DISABLED: &str =
     "CIDR groups are not enabled: set CIDR_GROUPS_ENABLED=true (chart: ipam.cidrGroups.enabled)";
 
@@ -28,6 +31,9 @@ pub(crate) const DISABLED: &str =
 pub(crate) type CidrGroup = Result<Vec<String>, String>;
 /// All groups by name.
 pub(crate) type CidrGroups = HashMap<String, CidrGroup>;
+
+/// The groups, or why a policy may use none.
+pub(crate) type UsableGroups<'a> = Result<&'a CidrGroups, &'a str>;
 
 /// Whether a rule matches the addresses inside the groups, or those outside them.
 #[derive(Clone, Copy, PartialEq)]
@@ -88,12 +94,24 @@ fn names(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').map(str::trim)
 }
 
-/// Adds the conditions of the policy's annotations to its rules. `groups` is `None` if CIDR groups are disabled.
+/// An upper bound of the memory that [`restrict`] adds to a policy.
+pub(crate) fn expanded_bytes(policy: &AuthorizationPolicy, groups: &CidrGroups) -> usize {
+    let lists = ANNOTATIONS
+        .iter()
+        .filter_map(|(key, ..)| annotation(&policy.metadata, key));
+    let copies = lists.map(|list| {
+        let usable = names(list).filter_map(|name| groups.get(name)?.as_ref().ok());
+        let cidrs: usize = usable.map(Vec::len).sum();
+        cidrs
+            .saturating_mul(policy.spec.rules.len().max(1))
+            .min(MAX_EXPANDED_CIDRS)
+    });
+    copies.sum::<usize>() * CIDR_BYTES
+}
+
+/// Adds the conditions of the policy's annotations to its rules.
 /// Returns the reasons why the result is stricter than written.
-pub(super) fn restrict(
-    policy: &mut AuthorizationPolicy,
-    groups: Option<&CidrGroups>,
-) -> Vec<Problem> {
+pub(super) fn restrict(policy: &mut AuthorizationPolicy, groups: UsableGroups<'_>) -> Vec<Problem> {
     let is_allow = matches!(policy.spec.action, None | Some(Action::Allow));
     let unrestricted = match is_allow {
         true => "the policy allows nothing",
@@ -166,10 +184,11 @@ pub(super) fn report(translated: &mut Parsed<super::Policy>, mut problems: Vec<P
 }
 
 /// The CIDRs of the usable groups in a list, and why each of the others is unusable.
-fn resolve<'g>(list: &str, groups: Option<&'g CidrGroups>) -> (BTreeSet<&'g str>, Vec<String>) {
+fn resolve<'g>(list: &str, groups: UsableGroups<'g>) -> (BTreeSet<&'g str>, Vec<String>) {
     let (mut cidrs, mut causes) = (BTreeSet::new(), Vec::new());
-    let Some(groups) = groups else {
-        return (cidrs, vec![DISABLED.to_owned()]);
+    let groups = match groups {
+        Ok(groups) => groups,
+        Err(cause) => return (cidrs, vec![cause.to_owned()]),
     };
     for name in names(list).collect::<BTreeSet<_>>() {
         match groups.get(name) {

@@ -76,7 +76,22 @@ fn only_valid_deny_rules_with_http_attributes_are_left_to_waypoints() {
     expected[1].clauses = vec![wire::Clause {
         matches: vec![wire::Match::default()],
     }];
-    assert_eq!(parsed.value.istio_rules, Some(expected));
+    assert_eq!(parsed.value.istio_rules.unwrap().rules, expected);
+}
+
+#[test]
+fn in_istios_form_a_rule_that_requires_a_token_is_not_left_to_waypoints() {
+    let policy = translated(json!({"action": "DENY", "rules": [
+        {"from": [{"source": {"notRequestPrincipals": ["*"]}}]},
+        {"when": [{"key": "request.auth.claims[group]", "notValues": ["staff"]}]},
+        {"from": [{"source": {"requestPrincipals": ["a/b"]}}]},
+    ]}))
+    .value;
+
+    let by_default = policy.authorization.unwrap().request_rules.unwrap();
+    assert_eq!(by_default.rules, [0, 1, 2]);
+    let as_in_istio = policy.istio_rules.unwrap().request_rules.unwrap();
+    assert_eq!(as_in_istio.rules, [2]);
 }
 
 #[test]

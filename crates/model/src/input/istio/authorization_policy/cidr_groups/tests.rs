@@ -42,7 +42,7 @@ fn translated(mut metadata: Value, spec: Value, groups: Option<&CidrGroups>) -> 
     let Some(Object::AuthorizationPolicy(policy)) = Document::from(manifest).object().0 else {
         panic!("the policy is not read");
     };
-    translate_with_groups(&policy, "istio-system", groups)
+    translate_with_groups(&policy, "istio-system", groups.ok_or(super::DISABLED))
 }
 
 /// Two rules with these conditions. Null stands for no rules.
