@@ -1,6 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Queries for names outside the mesh are forwarded upstream, and get the same response as from an uncaptured pod.
 
+use anyhow::ensure;
+use e2e::handle::{HANG_TIMEOUT, eventually};
 use e2e::workloads::dns::zone::UNKNOWN_OPTION;
 
 use crate::dns::fixture::{lab, query, query_ok, response_bytes, upstream_queries};
@@ -140,4 +142,51 @@ fn a_zone_transfer_reaches_the_server_that_the_pod_addressed() {
         assert_eq!(captured.message().unwrap().rcode, "NOERROR");
         assert_eq!(response_bytes(&captured), response_bytes(&direct));
     }
+}
+
+#[test]
+fn a_tcp_query_reaches_a_server_in_the_mesh_with_the_pods_identity() {
+    let (lab, _lock) = lab();
+    let program = env!("CARGO_BIN_EXE_e2e");
+    let manifest = format!(
+        "
+apiVersion: v1
+kind: Pod
+metadata: {{name: zone, namespace: names, labels: {{app: zone}}}}
+spec:
+  nodeName: node-b
+  serviceAccountName: names
+  containers:
+  - name: dns
+    image: zone
+    command: ['{program}', serve-dns, /tmp]
+    readinessProbe: {{tcpSocket: {{port: 53}}}}
+---
+apiVersion: security.istio.io/v1
+kind: AuthorizationPolicy
+metadata: {{name: zone, namespace: names}}
+spec:
+  selector: {{matchLabels: {{app: zone}}}}
+  rules: [{{from: [{{source: {{principals: [cluster.local/ns/shop/sa/client]}}}}]}}]
+"
+    );
+    lab.apply(&manifest).unwrap();
+    lab.wait_ready("names/zone").unwrap();
+    lab.wait_for_policy("names/zone", "names/zone").unwrap();
+    let server = lab.v4("names/zone", 0).unwrap().ip().to_string();
+    let rcode = |from| {
+        let result = query(
+            lab,
+            from,
+            &["host.lab.example", "--tcp", "--server", &server],
+        );
+        result.message().unwrap().rcode.clone()
+    };
+
+    let answered = eventually("the server answers", HANG_TIMEOUT, || {
+        ensure!(rcode("shop/client") == "NOERROR");
+        Ok(())
+    });
+    answered.unwrap();
+    assert_eq!(rcode("shop/stranger"), "SERVFAIL");
 }

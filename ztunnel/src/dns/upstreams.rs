@@ -16,7 +16,7 @@ use capture::Netns;
 use parking_lot::{Mutex, RwLock};
 use socket2::SockRef;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
-use tokio::net::{TcpSocket, UdpSocket};
+use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
 
@@ -214,6 +214,19 @@ pub(crate) async fn query_server(
     result.map_err(|failure| UpstreamError::NoResponse(vec![failure]))
 }
 
+/// Like [`query_server`], on a connection that the caller opens.
+///
+/// # Errors
+/// The server failed or timed out.
+pub(crate) async fn query_over(
+    connect: impl Future<Output = io::Result<TcpStream>>,
+    server: SocketAddr,
+    query: &Query,
+) -> Result<Vec<u8>, UpstreamError> {
+    let exchange = async { exchange(connect.await?, query, query.id(), query.bytes()).await };
+    single_exchange(server, exchange).await
+}
+
 /// Sends a datagram to a server unchanged, because it may be signed, and returns the reply unchanged.
 ///
 /// # Errors
@@ -224,12 +237,14 @@ pub(crate) async fn relay_datagram(
     request: &[u8],
 ) -> Result<Vec<u8>, UpstreamError> {
     let is_reply = |response: &[u8]| message::is_reply_to(request, response);
-    let failure = match timeout(
-        SINGLE_SERVER_TIMEOUT,
-        over_udp(context, server, request, is_reply),
-    )
-    .await
-    {
+    single_exchange(server, over_udp(context, server, request, is_reply)).await
+}
+
+async fn single_exchange(
+    server: SocketAddr,
+    exchange: impl Future<Output = io::Result<Vec<u8>>>,
+) -> Result<Vec<u8>, UpstreamError> {
+    let failure = match timeout(SINGLE_SERVER_TIMEOUT, exchange).await {
         Ok(Ok(response)) => return Ok(response),
         Ok(Err(error)) => format!("{server}: {error}"),
         Err(_) => format!("{server}: no response within {SINGLE_SERVER_TIMEOUT:?}"),
@@ -303,9 +318,18 @@ async fn over_tcp(
 ) -> io::Result<Vec<u8>> {
     let family = capture::socket::domain_of(server.ip());
     let socket = capture::socket::tcp_socket(context.netns, family, context.mark, None)?;
-    let mut stream = TcpSocket::from_std_stream(socket.into())
+    let stream = TcpSocket::from_std_stream(socket.into())
         .connect(server)
         .await?;
+    exchange(stream, query, id, message).await
+}
+
+async fn exchange(
+    mut stream: TcpStream,
+    query: &Query,
+    id: u16,
+    message: &[u8],
+) -> io::Result<Vec<u8>> {
     stream.write_all(&framed(message)).await?;
     let length = stream.read_u16().await?;
     let mut response = vec![0; usize::from(length)];

@@ -21,6 +21,7 @@
 //! can query them.
 
 mod lookup;
+mod outbound;
 mod serve;
 mod telemetry;
 

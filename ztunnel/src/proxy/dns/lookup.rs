@@ -3,19 +3,20 @@
 //! result.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::Mutex;
 use tracing::warn;
 
 use super::telemetry::{QueryLabels, ResponseSource};
-use super::{DnsProxy, MAX_QUERIES_PER_POD};
+use super::{DnsProxy, MAX_QUERIES_PER_POD, outbound};
 use crate::dns::MAX_QUERIES_PER_NODE;
 use crate::dns::answer::{self, ExtendedError, Transport};
 use crate::dns::cache::Cache;
 use crate::dns::message::{self, Query, QueryError, Rcode};
 use crate::dns::names::{Decision, NameScope};
-use crate::dns::upstreams::{UpstreamError, query_server, relay_datagram};
+use crate::dns::upstreams::{UpstreamError, query_over, query_server, relay_datagram};
 use crate::failure::Failure;
 use crate::proxy::context::PodContext;
 
@@ -92,7 +93,7 @@ impl DnsProxy {
     /// Returns the response to a pod's message, or `None` if no response can be sent.
     pub(super) async fn respond(
         &self,
-        pod: &PodContext,
+        pod: &Arc<PodContext>,
         cache: &Mutex<Cache>,
         origin: QueryOrigin,
         message: &[u8],
@@ -142,7 +143,7 @@ impl DnsProxy {
             let source = ResponseSource::Cache;
             return Some(self.finish_forwarded(pod, &query, response, scope, source));
         }
-        let response = match self.forward(pod, transport, server, &query, &labels).await {
+        let response = match self.forward(pod, origin, server, &query, &labels).await {
             Ok(response) => response,
             Err(error) => {
                 return Some(self.fail(pod, origin, &query, &QueryFailure::Upstream(error)));
@@ -156,9 +157,12 @@ impl DnsProxy {
         Some(self.finish_forwarded(pod, &query, response, scope, ResponseSource::Upstream))
     }
 
-    /// The server that the pod addressed, unless it is one of the node's upstreams or this proxy itself.
+    /// The server that the pod addressed, unless it is this proxy itself, or one of the node's upstreams that needs no tunnel.
     fn custom_server(&self, pod: &PodContext, origin: QueryOrigin) -> Option<SocketAddr> {
-        addressed_server(pod, origin).filter(|server| !self.resolver.upstreams.contains(*server))
+        addressed_server(pod, origin).filter(|server| {
+            !self.resolver.upstreams.contains(*server)
+                || (origin.transport == Transport::Tcp && outbound::is_in_mesh(pod, *server))
+        })
     }
 
     /// Records an upstream response, and turns NXDOMAIN into NODATA for a mesh name.
@@ -183,8 +187,8 @@ impl DnsProxy {
     /// Forwards a query to `server`, or else to the node's upstreams, and records the upstream metrics.
     async fn forward(
         &self,
-        pod: &PodContext,
-        transport: Transport,
+        pod: &Arc<PodContext>,
+        origin: QueryOrigin,
         server: Option<SocketAddr>,
         query: &Query,
         labels: &QueryLabels,
@@ -192,9 +196,14 @@ impl DnsProxy {
         self.telemetry.record_forward(labels);
         let start = Instant::now();
         let (sockets, upstreams) = (pod.dns_sockets(), &self.resolver.upstreams);
-        let result = match server {
-            Some(server) => query_server(sockets, server, query, transport).await,
-            None => upstreams.query(sockets, query, transport).await,
+        let result = match (server, origin.transport) {
+            (Some(server), Transport::Udp) => {
+                query_server(sockets, server, query, Transport::Udp).await
+            }
+            (Some(server), Transport::Tcp) => {
+                query_over(outbound::connect(pod, origin.peer, server), server, query).await
+            }
+            (None, transport) => upstreams.query(sockets, query, transport).await,
         };
         self.telemetry
             .record_upstream_duration(labels, start.elapsed());
