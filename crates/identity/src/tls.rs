@@ -171,6 +171,17 @@ pub fn matches_uri_san(certificate: &CertificateDer<'_>, uri: &str) -> bool {
     parse(certificate).is_ok_and(|certificate| uri_sans(&certificate).any(|san| san == uri))
 }
 
+/// Whether a certificate has this DNS name. A wildcard is compared as text.
+pub fn has_dns_san(certificate: &CertificateDer<'_>, name: &str) -> bool {
+    use x509_parser::extensions::GeneralName::DNSName;
+
+    parse(certificate).is_ok_and(|certificate| {
+        let extension = certificate.subject_alternative_name().ok().flatten();
+        let mut names = extension.iter().flat_map(|sans| &sans.value.general_names);
+        names.any(|san| matches!(san, DNSName(san) if san.eq_ignore_ascii_case(name)))
+    })
+}
+
 /// The peer's identity after a completed handshake.
 ///
 /// Call this before trusting any data: it also rejects a peer that did not negotiate h2, which rustls allows when the

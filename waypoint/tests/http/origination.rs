@@ -450,3 +450,19 @@ async fn tcp_is_relayed_over_tls_and_a_missing_close_notify_is_an_error() {
     ])
     .await;
 }
+
+#[tokio::test]
+async fn a_wildcard_name_needs_that_very_name_in_the_certificate() {
+    let ca = ExternalCa::new();
+    let mut env = TestEnv::new().await;
+    let tls = Tls {
+        subject_alt_names: vec!["*.example.com".into()],
+        ..ca.tls()
+    };
+    for (service, name, status) in [("a", "*.example.com", 200), ("b", SERVER_NAME, 503)] {
+        let server = start_https_server(ca.acceptor(&[dns(name)], false)).await;
+        let vip = env.add_service(service, &[server]);
+        env.serve_with_policy(service, Protocol::Http1, vec![], policy(tls.clone()));
+        assert_eq!(env.get(vip, "/").await.status, status, "{name}");
+    }
+}

@@ -36,6 +36,8 @@ pub enum CaSource {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum SubjectAltName {
     Dns(ServerName<'static>),
+    /// Such as `*.example.com`. As in Envoy, the certificate must have this very name.
+    Wildcard(Arc<str>),
     Spiffe(SpiffeId),
     Uri(Arc<str>),
 }
@@ -51,9 +53,9 @@ pub struct ClientCertFiles {
 
 impl TlsSettings {
     /// Returns the settings with the requested host as SNI, if the rule takes it from the request. `None` if that host
-    /// is missing or invalid.
+    /// is invalid, or is missing and would be verified.
     pub fn for_host(self: &Arc<Self>, host: Option<&str>) -> Option<Arc<Self>> {
-        if !self.from_request {
+        if !self.from_request || (host.is_none() && self.ca == CaSource::Unverified) {
             return Some(Arc::clone(self));
         }
         let server = ServerName::try_from(host?.to_owned()).ok()?;
@@ -71,6 +73,9 @@ impl TlsSettings {
         let names = wire.subject_alt_names.iter().map(|name| {
             if let Ok(id) = name.parse() {
                 return Ok(SubjectAltName::Spiffe(id));
+            }
+            if name.starts_with("*.") {
+                return Ok(SubjectAltName::Wildcard(name.as_str().into()));
             }
             match name.parse::<http::Uri>() {
                 Ok(uri) if uri.scheme().is_some() => Ok(SubjectAltName::Uri(name.as_str().into())),

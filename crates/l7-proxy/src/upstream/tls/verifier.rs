@@ -79,6 +79,7 @@ impl ServerCertVerifier for SanVerifier {
         let id = identity::tls::peer_identity(std::slice::from_ref(end_entity));
         let matches = |name: &SubjectAltName| match name {
             SubjectAltName::Dns(name) => verify_server_name(&parsed, name).is_ok(),
+            SubjectAltName::Wildcard(name) => identity::tls::has_dns_san(end_entity, name),
             SubjectAltName::Spiffe(name) => id.as_ref() == Some(name),
             SubjectAltName::Uri(name) => identity::tls::matches_uri_san(end_entity, name),
         };

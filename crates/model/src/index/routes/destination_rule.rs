@@ -352,7 +352,9 @@ impl DestinationPort<'_> {
         {
             let mut entries = state.workloads.entries.claimants_in(host, self.namespace);
             let is_dynamic = entries.any(|(_, entry)| entry.resolution == Resolution::DynamicDns);
-            let domain = host.strip_prefix("*.").filter(|_| is_dynamic);
+            let domain = host
+                .strip_prefix("*.")
+                .filter(|_| is_dynamic || tls.insecure_skip_verify);
             let name = domain.unwrap_or(host);
             if !is_server_name(name) {
                 let message = format!(

@@ -147,7 +147,7 @@ fn parse_sans(sans: &[String], at: &str, diag: &mut Diagnostics) -> Vec<String> 
     for (position, name) in sans.iter().take(MAX_SANS).enumerate() {
         if name.parse::<spiffe::SpiffeId>().is_ok() {
             names.push(name.clone());
-        } else if is_server_name(&name.to_ascii_lowercase()) {
+        } else if is_server_name(&name.strip_prefix("*.").unwrap_or(name).to_ascii_lowercase()) {
             names.push(name.to_ascii_lowercase());
         } else {
             let reason = format!("{name:?} is neither a DNS name nor a SPIFFE id");
