@@ -249,8 +249,12 @@ fn proxy_header(
     downstream: &DownstreamPeer,
     endpoint: SocketAddr,
 ) -> Arc<[u8]> {
+    // The connections of a tunnel share its port. The previous hop is not trusted to name another address.
+    let reported = downstream.propagated.forwarded_for;
+    let reported =
+        reported.filter(|client| client.ip() == downstream.addr.ip() && client.port() != 0);
     let header = ProxyHeader {
-        source: downstream.addr,
+        source: reported.unwrap_or(downstream.addr),
         destination: match downstream.authority {
             Authority::Addr(dialled) => dialled,
             Authority::Host(..) => endpoint,

@@ -3,6 +3,7 @@
 //! breaker's connection limit.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use l7_rules::detect::HttpVersion;
 use l7_rules::traffic::circuit_breaker::BreakerResource;
@@ -15,6 +16,9 @@ use crate::failover;
 use crate::failure::Failure;
 use crate::proxy::Proxy;
 use crate::upstream::pool::{Checkout, Grant, Lease};
+
+/// A connection with a PROXY header is of no use once its one client has left, so the usual timeout would let them pile up.
+const SINGLE_CLIENT_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether another endpoint could take the request. Only a remote endpoint is given up for one.
 type HasAlternative<'a> = Option<&'a (dyn Fn() -> bool + Sync)>;
@@ -107,11 +111,13 @@ async fn wait_or_connect(
                 }
             }
         };
-        let accounting = (
-            Arc::clone(dest_state),
-            policy.connections,
-            connection_permit,
-        );
+        let mut connections = policy.connections;
+        if chosen.proxy_header.is_some() {
+            connections
+                .idle_timeout
+                .get_or_insert(SINGLE_CLIENT_IDLE_TIMEOUT);
+        }
+        let accounting = (Arc::clone(dest_state), connections, connection_permit);
         // Boxed, so that queued requests do not hold its memory.
         return Box::pin(slot.connect(connecting, accounting)).await;
     }
