@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use identity::tls::{self, CipherSuites, KeyExchange};
 use istiod_lite::app;
 use istiod_lite::config::{COMMAND_LINE, Config};
 use ops::metrics::{Exposition, Limits, Metrics};
@@ -44,6 +45,9 @@ fn main() -> ExitCode {
 }
 
 fn run(config: Config) -> anyhow::Result<()> {
+    if config.waypoint_pods.is_post_quantum {
+        tls::install_provider(&CipherSuites::default(), KeyExchange::PostQuantum)?;
+    }
     let metrics = Metrics::with_exposition(Exposition::Prometheus, Limits::default());
     metrics.install().context("metrics")?;
     let runtime = tokio::runtime::Builder::new_multi_thread()

@@ -74,8 +74,7 @@ impl ResolvesServerCert for ServingCertResolver {
 pub(crate) fn tls_config(
     resolver: Arc<ServingCertResolver>,
 ) -> Result<Arc<ServerConfig>, rustls::Error> {
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let mut config = ServerConfig::builder_with_provider(provider)
+    let mut config = ServerConfig::builder_with_provider(identity::tls::public_provider())
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?
         .with_client_cert_verifier(ca::authenticate::optional_client_auth())
         .with_cert_resolver(resolver);

@@ -136,7 +136,7 @@ const VARIABLES: &[Variable] = &[
     variable("WAYPOINT_IMAGE_PULL_SECRETS", "",
         "Secrets to pull that image with, in each Gateway's namespace, separated by commas")
         .flag("waypoint-image-pull-secrets"),
-    variable("COMPLIANCE_POLICY", "", "With `pqc`, deployed waypoints and gateways get the same variable")
+    variable("COMPLIANCE_POLICY", "", "With `pqc`, the xDS, CA and webhook ports accept only X25519MLKEM768, and deployed proxies get the same variable")
         .flag("compliance-policy"),
     variable("PLATFORM", "",
         "The cluster's platform; on `openshift` waypoints get no fixed user and group ID").flag("platform"),
