@@ -5,6 +5,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
 use serde_json::json;
 
 use crate::host::environment::private_directory;
@@ -24,7 +27,7 @@ const CRL_FILE: &str = "ca-crl.pem";
 pub(crate) struct GivenCa(BTreeMap<&'static str, String>);
 
 impl GivenCa {
-    /// Reads the files. The control plane checks that they belong together.
+    /// Reads the files. The control plane checks the chain.
     pub(crate) fn read(dir: &Path) -> Result<Self> {
         let read = |name: &str| {
             let path = dir.join(name);
@@ -42,6 +45,17 @@ impl GivenCa {
             );
             files.insert(name, text);
         }
+
+        let certificate = CertificateDer::from_pem_slice(files["ca-cert.pem"].as_bytes())
+            .context("--ca: ca-cert.pem has no certificate")?;
+        let key = PrivateKeyDer::from_pem_slice(files["ca-key.pem"].as_bytes())
+            .context("--ca: ca-key.pem has no private key")?;
+        let pair = CertifiedKey::from_der(vec![certificate], key, &identity::tls::provider());
+        ensure!(
+            !matches!(pair, Err(rustls::Error::InconsistentKeys(_))),
+            "--ca: ca-key.pem is not the key of ca-cert.pem"
+        );
+
         if dir.join(CRL_FILE).exists() {
             files.insert(CRL_FILE, read(CRL_FILE)?);
         }
@@ -71,6 +85,18 @@ impl GivenCa {
 mod tests {
     use super::*;
     use crate::lab::ca::Ca;
+
+    #[test]
+    fn the_key_of_another_certificate_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let ca = Ca::new("given").unwrap();
+        ca.write_to(dir.path(), &[&ca.root]).unwrap();
+        let other = rcgen::KeyPair::generate().unwrap();
+        std::fs::write(dir.path().join("ca-key.pem"), other.serialize_pem()).unwrap();
+
+        let error = GivenCa::read(dir.path()).err().unwrap().to_string();
+        assert!(error.ends_with("is not the key of ca-cert.pem"), "{error}");
+    }
 
     #[test]
     fn a_missing_or_malformed_file_is_named() {
