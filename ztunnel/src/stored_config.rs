@@ -10,6 +10,8 @@
 //! start checks it: a running process keeps what it has.
 
 mod file;
+#[cfg(test)]
+mod format_v3;
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
