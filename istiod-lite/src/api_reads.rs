@@ -72,9 +72,17 @@ pub(crate) async fn try_read(
         "/api/v1/namespaces/{}/{resource}/{name}",
         installation.namespace
     );
+    get_when_available(client, &path).await
+}
+
+/// As [`get`], but retries every error except 403.
+pub(crate) async fn get_when_available(
+    client: &Client,
+    path: &str,
+) -> Result<Option<Value>, RequestError> {
     let mut logged = false;
     loop {
-        match get(client, &path).await {
+        match get(client, path).await {
             Ok(object) => return Ok(object),
             Err(error) if error.code() == Some(403) => return Err(error),
             Err(error) if !logged => {

@@ -28,6 +28,8 @@ use crate::certificates::authenticator::Authenticator;
 use crate::certificates::reconciler::{CaContext, CaReconciler};
 use crate::certificates::replica_sync;
 use crate::certificates::service::CaService;
+use crate::clusters::copies::CopyKeeper;
+use crate::clusters::offers::Offers;
 use crate::clusters::remote::OwnCluster;
 use crate::clusters::source::ClusterBackend;
 use crate::clusters::stored::InputWriter;
@@ -41,7 +43,8 @@ use crate::controllers::root_configmaps::{REVOCATION_LISTS, ROOTS};
 use crate::controllers::status::StatusSink;
 use crate::controllers::{gateways, root_configmaps};
 use crate::inputs::UnknownInputs;
-use crate::inputs::storage::Location;
+use crate::inputs::exchange::CopyExchange;
+use crate::inputs::storage::{Location, Validity};
 use crate::linkerd;
 use crate::modules::{FetchSettings, Modules};
 use crate::serving::{ListenerLimits, ServingCertResolver};
@@ -107,7 +110,13 @@ pub async fn start(
             )
         }
     };
-    let (input_writer, restored) = InputWriter::open(storage, &config).await;
+    let validity = Validity {
+        max_age: config.stored_max_age,
+        valid_from: cluster
+            .inputs_valid_from(&deployed, &config.ca.state_dir)
+            .await,
+    };
+    let (input_writer, restored) = InputWriter::open(storage, validity, &config).await;
     let unknown_inputs = Arc::new(UnknownInputs::default());
     let last_valid = || restored.mesh_config(&unknown_inputs);
     let index = new_index(&mut config, &cluster, last_valid).await?;
@@ -133,7 +142,7 @@ pub async fn start(
         }
     };
 
-    let remotes = cluster.remotes(&config, restored.clusters(), &metrics)?;
+    let remotes = cluster.remotes(&config, &metrics)?;
     let xds_cache = Arc::new(XdsCache::default());
     let modules = Modules::new(
         Arc::clone(&xds_cache),
@@ -142,6 +151,8 @@ pub async fn start(
     );
     let index = Arc::new(RwLock::new(index));
     let has_sidecars = config.installation.linkerd.is_some();
+    let (offers, offered) = Offers::new();
+    let (copies, returned) = CopyExchange::new();
     let state = SharedState {
         linkerd: has_sidecars.then(|| linkerd_api::Discovery::start(&index, drain.clone())),
         index,
@@ -155,12 +166,15 @@ pub async fn start(
         modules: Arc::new(modules),
         unknown_inputs,
         storage_problems: Arc::default(),
-        remotes_changed: Arc::default(),
+        remotes_version: Arc::default(),
+        offers,
+        copies,
     };
     let sources = Sources {
         own: cluster.source(&config)?,
         remotes,
         restored,
+        offers: offered,
     };
     let (leadership, election) =
         cluster.leadership(&deployed, &config.replica, config.lease, drain.clone());
@@ -173,7 +187,9 @@ pub async fn start(
     let interval = config.poll_interval;
     let writing = input_writer.run(state.clone(), leadership.clone(), interval, drain.clone());
     let input_writer = task::spawn("stored inputs", writing);
-    Controller::start(
+    let keeper = CopyKeeper::new(state.clone(), Arc::clone(&ca), validity, &config);
+    task::spawn("input copies", keeper.run(returned, drain.clone()));
+    let controller_failed = Controller::start(
         sources,
         state.clone(),
         (status_sink, fetcher),
@@ -197,6 +213,7 @@ pub async fn start(
         Arc::clone(&state.index),
         Arc::clone(&callers),
         Arc::clone(&state.connections),
+        Arc::clone(&state.copies),
         &config,
         drain.clone(),
     );
@@ -357,7 +374,12 @@ pub async fn start(
                 .context("the monitoring server failed")
         };
         let linkerd_servers = futures_util::future::try_join_all(linkerd_servers);
-        tokio::try_join!(server, linkerd_servers, admin_server, monitoring_server)?;
+        let serving =
+            async { tokio::try_join!(server, linkerd_servers, admin_server, monitoring_server) };
+        tokio::select! {
+            served = Box::pin(serving) => served?,
+            Ok(error) = controller_failed => return Err(error.into()),
+        };
         // Wait until the Lease is released, and the record of issued certificates and the inputs are written.
         let writers = [election, replica_sync, plugin_sync, Some(input_writer)];
         for handle in writers.into_iter().flatten() {

@@ -5,34 +5,40 @@
 //! Events are debounced into batches. Resources are published before status is written, and status writes never delay a
 //! push.
 
+pub(crate) mod copies;
+mod dropped;
 mod fetched;
+pub(crate) mod offers;
 pub mod remote;
 pub mod source;
 pub(crate) mod stored;
+mod values;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use cluster::{Batch, Client, Event, Events, Kind, Source};
-use model::index::{Changes, Index};
+use model::index::{Changes, Index, OutdatedStartup};
 use model::output::xds::ResourceType;
 use multicluster::{Clusters, RemoteClusters};
 use ops::health::ReadyHandle;
 use ops::shutdown::DrainSignal;
 use ops::task;
 use parking_lot::RwLock;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 
 use self::fetched::FetchedInputs;
+use self::offers::{Offer, Offered, Offers};
 use self::stored::Restored;
 use crate::config::Config;
 use crate::controllers::jwks::JwksFetcher;
 use crate::controllers::status::{CONCURRENT_STATUS_WRITES, StatusQueue, StatusSink};
-use crate::inputs::UnknownInputs;
+use crate::inputs::exchange::CopyExchange;
+use crate::inputs::{Input, UnknownInputs};
 use crate::modules::Modules;
 use crate::xds::cache::XdsCache;
 use crate::xds::connections::Connections;
@@ -79,8 +85,10 @@ pub struct SharedState {
     pub(crate) unknown_inputs: Arc<UnknownInputs>,
     /// Why inputs are not stored.
     pub(crate) storage_problems: Arc<RwLock<Vec<String>>>,
-    /// Whether the exports of remote clusters have changed since they were stored.
-    pub(crate) remotes_changed: Arc<AtomicBool>,
+    /// Counts the changes to the exports of remote clusters.
+    pub(crate) remotes_version: Arc<AtomicU64>,
+    pub(crate) offers: Offers,
+    pub(crate) copies: Arc<CopyExchange>,
 }
 
 /// Applies cluster events to the index until shutdown.
@@ -93,6 +101,7 @@ pub struct Controller {
     state: SharedState,
     reported: BTreeSet<String>,
     fetched: FetchedInputs,
+    offers: mpsc::Receiver<Offer>,
 }
 
 /// Where the controller's objects come from.
@@ -100,10 +109,12 @@ pub(crate) struct Sources {
     pub(crate) own: Source,
     pub(crate) remotes: Option<RemoteClusters>,
     pub(crate) restored: Restored,
+    pub(crate) offers: mpsc::Receiver<Offer>,
 }
 
 impl Controller {
-    /// Spawns the controller loop, the fetchers of JWKS and referenced objects, and the status writer.
+    /// Spawns the controller loop, the fetchers of JWKS and referenced objects, and the status writer. The result
+    /// gets the reason if the replica must not go on.
     pub(crate) fn start(
         sources: Sources,
         state: SharedState,
@@ -112,12 +123,13 @@ impl Controller {
         config: &Config,
         ready: ReadyHandle,
         drain: DrainSignal,
-    ) {
+    ) -> oneshot::Receiver<OutdatedStartup> {
         // Status files of different objects share directories, which a concurrent removal could delete.
         let concurrency = client.as_ref().map_or(1, |_| CONCURRENT_STATUS_WRITES);
         let controller = Self {
             source: sources.own,
             remotes: sources.remotes,
+            offers: sources.offers,
             remote_timeout: config.remote_cluster_timeout,
             state: state.clone(),
             reported: BTreeSet::new(),
@@ -131,28 +143,38 @@ impl Controller {
             ),
         };
         let synced = Arc::new(Notify::new());
-        let running = controller.run(ready, Arc::clone(&synced), drain.clone());
-        task::spawn("controller", running);
+        let running = Box::pin(controller.run(ready, Arc::clone(&synced), drain.clone()));
+        let (fail, failed) = oneshot::channel();
+        task::spawn("controller", async move {
+            if let Err(error) = running.await {
+                _ = fail.send(error);
+            }
+        });
         task::spawn("status writer", async move {
             synced.notified().await;
             sink.run(state.index, state.status_queue, concurrency, drain)
                 .await;
         });
+        failed
     }
 
-    async fn run(mut self, ready: ReadyHandle, synced: Arc<Notify>, drain: DrainSignal) {
+    async fn run(
+        mut self,
+        ready: ReadyHandle,
+        synced: Arc<Notify>,
+        drain: DrainSignal,
+    ) -> Result<(), OutdatedStartup> {
         let Some(batch) = self.initial_batch(&drain).await else {
-            return;
+            return Ok(());
         };
         let (changes, mut problems) = (self.apply(batch.events), batch.problems);
-        let restored = self
-            .fetched
-            .restored()
-            .apply_remotes(&mut self.state.index.write(), &self.state.unknown_inputs);
-        let changes = changes.merge(restored);
+        let restored = self.fetched.restored().inputs();
+        let exports = restored.filter_map(|stored| remote::adopt(&self.state, stored));
+        let changes = exports.fold(changes, Changes::merge);
         let Some(changes) = self.with_remotes(changes, &mut problems, &drain).await else {
-            return;
+            return Ok(());
         };
+        let changes = changes.merge(remote::remove_unlinked(&self.state).unwrap_or_default());
         let changes = self.fetched.with_initial(changes).await;
         // On a flat network, a proxy that loses a remote pod would send plaintext to its address.
         let unknown = remote::unknown_clusters(&self.state);
@@ -182,6 +204,11 @@ impl Controller {
         }
         ready.ready();
         synced.notify_one();
+        self.follow(drain).await
+    }
+
+    /// Publishes each change after the initial sync.
+    async fn follow(&mut self, drain: DrainSignal) -> Result<(), OutdatedStartup> {
         let mut published = Instant::now();
         let mut periodic = tokio::time::interval(CHECK_INTERVAL);
         periodic.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -191,35 +218,43 @@ impl Controller {
                 batch = self.source.next() => batch,
                 remote_changes = remote::next(&mut self.remotes) => {
                     let changes = remote::apply(&self.state, remote_changes);
-                    let problems = self.state.source_problems.read().clone();
-                    self.publish(changes, problems);
+                    self.publish_changes(changes);
                     continue;
                 }
                 Some(update) = self.fetched.next() => {
                     let changes = self.fetched.apply(update).await;
-                    let problems = self.state.source_problems.read().clone();
-                    self.publish(changes, problems);
+                    self.publish_changes(changes);
                     continue;
                 }
                 rejections = self.state.connections.changed_rejections() => {
                     let changes = self.state.index.write().set_rejections(&rejections);
-                    let problems = self.state.source_problems.read().clone();
-                    self.publish(changes, problems);
+                    self.publish_changes(changes);
                     continue;
                 }
                 reports = self.state.connections.plugins.changed() => {
                     let changes = self.state.index.write().set_load_reports(reports);
-                    let problems = self.state.source_problems.read().clone();
-                    self.publish(changes, problems);
+                    self.publish_changes(changes);
+                    continue;
+                }
+                missing = self.state.connections.missing_keys.changed() => {
+                    let changes = self.state.index.write().set_missing_keys(missing);
+                    self.publish_changes(changes);
+                    continue;
+                }
+                Some(offer) = self.offers.recv() => {
+                    _ = offer.adopted.send(self.adopt(&offer.values).await?);
                     continue;
                 }
                 _ = periodic.tick() => {
+                    if let Some(changes) = remote::remove_unlinked(&self.state) {
+                        self.publish_changes(changes);
+                    }
                     self.check_mixed_ztunnels(&mut mixed_checked);
                     let unknown = remote::unknown_clusters(&self.state);
                     self.state.xds_cache.retain_unknown_clusters(&unknown);
                     continue;
                 }
-                () = drain.requested() => return,
+                () = drain.requested() => return Ok(()),
             };
             let skip_debounce =
                 self.source.has_atomic_changes() && published.elapsed() >= DEBOUNCE_MAX;
@@ -232,6 +267,43 @@ impl Controller {
             self.publish(changes, batch.problems);
             published = Instant::now();
         }
+    }
+
+    /// Publishes the offered values that were confirmed later than this replica's, and returns their inputs.
+    async fn adopt(&mut self, offered: &Offered) -> Result<BTreeSet<Input>, OutdatedStartup> {
+        let mut adopted = BTreeSet::new();
+        let mut changes = Changes::default();
+
+        // The mesh configuration comes first, because it decides which other inputs are needed.
+        if let Some(other) = offered.get(&Input::mesh_config())
+            && self.state.unknown_inputs.is_older_than(other)
+            && let Ok(text) = str::from_utf8(&other.value)
+        {
+            changes = {
+                let mut index = self.state.index.write();
+                let changes = index.adopt_mesh_config(text)?;
+                self.state.unknown_inputs.restore(other);
+                changes
+            };
+            changes = changes.merge(self.apply(Events::default()));
+            changes = self.fetched.with_new(changes).await;
+            adopted.insert(other.input.clone());
+        }
+
+        for other in offered.values() {
+            if let Some(exports) = remote::adopt(&self.state, other) {
+                changes = changes.merge(exports);
+                adopted.insert(other.input.clone());
+            }
+        }
+        changes = changes.merge(self.fetched.adopt_jwks(offered, &mut adopted));
+        changes = changes.merge(self.fetched.adopt_authorities(offered, &mut adopted));
+
+        for input in &adopted {
+            tracing::debug!(%input, "using the value that another replica has read later");
+        }
+        self.publish_changes(changes);
+        Ok(adopted)
     }
 
     /// Applies local events, which may change which services are global.
@@ -248,6 +320,10 @@ impl Controller {
         };
         if let Some(remotes) = &self.remotes {
             remotes.set_scope(index.service_scope());
+        }
+        match index.mesh_config_error() {
+            Some(error) => self.state.unknown_inputs.fail(Input::mesh_config(), &error),
+            None => self.state.unknown_inputs.clear(&Input::mesh_config()),
         }
         changes
     }
@@ -330,8 +406,7 @@ impl Controller {
             .index
             .write()
             .set_caller_dependent(policies.unwrap_or_default());
-        let problems = self.state.source_problems.read().clone();
-        self.publish(changes, problems);
+        self.publish_changes(changes);
     }
 
     /// Extends `batch` with the events that arrive within the debounce window. A route from an API server ends the
@@ -356,6 +431,12 @@ impl Controller {
             }
         }
         batch
+    }
+
+    /// Publishes changes that do not come from the event source.
+    fn publish_changes(&mut self, changes: Changes) {
+        let problems = self.state.source_problems.read().clone();
+        self.publish(changes, problems);
     }
 
     fn publish(&mut self, changes: Changes, source_problems: Vec<cluster::Diagnostic>) {

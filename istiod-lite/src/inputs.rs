@@ -2,9 +2,19 @@
 //! The inputs that are read apart from the cluster's watches, and that can be unavailable on their own.
 //!
 //! An input is present, absent or unknown. Only a confirmed absence removes anything. An unknown input keeps its last
-//! value, and is listed here with its age. The values that are not secret are also stored, for the next start.
+//! value, and is listed here with its age. Each value that is not secret carries the time when it was last confirmed,
+//! and the newest wins, wherever it comes from:
+//!
+//! ```text
+//!  storage: ConfigMaps ◄──► replica ◄──► exchange ◄──► sealed copies at each proxy
+//! ```
 
+pub(crate) mod exchange;
 mod format;
+#[cfg(test)]
+mod format_v3;
+pub(crate) mod rollback;
+pub(crate) mod sealed;
 pub(crate) mod storage;
 
 use std::collections::BTreeMap;
@@ -129,7 +139,22 @@ impl UnknownInputs {
 
     /// Records that the stored value of an input is in use.
     pub(crate) fn restore(&self, stored: &StoredInput) {
-        self.fail_since(stored.input.clone(), stored.read_at, &"it is not read yet");
+        let mut inputs = self.0.lock();
+        let error = inputs.remove(&stored.input).map(|unknown| unknown.error);
+        let error = error.unwrap_or_else(|| "it is not read yet".to_owned());
+        let since = stored.read_at;
+        inputs.insert(stored.input.clone(), Unknown { since, error });
+    }
+
+    /// Whether an input is unknown, and `other` was confirmed later than this replica's value.
+    pub(crate) fn is_older_than(&self, other: &StoredInput) -> bool {
+        self.since(&other.input)
+            .is_some_and(|since| since < other.read_at)
+    }
+
+    /// Whether an input of a matching kind is unknown.
+    pub(crate) fn any(&self, matches: impl Fn(InputKind) -> bool) -> bool {
+        self.0.lock().keys().any(|input| matches(input.kind))
     }
 
     /// Records that an input was read, or is no longer needed.
@@ -144,7 +169,7 @@ impl UnknownInputs {
     }
 
     /// Since when an input is unknown, if it is.
-    fn since(&self, input: &Input) -> Option<SystemTime> {
+    pub(crate) fn since(&self, input: &Input) -> Option<SystemTime> {
         self.0.lock().get(input).map(|unknown| unknown.since)
     }
 

@@ -4,8 +4,10 @@
 mod budget;
 pub(crate) mod cache;
 pub mod connections;
+mod copies;
 mod grpc;
 pub(crate) mod istioctl;
+pub(crate) mod missing_keys;
 pub(crate) mod module_service;
 mod node;
 pub(crate) mod pilot_metrics;

@@ -33,6 +33,9 @@ pub const PLUGIN_TYPE_URL: &str = "type.googleapis.com/culvert.waypoint.Plugin";
 /// a request with a nonce.
 pub const RESOURCE_STATES_NONCE: &str = "states";
 
+/// The nonce of a request that only returns the copies that [`ads::InputCopies`] asks for.
+pub const INPUT_COPIES_NONCE: &str = "copies";
+
 /// Type URL of [`telemetry::ConnectionLogs`] resources.
 pub const CONNECTION_LOGS_TYPE_URL: &str = "type.googleapis.com/culvert.telemetry.ConnectionLogs";
 

@@ -24,6 +24,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use aws_lc_rs::{aead, hkdf};
 use rcgen::{
     CertificateParams, DistinguishedName, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PublicKeyData, SanType, SerialNumber, SignatureAlgorithm, SigningKey,
@@ -274,6 +275,15 @@ impl std::fmt::Debug for Ca {
 }
 
 impl Ca {
+    /// A key for `purpose` that all replicas with this signing key share, and no one else has (HKDF, RFC 5869).
+    pub fn derive_key(&self, purpose: &str) -> aead::UnboundKey {
+        let secret = self.signing.issuer.key().0.serialized_der();
+        let extracted = hkdf::Salt::new(hkdf::HKDF_SHA256, b"culvert").extract(secret);
+        let info = [purpose.as_bytes()];
+        let key = extracted.expand(&info, &aead::AES_256_GCM);
+        key.expect("HKDF gives 32 bytes").into()
+    }
+
     /// Opens the self-managed CA under `state`, creating it on the first start.
     pub fn self_managed(
         state: &Path,

@@ -98,11 +98,16 @@ fn is_before(deadline: Option<Instant>) -> bool {
     deadline.is_some_and(|deadline| Instant::now() < deadline)
 }
 
+/// The annotations that a candidate writes as it acquires a Lease. It gets the Lease as it was, which is null if there
+/// was none, and the new `leaseTransitions`.
+pub type Annotate = fn(&Value, i32) -> Value;
+
 /// One candidate's part in an election.
 #[derive(Debug)]
 pub struct Election {
     lease: LeaseClient,
     observed: ObservedLease,
+    annotate: Option<Annotate>,
     deadline: watch::Sender<Option<Instant>>,
 }
 
@@ -113,9 +118,17 @@ impl Election {
         let election = Self {
             lease: LeaseClient::new(client, spec),
             observed: ObservedLease::default(),
+            annotate: None,
             deadline,
         };
         (election, Leadership(receiver))
+    }
+
+    /// Annotates the Lease in the write that acquires it.
+    #[must_use]
+    pub fn with_annotations(self, annotate: Annotate) -> Self {
+        let annotate = Some(annotate);
+        Self { annotate, ..self }
     }
 
     /// Runs until `stop`, then releases the Lease so that another candidate can take over at once. After each attempt,
@@ -157,13 +170,19 @@ impl Election {
 
     /// Tries to acquire or renew the Lease. Returns whether this replica holds it.
     async fn try_acquire(&mut self) -> Result<bool, RequestError> {
-        let record = self.lease.get().await?;
+        let object = self.lease.get_object().await?;
+        let record = object.clone().map(LeaseRecord::from_json).transpose()?;
         let action =
             self.observed
                 .decide(&self.lease.spec.identity, record.as_ref(), Instant::now());
         let written = match (&action, &record) {
             (LeaseAction::Acquire { transitions }, _) => {
-                self.lease.acquire(record.as_ref(), *transitions).await
+                let mut patch = self.lease.acquisition(*transitions);
+                if let Some(annotate) = self.annotate {
+                    let before = object.unwrap_or_default();
+                    patch["metadata"]["annotations"] = annotate(&before, *transitions);
+                }
+                self.lease.write(record.as_ref(), patch).await
             }
             (LeaseAction::Renew, Some(record)) => self.lease.renew(record).await,
             _ => return Ok(false),
@@ -203,19 +222,23 @@ impl LeaseClient {
         record: Option<&LeaseRecord>,
         transitions: i32,
     ) -> Result<LeaseRecord, RequestError> {
+        self.write(record, self.acquisition(transitions)).await
+    }
+
+    fn acquisition(&self, transitions: i32) -> Value {
         // Rounded up: other replicas must not take over early.
         let seconds = self.spec.times.duration.as_millis().div_ceil(1000);
         let spec = json!({
             "holderIdentity": self.spec.identity, "leaseDurationSeconds": seconds,
             "acquireTime": now(), "renewTime": now(), "leaseTransitions": transitions,
         });
-        self.write(record, &spec).await
+        json!({ "spec": spec })
     }
 
     /// Renews a Lease that this candidate holds.
     pub async fn renew(&self, record: &LeaseRecord) -> Result<LeaseRecord, RequestError> {
         let spec = json!({ "renewTime": now() });
-        self.write(Some(record), &spec).await
+        self.write(Some(record), json!({ "spec": spec })).await
     }
 
     /// Clears the holder, if it is this candidate.
@@ -226,16 +249,21 @@ impl LeaseClient {
             .is_some_and(|record| record.holder == self.spec.identity)
         {
             let spec = json!({ "holderIdentity": "" });
-            self.write(record.as_ref(), &spec).await?;
+            self.write(record.as_ref(), json!({ "spec": spec })).await?;
         }
         Ok(())
     }
 
     /// Reads the Lease; `None` if it does not exist.
     pub async fn get(&self) -> Result<Option<LeaseRecord>, RequestError> {
+        let object = self.get_object().await?;
+        object.map(LeaseRecord::from_json).transpose()
+    }
+
+    async fn get_object(&self) -> Result<Option<Value>, RequestError> {
         let request = Request::get(format!("{}/{}", self.path, self.spec.name)).body(Vec::new());
         match self.send(request).await {
-            Ok(lease) => Ok(Some(LeaseRecord::from_json(lease)?)),
+            Ok(lease) => Ok(Some(lease)),
             Err(error) if error.code() == Some(404) => Ok(None),
             Err(error) => Err(error),
         }
@@ -244,9 +272,9 @@ impl LeaseClient {
     async fn write(
         &self,
         record: Option<&LeaseRecord>,
-        spec: &Value,
+        mut object: Value,
     ) -> Result<LeaseRecord, RequestError> {
-        let mut object = json!({ "metadata": { "name": self.spec.name }, "spec": spec });
+        object["metadata"]["name"] = json!(self.spec.name);
         let manager = self.spec.manager;
         let written = match record {
             // Optimistic concurrency: the write fails if the Lease has changed since it was read.

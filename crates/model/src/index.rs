@@ -58,7 +58,9 @@ use crate::status::proxy_rejected;
 use crate::wellknown;
 
 pub use self::findings::{AffectedTraffic, Findings};
+pub use self::ingress::rollout::MissingKeys;
 pub use self::linkerd::routes::{Outbound, OutboundRoute};
+pub use self::mesh_config::OutdatedStartup;
 pub use self::plugins::load_state::{LoadReport, LoadReports, LoadState};
 pub use self::statuses::StatusTarget;
 pub use self::unread::Unread;
@@ -211,6 +213,32 @@ impl Index {
             .policy
             .authentications
             .set_jwks(&source, jwks, &mut self.work);
+        self.derive()
+    }
+
+    /// Applies keys that another replica has fetched. A failure of this one's fetch stays reported.
+    pub fn adopt_jwks(&mut self, source: &JwksSource, jwks: FetchedJwks) -> Changes {
+        let authentications = &mut self.state.policy.authentications;
+        authentications.adopt_jwks(source, jwks, &mut self.work);
+        self.derive()
+    }
+
+    /// While the mesh configuration is invalid, makes `text` its last valid form.
+    ///
+    /// # Errors
+    /// It differs from the active one in a key that is read only at startup.
+    pub fn adopt_mesh_config(&mut self, text: &str) -> Result<Changes, OutdatedStartup> {
+        let state = &mut *self.state;
+        state
+            .mesh_configs
+            .adopt(text, &state.settings, &mut self.work)?;
+        Ok(self.apply([]))
+    }
+
+    /// Replaces the key pairs that the gateway pods of all replicas lack.
+    pub fn set_missing_keys(&mut self, missing: MissingKeys) -> Changes {
+        let rollouts = &mut self.state.ingress.rollouts;
+        rollouts.missing_keys.set_all(missing, &mut self.work);
         self.derive()
     }
 

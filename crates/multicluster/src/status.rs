@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The state of the remote clusters, as the admin API and the metrics show it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use admin_api::istiod::clusters::{ClusterStatus, SyncStatus};
 use cluster::{Connection, Diagnostic, Severity};
@@ -81,6 +81,17 @@ impl Clusters {
             .flatten()
             .filter(|link| link.cluster == cluster);
         named.find_map(|link| link.kubeconfig.as_ref()?.connection())
+    }
+
+    /// The clusters that a Secret names, even with a refused kubeconfig. None while the Secrets cannot be listed.
+    pub fn linked(&self) -> Option<BTreeSet<String>> {
+        let state = self.0.borrow();
+        let names = state
+            .links
+            .as_ref()?
+            .iter()
+            .map(|link| link.cluster.clone());
+        state.secrets_error.is_none().then(|| names.collect())
     }
 
     /// Why the Secrets cannot be read, if so.

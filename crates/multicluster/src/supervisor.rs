@@ -35,8 +35,6 @@ pub struct Settings {
     pub directories: Directories,
     /// How long a cluster may take to sync before it is reported.
     pub sync_timeout: Duration,
-    /// The clusters whose exports the index has from an earlier control plane. Each is removed once no Secret names it.
-    pub restored: BTreeSet<String>,
 }
 
 /// The changes of all remote clusters. Dropping it stops reading them.
@@ -67,7 +65,6 @@ impl RemoteClusters {
                 settings.directories,
             ),
             readers: BTreeMap::new(),
-            restored: settings.restored,
             context: Arc::new(Context {
                 mesh: settings.mesh,
                 namespace: settings.namespace,
@@ -118,7 +115,6 @@ impl RemoteClusters {
 struct Supervisor {
     secrets: RemoteSecrets,
     readers: BTreeMap<String, (watch::Sender<Kubeconfig>, JoinHandle<()>)>,
-    restored: BTreeSet<String>,
     context: Arc<Context>,
 }
 
@@ -158,7 +154,11 @@ impl Supervisor {
         // The problems of a directory are those of the local cluster, which reports them.
         let mut problems = batch.problems.iter().filter(|_| is_api_server);
         let error = problems.find(|problem| problem.severity == Severity::Error);
-        self.set_secrets_error(error.map(|problem| format!("remote Secrets: {problem}")));
+        let error = error.map(|problem| format!("remote Secrets: {problem}"));
+        // An error is set before the links and cleared after them, so that a partial list never passes for a whole one.
+        if error.is_some() {
+            self.set_secrets_error(error.clone());
+        }
         for action in batch
             .events
             .into_iter()
@@ -170,30 +170,8 @@ impl Supervisor {
                 .counter("remote_cluster_secret_events_total", &labels)
                 .increment(1);
         }
-        let links = self.secrets.links();
-        if error.is_none() {
-            self.remove_restored(&links).await;
-        }
-        self.reconcile(links).await;
-    }
-
-    /// A cluster whose kubeconfig is refused is still named, and so keeps its exports.
-    async fn remove_restored(&mut self, links: &[Link]) {
-        let is_gone = |cluster: &String| links.iter().all(|link| link.cluster != *cluster);
-        let gone: Vec<_> = self.restored.extract_if(.., is_gone).collect();
-
-        // A reader's cluster is removed after its last update.
-        for cluster in gone
-            .into_iter()
-            .filter(|cluster| !self.readers.contains_key(cluster))
-        {
-            tracing::info!(cluster, "remote cluster removed");
-            _ = self
-                .context
-                .changes
-                .send(RemoteChange::Removed(cluster))
-                .await;
-        }
+        self.reconcile(self.secrets.links()).await;
+        self.set_secrets_error(error);
     }
 
     fn set_secrets_error(&self, error: Option<String>) {

@@ -24,6 +24,7 @@ use tonic::{Code, Status};
 use crate::backoff::{Backoff, Progress};
 use crate::call::AdsCall;
 use crate::decoder::{Decoded, ResponseDecoder};
+use crate::input_copies::CopyStore;
 use crate::mirror::{Freshness, Mirror};
 use crate::on_demand::OnDemandKeys;
 use crate::subscription::{
@@ -156,6 +157,7 @@ pub struct Client<C, O = ()> {
     /// As of the latest response.
     control_plane: ControlPlane,
     mirror: Option<Mirror>,
+    copies: CopyStore,
 }
 
 struct Subscriber {
@@ -219,6 +221,7 @@ impl<C, O: Observer> Client<C, O> {
             synced,
             control_plane: ControlPlane::Culvert,
             mirror: None,
+            copies: CopyStore::default(),
         }
     }
 
@@ -315,7 +318,9 @@ impl<C, O: Observer> Client<C, O> {
     {
         let (requests, outgoing) = mpsc::channel(self.subscribers.len() + MAX_QUEUED_ACKS);
         let mut deferred: Vec<_> = (0..self.subscribers.len()).collect();
-        for request in self.subscribe(&mut deferred) {
+        let mut held_copies = Some(self.copies.open());
+        for mut request in self.subscribe(&mut deferred) {
+            request.held_copies = held_copies.take();
             requests
                 .try_send(request)
                 .expect("the queue holds a request per subscription");
@@ -358,6 +363,14 @@ impl<C, O: Observer> Client<C, O> {
                 Ok(None) => return (Termination::Complete, "closed by the control plane".into()),
                 Err(status) => return (classify(&status), describe(&status)),
             };
+            if let Some(copies) = response.input_copies {
+                if let Some(reply) = self.copies.apply(copies) {
+                    let _ = requests.send(reply).await;
+                }
+                continue;
+            }
+
+            self.copies.drop_unless_maintained();
             *progress = Progress::Responses;
             self.detect_control_plane(&response);
             if !self.control_plane.serves(&response.type_url) {

@@ -31,6 +31,7 @@ pub use mirror::{Freshness, Mirror, MirrorStatus};
 mod backoff;
 mod call;
 mod decoder;
+mod input_copies;
 
 mod client;
 pub use client::{BoxFuture, Client, ControlPlane, Handler, Observer, Termination};

@@ -3,11 +3,12 @@
 //!
 //! Tells the fetchers what the index needs, waits a bounded time for what is new, and applies their results to the index.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use cluster::{Client, ObjectKey};
+use cluster::{Client, Kind, ObjectKey};
+use model::NamespacedName;
 use model::index::{Changes, Unread};
 use model::input::istio::request_authentication::{FetchedJwks, JwksSource, JwksSources};
 use ops::shutdown::DrainSignal;
@@ -16,6 +17,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::SharedState;
+use super::dropped::DroppedInputs;
+use super::offers::Offered;
 use super::stored::Restored;
 use crate::config::Config;
 use crate::controllers::jwks::{JwksFetcher, JwksUpdate};
@@ -47,6 +50,7 @@ pub(super) struct FetchedInputs {
     namespace: String,
     /// Empty after the first publication.
     restored: Restored,
+    dropped: DroppedInputs,
 }
 
 impl FetchedInputs {
@@ -82,6 +86,7 @@ impl FetchedInputs {
             references,
             namespace: config.installation.namespace.clone(),
             restored,
+            dropped: DroppedInputs::default(),
         }
     }
 
@@ -97,6 +102,76 @@ impl FetchedInputs {
     pub(super) async fn with_initial(&mut self, changes: Changes) -> Changes {
         let changes = changes.merge(self.initial_jwks().await);
         self.with_references(changes, INITIAL_FETCH_TIMEOUT).await
+    }
+
+    /// Takes the offered JWKS that were read later than this replica's, and adds them to `adopted`.
+    pub(super) fn adopt_jwks(&self, offered: &Offered, adopted: &mut BTreeSet<Input>) -> Changes {
+        let mut index = self.state.index.write();
+        let own = index
+            .fetched_jwks()
+            .map(|(_, source, jwks)| (source.clone(), jwks.read_at));
+        let own: BTreeMap<_, _> = own.collect();
+
+        let mut changes = Changes::default();
+        for source in self.jwks_sources.borrow().values().flatten() {
+            let Some(other) = offered.get(&Input::of_jwks(source)) else {
+                continue;
+            };
+            let is_newer = match own.get(source) {
+                Some(read_at) => *read_at < other.read_at,
+                None => self.dropped.allows(other),
+            };
+            if is_newer && let Ok(keys) = String::from_utf8(other.value.clone()) {
+                let unknown = &self.state.unknown_inputs;
+                if !own.contains_key(source) || unknown.is_older_than(other) {
+                    unknown.restore(other);
+                }
+                let read_at = other.read_at;
+                changes = changes.merge(index.adopt_jwks(source, FetchedJwks { keys, read_at }));
+                adopted.insert(other.input.clone());
+            }
+        }
+        changes
+    }
+
+    /// The same for the CA certificates of the objects that cannot be read.
+    pub(super) fn adopt_authorities(
+        &self,
+        offered: &Offered,
+        adopted: &mut BTreeSet<Input>,
+    ) -> Changes {
+        let mut index = self.state.index.write();
+        let mut changes = Changes::default();
+        let mut unread = Vec::new();
+        for object in self.referenced.borrow().objects() {
+            let Some(other) = offered.get(&Input::of_object(object)) else {
+                continue;
+            };
+            let is_newer = match index.authorities_of(object) {
+                Some(_) => self.state.unknown_inputs.is_older_than(other),
+                None => self.dropped.allows(other),
+            };
+            if is_newer && let Ok(pem) = String::from_utf8(other.value.clone()) {
+                if object.kind == Kind::ConfigMap {
+                    let namespace = object.namespace.as_deref().unwrap_or_default();
+                    let name = NamespacedName::new(namespace, &*object.name);
+                    changes = changes.merge(index.set_bundle(&name, None));
+                }
+                let authorities = Some(pem);
+                unread.push((object.clone(), Some(Unread::Unknown { authorities })));
+                self.state.unknown_inputs.restore(other);
+                adopted.insert(other.input.clone());
+            }
+        }
+
+        // The next successful read replaces them, even if the object has not changed.
+        self.referenced.send_if_modified(|wanted| {
+            wanted
+                .unread
+                .extend(unread.iter().map(|(object, _)| object.clone()));
+            !unread.is_empty()
+        });
+        changes.merge(index.set_unread(unread))
     }
 
     /// Requests what changed objects newly refer to, and adds what arrives in time.
@@ -125,16 +200,21 @@ impl FetchedInputs {
     }
 
     /// Updates and returns the set of JWKS to fetch.
-    fn request_jwks(&self) -> BTreeSet<JwksSource> {
+    fn request_jwks(&mut self) -> BTreeSet<JwksSource> {
         let sources = self.state.index.write().jwks_sources();
         self.jwks_sources.send_if_modified(|current| {
             let changed = *current != sources;
             if changed {
-                current.clone_from(&sources);
                 let names = sources.values().flatten().map(Input::of_jwks);
                 let names: BTreeSet<_> = names.map(|input| input.name).collect();
                 let unknown = &self.state.unknown_inputs;
                 unknown.retain(InputKind::Jwks, |name| names.contains(name));
+
+                let before = current.values().flatten().map(Input::of_jwks);
+                for input in before.filter(|input| !names.contains(&input.name)) {
+                    self.dropped.insert(&input, SystemTime::now());
+                }
+                current.clone_from(&sources);
             }
             changed
         });
@@ -212,19 +292,22 @@ impl FetchedInputs {
     }
 
     fn apply_references(&self, updates: references::Updates) -> Changes {
+        let mut index = self.state.index.write();
         self.referenced.send_if_modified(|wanted| {
             for object in updates.objects() {
-                wanted.unread.remove(object);
+                if wanted.unread.remove(object) {
+                    self.state.unknown_inputs.clear(&Input::of_object(object));
+                }
             }
             // The poller has nothing to do for it.
             false
         });
-        updates.apply(&mut self.state.index.write())
+        updates.apply(&mut index)
     }
 
     /// Updates the set of objects to poll. The new ones are added to `missing`, and are unknown until they are read.
     /// Returns what that changes, or `None` if there is no new one.
-    fn request_references(&self, missing: &mut BTreeSet<ObjectKey>) -> Option<Changes> {
+    fn request_references(&mut self, missing: &mut BTreeSet<ObjectKey>) -> Option<Changes> {
         let mut index = self.state.index.write();
         let mut wanted = references::Wanted::from_index(&index, &self.namespace);
         let (new, dropped) = {
@@ -241,6 +324,8 @@ impl FetchedInputs {
 
         let mut unread = Vec::new();
         for object in dropped {
+            self.dropped
+                .insert(&Input::of_object(&object), SystemTime::now());
             missing.remove(&object);
             wanted.unread.remove(&object);
             unread.push((object, None));

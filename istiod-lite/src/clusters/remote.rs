@@ -1,17 +1,18 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Remote clusters in the control plane: applies their changes to the index, and reports their state.
 
-use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use admin_api::istiod::clusters::{ClusterStatus, GatewayStatus, SyncStatus};
 use cluster::{Diagnostic, Severity};
-use model::index::remote::Summary;
+use model::index::remote::{Summary, Update};
 use model::index::{Changes, Index};
 use multicluster::{RemoteChange, RemoteClusters};
 
 use super::SharedState;
 use crate::config::Config;
+use crate::inputs::{Input, InputKind, StoredInput};
+use crate::xds::cache::UnknownClusters;
 
 /// What the settings say about the control plane's own cluster.
 #[derive(Debug)]
@@ -56,7 +57,10 @@ pub(super) async fn next(remotes: &mut Option<RemoteClusters>) -> Vec<RemoteChan
 pub(super) fn apply(state: &SharedState, remote_changes: Vec<RemoteChange>) -> Changes {
     let apply = |change| match change {
         RemoteChange::Updated(cluster, update) => {
-            state.index.write().apply_remote(&cluster, *update)
+            let mut index = state.index.write();
+            let input = Input::new(InputKind::RemoteCluster, &cluster);
+            state.unknown_inputs.clear(&input);
+            index.apply_remote(&cluster, *update)
         }
         RemoteChange::Removed(cluster) => state.index.write().remove_remote(&cluster),
     };
@@ -64,20 +68,96 @@ pub(super) fn apply(state: &SharedState, remote_changes: Vec<RemoteChange>) -> C
         .into_iter()
         .map(apply)
         .fold(Changes::default(), Changes::merge);
-    state.remotes_changed.store(true, Ordering::Relaxed);
+    state.remotes_version.fetch_add(1, Ordering::Relaxed);
     changes
 }
 
-/// The linked clusters that are not being read. Their stored exports may be older than what the proxies have.
-pub(super) fn unknown_clusters(state: &SharedState) -> BTreeSet<String> {
-    let statuses = state.remotes.iter().flat_map(|remotes| remotes.statuses());
-    let statuses: Vec<_> = statuses.collect();
+/// Takes another replica's exports of a cluster that may be linked, if this one has older ones or none.
+pub(super) fn adopt(state: &SharedState, stored: &StoredInput) -> Option<Changes> {
+    if stored.input.kind != InputKind::RemoteCluster {
+        return None;
+    }
+    let cluster = &stored.input.name;
+    let remotes = state.remotes.as_ref()?;
+    // A reader sends only changes to what it has sent before.
+    if is_synced(&remotes.statuses(), cluster) {
+        return None;
+    }
+    let linked = remotes.linked();
+    let is_newer =
+        !state.index.read().has_remote(cluster) || state.unknown_inputs.is_older_than(stored);
+    if !is_newer || linked.is_some_and(|linked| !linked.contains(cluster)) {
+        return None;
+    }
+
+    let update = Update::from_stored(&stored.value).inspect_err(|error| {
+        tracing::warn!(input = %stored.input, %error, "stored exports are invalid, continuing without them");
+    });
+    let update = update.ok()?;
+    let mut index = state.index.write();
+    state.unknown_inputs.restore(stored);
+    state.remotes_version.fetch_add(1, Ordering::Relaxed);
+    Some(index.apply_remote(cluster, update))
+}
+
+/// Removes the exports of the clusters that no Secret names. `None` if there are none.
+pub(super) fn remove_unlinked(state: &SharedState) -> Option<Changes> {
+    let linked = state.remotes.as_ref()?.linked()?;
     let index = state.index.read();
-    let unknown = statuses.into_iter().filter(|status| {
-        let is_read = status.sync_status == SyncStatus::Synced && index.has_remote(&status.id);
+    let unlinked = index.remotes().filter(|cluster| !linked.contains(*cluster));
+    let removals: Vec<_> = unlinked
+        .inspect(|cluster| tracing::info!(cluster, "remote cluster removed"))
+        .map(|cluster| RemoteChange::Removed(cluster.to_owned()))
+        .collect();
+    drop(index);
+    (!removals.is_empty()).then(|| apply(state, removals))
+}
+
+/// The clusters that are not being read. Their exports here may be older than what the proxies have.
+pub(super) fn unknown_clusters(state: &SharedState) -> UnknownClusters {
+    let Some(remotes) = &state.remotes else {
+        return UnknownClusters::default();
+    };
+    if remotes.linked().is_none() {
+        return UnknownClusters::AllExcept(state.own_cluster.id.clone());
+    }
+
+    let statuses = remotes.statuses();
+    let index = state.index.read();
+    let unknown = statuses.iter().filter(|status| {
+        let is_read = is_synced(&statuses, &status.id) && index.has_remote(&status.id);
         !is_read && status.id != state.own_cluster.id
     });
-    unknown.map(|status| status.id).collect()
+    UnknownClusters::Named(unknown.map(|status| status.id.clone()).collect())
+}
+
+/// Lists the remote clusters whose exports are in use although they are not being read.
+pub(super) fn track_unknown(state: &SharedState) {
+    let Some(remotes) = &state.remotes else {
+        return;
+    };
+    let (index, unknown) = (state.index.read(), &state.unknown_inputs);
+    unknown.retain(InputKind::RemoteCluster, |cluster| {
+        index.has_remote(cluster)
+    });
+
+    let statuses = remotes.statuses();
+    for status in &statuses {
+        let input = Input::new(InputKind::RemoteCluster, &status.id);
+        if is_synced(&statuses, &status.id) {
+            unknown.clear(&input);
+        } else if index.has_remote(&status.id) {
+            let error = status.last_error.as_deref().or(status.refused.as_deref());
+            unknown.fail(input, &error.unwrap_or("it is not read yet"));
+        }
+    }
+}
+
+/// A second Secret that names a cluster has a status of its own, which is a refusal.
+fn is_synced(statuses: &[ClusterStatus], cluster: &str) -> bool {
+    statuses
+        .iter()
+        .any(|status| status.id == cluster && status.sync_status == SyncStatus::Synced)
 }
 
 /// The entries of `/debug/clusterz`: the own cluster, then the remote ones by name.

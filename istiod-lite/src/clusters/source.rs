@@ -2,9 +2,9 @@
 //! The cluster backend, an API server or a manifest directory: the source of events and the destination of status
 //! writes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
 use cluster::k8s_openapi::api::core::v1::ConfigMap;
@@ -25,6 +25,7 @@ use crate::config::{Config, SourceConfig};
 use crate::controllers::leader;
 use crate::controllers::leader::Leadership;
 use crate::controllers::status::field_manager;
+use crate::inputs::rollback;
 
 /// The subdirectory of the state directory that keeps the last valid version of each manifest file.
 const SAVED_MANIFESTS: &str = "last-valid-manifests";
@@ -86,7 +87,6 @@ impl ClusterBackend {
     pub fn remotes(
         &self,
         config: &Config,
-        restored: BTreeSet<String>,
         metrics: &Metrics,
     ) -> anyhow::Result<Option<RemoteClusters>> {
         if !config.multi_cluster {
@@ -106,7 +106,6 @@ impl ClusterBackend {
             namespace: namespace.clone(),
             directories,
             sync_timeout: config.remote_cluster_timeout,
-            restored,
         };
         let remotes = RemoteClusters::start(secrets, settings, metrics);
         Ok(Some(remotes.context(
@@ -193,6 +192,23 @@ impl ClusterBackend {
                 Ok(first.map_or(MeshConfigMap::Absent, MeshConfigMap::Present))
             }
         }
+    }
+
+    /// When a release that stores no inputs last took over. Waits for the API server.
+    pub(crate) async fn inputs_valid_from(
+        &self,
+        installation: &Installation,
+        state: &Path,
+    ) -> SystemTime {
+        let Self::ApiServer { client, .. } = self else {
+            return rollback::valid_from_directory(&state.join(SAVED_MANIFESTS));
+        };
+        let namespace = &installation.namespace;
+        let name = installation.name(leader::LEASE_NAME);
+        let path = format!("/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases/{name}");
+        // The election reports a Lease that is forbidden.
+        let lease = api_reads::get_when_available(client, &path).await;
+        rollback::valid_from_lease(&lease.ok().flatten().unwrap_or_default())
     }
 
     /// Creates the status writer for these revisions. Call it within the runtime that will do the writes.

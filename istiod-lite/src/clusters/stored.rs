@@ -1,22 +1,19 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Connects the index with the storage of inputs: restores them at startup, and keeps the stored copies current.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use admin_api::istiod::clusters::SyncStatus;
 use cluster::ObjectKey;
-use model::index::remote::Update;
-use model::index::{Changes, Index};
 use model::input::istio::request_authentication::{FetchedJwks, JwksSource};
 use ops::shutdown::DrainSignal;
 
-use super::SharedState;
+use super::{SharedState, remote, values};
 use crate::controllers::leader::Leadership;
-use crate::controllers::references::Wanted;
-use crate::inputs::storage::{Document, InputValue, Location, Storage, Values};
+use crate::inputs::storage::{Document, Location, Storage, Validity, Values};
 use crate::inputs::{Input, InputKind, StoredInput, UnknownInputs};
+use crate::xds::cache::UnknownClusters;
 
 /// How long a replica that stops may take for its last write.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -26,32 +23,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Restored(BTreeMap<Input, StoredInput>);
 
 impl Restored {
-    /// The remote clusters that have stored exports.
-    pub(crate) fn clusters(&self) -> BTreeSet<String> {
-        let inputs = self.0.keys();
-        let clusters = inputs.filter(|input| input.kind == InputKind::RemoteCluster);
-        clusters.map(|input| input.name.clone()).collect()
-    }
-
     pub(super) fn inputs(&self) -> impl Iterator<Item = &StoredInput> {
         self.0.values()
-    }
-
-    pub(super) fn apply_remotes(&self, index: &mut Index, unknown: &UnknownInputs) -> Changes {
-        let mut changes = Changes::default();
-        let inputs = self.inputs();
-        for stored in inputs.filter(|stored| stored.input.kind == InputKind::RemoteCluster) {
-            match Update::from_stored(&stored.value) {
-                Ok(update) => {
-                    unknown.restore(stored);
-                    changes = changes.merge(index.apply_remote(&stored.input.name, update));
-                }
-                Err(error) => {
-                    tracing::warn!(input = %stored.input, %error, "stored exports are invalid, continuing without them");
-                }
-            }
-        }
-        changes
     }
 
     /// The last valid text of the mesh configuration.
@@ -90,19 +63,23 @@ pub(crate) struct InputWriter {
     remotes: Option<Storage>,
     /// The namespace of the CA's Secrets, if referenced objects are polled.
     polled_in: Option<String>,
+    /// Of the exports that were stored last.
+    remotes_version: u64,
 }
 
 impl InputWriter {
     /// Reads what is stored. Waits for an API server.
     pub(crate) async fn open(
         location: Location,
+        validity: Validity,
         config: &crate::config::Config,
     ) -> (Self, Restored) {
-        let storage = |document| Storage::new(location.clone(), document, config.stored_max_age);
+        let storage = |document| Storage::new(location.clone(), document, validity);
         let is_polled = matches!(location, Location::ApiServer(..));
         let mut writer = Self {
             keys: storage(Document::Keys),
             remotes: config.multi_cluster.then(|| storage(Document::Remotes)),
+            remotes_version: 0,
             polled_in: is_polled.then(|| config.installation.namespace.clone()),
         };
 
@@ -132,13 +109,13 @@ impl InputWriter {
         let mut is_leader = false;
         let rounds = async {
             loop {
-                track_remotes(&state);
-                track_mesh_config(&state);
+                remote::track_unknown(&state);
+                let stored = self.adopt_stored(&state).await;
                 is_leader = leadership.is_held();
                 if is_leader {
                     self.write(&state, Storage::is_due).await;
                 } else {
-                    self.follow(&state).await;
+                    self.follow(&state, &stored).await;
                 }
 
                 let storages = [&self.keys].into_iter().chain(&self.remotes);
@@ -165,92 +142,65 @@ impl InputWriter {
         }
 
         // Encoding the exports of large clusters takes a while, so that waits for a change.
+        let version = state.remotes_version.load(Ordering::Relaxed);
         if let Some(remotes) = self.remotes.as_mut().filter(|remotes| is_due(remotes))
-            && (state.remotes_changed.swap(false, Ordering::Relaxed) || remotes.is_outdated())
+            && (version != self.remotes_version || remotes.is_outdated())
         {
-            let values = remote_values(&state.index.read());
-            remotes.store(values, &state.unknown_inputs).await;
+            remotes
+                .store(values::remotes(state), &state.unknown_inputs)
+                .await;
+            self.remotes_version = version;
         }
     }
 
-    /// Takes the leader's module digests, so that all replicas serve the same modules.
-    async fn follow(&mut self, state: &SharedState) {
+    /// Takes what other replicas have read later, and returns the stored keys. A document is read only if it can differ
+    /// from what this replica reads itself.
+    async fn adopt_stored(&mut self, state: &SharedState) -> Vec<StoredInput> {
+        let unknown = &state.unknown_inputs;
+        if let Some(remotes) = &mut self.remotes
+            && remote::unknown_clusters(state) != UnknownClusters::default()
+        {
+            state.offers.offer(remotes.load().await).await;
+        }
+
+        let has_jwks = state.index.read().fetched_jwks().next().is_some();
+        if !has_jwks
+            && state.modules.is_empty()
+            && !unknown.any(|kind| kind != InputKind::RemoteCluster)
+        {
+            return Vec::new();
+        }
+        let stored = self.keys.load().await;
+        state.offers.offer(stored.clone()).await;
+        stored
+    }
+
+    /// Takes the leader's module digests, so that all replicas serve the same modules. Writes only if it has seen a
+    /// JWKS change that the leader has not, because each replica fetches at its own times.
+    async fn follow(&mut self, state: &SharedState, stored: &[StoredInput]) {
+        state.modules.adopt(stored.iter());
+        if self.keys.is_due() && has_newer_jwks(state, stored) {
+            let values = self.key_values(state);
+            self.keys.store(values, &state.unknown_inputs).await;
+        }
         self.keys.yield_to_leader();
         self.remotes.iter_mut().for_each(Storage::yield_to_leader);
-        if !state.modules.is_empty() {
-            state.modules.adopt(self.keys.load().await.iter());
-        }
     }
 
     fn key_values(&self, state: &SharedState) -> Values {
-        let mut values = Values::new();
-        let mut add = |owner: String, input, value: InputValue| {
-            values.entry(owner).or_default().insert(input, value);
-        };
-        let owner = |namespace: &str| format!("namespace {namespace}");
+        let mut values = values::keys(state, self.polled_in.as_deref());
         for (namespace, input, pin) in state.modules.pins() {
-            add(owner(&namespace), input, pin.into());
-        }
-
-        let index = state.index.read();
-        if let Some(text) = index.mesh_config_text() {
-            let input = Input::mesh_config();
-            add(input.to_string(), input, text.as_bytes().to_vec().into());
-        }
-        for (namespace, source, jwks) in index.fetched_jwks() {
-            let value = InputValue {
-                bytes: jwks.keys.as_bytes().to_vec(),
-                read_at: Some(jwks.read_at),
-            };
-            add(owner(namespace), Input::of_jwks(source), value);
-        }
-        if let Some(ca_namespace) = &self.polled_in {
-            for (namespace, object) in Wanted::from_index(&index, ca_namespace).by_namespace() {
-                if let Some(pem) = index.authorities_of(object) {
-                    let value = pem.as_bytes().to_vec().into();
-                    add(owner(namespace), Input::of_object(object), value);
-                }
-            }
+            let owner = values.entry(values::namespace_owner(&namespace));
+            owner.or_default().insert(input, pin.into());
         }
         values
     }
 }
 
-fn remote_values(index: &Index) -> Values {
-    let exports = index.stored_exports().map(|(cluster, exports)| {
-        let input = Input::new(InputKind::RemoteCluster, cluster);
-        (input.to_string(), [(input, exports.into())].into())
-    });
-    exports.collect()
-}
-
-fn track_mesh_config(state: &SharedState) {
-    match state.index.read().mesh_config_error() {
-        Some(error) => state.unknown_inputs.fail(Input::mesh_config(), &error),
-        None => state.unknown_inputs.clear(&Input::mesh_config()),
-    }
-}
-
-/// Lists the remote clusters whose exports are in use although they are not being read.
-fn track_remotes(state: &SharedState) {
-    let Some(remotes) = &state.remotes else {
-        return;
-    };
-    let (index, unknown) = (state.index.read(), &state.unknown_inputs);
-    unknown.retain(InputKind::RemoteCluster, |cluster| {
-        index.has_remote(cluster)
-    });
-
-    for status in remotes.statuses() {
-        let input = Input::new(InputKind::RemoteCluster, &status.id);
-        if status.sync_status == SyncStatus::Synced {
-            unknown.clear(&input);
-        } else if index.has_remote(&status.id) {
-            let error = status.last_error.or(status.refused);
-            unknown.fail(
-                input,
-                &error.unwrap_or_else(|| "it is not read yet".to_owned()),
-            );
-        }
-    }
+fn has_newer_jwks(state: &SharedState, stored: &[StoredInput]) -> bool {
+    let stored: BTreeMap<_, _> = stored.iter().map(|entry| (&entry.input, entry)).collect();
+    state.index.read().fetched_jwks().any(|(_, source, own)| {
+        let entry = stored.get(&Input::of_jwks(source));
+        entry.is_some_and(|entry| entry.read_at < own.read_at && entry.value != own.keys.as_bytes())
+    })
 }

@@ -10,6 +10,7 @@ use ops::shutdown::DrainSignal;
 use tokio::task::JoinHandle;
 
 use crate::controllers::istiod_detector::IstiodDetector;
+use crate::inputs::rollback;
 
 /// The name of the default revision's Lease.
 pub(crate) const LEASE_NAME: &str = "istiod-lite-leader";
@@ -69,6 +70,7 @@ pub(crate) fn campaign(
         times,
     };
     let (election, lease) = Election::new(client, spec);
+    let election = election.with_annotations(rollback::lease_annotations);
     let running = election.run(async move { drain.requested().await }, |is_leader| {
         metrics::gauge!("culvert_leader").set(f64::from(u8::from(is_leader)));
     });

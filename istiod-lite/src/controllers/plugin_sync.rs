@@ -1,15 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Shares the states of plugins between replicas, because each sees only its own proxies and one writes the status.
+//! Shares the states of plugins and the key pairs that gateway pods lack, because each replica sees only its own proxies.
 //!
 //! Each replica has one entry in a ConfigMap of the root namespace. Any replica deletes an entry that has stopped changing.
-//! Without plugins, no request is made.
+//! Without plugins or unavailable key pairs, no request is made.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::{Client, RequestError};
-use model::index::{Index, LoadReports};
+use model::index::{Index, LoadReports, MissingKeys};
 use model::wellknown::FIELD_MANAGER;
 use ops::shutdown::DrainSignal;
 use parking_lot::RwLock;
@@ -27,11 +27,31 @@ const ENTRY_LIFETIME: Duration = Duration::from_secs(60);
 const SYNC_TIMEOUT: Duration = Duration::from_secs(4);
 /// A ConfigMap holds 1 MiB.
 const MAX_ENTRY_BYTES: usize = 128 << 10;
+const MAX_MISSING_KEY_BYTES: usize = 32 << 10;
 
 #[derive(Serialize, Deserialize)]
 struct Entry {
     heartbeat: u32,
     reports: LoadReports,
+    #[serde(
+        default,
+        rename = "missingKeys",
+        skip_serializing_if = "MissingKeys::is_empty"
+    )]
+    missing_keys: MissingKeys,
+}
+
+/// What this replica knows of its own proxies.
+#[derive(Default, PartialEq)]
+struct Local {
+    reports: LoadReports,
+    missing_keys: MissingKeys,
+}
+
+impl Local {
+    fn is_empty(&self) -> bool {
+        self.reports.is_empty() && self.missing_keys.is_empty()
+    }
 }
 
 pub(crate) struct PluginSync {
@@ -41,7 +61,7 @@ pub(crate) struct PluginSync {
     /// This replica's key in it.
     key: String,
     /// The reports last written, and when.
-    written: Option<(LoadReports, Instant)>,
+    written: Option<(Local, Instant)>,
     peers: Peers,
 }
 
@@ -66,8 +86,16 @@ impl PluginSync {
     ) {
         let mut is_failing = false;
         loop {
-            if index.read().has_plugins() || self.written.is_some() {
-                let result = self.sync_in_time(connections.plugins.local()).await;
+            let is_needed = {
+                let index = index.read();
+                index.has_plugins() || index.has_unavailable_keys()
+            };
+            if is_needed || self.written.is_some() {
+                let local = Local {
+                    reports: connections.plugins.local(),
+                    missing_keys: connections.missing_keys.local(),
+                };
+                let result = self.sync_in_time(local).await;
                 if let Err(error) = &result
                     && !is_failing
                 {
@@ -78,6 +106,9 @@ impl PluginSync {
             connections
                 .plugins
                 .set_peers(self.peers.reports(Instant::now()));
+            connections
+                .missing_keys
+                .set_peers(self.peers.missing_keys(Instant::now()));
             tokio::select! {
                 () = tokio::time::sleep(poll_interval) => {}
                 () = drain.requested() => break,
@@ -85,16 +116,16 @@ impl PluginSync {
         }
         if self.written.is_some() {
             // If this fails, the entry expires.
-            _ = self.sync_in_time(LoadReports::default()).await;
+            _ = self.sync_in_time(Local::default()).await;
         }
     }
 
-    async fn sync_in_time(&mut self, local: LoadReports) -> Result<(), RequestError> {
+    async fn sync_in_time(&mut self, local: Local) -> Result<(), RequestError> {
         let result = tokio::time::timeout(SYNC_TIMEOUT, self.sync(local)).await;
         result.unwrap_or_else(|_| Err(RequestError::Transport("request timed out".to_owned())))
     }
 
-    async fn sync(&mut self, local: LoadReports) -> Result<(), RequestError> {
+    async fn sync(&mut self, local: Local) -> Result<(), RequestError> {
         let object = get(&self.client, &self.path).await?;
         let data = object
             .as_ref()
@@ -113,7 +144,7 @@ impl PluginSync {
         if !is_current {
             patch.insert(
                 self.key.clone(),
-                json!((!local.is_empty()).then(|| encode(&local))),
+                json!((!local.is_empty()).then(|| encode(&local.reports, &local.missing_keys))),
             );
         }
         if !patch.is_empty() {
@@ -134,8 +165,8 @@ impl PluginSync {
     }
 }
 
-/// An entry with as many reports as fit, the worst first.
-fn encode(all: &LoadReports) -> String {
+/// An entry with as many reports as fit, the worst first, and then the pods that lack the fewest keys.
+fn encode(all: &LoadReports, missing: &MissingKeys) -> String {
     /// The JSON around one report.
     const OVERHEAD_BYTES: usize = 48;
     let mut sorted: Vec<_> = all.iter().collect();
@@ -149,8 +180,23 @@ fn encode(all: &LoadReports) -> String {
         }
         reports.add(name, version, report.clone());
     }
+
+    let mut pods = Vec::from_iter(missing.clone());
+    pods.sort_by_key(|(_, secrets)| secrets.len());
+    let mut key_bytes = 0;
+    let fitting = pods.into_iter().take_while(|pod| {
+        key_bytes += json!(pod).to_string().len();
+        key_bytes <= MAX_MISSING_KEY_BYTES
+    });
+    let missing_keys = fitting.collect();
+
     let heartbeat = rand::random();
-    json!(Entry { heartbeat, reports }).to_string()
+    json!(Entry {
+        heartbeat,
+        reports,
+        missing_keys
+    })
+    .to_string()
 }
 
 /// The entries of the other replicas, each with when it last changed by this replica's clock.
@@ -175,12 +221,24 @@ impl Peers {
 
     fn reports(&self, now: Instant) -> LoadReports {
         let mut all = LoadReports::default();
-        for (text, _) in self.0.values().filter(|(_, at)| now - *at < ENTRY_LIFETIME) {
-            if let Ok(entry) = serde_json::from_str::<Entry>(text.as_str().unwrap_or_default()) {
-                all.merge(&entry.reports);
-            }
+        for entry in self.entries(now) {
+            all.merge(&entry.reports);
         }
         all
+    }
+
+    fn missing_keys(&self, now: Instant) -> MissingKeys {
+        self.entries(now)
+            .flat_map(|entry| entry.missing_keys)
+            .collect()
+    }
+
+    fn entries(&self, now: Instant) -> impl Iterator<Item = Entry> {
+        let live = self
+            .0
+            .values()
+            .filter(move |(_, at)| now - *at < ENTRY_LIFETIME);
+        live.filter_map(|(text, _)| serde_json::from_str(text.as_str()?).ok())
     }
 }
 
@@ -203,7 +261,7 @@ mod tests {
         let mut reports = LoadReports::default();
         reports.add("plugin", "1", report(LoadState::Failed));
         let data = Map::from_iter([
-            ("a".to_owned(), json!(encode(&reports))),
+            ("a".to_owned(), json!(encode(&reports, &MissingKeys::new()))),
             ("b".to_owned(), json!("{")),
         ]);
         let (mut peers, start) = (Peers::default(), Instant::now());
@@ -216,13 +274,32 @@ mod tests {
     }
 
     #[test]
+    fn a_pod_that_lacks_many_keys_leaves_room_for_the_others() {
+        let lacking = |pod: &str, count| {
+            (
+                pod.to_owned(),
+                (0..count).map(|n| format!("shop/{n}")).collect(),
+            )
+        };
+        let missing = [lacking("a", 5000), lacking("b", 1)].into();
+        let entry = json!(encode(&LoadReports::default(), &missing));
+
+        let mut peers = Peers::default();
+        peers.update(
+            Map::from_iter([("other".to_owned(), entry)]),
+            Instant::now(),
+        );
+        assert_eq!(peers.missing_keys(Instant::now()), [lacking("b", 1)].into());
+    }
+
+    #[test]
     fn a_full_entry_keeps_the_failures() {
         let mut reports = LoadReports::default();
         for number in 0..5000 {
             reports.add(&number.to_string(), "1", report(LoadState::Loaded));
         }
         reports.add("last", "1", report(LoadState::Failed));
-        let text = encode(&reports);
+        let text = encode(&reports, &MissingKeys::new());
         assert!(text.len() <= MAX_ENTRY_BYTES && text.contains("Failed"));
     }
 }

@@ -15,7 +15,7 @@ use prost::Message;
 use super::{Input, InputKind};
 
 /// A ConfigMap holds 1 MiB.
-const MAX_DOCUMENT_BYTES: usize = 1000 << 10;
+pub(super) const MAX_DOCUMENT_BYTES: usize = 1000 << 10;
 /// Before compression.
 const MAX_PLAIN_BYTES: usize = 64 << 20;
 
@@ -60,6 +60,9 @@ struct Entry {
     read_at: u64,
     #[prost(bytes = "vec", tag = "4")]
     value: Vec<u8>,
+    /// Orders the values of one second.
+    #[prost(uint32, tag = "5")]
+    read_at_nanos: u32,
 }
 
 /// Leaves out an owner with more than `max_owner_bytes` before compression, which bounds the work that it causes.
@@ -70,7 +73,8 @@ pub(super) fn encode(owners: Vec<Owner>, max_owner_bytes: usize) -> io::Result<E
         let entries = inputs.into_iter().map(|stored| Entry {
             kind: stored.input.kind.into(),
             name: stored.input.name,
-            read_at: unix_seconds(stored.read_at),
+            read_at: since_epoch(stored.read_at).as_secs(),
+            read_at_nanos: since_epoch(stored.read_at).subsec_nanos(),
             value: stored.value,
         });
         let document = Document {
@@ -119,16 +123,17 @@ pub(super) fn decode(bytes: &[u8]) -> io::Result<Vec<StoredInput>> {
                 kind: entry.kind.try_into().ok()?,
                 name: entry.name,
             },
-            read_at: UNIX_EPOCH.checked_add(Duration::from_secs(entry.read_at))?,
+            read_at: UNIX_EPOCH
+                .checked_add(Duration::from_secs(entry.read_at))?
+                .checked_add(Duration::from_nanos(entry.read_at_nanos.into()))?,
             value: entry.value,
         })
     });
     Ok(inputs.collect())
 }
 
-fn unix_seconds(time: SystemTime) -> u64 {
-    let since = time.duration_since(UNIX_EPOCH);
-    since.unwrap_or_default().as_secs()
+fn since_epoch(time: SystemTime) -> Duration {
+    time.duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
 #[cfg(test)]

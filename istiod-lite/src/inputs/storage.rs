@@ -1,8 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Stores the inputs that are not secret, in ConfigMaps of the control plane's namespace or else in its state directory.
 //!
-//! The leader writes, and every replica reads at startup. Remote clusters have a document of their own, so that no
-//! namespace takes their room.
+//! Remote clusters have a document of their own, so that no namespace takes their room.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -20,7 +19,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::format::{self, Owner, StoredInput};
-use super::{Input, UnknownInputs};
+use super::{Input, InputKind, UnknownInputs};
 use crate::api_reads;
 
 const KEY: &str = "inputs.pb.gz";
@@ -46,7 +45,7 @@ impl Document {
         }
     }
 
-    fn max_owner_bytes(self) -> usize {
+    pub(super) fn max_owner_bytes(self) -> usize {
         match self {
             Self::Keys => 2 << 20,
             Self::Remotes => 32 << 20,
@@ -59,7 +58,7 @@ pub(crate) type Values = BTreeMap<String, BTreeMap<Input, InputValue>>;
 
 pub(crate) struct InputValue {
     pub(crate) bytes: Vec<u8>,
-    /// When it was last read, for an input that is read only at long intervals.
+    /// When it was last confirmed. By default, now or when its input became unknown.
     pub(crate) read_at: Option<SystemTime>,
 }
 
@@ -77,6 +76,42 @@ impl Hash for InputValue {
     }
 }
 
+/// Which values of other replicas may be used.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Validity {
+    pub(crate) max_age: Duration,
+    /// When a release that stores nothing last took over.
+    pub(crate) valid_from: SystemTime,
+}
+
+/// Why a value of another replica is not used.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Outdated {
+    #[error("it is older than STORED_INPUT_MAX_AGE")]
+    Expired,
+    #[error("a release that does not store it has run since")]
+    RolledBack,
+}
+
+impl Validity {
+    pub(crate) fn check(self, stored: &StoredInput) -> Result<(), Outdated> {
+        // Old endpoints are safer than none, whose addresses would get plaintext.
+        let outlasts_rollback = stored.input.kind == InputKind::RemoteCluster;
+        if stored.read_at.elapsed().unwrap_or_default() > self.max_age {
+            Err(Outdated::Expired)
+        } else if stored.read_at < self.valid_from && !outlasts_rollback {
+            Err(Outdated::RolledBack)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// How often the time of unchanged values is renewed.
+    pub(crate) fn refresh_interval(self) -> Duration {
+        REFRESH_INTERVAL.min(self.max_age / 4)
+    }
+}
+
 /// Where documents are kept.
 #[derive(Clone)]
 pub(crate) enum Location {
@@ -88,7 +123,9 @@ pub(crate) enum Location {
 pub(crate) struct Storage {
     location: Location,
     document: Document,
-    max_age: Duration,
+    validity: Validity,
+    /// A hash of the document as it was last read or written.
+    seen: Option<u64>,
     /// Whether it may have inputs, which a write of none must then remove.
     may_exist: bool,
     /// A hash of the values, and when they were written.
@@ -101,11 +138,12 @@ pub(crate) struct Storage {
 }
 
 impl Storage {
-    pub(crate) fn new(location: Location, document: Document, max_age: Duration) -> Self {
+    pub(crate) fn new(location: Location, document: Document, validity: Validity) -> Self {
         Self {
             location,
             document,
-            max_age,
+            validity,
+            seen: None,
             may_exist: false,
             written: None,
             next_write: Instant::now(),
@@ -114,27 +152,35 @@ impl Storage {
         }
     }
 
-    /// The inputs that are not too old. Waits for an API server. An unreadable document is logged, and gives none.
+    /// The valid inputs. Waits for an API server. An unreadable document is logged, and gives none.
     pub(crate) async fn load(&mut self) -> Vec<StoredInput> {
-        let name = self.document.name();
         let bytes = self.read().await;
         self.may_exist |= !matches!(bytes, Ok(None));
-        let inputs = bytes.and_then(|bytes| Ok(format::decode(&bytes.unwrap_or_default())?));
-        let mut inputs = inputs.unwrap_or_else(|error| {
+        let bytes = bytes.map(Option::unwrap_or_default);
+
+        // A document that something else has replaced or deleted is written again.
+        let hash = hash_of(&bytes.as_ref().ok());
+        let is_new = self.seen.replace(hash) != Some(hash);
+        if is_new && bytes.is_ok() {
+            self.written = None;
+        }
+
+        let inputs = bytes.and_then(|bytes| Ok(format::decode(&bytes)?));
+        if is_new && let Err(error) = &inputs {
             tracing::warn!(
-                name,
+                name = self.document.name(),
                 error = format!("{error:#}"),
                 "stored inputs are unreadable, continuing without them"
             );
-            Vec::new()
-        });
+        }
 
+        let mut inputs = inputs.unwrap_or_default();
         inputs.retain(|stored| {
-            let age = stored.read_at.elapsed().unwrap_or_default();
-            if age > self.max_age {
-                tracing::warn!(input = %stored.input, ?age, "a stored input is older than STORED_INPUT_MAX_AGE, and is not used");
+            let validity = self.validity.check(stored);
+            if is_new && let Err(reason) = &validity {
+                tracing::warn!(input = %stored.input, %reason, "a stored input is not used");
             }
-            age <= self.max_age
+            validity.is_ok()
         });
         inputs
     }
@@ -146,7 +192,7 @@ impl Storage {
 
     /// Whether the document is due for a write even if no value has changed.
     pub(crate) fn is_outdated(&self) -> bool {
-        let interval = REFRESH_INTERVAL.min(self.max_age / 4);
+        let interval = self.validity.refresh_interval();
         self.written.is_none_or(|(_, at)| at.elapsed() >= interval)
     }
 
@@ -162,9 +208,7 @@ impl Storage {
 
     /// Writes the values, unless they are stored already.
     pub(crate) async fn store(&mut self, values: Values, unknown: &UnknownInputs) {
-        let mut hasher = DefaultHasher::new();
-        values.hash(&mut hasher);
-        let hash = hasher.finish();
+        let hash = hash_of(&values);
         self.may_exist |= !values.is_empty();
         let is_stored = self.written.is_some_and(|(written, _)| written == hash);
         if !self.may_exist || (is_stored && !self.is_outdated()) {
@@ -217,7 +261,9 @@ impl Storage {
         let encoded = tokio::task::spawn_blocking(move || format::encode(owners, limit)).await??;
         let delay = Duration::from_secs(encoded.bytes.len() as u64 / BYTES_PER_SECOND);
         self.next_write = Instant::now() + delay;
+        let hash = hash_of(&Some(&encoded.bytes));
         self.write(encoded.bytes).await?;
+        self.seen = Some(hash);
         Ok(encoded.left_out)
     }
 
@@ -231,7 +277,7 @@ impl Storage {
             }
             Location::ApiServer(client, installation) => {
                 let name = installation.name(self.document.name());
-                let map = api_reads::read(installation, client, "configmaps", &name).await;
+                let map = api_reads::try_read(installation, client, "configmaps", &name).await?;
                 let decode = |map: Value| {
                     let text = map["binaryData"][KEY].as_str().unwrap_or_default();
                     BASE64_STANDARD.decode(text).context(KEY)
@@ -267,8 +313,14 @@ impl Storage {
     }
 }
 
+pub(crate) fn hash_of(value: &impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
+}
+
 /// An unknown input keeps its time, so that writing it again does not make it younger.
-fn owners(values: Values, unknown: &UnknownInputs) -> Vec<Owner> {
+pub(super) fn owners(values: Values, unknown: &UnknownInputs) -> Vec<Owner> {
     let now = SystemTime::now();
     let stored = |(input, value): (Input, InputValue)| StoredInput {
         read_at: value.read_at.or(unknown.since(&input)).unwrap_or(now),
@@ -284,14 +336,21 @@ fn owners(values: Values, unknown: &UnknownInputs) -> Vec<Owner> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::InputKind;
     use super::*;
 
     const HOUR: Duration = Duration::from_secs(3600);
 
     fn storage(directory: &tempfile::TempDir, max_age: Duration) -> Storage {
         let location = Location::Directory(directory.path().to_owned());
-        Storage::new(location, Document::Keys, max_age)
+        let valid_from = SystemTime::UNIX_EPOCH;
+        Storage::new(
+            location,
+            Document::Keys,
+            Validity {
+                max_age,
+                valid_from,
+            },
+        )
     }
 
     #[tokio::test]
@@ -335,6 +394,19 @@ mod tests {
         for (byte, age, expected) in [(2, 4, 1), (3, 3, 1), (4, 1, 4)] {
             second.store(values(byte, age), &unknown).await;
             assert_eq!(first.load().await[0].value, [expected]);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_deleted_document_is_written_again() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut storage = storage(&directory, HOUR);
+        for _ in 0..2 {
+            assert_eq!(storage.load().await, []);
+            let inputs = [(Input::new(InputKind::Jwks, "a"), vec![1].into())];
+            let values = Values::from([("shop".to_owned(), inputs.into())]);
+            storage.store(values, &UnknownInputs::default()).await;
+            std::fs::remove_file(directory.path().join(Document::Keys.name())).unwrap();
         }
     }
 

@@ -7,6 +7,7 @@
 
 pub(crate) mod lookup;
 pub(crate) mod pages;
+mod unknown_clusters;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use tokio::sync::watch;
 
 use self::lookup::AddressIndex;
 use self::pages::PagedMap;
+pub(crate) use self::unknown_clusters::UnknownClusters;
 
 /// How many removals are kept per table.
 const MAX_TOMBSTONES: usize = 65_536;
@@ -99,9 +101,7 @@ pub struct ResourceTable {
     removed_at: PagedMap<u64>,
     /// The resources that are unknown and not in `live`. A client that has one keeps it.
     unknown: BTreeSet<Arc<str>>,
-    /// The remote clusters whose workloads are all unknown. A workload's name is `CLUSTER/GROUP/KIND/…`, and a service's
-    /// has only two parts.
-    unknown_clusters: BTreeSet<String>,
+    unknown_clusters: UnknownClusters,
     /// Tombstones up to this generation may have been evicted.
     horizon: u64,
 }
@@ -127,9 +127,12 @@ impl ResourceTable {
 
     /// Whether a client should keep its copy of a resource that is not here.
     pub(super) fn is_unknown(&self, name: &str) -> bool {
-        let cluster = name.split_once('/').filter(|(_, rest)| rest.contains('/'));
-        self.unknown.contains(name)
-            || cluster.is_some_and(|(cluster, _)| self.unknown_clusters.contains(cluster))
+        self.unknown.contains(name) || self.unknown_clusters.has_workload(name)
+    }
+
+    /// The resources that are unknown, and that only clients may have.
+    pub(super) fn unknown(&self) -> &BTreeSet<Arc<str>> {
+        &self.unknown
     }
 
     /// All resources, by name.
@@ -375,7 +378,7 @@ impl XdsCache {
     }
 
     /// Makes reconnecting clients keep the workloads of these remote clusters. Call it before the first publication.
-    pub fn set_unknown_clusters(&self, clusters: BTreeSet<String>) {
+    pub(crate) fn set_unknown_clusters(&self, clusters: UnknownClusters) {
         let mut tables = self.tables.write();
         tables.types[ResourceType::Address as usize]
             .shared
@@ -384,14 +387,11 @@ impl XdsCache {
 
     /// Ends [`Self::set_unknown_clusters`] for the clusters that are no longer `unknown`. Only a client knows which
     /// workloads it has kept, so all must then reconnect.
-    pub fn retain_unknown_clusters(&self, unknown: &BTreeSet<String>) {
+    pub(crate) fn retain_unknown_clusters(&self, unknown: &UnknownClusters) {
         let addresses = ResourceType::Address;
-        if self
-            .read()
-            .table(addresses)
-            .unknown_clusters
-            .is_subset(unknown)
-        {
+        let before = self.read().table(addresses).unknown_clusters.clone();
+        let after = before.intersection(unknown);
+        if after == before {
             return;
         }
 
@@ -400,9 +400,7 @@ impl XdsCache {
             tables.generation += 1;
             let generation = tables.generation;
             let table = &mut tables.types[addresses as usize].shared;
-            table
-                .unknown_clusters
-                .retain(|cluster| unknown.contains(cluster));
+            table.unknown_clusters = after;
             table.horizon = generation;
             generation
         };

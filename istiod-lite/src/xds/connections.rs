@@ -12,6 +12,7 @@ use model::output::xds::{Rejections, ResourceType};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use super::missing_keys::MissingKeyStates;
 use super::node::NodeMetadata;
 use super::plugin_states::PluginStates;
 use super::session::Session;
@@ -35,6 +36,7 @@ pub struct Connections {
     pub unserved: UnservedClients,
     /// What the proxies report about their plugins.
     pub(crate) plugins: PluginStates,
+    pub(crate) missing_keys: MissingKeyStates,
 }
 
 /// One of a pod's streams; dropping it frees the slot.
@@ -207,6 +209,7 @@ impl Drop for Connection {
         self.connections.open.lock().remove(&self.id);
         self.set_rejections(&Rejections::new());
         self.connections.plugins.close(self.id);
+        self.connections.missing_keys.close(self.id);
         metrics::gauge!("pilot_xds").decrement(1.0);
     }
 }

@@ -40,6 +40,7 @@ use super::stream::{ClientStream, StreamContext};
 use crate::bearer;
 use crate::certificates::authenticator::{Authenticated, Authenticator, CallerError};
 use crate::config::Config;
+use crate::inputs::exchange::CopyExchange;
 use crate::serving::{PeerAddr, TlsPeer};
 
 /// How many responses may be queued for a slow client.
@@ -75,6 +76,7 @@ impl XdsService {
         index: Arc<RwLock<Index>>,
         callers: Arc<Authenticator>,
         connections: Arc<Connections>,
+        copies: Arc<CopyExchange>,
         config: &Config,
         drain: DrainSignal,
     ) -> Self {
@@ -83,6 +85,7 @@ impl XdsService {
                 cache,
                 index,
                 connections,
+                copies,
                 node_accounts: config.tokens.node_accounts.as_slice().into(),
                 callers,
                 drain,

@@ -23,7 +23,7 @@ mod names;
 mod on_demand;
 mod subscription;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
 use admin_api::istiod::TypeReport;
@@ -151,6 +151,14 @@ impl Session {
 
     pub(super) fn plugin_access(&self) -> KeyAccess {
         self.plugin_access
+    }
+
+    /// The unknown GatewaySecrets that the client does not have. `None` before its first response of that type.
+    pub(super) fn missing_keys(&self, tables: &ResourceTables) -> Option<BTreeSet<String>> {
+        let secrets = &self.subscriptions[ResourceType::GatewaySecret as usize];
+        let unknown = self.table(ResourceType::GatewaySecret, tables).unknown();
+        let missing = unknown.difference(&secrets.kept).map(ToString::to_string);
+        (secrets.generation > 0).then(|| missing.collect())
     }
 
     /// Whether the client has accepted a response of a type.

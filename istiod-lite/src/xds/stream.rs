@@ -21,9 +21,10 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::budget::{Account, Charge, OverBudget, text_bytes};
+use super::budget::{Account, Charge, ENTRY_BYTES, OverBudget, text_bytes};
 use super::cache::XdsCache;
 use super::connections::{ClientRole, Connection, Connections};
+use super::copies::ClientCopies;
 use super::grpc::{MessageSender, OutgoingMessage};
 use super::node::{GatewayClaimError, NodeMetadata};
 use super::pilot_metrics::count;
@@ -33,6 +34,7 @@ use super::request::{DeltaRequest, RequestDecoder, RequestError};
 use super::session::{KeyAccess, RequestOutcome, Session};
 use super::{pilot_metrics, rejections};
 use crate::certificates::authenticator::Authenticator;
+use crate::inputs::exchange::{CopyExchange, CopySet};
 use crate::serving::PeerAddr;
 
 /// How long the first workload response waits for the client's policy subscription.
@@ -48,6 +50,7 @@ pub(super) struct StreamContext {
     pub(super) cache: Arc<XdsCache>,
     pub(super) index: Arc<RwLock<Index>>,
     pub(super) connections: Arc<Connections>,
+    pub(super) copies: Arc<CopyExchange>,
     pub(super) node_accounts: Arc<[NodeAccount]>,
     pub(super) callers: Arc<Authenticator>,
     pub(super) drain: DrainSignal,
@@ -79,6 +82,7 @@ pub(super) struct ClientStream {
     responses: MessageSender,
     rejections: Rejections,
     plugins: ClientStates,
+    copies: ClientCopies,
     account: Account,
     charge: Charge,
 }
@@ -120,6 +124,7 @@ impl ClientStream {
             responses,
             rejections: Rejections::new(),
             plugins: ClientStates::default(),
+            copies: ClientCopies::default(),
             charge: account.empty_charge(),
             account,
         }
@@ -246,16 +251,27 @@ impl ClientStream {
         let policy_deadline = Instant::now() + POLICY_WAIT_TIMEOUT;
         let mut age_deadline =
             Instant::now() + MAX_STREAM_AGE.mul_f64(rand::rng().random_range(0.9..1.1));
+        let mut copies = self.context.copies.watch();
+        let _listed = self.ask_for_copies(&first).await?;
         self.handle_request(first, connection).await?;
         loop {
             if self.context.callers.is_removed_machine(&self.caller) {
                 age_deadline = age_deadline.min(Instant::now() + REMOVAL_GRACE);
             }
-            self.push().await?;
+            let current = copies.borrow_and_update().clone();
+            match current {
+                Some(current) if !self.copies.awaits_return() => {
+                    self.push(current).await?;
+                    self.report_plugins(connection);
+                    self.report_missing_keys(connection);
+                }
+                // This replica may know less than the proxies do.
+                _ => self.update_charge()?,
+            }
             connection.update(&self.session, self.account.held_bytes());
             connection.set_rejections(&self.rejections);
-            self.report_plugins(connection);
             tokio::select! {
+                changed = copies.changed() => changed.map_err(|_| StreamEnd::Closed)?,
                 request = requests.next() => self.handle_request(request?, connection).await?,
                 changed = updates.changed() => {
                     changed.map_err(|_| StreamEnd::Closed)?;
@@ -272,11 +288,39 @@ impl ClientStream {
         }
     }
 
+    /// Asks a client that keeps copies for those that are new here. Returns the charge for its list.
+    async fn ask_for_copies(&mut self, first: &DeltaRequest) -> Result<Option<Charge>, StreamEnd> {
+        let Some(held) = &first.fields.held_copies else {
+            return Ok(None);
+        };
+        let charge = self.account.charge(2 * size_of_val(&*held.ids))?;
+        let (copies, message) = ClientCopies::open(&held.ids, &self.context.copies);
+        self.copies = copies;
+        self.send(message).await?;
+        Ok(Some(charge))
+    }
+
+    /// Waits until this replica has taken the newer values from the client's copies.
+    async fn adopt_copies(&mut self, copies: Vec<Vec<u8>>) -> Result<(), StreamEnd> {
+        if !self.copies.awaits_return() {
+            return Ok(());
+        }
+        let bytes = copies.iter().map(|copy| copy.len() + ENTRY_BYTES).sum();
+        let _charge = self.account.charge(bytes)?;
+        let adopted = self.context.copies.adopt(copies).await;
+        adopted.ok_or(StreamEnd::Closed)?;
+        self.copies.set_returned();
+        Ok(())
+    }
+
     async fn handle_request(
         &mut self,
         mut request: DeltaRequest,
         connection: &Connection,
     ) -> Result<(), StreamEnd> {
+        if request.fields.response_nonce == proto::INPUT_COPIES_NONCE {
+            return self.adopt_copies(request.fields.returned_copies).await;
+        }
         if request.fields.type_url == proto::PLUGIN_TYPE_URL {
             let is_report = request.fields.response_nonce == proto::RESOURCE_STATES_NONCE;
             let states = std::mem::take(&mut request.fields.resource_states);
@@ -349,7 +393,10 @@ impl ClientStream {
         rejections::add(&mut self.rejections, kind, message, is_served);
     }
 
-    async fn push(&mut self) -> Result<(), StreamEnd> {
+    async fn push(&mut self, copies: CopySet) -> Result<(), StreamEnd> {
+        if let Some(message) = self.copies.update(copies) {
+            self.send(message).await?;
+        }
         if self.session.is_on_demand() {
             self.context.cache.enable_lookup();
         }
@@ -453,6 +500,17 @@ impl ClientStream {
         if let Some(reports) = reports {
             let all = &self.context.connections.plugins;
             all.set(connection.id(), &self.caller.key(), reports);
+        }
+    }
+
+    fn report_missing_keys(&self, connection: &Connection) {
+        if self.session.waypoint().is_none() {
+            return;
+        }
+        let missing = self.session.missing_keys(&self.context.cache.read());
+        if let Some((missing, pod)) = missing.zip(self.caller.pod()) {
+            let all = &self.context.connections.missing_keys;
+            all.set(connection.id(), pod.uid.clone(), missing);
         }
     }
 

@@ -11,6 +11,7 @@ mod plugins;
 #[allow(unreachable_pub, reason = "shared with the benchmarks")]
 mod remote_cluster;
 mod remote_clusters;
+mod restarts;
 
 use std::fs;
 use std::time::{Duration, Instant};

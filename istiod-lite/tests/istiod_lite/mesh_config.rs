@@ -282,6 +282,43 @@ async fn an_invalid_configuration_at_startup_leaves_the_stored_one_active() {
 }
 
 #[tokio::test]
+async fn a_forbidden_configuration_at_startup_leaves_the_stored_one_active() {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
+        .await
+        .expect("bound");
+    let server = format!("http://{}", listener.local_addr().expect("an address"));
+    tokio::spawn(async move {
+        let forbid = hyper::service::service_fn(async |_| {
+            let status =
+                json!({"apiVersion": "v1", "kind": "Status", "status": "Failure", "code": 403});
+            http::Response::builder()
+                .status(403)
+                .body(status.to_string())
+        });
+        while let Ok((socket, _)) = listener.accept().await {
+            let socket = hyper_util::rt::TokioIo::new(socket);
+            _ = hyper::server::conn::http1::Builder::new()
+                .serve_connection(socket, forbid)
+                .await;
+        }
+    });
+    let kubeconfig = json!({
+        "apiVersion": "v1", "kind": "Config", "current-context": "c",
+        "contexts": [{"name": "c", "context": {"cluster": "c", "user": "c"}}],
+        "clusters": [{"name": "c", "cluster": {"server": server}}], "users": [{"name": "c", "user": {}}],
+    });
+    let state = write_dir(&[&kubeconfig.to_string()]);
+    let source = SourceConfig::Kubernetes(Some(state.path().join("0.yaml")));
+    let cluster = ClusterBackend::open(&source).await.expect("opened");
+
+    let installation = Installation::new("istio-system".into(), &[]);
+    let stored = || Some("rootNamespace: istio-config".to_owned());
+    let config = cluster.mesh_config(&installation, state.path(), stored);
+    let root = config.await.expect("read").settings.root_namespace;
+    assert_eq!(root.as_deref(), Some("istio-config"));
+}
+
+#[tokio::test]
 async fn startup_waits_for_a_valid_configuration_if_none_is_stored() {
     let manifests = write_dir(&[&config_map("istio", "rootNamespace: [")]);
     let source = SourceConfig::Directory(manifests.path().into());

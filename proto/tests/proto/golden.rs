@@ -503,6 +503,8 @@ fn ads_delta_messages() {
     check(
         ads::DeltaDiscoveryRequest {
             resource_states: Vec::new(),
+            held_copies: None,
+            returned_copies: Vec::new(),
             node: Some(node()),
             type_url: text("t"),
             resource_names_subscribe: vec![text("a")],
@@ -516,6 +518,7 @@ fn ads_delta_messages() {
     );
     check(
         ads::DeltaDiscoveryResponse {
+            input_copies: None,
             system_version_info: text("v"),
             resources: vec![ads::Resource {
                 version: text("v"),

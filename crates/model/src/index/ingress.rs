@@ -20,6 +20,7 @@ mod listeners;
 pub(crate) mod policies;
 mod references;
 mod reports;
+pub(crate) mod rollout;
 pub(crate) mod routes;
 pub(crate) mod workload;
 
@@ -34,6 +35,7 @@ area! {
         istio_gateways: istio_gateway::IstioGateways,
         workloads: workload::GatewayWorkloads,
         secrets: references::Secrets,
+        rollouts: rollout::Rollouts,
         grants: super::consent::ReferenceGrants,
     }
 }

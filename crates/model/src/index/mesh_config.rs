@@ -30,6 +30,15 @@ pub(crate) struct MeshConfigs {
     source: Value<String>,
 }
 
+/// The control plane has started with a stored mesh configuration that was not the last valid one.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the mesh configuration is invalid, and the last valid one has another {key} than the stored one; correct it"
+)]
+pub struct OutdatedStartup {
+    key: &'static str,
+}
+
 impl MeshConfigs {
     pub(crate) fn config(&self) -> &MeshConfig {
         self.config.get()
@@ -46,6 +55,42 @@ impl MeshConfigs {
         let names = settings.startup.installation.mesh_config_maps();
         let error = self.errors.get(names.iter().find(exists)?)?;
         Some(error)
+    }
+
+    /// Replaces the last valid form of the active ConfigMap, if that is invalid now.
+    pub(crate) fn adopt(
+        &mut self,
+        text: &str,
+        settings: &Settings,
+        work: &mut Work,
+    ) -> Result<(), OutdatedStartup> {
+        let name = self.source.get().clone();
+        if self.errors.contains_key(&name)
+            && let Ok(config) = mesh_config::parse_text(&name, text)
+        {
+            check_startup_keys(self.config(), &config, settings)?;
+            self.candidates.insert(name.clone(), config);
+            self.activate(name, settings, work);
+        }
+        Ok(())
+    }
+
+    /// Selects the ConfigMap that takes precedence, after one has `changed`.
+    fn activate(&mut self, changed: String, settings: &Settings, work: &mut Work) {
+        let names = settings.startup.installation.mesh_config_maps();
+        let first = names
+            .iter()
+            .find_map(|name| self.candidates.get_key_value(name));
+        let (source, config) = match first {
+            Some((source, config)) => (source.clone(), config.clone()),
+            None => (changed, MeshConfig::default()),
+        };
+
+        let mut reported_later = Vec::new();
+        let defaults = MeshDefaults::new(&config.settings, &mut reported_later);
+        self.defaults.set(defaults, work);
+        self.config.set(config, work);
+        self.source.set(source, work);
     }
 
     /// Its discovery selectors apply at once, because objects may arrive before the ConfigMap.
@@ -86,23 +131,35 @@ impl Component for MeshConfigs {
             None => self.candidates.remove(&name),
         };
 
-        let names = change.settings.startup.installation.mesh_config_maps();
-        let (source, config) = match names
-            .iter()
-            .find_map(|name| self.candidates.get_key_value(name))
-        {
-            Some((source, config)) => (source.clone(), config.clone()),
-            None => (name, MeshConfig::default()),
-        };
-        let mut reported_later = Vec::new();
-        self.defaults.set(
-            MeshDefaults::new(&config.settings, &mut reported_later),
-            change.work,
-        );
-        self.config.set(config, change.work);
-        self.source.set(source, change.work);
+        self.activate(name, change.settings, change.work);
         change.work.ensure(MeshConfigProblems(change.name.clone()));
     }
+}
+
+/// Requires that `newer` can replace `active` without a restart.
+fn check_startup_keys(
+    active: &MeshConfig,
+    newer: &MeshConfig,
+    settings: &Settings,
+) -> Result<(), OutdatedStartup> {
+    let startup = &settings.startup;
+    let root = |config: &MeshConfig| {
+        let root = config.settings.root_namespace.as_ref();
+        root.unwrap_or(&startup.installation.namespace).clone()
+    };
+    let domain = |config: &MeshConfig| config.settings.trust_domain.clone().unwrap_or_default();
+    let selects = |config: &MeshConfig| !config.discovery_selectors.is_empty();
+
+    let key = if root(active) != root(newer) {
+        "rootNamespace"
+    } else if domain(active) != domain(newer) {
+        "trustDomain"
+    } else if selects(newer) && !selects(active) && !selects(&startup.config) {
+        "discoverySelectors"
+    } else {
+        return Ok(());
+    };
+    Err(OutdatedStartup { key })
 }
 
 /// Whether a ConfigMap is one of those that may hold the mesh configuration.

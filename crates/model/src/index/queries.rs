@@ -12,6 +12,7 @@ use super::ingress::gateway::is_ingress;
 use super::policy::targets::{selected_by_policy, service_of_target};
 use super::policy::{authorization, callers};
 use super::statuses::{Origin, StatusTarget};
+use super::unread::{UNUSABLE_AUTHORITIES, Unread};
 use super::workloads::hosts::hostnames_of;
 use super::{Index, findings, ingress, mesh_config};
 use crate::input::gateway_api::attachment::GatewayParent;
@@ -238,14 +239,27 @@ impl Index {
         of_policies.chain(of_gateways).cloned().collect()
     }
 
-    /// The CA certificates of a referenced Secret or ConfigMap, if they are known. Empty for a Secret that has none.
+    /// The CA certificates of a referenced Secret or ConfigMap in the form of [`Unread::Unknown`], if they are known.
     pub fn authorities_of(&self, object: &ObjectKey) -> Option<&str> {
         let namespace = object.namespace.as_deref().unwrap_or_default();
         let name = NamespacedName::new(namespace, &*object.name);
-        match object.kind {
-            Kind::Secret => self.state.ingress.secrets.own_authorities(&name).ok(),
-            _ => self.state.routes.bundles.certificates(&name).ok(),
+        let secrets = &self.state.ingress.secrets;
+        let bundles = &self.state.routes.bundles;
+        let (unread, pem) = match object.kind {
+            Kind::Secret => (secrets.unread.get(&name), secrets.own_authorities(&name)),
+            _ => (bundles.unread.get(&name), bundles.certificates(&name)),
+        };
+        match unread {
+            Some(Unread::Unknown { authorities }) => authorities.as_deref(),
+            _ => Some(pem.unwrap_or(UNUSABLE_AUTHORITIES)),
         }
+    }
+
+    /// Whether a gateway uses a Secret that has no key pair at present, although it may exist.
+    pub fn has_unavailable_keys(&self) -> bool {
+        let secrets = &self.state.ingress.secrets;
+        let mut names = self.state.ingress.gateways.used_secrets();
+        names.any(|name| secrets.is_unavailable(&name))
     }
 
     /// The JWKS that was last fetched from each source, with each namespace that uses it.

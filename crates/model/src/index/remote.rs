@@ -77,6 +77,11 @@ impl Index {
         ids.filter_map(|id| Some((&**id, stored::encode(&self.state, id)?)))
     }
 
+    /// The remote clusters that the index has exports of.
+    pub fn remotes(&self) -> impl Iterator<Item = &str> {
+        self.state.remote.clusters.ids().map(|id| &**id)
+    }
+
     /// Whether the index has exports of a remote cluster.
     pub fn has_remote(&self, cluster: &str) -> bool {
         clusters::find_cluster(&self.state, cluster).is_some()

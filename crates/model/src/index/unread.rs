@@ -3,12 +3,15 @@
 
 use kinds::ObjectKey;
 
+/// The stored form of CA certificates that were read and are unusable. It replaces older ones, and trusts no one.
+pub(crate) const UNUSABLE_AUTHORITIES: &str = "unusable";
+
 /// Why the index does not have an object. An object that is neither stored nor unread does not exist.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Unread {
-    /// No read has succeeded yet. Proxies keep what they have of it.
+    /// It cannot be read. Proxies keep what they have of it.
     Unknown {
-        /// Its CA certificates as an earlier control plane has stored them; empty if it had none.
+        /// Its CA certificates as another replica has last read them; empty if it had none.
         authorities: Option<String>,
     },
     /// It is over this limit, and counts as absent.
@@ -18,7 +21,9 @@ pub enum Unread {
 impl Unread {
     pub(crate) fn stored_authorities(&self) -> Option<&str> {
         match self {
-            Self::Unknown { authorities } => authorities.as_deref(),
+            Self::Unknown { authorities } => authorities
+                .as_deref()
+                .filter(|pem| *pem != UNUSABLE_AUTHORITIES),
             Self::Refused(_) => None,
         }
     }

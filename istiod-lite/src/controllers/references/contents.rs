@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::mem;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use cluster::{Event, Kind, Object, ObjectKey, RequestError, kinds};
 use model::NamespacedName;
@@ -109,6 +110,8 @@ struct KnownObject {
     bytes: usize,
     /// Only the first of consecutive failures is logged.
     is_failing: bool,
+    /// When the last read succeeded, until one fails.
+    read_at: Option<SystemTime>,
 }
 
 #[derive(Debug, Default, PartialEq)]
@@ -179,9 +182,14 @@ impl Contents {
                 if !was_failing {
                     tracing::warn!(%object, %error, "failed to read a referenced object");
                 }
-                return self.unknown.fail(Input::of_object(&object), &error);
+                let input = Input::of_object(&object);
+                return match known.read_at.take() {
+                    Some(read_at) => self.unknown.fail_since(input, read_at, &error),
+                    None => self.unknown.fail(input, &error),
+                };
             }
         };
+        known.read_at = Some(SystemTime::now());
         if was_failing {
             self.unknown.clear(&Input::of_object(&object));
         }

@@ -1,7 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 //! One client's subscription to one type: turns its requests and the type's table into the next delta.
 
+use std::collections::BTreeSet;
 use std::mem;
+use std::sync::Arc;
 
 use admin_api::istiod::TypeReport;
 
@@ -23,6 +25,8 @@ pub(super) struct Subscription {
     pub(super) pending: PendingResponse,
     /// For an on-demand subscription, the names that were sent.
     sent: SentNames,
+    /// The unknown resources that the client had when it connected, and has kept.
+    pub(super) kept: BTreeSet<Arc<str>>,
     unsubscribed: Unsubscribed,
     pub(super) report: TypeReport,
 }
@@ -90,7 +94,8 @@ impl Subscription {
         };
         // The registry of connections has a copy of the report.
         let rejected = 2 * self.report.rejected.as_ref().map_or(0, String::len);
-        subscribed + pending + self.sent.held_bytes() + rejected
+        let kept = self.kept.len() * 2 * size_of::<Arc<str>>();
+        subscribed + pending + kept + self.sent.held_bytes() + rejected
     }
 
     fn add_pending(&mut self, requested: PendingResponse) {
@@ -155,6 +160,10 @@ impl Subscription {
             PendingResponse::Initial(versions) => {
                 delta.must_respond = true;
                 interest.add_initial(table, &versions, &mut delta);
+                let kept = versions
+                    .iter()
+                    .filter_map(|(name, _)| table.unknown().get(name));
+                self.kept = kept.cloned().collect();
             }
             pending => {
                 if self.generation < generation {
@@ -165,6 +174,9 @@ impl Subscription {
                     delta.add_named(table, names.into_set());
                 }
             }
+        }
+        for name in &delta.removed {
+            self.kept.remove(name.as_str());
         }
         self.generation = generation;
         Ok((delta.must_respond || !delta.is_empty()).then_some(delta))

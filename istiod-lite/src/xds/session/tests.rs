@@ -10,7 +10,7 @@ use proto::ads;
 use super::subscription::MAX_NAMES;
 use super::*;
 use crate::xds::budget::Account;
-use crate::xds::cache::XdsCache;
+use crate::xds::cache::{UnknownClusters, XdsCache};
 use crate::xds::grpc::OutgoingMessage;
 use crate::xds::request::RequestDecoder;
 
@@ -581,10 +581,17 @@ fn a_reconnecting_client_keeps_an_unknown_resource_until_it_is_absent() {
 
 #[test]
 fn a_reconnecting_client_keeps_the_workloads_of_an_unknown_cluster() {
+    keeps_the_workloads_of_west(&UnknownClusters::Named(["west".to_owned()].into()));
+}
+
+#[test]
+fn a_reconnecting_client_keeps_all_remote_workloads_while_the_remote_secrets_are_unknown() {
+    keeps_the_workloads_of_west(&UnknownClusters::AllExcept("east".to_owned()));
+}
+
+fn keeps_the_workloads_of_west(unknown: &UnknownClusters) {
     let mut client = Client::new(&[]);
-    client
-        .cache
-        .set_unknown_clusters(["west".to_owned()].into());
+    client.cache.set_unknown_clusters(unknown.clone());
     let held = ["west//Pod/a/b", "east//Pod/a/b", "west/service.example"];
     let reconnect = |client: &mut Client| {
         client.session = Session::default();
@@ -598,11 +605,11 @@ fn a_reconnecting_client_keeps_the_workloads_of_an_unknown_cluster() {
     };
     assert_eq!(reconnect(&mut client), [held[1], held[2]]);
 
+    client.cache.retain_unknown_clusters(unknown);
+    assert_eq!(client.pushed(), []);
     client
         .cache
-        .retain_unknown_clusters(&["west".to_owned()].into());
-    assert_eq!(client.pushed(), []);
-    client.cache.retain_unknown_clusters(&[].into());
+        .retain_unknown_clusters(&UnknownClusters::default());
     assert!(client.session.push(&client.cache.read()).is_err());
     assert_eq!(reconnect(&mut client).len(), held.len());
 }

@@ -92,8 +92,14 @@ impl TestServer {
 
     /// Stops, and starts again over the same directory.
     pub async fn restart(&mut self) {
+        self.restart_after(|_| {}).await;
+    }
+
+    /// The same, with a change while it is stopped.
+    pub async fn restart_after(&mut self, change: impl FnOnce(&Self)) {
         self.shutdown.start();
         self.running.finished().await.expect("a clean shutdown");
+        change(self);
         (self.running, self.shutdown) = run(self.directory.path(), &self.arguments)
             .await
             .expect("started");
@@ -118,6 +124,11 @@ impl TestServer {
 
     pub fn manifests(&self) -> std::path::PathBuf {
         self.directory.path().join("manifests")
+    }
+
+    /// A file of the state directory.
+    pub fn state(&self, name: &str) -> std::path::PathBuf {
+        self.directory.path().join("state").join(name)
     }
 
     pub fn token(&self, caller: Caller<'_>) -> String {

@@ -112,7 +112,7 @@ impl SnapshotStore {
         })
     }
 
-    /// Removes all files except the precedence and the snapshots of these manifests.
+    /// Removes all files except the precedence, the snapshots of these manifests, and the caller's own `*.keep`.
     pub(super) fn retain<'p>(&self, manifests: impl Iterator<Item = &'p Path>) -> io::Result<()> {
         let mut wanted: HashSet<PathBuf> = manifests
             .flat_map(|manifest| self.paths(manifest))
@@ -124,7 +124,7 @@ impl SnapshotStore {
         };
         for entry in entries {
             let path = entry?.path();
-            if !wanted.contains(&path) {
+            if !wanted.contains(&path) && path.extension() != Some("keep".as_ref()) {
                 remove(&path)?;
             }
         }

@@ -12,6 +12,7 @@ use super::held_hosts::add_refusing_listeners;
 use super::listeners::{ResolvedGateway, resolve_gateway};
 use super::references::Referenced;
 use super::reports::Report;
+use super::rollout::is_awaited;
 use super::workload::{GatewayWorkload, gateway_workload};
 use crate::index::budget::Charges;
 use crate::index::derived::{Derived, Resource};
@@ -75,6 +76,13 @@ impl IngressGateways {
     /// The Secrets and ConfigMaps of each gateway.
     pub(crate) fn references(&self) -> impl Iterator<Item = &Referenced> {
         self.resolved.values().map(|gateway| &gateway.referenced)
+    }
+
+    /// The Secrets whose key pairs any gateway uses.
+    pub(crate) fn used_secrets(&self) -> impl Iterator<Item = NamespacedName> {
+        self.resolved
+            .values()
+            .flat_map(|gateway| used_secrets(&gateway.message))
     }
 
     /// The Gateway that a parent is or belongs to.
@@ -187,15 +195,10 @@ impl Derivation for GatewayListeners {
         );
 
         let secrets = used_secrets(message);
-        // Another namespace can stop a rollout only through a Secret that the Gateway itself names.
-        let own_listeners = spec.iter().flat_map(|spec| &spec.listeners);
-        let references = own_listeners.flat_map(|listener| &listener.certificates);
-        let named: BTreeSet<_> = references.flat_map(|reference| &reference.target).collect();
-        let unread = secrets.iter().filter(|secret| {
-            (secret.namespace == name.namespace || named.contains(secret))
-                && state.ingress.secrets.may_have_had_key_pair(secret)
-        });
-        message.unread_certificates = unread.map(ToString::to_string).collect();
+        let awaited = secrets
+            .iter()
+            .filter(|secret| is_awaited(state, name, secret));
+        message.unread_certificates = awaited.map(ToString::to_string).collect();
 
         let mut resources = vec![Resource::for_proxy(
             ResourceType::Gateway,

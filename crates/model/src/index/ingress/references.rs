@@ -77,24 +77,10 @@ impl Secrets {
         matches!(self.unread.get(name), Some(Unread::Unknown { .. }))
     }
 
-    /// Whether a gateway may have a key pair of a Secret that the index has not: it is unread, or half written. A
-    /// Secret of another kind, which any Istio Gateway can name, never had one.
-    pub(crate) fn may_have_had_key_pair(&self, name: &NamespacedName) -> bool {
-        match self.objects.get(name) {
-            Some(Secret {
-                object,
-                key_pair: Err(_),
-                ..
-            }) => {
-                // The values may be empty, or not text.
-                let keys = object.keys();
-                let has_key = |key| keys.contains(key);
-                object.secret_type.as_deref() == Some("kubernetes.io/tls")
-                    || ["tls.crt", "tls.key", "cert"].into_iter().any(has_key)
-            }
-            Some(_) => false,
-            None => self.is_unknown(name),
-        }
+    /// Whether a Secret is unread or invalid, so that only a gateway pod may still have its key pair.
+    pub(crate) fn is_unavailable(&self, name: &NamespacedName) -> bool {
+        self.key_pair(name)
+            .is_err_and(|error| error.keeps_previous())
     }
 
     /// The certificate and key in a Secret, or why there are none.
@@ -119,12 +105,12 @@ impl Secrets {
     /// The CA certificates of a Secret, or why they are not known. Empty if it has none, or does not exist.
     pub(crate) fn own_authorities(&self, name: &NamespacedName) -> Result<&str, String> {
         match (self.objects.get(name), self.unread.get(name)) {
-            (Some(secret), _) => match &secret.authorities {
+            (Some(secret), None) => match &secret.authorities {
                 Some(Ok(pem)) => Ok(pem),
                 Some(Err(reason)) => Err(format!("Secret {name}: {reason}")),
                 None => Ok(""),
             },
-            (None, Some(unread)) => unread
+            (_, Some(unread)) => unread
                 .stored_authorities()
                 .ok_or_else(|| self.describe_missing(name)),
             (None, None) => Ok(""),

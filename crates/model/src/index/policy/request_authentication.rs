@@ -157,6 +157,10 @@ impl RequestAuthentications {
         }
     }
 
+    pub(crate) fn adopt_jwks(&mut self, source: &JwksSource, jwks: FetchedJwks, work: &mut Work) {
+        self.jwks.set(source, Some(jwks), work);
+    }
+
     /// Returns the JWKS sources to fetch, and evicts the results of all others.
     pub(crate) fn retain_used_jwks(&mut self, work: &mut Work) -> JwksSources {
         let mut by_namespace = JwksSources::new();

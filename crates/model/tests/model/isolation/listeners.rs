@@ -347,19 +347,76 @@ fn an_unread_secret_trusts_only_the_stored_authorities() {
 }
 
 #[test]
-fn a_new_gateway_pod_waits_for_a_secret_that_may_have_had_a_key_pair() {
-    for (content, waits) in [
-        ("stringData: {tls.crt: $CERTIFICATE}", true),
-        ("stringData: {tls.crt: '', tls.key: ''}", true),
-        ("data: {cert: /w==}", true),
-        ("type: kubernetes.io/tls", true),
-        ("stringData: {password: secret}", false),
+fn stored_authorities_that_were_unusable_trust_no_one() {
+    let mut cluster = cluster(&manifests(COMMON), &server_setup("MUTUAL").objects);
+    cluster.apply(&manifests(
+        "{apiVersion: v1, kind: Secret, metadata: {name: wild-cacert, namespace: shop}, stringData: {ca.crt: broken}}",
+    ));
+    for object in [
+        key(Kind::Secret, "shop/wild-cacert"),
+        key(Kind::ConfigMap, "shop/deleted"),
+    ] {
+        let stored = cluster.index.authorities_of(&object);
+        assert!(
+            stored.is_some(),
+            "nothing replaces the older value of {object}"
+        );
+        assert_eq!(with_unread_secrets(stored).1.authorities, "");
+    }
+}
+
+const READY_POD: &str = "
+apiVersion: v1
+kind: Pod
+metadata: {name: old, namespace: shop, uid: old, labels: {gateway.networking.k8s.io/gateway-name: edge}}
+spec: {serviceAccountName: edge-istio, containers: [{name: proxy, env: [{name: PROXY_MODE, value: gateway}]}]}
+status: {phase: Running, podIP: 10.1.0.1, conditions: [{type: Ready, status: 'True'}]}
+";
+
+/// Requires that a new pod waits for a Secret until the ready pod is known to lack it too.
+fn assert_awaited_until_missing(cluster: &mut Cluster, secret: &str) {
+    let awaited = |cluster: &Cluster| {
+        let gateway: wire::Gateway = cluster.decoded(ResourceType::Gateway).remove(0);
+        gateway.unread_certificates
+    };
+    cluster.apply(&manifests(READY_POD));
+    for (pod, expected) in [("new", vec![secret]), ("old", vec![])] {
+        let missing = [(pod.to_owned(), [secret.to_owned()].into())];
+        let changes = cluster.index.set_missing_keys(missing.into());
+        cluster.record(changes);
+        assert_eq!(awaited(cluster), expected);
+    }
+}
+
+#[test]
+fn a_new_gateway_pod_waits_for_an_invalid_secret_that_a_ready_pod_may_serve() {
+    for content in [
+        "stringData: {tls.crt: $CERTIFICATE}",
+        "stringData: {tls.crt: '', tls.key: ''}",
+        "data: {cert: /w==}",
+        "type: kubernetes.io/tls",
+        "type: Opaque",
+        "stringData: {password: secret}",
     ] {
         let mut cluster = cluster(&manifests(COMMON), &server_setup("SIMPLE").objects);
         cluster.apply(&manifests(&format!(
             "{{apiVersion: v1, kind: Secret, metadata: {{name: wild, namespace: shop}}, {content}}}"
         )));
-        let gateway: wire::Gateway = cluster.decoded(ResourceType::Gateway).remove(0);
-        assert_eq!(!gateway.unread_certificates.is_empty(), waits, "{content}");
+        assert_awaited_until_missing(&mut cluster, "shop/wild");
     }
+}
+
+#[test]
+fn a_new_gateway_pod_waits_for_the_secret_of_a_foreign_listener_set() {
+    let spec = json!({"listeners": [https("own", PUBLIC)], "allowedListeners": {"namespaces": {"from": "All"}}});
+    let set = json!({
+        "apiVersion": "gateway.networking.k8s.io/v1", "kind": "ListenerSet",
+        "metadata": {"name": "site", "namespace": "bank"},
+        "spec": {"parentRef": {"name": "edge", "namespace": "shop"}, "listeners": [https("site", "bank.com")]},
+    });
+    let mut cluster = cluster(&manifests(COMMON), &[gateway(spec), set]);
+    cluster.apply(&manifests(
+        "{apiVersion: v1, kind: Secret, metadata: {name: wild, namespace: bank}, stringData: {tls.crt: $CERTIFICATE}}",
+    ));
+    assert_awaited_until_missing(&mut cluster, "bank/wild");
 }
