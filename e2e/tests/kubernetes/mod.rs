@@ -25,5 +25,6 @@ mod node_agent;
 mod objects;
 mod outages;
 mod plugins;
+mod replicas;
 mod secrets;
 mod waypoints;

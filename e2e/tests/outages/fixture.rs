@@ -19,6 +19,7 @@ use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use nix::sys::signal::Signal;
 use serde_json::json;
 
+use super::client::Client;
 use super::server::Server;
 use crate::wasm::host::Host;
 use crate::wasm::modules::minimal;
@@ -28,6 +29,8 @@ const STORED_KEYS: &str = "configmap/istiod-lite-public-keys";
 pub(super) const CONTROL_PLANE: &str = "istiod-lite";
 pub(super) const AGENT: &str = "istio-cni-node-b";
 pub(super) const ZTUNNEL: &str = "ztunnel-b";
+pub(super) const GATEWAY: &str = "site-istio";
+pub(super) const WAYPOINT: &str = "wp";
 pub(super) const HOST: &str = "site.example";
 
 const ISSUER_PORT: u16 = 5001;
@@ -61,7 +64,23 @@ kind: Gateway
 metadata: {name: site, namespace: edge}
 spec:
   gatewayClassName: istio
-  listeners: [{name: https, port: 443, protocol: HTTPS, tls: {certificateRefs: [{name: site}]}}]
+  allowedListeners: {namespaces: {from: Same}}
+  listeners:
+  - {name: https, port: 443, protocol: HTTPS, tls: {certificateRefs: [{name: site}]}}
+  - name: mutual
+    port: 8443
+    protocol: HTTPS
+    tls: {certificateRefs: [{name: site}], options: {gateway.istio.io/tls-terminate-mode: MUTUAL}}
+---
+# No pod has a key pair of this Secret, so no rollout may wait for it.
+{apiVersion: v1, kind: Secret, metadata: {name: unissued, namespace: edge}, stringData: {tls.crt: '', tls.key: ''}}
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: ListenerSet
+metadata: {name: planned, namespace: edge}
+spec:
+  parentRef: {name: site}
+  listeners: [{name: https, port: 443, protocol: HTTPS, hostname: planned.example, tls: {certificateRefs: [{name: unissued}]}}]
 ---
 apiVersion: security.istio.io/v1
 kind: RequestAuthentication
@@ -155,6 +174,7 @@ impl Mesh {
 
         let certificate = ServerCertificate::generate(lab, HOST, "site.pem")?;
         lab.apply(&certificate.secret("edge", "site"))?;
+        Client::trust_new(lab, "first")?;
         Ok(Self {
             lab,
             issuer,
@@ -194,6 +214,19 @@ impl Mesh {
             ensure!(report.outcome == refused, "{report:?}");
         }
         Ok(())
+    }
+
+    /// Replaces the CA of the listener that asks for certificates, and waits until its new client is served.
+    pub(super) fn rotate_client(&self, name: &str) -> Result<Client> {
+        let client = Client::trust_new(self.lab, name)?;
+        eventually("the new client is served", HANG_TIMEOUT, || {
+            self.check_client(&client)
+        })?;
+        Ok(client)
+    }
+
+    pub(super) fn check_client(&self, client: &Client) -> Result<()> {
+        client.get(self.lab, HOST, self.ingress.address, &self.certificate)
     }
 
     /// Requires that pods on the node of no failed ztunnel reach each other.
@@ -281,7 +314,8 @@ impl Mesh {
         })
     }
 
-    fn check_stored(&self) -> Result<()> {
+    /// The stored keys in base64, and as text.
+    fn stored(&self) -> Result<(String, String)> {
         use base64::Engine as _;
 
         let path = r"jsonpath={.binaryData.inputs\.pb\.gz}";
@@ -301,7 +335,23 @@ impl Mesh {
             &mut plain,
         )?;
 
-        let stored = String::from_utf8_lossy(&plain);
+        Ok((
+            text.trim().to_owned(),
+            String::from_utf8_lossy(&plain).into_owned(),
+        ))
+    }
+
+    /// The stored keys in base64, once they trust this client.
+    pub(super) fn stored_keys_with(&self, client: &Client) -> Result<String> {
+        eventually("the client's CA is stored", HANG_TIMEOUT, || {
+            let (encoded, text) = self.stored()?;
+            ensure!(client.authority.lines().all(|line| text.contains(line)));
+            Ok(encoded)
+        })
+    }
+
+    fn check_stored(&self) -> Result<()> {
+        let (_, stored) = self.stored()?;
         ensure!(
             stored.contains("/keys") && stored.contains("mark.wasm"),
             "{stored}"
@@ -323,7 +373,23 @@ impl Mesh {
         })
     }
 
-    /// Restarts the control plane, and waits until it reports that it has no JWKS.
+    /// Kills the control plane as if it had not written anything since these keys.
+    pub(super) fn crash_with_stored_keys(&self, keys: &str) -> Result<()> {
+        self.lab.process(CONTROL_PLANE)?.signal(Signal::SIGSTOP)?;
+        let patch = json!({"binaryData": {"inputs.pb.gz": keys}}).to_string();
+        self.lab.run_ok(&[
+            "kubectl",
+            "patch",
+            "-n",
+            "istio-system",
+            STORED_KEYS,
+            "-p",
+            &patch,
+        ])?;
+        self.restart(CONTROL_PLANE, Stop::Kill)
+    }
+
+    /// Restarts the control plane, and waits until it reports that it has a JWKS again, from a proxy.
     pub(super) fn restart_without_stored_keys(&self) -> Result<()> {
         // Stopped, it cannot store them again.
         self.lab.process(CONTROL_PLANE)?.signal(Signal::SIGSTOP)?;
@@ -331,9 +397,9 @@ impl Mesh {
             .run_ok(&["kubectl", "delete", "-n", "istio-system", STORED_KEYS])?;
         self.restart(CONTROL_PLANE, Stop::Kill)?;
 
-        eventually("the control plane has no keys", HANG_TIMEOUT, || {
+        eventually("the control plane has the keys", HANG_TIMEOUT, || {
             let problems = format!("{:?}", self.problems()?.objects);
-            ensure!(problems.contains("a proxy that has none yet"), "{problems}");
+            ensure!(problems.contains("fetched last stay in use"), "{problems}");
             Ok(())
         })
     }
@@ -350,27 +416,28 @@ impl Mesh {
         })
     }
 
-    pub(super) fn gateway_pods(&self) -> Result<Vec<String>> {
+    pub(super) fn pods_of(&self, deployment: &str) -> Result<Vec<String>> {
         let pods = self.lab.state().pods()?.into_iter();
         let names = pods.map(|record| record.pod.to_string());
         Ok(names
-            .filter(|pod| pod.starts_with("edge/site-istio-"))
+            .filter(|pod| pod.starts_with(&format!("edge/{deployment}-")))
             .collect())
     }
 
-    /// Starts a rolling update of the gateway, and returns its old pod.
-    pub(super) fn start_rollout(&self) -> Result<String> {
+    /// Starts a rolling update, and returns its old pod.
+    pub(super) fn start_rollout(&self, deployment: &str) -> Result<String> {
         let old = self
-            .gateway_pods()?
+            .pods_of(deployment)?
             .pop()
-            .context("the gateway has no pod")?;
+            .context("the Deployment has no pod")?;
         let restart = [
             "kubectl",
             "rollout",
             "restart",
             "-n",
             "edge",
-            "deployment/site-istio",
+            "deployment",
+            deployment,
         ];
         self.lab.run_ok(&restart)?;
         Ok(old)

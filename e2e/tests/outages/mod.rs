@@ -6,6 +6,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
+mod client;
 mod dependency;
 mod fixture;
 mod server;
@@ -16,7 +17,7 @@ use e2e::harness::load::now;
 use e2e::kubernetes::API_SERVER;
 
 use self::dependency::{Dependency, Fault};
-use self::fixture::{AGENT, CONTROL_PLANE, Stop, ZTUNNEL, fixture};
+use self::fixture::{AGENT, CONTROL_PLANE, GATEWAY, Stop, WAYPOINT, ZTUNNEL, fixture};
 
 /// The dependencies without which the control plane still serves.
 const INPUTS: [Dependency; 3] = [
@@ -31,12 +32,21 @@ const PROCESS_FAULTS: [Fault; 2] = [Fault::Refusing, Fault::Silent];
 #[test]
 fn the_control_plane_restarts_without_its_inputs() -> Result<()> {
     let mesh = fixture();
+    let revoked = mesh.rotate_client("revoked")?;
+    let stale = mesh.stored_keys_with(&revoked)?;
+    let current = mesh.rotate_client("current")?;
+
     mesh.under_traffic(|| {
         for fault in Fault::ALL {
             let outages = INPUTS.map(|input| input.fail(&mesh, fault).unwrap());
             for stop in [Stop::Kill, Stop::Terminate] {
-                mesh.restart(CONTROL_PLANE, stop)?;
+                match stop {
+                    Stop::Kill => mesh.crash_with_stored_keys(&stale)?,
+                    Stop::Terminate => mesh.restart(CONTROL_PLANE, stop)?,
+                }
                 mesh.wait_for_change()?;
+                mesh.check_client(&current)?;
+                ensure!(mesh.check_client(&revoked).is_err(), "{fault:?}, {stop:?}");
                 mesh.check_site()
                     .with_context(|| format!("{fault:?}, {stop:?}"))?;
             }
@@ -52,9 +62,12 @@ fn the_control_plane_restarts_without_its_inputs() -> Result<()> {
 #[test]
 fn proxies_keep_their_keys_when_the_control_plane_restarts_without_a_stored_copy() -> Result<()> {
     let mesh = fixture();
-    let outage = Dependency::Issuer.fail(&mesh, Fault::Refusing)?;
+    let client = mesh.rotate_client("kept")?;
+    let outage = [Dependency::Issuer, Dependency::Secrets]
+        .map(|input| input.fail(&mesh, Fault::Refusing).unwrap());
     mesh.restart_without_stored_keys()?;
     mesh.wait_for_change()?;
+    mesh.check_client(&client)?;
     mesh.check_site()?;
 
     drop(outage);
@@ -109,6 +122,7 @@ fn a_ztunnel_that_is_killed_without_the_control_plane_fails_closed_until_that_re
     for fault in PROCESS_FAULTS {
         let outage = Dependency::Process(CONTROL_PLANE).fail(&mesh, fault)?;
         mesh.restart(ZTUNNEL, Stop::Kill)?;
+        mesh.restart(AGENT, Stop::Kill)?;
         mesh.check_other_node()?;
 
         drop(outage);
@@ -121,13 +135,14 @@ fn a_ztunnel_that_is_killed_without_the_control_plane_fails_closed_until_that_re
 }
 
 #[test]
-fn a_gateway_is_replaced_without_the_issuer_and_the_registry() -> Result<()> {
+fn a_gateway_or_waypoint_is_replaced_without_the_issuer_and_the_registry() -> Result<()> {
     let mesh = fixture();
     mesh.under_traffic(|| {
         let outages = INPUTS.map(|input| input.fail(&mesh, Fault::Errors).unwrap());
         let fetches = mesh.registry.requests();
-        let old = mesh.start_rollout()?;
-        mesh.lab.wait_gone(&old)?;
+        for old in [mesh.start_rollout(GATEWAY)?, mesh.start_rollout(WAYPOINT)?] {
+            mesh.lab.wait_gone(&old)?;
+        }
         mesh.check_site()?;
         ensure!(
             mesh.registry.requests() == fetches,
@@ -156,14 +171,14 @@ fn a_gateway_without_its_module_or_key_does_not_replace_a_working_one() -> Resul
             mesh.restart(CONTROL_PLANE, Stop::Kill)?;
             mesh.wait_for_change()?;
 
-            let old = mesh.start_rollout()?;
+            let old = mesh.start_rollout(GATEWAY)?;
             let new = eventually("the gateway has a new pod", HANG_TIMEOUT, || {
-                let mut pods = mesh.gateway_pods()?.into_iter();
+                let mut pods = mesh.pods_of(GATEWAY)?.into_iter();
                 pods.find(|pod| *pod != old).context("none yet")
             })?;
             mesh.lab.wait_for_log(&new, &["not ready", missing])?;
             mesh.check_site()?;
-            ensure!(mesh.gateway_pods()?.contains(&old));
+            ensure!(mesh.pods_of(GATEWAY)?.contains(&old));
 
             drop(outage);
             mesh.lab.wait_gone(&old)?;

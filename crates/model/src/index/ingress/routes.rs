@@ -13,11 +13,12 @@ use proto::waypoint::listener::Kind as Protocol;
 use super::gateway::is_ingress;
 use super::listeners::Owner;
 use crate::index::budget::{self, Charges};
-use crate::index::consent::{admits, permit_backend};
+use crate::index::consent::{admits, permit_authenticated_backend, permit_backend};
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{Links, Table, Work};
 use crate::index::routes::admission::{Admission, Place, RouteCopies};
 use crate::index::routes::backends::{backend_host, resolve_from};
+use crate::index::routes::destination_rule::client_certificate;
 use crate::index::routes::route::{GatewayApiRoutes, RouteUse, unresolved, with_refused_backends};
 use crate::index::state::{Change, Component, State};
 use crate::input::gateway_api::attachment::{self, Attachment, GatewayParent, shared_hostnames};
@@ -408,6 +409,19 @@ impl Resolver for GatewayResolver<'_> {
         {
             // The backend terminates the client's own TLS.
             policy.tls = None;
+        }
+        if destination
+            .traffic_policy
+            .as_deref()
+            .and_then(client_certificate)
+            .is_some()
+        {
+            permit_authenticated_backend(
+                self.state,
+                route,
+                &destination.hostname,
+                &destination.namespace,
+            )?;
         }
         Ok(destination)
     }
