@@ -94,19 +94,31 @@ fn names(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').map(str::trim)
 }
 
+/// How many rules carry a copy of each condition. A source with both principals and trust domains becomes a rule of its own.
+fn copies(policy: &AuthorizationPolicy) -> usize {
+    let rules = &policy.spec.rules;
+    let sources = rules
+        .iter()
+        .flat_map(|rule| &rule.from)
+        .map(|from| &from.source);
+    let split =
+        sources.filter(|source| !source.trust_domains.is_empty() && !source.principals.is_empty());
+    rules.len() + split.count()
+}
+
 /// An upper bound of the memory that [`restrict`] adds to a policy.
 pub(crate) fn expanded_bytes(policy: &AuthorizationPolicy, groups: &CidrGroups) -> usize {
     let lists = ANNOTATIONS
         .iter()
         .filter_map(|(key, ..)| annotation(&policy.metadata, key));
-    let copies = lists.map(|list| {
+    let expanded = lists.map(|list| {
         let usable = names(list).filter_map(|name| groups.get(name)?.as_ref().ok());
         let cidrs: usize = usable.map(Vec::len).sum();
         cidrs
-            .saturating_mul(policy.spec.rules.len().max(1))
+            .saturating_mul(copies(policy).max(1))
             .min(MAX_EXPANDED_CIDRS)
     });
-    copies.sum::<usize>() * CIDR_BYTES
+    expanded.sum::<usize>() * CIDR_BYTES
 }
 
 /// Adds the conditions of the policy's annotations to its rules.
@@ -119,6 +131,7 @@ pub(super) fn restrict(policy: &mut AuthorizationPolicy, groups: UsableGroups<'_
     };
     let mut problems = misplaced(&policy.metadata, unrestricted);
     let mut allows_nothing = is_allow && !problems.is_empty();
+    let copies = copies(policy);
     let rules = &mut policy.spec.rules;
     for (key, attribute, list) in ANNOTATIONS {
         let Some(text) = annotation(&policy.metadata, key) else {
@@ -128,11 +141,10 @@ pub(super) fn restrict(policy: &mut AuthorizationPolicy, groups: UsableGroups<'_
         if rules.is_empty() {
             causes.push("restricts the policy's rules, and there are none (`rules: [{}]` matches everything)".to_owned());
             cidrs.clear();
-        } else if cidrs.len() * rules.len() > MAX_EXPANDED_CIDRS {
+        } else if cidrs.len() * copies > MAX_EXPANDED_CIDRS {
             causes.push(format!(
-                "{} CIDRs in each of {} rules exceed the limit of {MAX_EXPANDED_CIDRS}",
-                cidrs.len(),
-                rules.len()
+                "{} CIDRs in each of {copies} rules exceed the limit of {MAX_EXPANDED_CIDRS}",
+                cidrs.len()
             ));
             cidrs.clear();
         }

@@ -42,7 +42,7 @@ fn translated(mut metadata: Value, spec: Value, groups: Option<&CidrGroups>) -> 
     let Some(Object::AuthorizationPolicy(policy)) = Document::from(manifest).object().0 else {
         panic!("the policy is not read");
     };
-    translate_with_groups(&policy, "istio-system", groups.ok_or(super::DISABLED))
+    translate_with_groups(&policy, "istio-system", groups.ok_or(DISABLED))
 }
 
 /// Two rules with these conditions. Null stands for no rules.
@@ -215,4 +215,22 @@ fn an_allow_policy_with_a_misspelt_annotations_key_allows_nothing() {
             .invalid
             .is_some_and(|cause| cause.contains("metadata.annotation: is not known"))
     );
+}
+
+#[test]
+fn the_copies_for_sources_with_trust_domains_count_against_the_limit() {
+    let cidrs = (0..1000).map(|n| format!("10.{}.{}.0/24", n / 256, n % 256));
+    let groups = CidrGroups::from([("many".to_owned(), Ok(cidrs.collect()))]);
+    let metadata = json!({"annotations": {"culvert.io/source-cidr-groups": "many"}});
+    let source = json!({"source": {"principals": ["a/ns/b/sa/c"], "trustDomains": ["a"]}});
+
+    let policy = translated(
+        metadata,
+        json!({"rules": [{"from": vec![source; 100]}]}),
+        Some(&groups),
+    )
+    .value;
+
+    assert!(policy.invalid.unwrap().contains("exceed the limit"));
+    assert_eq!(policy.authorization.unwrap().rules, []);
 }
