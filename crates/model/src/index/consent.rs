@@ -133,6 +133,55 @@ pub(crate) fn permit_backend(
     }
 }
 
+/// Checks that the client certificate of a DestinationRule in the namespace `owner` may be presented to a host of another.
+///
+/// A rule applies by name. A second ServiceEntry for that name would get the certificate without the first one's policies.
+pub(crate) fn permit_client_certificate(
+    state: &State,
+    owner: &str,
+    host: &str,
+    namespace: &str,
+) -> Result<(), String> {
+    let entries = &state.workloads.entries;
+    if owner == namespace || entries.oldest_claimant(host, namespace).is_none() {
+        return Ok(());
+    }
+
+    let oldest = || Some(entries.claimants(host).next()?.0);
+    let intended = entries.oldest_claimant(host, owner).or_else(oldest);
+    let is_named = state
+        .routes
+        .destination_rules
+        .of_host(owner, host)
+        .next()
+        .is_some();
+    if is_named && intended.is_some_and(|entry| *entry.namespace == *namespace) {
+        return Ok(());
+    }
+    Err(format!(
+        "the client certificate of namespace {owner} is not for the ServiceEntry in {namespace}"
+    ))
+}
+
+/// Checks that a route at a gateway may publish an external host that the gateway calls with a client certificate.
+pub(crate) fn permit_authenticated_backend(
+    state: &State,
+    route: &RouteId,
+    host: &str,
+    namespace: &str,
+) -> Result<(), ResolveError> {
+    let entry = state.workloads.entries.oldest_claimant(host, namespace);
+    let Some(entry) = entry.filter(|_| route.kind != Kind::VirtualService) else {
+        return Ok(());
+    };
+    let from = Referrer {
+        kind: route.kind,
+        namespace: &route.name.namespace,
+    };
+    permit_reference(state, from, Kind::ServiceEntry, entry)
+        .map_err(|message| ResolveError::new(NOT_PERMITTED, message))
+}
+
 /// Whether `allowed`, a field of `owner`, admits the objects of a namespace.
 pub(crate) fn admits(
     state: &State,

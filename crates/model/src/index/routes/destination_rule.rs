@@ -8,6 +8,7 @@ use proto::waypoint as wire;
 
 use super::backend_tls::{mistaken_tls_policy, tls_for};
 use super::unapplied::{amend_condition, check_host_used};
+use crate::index::consent::permit_client_certificate;
 use crate::index::derived::Derived;
 use crate::index::engine::{Derivation, Links, Table};
 use crate::index::findings::{Findings, add_finding};
@@ -38,7 +39,7 @@ impl DestinationRules {
     }
 
     /// The rules of a namespace for exactly this host or wildcard, by name.
-    fn of_host<'r>(
+    pub(crate) fn of_host<'r>(
         &'r self,
         namespace: &str,
         host: &str,
@@ -237,6 +238,14 @@ impl DestinationPort<'_> {
             return Err(self.unusable(&format!("insecureSkipVerify: {FORBIDDEN}")));
         }
 
+        // The namespace is empty for a rule of the root namespace.
+        if let Some(certificate) =
+            client_certificate(&policy).filter(|certificate| !certificate.namespace.is_empty())
+        {
+            permit_client_certificate(state, &certificate.namespace, self.host, self.namespace)
+                .map_err(|reason| self.unusable(&reason))?;
+        }
+
         let mut policy = self.with_server_name(state, policy)?;
         if let Some(header) = &mut policy.proxy_protocol {
             header.tls = policy.tls.replace(wire::Tls {
@@ -429,4 +438,12 @@ impl DestinationPort<'_> {
         uids.sort_unstable();
         uids
     }
+}
+
+/// The certificate that a policy presents, with or without a PROXY header.
+pub(crate) fn client_certificate(policy: &wire::TrafficPolicy) -> Option<&wire::ClientCertificate> {
+    let after_header = policy.proxy_protocol.iter().flat_map(|header| &header.tls);
+    after_header
+        .chain(&policy.tls)
+        .find_map(|tls| tls.certificate.as_ref())
 }

@@ -186,3 +186,30 @@ fn a_policy_with_a_mistaken_target_closes_the_service_that_it_names() {
     let unreadable = policy(&format!("targetRefs: [{{{entry}}}]")).replace("System", "[System]");
     assert_eq!(sent(&cluster(&unreadable)), Sent::Nothing);
 }
+
+#[test]
+fn a_tenants_entry_for_the_same_host_gets_no_client_certificate() {
+    let shared = SHOP.replace("HBONE}", "HBONE, allowedRoutes: {namespaces: {from: All}}}");
+    let tenant = "
+---
+apiVersion: networking.istio.io/v1
+kind: ServiceEntry
+metadata: {name: bank, namespace: acme, labels: {istio.io/use-waypoint: wp, istio.io/use-waypoint-namespace: shop}}
+spec: {hosts: [bank.example], resolution: DNS, ports: [{name: http, number: 80, protocol: HTTP}]}
+";
+    let mutual = rule(
+        "shop",
+        "x",
+        "trafficPolicy: {tls: {mode: MUTUAL, credentialName: bank}}",
+    );
+    let mut cluster = Cluster::of(&(shared + tenant + &mutual));
+    // The first service is acme's.
+    assert_eq!(sent(&cluster), Sent::Nothing);
+
+    // The rule is then meant for the only entry.
+    cluster.delete(Kind::ServiceEntry, "shop/bank");
+    assert_eq!(sent(&cluster), Sent::Tls);
+
+    cluster.apply(&manifests(&mutual.replace("bank.example", "'*.example'")));
+    assert_eq!(sent(&cluster), Sent::Nothing);
+}
