@@ -18,12 +18,13 @@ use http_body_util::{BodyExt as _, Either, Empty, Full};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use l7_rules::gateway::headers::remove_untrusted_trailers;
 use l7_rules::validate;
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Sleep, sleep};
 
 use crate::body::grpc_messages::{MessageCounter, RequestBodyStats};
 use crate::body::timer::UploadProgress;
 use crate::failure::Failure;
+use crate::quota::QuotaPermit;
 
 /// The error type of all bodies in this crate.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;
@@ -95,7 +96,7 @@ type Source = Either<Incoming, AnyBody>;
 struct ReadAhead {
     frames: VecDeque<Frame<Bytes>>,
     bytes: u64,
-    _permit: OwnedSemaphorePermit,
+    _permit: QuotaPermit,
 }
 
 impl RequestBody {
@@ -151,7 +152,7 @@ impl RequestBody {
     pub(crate) async fn read_ahead(
         &mut self,
         max_bytes: usize,
-        permit: OwnedSemaphorePermit,
+        permit: QuotaPermit,
     ) -> Result<(Bytes, bool), Error> {
         let buffered = self.buffered.get_or_insert(ReadAhead {
             frames: VecDeque::new(),

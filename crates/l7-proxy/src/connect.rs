@@ -135,7 +135,7 @@ pub(crate) async fn connect(
             Err(failure) if !failure.is_connect_failure() => return Err(failure),
             Err(failure) => failure,
         };
-        failover::record_failure(proxy, &guard, domain.as_ref(), &failure);
+        failover::record_failure(proxy, destination, &guard, domain.as_ref(), &failure);
         tried.push(endpoint);
         tried_domains.push(domain);
         // The connect failure is more informative than "no endpoint left".

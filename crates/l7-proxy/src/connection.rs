@@ -24,7 +24,7 @@ use bytes::BytesMut;
 use futures_util::future::Either;
 use hbone::PeekedBytes;
 use l7_rules::detect;
-use l7_rules::detect::first_line::{FirstLine, FirstLineScanner};
+use l7_rules::detect::first_line::{FirstLine, FirstLineScanner, is_media_request};
 use l7_rules::detect::{DetectedProtocol, HttpVersion};
 use l7_rules::plugin::PluginKind;
 use l7_rules::route::{Protocol, Table};
@@ -165,7 +165,9 @@ async fn detect_and_serve<T: Transport>(
     if let Detection::Opaque(_) = detection {
         if detect::is_http2_server(&far) {
             detection = Detection::Http(HttpVersion::Http2);
-        } else if first_line == Some(FirstLine::Request) {
+        } else if first_line == Some(FirstLine::Request)
+            && (!is_media_request(&near) || checks_requests(&downstream))
+        {
             detection = Detection::Http(HttpVersion::Http1);
         }
     }
@@ -206,6 +208,15 @@ async fn detect_and_serve<T: Transport>(
             downstream.record_rejection(&failure);
         }
     }
+}
+
+/// Whether a request that is relayed as TCP would skip token rules or HTTP plugins.
+fn checks_requests(downstream: &DownstreamConnection) -> bool {
+    let service = downstream.tracked.attrs().service.as_ref();
+    let policies = EffectivePolicies::lookup(&downstream.proxy.state.read(), service);
+    policies
+        .ok()
+        .is_none_or(|policies| policies.checks_requests(downstream.destination.port_number()))
 }
 
 async fn sniff(

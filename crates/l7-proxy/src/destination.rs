@@ -39,6 +39,9 @@ pub enum Destination {
         policy: Arc<TrafficPolicy>,
         /// The client of a cross-namespace route, which the endpoint's L4 policies must allow.
         caller: Option<Caller>,
+        /// The route's namespace, if it owns neither this proxy nor the service. Its timeouts and traffic policy must
+        /// not eject an endpoint for others, so it has its own load balancing state.
+        consumer: Option<Arc<str>>,
     },
     /// A single workload, addressed by IP.
     Workload {
@@ -69,6 +72,13 @@ impl ListenerClient {
 }
 
 impl Destination {
+    pub(crate) fn consumer(&self) -> Option<&Arc<str>> {
+        match self {
+            Self::Routed { consumer, .. } => consumer.as_ref(),
+            _ => None,
+        }
+    }
+
     /// Resolves `authority` for a client in `client_namespace`.
     ///
     /// # Errors

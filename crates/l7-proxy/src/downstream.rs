@@ -206,6 +206,17 @@ impl DownstreamConnection {
             || (is_other(&self.proxy.local.namespace) && backends.any(|to| is_other(&to.namespace)))
     }
 
+    /// The namespace of a route, if it owns neither this proxy nor the backend.
+    pub(crate) fn consumer(
+        &self,
+        route_namespace: &str,
+        to: &l7_rules::route::Destination,
+    ) -> Option<Arc<str>> {
+        let is_owner =
+            route_namespace == self.proxy.local.namespace || *route_namespace == *to.namespace;
+        (!is_owner).then(|| route_namespace.into())
+    }
+
     /// Refuses a backend of a cross-namespace route that would be reached with the identity of an ingress gateway, which
     /// needs a ReferenceGrant for each namespace. A gateway looks like any other client from another namespace.
     ///

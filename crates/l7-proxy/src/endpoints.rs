@@ -60,6 +60,7 @@ pub struct Endpoints {
 /// Identifies a service port, or a workload port (with an empty namespace).
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct DestinationKey {
+    consumer: Option<Arc<str>>,
     namespace: Arc<str>,
     name: Arc<str>,
     port: u16,
@@ -317,8 +318,9 @@ impl Endpoints {
                     "" => mesh.workload(&key.name).is_some(),
                     namespace => mesh.service(namespace, &key.name).is_some(),
                 };
-                // Subsets come and go with routes, so keep one only while it has ejected endpoints.
-                let keep = key.subset.is_empty() || dest_state.has_ejected(now);
+                // Subsets and consumers come and go with routes, so keep one only while it has ejected endpoints.
+                let keep = (key.subset.is_empty() && key.consumer.is_none())
+                    || dest_state.has_ejected(now);
                 // The published map holds one reference and this copy another.
                 exists && keep || Arc::strong_count(dest_state) > 2
             });
@@ -464,6 +466,7 @@ impl DestinationKey {
             namespace,
             name,
             port,
+            consumer: destination.consumer().cloned(),
             subset: subset.cloned().unwrap_or_default(),
         }
     }

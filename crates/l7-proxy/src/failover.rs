@@ -20,6 +20,7 @@ use mesh::failover::{FailureDomain, MAX_ATTEMPTS, PROBE_INTERVAL, REMOTE_TIMEOUT
 use ops::workers::WorkerId;
 use tokio::time::{sleep, timeout};
 
+use crate::destination::Destination;
 use crate::dialer::{DirectDialer, dial, tunnel_key};
 use crate::endpoints::{
     EndpointGuard, EndpointLocation, PickInput, PickedEndpoint, UpstreamTransport,
@@ -45,10 +46,21 @@ pub(crate) fn pick(
 /// Records a connect failure for the endpoint, and for its domain if it is remote.
 pub(crate) fn record_failure(
     proxy: &Proxy,
+    destination: &Destination,
     guard: &EndpointGuard,
     domain: Option<&FailureDomain>,
     failure: &Failure,
 ) {
+    // All routes share this state, and a consumer's own TLS settings or timeout can fail any connect.
+    let is_certainly_the_endpoints = match failure {
+        Failure::Connect { .. } | Failure::Tunnel(_) => true,
+        Failure::ConnectTimeout { limit, .. } => *limit >= REMOTE_TIMEOUT,
+        _ => false,
+    };
+    if destination.consumer().is_some() && !is_certainly_the_endpoints {
+        return;
+    }
+
     guard.record_failure(failure);
     if let Some(domain) = domain {
         let metrics = proxy.recorder.metrics();

@@ -23,6 +23,7 @@
 //! | [`telemetry`], [`labels`], [`otlp`] | access logs, metrics, traces and their export |
 //! | [`failure`] | why a connection or request failed |
 //! | [`request_history`] | recent requests, for policy dry runs |
+//! | [`quota`] | limits that namespaces share |
 //! | [`proxy`], [`state`], [`local`] | what all connections share: pools, xDS state, own identity and limits |
 
 pub mod body;
@@ -44,6 +45,7 @@ pub mod otlp;
 pub mod plugin;
 pub mod policy;
 pub mod proxy;
+pub mod quota;
 mod request;
 pub mod request_history;
 pub mod state;

@@ -78,6 +78,7 @@ async fn connect(
         port: *port,
         policy: Arc::default(),
         caller: None,
+        consumer: None,
     };
     let local = &proxy.local;
     let downstream = DownstreamPeer {

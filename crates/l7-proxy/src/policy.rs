@@ -200,6 +200,11 @@ impl EffectivePolicies {
         self.jwt_rules().next().is_some()
     }
 
+    /// Whether the port has token rules or HTTP plugins.
+    pub(crate) fn checks_requests(&self, port: u16) -> bool {
+        self.has_jwt_rules() || self.any_plugin(PluginKind::Http, port).is_some()
+    }
+
     /// The names of the headers, query parameters and cookies that hold tokens.
     pub(crate) fn token_names(&self) -> impl Iterator<Item = &str> {
         self.jwt_rules().flat_map(JwtRule::token_names)

@@ -14,7 +14,6 @@ use l7_rules::rate_limit::BucketStore;
 use l7_rules::settings::TrafficKind;
 use ops::shutdown::DrainSignal;
 use ops::workers::{WorkerId, Workers};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::dial_guard::DialGuard;
 use crate::endpoints::dns::DnsCache;
@@ -26,6 +25,7 @@ use crate::policy::inbound::InboundCaller;
 use crate::policy::tracker::ConnectionTracker;
 use crate::policy::{ConnectionVerdict, EffectivePolicies};
 use crate::proxy::protocol_cache::ProtocolCache;
+use crate::quota::Quota;
 use crate::request_history::RequestHistory;
 use crate::state::{SharedState, own_workload};
 use crate::telemetry::Recorder;
@@ -35,8 +35,8 @@ use crate::upstream::tls::TlsConfigCache;
 /// Maximum number of mirrored requests in flight.
 const MAX_MIRRORED_REQUESTS: usize = 1024;
 
-/// Limit on the request bodies buffered for ext_authz at one time, in KiB.
-const MAX_BUFFERED_BODY_KIB: usize = 64 << 10;
+/// Limit on the request bodies buffered for ext_authz at one time.
+const MAX_BUFFERED_BODY_BYTES: usize = 64 << 20;
 
 pub struct Proxy {
     pub local: LocalInfo,
@@ -53,8 +53,8 @@ pub struct Proxy {
     /// The protocols that a request may upgrade to.
     pub upgrades: Vec<HeaderValue>,
     pub dial_guard: DialGuard,
-    /// One permit for each connection that may be open.
-    pub connection_permits: Arc<Semaphore>,
+    /// The open connections, by the namespace of their client.
+    pub connection_quota: Quota,
     pub draining: DrainSignal,
     pub protocol_cache: ProtocolCache,
     pub hostnames: DnsCache,
@@ -62,8 +62,10 @@ pub struct Proxy {
     pub rate_limits: BucketStore,
     pub history: RequestHistory,
     pub plugins: Plugins,
-    mirror_permits: Arc<Semaphore>,
-    body_permits: Arc<Semaphore>,
+    /// The mirrored requests in flight, by the namespace of their route.
+    pub(crate) mirror_quota: Quota,
+    /// The bytes that are buffered for ext_authz, by the namespace of their client.
+    pub(crate) body_quota: Quota,
     per_worker: Box<[WorkerPools]>,
 }
 
@@ -96,9 +98,13 @@ impl Proxy {
             tunnels: Pool::new(parts.hbone.clone(), Arc::new(parts.certificates.clone())),
             http: HttpPool::new(max_idle, parts.limits.headers),
         });
+        let quota = |limit| Quota::new(limit, &parts.local.namespace);
         Self {
             per_worker: per_worker.collect(),
-            connection_permits: Arc::new(Semaphore::new(parts.limits.connections)),
+            connection_quota: quota(parts.limits.connections),
+            mirror_quota: quota(MAX_MIRRORED_REQUESTS),
+            body_quota: quota(MAX_BUFFERED_BODY_BYTES),
+            hostnames: DnsCache::new(&parts.local.namespace),
             local: parts.local,
             state: parts.state,
             certificates: parts.certificates,
@@ -113,13 +119,10 @@ impl Proxy {
             dial_guard: parts.dial_guard,
             draining: parts.draining,
             protocol_cache: ProtocolCache::default(),
-            hostnames: DnsCache::default(),
             tls: TlsConfigCache::default(),
             rate_limits: BucketStore::default(),
             history: RequestHistory::default(),
             plugins: Plugins::default(),
-            mirror_permits: Arc::new(Semaphore::new(MAX_MIRRORED_REQUESTS)),
-            body_permits: Arc::new(Semaphore::new(MAX_BUFFERED_BODY_KIB)),
         }
     }
 
@@ -157,24 +160,12 @@ impl Proxy {
         })
     }
 
-    /// A permit for one mirrored request, or `None` at the limit.
-    pub(crate) fn mirror_permit(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.mirror_permits).try_acquire_owned().ok()
-    }
-
-    /// A permit to buffer `bytes` of a request body, or `None` at the limit.
-    pub(crate) fn body_permit(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        let kib = u32::try_from(bytes.div_ceil(1 << 10)).ok()?;
-        Arc::clone(&self.body_permits)
-            .try_acquire_many_owned(kib)
-            .ok()
-    }
-
-    /// Expires idle upstream connections, endpoint state and request history. Call it periodically.
+    /// Expires idle upstream connections, rate limit buckets, endpoint state and request history. Call it periodically.
     pub fn expire(&self) {
         for worker in &self.per_worker {
             worker.http.expire();
         }
+        self.rate_limits.expire();
         let xds = self.state.read();
         self.endpoints.expire(&xds);
         self.history.expire(&xds.mesh);

@@ -104,6 +104,8 @@ struct RequestContext<'c> {
     filters: FilterState,
     /// Set once the request is authorized for the backend of a cross-namespace route.
     backend_attrs: Option<Box<ConnectionAttrs>>,
+    /// Set for a route that is cross-namespace, or leads to another namespace.
+    route_namespace: Option<Box<str>>,
     /// Set once the request is routed, until it is forwarded.
     credentials: Credentials,
     /// For an upgrade request: the authorized handshakes, which are rechecked after policy changes.
@@ -167,6 +169,7 @@ impl<'c> RequestContext<'c> {
             extra_headers: ExtraHeaders::default(),
             filters: FilterState::default(),
             backend_attrs: None,
+            route_namespace: None,
             credentials: Credentials::default(),
             handshakes: None,
         }
@@ -409,10 +412,13 @@ impl<'c> RequestContext<'c> {
     ) -> Result<(UpstreamTarget, Option<Box<RewrittenRequest>>), LocalReply> {
         self.record.set_route(Arc::clone(&forward.rule.text));
         let (to, namespace) = (forward.destination, &forward.rule.name.namespace);
-        if !self
+        let is_cross_namespace = self
             .downstream
-            .is_cross_namespace(namespace, forward.backends())
-        {
+            .is_cross_namespace(namespace, forward.backends());
+        if is_cross_namespace || **namespace != *to.namespace {
+            self.route_namespace = Some((**namespace).into());
+        }
+        if !is_cross_namespace {
             return Ok((self.backend_target(to, None)?, None));
         }
         let original = (&request.head, &request.uri);

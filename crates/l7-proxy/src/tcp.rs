@@ -315,12 +315,17 @@ async fn connect_by_route(
             port: to.port,
             policy: Arc::clone(&to.policy),
             caller,
+            consumer: namespace.and_then(|namespace| downstream.consumer(namespace, to)),
         }
     };
     let upstream = connect::connect(proxy, peer, &destination, requested).await?;
     if is_cross_namespace {
         let routed = attrs.routed.get_or_init(|| {
             Box::new(CrossNamespaceTcpRoute {
+                may_be_http: to.protocol == Protocol::Detect
+                    && destination
+                        .service()
+                        .is_some_and(|service| service.waypoints().next().is_some()),
                 to: to.clone(),
                 endpoint: upstream.endpoint.clone(),
             })
@@ -348,6 +353,7 @@ fn listener_backend(xds: &XdsState, client: &ListenerClient) -> Result<Destinati
         port: to.port,
         policy: Arc::clone(&to.policy),
         caller: None,
+        consumer: None,
     })
 }
 
@@ -406,8 +412,11 @@ pub(crate) async fn relay<T: Transport>(
         record.decision = decision;
         record
     };
+    let routed = tracked.attrs().routed.get();
+    let is_scanned =
+        payload == Payload::MayBecomeHttp || routed.is_some_and(|routed| routed.may_be_http);
     match stream {
-        stream if payload == Payload::MayBecomeHttp => {
+        stream if is_scanned => {
             let record = open(NearSide::Client);
             let relay = scanned::relay::<T>(client, stream, peeked, record.meter(), tracked.stop());
             let result = Box::pin(relay).await;

@@ -4,7 +4,7 @@
 //! Uses GCRA: a bucket is a single timestamp, the time at which it is full again, and each request advances it by one
 //! refill interval.
 //!
-//! Buckets are keyed by route name, so an xDS push does not refill them. There are at most [`MAX_BUCKETS`]. Further
+//! Buckets are keyed by route name, so an xDS push does not refill them. A namespace has at most [`MAX_BUCKETS`]. Further
 //! clients share their route's overflow bucket, so forging client keys gains nothing.
 
 use std::sync::Arc;
@@ -38,6 +38,7 @@ const RESET: HeaderName = HeaderName::from_static("x-ratelimit-reset");
 pub struct RateLimit {
     /// The route's kind, namespace and name.
     pub route: Arc<str>,
+    namespace: Arc<str>,
     /// Identifies its buckets in the store.
     buckets: Arc<str>,
     rate: Rate,
@@ -77,7 +78,7 @@ pub struct RateLimitStatus {
 }
 
 impl RateLimit {
-    /// Compiles a route's rate limit.
+    /// Compiles the rate limit of the object `KIND NAMESPACE/NAME`.
     ///
     /// # Errors
     /// Names the invalid field.
@@ -105,7 +106,9 @@ impl RateLimit {
             }
         };
         let interval = nanoseconds(per) / u64::from(requests);
+        let object = route.rsplit(' ').next().unwrap_or_default();
         Ok(Self {
+            namespace: object.split('/').next().unwrap_or_default().into(),
             buckets: Arc::clone(&route),
             route,
             rate: Rate {

@@ -221,7 +221,7 @@ impl StreamService for Waypoint {
 impl<S: StreamService> StreamHandler<S> {
     async fn serve_stream(self: Arc<Self>, incoming: Box<Incoming>) {
         let proxy = &self.proxy;
-        let Ok(_permit) = proxy.connection_permits.try_acquire() else {
+        let Some(_permit) = proxy.connection_quota.acquire(incoming.peer.namespace(), 1) else {
             let failure = Failure::ConnectionLimit(proxy.limits.connections);
             return reject(proxy, &self.identify_peer(&incoming), *incoming, &failure);
         };

@@ -124,8 +124,8 @@ async fn serve_connection(
                 reason: "the Linkerd transport header names no service".into(),
             });
         }
-        let permit = proxy.connection_permits.try_acquire();
-        let permit = permit.map_err(|_| Failure::ConnectionLimit(proxy.limits.connections))?;
+        let permit = proxy.connection_quota.acquire(peer.namespace(), 1);
+        let permit = permit.ok_or(Failure::ConnectionLimit(proxy.limits.connections))?;
         Ok((permit, admit(&proxy, &peer).await?))
     });
     match admitted.await {

@@ -383,6 +383,13 @@ async fn a_cross_namespace_tcp_route_is_reauthorized_against_the_backends_polici
     assert!(env.try_connect(app).await.is_err());
     assert!(last_failure(&env).contains("needs an HTTP route"));
 
+    route(OTHER_NAMESPACE, Protocol::Detect);
+    let mut smuggling = env.connect(app).await;
+    smuggling.write_all(b"GET / HTTP/1.1\r\n").await.unwrap();
+    assert!(with_timeout(smuggling.read_u8()).await.is_err());
+    env.wait_for_metric(&["istio_tcp_connections_closed_total", "DENY"])
+        .await;
+
     route(OTHER_NAMESPACE, Protocol::Tcp);
     let mut open = env.connect(app).await;
     open.write_u8(7).await.unwrap();
@@ -444,4 +451,45 @@ async fn a_namespace_that_shares_the_waypoint_cannot_bypass_a_policy_via_its_own
     });
     assert_eq!(env.get(address, "/").await.status, 403);
     assert!(last_failure(&env).contains("ingress-use-waypoint"));
+}
+
+#[tokio::test]
+async fn the_errors_of_a_consumer_route_eject_no_endpoint_for_the_owner() {
+    let mut env = TestEnv::new().await;
+    let failing = http_server(|_| async {
+        Response::builder()
+            .status(503)
+            .body(Full::default())
+            .unwrap()
+    });
+    let app = env.add_service("app", &[failing.await, application("app").await]);
+    let errors_via = async |namespace| {
+        let mut service = routed(namespace, "app", vec![]);
+        let balancer = wire::LoadBalancer {
+            choice: Some(wire::load_balancer::Choice::Simple(
+                wire::load_balancer::Simple::RoundRobin.into(),
+            )),
+            ..wire::LoadBalancer::default()
+        };
+        let to = wire::Destination {
+            traffic_policy: Some(Box::new(wire::TrafficPolicy {
+                load_balancer: Some(balancer),
+                ..wire::TrafficPolicy::default()
+            })),
+            ..destination("app")
+        };
+        service.ports[0].tables[0].http[0].rules[0].backends[0].target =
+            Some(wire::http_backend::Target::Destination(to));
+        serve(&env, &service);
+
+        let mut errors = 0;
+        for _ in 0..20 {
+            errors += usize::from(env.get(app, "/").await.status == 503);
+        }
+        errors
+    };
+
+    // Five errors eject the endpoint.
+    assert_eq!(errors_via(OTHER_NAMESPACE).await, 5);
+    assert_eq!(errors_via("shop").await, 5);
 }

@@ -234,3 +234,22 @@ async fn an_http2_server_that_sends_its_settings_first_is_detected() {
     // Requests use the pool, so the connection that was opened for a relay is closed.
     assert!(with_timeout(server.read_u8()).await.is_err());
 }
+
+#[tokio::test]
+async fn rtsp_is_relayed_on_an_undeclared_port_unless_it_has_token_rules() {
+    let mut env = TestEnv::new().await;
+    let vip = env.add_service("app", &[tcp_echo().await]);
+    let mut service = crate::cross_namespace::service("app", vec![]);
+    service.ports[0].protocol = Protocol::Detect.into();
+    let request = "OPTIONS rtsp://a/b RTSP/1.0\r\n\r\n";
+
+    crate::cross_namespace::serve(&env, &service);
+    assert_eq!(send(&env, vip, request).await, request);
+
+    service.token_rules = vec![wire::TokenRule {
+        issuer: "a".into(),
+        ..wire::TokenRule::default()
+    }];
+    crate::cross_namespace::serve(&env, &service);
+    assert!(send(&env, vip, request).await.starts_with("HTTP/1.1 400"));
+}

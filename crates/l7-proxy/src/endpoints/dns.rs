@@ -4,16 +4,17 @@
 //! Returns one of a host's addresses, of the preferred IP family if possible. Results are cached for 10 s and failures
 //! for 1 s.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::sync::Arc;
 use std::time::Duration;
 
 use proxy_core::host_cache::{Answer, HostCache, is_usable};
-use tokio::net::lookup_host;
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::endpoints::{EndpointLocation, PickedEndpoint, ResolvedEndpoint};
 use crate::failure::Failure;
+use crate::quota::{Quota, QuotaPermit};
 
 /// Fixed TTLs for positive and negative results, because the system resolver reports none.
 const CACHE_TTL: Duration = Duration::from_secs(10);
@@ -21,10 +22,23 @@ const NEGATIVE_CACHE_TTL: Duration = Duration::from_secs(1);
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-#[derive(Default)]
-pub struct DnsCache(HostCache<Arc<str>>);
+/// Each lookup blocks a thread, also after its timeout. A worker's runtime has 512, which other work needs too.
+const MAX_LOOKUPS: usize = 448;
+
+pub struct DnsCache {
+    hosts: HostCache<Arc<str>>,
+    /// The lookups in flight, by the namespace of their endpoint.
+    lookups: Quota,
+}
 
 impl DnsCache {
+    pub(crate) fn new(own_namespace: &str) -> Self {
+        Self {
+            hosts: HostCache::default(),
+            lookups: Quota::new(MAX_LOOKUPS, own_namespace),
+        }
+    }
+
     /// Resolves a picked endpoint's hostname, if it has one.
     ///
     /// # Errors
@@ -34,12 +48,15 @@ impl DnsCache {
         picked: PickedEndpoint,
         preferred: IpAddr,
     ) -> Result<ResolvedEndpoint, Failure> {
+        let namespace = &picked.workload.namespace;
         let address = match &picked.location {
             EndpointLocation::Address(address) | EndpointLocation::OriginalDst(address) => *address,
-            EndpointLocation::Hostname(host, port) => self.address(host, *port, preferred).await?,
+            EndpointLocation::Hostname(host, port) => {
+                self.address(namespace, host, *port, preferred).await?
+            }
             // The trailing dot keeps search domains from being applied to a client-supplied name.
             EndpointLocation::ClientHost(host, port) => {
-                self.address(&format!("{host}.").into(), *port, preferred)
+                self.address(namespace, &format!("{host}.").into(), *port, preferred)
                     .await?
             }
         };
@@ -48,12 +65,13 @@ impl DnsCache {
 
     async fn address(
         &self,
+        namespace: &str,
         host: &Arc<str>,
         port: u16,
         preferred: IpAddr,
     ) -> Result<SocketAddr, Failure> {
         // Boxed: few requests get here, but it would enlarge the future of every request.
-        let result = Box::pin(self.resolve(host, preferred)).await;
+        let result = Box::pin(self.resolve(namespace, host, preferred)).await;
         let ip = result.map_err(|error| Failure::Unresolved {
             host: host.clone(),
             error,
@@ -61,17 +79,31 @@ impl DnsCache {
         Ok(SocketAddr::new(ip, port))
     }
 
-    async fn resolve(&self, host: &Arc<str>, preferred: IpAddr) -> Result<IpAddr, Arc<str>> {
+    async fn resolve(
+        &self,
+        namespace: &str,
+        host: &Arc<str>,
+        preferred: IpAddr,
+    ) -> Result<IpAddr, Arc<str>> {
         let chosen = self
-            .0
-            .resolve(host, preferred, || lookup_entry(host))
+            .hosts
+            .resolve(host, preferred, || {
+                lookup_entry(host, self.lookups.acquire(namespace, 1))
+            })
             .await?;
         chosen.ok_or_else(|| "no usable address".into())
     }
 }
 
-async fn lookup_entry(host: &str) -> Answer<Arc<str>> {
-    let addresses = lookup(host).await;
+async fn lookup_entry(host: &str, permit: Option<QuotaPermit>) -> Answer<Arc<str>> {
+    let Some(permit) = permit else {
+        // Not cached, because another namespace may need the same host.
+        return Answer::new(
+            Err("too many DNS lookups are in flight".into()),
+            Duration::ZERO,
+        );
+    };
+    let addresses = lookup(host, permit).await;
     let ttl = match &addresses {
         Ok(addresses) if !addresses.is_empty() => CACHE_TTL,
         _ => NEGATIVE_CACHE_TTL,
@@ -84,24 +116,26 @@ fn is_short(host: &str) -> bool {
     host.matches('.').count() < 2 || host.rsplit('.').next() == Some("svc")
 }
 
-async fn lookup(host: &str) -> Result<Vec<IpAddr>, Arc<str>> {
+async fn lookup(host: &str, permit: QuotaPermit) -> Result<Vec<IpAddr>, Arc<str>> {
     // A wildcard cannot be resolved.
     if host.contains('*') {
         return Err("not a valid hostname".into());
     }
-    let lookups = async {
+    let host = host.to_owned();
+    let lookups = spawn_blocking(move || {
+        let _permit = permit;
         let is_absolute = host.ends_with('.') || host.parse::<IpAddr>().is_ok();
         let name = if is_absolute {
-            host.to_owned()
+            host.clone()
         } else {
             format!("{host}.")
         };
-        match lookup_host((name, 0)).await {
-            Err(_) if !is_absolute && is_short(host) => lookup_host((host.to_owned(), 0)).await,
+        match (name, 0).to_socket_addrs() {
+            Err(_) if !is_absolute && is_short(&host) => (host, 0).to_socket_addrs(),
             result => result,
         }
-    };
-    let result = timeout(LOOKUP_TIMEOUT, lookups).await;
+    });
+    let result = timeout(LOOKUP_TIMEOUT, async { lookups.await? }).await;
     let result = result.map_err(|_| format!("DNS lookup timed out after {LOOKUP_TIMEOUT:?}"))?;
     let result = result.map_err(|error| error.to_string())?;
     Ok(result
@@ -118,16 +152,16 @@ mod tests {
 
     #[tokio::test]
     async fn loopback_and_wildcard_hosts_are_rejected() {
-        let cache = DnsCache::default();
+        let cache = DnsCache::new("shop");
         for (host, expected) in [
             ("127.0.0.1", "no usable address"),
             ("::ffff:127.0.0.1", "no usable address"),
             ("*.example.com", "not a valid hostname"),
         ] {
-            let result = cache.resolve(&host.into(), V4).await;
+            let result = cache.resolve("shop", &host.into(), V4).await;
             assert_eq!(result.unwrap_err().as_ref(), expected, "{host}");
         }
-        let result = cache.resolve(&"192.0.2.7".into(), V4).await;
+        let result = cache.resolve("shop", &"192.0.2.7".into(), V4).await;
         assert_eq!(result, Ok([192, 0, 2, 7].into()));
     }
 }

@@ -45,6 +45,8 @@ pub(crate) struct CrossNamespaceBackend {
 /// The backend and endpoint of an open TCP connection on a cross-namespace route, so that a policy change can close it.
 #[derive(Debug, Clone)]
 pub struct CrossNamespaceTcpRoute {
+    /// Whether a waypoint would detect the protocol of a direct call, so that requests must not pass.
+    pub may_be_http: bool,
     pub to: route::Destination,
     pub endpoint: ResolvedEndpoint,
 }
@@ -124,9 +126,7 @@ impl CrossNamespaceBackend {
         });
         let needs_http = match to.protocol {
             Protocol::Tcp | Protocol::Tls => false,
-            Protocol::Detect => {
-                policies.has_jwt_rules() || policies.any_plugin(PluginKind::Http, to.port).is_some()
-            }
+            Protocol::Detect => policies.checks_requests(to.port),
             Protocol::Http1 | Protocol::Http2 | Protocol::Grpc | Protocol::WebSocket => {
                 has_waypoint
             }

@@ -11,6 +11,7 @@ use futures_util::future::{Either, select};
 use http::{Request, Response};
 use hyper::body::{Body as _, Incoming};
 use l7_rules::detect::HttpVersion;
+use l7_rules::route::Protocol;
 use l7_rules::route::session::SessionPin;
 use l7_rules::traffic::circuit_breaker::BreakerResource;
 use l7_rules::traffic::retry::{
@@ -340,7 +341,13 @@ impl Forwarder<'_> {
                 Err(error) => return Err(error),
             };
             let domain = remote.and_then(|remote| remote.domain);
-            failover::record_failure(self.proxy, &endpoint_guard, domain.as_ref(), &error.failure);
+            failover::record_failure(
+                self.proxy,
+                &self.target.destination,
+                &endpoint_guard,
+                domain.as_ref(),
+                &error.failure,
+            );
             tried_domains.push(domain);
             choice = match self.pick_untried(tried) {
                 Ok(next) if failover::is_untried_domain(&next, &tried_domains) => next,
@@ -505,9 +512,13 @@ impl Forwarder<'_> {
             && let Some(rules) = EndpointRules::find(&xds, &chosen.workload, port)
         {
             let request = inbound::route_request(request, port);
-            *enforced = rules
-                .at(chosen.address)
-                .check_request(caller, credentials, &request)?;
+            let rules = rules.at(chosen.address);
+            // The consumer's direct call would be a connection.
+            if self.target.destination.consumer().is_some() && self.target.protocol == Protocol::Tcp
+            {
+                rules.check_connection(caller)?;
+            }
+            *enforced = rules.check_request(caller, credentials, &request)?;
         }
 
         if !inbound::applies(&chosen.workload) {

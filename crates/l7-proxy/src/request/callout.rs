@@ -105,6 +105,7 @@ fn target(proxy: &Proxy, plugin: &str, cluster: &str) -> Result<UpstreamTarget, 
         port,
         policy: Arc::clone(&policy),
         caller: None,
+        consumer: None,
     };
     Ok(UpstreamTarget {
         host: None,

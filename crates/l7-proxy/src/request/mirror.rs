@@ -18,6 +18,7 @@ use crate::body::{AnyBody, RequestBody};
 use crate::downstream::DownstreamConnection;
 use crate::failure::Failure;
 use crate::policy::request_rules::Credentials;
+use crate::quota::QuotaPermit;
 
 impl RequestContext<'_> {
     /// Sends the request to the route's mirrors. `rewritten` is set for a cross-namespace route.
@@ -40,6 +41,11 @@ impl RequestContext<'_> {
             let Some((mut head, target, credentials)) = prepared else {
                 continue;
             };
+            let quota = &self.downstream.proxy.mirror_quota;
+            let Some(permit) = quota.acquire(&forward.rule.name.namespace, 1) else {
+                tracing::debug!(rule = %forward.rule.text, "too many mirrored requests are in flight, dropping one");
+                continue;
+            };
             let mirror_body = if is_empty {
                 body::empty()
             } else {
@@ -47,7 +53,7 @@ impl RequestContext<'_> {
             };
             self.record.propagate_to_mirror(&mut head.headers);
             let origin = Origin::Client(credentials);
-            send(self.downstream, origin, target, head, mirror_body);
+            send(self.downstream, origin, target, head, mirror_body, permit);
         }
     }
 
@@ -88,11 +94,9 @@ fn send(
     target: UpstreamTarget,
     head: OutgoingHead,
     mirror_body: AnyBody,
+    permit: QuotaPermit,
 ) {
     let downstream = Arc::clone(downstream);
-    let Some(permit) = downstream.proxy.mirror_permit() else {
-        return;
-    };
     tokio::spawn(async move {
         let _permit = permit;
         let forwarder = Forwarder {

@@ -51,6 +51,7 @@ impl Forwarder<'_> {
                 Err(failure) => {
                     failover::record_failure(
                         self.proxy,
+                        &self.target.destination,
                         &endpoint_guard,
                         domain.as_ref(),
                         &failure,

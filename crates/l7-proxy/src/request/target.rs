@@ -166,6 +166,10 @@ impl RequestContext<'_> {
             port: to.port,
             policy: Arc::clone(&to.policy),
             caller,
+            consumer: self
+                .route_namespace
+                .as_ref()
+                .and_then(|namespace| self.downstream.consumer(namespace, to)),
         };
         let endpoints = &self.downstream.proxy.endpoints;
         Ok(UpstreamTarget {

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! TCP relay for a port without a declared protocol, when it starts before the client's first line is complete. If that
-//! line becomes an HTTP request, the connection is reset before the endpoint has all of it.
+//! TCP relay for a port without a declared protocol, when it starts before the client's first line is complete, or follows
+//! a cross-namespace route. If that line becomes an HTTP request, the connection is reset before the endpoint has all of it.
 
 use std::io;
 use std::pin::Pin;
@@ -15,7 +15,8 @@ use crate::downstream::Transport;
 use crate::failure::Failure;
 use crate::upstream::UpstreamStream;
 
-const DENIAL: &str = "an HTTP request began after the connection was detected as opaque TCP; declare the port's protocol";
+const DENIAL: &str =
+    "an HTTP request began on a connection that is relayed as TCP; declare the port's protocol";
 
 /// Relays until both directions have ended or `stop` fires. Any error resets both sides.
 pub(super) async fn relay<T: Transport>(

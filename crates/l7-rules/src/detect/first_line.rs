@@ -7,7 +7,12 @@
 //! because a client chooses the line's length and may pause anywhere in it.
 
 /// The longest prefix of a word that is compared.
-const PREFIX_LEN: usize = "https://".len();
+const PREFIX_LEN: usize = "options ".len();
+
+/// Some servers take these with any target and without a version.
+const METHODS: [&[u8]; 8] = [
+    b"get", b"head", b"post", b"put", b"delete", b"patch", b"options", b"trace",
+];
 
 /// What a client's first line is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,6 +31,9 @@ pub struct FirstLineScanner {
     prefix: Vec<u8>,
     /// Without a version, only upper case tells a method from the command of another protocol.
     has_lower_case_method: bool,
+    has_http_method: bool,
+    /// The latest two bytes.
+    previous: [u8; 2],
     result: Option<FirstLine>,
 }
 
@@ -62,19 +70,37 @@ impl FirstLineScanner {
             self.prefix.push(byte.to_ascii_lowercase());
         }
 
+        let is_url = (self.previous, byte) == (*b":/", b'/');
+        self.previous = [self.previous[1], byte];
         match (self.words, &self.prefix[..]) {
             (1, _) if is_token(byte) => {
                 self.has_lower_case_method |= byte.is_ascii_lowercase();
+                self.has_http_method = METHODS.contains(&&self.prefix[..]);
                 None
             }
             (1, _) => Some(FirstLine::Other),
-            (2, b"/" | b"http://" | b"https://") if !self.has_lower_case_method => {
+            (2, target)
+                if !self.has_lower_case_method
+                    && (self.has_http_method || is_url || matches!(target, b"/" | b"*")) =>
+            {
                 Some(FirstLine::Request)
             }
             (3, b"http/") => Some(FirstLine::Request),
             _ => None,
         }
     }
+}
+
+/// Whether the first line is one of RTSP or SIP. These have the form of HTTP, and some HTTP servers accept them.
+pub fn is_media_request(bytes: &[u8]) -> bool {
+    let line = bytes
+        .split(|byte| *byte == b'\n')
+        .next()
+        .unwrap_or_default();
+    let mut words = line.split(|byte| is_space(*byte));
+    matches!(words.nth(2), Some(b"RTSP/1.0" | b"RTSP/2.0" | b"SIP/2.0"))
+        && line.ends_with(b"\r")
+        && words.all(<[u8]>::is_empty)
 }
 
 /// White space in Latin-1, at which Python's servers split the line.
@@ -114,6 +140,9 @@ mod tests {
             b"GET\xa0/\x1cHTTP/1.1\r\n",
             b"GET / HTTP/1.2\r\n",
             b"GET /\r\n",
+            b"GET secret.txt\r\n",
+            b"MOVE *\r\n",
+            b"MOVE a-long-scheme://a/\r\n",
             b"GET HTTP://a/\r\n",
             b"get /a b HTTP/1.1 \r\n",
             b"1 /\0 http/1.1",
@@ -128,7 +157,8 @@ mod tests {
         for line in [
             &b"EHLO me\r\nGET / HTTP/1.1\r\n"[..],
             b"*1\r\n",
-            b"GET key\r\n",
+            b"SET key 1\r\n",
+            b"CONNECT {}\r\n",
             b"get /key\r\n",
             b"SSH-2.0-OpenSSH_9.2 Debian-2\r\n",
             b"\x16\x03\x01 a http/1.1",

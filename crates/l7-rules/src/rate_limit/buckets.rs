@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::{Bucket, HeaderMap, Instant, Mutex, RateLimit, RateLimitStatus, SpiffeId, nanoseconds};
 
-/// Maximum number of buckets that are not full, across all routes.
+/// Maximum number of buckets that are not full, across the routes of one namespace.
 pub const MAX_BUCKETS: usize = SHARDS * MAX_BUCKETS_PER_SHARD;
 
 const SHARDS: usize = 16;
@@ -21,7 +21,8 @@ pub struct BucketStore {
     epoch: Instant,
     /// Randomly seeded, so that a client cannot choose a key that collides with another client's.
     hasher: RandomState,
-    shards: [Mutex<Shard>; SHARDS],
+    /// Each by namespace.
+    shards: [Mutex<HashMap<Arc<str>, Shard>>; SHARDS],
     /// One bucket per route, shared by the clients that cannot get their own.
     overflow: Mutex<HashMap<Arc<str>, Bucket>>,
 }
@@ -55,7 +56,18 @@ impl BucketStore {
         self.take_at(limit, limit.key(identity, headers), now)
     }
 
-    /// The same for a limit that each endpoint has on its own.
+    /// Evicts the refilled buckets, also of namespaces that have no more requests. Call it periodically.
+    pub fn expire(&self) {
+        let now = nanoseconds(self.epoch.elapsed());
+        for namespaces in &self.shards {
+            namespaces.lock().retain(|_, shard| {
+                shard.buckets.retain(|_, bucket| bucket.0 > now);
+                !shard.buckets.is_empty()
+            });
+        }
+    }
+
+    /// Like [`Self::take`], for a limit that each endpoint has on its own.
     pub(super) fn take_for(
         &self,
         endpoint: &str,
@@ -70,7 +82,8 @@ impl BucketStore {
     pub(super) fn take_at(&self, limit: &RateLimit, client: &[u8], now: u64) -> RateLimitStatus {
         let key = self.hasher.hash_one((&limit.buckets, client));
         let shard = &self.shards[usize::try_from(key % SHARDS as u64).unwrap_or_default()];
-        let mut shard = shard.lock();
+        let mut namespaces = shard.lock();
+        let shard = namespaces.entry(Arc::clone(&limit.namespace)).or_default();
         if let Some(bucket) = shard.buckets.get_mut(&key) {
             return limit.rate.take(bucket, now);
         }
@@ -104,6 +117,14 @@ impl Shard {
 impl BucketStore {
     pub(super) fn count(&self) -> usize {
         let shards = self.shards.iter();
-        shards.map(|shard| shard.lock().buckets.len()).sum()
+        shards
+            .map(|shard| {
+                shard
+                    .lock()
+                    .values()
+                    .map(|shard| shard.buckets.len())
+                    .sum::<usize>()
+            })
+            .sum()
     }
 }

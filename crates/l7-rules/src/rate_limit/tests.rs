@@ -124,6 +124,20 @@ fn excess_clients_share_the_overflow_bucket_until_refilled_buckets_are_evicted()
 }
 
 #[test]
+fn the_clients_of_one_namespace_take_no_buckets_of_another() {
+    let buckets = BucketStore::default();
+    let flooded = limit_of("HTTPRoute acme/r", 1, 60, 0, None);
+    for client in 0..2 * MAX_BUCKETS {
+        buckets.take_at(&flooded, &client.to_be_bytes(), 0);
+    }
+
+    for client in 0..10 {
+        let status = buckets.take_at(&limit(1, 60, 0, None), &[client], 0);
+        assert_eq!(status.retry_after, None);
+    }
+}
+
+#[test]
 fn a_push_does_not_refill_the_overflow_bucket() {
     let buckets = BucketStore::default();
     let before = limit(1, 60, 0, None);

@@ -233,7 +233,8 @@ impl RequestContext<'_> {
         read_timeout: Duration,
         body: &mut RequestBody,
     ) -> Result<BufferedBody, (StatusCode, String)> {
-        let Some(permit) = self.downstream.proxy.body_permit(limit.max_bytes) else {
+        let DownstreamConnection { proxy, peer, .. } = &**self.downstream;
+        let Some(permit) = proxy.body_quota.acquire(peer.namespace(), limit.max_bytes) else {
             let message = "buffer limit for ext_authz request bodies reached".to_owned();
             return Err((StatusCode::SERVICE_UNAVAILABLE, message));
         };
@@ -348,6 +349,7 @@ impl RequestContext<'_> {
             port: config.port,
             policy: Arc::clone(&policy),
             caller: None,
+            consumer: None,
         };
         Ok(UpstreamTarget {
             host: None,
