@@ -129,7 +129,12 @@ pub(crate) fn wait_for_tunnel(lab: &Lab, name: &str) {
         let dump = lab.traffic("node-a", &["get", "127.0.0.1:15000", "/config_dump"])?;
         let dump: serde_json::Value = serde_json::from_str(&dump.response.unwrap_or_default())?;
         let mut workloads = dump["workloads"].as_array().into_iter().flatten();
-        let workload = workloads.find(|workload| workload["name"] == name);
+        // A captured pod is sent before the kubelet has reported its address.
+        let address = lab.v4(&format!("shop/{name}"), 9000)?.ip().to_string();
+        let workload = workloads.find(|workload| {
+            let mut addresses = workload["workloadIps"].as_array().into_iter().flatten();
+            workload["name"] == name && addresses.any(|known| *known == *address)
+        });
         ensure!(
             workload.is_some_and(|workload| workload["protocol"] == "HBONE"),
             "{workload:?}"
