@@ -23,6 +23,7 @@ use foldhash::HashMap;
 use l7_rules::route::RouteError;
 use l7_rules::route::session::SessionPin;
 use l7_rules::traffic::TrafficPolicy;
+use l7_rules::traffic::tls::SniSource;
 use mesh::failover::FailureDomain;
 use mesh::hash::Key;
 use mesh::{Endpoint, EndpointHealth, PickContext, Service};
@@ -252,7 +253,7 @@ impl Endpoints {
                 return Err(Failure::no_endpoint(service, mesh::NoEndpoint::AllTried));
             }
             let picked = input.requested.original_destination(local, service, port)?;
-            return with_tls(picked, service, input.policy);
+            return with_tls(picked, service, input);
         }
         let service_input = ServicePickInput {
             service,
@@ -272,7 +273,7 @@ impl Endpoints {
         input
             .requested
             .resolve_wildcard(&state.mesh, service, &mut picked)?;
-        with_tls(picked, service, input.policy)
+        with_tls(picked, service, input)
     }
 
     /// Starts tracking a connect attempt to an endpoint of a destination.
@@ -427,15 +428,19 @@ impl Endpoints {
 fn with_tls(
     mut picked: PickedEndpoint,
     service: &Service,
-    policy: &TrafficPolicy,
+    input: PickInput<'_>,
 ) -> Result<PickedEndpoint, Failure> {
-    let host = match &picked.location {
+    let dynamic_host = match &picked.location {
         EndpointLocation::ClientHost(host, _) => Some(&**host),
         EndpointLocation::Address(_)
         | EndpointLocation::Hostname(..)
         | EndpointLocation::OriginalDst(_) => None,
     };
-    let tls = policy.tls.as_ref().map(|tls| {
+    let tls = input.policy.tls.as_ref().map(|tls| {
+        let host = match tls.sni {
+            SniSource::RequestHost => input.requested.host,
+            SniSource::DynamicHost | SniSource::Fixed => dynamic_host,
+        };
         tls.for_host(host).ok_or_else(|| Failure::TlsSettings {
             server: service.hostname.as_ref().into(),
             reason: "its DestinationRule sets no tls.sni, and the endpoint is not a host that the client named".into(),

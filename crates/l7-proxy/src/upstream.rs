@@ -49,7 +49,13 @@ impl AsyncRead for UpstreamStream {
         match self.get_mut() {
             Self::Tunnel(stream) => Pin::new(stream).poll_read(cx, buf),
             Self::Plain(socket) => Pin::new(socket).poll_read(cx, buf),
-            Self::Tls(stream) => Pin::new(stream).poll_read(cx, buf),
+            // Many servers close without `close_notify`. As in Envoy, the protocol inside must detect a truncation.
+            Self::Tls(stream) => match Pin::new(stream).poll_read(cx, buf) {
+                Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                    Poll::Ready(Ok(()))
+                }
+                polled => polled,
+            },
             Self::Linkerd(stream) => Pin::new(stream).poll_read(cx, buf),
         }
     }

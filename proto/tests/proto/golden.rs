@@ -751,6 +751,7 @@ fn waypoint_localities_and_tls() {
     let policy = waypoint::TrafficPolicy {
         tls: Some(waypoint::Tls {
             server_name_from_request: false,
+            auto_sni: false,
             insecure_skip_verify: false,
             server_name: text("s"),
             subject_alt_names: vec![text("n")],

@@ -406,7 +406,7 @@ async fn a_client_certificate_is_presented_only_from_the_waypoints_namespace() {
 }
 
 #[tokio::test]
-async fn tcp_is_relayed_over_tls_and_a_missing_close_notify_is_an_error() {
+async fn tcp_is_relayed_over_tls_until_the_server_closes_with_or_without_close_notify() {
     let ca = ExternalCa::new();
     let mut env = TestEnv::new().await;
     let acceptor = ca.acceptor(&[dns(SERVER_NAME)], false);
@@ -422,10 +422,9 @@ async fn tcp_is_relayed_over_tls_and_a_missing_close_notify_is_an_error() {
             }
             stream.write_all(&received).await.unwrap();
             stream.flush().await.unwrap();
-            // A TCP close without close_notify could be forged, so it must be reported as an error.
+            assert_eq!(stream.read_buf(&mut received).await.unwrap(), 0);
             if graceful {
                 stream.shutdown().await.unwrap();
-                assert_eq!(stream.read_buf(&mut received).await.unwrap(), 0);
             }
         }
     });
@@ -438,17 +437,17 @@ async fn tcp_is_relayed_over_tls_and_a_missing_close_notify_is_an_error() {
         stream.shutdown().await.unwrap();
         let mut received = String::new();
         let end = with_timeout(stream.read_to_string(&mut received)).await;
-        assert_eq!(end.is_ok(), graceful, "{end:?}");
-        assert!(!graceful || received == sent);
+        assert!(end.is_ok() && received == sent, "{graceful}: {end:?}");
     }
     let total = format!("}} {}", sent.len() * 2);
     env.wait_for_metric(&["istio_tcp_received_bytes_total", &total])
         .await;
-    env.wait_for_metric(&[
+    let clean = [
         "istio_tcp_connections_closed_total",
-        "response_flags=\"UC\"",
-    ])
-    .await;
+        "response_flags=\"-\"",
+        "} 2",
+    ];
+    env.wait_for_metric(&clean).await;
 }
 
 #[tokio::test]
@@ -464,5 +463,31 @@ async fn a_wildcard_name_needs_that_very_name_in_the_certificate() {
         let vip = env.add_service(service, &[server]);
         env.serve_with_policy(service, Protocol::Http1, vec![], policy(tls.clone()));
         assert_eq!(env.get(vip, "/").await.status, status, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn by_default_the_certificate_may_be_for_the_requests_host_or_for_the_service() {
+    let ca = ExternalCa::new();
+    let mut env = TestEnv::new().await;
+    let tls = Tls {
+        auto_sni: true,
+        ..ca.tls()
+    };
+    for (service, name, is_served) in [
+        ("a", "app.shop", true),
+        ("b", SERVER_NAME, true),
+        ("c", "other.shop", false),
+    ] {
+        let server = start_https_server(ca.acceptor(&[dns(name)], false)).await;
+        let vip = env.add_service(service, &[server]);
+        env.serve_with_policy(service, Protocol::Http1, vec![], policy(tls.clone()));
+
+        let response = env.get(vip, "/").await;
+        assert_eq!(
+            response.body.starts_with("app.shop "),
+            is_served,
+            "{response:?}"
+        );
     }
 }

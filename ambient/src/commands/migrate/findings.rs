@@ -171,6 +171,14 @@ fn add_tls_settings(rule: &Document, field: &str, value: &Value, findings: &mut 
             "Culvert does not send Secrets to waypoints; mount this one in the waypoint first (docs/guides/egress-and-dns.md)"
         }
         (_, Value::Object(fields)) => {
+            if field.ends_with(".tls") && may_have_unchecked_name(&parse_leniently(value)) {
+                findings.insert(Finding::new(
+                    Effect::DecidesDifferently,
+                    rule,
+                    field,
+                    UNCHECKED_NAME,
+                ));
+            }
             return fields.iter().for_each(|(key, value)| {
                 add_tls_settings(rule, &format!("{field}.{key}"), value, findings)
             });
@@ -183,6 +191,16 @@ fn add_tls_settings(rule: &Document, field: &str, value: &Value, findings: &mut 
         _ => return,
     };
     findings.insert(Finding::new(Effect::StopsWorking, rule, field, message));
+}
+
+const UNCHECKED_NAME: &str = "with sni, or on a TCP port, Istio checks only the server's CA. Culvert also requires the SNI or \
+    the host in its certificate; if that has another name, set subjectAltNames";
+
+/// A certificate of a private CA often lacks the name under which its server is reached.
+fn may_have_unchecked_name(tls: &kinds::destination_rule::ClientTls) -> bool {
+    let has_private_ca =
+        !matches!(&*tls.ca_certificates, "" | "system") || !tls.credential_name.is_empty();
+    has_private_ca && tls.subject_alt_names.is_empty() && tls.insecure_skip_verify != Some(true)
 }
 
 /// A pod or pod template with a sidecar, or that runs Istio's gateway proxy. The pods of one owner give the same finding.

@@ -112,7 +112,7 @@ fn objects_that_need_envoy_sidecars_or_istiod_stop_working() {
             "spec.lua",
         ),
         (
-            rule("credentialName: bank"),
+            rule("credentialName: bank, subjectAltNames: [bank.example]"),
             "spec.subsets[0].trafficPolicy.tls.credentialName",
         ),
         (pod("router"), ""),
@@ -378,4 +378,25 @@ fn the_steps_are_those_of_the_guide() {
         .filter_map(|line| line.strip_prefix("## ")?.split_once(". "));
     let steps = headings.filter(|(number, _)| number.parse::<u8>().is_ok());
     assert_eq!(steps.map(|(_, step)| step).collect::<Vec<_>>(), STEPS);
+}
+
+#[test]
+fn a_private_ca_without_names_is_checked_more_strictly() {
+    for (names, differs) in [("[]", true), ("[bank.example]", false)] {
+        let tls = format!("{{mode: SIMPLE, caCertificates: /ca.pem, subjectAltNames: {names}}}");
+        let spec = format!("spec: {{host: bank.example, trafficPolicy: {{tls: {tls}}}}}");
+        let findings = analyze(&object(
+            "networking.istio.io/v1",
+            "DestinationRule",
+            "",
+            &spec,
+        ));
+        assert_eq!(
+            findings
+                .iter()
+                .any(|finding| finding.effect == DecidesDifferently),
+            differs,
+            "{findings:?}"
+        );
+    }
 }

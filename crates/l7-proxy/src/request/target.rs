@@ -30,15 +30,17 @@ pub(super) struct UpstreamTarget {
     pub(super) policy: Arc<TrafficPolicy>,
     /// The load and health state of the destination's endpoints.
     pub(super) dest_state: Arc<DestinationState>,
-    /// The request's host, if the service has a wildcard hostname.
+    /// The request's host, if the service has a wildcard hostname or TLS is originated.
     pub(super) host: Option<Box<str>>,
 }
 
 impl UpstreamTarget {
-    /// Takes the host from the outgoing request, if the service has a wildcard hostname.
+    /// Takes the host from the outgoing request, if it is needed.
     pub(super) fn for_request(mut self, headers: &http::HeaderMap) -> Self {
         let service = self.destination.service();
-        if service.is_some_and(|service| service.hostname.starts_with('*')) {
+        if self.policy.tls.is_some()
+            || service.is_some_and(|service| service.hostname.starts_with('*'))
+        {
             let authority = headers
                 .get(http::header::HOST)
                 .and_then(|host| host.to_str().ok());

@@ -11,12 +11,22 @@ use spiffe::SpiffeId;
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct TlsSettings {
     pub server: ServerName<'static>,
-    /// If set, `server` is only a domain, and the SNI is the host that the client requested.
-    from_request: bool,
+    pub sni: SniSource,
     /// The server's certificate must have one of these SANs. If empty, it must match the SNI.
     pub names: Arc<[SubjectAltName]>,
     pub ca: CaSource,
     pub client_cert: Option<ClientCertFiles>,
+}
+
+/// Where the SNI comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum SniSource {
+    /// It is [`TlsSettings::server`].
+    Fixed,
+    /// It is the request's host, if that is a DNS name. The certificate may still be for [`TlsSettings::server`].
+    RequestHost,
+    /// It is the host that the client has chosen under a `DYNAMIC_DNS` wildcard.
+    DynamicHost,
 }
 
 /// The CA certificates that the server is verified against.
@@ -52,17 +62,27 @@ pub struct ClientCertFiles {
 }
 
 impl TlsSettings {
-    /// Returns the settings with the requested host as SNI, if the rule takes it from the request. `None` if that host
-    /// is invalid, or is missing and would be verified.
+    /// Returns the settings for the host that [`Self::sni`] names. `None` if a dynamic host is missing or invalid.
     pub fn for_host(self: &Arc<Self>, host: Option<&str>) -> Option<Arc<Self>> {
-        if !self.from_request || (host.is_none() && self.ca == CaSource::Unverified) {
-            return Some(Arc::clone(self));
+        let host = host.and_then(|host| ServerName::try_from(host.trim_end_matches('.')).ok());
+        let server = match (self.sni, host) {
+            (SniSource::DynamicHost, host) => host?.to_owned(),
+            (SniSource::RequestHost, Some(host @ ServerName::DnsName(_)))
+                if host != self.server =>
+            {
+                host.to_owned()
+            }
+            (SniSource::RequestHost | SniSource::Fixed, _) => return Some(Arc::clone(self)),
+        };
+
+        let mut settings = Self::clone(self);
+        if self.sni == SniSource::RequestHost && self.names.is_empty() {
+            settings.names = [server.clone(), settings.server]
+                .map(SubjectAltName::Dns)
+                .into();
         }
-        let server = ServerName::try_from(host?.to_owned()).ok()?;
-        Some(Arc::new(Self {
-            server,
-            ..Self::clone(self)
-        }))
+        settings.server = server;
+        Some(Arc::new(settings))
     }
 
     /// # Errors
@@ -97,7 +117,13 @@ impl TlsSettings {
                     wire.server_name
                 )
             })?,
-            from_request: wire.server_name_from_request,
+            sni: if wire.server_name_from_request {
+                SniSource::DynamicHost
+            } else if wire.auto_sni {
+                SniSource::RequestHost
+            } else {
+                SniSource::Fixed
+            },
             names: names.collect::<Result<_, _>>()?,
             ca,
             client_cert: wire.certificate.as_ref().map(|cert| ClientCertFiles {

@@ -197,10 +197,14 @@ impl DnsProxy {
         let start = Instant::now();
         let (sockets, upstreams) = (pod.dns_sockets(), &self.resolver.upstreams);
         let result = match (server, origin.transport) {
-            (Some(server), Transport::Udp) => {
-                query_server(sockets, server, query, Transport::Udp).await
+            // A pod's connections to itself are not captured.
+            (Some(server), transport)
+                if transport == Transport::Udp
+                    || server.ip().to_canonical() == origin.peer.ip().to_canonical() =>
+            {
+                query_server(sockets, server, query, transport).await
             }
-            (Some(server), Transport::Tcp) => {
+            (Some(server), _) => {
                 query_over(outbound::connect(pod, origin.peer, server), server, query).await
             }
             (None, transport) => upstreams.query(sockets, query, transport).await,

@@ -348,8 +348,7 @@ impl DestinationPort<'_> {
         }
     }
 
-    /// Sets the default SNI if the policy has TLS without one: the host, or for a DYNAMIC_DNS wildcard the name that the
-    /// client requests.
+    /// Sets the default SNI if the policy has TLS without one: as in Istio the request's host, or else the service's.
     fn with_server_name(
         self,
         state: &State,
@@ -361,9 +360,7 @@ impl DestinationPort<'_> {
         {
             let mut entries = state.workloads.entries.claimants_in(host, self.namespace);
             let is_dynamic = entries.any(|(_, entry)| entry.resolution == Resolution::DynamicDns);
-            let domain = host
-                .strip_prefix("*.")
-                .filter(|_| is_dynamic || tls.insecure_skip_verify);
+            let domain = host.strip_prefix("*.");
             let name = domain.unwrap_or(host);
             if !is_server_name(name) {
                 let message = format!(
@@ -373,7 +370,8 @@ impl DestinationPort<'_> {
             }
 
             name.clone_into(&mut tls.server_name);
-            tls.server_name_from_request = domain.is_some();
+            tls.server_name_from_request = is_dynamic && domain.is_some();
+            tls.auto_sni = !tls.server_name_from_request;
         }
         Ok(Box::new(policy))
     }

@@ -134,6 +134,7 @@ pub(super) fn parse(
             }),
         given_authorities: String::new(),
         server_name_from_request: false,
+        auto_sni: false,
         insecure_skip_verify,
     })
 }
