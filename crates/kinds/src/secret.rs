@@ -87,12 +87,13 @@ impl Secret {
         keys.map(String::as_str).collect()
     }
 
-    /// The decoded value of a key. None if it is absent, empty, not base64 or not text, or if it is not one of the kept keys.
+    /// The decoded value of a key. None if it is absent, empty or not base64, or if it is not one of the kept keys.
     pub fn get(&self, key: &str) -> Option<String> {
         let decoded = || {
             let encoded: String = self.data.0.get(key)?.split_whitespace().collect();
             let ByteString(bytes) = serde_json::from_value(encoded.into()).ok()?;
-            String::from_utf8(bytes).ok()
+            // An export from PKCS#12 may leave Latin-1 text around the PEM blocks.
+            Some(String::from_utf8_lossy(&bytes).into_owned())
         };
         let value = self.string_data.0.get(key).cloned().or_else(decoded);
         value.filter(|value| !value.is_empty())

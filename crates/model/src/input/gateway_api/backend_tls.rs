@@ -6,9 +6,8 @@
 
 use kinds::restriction::resembles;
 use kinds::{ParentReference, PolicyTarget, SubjectAltNameType};
-use rustls_pki_types::CertificateDer;
-use rustls_pki_types::pem::PemObject as _;
 
+use super::pem_files;
 use crate::input::istio::endpoint::is_server_name;
 use crate::input::route::ParentKey;
 use crate::object::{NamespacedName, Parsed, Problem, created, namespace_of};
@@ -278,15 +277,16 @@ pub(crate) fn check_certificates(pem: &str) -> Result<String, String> {
         ));
     }
     let mut roots = rustls::RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
-        let parsed = certificate.map_err(|_| format!("its {CA_CERT_KEY} is not valid PEM"))?;
-        roots.add(parsed).map_err(|error| {
+    let certificates = pem_files::certificates(pem)
+        .ok_or_else(|| format!("its {CA_CERT_KEY} is not valid PEM"))?;
+    for certificate in &certificates {
+        roots.add(certificate.clone()).map_err(|error| {
             let count = roots.len();
             format!("certificate {count} of its {CA_CERT_KEY} can't be used: {error}")
         })?;
     }
     match roots.len() {
         0 => Err(format!("its {CA_CERT_KEY} holds no certificate")),
-        _ => Ok(pem.to_owned()),
+        _ => Ok(pem_files::encode_certificates(&certificates)),
     }
 }

@@ -5,11 +5,10 @@ use std::fmt;
 
 use proto::waypoint as wire;
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
-use rustls_pki_types::pem::PemObject as _;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 
+use super::pem_files;
 use crate::input::route::specificity;
 
 /// The maximum size of a chain and its key together.
@@ -50,24 +49,35 @@ pub(crate) fn key_pair(secret: &kinds::Secret) -> Result<KeyPair, String> {
     if chain.len() + key.len() > MAX_BYTES {
         return Err(format!("it is longer than {MAX_BYTES} bytes"));
     }
-    let certificates = CertificateDer::pem_slice_iter(chain.as_bytes());
-    let certificates = certificates.collect::<Result<Vec<_>, _>>().ok();
-    let certificates = certificates
+    let certificates = pem_files::chain(&chain)
         .filter(|certificates| !certificates.is_empty())
         .ok_or("its certificate is not valid PEM")?;
-    let private_key = PrivateKeyDer::from_pem_slice(key.as_bytes())
-        .map_err(|_| "its private key is not valid PEM")?;
-    let private_key = any_supported_type(&private_key)
+    let private_key = pem_files::private_key(&key).ok_or("its private key is not valid PEM")?;
+    let signing_key = any_supported_type(&private_key)
         .map_err(|_| "its private key is not RSA of 2048 bits or more, ECDSA or Ed25519")?;
     // rustls's own check refuses X.509 version 1, which `openssl x509 -req` makes.
     let (_, leaf) = x509_parser::parse_x509_certificate(&certificates[0])
         .map_err(|_| "its certificate is not valid X.509")?;
-    let public_key = private_key.public_key();
-    if public_key.is_none_or(|public_key| *public_key != *leaf.public_key().raw) {
+    let public_key = signing_key.public_key();
+    let has_key = |certificate: &X509Certificate<'_>| {
+        public_key.as_deref() == Some(certificate.public_key().raw)
+    };
+    if !has_key(&leaf) {
+        let mut others = certificates
+            .iter()
+            .flat_map(|der| x509_parser::parse_x509_certificate(der));
+        if others.any(|(_, other)| has_key(&other)) {
+            return Err(
+                "the certificate of its private key must be the first of its chain".to_owned(),
+            );
+        }
         return Err("its private key does not belong to its certificate".to_owned());
     }
     Ok(KeyPair {
-        message: wire::GatewaySecret { chain, key },
+        message: wire::GatewaySecret {
+            chain: pem_files::encode_certificates(&certificates),
+            key: pem_files::encode_key(&private_key),
+        },
         names: host_names(&leaf),
     })
 }
