@@ -50,18 +50,14 @@ pub(super) enum Refusal {
     ListenerRemoved(Arc<str>),
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "the client's certificate is X.509 version 1: issue it as version 3, for example with \
-     openssl x509 -req -extfile <(echo extendedKeyUsage=clientAuth)"
-)]
-pub(super) struct Version1Certificate;
-
 /// rustls prints a verifier's own errors in their `Debug` form.
 fn describe(error: &io::Error) -> String {
     match error.get_ref().and_then(|error| error.downcast_ref()) {
         Some(rustls::Error::InvalidCertificate(CertificateError::Other(cause))) => {
             format!("invalid peer certificate: {cause}")
+        }
+        Some(rustls::Error::General(text)) if text == "no server certificate chain resolved" => {
+            "the client offers no cipher suite or signature algorithm that fits the listener's certificates".to_owned()
         }
         _ => error.to_string(),
     }

@@ -71,12 +71,16 @@ impl Secret {
         &self.pem
     }
 
-    /// Whether the certificate names this host. Its wildcards match one label (RFC 9525, section 6.3).
+    /// Whether the certificate names this host.
     pub(super) fn covers(&self, host: &str) -> bool {
-        let parent = host.split_once('.').map(|(_, parent)| parent);
-        let mut names = self.summary.dns_names.iter();
-        names.any(|name| name == host || (parent.is_some() && name.strip_prefix("*.") == parent))
+        self.summary.dns_names.iter().any(|name| covers(name, host))
     }
+}
+
+/// Whether a certificate's DNS name is for this host. A wildcard matches one label (RFC 9525, section 6.3).
+pub(super) fn covers(name: &str, host: &str) -> bool {
+    let parent = host.split_once('.').map(|(_, parent)| parent);
+    name == host || (parent.is_some() && name.strip_prefix("*.") == parent)
 }
 
 impl PartialEq for Secret {

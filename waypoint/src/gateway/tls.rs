@@ -6,6 +6,7 @@
 //! connections has passed the current validation.
 
 mod client_verifier;
+mod legacy_chain;
 mod mesh;
 
 use std::fmt;
@@ -19,7 +20,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::version::{TLS12, TLS13};
-use rustls::{ServerConfig, ServerConnection};
+use rustls::{ServerConfig, ServerConnection, SignatureAlgorithm};
 use tokio_rustls::TlsAcceptor;
 
 use self::client_verifier::ClientVerifier;
@@ -70,11 +71,15 @@ impl SecretTermination {
     fn new(
         kind: Kind,
         settings: &ServerTls,
-        certificates: Vec<Arc<Secret>>,
+        mut certificates: Vec<Arc<Secret>>,
     ) -> Result<Self, String> {
         if certificates.is_empty() {
             return Err("no usable certificate".into());
         }
+        // As in Envoy, RSA is for the clients that can verify nothing else: its signatures cost far more.
+        certificates
+            .sort_by_key(|secret| secret.certified.key.algorithm() == SignatureAlgorithm::RSA);
+
         let versions = [(&TLS13, settings.no_tls13), (&TLS12, settings.no_tls12)];
         let versions: Vec<_> = versions
             .into_iter()
@@ -98,7 +103,8 @@ impl SecretTermination {
             config.send_tls13_tickets = 0;
         }
         if kind == Kind::Https {
-            config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+            config.alpn_protocols =
+                vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
         }
         Ok(Self {
             acceptor: TlsAcceptor::from(Arc::new(config)),

@@ -1,29 +1,30 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Client certificate validation: the chain, the subject alt names, and what the mode makes of a failure.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use proto::waypoint::ClientValidation;
 use proto::waypoint::client_validation::Mode;
 use rustls::client::danger::HandshakeSignatureValid;
-use rustls::client::verify_server_name;
 use rustls::crypto::{self, CryptoProvider, WebPkiSupportedAlgorithms};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
     SignatureScheme,
 };
-use x509_parser::x509::X509Version;
+use x509_parser::prelude::{GeneralName, X509Certificate};
 
-use crate::gateway::refusal::Version1Certificate;
-use crate::gateway::secret::parse_certificates;
+use super::legacy_chain::{Chain, has_signed};
+use crate::gateway::secret::{covers, parse_certificates};
 
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
     /// Verifies chains. After an error in the CA certificates, no chain is valid.
     chains: Result<Arc<dyn ClientCertVerifier>, String>,
+    authorities: Vec<CertificateDer<'static>>,
     mode: Mode,
     names: Vec<String>,
     algorithms: WebPkiSupportedAlgorithms,
@@ -34,6 +35,7 @@ impl ClientVerifier {
         Self {
             chains: chain_verifier(&validation.authorities, provider)
                 .map_err(|error| format!("CA certificates for clients: {error}")),
+            authorities: parse_certificates(&validation.authorities).unwrap_or_default(),
             // An unknown mode reads as `Required`.
             mode: validation.mode(),
             names: validation.subject_alt_names.clone(),
@@ -63,20 +65,50 @@ impl ClientVerifier {
     ) -> Result<(), Error> {
         let chains = self.chains.as_ref();
         let chains = chains.map_err(|_| CertificateError::UnknownIssuer)?;
-        chains.verify_client_cert(leaf, intermediates, now)?;
-        if self.names.is_empty() {
+        let chain = Chain {
+            leaf: parse(leaf)?,
+            intermediates: intermediates.iter().flat_map(parse).collect(),
+        };
+        if chain.is_legacy() {
+            let authorities: Vec<_> = self.authorities.iter().flat_map(parse).collect();
+            chain.verify(&authorities, self.algorithms.all, now)?;
+        } else {
+            chains.verify_client_cert(leaf, intermediates, now)?;
+        }
+
+        if self.names.is_empty() || self.names.iter().any(|name| has_name(&chain.leaf, name)) {
             return Ok(());
         }
-        let parsed = ParsedCertificate::try_from(leaf)?;
-        let matches = |name: &String| match ServerName::try_from(name.as_str()) {
-            Ok(name) => verify_server_name(&parsed, &name).is_ok(),
-            Err(_) => identity::tls::matches_uri_san(leaf, name),
-        };
-        match self.names.iter().any(matches) {
-            true => Ok(()),
-            false => Err(CertificateError::NotValidForName.into()),
-        }
+        Err(CertificateError::NotValidForName.into())
     }
+}
+
+fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, CertificateError> {
+    match x509_parser::parse_x509_certificate(der) {
+        Ok(([], certificate)) => Ok(certificate),
+        Ok(_) | Err(_) => Err(CertificateError::BadEncoding),
+    }
+}
+
+/// Whether a subject alt name of any type matches, as in Envoy.
+fn has_name(certificate: &X509Certificate<'_>, wanted: &str) -> bool {
+    let extension = certificate.subject_alternative_name().ok().flatten();
+    let mut names = extension
+        .iter()
+        .flat_map(|names| &names.value.general_names);
+    names.any(|name| match (name, wanted.parse()) {
+        (GeneralName::IPAddress(bytes), Ok(IpAddr::V4(ip))) => *bytes == ip.octets(),
+        (GeneralName::IPAddress(bytes), Ok(IpAddr::V6(ip))) => *bytes == ip.octets(),
+        (_, Ok(_)) => false,
+        // A name of one type must not pass for another, to which other name constraints apply.
+        (GeneralName::URI(uri), _) => wanted.contains(':') && *uri == wanted,
+        (GeneralName::RFC822Name(address), _) => wanted.contains('@') && *address == wanted,
+        (GeneralName::DNSName(name), _) => {
+            !wanted.contains([':', '@'])
+                && covers(&name.to_ascii_lowercase(), &wanted.to_ascii_lowercase())
+        }
+        _ => false,
+    })
 }
 
 fn chain_verifier(
@@ -108,11 +140,6 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        // In every mode: webpki cannot even check the handshake's signature with such a certificate.
-        let parsed = x509_parser::parse_x509_certificate(leaf);
-        if parsed.is_ok_and(|(_, leaf)| leaf.version() == X509Version::V1) {
-            return Err(CertificateError::Other(OtherError(Arc::new(Version1Certificate))).into());
-        }
         if self.mode != Mode::InsecureFallback {
             self.validate(leaf, intermediates, now)?;
         }
@@ -125,7 +152,19 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        crypto::verify_tls12_signature(message, certificate, signed, &self.algorithms)
+        // rustls's own function reads the whole certificate with webpki.
+        let signer = parse(certificate)?;
+        let mut offered = self
+            .algorithms
+            .mapping
+            .iter()
+            .filter(|(scheme, _)| *scheme == signed.scheme);
+        if offered
+            .any(|(_, algorithms)| has_signed(&signer, message, signed.signature(), algorithms))
+        {
+            return Ok(HandshakeSignatureValid::assertion());
+        }
+        Err(CertificateError::BadSignature.into())
     }
 
     fn verify_tls13_signature(
@@ -134,7 +173,8 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        crypto::verify_tls13_signature(message, certificate, signed, &self.algorithms)
+        let key = parse(certificate)?.tbs_certificate.subject_pki.raw.into();
+        crypto::verify_tls13_signature_with_raw_key(message, &key, signed, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

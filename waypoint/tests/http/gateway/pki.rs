@@ -27,7 +27,7 @@ impl Ca {
         Self { issuer, pem }
     }
 
-    /// An ECDSA certificate for these DNS names and URIs.
+    /// An ECDSA certificate for these DNS names, URIs and e-mail addresses.
     pub(super) fn issue(&self, names: &[&str]) -> GatewaySecret {
         self.issue_for(&KeyPair::generate().unwrap(), names)
     }
@@ -36,6 +36,7 @@ impl Ca {
         let mut params = CertificateParams::default();
         let names = names.iter().map(|&name| match name.contains("://") {
             true => SanType::URI(name.try_into().unwrap()),
+            false if name.contains('@') => SanType::Rfc822Name(name.try_into().unwrap()),
             false => SanType::DnsName(name.try_into().unwrap()),
         });
         params.subject_alt_names = names.collect();

@@ -165,7 +165,7 @@ async fn the_certificate_fits_the_sni_and_the_clients_algorithms() {
     gw.listen(vec![https(
         "a",
         "",
-        &["shop/missing", "shop/any", "shop/ecdsa", "shop/rsa"],
+        &["shop/missing", "shop/any", "shop/rsa", "shop/ecdsa"],
     )])
     .await;
     assert!(presents(&gw, &ca.client(None), "x.b.test", &ecdsa).await);
@@ -238,7 +238,7 @@ async fn a_certificate_is_reloaded_and_a_bad_one_fails_only_its_listener() {
 async fn client_certificates_are_validated_in_each_mode() {
     let (mut gw, ca) = setup().await;
     let clients = Ca::new("clients");
-    let valid = clients.issue(&["c.test", "spiffe://outside/c"]);
+    let valid = clients.issue(&["c.test", "spiffe://outside/c", "c@a.test"]);
     let foreign = Ca::new("other").issue(&["c.test"]);
     let (trusted, with_xfcc, without_xfcc) = (&*clients.pem, Some(true), Some(false));
     // The outcome for no certificate, a valid one, and one of another CA.
@@ -266,6 +266,10 @@ async fn client_certificates_are_validated_in_each_mode() {
         (
             validating(Mode::Required, trusted, &["d.test", "spiffe://outside/d"]),
             [None; 3],
+        ),
+        (
+            validating(Mode::Required, trusted, &["c@a.test"]),
+            [None, with_xfcc, None],
         ),
         (validating(Mode::Required, "", &[]), [None; 3]),
         (
@@ -296,7 +300,7 @@ async fn client_certificates_are_validated_in_each_mode() {
 }
 
 #[tokio::test]
-async fn a_version_1_certificate_is_served_but_refused_from_a_client() {
+async fn a_version_1_certificate_works_for_a_server_and_for_a_client() {
     let (mut gw, ca) = setup().await;
     let secret = wire::GatewaySecret {
         chain: include_str!("../../../../crates/model/tests/support/version1.crt").into(),
@@ -304,15 +308,18 @@ async fn a_version_1_certificate_is_served_but_refused_from_a_client() {
     };
     gw.listen(vec![validating(Mode::Required, &secret.chain, &[])])
         .await;
-    let signing = default_provider()
-        .key_provider
-        .load_private_key(key(&secret));
-    let certified = CertifiedKey::new(vec![der(&secret.chain)], signing.unwrap());
-    let mut client = ca.client(None);
-    client.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certified));
-    assert_eq!(admitted(&gw, &client).await, None);
-    gw.refused("client_certificate", "issue it as version 3")
-        .await;
+    let other_key = ca.issue(&["c.test"]);
+    for version in [&TLS12, &TLS13] {
+        for (holder, expected) in [(&secret, Some(true)), (&other_key, None)] {
+            let signing = default_provider()
+                .key_provider
+                .load_private_key(key(holder));
+            let certified = CertifiedKey::new(vec![der(&secret.chain)], signing.unwrap());
+            let mut client = ca.client_with(default_provider(), &[version], None);
+            client.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certified));
+            assert_eq!(admitted(&gw, &client).await, expected, "{version:?}");
+        }
+    }
 
     gw.secret("shop/any", &secret);
     assert_eq!(gw.problems(), [""; 0]);
@@ -556,4 +563,13 @@ async fn istio_mutual_accepts_only_its_subject_alt_names() {
     assert!(call_as(&gw, &gw.env.ca.issue(&id(ALICE))).await.is_some());
     assert_eq!(call_as(&gw, &bob).await, None);
     gw.refused("client_certificate", "subjectAltNames").await;
+}
+
+#[tokio::test]
+async fn a_client_that_offers_only_http_1_0_is_served() {
+    let (mut gw, ca) = setup().await;
+    gw.listen(vec![https("a", "", &["shop/any"])]).await;
+    let mut client = ca.client(None);
+    client.alpn_protocols = vec![b"http/1.0".to_vec()];
+    assert_eq!(admitted(&gw, &client).await, Some(false));
 }
