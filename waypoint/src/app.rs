@@ -125,7 +125,15 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     let stats = Routes::new().metrics(metrics.clone());
     spawn_server(stats, listen(ports.stats)?, "stats", admin_drain.clone());
     let ready = Routes::new().readiness(readiness.clone());
-    spawn_server(ready, listen(ports.readiness)?, "readiness", admin_drain);
+    let ready_listener = listen(ports.readiness)?;
+    if gateway.is_some() {
+        task::spawn(
+            "admin server",
+            gateway::serve_readiness(ready, ready_listener, admin_drain),
+        );
+    } else {
+        spawn_server(ready, ready_listener, "readiness", admin_drain);
+    }
 
     let handlers = if east_west.is_some() {
         mesh_handlers(&state)
@@ -170,10 +178,13 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     // The readiness response names this task, which explains why the pod is not ready.
     let _not_ready = readiness.register("drain");
     shutdown.start();
-    info!(limit = ?config.drain_deadline, "draining");
+    let drain_deadline = config
+        .drain_deadline
+        .max(state.read().drain_duration().unwrap_or_default());
+    info!(limit = ?drain_deadline, "draining");
     tokio::select! {
         result = serving => result.context("serving panicked")??,
-        () = tokio::time::sleep(config.drain_deadline) => {
+        () = tokio::time::sleep(drain_deadline) => {
             warn!(open = proxy.connections.count(), "drain deadline reached, closing open connections");
         }
         signal = ops::shutdown::terminated() => {

@@ -26,8 +26,13 @@ pub use self::variables::VARIABLES;
 use crate::gateway::GatewayConfig;
 use crate::plugins::{HostVariables, ModuleSource, PluginsConfig};
 
-/// The default of `HTTP2_MAX_CONCURRENT_STREAMS` for a gateway, whose clients are untrusted.
-const GATEWAY_STREAMS: &str = "100";
+/// The defaults that differ for a gateway.
+const GATEWAY_DEFAULTS: [(&str, &str); 2] = [
+    // Its clients are untrusted.
+    ("HTTP2_MAX_CONCURRENT_STREAMS", "100"),
+    // Each visitor may hold an event stream open.
+    ("MAX_REQUESTS_PER_ENDPOINT", "65536"),
+];
 
 /// All inputs of configuration parsing.
 pub struct Sources {
@@ -73,8 +78,9 @@ impl Config {
             .get("PROXY_MODE")
             .is_some_and(|mode| mode == "gateway")
         {
-            let streams = variables.entry("HTTP2_MAX_CONCURRENT_STREAMS".into());
-            streams.or_insert_with(|| GATEWAY_STREAMS.into());
+            for (name, value) in GATEWAY_DEFAULTS {
+                variables.entry(name.into()).or_insert_with(|| value.into());
+            }
         }
         let mut reader = Reader::new(VARIABLES, &variables);
         let drain_deadline = drain_deadline(&mut reader);

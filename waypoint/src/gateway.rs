@@ -11,6 +11,7 @@ mod connection;
 pub(crate) mod dump;
 mod handshake;
 mod ports;
+mod readiness;
 mod refusal;
 pub(crate) mod secret;
 mod snapshot;
@@ -32,6 +33,7 @@ use tokio::sync::watch;
 use tracing::warn;
 
 pub use self::ports::serve;
+pub use self::readiness::serve_readiness;
 use self::refusal::Refusals;
 use self::secret::{Secret, Secrets};
 use self::snapshot::Snapshot;

@@ -90,7 +90,7 @@ pub struct RequestBody {
     upload: Option<Arc<UploadProgress>>,
 }
 
-/// The client's body, or what plugins make of it.
+/// The client's body, or what filters make of it.
 type Source = Either<Incoming, AnyBody>;
 
 struct ReadAhead {
@@ -105,7 +105,6 @@ impl RequestBody {
     }
 
     /// Replaces the body with what `filter` makes of it. The counts remain those of the client's body.
-    #[cfg(feature = "wasm")]
     pub(crate) fn filter(&mut self, filter: impl FnOnce(Self) -> AnyBody) {
         let filtered = Self::from_source(Either::Right(empty()), Arc::default());
         let original = std::mem::replace(self, filtered);
@@ -124,6 +123,13 @@ impl RequestBody {
             is_from_outside: false,
             upload: None,
         }
+    }
+
+    /// Returns the error with which a filter ends the body, and records that the client is at fault.
+    pub(crate) fn malformed(&self, reason: &str) -> Error {
+        let failure = Failure::ClientHttp(reason.into());
+        self.stats.set_failure(failure.clone());
+        failure.into()
     }
 
     /// Starts tracking when the client is sending, for the timeouts.

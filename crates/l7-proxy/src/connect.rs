@@ -18,6 +18,7 @@ use l7_rules::traffic::{ConnectionSettings, LbPolicy, ProxyProtocol};
 use linkerd_bridge::Payload;
 use linkerd_bridge::header::SessionProtocol;
 use mesh::{Endpoint, Service};
+use proxy_core::config::AdminPorts;
 use proxy_core::proxy_protocol::ProxyHeader;
 use proxy_core::telemetry::{WorkloadLabels, baggage};
 use tokio::io::AsyncWriteExt as _;
@@ -25,6 +26,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::destination::Destination;
+use crate::dial_guard::ForbiddenAddress;
 use crate::dialer::{DirectDialer, dial, tunnel_key};
 use crate::downstream::DownstreamPeer;
 use crate::endpoints::{
@@ -353,6 +355,25 @@ async fn originate_tls(
     Ok(UpstreamStream::Tls(Box::new(stream)))
 }
 
+/// Whether a Service of the gateway's namespace selects one of its HTTP listeners. Those count a request's re-entries, which
+/// ends a loop. After a PROXY header they could not, because it hides the sender.
+fn is_own_listener(proxy: &Proxy, destination: &Destination, endpoint: &ResolvedEndpoint) -> bool {
+    let port = endpoint.address.port();
+    let xds = proxy.state.read();
+    let listeners = xds
+        .listeners
+        .as_ref()
+        .filter(|listeners| !listeners.proxy_protocol);
+    let listening = listeners.and_then(|listeners| listeners.port(port));
+
+    !AdminPorts::DEFAULT.contains(port)
+        && listening.is_some_and(|port| port.listeners().all(|listener| listener.is_http()))
+        && destination
+            .service()
+            .is_some_and(|service| *service.namespace == *proxy.local.namespace)
+        && own_workload(&xds.mesh, &proxy.local).is_ok_and(|pod| pod.uid == endpoint.workload.uid)
+}
+
 async fn open_transport(
     proxy: &Proxy,
     downstream: &DownstreamPeer,
@@ -364,7 +385,12 @@ async fn open_transport(
     let checked = proxy
         .dial_guard
         .check(to.ip(), &proxy.local, &proxy.state.read().mesh);
-    checked.map_err(|reason| Failure::ForbiddenAddress { to, reason })?;
+    if let Err(reason) = checked
+        && !(reason == ForbiddenAddress::Own && is_own_listener(proxy, destination, resolved))
+    {
+        return Err(Failure::ForbiddenAddress { to, reason });
+    }
+
     let pool = &proxy.worker(downstream.worker).tunnels;
     let request_for = |authority| {
         let mut request = connect_request(downstream, destination, authority);

@@ -55,6 +55,8 @@ pub enum Destination {
 /// A connection from outside the mesh to a listener.
 #[derive(Debug)]
 pub struct ListenerClient {
+    /// Whether it is a pod of this gateway, to which a route has led.
+    pub(crate) is_own_pod: bool,
     pub(crate) listener: Arc<Listener>,
     pub(crate) server_name: Option<Box<str>>,
     /// `x-forwarded-client-cert`, if the client's certificate was validated.

@@ -5,6 +5,7 @@
 //! policies in the gateway's settings apply: the L4 policies of its pod, such as strict mTLS, are for mesh clients.
 
 mod certificate;
+mod subject;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -81,6 +82,15 @@ pub async fn serve<T: Transport>(proxy: Arc<Proxy>, client: Client, incoming: T)
 impl Client {
     fn into_downstream(self, proxy: &Proxy, source: WorkloadLabels) -> Downstream {
         let canonical = |addr: SocketAddr| SocketAddr::new(addr.ip().to_canonical(), addr.port());
+        let is_own_pod = {
+            let xds = proxy.state.read();
+            let pod = xds
+                .mesh
+                .workload_by_ip(&proxy.local.network, self.addr.ip().to_canonical());
+            canonical(self.addr).ip() == canonical(self.local).ip()
+                || pod.is_some_and(|pod| pod.identity == proxy.local.identity)
+        };
+
         Downstream {
             peer: DownstreamPeer {
                 reach: Reach::AnyNetwork,
@@ -98,6 +108,7 @@ impl Client {
             },
             server_name: self.server_name.clone(),
             destination: Destination::Listener(Arc::new(ListenerClient {
+                is_own_pod,
                 listener: self.listener,
                 server_name: self.server_name,
                 xfcc: self

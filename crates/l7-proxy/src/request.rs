@@ -17,6 +17,7 @@ mod attempt;
 mod callout;
 mod checkout;
 mod filter;
+mod grpc_web;
 mod ingress;
 mod mirror;
 mod oneshot;
@@ -80,11 +81,17 @@ pub(crate) fn respond(
     async move {
         let mut ctx = RequestContext::new(&downstream, &request.0);
         let result = Box::pin(ctx.run(request, framing)).await;
+        let grpc_web = ctx.grpc_web;
+        let encode = |response| match grpc_web {
+            Some(encoding) => grpc_web::translate_response(response, encoding),
+            None => response,
+        };
+
         #[cfg(feature = "wasm")]
         if let Some(chain) = ctx.filters.plugins.take() {
-            return Box::pin(ctx.respond_through_plugins(chain, result)).await;
+            return encode(Box::pin(ctx.respond_through_plugins(chain, result)).await);
         }
-        ctx.into_response(result)
+        encode(ctx.into_response(result))
     }
 }
 
@@ -110,6 +117,10 @@ struct RequestContext<'c> {
     credentials: Credentials,
     /// For an upgrade request: the authorized handshakes, which are rechecked after policy changes.
     handshakes: Option<Vec<recheck::UpgradeHandshake>>,
+    /// How often a gateway has routed the request to its own pods.
+    reentries: u8,
+    /// Set if the request is translated from gRPC-Web.
+    grpc_web: Option<grpc_web::Encoding>,
 }
 
 /// A validated request from the client.
@@ -138,11 +149,12 @@ impl ClientRequest {
     /// The attributes that routes match on.
     fn route_attrs<'r>(&'r self, downstream: &'r DownstreamConnection) -> RouteRequest<'r> {
         let Self { head, uri, jwt, .. } = self;
+        let https_port = ingress::forwarded_https_port(downstream, self);
         RouteRequest {
             method: &head.method,
-            scheme: downstream.scheme(),
+            scheme: https_port.map_or(downstream.scheme(), |_| "https"),
             authority: &uri.authority,
-            port: downstream.destination.port_number(),
+            port: https_port.unwrap_or(downstream.destination.port_number()),
             path: &uri.path,
             query: uri.query.as_deref(),
             headers: &head.headers,
@@ -172,6 +184,8 @@ impl<'c> RequestContext<'c> {
             route_namespace: None,
             credentials: Credentials::default(),
             handshakes: None,
+            reentries: 0,
+            grpc_web: None,
         }
     }
 
@@ -198,7 +212,10 @@ impl<'c> RequestContext<'c> {
         }
     }
 
-    fn local_response(&mut self, reply: LocalReply) -> Response<AnyBody> {
+    fn local_response(&mut self, mut reply: LocalReply) -> Response<AnyBody> {
+        if self.downstream.outside().is_some() {
+            reply.hide_details();
+        }
         let mut response = reply.into_response(&mut self.record);
         self.extra_headers.add_cors(response.headers_mut());
         response
@@ -220,6 +237,14 @@ impl<'c> RequestContext<'c> {
         let policies = self.policies()?;
         let mut request = self.validate(&policies, *{ request })?;
         let client_upgrade = request.head.extensions.remove::<OnUpgrade>();
+        if self
+            .downstream
+            .outside()
+            .is_some_and(|client| client.listener.grpc_web)
+        {
+            self.grpc_web =
+                grpc_web::translate_request(&mut request.head.headers, &mut request.body);
+        }
         self.admit(&policies, &mut request).await?;
 
         let port = self.current_port()?;
@@ -234,13 +259,17 @@ impl<'c> RequestContext<'c> {
             Some(RouteAction::Forward(ref forward)) => Some(forward),
             None => None,
         };
-        let (target, rewritten) = match forward {
+        let (mut target, rewritten) = match forward {
             Some(forward) => {
                 self.select_backend(&policies, forward, &mut request)
                     .await?
             }
             None => (self.default_target(port), None),
         };
+
+        if self.downstream.outside().is_some() {
+            target.protocol = ingress::upstream_protocol(target.protocol, &request.head.headers);
+        }
 
         let (hash_key, cookie) = self.affinity(&target, &request.head, &request.uri);
         let upgrade = request.upgrade.clone();
@@ -296,6 +325,7 @@ impl<'c> RequestContext<'c> {
         let trusted_hops = is_outside.then(|| policies.settings.hops_trusted_from(None));
         if let Some(hops) = trusted_hops {
             remove_untrusted(&mut head.headers, hops);
+            self.reentries = ingress::count_reentries(self.downstream, &mut head.headers)?;
         }
         if let Some(telemetry) = policies.telemetry() {
             self.record.set_telemetry(telemetry, &head.headers);

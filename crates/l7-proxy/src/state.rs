@@ -42,6 +42,11 @@ pub struct XdsState {
 }
 
 impl XdsState {
+    /// A gateway's `terminationDrainDuration`, if it has one.
+    pub fn drain_duration(&self) -> Option<Duration> {
+        self.listeners.as_ref()?.drain_duration
+    }
+
     /// Whether this is an ingress gateway whose pod is in the mesh, so that ztunnel carries its traffic.
     pub fn is_captured_gateway(&self, local: &LocalInfo) -> bool {
         self.listeners.is_some()

@@ -35,6 +35,8 @@ pub struct TrafficPolicy {
     pub balancing: LbPolicy,
     pub slow_start: SlowStart,
     pub outliers: outlier::OutlierPolicy,
+    /// Whether `outliers` is configured, and not the default.
+    pub has_outlier_detection: bool,
     pub limits: BreakerLimits,
     pub budget: RetryBudget,
     pub connections: ConnectionSettings,
@@ -110,6 +112,7 @@ impl TrafficPolicy {
                 Some(detection) => outlier_policy(detection)?,
                 None => outlier::OutlierPolicy::default(),
             },
+            has_outlier_detection: policy.outlier_detection.is_some(),
             limits: limits.map_or(BreakerLimits::default(), breaker_limits),
             budget: match budget {
                 Some(budget) => RetryBudget {

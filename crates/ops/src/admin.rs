@@ -30,7 +30,7 @@ use crate::http_server::{HttpServer, OnDisconnect};
 use crate::metrics::Metrics;
 use crate::shutdown::DrainSignal;
 
-const SERVER: HttpServer = HttpServer {
+pub const SERVER: HttpServer = HttpServer {
     name: "admin",
     max_connections: 64,
     max_head_bytes: 8 * 1024,
@@ -228,6 +228,16 @@ impl Routes {
         HttpServer { name, ..SERVER }
             .serve(listener, drain, handler)
             .await
+    }
+
+    /// Serves one connection that the caller has accepted on a port that is not on loopback.
+    pub async fn serve_from_network(
+        self: Arc<Self>,
+        socket: impl AsyncRead + AsyncWrite + Unpin,
+        drain: DrainSignal,
+    ) {
+        let handler = |request| Arc::clone(&self).respond(request, Exposure::Network);
+        SERVER.serve_connection(socket, drain, handler).await;
     }
 
     /// Serves one connection over any byte stream.

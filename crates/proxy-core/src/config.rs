@@ -36,6 +36,10 @@ pub struct AdminPorts {
 }
 
 impl AdminPorts {
+    pub fn contains(&self, port: u16) -> bool {
+        [self.admin, self.stats, self.readiness].contains(&port)
+    }
+
     /// Istio's ports.
     pub const DEFAULT: Self = Self {
         admin: 15000,

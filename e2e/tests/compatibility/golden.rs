@@ -18,6 +18,19 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 /// The directory of each release's golden files, oldest first.
 const RELEASES: [&str; 2] = ["golden", "golden/10a18da7"];
 
+/// Released defaults that failed requests behind cloud load balancers, each with the default that is pinned instead.
+/// The upgrade notes list them.
+const CORRECTED_DEFAULTS: [[&str; 2]; 2] = [
+    [
+        "waypoint HTTP_IDLE_TIMEOUT: default=5m ",
+        "waypoint HTTP_IDLE_TIMEOUT: default=1h ",
+    ],
+    [
+        "waypoint DRAIN_ACCEPT_PERIOD: default=2s ",
+        "waypoint DRAIN_ACCEPT_PERIOD: default=5s ",
+    ],
+];
+
 /// JSON keys whose values are enumerations.
 const ENUMERATED_KEYS: [&str; 12] = [
     "action",
@@ -49,7 +62,10 @@ impl Names {
     fn read_releases(file: &str, releases: &[&str]) -> Self {
         let mut names = Self::default();
         for release in releases {
-            let text = read_if_present(&path(release, file));
+            let mut text = read_if_present(&path(release, file));
+            for [released, corrected] in CORRECTED_DEFAULTS {
+                text = text.replace(released, corrected);
+            }
             for line in text.lines().filter(|line| !line.starts_with('#')) {
                 let (subject, list) = line.split_once(": ").expect("SUBJECT: NAME ...");
                 list.split(' ').for_each(|name| names.add(subject, name));

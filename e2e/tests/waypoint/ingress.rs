@@ -266,3 +266,15 @@ fn a_changed_secret_replaces_the_certificate_without_a_restart() -> Result<()> {
     ensure!(report.is_done(), "{report:?}");
     Ok(())
 }
+
+#[test]
+fn a_request_may_return_to_the_gateway_twice() -> Result<()> {
+    wait_for_status(|| get("/again/again/page"), 200)?;
+    expect_status(get("/again/again/again/page")?, 508).map(drop)
+}
+
+#[test]
+fn a_route_does_not_reach_the_gateways_own_readiness_port() -> Result<()> {
+    wait_for_status(|| get("/again/page"), 200)?;
+    every_attempt(|| expect_status(get("/healthz/ready")?, 503)).map(drop)
+}

@@ -168,3 +168,17 @@ spec:
   - {name: http, port: 80, protocol: HTTP, allowedRoutes: {namespaces: {from: All}}}
   - {name: https, port: 443, protocol: HTTPS, tls: {certificateRefs: [{name: edge}]}}
   - {name: echo, port: 9000, protocol: TCP}
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata: {name: own, namespace: edge}
+spec:
+  parentRefs: [{name: gateway}]
+  rules:
+  - matches: [{path: {value: /again}}]
+    filters:
+    - {type: URLRewrite, urlRewrite: {path: {type: ReplacePrefixMatch, replacePrefixMatch: /}}}
+    - {type: RequestHeaderModifier, requestHeaderModifier: {remove: [x-culvert-reentries]}}
+    backendRefs: [{name: gateway-istio, port: 80}]
+  - matches: [{path: {value: /healthz/ready}}]
+    backendRefs: [{name: gateway-istio, port: 15021}]

@@ -83,7 +83,7 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "MAX_REQUESTS_PER_ENDPOINT",
         "1024",
-        "maximum in-flight requests to one endpoint per worker thread; further ones get 503",
+        "maximum in-flight requests to one endpoint per worker thread; further ones get 503. For a gateway the default is 65536",
     ),
     variable(
         "MAX_IDLE_CONNECTIONS",
@@ -127,7 +127,7 @@ pub const VARIABLES: &[Variable] = &[
     ),
     variable(
         "HTTP_IDLE_TIMEOUT",
-        "5m",
+        "1h",
         "gateway: how long an HTTP connection stays open without a request",
     ),
     variable(
@@ -310,8 +310,8 @@ pub const VARIABLES: &[Variable] = &[
     ),
     variable(
         "DRAIN_ACCEPT_PERIOD",
-        "2s",
-        "gateway: how long after SIGTERM new connections are still accepted",
+        "5s",
+        "gateway: how long after SIGTERM new connections are still accepted, unless the pod or the mesh sets terminationDrainDuration",
     ),
     variable(
         "WAYPOINT_WORKER_THREADS",

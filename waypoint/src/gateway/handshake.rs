@@ -151,7 +151,9 @@ async fn accept(
 }
 
 /// Consumes the header, and returns the client's address if it has one.
-async fn read_proxy_header(socket: &mut ClientSocket) -> Result<Option<SocketAddr>, InvalidHeader> {
+pub(super) async fn read_proxy_header(
+    socket: &mut ClientSocket,
+) -> Result<Option<SocketAddr>, InvalidHeader> {
     loop {
         if let Some(header) = proxy_protocol::parse(socket.inspected())? {
             socket.consume(header.length);

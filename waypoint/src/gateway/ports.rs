@@ -46,7 +46,8 @@ pub async fn serve(gateway: Arc<Gateway>, ready: ReadyHandle) {
     let (mut snapshots, mut changes) = (gateway.snapshot.subscribe(), proxy.state.subscribe());
     let mut closing = pin!(async {
         proxy.draining.requested().await;
-        sleep(gateway.config.drain_accept_period).await;
+        let configured = proxy.state.read().drain_duration();
+        sleep(configured.unwrap_or(gateway.config.drain_accept_period)).await;
     });
     let mut ports = Ports::default();
     let mut is_ready = false;
@@ -169,6 +170,5 @@ impl Ports {
 }
 
 fn is_reserved(port: u16) -> bool {
-    let ports = AdminPorts::DEFAULT;
-    [ports.admin, ports.stats, ports.readiness].contains(&port)
+    AdminPorts::DEFAULT.contains(port)
 }

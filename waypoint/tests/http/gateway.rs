@@ -4,7 +4,10 @@
 mod fixture;
 mod pki;
 
+mod backends;
+mod grpc_web;
 mod limits;
 mod listeners;
+mod load_balancers;
 mod requests;
 mod tls;

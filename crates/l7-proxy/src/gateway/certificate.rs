@@ -5,7 +5,9 @@ use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::HeaderValue;
-use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate, X509Name};
+use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
+
+use super::subject::distinguished_name;
 
 /// The leaf certificate of a client.
 pub struct ClientCertificate {
@@ -25,10 +27,7 @@ impl ClientCertificate {
         let mut fields = vec![
             format!("Hash={}", hash.concat()),
             format!("Cert={}", quote(&self.url_encoded_pem())),
-            format!(
-                "Subject={}",
-                quote(&distinguished_name(certificate.subject()))
-            ),
+            format!("Subject=\"{}\"", distinguished_name(certificate.subject())),
         ];
         let names = certificate.subject_alternative_name().ok()?;
         for name in names.iter().flat_map(|names| &names.value.general_names) {
@@ -60,17 +59,6 @@ impl ClientCertificate {
             .replace('=', "%3D");
         format!("-----BEGIN%20CERTIFICATE-----%0A{body}%0A-----END%20CERTIFICATE-----%0A")
     }
-}
-
-/// The name in the order of RFC 4514: the last part first.
-fn distinguished_name(name: &X509Name<'_>) -> String {
-    let parts = name.iter_rdn().map(|part| {
-        let text = X509Name::new(vec![part.clone()], &[]).to_string();
-        text.replace('\\', r"\\").replace(',', r"\,")
-    });
-    let mut parts: Vec<_> = parts.collect();
-    parts.reverse();
-    parts.join(",")
 }
 
 /// Quotes text whose backslashes are escaped already.

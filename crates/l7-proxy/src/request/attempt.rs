@@ -2,6 +2,7 @@
 //! The retry loop. Each attempt picks an endpoint, sends the request and waits for the response headers; the retry
 //! policy then decides whether to try again.
 
+use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use l7_rules::detect::HttpVersion;
 use l7_rules::route::Protocol;
 use l7_rules::route::session::SessionPin;
 use l7_rules::traffic::circuit_breaker::BreakerResource;
+use l7_rules::traffic::outlier::OutlierDetector;
 use l7_rules::traffic::retry::{
     AttemptOutcome, AttemptResult, RetryDecision, RetryPolicy, StopReason,
 };
@@ -300,7 +302,17 @@ impl Forwarder<'_> {
             Ok((response, _)) => outlier_outcome(response),
             Err(_) => outcome,
         };
-        let ejected_for = dest_state.record_outcome(policy, endpoint, outcome, now - start, now);
+
+        // At a gateway, any visitor who finds a failing page could eject healthy endpoints.
+        let mut policy = Cow::Borrowed(&**policy);
+        if !policy.has_outlier_detection
+            && OutlierDetector::is_error(&policy.outliers, outcome)
+            && self.proxy.state.read().listeners.is_some()
+        {
+            policy.to_mut().outliers.consecutive_gateway = 0;
+        }
+
+        let ejected_for = dest_state.record_outcome(&policy, endpoint, outcome, now - start, now);
         if let Some(ejected_for) = ejected_for {
             let Endpoint { workload, port } = endpoint;
             tracing::warn!(endpoint = %workload, port, ?ejected_for, "endpoint ejected by outlier detection");

@@ -1,18 +1,24 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The steps of a request that only an ingress gateway has: describing the client, and routing by listener and host.
 
-use http::{HeaderMap, HeaderValue, StatusCode, header};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use l7_rules::authz::rbac::remote_ip;
 use l7_rules::gateway::headers::{EXTERNAL_ADDRESS, FORWARDED_PROTO};
 use l7_rules::gateway::{MatchedRoute, Routing};
-use l7_rules::route::RouteError;
+use l7_rules::route::{Protocol, RouteError};
 use l7_rules::validate::split_host;
 
 use super::ClientRequest;
 use super::reply::LocalReply;
 use super::uri::NormalizedUri;
 use crate::downstream::DownstreamConnection;
-use crate::failure::Failure;
+use crate::failure::{Failure, Flag};
+
+/// Counts how often a gateway has routed a request to its own pods.
+pub(super) const REENTRIES: HeaderName = HeaderName::from_static("x-culvert-reentries");
+
+/// Low, because retries and mirrors multiply with each.
+const MAX_REENTRIES: u8 = 2;
 
 /// Sets the client's scheme and address, so that policies, ext_authz and routes see them.
 pub(super) fn describe_client(
@@ -30,6 +36,61 @@ pub(super) fn describe_client(
     };
     if let Ok(address) = address {
         headers.insert(EXTERNAL_ADDRESS, address);
+    }
+}
+
+/// Takes the count of a request that one of the gateway's own pods has sent.
+///
+/// # Errors
+/// If its routes form a loop.
+pub(super) fn count_reentries(
+    downstream: &DownstreamConnection,
+    headers: &mut HeaderMap,
+) -> Result<u8, LocalReply> {
+    let earlier = headers.remove(REENTRIES);
+    if !downstream.outside().is_some_and(|client| client.is_own_pod) {
+        return Ok(0);
+    }
+
+    let earlier = earlier.and_then(|count| count.to_str().ok()?.parse().ok());
+    match earlier.unwrap_or(0) {
+        count @ ..MAX_REENTRIES => Ok(count + 1),
+        _ => {
+            let reason =
+                format!("routes have led back to this gateway more than {MAX_REENTRIES} times");
+            Err(LocalReply::new(
+                StatusCode::LOOP_DETECTED,
+                Flag::NoRoute,
+                reason,
+            ))
+        }
+    }
+}
+
+/// The port that the client has connected to, if a trusted proxy has terminated its TLS. Redirects keep scheme and port.
+pub(super) fn forwarded_https_port(
+    downstream: &DownstreamConnection,
+    request: &ClientRequest,
+) -> Option<u16> {
+    downstream.outside()?;
+    let scheme = request.head.headers.get(FORWARDED_PROTO)?;
+    if downstream.scheme() == "https" || !scheme.as_bytes().eq_ignore_ascii_case(b"https") {
+        return None;
+    }
+    let (_, port) = split_host(&request.uri.authority)?;
+    Some(port.unwrap_or(443))
+}
+
+/// The protocol for a backend's port that is declared as TCP. Browsers negotiate HTTP/2 whatever the backend supports, so
+/// only a gRPC call shows that it does.
+pub(super) fn upstream_protocol(declared: Protocol, headers: &HeaderMap) -> Protocol {
+    if declared != Protocol::Tcp {
+        return declared;
+    }
+    let content_type = headers.get(header::CONTENT_TYPE);
+    match content_type.and_then(|value| value.as_bytes().strip_prefix(b"application/grpc")) {
+        Some([] | [b'+' | b';', ..]) => Protocol::Grpc,
+        _ => Protocol::Http1,
     }
 }
 

@@ -71,6 +71,10 @@ impl RequestContext<'_> {
         if let Some(forward) = forward {
             forward.edit_request(headers);
         }
+        // After the route's filters, which must not hide a loop.
+        if self.reentries > 0 {
+            headers.insert(super::ingress::REENTRIES, u16::from(self.reentries).into());
+        }
         let path = match uri.as_received(forward, &head.uri, headers) {
             Some(path) => path.clone(),
             None => {

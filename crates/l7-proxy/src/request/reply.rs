@@ -20,6 +20,7 @@ use crate::telemetry::request_record::RequestRecord;
 const OVERLOADED: HeaderName = HeaderName::from_static("x-envoy-overloaded");
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
+const INVALID_ROUTE: &[u8] = b"invalid route configuration\n";
 /// Maximum length of the `grpc-message` header.
 const MAX_GRPC_MESSAGE_BYTES: usize = 1024;
 
@@ -178,15 +179,21 @@ impl LocalReply {
             // Envoy's text, which fault injection tests look for.
             RouteError::Fault(_) => Some(b"fault filter abort"),
             // The reason may name objects and files, which clients must not see.
-            RouteError::InvalidRule(_) | RouteError::InvalidBackend(_) => {
-                Some(b"invalid route configuration\n")
-            }
+            RouteError::InvalidRule(_) | RouteError::InvalidBackend(_) => Some(INVALID_ROUTE),
             _ => None,
         };
         Self {
             body: body.map(Bytes::from_static),
             grpc_status: reason.grpc_status(),
             ..Self::new(reason.status(), flag, reason.to_string())
+        }
+    }
+
+    /// For a visitor from outside the mesh: the body names only the status, unless a route, a policy or a plugin has set one.
+    pub(crate) fn hide_details(&mut self) {
+        if self.body.as_ref().is_none_or(|body| *body == INVALID_ROUTE) {
+            let phrase = self.status.canonical_reason().unwrap_or("Error");
+            self.body = Some(format!("{phrase}\n").into());
         }
     }
 

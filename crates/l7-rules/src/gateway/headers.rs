@@ -8,8 +8,9 @@ pub const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-pro
 /// The client's address, as the outermost trusted proxy saw it.
 pub const EXTERNAL_ADDRESS: HeaderName = HeaderName::from_static("x-envoy-external-address");
 
-/// Names that only the mesh may set. A name that ends in `-` is a prefix.
-const INTERNAL: [&str; 8] = [
+/// Names that only the mesh may set. A name that ends in `-` is a prefix. `baggage` is the application's: proxies read
+/// mesh metadata only from that of a tunnel's CONNECT request.
+const INTERNAL: [&str; 7] = [
     "x-envoy-",
     "x-istio-",
     // Applications behind a Linkerd sidecar trust `l5d-client-id`.
@@ -19,7 +20,6 @@ const INTERNAL: [&str; 8] = [
     "client-cert",
     "client-cert-chain",
     "x-request-id",
-    "baggage",
 ];
 
 /// Names that a trusted proxy in front of the gateway may set.
@@ -93,9 +93,9 @@ mod tests {
 
     #[test]
     fn only_the_headers_of_trusted_proxies_remain() {
-        let internal = "x-envoy-internal:1 x_envoy_peer_metadata:1 x-istio-attributes:1 baggage:1 x-request-id:1 x-forwarded-client-cert:1 client-cert:1 client_cert:1 client-cert-chain:1 l5d-client-id:1";
+        let internal = "x-envoy-internal:1 x_envoy_peer_metadata:1 x-istio-attributes:1 x-request-id:1 x-forwarded-client-cert:1 client-cert:1 client_cert:1 client-cert-chain:1 l5d-client-id:1";
         let forwarding = "forwarded:1 x-forwarded-proto:https x-real-ip:1";
-        let harmless = "baggage-claim:1 x-envoy:1 traceparent:1";
+        let harmless = "baggage:1 forwarded-by:1 x-envoy:1 traceparent:1";
         for (sent, hops, expected) in [
             (internal, 0, ""),
             (internal, 1, ""),

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use foldhash::HashMap;
 use proto::waypoint as wire;
@@ -20,6 +21,8 @@ pub struct Listeners {
     pub backend_certificate: String,
     /// The secrets that the control plane has not read yet, or has found half written.
     pub unread_certificates: Vec<String>,
+    /// How long a stopping pod accepts connections, if its proxy configuration says.
+    pub drain_duration: Option<Duration>,
     ports: BTreeMap<u16, ListenerPort>,
     problems: Vec<String>,
 }
@@ -46,6 +49,8 @@ pub struct Listener {
     /// Set if the listener terminates TLS.
     pub tls: Option<ServerTls>,
     pub https_redirect: bool,
+    /// Whether gRPC-Web calls are translated to gRPC.
+    pub grpc_web: bool,
     pub dialect: Dialect,
 }
 
@@ -56,6 +61,9 @@ impl Listeners {
             proxy_protocol: gateway.proxy_protocol,
             backend_certificate: gateway.backend_certificate.clone(),
             unread_certificates: gateway.unread_certificates.clone(),
+            drain_duration: gateway
+                .drain_millis
+                .map(|millis| Duration::from_millis(millis.into())),
             ..Self::default()
         };
         for wire in &gateway.listeners {
@@ -160,6 +168,7 @@ impl Listener {
             hostname: wire.hostname.as_str().into(),
             tls,
             https_redirect: wire.https_redirect,
+            grpc_web: wire.grpc_web,
             dialect: dialect.map_err(|_| unsupported("dialect", wire.dialect))?,
         })
     }
@@ -184,6 +193,26 @@ impl Listener {
     /// Whether both set up their connections in the same way.
     pub(super) fn has_handshake_of(&self, other: &Self) -> bool {
         std::ptr::eq(self, other) || self.kind == other.kind && self.tls == other.tls
+    }
+
+    /// Whether their handshakes differ only in the certificates. A refused listener has none, and admits no client.
+    pub(super) fn admits_clients_of(&self, other: &Self) -> bool {
+        let (Some(own), Some(theirs)) = (&self.tls, &other.tls) else {
+            return false;
+        };
+        let ServerTls {
+            certificates,
+            client_validation,
+            no_tls12,
+            no_tls13,
+            mesh_certificates,
+        } = own;
+        self.kind == other.kind
+            && !certificates.is_empty()
+            && *client_validation == theirs.client_validation
+            && *no_tls12 == theirs.no_tls12
+            && *no_tls13 == theirs.no_tls13
+            && *mesh_certificates == theirs.mesh_certificates
     }
 
     /// How it validates client certificates, if it does.

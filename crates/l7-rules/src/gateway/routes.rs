@@ -304,7 +304,7 @@ impl Routes {
         let Some(listener) = port.matching(&host).next() else {
             return Routing::NoRoute;
         };
-        if !handshake.is_valid_for(port, listener) {
+        if !handshake.is_valid_for(port, listener) && !handshake.covers(port, listener, &host) {
             return Routing::Misdirected;
         }
         // A trusted proxy in front may have terminated TLS.
@@ -379,6 +379,18 @@ impl Handshake<'_> {
         let port = listeners.port(self.listener.target_port);
         let current = port.and_then(|port| port.select(self.server_name));
         current.is_some_and(|current| current.has_handshake_of(self.listener))
+    }
+
+    /// Whether one of Istio's servers has accepted it that is for `host` too, and admits the same clients as `wanted`. Istio
+    /// has no 421, and a load balancer that sends no SNI cannot act on one.
+    fn covers(self, port: &ListenerPort, wanted: &Listener, host: &str) -> bool {
+        let accepted = self.listener;
+        accepted.dialect == Dialect::Istio
+            && wanted.dialect == Dialect::Istio
+            && wanted.admits_clients_of(accepted)
+            && port
+                .matching(host)
+                .any(|other| other.has_handshake_of(accepted))
     }
 
     /// Whether the connection may carry requests for `wanted`.

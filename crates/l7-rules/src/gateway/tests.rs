@@ -285,6 +285,29 @@ fn istio_servers_share_routes_in_order_with_catch_alls_last() {
 }
 
 #[test]
+fn a_client_without_sni_reaches_the_istio_servers_that_would_admit_it() {
+    let certified = |mut listener: wire::Listener| {
+        listener.tls.as_mut().unwrap().certificates = vec![listener.name.clone()];
+        listener
+    };
+    let mut gateway = Gateway::new([
+        certified(istio(Kind::Https, "")),
+        certified(istio(Kind::Https, "own.org")),
+        certified(validating(istio(Kind::Https, "mutual.org"), "ca")),
+        istio(Kind::Https, "refused.org"),
+    ]);
+    gateway.add("", "", &["-> any"]);
+    gateway.add("own.org", "", &["-> own"]);
+    gateway.check(&[
+        ("", "@own.org", "own"),
+        ("origin.org", "@own.org", "own"),
+        ("", "@mutual.org", "421"),
+        ("", "@refused.org", "421"),
+        ("own.org", "@other.org", "421"),
+    ]);
+}
+
+#[test]
 fn istio_servers_with_other_tls_settings_share_nothing() {
     let mut gateway = Gateway::new([
         istio(Kind::Https, "a.org"),

@@ -146,6 +146,18 @@ impl TestGateway {
         self.route(name, listeners, &[], http_route(name, backend_ref(name, 1)));
     }
 
+    /// Routes all requests of the plain HTTP listener `a` by one rule, and connects to it.
+    pub(super) async fn serve_rule(&mut self, rule: wire::HttpRule) -> HttpClient {
+        let route = wire::HttpRoute {
+            namespace: "shop".into(),
+            rules: vec![rule],
+            ..wire::HttpRoute::default()
+        };
+        self.route("app", &["a"], &[], Route::Http(route));
+        self.listen(vec![listener("a", Kind::Http, PORT, "")]).await;
+        HttpClient::new(self.connect(PORT).await).await
+    }
+
     pub(super) fn route(
         &mut self,
         name: &str,

@@ -93,6 +93,8 @@ impl ConnectPermit {
             HttpVersion::Http1 => {
                 let mut builder = http1::Builder::new();
                 builder.max_buf_size(headers.bytes as usize);
+                // RFC 9112 §5.2: a proxy may replace the line folding with spaces.
+                builder.allow_obsolete_multiline_headers_in_responses(true);
                 if let Some(count) = headers.custom_count() {
                     builder.max_headers(count);
                 }

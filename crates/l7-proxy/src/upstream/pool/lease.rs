@@ -76,7 +76,7 @@ impl Lease {
         };
         sending.map(|sent| match sent {
             Ok(mut response) => {
-                remove_overridden_length(&mut response);
+                normalize_length(&mut response);
                 Ok(response)
             }
             Err(mut error) => Err(Box::new(SendError {
@@ -127,10 +127,21 @@ fn frame_request(request: &mut Request<AnyBody>) {
     }
 }
 
-/// `Transfer-Encoding` overrides `Content-Length`, which a proxy must then remove (RFC 9112 §6.3).
-fn remove_overridden_length(response: &mut Response<Incoming>) {
-    if response.headers().contains_key(TRANSFER_ENCODING) {
-        response.headers_mut().remove(CONTENT_LENGTH);
+/// `Transfer-Encoding` overrides `Content-Length`, which a proxy must then remove (RFC 9112 §6.3). A repeated length becomes
+/// one (RFC 9110 §8.6), because HTTP/2 clients refuse several. hyper has checked that they are equal.
+fn normalize_length(response: &mut Response<Incoming>) {
+    let headers = response.headers_mut();
+    if headers.contains_key(TRANSFER_ENCODING) {
+        headers.remove(CONTENT_LENGTH);
+        return;
+    }
+
+    let values = headers.get_all(CONTENT_LENGTH).into_iter();
+    let mut lengths = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
+    if let (Some(first), Some(_)) = (lengths.next(), lengths.next())
+        && let Ok(length) = HeaderValue::from_bytes(first.trim_ascii())
+    {
+        headers.insert(CONTENT_LENGTH, length);
     }
 }
 

@@ -186,6 +186,7 @@ impl Derivation for GatewayListeners {
         message.namespace = name.namespace.to_string();
         message.name = name.name.to_string();
         message.proxy_protocol = workload.topology.proxy_protocol;
+        message.drain_millis = workload.drain_millis;
         message
             .listeners
             .extend(workload.listeners.messages.iter().cloned());

@@ -70,6 +70,8 @@ pub(crate) struct Planner<'a> {
     reserved: Claims,
     target_ports: HashMap<u16, u16>,
     protocols: HashMap<u16, Kind>,
+    /// As in Istio, the first server of a port decides.
+    grpc_web: HashMap<u16, bool>,
     /// The position of each listener, and the Istio Gateway that has it first.
     by_host: HashMap<(u16, &'a str), (usize, &'a NamespacedName)>,
     plan: Listeners,
@@ -106,6 +108,7 @@ impl<'a> Planner<'a> {
             reserved,
             target_ports: HashMap::new(),
             protocols: HashMap::new(),
+            grpc_web: HashMap::new(),
             by_host: HashMap::new(),
             plan: Listeners::default(),
         }
@@ -210,6 +213,7 @@ impl<'a> Planner<'a> {
             kind: server.kind.into(),
             tls: tls.as_ref().map(ResolvedTls::message),
             https_redirect: server.https_redirect,
+            grpc_web: *self.grpc_web.entry(target_port).or_insert(server.grpc_web),
             dialect: wire::Dialect::Istio.into(),
             ..wire::Listener::default()
         };
@@ -239,6 +243,9 @@ impl<'a> Planner<'a> {
             return placed;
         }
 
+        if server.grpc_web && !listener.grpc_web {
+            placed.errors.push(format!("gRPC-Web is not translated, because an earlier server has another protocol on port {target_port}"));
+        }
         for host in hosts {
             match self.place_host(name, server, host, &listener) {
                 Ok(position) => placed.listeners.push(position),

@@ -10,7 +10,7 @@ use proto::waypoint::listener::Kind;
 
 use super::istio_servers::{ServerGroup, intersections, server_groups};
 use super::policies::served_by;
-use super::routes::GatewayResolver;
+use super::routes::{GatewayResolver, plain_http_warnings};
 use super::workload::GatewayWorkload;
 use crate::index::budget;
 use crate::index::derived::{Derived, Resource};
@@ -34,7 +34,7 @@ struct Binding<'a> {
     server: ServerGroup<'a>,
 }
 
-fn bound_rules(route: &Route) -> Option<&VirtualServiceRules> {
+pub(crate) fn bound_rules(route: &Route) -> Option<&VirtualServiceRules> {
     match &route.rules {
         Rules::VirtualService(rules) if !rules.gateways.is_empty() => Some(rules),
         _ => None,
@@ -158,6 +158,12 @@ pub(crate) fn derive_gateway_routes(
         .into_iter()
         .map(|(object, reason)| format!("spec.gateways: Gateway {object} {reason}"));
     errors.extend(unused);
+    derived.problems.extend(plain_http_warnings(
+        state,
+        id,
+        route,
+        serving.iter().copied(),
+    ));
 
     if route.hosts.is_empty() {
         derived

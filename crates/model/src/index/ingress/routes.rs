@@ -17,9 +17,10 @@ use crate::index::consent::{admits, permit_authenticated_backend, permit_backend
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{Links, Table, Work};
 use crate::index::routes::admission::{Admission, Place, RouteCopies};
-use crate::index::routes::backends::{backend_host, resolve_from};
+use crate::index::routes::backends::{backend_host, resolve_at_gateway};
 use crate::index::routes::destination_rule::client_certificate;
 use crate::index::routes::route::{GatewayApiRoutes, RouteUse, unresolved, with_refused_backends};
+use crate::index::routes::size::is_oversized;
 use crate::index::state::{Change, Component, State};
 use crate::input::gateway_api::attachment::{self, Attachment, GatewayParent, shared_hostnames};
 use crate::input::gateway_api::listener::{Listener, Refusal};
@@ -29,7 +30,7 @@ use crate::input::route::tables::{Resolver, ServedService};
 use crate::input::route::{
     Host, Reference, ResolveError, Route, RouteId, TrafficKind, status, tables,
 };
-use crate::object::NamespacedName;
+use crate::object::{NamespacedName, Problem};
 use crate::output::xds::ResourceType;
 
 /// The routes that have a Gateway or ListenerSet parent, and what the accepted ones use.
@@ -201,8 +202,36 @@ pub(crate) fn derive_gateway_route(
         });
     }
 
+    let gateways = groups.keys().map(|(gateway, ..)| *gateway);
+    derived
+        .problems
+        .extend(plain_http_warnings(state, id, route, gateways));
+
     // A route whose rules are all invalid is still sent, so that its requests get an error and no other route.
     add_route_resources(state, id, groups, derived);
+}
+
+/// Names the backends that get plain HTTP from one of these gateways, although their port's name says TLS.
+pub(crate) fn plain_http_warnings<'a>(
+    state: &State,
+    id: &RouteId,
+    route: &Route,
+    gateways: impl Iterator<Item = &'a NamespacedName>,
+) -> Vec<Problem> {
+    let clients = BTreeSet::from_iter(gateways.map(|gateway| &gateway.namespace));
+    let targets = route
+        .targets()
+        .filter(|(traffic, _)| *traffic == TrafficKind::Http && !is_oversized(state, id));
+    let warnings = targets.filter_map(|(traffic, target)| {
+        let mut resolved = clients.iter().flat_map(|client| resolve_at_gateway(state, client, id, &target.reference, (None, traffic)));
+        let to = resolved.find(|to| to.protocol() == wire::Protocol::Tls)?;
+        let reason = format!(
+            "port {} of {} is named for TLS, but gets plain HTTP: rename it, or configure TLS with a BackendTLSPolicy or a DestinationRule",
+            to.port, to.hostname
+        );
+        Some(Problem::new(&target.field, reason))
+    });
+    warnings.collect()
 }
 
 /// What is admitted of a route at each group of listeners.
@@ -396,8 +425,13 @@ impl Resolver for GatewayResolver<'_> {
         // As in Istio, the DestinationRules of the gateway's namespace come first.
         let client = self.listener.map_or(&route.name, |(gateway, _)| gateway);
         let mut destination =
-            resolve_from(self.state, &client.namespace, route, reference, traffic)?;
-        if traffic.1 == TrafficKind::Http && destination.protocol() == wire::Protocol::Detect {
+            resolve_at_gateway(self.state, &client.namespace, route, reference, traffic)?;
+        if traffic.1 == TrafficKind::Http
+            && matches!(
+                destination.protocol(),
+                wire::Protocol::Detect | wire::Protocol::Tls
+            )
+        {
             // As in Istio, the version that an outside client negotiates says nothing about the backend's.
             destination.set_protocol(match route.kind {
                 Kind::GRPCRoute => wire::Protocol::Grpc,

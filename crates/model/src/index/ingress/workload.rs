@@ -46,6 +46,8 @@ type LabelSets = BTreeSet<Arc<Labels>>;
 pub(crate) struct GatewayWorkload {
     labels: LabelSets,
     pub(crate) topology: Topology,
+    /// The longest `terminationDrainDuration` of its pods, or else the mesh's.
+    pub(crate) drain_millis: Option<u32>,
     pub(crate) listeners: Listeners,
 }
 
@@ -212,8 +214,13 @@ pub(crate) fn gateway_workload(
         labels,
         topology: pods
             .iter()
-            .find_map(|pod| pod.topology)
+            .find_map(|pod| pod.proxy_config?.topology)
             .unwrap_or(mesh_topology),
+        drain_millis: pods
+            .iter()
+            .filter_map(|pod| pod.proxy_config?.drain_millis)
+            .max()
+            .or(config.settings.drain_millis),
         listeners: Listeners::default(),
     };
 

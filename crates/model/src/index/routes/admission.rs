@@ -11,7 +11,7 @@ use std::sync::Arc;
 use kinds::Kind;
 use prost::Message as _;
 
-use super::backends::{find_backend, resolve_from};
+use super::backends::{find_backend, resolve_at_gateway};
 use super::size::route_item;
 use crate::index::budget::{self, Charges, Item, Part, PartKind};
 use crate::index::state::State;
@@ -284,7 +284,8 @@ impl<'a> Admission<'a> {
             traffic,
         };
         let client = self.place.gateway_namespace.unwrap_or(&id.name.namespace);
-        let measure = || match resolve_from(self.state, client, id, reference, traffic) {
+        // A gateway resolves all that a waypoint does.
+        let measure = || match resolve_at_gateway(self.state, client, id, reference, traffic) {
             Ok(to) => to.traffic_policy.map_or(0, |policy| policy.encoded_len()),
             Err(error) => error.message.len(),
         };

@@ -7,7 +7,7 @@ use proto::waypoint as wire;
 
 use super::destination_rule::DestinationPort;
 use crate::index::state::State;
-use crate::index::workloads::hosts::resolve_host;
+use crate::index::workloads::hosts::{resolve_host, service_of_host};
 use crate::input::kubernetes::service::ServicePort;
 use crate::input::linkerd::egress;
 use crate::input::route::tables::{Resolver, ServedService};
@@ -150,6 +150,34 @@ pub(crate) fn resolve_from(
         port: port.into(),
         protocol: protocol.into(),
         traffic_policy,
+    })
+}
+
+/// Like [`resolve_from`]. As in Istio, a gateway sends plain HTTP to a Service's port that is named `https`: charts keep
+/// that name when the server's TLS is off. Such a destination has the protocol TLS.
+pub(crate) fn resolve_at_gateway(
+    state: &State,
+    client: &str,
+    route: &RouteId,
+    reference: &Reference,
+    traffic: (Option<u16>, TrafficKind),
+) -> Result<wire::Destination, ResolveError> {
+    resolve_from(state, client, route, reference, traffic).or_else(|error| {
+        let opaque = resolve_from(
+            state,
+            client,
+            route,
+            reference,
+            (traffic.0, TrafficKind::Tcp),
+        )?;
+        let service = service_of_host(state, &opaque.hostname)
+            .and_then(|name| state.workloads.services.get(&name));
+        let mut ports = service.into_iter().flat_map(|service| &service.ports);
+        let is_named = ports.any(|port| {
+            u32::from(port.port) == opaque.port
+                && matches!(port.name.split('-').next(), Some("https" | "tls"))
+        });
+        if is_named { Ok(opaque) } else { Err(error) }
     })
 }
 

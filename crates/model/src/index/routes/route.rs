@@ -15,7 +15,8 @@ use super::waypoint_budget::place_of;
 use crate::index::budget;
 use crate::index::derived::Derived;
 use crate::index::engine::{Derivation, Links, Table, Work};
-use crate::index::ingress::routes::{GatewayUse, derive_gateway_route};
+use crate::index::ingress::istio_routes::bound_rules;
+use crate::index::ingress::routes::{GatewayResolver, GatewayUse, derive_gateway_route};
 use crate::index::linkerd::egress::{egress_binding, egress_ports};
 use crate::index::linkerd::policy::report::server_parents;
 use crate::index::linkerd::routes::NEEDS_WAYPOINT;
@@ -172,7 +173,19 @@ impl Derivation for RouteStatus {
     fn derive(&self, state: &State) -> Option<Derived<RouteUse>> {
         let id = &self.0;
         let route = find_route(state, id)?;
-        let unresolved = unresolved(state, id, route, state);
+        let unresolved = if route.hosts.is_empty() && bound_rules(route).is_some() {
+            unresolved(
+                state,
+                id,
+                route,
+                &GatewayResolver {
+                    state,
+                    listener: None,
+                },
+            )
+        } else {
+            unresolved(state, id, route, state)
+        };
         let mut derived = Derived::<RouteUse>::default();
         derived.stored.backends = backends_with_aliases(state, route);
 

@@ -21,6 +21,13 @@ pub(crate) struct UnappliedHost {
     pub(crate) message: String,
 }
 
+impl UnappliedHost {
+    /// Whether no service has the host.
+    pub(crate) fn is_unknown(&self) -> bool {
+        self.reason == "TargetNotFound"
+    }
+}
+
 /// Returns a reason if no waypoint connects to a host: it has no waypoint and is not the backend of any route.
 pub(crate) fn check_host_used(state: &State, host: &str) -> Option<UnappliedHost> {
     if state.routes.backends.contains(host) {

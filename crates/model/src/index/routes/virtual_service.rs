@@ -13,7 +13,7 @@ use crate::index::consent::may_route_service;
 use crate::index::derived::Derived;
 use crate::index::engine::{Derivation, Links, Priority, Table, Work};
 use crate::index::findings::{Findings, add_finding};
-use crate::index::ingress::istio_routes::derive_gateway_routes;
+use crate::index::ingress::istio_routes::{bound_rules, derive_gateway_routes};
 use crate::index::state::{Change, Component, State};
 use crate::index::statuses::Origin;
 use crate::input::istio::virtual_service::{self, Delegates, Source};
@@ -245,11 +245,15 @@ pub(crate) fn derive_virtual_service(
         may_route_service(id, &service.namespace, binding)
             && is_exported_to_waypoint(id, route, binding)
     };
-    let unapplied: Vec<_> = route
+    let mut unapplied: Vec<_> = route
         .hosts
         .iter()
         .filter_map(|host| check_host(state, host, applies))
         .collect();
+    // The hosts that no service has are then the public names, for its gateways.
+    if bound_rules(route).is_some() && unapplied.len() < route.hosts.len() {
+        unapplied.retain(|host| !host.is_unknown());
+    }
     derived.conditions.push(amend_condition(
         validity.clone(),
         "spec.hosts",

@@ -40,6 +40,7 @@ pub(crate) struct Server {
     pub kind: Kind,
     pub hosts: Vec<ServerHost>,
     pub https_redirect: bool,
+    pub grpc_web: bool,
     /// Set if it terminates TLS.
     pub tls: Option<Termination>,
 }
@@ -263,6 +264,7 @@ fn server(
         port: number,
         kind,
         hosts,
+        grpc_web: port.protocol.eq_ignore_ascii_case("GRPC-WEB"),
         https_redirect: kind == Kind::Http
             && spec.tls.as_ref().is_some_and(|tls| tls.https_redirect),
         tls,
@@ -287,7 +289,7 @@ fn kind(protocol: &str, tls: Option<&api::ServerTls>) -> Result<Kind, Problem> {
         ("HTTPS", true) => Ok(Kind::Https),
         ("TLS", true) => Ok(Kind::TlsTerminate),
         ("HTTPS" | "TLS", false) => Ok(Kind::TlsPassthrough),
-        ("HTTP" | "HTTP2" | "GRPC", false) => Ok(Kind::Http),
+        ("HTTP" | "HTTP2" | "GRPC" | "GRPC-WEB", false) => Ok(Kind::Http),
         ("TCP" | "MONGO" | "MYSQL" | "REDIS", false) => Ok(Kind::Tcp),
         (_, true) => Err(Problem::new(
             "port.protocol",

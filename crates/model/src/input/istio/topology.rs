@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! `gatewayTopology`: what is in front of a gateway. A pod's `proxy.istio.io/config` annotation overrides the mesh's
-//! `defaultConfig`.
+//! `gatewayTopology` and `terminationDrainDuration`: what is in front of a gateway, and how long that keeps sending to a
+//! stopping pod. A pod's `proxy.istio.io/config` annotation overrides the mesh's `defaultConfig`.
 
 use std::collections::BTreeMap;
 
@@ -8,9 +8,17 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
+use crate::input::route::values::istio_duration;
 use crate::object::{Problem, annotation};
 
 const PROXY_CONFIG: &str = "proxy.istio.io/config";
+
+/// What a gateway pod's annotation sets.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct ProxyConfig {
+    pub topology: Option<Topology>,
+    pub drain_millis: Option<u32>,
+}
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Topology {
@@ -24,6 +32,7 @@ pub(crate) struct Topology {
 #[serde(rename_all = "camelCase", default)]
 struct RawProxyConfig {
     gateway_topology: Option<RawTopology>,
+    termination_drain_duration: Option<String>,
     #[serde(flatten)]
     other: BTreeMap<String, IgnoredAny>,
 }
@@ -37,8 +46,13 @@ struct RawTopology {
     other: BTreeMap<String, IgnoredAny>,
 }
 
-/// The topology in a gateway pod's annotation, if it has one. An invalid annotation trusts no proxy.
-pub(crate) fn parse(meta: &ObjectMeta, problems: &mut Vec<Problem>) -> Option<Topology> {
+/// Parses a `terminationDrainDuration`.
+pub(crate) fn drain_millis(text: &str) -> Result<u32, String> {
+    u32::try_from(istio_duration(text)?.as_millis()).map_err(|_| format!("{text:?} is too long"))
+}
+
+/// Parses a gateway pod's annotation, if it has one. An invalid annotation trusts no proxy.
+pub(crate) fn parse(meta: &ObjectMeta, problems: &mut Vec<Problem>) -> Option<ProxyConfig> {
     let text = annotation(meta, PROXY_CONFIG)?;
     let mut report = |reason: String| {
         problems.push(Problem::new(
@@ -52,20 +66,37 @@ pub(crate) fn parse(meta: &ObjectMeta, problems: &mut Vec<Problem>) -> Option<To
     };
     let Some(config) = parsed else {
         report("is not a valid proxy configuration; the gateway trusts no proxy".to_owned());
-        return Some(Topology::default());
+        return Some(ProxyConfig {
+            topology: Some(Topology::default()),
+            drain_millis: None,
+        });
     };
     let config = config?;
     for key in config.other.keys() {
         report(format!("{key} is not supported, and is ignored"));
     }
-    let topology = config.gateway_topology?;
-    for key in topology.other.keys() {
+    for key in config
+        .gateway_topology
+        .iter()
+        .flat_map(|topology| topology.other.keys())
+    {
         report(format!(
             "gatewayTopology.{key} is not supported, and is ignored"
         ));
     }
-    Some(Topology {
-        trusted_hops: topology.num_trusted_proxies,
-        proxy_protocol: topology.proxy_protocol.is_some(),
+
+    let drain = config
+        .termination_drain_duration
+        .as_deref()
+        .map(drain_millis);
+    if let Some(Err(reason)) = &drain {
+        report(format!("terminationDrainDuration: {reason}; it is ignored"));
+    }
+    Some(ProxyConfig {
+        topology: config.gateway_topology.map(|topology| Topology {
+            trusted_hops: topology.num_trusted_proxies,
+            proxy_protocol: topology.proxy_protocol.is_some(),
+        }),
+        drain_millis: drain.and_then(Result::ok),
     })
 }

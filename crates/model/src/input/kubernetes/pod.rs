@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::linkerd::annotations::Annotations;
 
-use crate::input::istio::topology::{self, Topology};
+use crate::input::istio::topology::{self, ProxyConfig};
 use crate::input::linkerd::workload::{self as linkerd_pod, LinkerdPod, Sidecar};
 use crate::input::waypoint::Bypass;
 use crate::object::{Labels, Parsed, Problem, annotation, first_label, is_service_account};
@@ -44,8 +44,8 @@ pub struct Pod {
     pub(crate) workload_name: Arc<str>,
     /// Whether its spec runs the proxy in gateway mode.
     pub(crate) runs_gateway: bool,
-    /// A gateway pod's own `gatewayTopology`.
-    pub(crate) topology: Option<Topology>,
+    /// A gateway pod's own settings.
+    pub(crate) proxy_config: Option<ProxyConfig>,
     /// None while Linkerd support is off, and for a pod with neither Linkerd's annotations nor its sidecar.
     pub(crate) linkerd: Option<Arc<LinkerdPod>>,
 }
@@ -193,7 +193,7 @@ pub(crate) fn parse(pod: &core::Pod) -> Parsed<Pod> {
         workload_name: workload_name(pod, &labels).into(),
         labels: Arc::new(labels),
         runs_gateway,
-        topology: runs_gateway
+        proxy_config: runs_gateway
             .then(|| topology::parse(meta, &mut problems))
             .flatten(),
         linkerd: None,

@@ -260,6 +260,7 @@ fn ports(spec: &core::ServiceSpec, problems: &mut Vec<Problem>) -> Vec<ServicePo
             waypoint_protocol: match (port.protocol.as_deref(), port.app_protocol.as_deref()) {
                 (Some("UDP" | "SCTP"), _) => None,
                 (_, Some("kubernetes.io/ws")) => Some(waypoint::Protocol::Websocket),
+                _ if is_grpc_web(port) => Some(waypoint::Protocol::Http2),
                 _ => Some(to_waypoint_protocol(app_protocol(port, number))),
             },
         });
@@ -288,6 +289,12 @@ pub(crate) fn port_number(number: impl TryInto<u16>) -> Option<u16> {
     number.try_into().ok().filter(|port| *port != 0)
 }
 
+/// As in Istio, L7 proxies use HTTP/2 for such a port, and ztunnel's API has no name for it.
+fn is_grpc_web(port: &core::ServicePort) -> bool {
+    let declared = port.app_protocol.as_ref().or(port.name.as_ref());
+    declared.is_some_and(|name| name.to_ascii_lowercase().starts_with("grpc-web"))
+}
+
 /// The protocol that a port's `appProtocol`, else its name, declares.
 fn app_protocol(port: &core::ServicePort, number: u16) -> AppProtocol {
     if port.protocol.as_deref() == Some("UDP") {
@@ -301,7 +308,7 @@ fn app_protocol(port: &core::ServicePort, number: u16) -> AppProtocol {
         None => port.name.as_deref().unwrap_or_default(),
     }
     .to_ascii_lowercase();
-    if declared.starts_with("grpc-web") {
+    if is_grpc_web(port) {
         return AppProtocol::Unknown;
     }
     let prefix = declared.split('-').next().unwrap_or_default();

@@ -4,6 +4,7 @@
 use kinds::{Kind, ObjectKey};
 use model::index::Index;
 use model::output::xds::{ResourceType, describe};
+use proto::waypoint as wire;
 use serde_json::{Value, json};
 
 use super::{apply, index};
@@ -243,4 +244,80 @@ fn an_http_route_gets_the_default_retry_policy() {
         .expect("a changed route");
     let route = describe::resource(ResourceType::GatewayRoute, body).expect("decodes");
     assert_eq!(route["http"]["rules"][0]["retry"]["attempts"], 5, "{route}");
+}
+
+/// The resources of one type that these objects result in, and their findings.
+fn translated<M: prost::Message + Default>(
+    kind: ResourceType,
+    objects: &[Value],
+) -> (Vec<M>, Vec<String>) {
+    let mut index = index();
+    let objects = objects
+        .iter()
+        .filter_map(|object| kinds::Document::from(object.clone()).object().0);
+    let changes = index.apply(objects.map(kinds::Event::Applied).collect::<Vec<_>>());
+
+    let resources = changes
+        .resources
+        .iter()
+        .filter(|change| change.key.kind == kind);
+    let messages = resources
+        .map(|change| M::decode(&**change.content.body().expect("present")).expect("decodes"));
+    (messages.collect(), findings(&index))
+}
+
+#[test]
+fn a_gateway_reads_port_names_as_istio_does() {
+    for (mut port, expected, is_warned) in [
+        (json!({"name": "https"}), Some(wire::Protocol::Http1), true),
+        (
+            json!({"name": "grpc-web-api"}),
+            Some(wire::Protocol::Http2),
+            false,
+        ),
+        (json!({"name": "web", "appProtocol": "https"}), None, false),
+    ] {
+        port["port"] = 443.into();
+        let service = object("v1", "Service", "shop/web", json!({"ports": [port]}));
+        let mut route = route("shop/web", &json!({"name": "edge"}));
+        route["spec"]["rules"][0]["backendRefs"] = json!([{"name": "web", "port": 443}]);
+
+        let (routes, findings) = translated::<wire::GatewayRoute>(
+            ResourceType::GatewayRoute,
+            &[http_gateway(), service, route],
+        );
+
+        let Some(wire::gateway_route::Route::Http(http)) = &routes[0].route else {
+            panic!("{routes:?}");
+        };
+        let protocol = match &http.rules[0].backends[0].target {
+            Some(wire::http_backend::Target::Destination(to)) => Some(to.protocol()),
+            _ => None,
+        };
+        assert_eq!(protocol, expected, "{port}");
+        assert_eq!(
+            findings.concat().contains("gets plain HTTP"),
+            is_warned,
+            "{findings:?}"
+        );
+    }
+}
+
+#[test]
+fn the_drain_duration_is_the_pods_or_else_that_of_the_mesh() {
+    let mesh = json!({"mesh": "defaultConfig: {terminationDrainDuration: 10s}"});
+    let mesh = object("v1", "ConfigMap", "istio-system/istio", mesh);
+    for (annotation, expected) in [
+        ("{}", 10_000),
+        ("terminationDrainDuration: 25s", 25_000),
+        ("terminationDrainDuration: 25", 10_000),
+    ] {
+        let mut pod = pod("shop/edge", "gateway");
+        pod["metadata"]["annotations"] = json!({"proxy.istio.io/config": annotation});
+
+        let (gateways, _) =
+            translated::<wire::Gateway>(ResourceType::Gateway, &[mesh.clone(), pod]);
+
+        assert_eq!(gateways[0].drain_millis, Some(expected), "{annotation}");
+    }
 }

@@ -12,6 +12,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use spiffe::TrustDomain;
 
+use crate::input::istio::topology::drain_millis;
 use crate::object::Problem;
 use crate::wellknown;
 
@@ -37,6 +38,8 @@ pub struct Settings {
     pub retries: Option<Retries>,
     /// For destinations that have no locality setting.
     pub locality: Option<LocalitySetting>,
+    /// `defaultConfig.terminationDrainDuration`, for ingress gateways.
+    pub(crate) drain_millis: Option<u32>,
     /// The certificates of `caCertificates`, as PEM.
     pub extra_roots: String,
     /// A Culvert extension: which identities ztunnel treats as the source of a connection from a waypoint.
@@ -146,6 +149,7 @@ pub(super) fn parse(top: Keys, proxy: Keys) -> Settings {
         source_behind_waypoint: reader.take("sourceBehindWaypoint").unwrap_or_default(),
         insecure_skip_verify: reader.insecure_skip_verify(),
         http_only_deny: reader.take("httpOnlyDeny").unwrap_or_default(),
+        drain_millis: reader.text("defaultConfig.terminationDrainDuration", drain_millis),
         extra_roots: reader.extra_roots(),
         problems: reader.problems,
     };
