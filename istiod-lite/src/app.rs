@@ -166,6 +166,7 @@ pub async fn start(
         modules: Arc::new(modules),
         unknown_inputs,
         storage_problems: Arc::default(),
+        dropped_inputs: Arc::default(),
         remotes_version: Arc::default(),
         offers,
         copies,

@@ -31,6 +31,7 @@ use parking_lot::RwLock;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 
+use self::dropped::DroppedInputs;
 use self::fetched::FetchedInputs;
 use self::offers::{Offer, Offered, Offers};
 use self::stored::Restored;
@@ -83,12 +84,21 @@ pub struct SharedState {
     pub(crate) status_queue: Arc<StatusQueue>,
     pub(crate) modules: Arc<Modules>,
     pub(crate) unknown_inputs: Arc<UnknownInputs>,
+    pub(crate) dropped_inputs: Arc<RwLock<DroppedInputs>>,
     /// Why inputs are not stored.
     pub(crate) storage_problems: Arc<RwLock<Vec<String>>>,
     /// Counts the changes to the exports of remote clusters.
     pub(crate) remotes_version: Arc<AtomicU64>,
     pub(crate) offers: Offers,
     pub(crate) copies: Arc<CopyExchange>,
+}
+
+impl SharedState {
+    /// Whether an input is unknown, and a replica has dropped it after its value here was read.
+    fn has_dropped_value(&self, input: &Input) -> bool {
+        let since = self.unknown_inputs.since(input);
+        since.is_some_and(|since| self.dropped_inputs.read().was_dropped_since(input, since))
+    }
 }
 
 /// Applies cluster events to the index until shutdown.
@@ -274,6 +284,10 @@ impl Controller {
         let mut adopted = BTreeSet::new();
         let mut changes = Changes::default();
 
+        for other in offered.values() {
+            self.state.dropped_inputs.write().adopt(other);
+        }
+
         // The mesh configuration comes first, because it decides which other inputs are needed.
         if let Some(other) = offered.get(&Input::mesh_config())
             && self.state.unknown_inputs.is_older_than(other)
@@ -298,6 +312,8 @@ impl Controller {
         }
         changes = changes.merge(self.fetched.adopt_jwks(offered, &mut adopted));
         changes = changes.merge(self.fetched.adopt_authorities(offered, &mut adopted));
+        changes = changes.merge(self.fetched.forget_dropped());
+        changes = changes.merge(remote::remove_unlinked(&self.state).unwrap_or_default());
 
         for input in &adopted {
             tracing::debug!(%input, "using the value that another replica has read later");

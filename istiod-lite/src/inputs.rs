@@ -48,10 +48,12 @@ pub(crate) enum InputKind {
     RemoteCluster = 3,
     WasmModule = 4,
     MeshConfig = 5,
+    /// Records when another input stopped being needed.
+    Dropped = 6,
 }
 
 impl InputKind {
-    const ALL: [Self; 6] = [
+    const READ: [Self; 6] = [
         Self::Secret,
         Self::ConfigMap,
         Self::Jwks,
@@ -68,6 +70,7 @@ impl InputKind {
             Self::RemoteCluster => "cluster",
             Self::WasmModule => "module",
             Self::MeshConfig => "MeshConfig",
+            Self::Dropped => "dropped",
         }
     }
 }
@@ -187,7 +190,7 @@ impl UnknownInputs {
     pub(crate) fn register_metrics(self: Arc<Self>, metrics: &Metrics) {
         metrics.describe(UNKNOWN.0, UNKNOWN.1);
         metrics.describe(AGE.0, AGE.1);
-        let gauges = InputKind::ALL.map(|kind| {
+        let gauges = InputKind::READ.map(|kind| {
             let gauge = |name| metrics.gauge(name, &[("kind", kind.label())]);
             (kind, gauge(UNKNOWN.0), gauge(AGE.0))
         });
@@ -201,21 +204,5 @@ impl UnknownInputs {
                 age.set(oldest.unwrap_or_default() as f64);
             }
         });
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use super::*;
-
-    #[test]
-    fn two_fetches_of_one_uri_are_stored_apart() {
-        let [fast, slow] = [1, 5].map(|seconds| {
-            let source = JwksSource::uri("https://issuer/keys", Duration::from_secs(seconds));
-            Input::of_jwks(&source)
-        });
-        assert_ne!(fast, slow);
     }
 }

@@ -160,6 +160,11 @@ impl ReloadableCa {
         self.active.read().clone()
     }
 
+    /// The CA that a new process would start with. During a rotation it may not be active yet.
+    pub fn desired(&self) -> Ca {
+        self.desired.lock().target.clone()
+    }
+
     /// As [`Ca::sign`], and records the issued certificate.
     ///
     /// # Errors

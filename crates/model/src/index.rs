@@ -216,8 +216,8 @@ impl Index {
         self.derive()
     }
 
-    /// Applies keys that another replica has fetched. A failure of this one's fetch stays reported.
-    pub fn adopt_jwks(&mut self, source: &JwksSource, jwks: FetchedJwks) -> Changes {
+    /// Applies keys that another replica has fetched or dropped. A failure of this one's fetch stays reported.
+    pub fn adopt_jwks(&mut self, source: &JwksSource, jwks: Option<FetchedJwks>) -> Changes {
         let authentications = &mut self.state.policy.authentications;
         authentications.adopt_jwks(source, jwks, &mut self.work);
         self.derive()

@@ -71,7 +71,7 @@ impl CopyKeeper {
             keys: SealedCopies::new(Document::Keys),
             exports: SealedCopies::new(Document::Remotes),
             renewed_at: now,
-            signer: ca.active(),
+            signer: ca.desired(),
             ca,
             next_keys: now,
             next_exports: now,
@@ -132,8 +132,8 @@ impl CopyKeeper {
             || remote::unknown_clusters(&self.state) != UnknownClusters::default()
     }
 
-    fn key(&self) -> LessSafeKey {
-        LessSafeKey::new(self.signer.derive_key(&self.key_purpose))
+    fn key(&self, signer: &Ca) -> LessSafeKey {
+        LessSafeKey::new(signer.derive_key(&self.key_purpose))
     }
 
     /// The ids of the copies that are new and authentic, and their valid values.
@@ -142,14 +142,15 @@ impl CopyKeeper {
         let mut copies: BTreeMap<_, _> = copies.into_iter().filter_map(with_id).collect();
         copies.retain(|id, _| self.state.copies.is_new(*id));
 
-        let key = self.key();
+        let keys = [self.ca.desired(), self.ca.active()].map(|signer| self.key(&signer));
         let validity = self.validity;
         let opening = spawn_blocking(move || {
             let mut ids = Vec::new();
             // Only the newest value of each input is held, however many old copies a client has collected.
             let mut newest = BTreeMap::<Input, StoredInput>::new();
             for (id, copy) in copies {
-                let Some(values) = sealed::open(&key, copy) else {
+                let Some(values) = keys.iter().find_map(|key| sealed::open(key, copy.clone()))
+                else {
                     tracing::debug!(
                         id,
                         "a proxy's copy of inputs is not sealed with this CA's key"
@@ -184,7 +185,8 @@ impl CopyKeeper {
 
     fn seal(&mut self, adopted: &BTreeSet<Input>) {
         let now = Instant::now();
-        let signer = self.ca.active();
+        // A replica that starts during a rotation has only the new key.
+        let signer = self.ca.desired();
         let interval = self.validity.refresh_interval().max(CHECK_INTERVAL);
         if now >= self.renewed_at + interval || !signer.same_signer(&self.signer) {
             self.renewed_at = now;
@@ -194,7 +196,7 @@ impl CopyKeeper {
             self.exports_version = None;
         }
         let context = SealContext {
-            key: &self.key(),
+            key: &self.key(&self.signer),
             unknown: &self.state.unknown_inputs,
             adopted,
             now,
@@ -205,6 +207,8 @@ impl CopyKeeper {
         let defaults = || [(Input::mesh_config(), Vec::new().into())].into();
         keys.entry(Input::mesh_config().to_string())
             .or_insert_with(defaults);
+        let dropped = self.state.dropped_inputs.read().values();
+        keys.extend((!dropped.is_empty()).then(|| ("dropped inputs".to_owned(), dropped)));
         self.next_keys = now + pause(&keys, KEY_BYTES_PER_SECOND);
         self.keys.update(keys, &context);
 

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use cluster::{Client, Kind, ObjectKey};
 use model::NamespacedName;
@@ -17,7 +17,6 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::SharedState;
-use super::dropped::DroppedInputs;
 use super::offers::Offered;
 use super::stored::Restored;
 use crate::config::Config;
@@ -50,7 +49,6 @@ pub(super) struct FetchedInputs {
     namespace: String,
     /// Empty after the first publication.
     restored: Restored,
-    dropped: DroppedInputs,
 }
 
 impl FetchedInputs {
@@ -86,7 +84,6 @@ impl FetchedInputs {
             references,
             namespace: config.installation.namespace.clone(),
             restored,
-            dropped: DroppedInputs::default(),
         }
     }
 
@@ -119,7 +116,7 @@ impl FetchedInputs {
             };
             let is_newer = match own.get(source) {
                 Some(read_at) => *read_at < other.read_at,
-                None => self.dropped.allows(other),
+                None => self.state.dropped_inputs.read().allows(other),
             };
             if is_newer && let Ok(keys) = String::from_utf8(other.value.clone()) {
                 let unknown = &self.state.unknown_inputs;
@@ -127,7 +124,8 @@ impl FetchedInputs {
                     unknown.restore(other);
                 }
                 let read_at = other.read_at;
-                changes = changes.merge(index.adopt_jwks(source, FetchedJwks { keys, read_at }));
+                changes =
+                    changes.merge(index.adopt_jwks(source, Some(FetchedJwks { keys, read_at })));
                 adopted.insert(other.input.clone());
             }
         }
@@ -149,7 +147,7 @@ impl FetchedInputs {
             };
             let is_newer = match index.authorities_of(object) {
                 Some(_) => self.state.unknown_inputs.is_older_than(other),
-                None => self.dropped.allows(other),
+                None => self.state.dropped_inputs.read().allows(other),
             };
             if is_newer && let Ok(pem) = String::from_utf8(other.value.clone()) {
                 if object.kind == Kind::ConfigMap {
@@ -172,6 +170,27 @@ impl FetchedInputs {
             !unread.is_empty()
         });
         changes.merge(index.set_unread(unread))
+    }
+
+    /// Forgets the restored values that another replica had forgotten.
+    pub(super) fn forget_dropped(&self) -> Changes {
+        let mut index = self.state.index.write();
+        let mut changes = Changes::default();
+        for source in self.jwks_sources.borrow().values().flatten() {
+            let input = Input::of_jwks(source);
+            if self.state.has_dropped_value(&input) {
+                self.state.unknown_inputs.clear(&input);
+                changes = changes.merge(index.adopt_jwks(source, None));
+            }
+        }
+
+        let referenced = self.referenced.borrow();
+        let dropped = referenced
+            .unread
+            .iter()
+            .filter(|object| self.state.has_dropped_value(&Input::of_object(object)))
+            .map(|object| (object.clone(), Some(Unread::Unknown { authorities: None })));
+        changes.merge(index.set_unread(dropped))
     }
 
     /// Requests what changed objects newly refer to, and adds what arrives in time.
@@ -212,7 +231,7 @@ impl FetchedInputs {
 
                 let before = current.values().flatten().map(Input::of_jwks);
                 for input in before.filter(|input| !names.contains(&input.name)) {
-                    self.dropped.insert(&input, SystemTime::now());
+                    self.state.dropped_inputs.write().insert(&input);
                 }
                 current.clone_from(&sources);
             }
@@ -324,8 +343,10 @@ impl FetchedInputs {
 
         let mut unread = Vec::new();
         for object in dropped {
-            self.dropped
-                .insert(&Input::of_object(&object), SystemTime::now());
+            self.state
+                .dropped_inputs
+                .write()
+                .insert(&Input::of_object(&object));
             missing.remove(&object);
             wanted.unread.remove(&object);
             unread.push((object, None));

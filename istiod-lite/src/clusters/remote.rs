@@ -7,7 +7,7 @@ use admin_api::istiod::clusters::{ClusterStatus, GatewayStatus, SyncStatus};
 use cluster::{Diagnostic, Severity};
 use model::index::remote::{Summary, Update};
 use model::index::{Changes, Index};
-use multicluster::{RemoteChange, RemoteClusters};
+use multicluster::{Clusters, RemoteChange, RemoteClusters};
 
 use super::SharedState;
 use crate::config::Config;
@@ -62,7 +62,14 @@ pub(super) fn apply(state: &SharedState, remote_changes: Vec<RemoteChange>) -> C
             state.unknown_inputs.clear(&input);
             index.apply_remote(&cluster, *update)
         }
-        RemoteChange::Removed(cluster) => state.index.write().remove_remote(&cluster),
+        RemoteChange::Removed(cluster) => {
+            // Only the list of Secrets confirms a removal.
+            if state.remotes.as_ref().and_then(Clusters::linked).is_some() {
+                let input = Input::new(InputKind::RemoteCluster, &cluster);
+                state.dropped_inputs.write().insert(&input);
+            }
+            state.index.write().remove_remote(&cluster)
+        }
     };
     let changes = remote_changes
         .into_iter()
@@ -83,10 +90,16 @@ pub(super) fn adopt(state: &SharedState, stored: &StoredInput) -> Option<Changes
     if is_synced(&remotes.statuses(), cluster) {
         return None;
     }
-    let linked = remotes.linked();
+    let may_be_linked = match remotes.linked() {
+        Some(linked) => linked.contains(cluster),
+        None => !state
+            .dropped_inputs
+            .read()
+            .was_dropped_since(&stored.input, stored.read_at),
+    };
     let is_newer =
         !state.index.read().has_remote(cluster) || state.unknown_inputs.is_older_than(stored);
-    if !is_newer || linked.is_some_and(|linked| !linked.contains(cluster)) {
+    if !is_newer || !may_be_linked {
         return None;
     }
 
@@ -100,11 +113,15 @@ pub(super) fn adopt(state: &SharedState, stored: &StoredInput) -> Option<Changes
     Some(index.apply_remote(cluster, update))
 }
 
-/// Removes the exports of the clusters that no Secret names. `None` if there are none.
+/// Removes the exports of the clusters that no Secret names or, while the Secrets are unknown, that another replica has
+/// seen unlinked. `None` if there are none.
 pub(super) fn remove_unlinked(state: &SharedState) -> Option<Changes> {
-    let linked = state.remotes.as_ref()?.linked()?;
+    let linked = state.remotes.as_ref()?.linked();
     let index = state.index.read();
-    let unlinked = index.remotes().filter(|cluster| !linked.contains(*cluster));
+    let unlinked = index.remotes().filter(|cluster| match &linked {
+        Some(linked) => !linked.contains(*cluster),
+        None => state.has_dropped_value(&Input::new(InputKind::RemoteCluster, cluster)),
+    });
     let removals: Vec<_> = unlinked
         .inspect(|cluster| tracing::info!(cluster, "remote cluster removed"))
         .map(|cluster| RemoteChange::Removed(cluster.to_owned()))

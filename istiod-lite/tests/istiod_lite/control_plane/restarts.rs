@@ -243,19 +243,55 @@ async fn an_old_copy_of_a_proxy_does_not_undo_a_revocation() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rule_that_is_created_again_takes_no_keys_from_an_old_copy() {
-    let (server, mut proxy, _) = with_stored_jwks().await;
-    revoke_at_another_replica(&server).await;
+async fn a_rule_keeps_its_keys_when_its_timeout_changes() {
+    let (server, ..) = with_stored_jwks().await;
+    let rule = fs::read(server.manifests().join("rule.json")).expect("read");
+    let mut rule: Value = serde_json::from_slice(&rule).expect("JSON");
+    rule["spec"]["jwtRules"][0]["timeout"] = "10s".into();
+    rule["spec"]["jwtRules"][0]["audiences"] = json!(["edited"]);
+    server.put("rule.json", &rule);
+
+    let edited = eventually(async || {
+        let response = new_waypoint(&server).await.next().await;
+        has_text(&response, "edited").then_some(response)
+    });
+    assert!(has_text(&edited.await, "revoked-key"));
+}
+
+async fn create_rule_again(server: &TestServer) {
     let rule = server.manifests().join("rule.json");
     let aside = server.state("rule.json");
     for (from, to, exists) in [(&rule, &aside, false), (&aside, &rule, true)] {
         fs::rename(from, to).expect("renamed");
         eventually(async || {
-            let response = new_waypoint(&server).await.next().await;
+            let response = new_waypoint(server).await.next().await;
             (has_text(&response, "shop/tokens") == exists).then_some(())
         })
         .await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rule_that_is_created_again_takes_no_stale_keys_after_a_restart() {
+    let (mut server, mut proxy, read_at) = with_stored_jwks().await;
+    create_rule_again(&server).await;
+    proxy.wait_for_new_copy(&server).await;
+
+    server
+        .restart_after(|server| store_jwks(server, "revoked-key", read_at))
+        .await;
+    proxy.connect(&server).await;
+    assert!(!has_text(
+        &new_waypoint(&server).await.next().await,
+        "revoked-key"
+    ));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rule_that_is_created_again_takes_no_keys_from_an_old_copy() {
+    let (server, mut proxy, _) = with_stored_jwks().await;
+    revoke_at_another_replica(&server).await;
+    create_rule_again(&server).await;
 
     proxy.connect(&server).await;
     assert!(!has_text(

@@ -16,7 +16,7 @@ use crate::index::ingress::policies::gateway_accepted;
 use crate::index::state::{Change, Component, State};
 use crate::input::istio::authorization_policy::status::{unless_invalid, waypoint_accepted};
 use crate::input::istio::request_authentication::{
-    self, Authentication, FetchedJwks, JwksSource, JwksSources, JwtRule,
+    self, Authentication, FetchedJwks, JwksLocation, JwksSource, JwksSources, JwtRule,
 };
 use crate::input::istio::selector::WorkloadScope;
 use crate::input::istio::target_refs::{TargetKey, valid_keys};
@@ -33,8 +33,8 @@ pub(crate) struct RequestAuthentications {
     by_target: Links<TargetKey, NamespacedName>,
     /// The sources of a namespace that are over its limit.
     refused: Table<Arc<str>, BTreeSet<JwksSource>>,
-    /// The JWKS that was last fetched from each source.
-    jwks: Table<JwksSource, FetchedJwks>,
+    /// The JWKS that was last fetched from each location, with any timeout.
+    jwks: Table<JwksLocation, FetchedJwks>,
     /// Why the last fetch from a source failed.
     failures: Table<JwksSource, String>,
 }
@@ -56,8 +56,9 @@ impl RequestAuthentications {
     }
 
     pub(crate) fn fetched_jwks(&self) -> impl Iterator<Item = (&str, &JwksSource, &FetchedJwks)> {
-        self.sources()
-            .filter_map(|(namespace, source)| Some((&**namespace, source, self.jwks.get(source)?)))
+        self.sources().filter_map(|(namespace, source)| {
+            Some((&**namespace, source, self.jwks.get(&source.location)?))
+        })
     }
 
     /// A rule with its fetched JWKS, or with the reason why it has none.
@@ -103,7 +104,7 @@ impl RequestAuthentications {
 
     fn keys(&self, rule: &JwtRule, source: &JwksSource) -> Option<&FetchedJwks> {
         self.jwks
-            .get(source)
+            .get(&source.location)
             .filter(|_| !self.is_refused(rule, source))
     }
 
@@ -150,15 +151,20 @@ impl RequestAuthentications {
 
         match jwks {
             Ok(jwks) => {
-                self.jwks.set(source, Some(jwks), work);
+                self.jwks.set(&source.location, Some(jwks), work);
                 self.failures.set(source, None, work);
             }
             Err(reason) => self.failures.set(source, Some(reason), work),
         }
     }
 
-    pub(crate) fn adopt_jwks(&mut self, source: &JwksSource, jwks: FetchedJwks, work: &mut Work) {
-        self.jwks.set(source, Some(jwks), work);
+    pub(crate) fn adopt_jwks(
+        &mut self,
+        source: &JwksSource,
+        jwks: Option<FetchedJwks>,
+        work: &mut Work,
+    ) {
+        self.jwks.set(&source.location, jwks, work);
     }
 
     /// Returns the JWKS sources to fetch, and evicts the results of all others.
@@ -170,11 +176,15 @@ impl RequestAuthentications {
         }
 
         let used: BTreeSet<_> = by_namespace.values().flatten().collect();
-        let known = self.jwks.keys().chain(self.failures.keys());
-        let unused = known.filter(|source| !used.contains(source));
+        let unused = self.failures.keys().filter(|source| !used.contains(source));
         for source in unused.cloned().collect::<Vec<_>>() {
-            self.jwks.set(&source, None, work);
             self.failures.set(&source, None, work);
+        }
+
+        let used: BTreeSet<_> = used.iter().map(|source| &source.location).collect();
+        let unused = self.jwks.keys().filter(|location| !used.contains(location));
+        for location in unused.cloned().collect::<Vec<_>>() {
+            self.jwks.set(&location, None, work);
         }
         by_namespace
     }

@@ -93,9 +93,9 @@ impl JwksSource {
         }
     }
 
-    /// Identifies its fetch. Each timeout has a fetch of its own, so one may have keys that another has seen revoked.
+    /// Identifies its keys. Each timeout has a fetch of its own, but they share the result.
     pub fn id(&self) -> String {
-        format!("{self} (timeout {:?})", self.timeout)
+        self.to_string()
     }
 }
 
