@@ -64,7 +64,7 @@ impl TlsTable {
     }
 
     /// Selects the destination for a connection with this SNI. An exact hostname wins, then the longest wildcard; `*.`
-    /// matches one or more labels.
+    /// matches one or more labels, and `*` also a connection without SNI.
     pub fn select(&self, server_name: Option<&str>, rng: &mut impl Rng) -> TcpTarget<'_> {
         let route = self.route(server_name).ok_or(RouteError::NoRoute)?;
         pick_backend(&route.backends, rng)
@@ -76,7 +76,8 @@ impl TlsTable {
     }
 
     fn route(&self, server_name: Option<&str>) -> Option<&Route> {
-        let name = server_name?.trim_end_matches('.').to_ascii_lowercase();
+        let name = server_name.unwrap_or_default();
+        let name = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
         self.routes.get(self.find(&name)?)
     }
 

@@ -73,6 +73,15 @@ fn most_specific_sni_match_wins() {
 }
 
 #[test]
+fn a_route_for_any_name_takes_a_connection_without_one() {
+    let table = TlsTable::compile(&[tls("a", 1, &["a"], "a"), tls("any", 2, &["*"], "any")]);
+    assert_eq!(
+        describe(table.select(None, &mut StdRng::seed_from_u64(1))),
+        "any"
+    );
+}
+
+#[test]
 fn older_route_wins_for_the_same_hostname() {
     let mut rng = StdRng::seed_from_u64(1);
     for (first, second, expected) in [((2, "a"), (1, "b"), "b"), ((1, "b"), (1, "a"), "a")] {

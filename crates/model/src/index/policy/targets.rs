@@ -128,6 +128,15 @@ fn resolve_target(state: &State, key: &TargetKey) -> TargetState {
             .and_then(|service| parent_service(state, &service))
         {
             None => TargetState::Missing,
+            Some((_, Binding::Bound { gateway, .. }))
+                if gateways
+                    .get(&gateway)
+                    .is_some_and(|gateway| gateway.class == wellknown::GATEWAY_CLASS) =>
+            {
+                TargetState::Invalid(format!(
+                    "uses the ingress gateway {gateway} as its waypoint, which enforces only the policies that target the Gateway"
+                ))
+            }
             Some((_, Binding::Bound { gateway, .. })) => TargetState::Bound(gateway.to_string()),
             Some((_, Binding::Unbound | Binding::Rejected { .. })) => TargetState::NoWaypoint,
         },

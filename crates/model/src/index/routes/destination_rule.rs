@@ -25,6 +25,9 @@ use crate::output::xds::workload::EndpointSource;
 use crate::output::xds::{service, workload};
 use crate::status::{self, Verdict, summarize};
 
+/// Each port of each host gets a copy of these names.
+const MAX_ENTRY_NAME_BYTES: usize = 1024;
+
 /// The DestinationRules, by host.
 #[derive(Debug, Default)]
 pub(crate) struct DestinationRules {
@@ -156,6 +159,8 @@ impl DestinationPort<'_> {
         let mut policy = rule.and_then(|rule| rule.policy(self.port));
         if tls.is_some() {
             policy.get_or_insert_default().tls = tls;
+        } else if let Some(policy) = &mut policy {
+            self.add_entry_names(state, policy)?;
         }
         if policy.as_ref().is_none_or(|policy| policy.tls.is_none()) {
             self.check_plaintext(state, None)?;
@@ -173,7 +178,7 @@ impl DestinationPort<'_> {
         subset: &str,
     ) -> Result<Box<wire::TrafficPolicy>, ResolveError> {
         let tls = tls_for(state, self.host, self.namespace, self.port)?;
-        let Some((labels, policy)) = self
+        let Some((labels, mut policy)) = self
             .usable_rule(state, Some(subset))?
             .and_then(|rule| rule.subset(subset, self.port))
         else {
@@ -184,6 +189,7 @@ impl DestinationPort<'_> {
             return Err(ResolveError::new(ResolveError::SUBSET, message));
         };
 
+        self.add_entry_names(state, &mut policy)?;
         let tls = tls.or(policy.tls);
         if tls.is_none() {
             self.check_plaintext(state, Some(subset))?;
@@ -198,6 +204,46 @@ impl DestinationPort<'_> {
         };
         let policy = self.with_mesh_locality(state, Some(policy));
         self.finish(state, policy.unwrap_or_default())
+    }
+
+    /// As in Istio, a ServiceEntry's `subjectAltNames` are the default for the rule's. An entry of another tenant must not
+    /// choose which server the rule trusts.
+    fn add_entry_names(
+        self,
+        state: &State,
+        policy: &mut wire::TrafficPolicy,
+    ) -> Result<(), ResolveError> {
+        let Some(tls) = policy
+            .tls
+            .as_mut()
+            .filter(|tls| tls.subject_alt_names.is_empty() && !tls.insecure_skip_verify)
+        else {
+            return Ok(());
+        };
+        let Some((name, entry)) = state
+            .workloads
+            .entries
+            .claimants_in(self.host, self.namespace)
+            .next()
+        else {
+            return Ok(());
+        };
+        let rules = self.competing_rules(state);
+        let is_trusted = self.client == self.namespace
+            || rules
+                .first()
+                .is_some_and(|(rule, _)| rule.namespace == name.namespace)
+            || state.settings.consent().is_operator(self.namespace);
+        if !is_trusted {
+            return Ok(());
+        }
+
+        let names = &entry.subject_alt_names;
+        if names.iter().map(|name| name.len() + 1).sum::<usize>() > MAX_ENTRY_NAME_BYTES {
+            return Err(self.unusable(&format!("ServiceEntry {name}: spec.subjectAltNames: has more than {MAX_ENTRY_NAME_BYTES} bytes")));
+        }
+        tls.subject_alt_names.clone_from(names);
+        Ok(())
     }
 
     /// The rule that applies.

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Builds the waypoint config of a service: its ports and, for each port, one route table per client namespace.
 
+mod other_names;
 mod virtual_services;
 
 use std::collections::BTreeMap;
@@ -214,6 +215,10 @@ fn port_tables(
         .collect();
     let vs_tables = virtual_services::tables(service, port.port, protocol, &tables, resolver);
     tables.extend(vs_tables);
+    for table in &mut tables {
+        other_names::add_default(table, service, port.port, protocol, resolver);
+    }
+
     // The table for all clients comes last.
     tables.sort_by_key(|table| table.client_namespace.is_empty());
     tables

@@ -213,3 +213,20 @@ spec: {hosts: [bank.example], resolution: DNS, ports: [{name: http, number: 80, 
     cluster.apply(&manifests(&mutual.replace("bank.example", "'*.example'")));
     assert_eq!(sent(&cluster), Sent::Nothing);
 }
+
+#[test]
+fn the_names_of_a_service_entry_are_the_default_for_its_rule() {
+    let shop = SHOP.replace(
+        "resolution: DNS",
+        "resolution: DNS, subjectAltNames: [entry.example]",
+    );
+    for (names, expected) in [("", "entry.example"), ("rule.example", "rule.example")] {
+        let spec = format!("trafficPolicy: {{tls: {{mode: SIMPLE, subjectAltNames: [{names}]}}}}");
+        let cluster = Cluster::of(&format!("{shop}{}", rule("shop", "x", &spec)));
+
+        let mut services = cluster.decoded::<wire::Service>(ResourceType::WaypointService);
+        let policy = services.remove(0).ports.remove(0).traffic_policy;
+        let tls = policy.and_then(|policy| policy.tls).expect("TLS");
+        assert_eq!(tls.subject_alt_names, [expected]);
+    }
+}

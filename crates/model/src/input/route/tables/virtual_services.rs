@@ -95,9 +95,7 @@ impl<R: Resolver> TableBuilder<'_, R> {
         if protocol == Protocol::Tls {
             table.tls = self.tls();
         }
-        if table.tls.is_empty() {
-            table.tcp = self.tcp().into_iter().collect();
-        }
+        table.tcp = self.tcp().into_iter().collect();
         (!table.tls.is_empty() || !table.tcp.is_empty()).then_some(table)
     }
 
