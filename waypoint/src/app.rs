@@ -50,7 +50,8 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(30);
 const TRIM_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs the waypoint until a signal or the admin port requests shutdown.
-pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
+pub async fn run(mut config: Config, logs: Logs) -> anyhow::Result<()> {
+    config.fit_descriptors(ops::serve::descriptor_limit().unwrap_or(usize::MAX));
     tls::install_provider(&config.cipher_suites, config.key_exchange)?;
     let metrics = bootstrap::install_metrics("waypoint", &config.local.istio_version)?;
     let readiness = Readiness::default();

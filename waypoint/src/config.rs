@@ -72,6 +72,31 @@ pub struct Config {
 }
 
 impl Config {
+    /// Lowers the limits on connections to what the file descriptors allow. At a limit, only the largest client or
+    /// namespace loses connections. Without descriptors, all would.
+    pub(crate) fn fit_descriptors(&mut self, descriptors: usize) {
+        let lower = |name: &str, value: &mut usize, eighths: usize| {
+            let limit = (descriptors / 8 * eighths).max(1);
+            if *value > limit {
+                tracing::info!(
+                    name,
+                    limit,
+                    descriptors,
+                    "setting lowered to fit RLIMIT_NOFILE"
+                );
+                *value = limit;
+            }
+        };
+
+        // A connection may need a socket to its endpoint, and at a gateway has one to its client.
+        if let Mode::Gateway(gateway) = &mut self.mode {
+            lower("MAX_CONNECTIONS", &mut self.limits.connections, 3);
+            lower("MAX_TLS_HANDSHAKES", &mut gateway.handshakes, 1);
+        } else {
+            lower("MAX_CONNECTIONS", &mut self.limits.connections, 7);
+        }
+    }
+
     pub fn from_sources(sources: &Sources) -> Result<Self, ConfigError> {
         let mut variables = sources.variables.clone();
         if variables
@@ -376,6 +401,20 @@ mod tests {
         ("POD_NAMESPACE", "shop"),
         ("INSTANCE_IP", "10.0.0.7"),
     ];
+
+    #[test]
+    fn connections_are_limited_by_the_file_descriptors() {
+        for (mode, descriptors, expected) in [
+            ("gateway", 8000, 3000),
+            ("waypoint", 8000, 7000),
+            ("gateway", 1 << 20, 65536),
+        ] {
+            let mut config =
+                parse(&[&REQUIRED_VARS[..], &[("PROXY_MODE", mode)]].concat()).unwrap();
+            config.fit_descriptors(descriptors);
+            assert_eq!(config.limits.connections, expected, "{mode}");
+        }
+    }
 
     #[test]
     fn required_variables_are_enough() {

@@ -225,6 +225,12 @@ impl EffectivePolicies {
         self.policies().any(Policy::uses_sni)
     }
 
+    /// See [`Policy::distinguishes`].
+    pub(crate) fn distinguishes(&self, server_name: Option<&str>, host: &str) -> bool {
+        self.policies()
+            .any(|policy| policy.distinguishes(server_name, host))
+    }
+
     /// Builds the policy input for an HTTP request.
     pub fn http_context<'r>(
         &'r self,

@@ -4,7 +4,7 @@
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use l7_rules::authz::rbac::remote_ip;
 use l7_rules::gateway::headers::{EXTERNAL_ADDRESS, FORWARDED_PROTO};
-use l7_rules::gateway::{MatchedRoute, Routing};
+use l7_rules::gateway::{Handshake, Listeners, MatchedRoute, Routing};
 use l7_rules::route::{Protocol, RouteError};
 use l7_rules::validate::split_host;
 
@@ -13,6 +13,8 @@ use super::reply::LocalReply;
 use super::uri::NormalizedUri;
 use crate::downstream::DownstreamConnection;
 use crate::failure::{Failure, Flag};
+use crate::policy::EffectivePolicies;
+use crate::state::XdsState;
 
 /// Counts how often a gateway has routed a request to its own pods.
 pub(super) const REENTRIES: HeaderName = HeaderName::from_static("x-culvert-reentries");
@@ -107,7 +109,11 @@ pub(super) fn find_route(
         let xds = downstream.proxy.state.read();
         match &xds.listeners {
             Some(listeners) => (
-                xds.routes.route(listeners, handshake, &attrs),
+                if evades_sni_policy(&xds, listeners, handshake, attrs.authority) {
+                    Routing::Misdirected
+                } else {
+                    xds.routes.route(listeners, handshake, &attrs)
+                },
                 handshake.is_current(listeners),
             ),
             None => (Routing::NoRoute, false),
@@ -127,6 +133,19 @@ pub(super) fn find_route(
             Err(failure.into())
         }
     }
+}
+
+/// Whether a request reaches its host through another listener, under a server name that policies treat differently.
+fn evades_sni_policy(
+    xds: &XdsState,
+    listeners: &Listeners,
+    handshake: Handshake<'_>,
+    authority: &str,
+) -> bool {
+    let host = split_host(authority).map_or("", |(host, _)| host);
+    handshake.is_for_other_listener(listeners, host)
+        && EffectivePolicies::lookup(xds, None)
+            .is_ok_and(|policies| policies.distinguishes(handshake.server_name, host))
 }
 
 /// The redirect to the same URL with the https scheme and its default port.

@@ -201,6 +201,16 @@ impl Policy {
         self.rules.iter().any(|rule| rule.uses_sni)
     }
 
+    /// Whether a condition would have another result if the client had sent `host` as its server name.
+    pub fn distinguishes(&self, server_name: Option<&str>, host: &str) -> bool {
+        let rules = self.rules.iter().filter(|rule| rule.uses_sni);
+        let mut conditions = rules.flat_map(|rule| rule.clauses.iter().flatten().flatten());
+        conditions.any(|condition| {
+            condition.lists_server_name(host)
+                != server_name.is_some_and(|name| condition.lists_server_name(name))
+        })
+    }
+
     fn matching_rule(&self, access: &AccessContext<'_>) -> Option<RuleRef<'_>> {
         let mut rules = self.rules.iter();
         let rule = rules.find(|rule| rule.matches(self.action, access))?;

@@ -349,8 +349,12 @@ impl Routes {
         let name = hostname::normalize(server_name.unwrap_or_default());
         let route = hostname::matching_keys(&name).find_map(|key| {
             let hosts = self.hosts(port, listener, &name, key);
-            let routes = hosts.filter_map(|host| host.opaque.first());
-            routes.min_by_key(|route| &route.seniority)
+            let mut routes = hosts.filter_map(|host| host.opaque.first());
+            match listener.kind {
+                // A TCP route has no hostnames, so the most specific listener decides.
+                Kind::TlsTerminate => routes.next(),
+                _ => routes.min_by_key(|route| &route.seniority),
+            }
         });
         route.ok_or(RouteError::NoRoute)?.table.select(rng)
     }
@@ -379,6 +383,16 @@ impl Handshake<'_> {
         let port = listeners.port(self.listener.target_port);
         let current = port.and_then(|port| port.select(self.server_name));
         current.is_some_and(|current| current.has_handshake_of(self.listener))
+    }
+
+    /// Whether a TLS connection with `host` as its server name would go to another listener.
+    pub fn is_for_other_listener(self, listeners: &Listeners, host: &str) -> bool {
+        if self.listener.kind != Kind::Https || self.server_name == Some(host) {
+            return false;
+        }
+        let port = listeners.port(self.listener.target_port);
+        let wanted = port.and_then(|port| port.select(Some(host)));
+        wanted.is_some_and(|wanted| wanted.name != self.listener.name)
     }
 
     /// Whether one of Istio's servers has accepted it that is for `host` too, and admits the same clients as `wanted`. Istio

@@ -11,6 +11,7 @@
 mod findings;
 pub(crate) mod gateway;
 mod held_hosts;
+mod host_owners;
 mod istio_gateway;
 mod istio_listeners;
 pub(crate) mod istio_routes;

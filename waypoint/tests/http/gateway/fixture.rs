@@ -33,6 +33,9 @@ use crate::harness::{
 };
 use crate::rules::{backend_ref, destination, rule};
 
+/// The client of [`TestGateway::connect_from`] that has the address of the gateway's pod.
+pub(super) const OWN_POD: u8 = 250;
+
 /// Below the range of ephemeral ports.
 pub(super) const PORT: u16 = 18080;
 pub(super) const OTHER_PORT: u16 = 18081;
@@ -69,7 +72,8 @@ impl TestGateway {
             listener_drain_deadline: Duration::ZERO,
         };
         adjust(&mut config);
-        let env = TestEnv::for_gateway(connections).await;
+        let mut env = TestEnv::for_gateway(connections).await;
+        env.register_waypoint([127, 0, 0, OWN_POD].into());
         let gateway = Gateway::new(Arc::clone(env.waypoint()), config, env.metrics.clone());
         let readiness = Readiness::default();
         let serving = gateway::serve(Arc::clone(&gateway), readiness.register("listeners"));

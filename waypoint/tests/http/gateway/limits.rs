@@ -7,7 +7,7 @@ use proto::waypoint::listener::Kind;
 use tokio::io::AsyncWriteExt as _;
 
 use super::fixture::{
-    HttpClient, OTHER_PORT, PORT, TestGateway, handshake, http_route, https, listener,
+    HttpClient, OTHER_PORT, OWN_POD, PORT, TestGateway, handshake, http_route, https, listener,
     read_until_closed, request, tcp_route, until,
 };
 use super::pki::Ca;
@@ -219,4 +219,19 @@ async fn client_sockets_have_tcp_keepalive() {
         })
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_tcp_route_cannot_lead_back_to_the_gateway() {
+    let mut gw = TestGateway::new().await;
+    gw.env.add_service("echo", &[tcp_echo().await]);
+    gw.route("echo", &["tcp"], &[], tcp_route("echo"));
+    gw.listen(vec![listener("tcp", Kind::Tcp, PORT, "")]).await;
+
+    for (client, is_served) in [(1, true), (OWN_POD, false)] {
+        let mut stream = gw.connect_from(client, PORT).await;
+        _ = stream.write_all(b"hello").await;
+        _ = stream.shutdown().await;
+        assert_eq!(read_until_closed(stream).await.contains("hello"), is_served);
+    }
 }

@@ -28,6 +28,7 @@ use super::fixture::{
 use super::pki::{Ca, der, key};
 use crate::collectors::{start_collector, tracing_config, value};
 use crate::harness::{echo_request, id, read_response, serve_http1, tcp_echo, with_timeout};
+use crate::policies::{condition, policy};
 use crate::rules::{backend_ref, destination};
 use crate::tls::{client_hello, named_echo};
 
@@ -572,4 +573,38 @@ async fn a_client_that_offers_only_http_1_0_is_served() {
     let mut client = ca.client(None);
     client.alpn_protocols = vec![b"http/1.0".to_vec()];
     assert_eq!(admitted(&gw, &client).await, Some(false));
+}
+
+#[tokio::test]
+async fn a_wildcard_server_is_no_way_around_a_policy_on_the_sni() {
+    let (mut gw, ca) = setup().await;
+    let server = |name, host| wire::Listener {
+        dialect: wire::Dialect::Istio.into(),
+        ..https(name, host, &["shop/any"])
+    };
+    gw.listen(vec![
+        server("a", ""),
+        server("b", "admin.a.test"),
+        server("c", "www.a.test"),
+    ])
+    .await;
+    let admin = condition(
+        wire::Attribute::ServerName,
+        wire::pattern::Kind::Exact("admin.a.test".into()),
+    );
+    let settings = wire::Waypoint {
+        policies: vec![policy("no-admin", wire::PolicyAction::Deny, &[&[admin]])],
+        ..wire::Waypoint::default()
+    };
+    gw.push(WAYPOINT_TYPE_URL, "shop/wp", &settings);
+
+    for (sni, host, expected) in [
+        ("admin.a.test", "admin.a.test", "403"),
+        ("other.a.test", "admin.a.test", "421"),
+        ("other.a.test", "ADMIN.a.test.:443", "421"),
+        ("other.a.test", "www.a.test", "app"),
+    ] {
+        let mut http = HttpClient::new(gw.tls(&ca.client(None), sni).await.unwrap()).await;
+        assert_eq!(http.ask(host).await, expected, "{sni} {host}");
+    }
 }

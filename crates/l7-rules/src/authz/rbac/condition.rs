@@ -178,17 +178,27 @@ impl Condition {
                 Some(request) => attribute.matches(request),
                 None => return true,
             },
-            Attribute::ServerName(patterns) => match access.server_name {
+            Attribute::ServerName(_) => match access.server_name {
                 ServerName::NotInspected => return true,
                 ServerName::Absent => false,
-                ServerName::Named(name) => {
-                    let mut patterns = patterns.iter();
-                    patterns.any(|pattern| pattern.matches(name, Case::Insensitive))
-                }
+                ServerName::Named(name) => self.lists_server_name(name),
             },
             attribute => attribute.matches(access),
         };
         matched != self.negated
+    }
+
+    /// Whether it is on the SNI, and one of its values matches. As in routing, a trailing dot makes no other name.
+    pub(super) fn lists_server_name(&self, name: &str) -> bool {
+        let Attribute::ServerName(patterns) = &self.attribute else {
+            return false;
+        };
+        let mut forms = std::iter::once(name).chain(name.strip_suffix('.'));
+        forms.any(|name| {
+            patterns
+                .iter()
+                .any(|pattern| pattern.matches(name, Case::Insensitive))
+        })
     }
 }
 

@@ -434,6 +434,7 @@ fn sni_is_matched_only_if_inspected() {
     for (server_name, texts, matched) in [
         (ServerName::Named("a.shop"), &["A.shop"][..], true),
         (ServerName::Named("a.shop"), &["b.shop", "*.shop"], true),
+        (ServerName::Named("a.shop."), &["a.shop"], true),
         (ServerName::Named("a.shop"), &["shop"], false),
         (ServerName::Absent, &["*"], false),
     ] {

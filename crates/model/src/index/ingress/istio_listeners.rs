@@ -9,6 +9,7 @@ use std::sync::Arc;
 use proto::waypoint as wire;
 use proto::waypoint::listener::Kind;
 
+use super::host_owners::{Claimant, HostOwners};
 use super::listeners::{LISTENER_BYTES, ResolvedGateway};
 use super::references::NoKeyPair;
 use crate::index::budget::{self, Charges, Item};
@@ -31,6 +32,7 @@ pub(crate) struct Listeners {
     pub(crate) messages: Vec<wire::Listener>,
     /// The servers of each Istio Gateway that configures the gateway.
     pub(crate) objects: BTreeMap<NamespacedName, Vec<PlacedServer>>,
+    pub(super) owners: HostOwners,
     /// Those of them that exceed the budget of their namespace.
     pub(crate) over_budget: BTreeSet<NamespacedName>,
     /// The hosts of the servers that are left out, with the ports that the proxy binds.
@@ -42,6 +44,7 @@ pub(crate) struct Listeners {
 /// A server at one gateway.
 #[derive(Debug, PartialEq)]
 pub(crate) struct PlacedServer {
+    pub(super) gateway: Claimant,
     /// Its position in `spec.servers`.
     pub(crate) index: usize,
     /// Positions in [`Listeners::messages`].
@@ -144,6 +147,7 @@ impl<'a> Planner<'a> {
         if !charges.admit(self.state, item.clone(), bytes) {
             self.hold_all(object, item, charges);
             let refused = object.servers.first().map(|server| PlacedServer {
+                gateway: self.claimant(name),
                 index: server.index,
                 listeners: Vec::new(),
                 errors: vec![budget::exceeded(self.state, &name.namespace)],
@@ -232,6 +236,7 @@ impl<'a> Planner<'a> {
         };
         let is_port_usable = port_error.is_none();
         let mut placed = PlacedServer {
+            gateway: self.claimant(name),
             index: server.index,
             listeners: Vec::new(),
             errors: port_error
@@ -253,7 +258,31 @@ impl<'a> Planner<'a> {
             }
         }
         placed.errors.dedup();
+
+        let owned = server
+            .hosts
+            .iter()
+            .filter(|entry| server.kind == Kind::Tcp || !entry.host.starts_with('*'));
+        for entry in owned {
+            let host = hostname(server, &entry.host);
+            self.plan.owners.claim(
+                target_port,
+                host,
+                &placed.gateway,
+                entry.namespace.as_deref(),
+            );
+        }
         placed
+    }
+
+    /// The Istio Gateway that is being added.
+    fn claimant(&self, name: &NamespacedName) -> Claimant {
+        Claimant {
+            name: name.clone(),
+            rank: self.plan.objects.len(),
+            is_trusted: name.namespace == self.gateway.namespace
+                || self.state.settings.consent().is_operator(&name.namespace),
+        }
     }
 
     /// Adds the listener for one host of a server, or joins an equal one. Returns its position.
@@ -287,11 +316,10 @@ impl<'a> Planner<'a> {
         };
 
         // A redirect would take down the plain site of the namespace that had the host first.
+        let is_trusted = self.claimant(name).is_trusted;
         let first = &mut self.plan.messages[position];
-        let may_redirect = first.https_redirect
-            || name.namespace == first_object.namespace
-            || name.namespace == self.gateway.namespace
-            || self.state.settings.consent().is_operator(&name.namespace);
+        let may_redirect =
+            first.https_redirect || name.namespace == first_object.namespace || is_trusted;
         if first.kind != listener.kind
             || first.tls != listener.tls
             || (server.https_redirect && !may_redirect)

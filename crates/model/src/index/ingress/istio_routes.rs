@@ -92,6 +92,7 @@ pub(crate) fn derive_gateway_routes(
 
             let servers = spec.servers.iter().zip(placed);
             for server in server_groups(plan, servers, &id.name.namespace, &rules.gateway_hosts) {
+                errors.extend(server.refusals());
                 let binding = Binding {
                     id,
                     gateway,

@@ -7,9 +7,11 @@ use proto::waypoint as wire;
 use proto::waypoint::gateway_route::Attachment;
 use proto::waypoint::listener::Kind;
 
+use super::host_owners::{Claimant, HostOwners};
 use super::istio_listeners::{Listeners, PlacedServer};
 use crate::input::istio::gateway::Server;
 use crate::input::route::{Host, matching_names};
+use crate::object::NamespacedName;
 
 /// The servers of one Istio Gateway that get the same rules of a VirtualService, and so share one copy of them.
 pub(super) struct ServerGroup<'a> {
@@ -18,6 +20,11 @@ pub(super) struct ServerGroup<'a> {
     /// The position of its first server in `spec.servers`.
     pub(super) index: usize,
     parts: Vec<Part<'a>>,
+    target_port: u16,
+    owners: &'a HostOwners,
+    gateway: &'a Claimant,
+    /// Of the VirtualService.
+    namespace: &'a str,
 }
 
 /// Hosts of a VirtualService, and listeners that they may use.
@@ -31,7 +38,7 @@ struct Part<'a> {
 pub(super) fn server_groups<'a>(
     plan: &'a Listeners,
     servers: impl Iterator<Item = (&'a Server, &'a PlacedServer)>,
-    namespace: &str,
+    namespace: &'a str,
     hosts: &'a [Host],
 ) -> Vec<ServerGroup<'a>> {
     let mut groups = BTreeMap::new();
@@ -54,6 +61,10 @@ pub(super) fn server_groups<'a>(
                 kind: server.kind,
                 index: server.index,
                 parts: Vec::new(),
+                target_port: u16::try_from(first.target_port).unwrap_or_default(),
+                owners: &plan.owners,
+                gateway: &placed.gateway,
+                namespace,
             });
         match group.parts.first_mut() {
             Some(shared) if shares_port => shared.hosts.extend(hosts),
@@ -84,6 +95,21 @@ impl<'a> Part<'a> {
 }
 
 impl<'a> ServerGroup<'a> {
+    /// Why hosts of the VirtualService are left out.
+    pub(super) fn refusals(&self) -> impl Iterator<Item = String> {
+        let hosts = self.parts.iter().flat_map(|part| &part.hosts);
+        hosts.filter_map(|host| {
+let owner = self.refusing(host)?;
+Some(format!("spec.hosts: the older Gateway {owner} has {host} on port {}, and does not admit this namespace", self.port))
+})
+    }
+
+    fn refusing(&self, host: &str) -> Option<&'a NamespacedName> {
+        let host = if self.kind == Kind::Tcp { "" } else { host };
+        self.owners
+            .refusing(self.target_port, host, self.gateway, self.namespace)
+    }
+
     /// The listeners at which clients arrive. `narrow` chooses the hosts to attach from those that a server admits.
     pub(super) fn attachments(
         &self,
@@ -94,6 +120,9 @@ impl<'a> ServerGroup<'a> {
         for part in &self.parts {
             let hostnames = part.listeners.keys().copied().collect();
             for shared in intersections(&hostnames, &narrow(&part.hosts)) {
+                if self.refusing(shared.narrower).is_some() {
+                    continue;
+                }
                 let is_any = shared.right == "*" || self.kind == Kind::Tcp;
                 let hosts = by_listener
                     .entry((&part.listeners[shared.left].name, is_any))

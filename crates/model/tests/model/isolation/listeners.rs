@@ -420,3 +420,62 @@ fn a_new_gateway_pod_waits_for_the_secret_of_a_foreign_listener_set() {
     ));
     assert_awaited_until_missing(&mut cluster, "bank/wild");
 }
+
+/// An Istio Gateway with one server at a gateway in the root namespace, and a VirtualService for `www.shop.com`.
+fn site(namespace: &str, year: u16, protocol: &str, host: &str) -> [Value; 2] {
+    let mut server = json!({"port": {"number": 443, "protocol": protocol}, "hosts": [host]});
+    if protocol == "TLS" {
+        server["tls"] = json!({"mode": "PASSTHROUGH"});
+    }
+    let mut rule = json!({"route": [{"destination": {"host": "web.shop.svc.cluster.local"}}]});
+    if protocol == "TLS" {
+        rule["match"] = json!([{"sniHosts": [PUBLIC]}]);
+    }
+
+    let routes = json!({"hosts": [PUBLIC], "gateways": ["site"], protocol.to_lowercase(): [rule]});
+    let metadata = json!({"name": "site", "namespace": namespace, "creationTimestamp": format!("{year}-01-01T00:00:00Z")});
+    [("Gateway", json!({"selector": {"istio": "shared"}, "servers": [server]})), ("VirtualService", routes)]
+.map(|(kind, spec)| json!({"apiVersion": "networking.istio.io/v1", "kind": kind, "metadata": metadata, "spec": spec}))
+}
+
+const SHARED_GATEWAY: &str = "
+apiVersion: v1
+kind: Pod
+metadata: {name: shared, namespace: istio-system, labels: {istio: shared}}
+spec: {nodeName: n, containers: [{name: istio-proxy, env: [{name: PROXY_MODE, value: gateway}]}]}
+status: {phase: Running, podIP: 10.0.0.9, podIPs: [{ip: 10.0.0.9}]}
+";
+
+#[test]
+fn a_newer_gateway_cannot_admit_its_namespace_to_the_host_of_an_older_one() {
+    let common = [manifests(COMMON), manifests(SHARED_GATEWAY)].concat();
+    for protocol in ["HTTP", "TLS", "TCP"] {
+        for (shop, acme, year, is_routed) in [
+            ("./www.shop.com", "./www.shop.com", 2025, false),
+            ("./www.shop.com", "./*", 2025, false),
+            ("./www.shop.com", "./*", 2023, true),
+            ("acme/www.shop.com", "./*", 2025, true),
+            ("www.shop.com", "./*", 2025, true),
+        ] {
+            let sites = [
+                site("shop", 2024, protocol, shop),
+                site("acme", year, protocol, acme),
+            ];
+            let cluster = cluster(&common, &sites.concat());
+
+            let routes = cluster.names(ResourceType::GatewayRoute);
+            let findings = cluster.findings(Kind::VirtualService, "acme/site");
+            let case = format!("{protocol} {shop} {acme} {year}: {findings}");
+            assert_eq!(
+                routes.iter().any(|name| name.contains("acme/site")),
+                is_routed,
+                "{case}"
+            );
+            assert_eq!(
+                findings.contains("older Gateway shop/site"),
+                !is_routed,
+                "{case}"
+            );
+        }
+    }
+}

@@ -1,0 +1,65 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Keeps a host for the namespaces that its oldest Istio Gateway admits.
+//!
+//! The servers of a port share their routes. Without this, any namespace could admit itself with a server of its own.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::object::NamespacedName;
+
+/// By the port that the proxy binds and the exact host, which is empty for a TCP port.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct HostOwners(BTreeMap<u16, BTreeMap<String, Owner>>);
+
+#[derive(Debug, PartialEq)]
+struct Owner {
+    gateway: Claimant,
+    /// `None` stands for all namespaces.
+    admitted: BTreeSet<Option<String>>,
+}
+
+/// An Istio Gateway at one gateway.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Claimant {
+    pub(super) name: NamespacedName,
+    /// Its position in the order of precedence.
+    pub(super) rank: usize,
+    /// Whether it is in the namespace of the gateway's pods, or the operator's.
+    pub(super) is_trusted: bool,
+}
+
+impl HostOwners {
+    pub(super) fn claim(&mut self, port: u16, host: &str, by: &Claimant, admitted: Option<&str>) {
+        let hosts = self.0.entry(port).or_default();
+        let owner = hosts.entry(host.to_owned()).or_insert_with(|| Owner {
+            gateway: by.clone(),
+            admitted: BTreeSet::new(),
+        });
+        if !owner.restricts(by) {
+            owner.admitted.insert(admitted.map(str::to_owned));
+        }
+    }
+
+    /// The Gateway that keeps a host from a VirtualService in `namespace` that is bound to `bound_to`.
+    pub(super) fn refusing(
+        &self,
+        port: u16,
+        host: &str,
+        bound_to: &Claimant,
+        namespace: &str,
+    ) -> Option<&NamespacedName> {
+        let owner = self.0.get(&port)?.get(host)?;
+        let is_refused = owner.restricts(bound_to)
+            && !owner.admitted.contains(&None)
+            && !owner.admitted.contains(&Some(namespace.to_owned()));
+        is_refused.then_some(&owner.gateway.name)
+    }
+}
+
+impl Owner {
+    fn restricts(&self, other: &Claimant) -> bool {
+        other.rank > self.gateway.rank
+            && other.name.namespace != self.gateway.name.namespace
+            && !other.is_trusted
+    }
+}
