@@ -79,13 +79,14 @@ pub async fn serve<T: Transport>(proxy: Arc<Proxy>, client: Client, incoming: T)
     connection::serve(proxy, downstream, incoming).await;
 }
 
-/// Whether an address belongs to this pod or to another of its Deployment.
+/// Whether an address belongs to another pod of this one's Deployment.
 pub(crate) fn is_replica(proxy: &Proxy, ip: IpAddr) -> bool {
     let xds = proxy.state.read();
     let Some(pod) = xds.mesh.workload_by_ip(&proxy.local.network, ip) else {
         return false;
     };
-    pod.identity == proxy.local.identity
+    ip != proxy.local.address
+        && pod.identity == proxy.local.identity
         && own_workload(&xds.mesh, &proxy.local)
             .is_ok_and(|own| own.workload_name == pod.workload_name)
 }

@@ -77,6 +77,14 @@ impl HandshakeLimiter {
         }
     }
 
+    /// Whether the limiter is full, and no source has more permits than this one.
+    pub fn is_filled_by(&self, source: IpAddr) -> bool {
+        let state = self.state.lock();
+        state.count >= self.limit
+            && state.by_source.get(&source).map(BTreeMap::len)
+                == state.by_source.values().map(BTreeMap::len).max()
+    }
+
     /// Returns the current usage.
     pub fn stats(&self) -> LimiterStats {
         let state = self.state.lock();

@@ -38,7 +38,7 @@ fn stored_jwks(keys: &str, age: u64) -> Result<Value> {
     let read_at = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() - age;
     let mut entry = Vec::new();
     encoding::int32::encode(1, &2, &mut entry);
-    encoding::string::encode(2, &format!("{ISSUER} (timeout 5s)"), &mut entry);
+    encoding::string::encode(2, &ISSUER.to_owned(), &mut entry);
     encoding::uint64::encode(3, &read_at, &mut entry);
     encoding::string::encode(4, &keys.to_owned(), &mut entry);
     let mut document = Vec::new();

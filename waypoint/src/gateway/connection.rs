@@ -49,7 +49,14 @@ async fn supervise(
     let Some(established) = Box::pin(admit(gateway, socket, local.port(), source)).await? else {
         return Ok(());
     };
-    let permit = gateway.connections.acquire(client_key(source.ip()));
+
+    // A TCP route may lead back here through NAT. Closing the oldest connection of that loop would never end it.
+    let key = client_key(source.ip());
+    if !established.listener.is_http() && gateway.connections.is_filled_by(key) {
+        return Err(Refusal::ConnectionLimit(gateway.proxy.limits.connections));
+    }
+    let permit = gateway.connections.acquire(key);
+
     let (listener, removal) = (Arc::clone(&established.listener.name), established.removal);
     let mut mesh_client = established.mesh_client;
     let client = Client {

@@ -196,18 +196,18 @@ impl TestEnv {
             last_vip_octet: 1,
             shutdown,
         };
-        env.register_waypoint(LOCALHOST);
+        env.register_waypoint();
         env.state.update_settings(Some(Settings::default()));
         env
     }
 
-    pub(crate) fn register_waypoint(&mut self, address: IpAddr) {
+    fn register_waypoint(&mut self) {
         let mut gateway = Service::new("shop", "wp.shop.svc.cluster.local");
         gateway.vips = vec![vip(WAYPOINT_VIP)];
         gateway.ports = [(15008, 15008)].into_iter().collect();
         let mut pod = Workload::new("c//Pod/shop/wp-1", "shop", id(WAYPOINT));
         pod.name = "wp-1".into();
-        pod.addresses = [address].into();
+        pod.addresses = [LOCALHOST].into();
         pod.services = [member(&gateway.hostname, 15008, 15008)].into();
         self.state.update_mesh(|mesh| mesh.upsert_service(gateway));
         self.state.update_mesh(|mesh| mesh.upsert_workload(pod));

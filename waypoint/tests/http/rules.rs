@@ -35,14 +35,3 @@ pub(crate) fn rule(backends: Vec<HttpBackend>) -> HttpRule {
 pub(crate) fn filter(kind: Kind) -> HttpFilter {
     HttpFilter { kind: Some(kind) }
 }
-
-/// A backend whose port has this protocol.
-pub(crate) fn backend_with(name: &str, protocol: Protocol) -> HttpBackend {
-    HttpBackend {
-        target: Some(Target::Destination(Destination {
-            protocol: protocol.into(),
-            ..destination(name)
-        })),
-        ..backend_ref(name, 1)
-    }
-}

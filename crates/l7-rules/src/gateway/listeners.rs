@@ -52,6 +52,8 @@ pub struct Listener {
     /// Whether gRPC-Web calls are translated to gRPC.
     pub grpc_web: bool,
     pub dialect: Dialect,
+    /// Whether the routes of wider Istio servers do not apply.
+    pub(super) own_routes_only: bool,
 }
 
 impl Listeners {
@@ -169,6 +171,7 @@ impl Listener {
             tls,
             https_redirect: wire.https_redirect,
             grpc_web: wire.grpc_web,
+            own_routes_only: wire.own_routes_only,
             dialect: dialect.map_err(|_| unsupported("dialect", wire.dialect))?,
         })
     }

@@ -367,7 +367,8 @@ impl Routes {
         name: &'q str,
         key: &'q str,
     ) -> impl Iterator<Item = &'r VirtualHost> {
-        let shared = (listener.dialect == Dialect::Istio).then(|| port.matching(name));
+        let is_shared = listener.dialect == Dialect::Istio && !listener.own_routes_only;
+        let shared = is_shared.then(|| port.matching(name));
         let shared = shared.into_iter().flatten().map(|other| &**other);
         let shared = shared
             .filter(move |other| other.name != listener.name && other.has_handshake_of(listener));

@@ -7,9 +7,9 @@ use http_body_util::Full;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use proto::waypoint::Protocol;
 
-use super::fixture::{PORT, TestGateway, request};
+use super::fixture::{PORT, TestGateway, backend_with, request};
 use crate::harness::{TestResponse, application, http_server, read_response, with_timeout};
-use crate::rules::{backend_ref, backend_with, rule};
+use crate::rules::{backend_ref, rule};
 
 async fn get_by_http2(gw: &TestGateway) -> TestResponse {
     let stream = TokioIo::new(gw.connect(PORT).await);

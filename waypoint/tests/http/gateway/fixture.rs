@@ -33,9 +33,6 @@ use crate::harness::{
 };
 use crate::rules::{backend_ref, destination, rule};
 
-/// The client of [`TestGateway::connect_from`] that has the address of the gateway's pod.
-pub(super) const OWN_POD: u8 = 250;
-
 /// Below the range of ephemeral ports.
 pub(super) const PORT: u16 = 18080;
 pub(super) const OTHER_PORT: u16 = 18081;
@@ -72,8 +69,7 @@ impl TestGateway {
             listener_drain_deadline: Duration::ZERO,
         };
         adjust(&mut config);
-        let mut env = TestEnv::for_gateway(connections).await;
-        env.register_waypoint([127, 0, 0, OWN_POD].into());
+        let env = TestEnv::for_gateway(connections).await;
         let gateway = Gateway::new(Arc::clone(env.waypoint()), config, env.metrics.clone());
         let readiness = Readiness::default();
         let serving = gateway::serve(Arc::clone(&gateway), readiness.register("listeners"));
@@ -361,5 +357,17 @@ impl HttpClient {
 
     pub(super) async fn closed(&self) {
         until(|| self.0.is_closed()).await;
+    }
+}
+
+/// A backend whose port has this protocol.
+pub(super) fn backend_with(name: &str, protocol: wire::Protocol) -> wire::HttpBackend {
+    let destination = wire::Destination {
+        protocol: protocol.into(),
+        ..destination(name)
+    };
+    wire::HttpBackend {
+        target: Some(wire::http_backend::Target::Destination(destination)),
+        ..backend_ref(name, 1)
     }
 }

@@ -15,9 +15,8 @@ use proto::waypoint as wire;
 use proto::waypoint::listener::Kind;
 use tokio::net::TcpListener;
 
-use super::fixture::{PORT, TestGateway, http_route, listener};
+use super::fixture::{PORT, TestGateway, backend_with, http_route, listener};
 use crate::harness::with_timeout;
-use crate::rules::backend_with;
 
 const MESSAGE: &[u8] = b"\0\0\0\0\x05hello";
 const TRAILERS: &[u8] = b"\x80\0\0\0\x0fgrpc-status:0\r\n";

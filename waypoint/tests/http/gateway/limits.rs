@@ -7,7 +7,7 @@ use proto::waypoint::listener::Kind;
 use tokio::io::AsyncWriteExt as _;
 
 use super::fixture::{
-    HttpClient, OTHER_PORT, OWN_POD, PORT, TestGateway, handshake, http_route, https, listener,
+    HttpClient, OTHER_PORT, PORT, TestGateway, handshake, http_route, https, listener,
     read_until_closed, request, tcp_route, until,
 };
 use super::pki::Ca;
@@ -222,16 +222,35 @@ async fn client_sockets_have_tcp_keepalive() {
 }
 
 #[tokio::test]
-async fn a_tcp_route_cannot_lead_back_to_the_gateway() {
-    let mut gw = TestGateway::new().await;
-    gw.env.add_service("echo", &[tcp_echo().await]);
-    gw.route("echo", &["tcp"], &[], tcp_route("echo"));
+async fn at_the_connection_limit_a_tcp_listener_refuses_the_client_with_the_most() {
+    let mut gw = TestGateway::with(2, |_| {}).await;
+    gw.application("app", &[]).await;
+    gw.route("tcp", &["tcp"], &[], tcp_route("app"));
     gw.listen(vec![listener("tcp", Kind::Tcp, PORT, "")]).await;
 
-    for (client, is_served) in [(1, true), (OWN_POD, false)] {
-        let mut stream = gw.connect_from(client, PORT).await;
-        _ = stream.write_all(b"hello").await;
-        _ = stream.shutdown().await;
-        assert_eq!(read_until_closed(stream).await.contains("hello"), is_served);
+    let mut clients = Vec::new();
+    for (source, is_served) in [(5, true), (5, true), (5, false), (6, true)] {
+        let mut client = HttpClient::new(gw.connect_from(source, PORT).await).await;
+        assert_eq!(client.send(request("x", "/", &[])).await.is_ok(), is_served);
+        clients.push(client);
+    }
+}
+
+#[tokio::test]
+async fn a_tcp_listener_refuses_the_other_replicas() {
+    let mut gw = TestGateway::new().await;
+    gw.application("app", &[]).await;
+    gw.route("tcp", &["tcp"], &[], tcp_route("app"));
+    gw.listen(vec![listener("tcp", Kind::Tcp, PORT, "")]).await;
+    let identity = gw.env.waypoint().local.identity.clone();
+    let mut replica = mesh::Workload::new("c//Pod/shop/wp-2", "shop", identity);
+    replica.addresses = [[127, 0, 0, 250].into()].into();
+    gw.env
+        .state
+        .update_mesh(|mesh| mesh.upsert_workload(replica));
+
+    for (source, is_served) in [(5, true), (250, false)] {
+        let mut client = HttpClient::new(gw.connect_from(source, PORT).await).await;
+        assert_eq!(client.send(request("x", "/", &[])).await.is_ok(), is_served);
     }
 }

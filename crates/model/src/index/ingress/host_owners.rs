@@ -40,6 +40,12 @@ impl HostOwners {
         }
     }
 
+    /// Whether only some namespaces may route an exact host.
+    pub(super) fn is_restricted(&self, port: u16, host: &str) -> bool {
+        let owner = self.0.get(&port).and_then(|hosts| hosts.get(host));
+        !host.is_empty() && owner.is_some_and(|owner| !owner.admitted.contains(&None))
+    }
+
     /// The Gateway that keeps a host from a VirtualService in `namespace` that is bound to `bound_to`.
     pub(super) fn refusing(
         &self,
@@ -48,7 +54,12 @@ impl HostOwners {
         bound_to: &Claimant,
         namespace: &str,
     ) -> Option<&NamespacedName> {
-        let owner = self.0.get(&port)?.get(host)?;
+        // The proxy takes all these forms for one name.
+        let host = host
+            .trim_start_matches('*')
+            .trim_end_matches('.')
+            .to_ascii_lowercase();
+        let owner = self.0.get(&port)?.get(&host)?;
         let is_refused = owner.restricts(bound_to)
             && !owner.admitted.contains(&None)
             && !owner.admitted.contains(&Some(namespace.to_owned()));

@@ -19,6 +19,7 @@ use crate::input::held_host::HeldHost;
 use crate::input::istio::gateway::{IstioGateway, Server, Termination};
 use crate::input::kubernetes::pod::Pod;
 use crate::input::kubernetes::service::TargetPort;
+use crate::input::route::matching_names;
 use crate::object::NamespacedName;
 
 /// The admin, metrics and readiness ports.
@@ -131,7 +132,7 @@ impl<'a> Planner<'a> {
             })
             .collect();
 
-        let mut bytes = object.held_hosts.len() * LISTENER_BYTES;
+        let mut bytes = object.held_hosts.len() * LISTENER_BYTES + claim_bytes(object);
         for (server, tls) in &servers {
             let (per_host, keys) = tls.as_ref().map_or((0, 0), |tls| {
                 (tls.bytes_per_host(), tls.key_bytes(self.state))
@@ -145,7 +146,7 @@ impl<'a> Planner<'a> {
         )
         .used_by(&self.gateway.namespace);
         if !charges.admit(self.state, item.clone(), bytes) {
-            self.hold_all(object, item, charges);
+            self.hold_all(name, object, item, charges);
             let refused = object.servers.first().map(|server| PlacedServer {
                 gateway: self.claimant(name),
                 index: server.index,
@@ -166,15 +167,26 @@ impl<'a> Planner<'a> {
             .into_iter()
             .map(|(server, tls)| self.place(name, server, tls))
             .collect();
+        self.claim_hosts(name, object);
         self.plan.objects.insert(name.clone(), placed);
     }
 
-    pub(crate) fn finish(self) -> Listeners {
+    pub(crate) fn finish(mut self) -> Listeners {
+        for (&(port, host), &(position, _)) in &self.by_host {
+            self.plan.messages[position].own_routes_only =
+                self.plan.owners.is_restricted(port, host);
+        }
         self.plan
     }
 
-    /// Keeps the hosts at which a refused Istio Gateway terminates TLS, because it may ask for client certificates.
-    fn hold_all(&mut self, object: &IstioGateway, item: Item, charges: &mut Charges) {
+    /// Keeps the claims of a refused Istio Gateway, and the hosts at which it may ask for client certificates.
+    fn hold_all(
+        &mut self,
+        name: &NamespacedName,
+        object: &IstioGateway,
+        item: Item,
+        charges: &mut Charges,
+    ) {
         let held = object.held_hosts.iter();
         let mut hosts: Vec<_> = held.map(|held| (held.port, &*held.hostname)).collect();
         for server in object.servers.iter().filter(|server| server.tls.is_some()) {
@@ -186,7 +198,9 @@ impl<'a> Planner<'a> {
         let bytes = hosts
             .iter()
             .map(|(_, host)| HELD_HOST_BYTES + 2 * host.len());
-        if !hosts.is_empty() && charges.admit(self.state, item.for_claims(), bytes.sum()) {
+        let bytes = bytes.sum::<usize>() + claim_bytes(object);
+        if bytes > 0 && charges.admit(self.state, item.for_claims(), bytes) {
+            self.claim_hosts(name, object);
             for (port, host) in hosts {
                 self.hold(port, host);
             }
@@ -258,21 +272,26 @@ impl<'a> Planner<'a> {
             }
         }
         placed.errors.dedup();
-
-        let owned = server
-            .hosts
-            .iter()
-            .filter(|entry| server.kind == Kind::Tcp || !entry.host.starts_with('*'));
-        for entry in owned {
-            let host = hostname(server, &entry.host);
-            self.plan.owners.claim(
-                target_port,
-                host,
-                &placed.gateway,
-                entry.namespace.as_deref(),
-            );
-        }
         placed
+    }
+
+    /// Records who may route the hosts. One whose server is left out must not fall to the wildcard of a newer Gateway.
+    fn claim_hosts(&mut self, name: &NamespacedName, object: &IstioGateway) {
+        let claimant = self.claimant(name);
+        for claim in &object.claims {
+            let port = self.target_port(claim.port);
+            self.plan
+                .owners
+                .claim(port, &claim.host, &claimant, claim.namespace.as_deref());
+
+            let has_listener = |host: &str| self.by_host.contains_key(&(port, host));
+            if self.plan.owners.is_restricted(port, &claim.host)
+                && !has_listener("")
+                && !matching_names(&claim.host).any(|host| has_listener(&host))
+            {
+                self.hold(claim.port, &claim.host);
+            }
+        }
     }
 
     /// The Istio Gateway that is being added.
@@ -424,6 +443,14 @@ impl ResolvedTls<'_> {
         }
         message
     }
+}
+
+fn claim_bytes(object: &IstioGateway) -> usize {
+    object
+        .claims
+        .iter()
+        .map(|claim| HELD_HOST_BYTES + 2 * claim.host.len())
+        .sum()
 }
 
 /// The listener hostname for a server's host. Empty stands for any.

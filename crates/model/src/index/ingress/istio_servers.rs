@@ -75,10 +75,32 @@ pub(super) fn server_groups<'a>(
                     .filter(|other| other.target_port == first.target_port);
                 group.parts.push(Part::new(hosts, on_port));
             }
-            _ => group.parts.push(Part::new(hosts, plan.of(placed))),
+            _ => {
+                let listeners = plan
+                    .of(placed)
+                    .chain(restricted_neighbours(plan, server, first));
+                group.parts.push(Part::new(hosts, listeners));
+            }
         }
     }
     groups.into_values().collect()
+}
+
+/// The listeners with which the proxy would share a wildcard server's routes, if they admitted all namespaces.
+fn restricted_neighbours<'a>(
+    plan: &'a Listeners,
+    server: &Server,
+    own: &'a wire::Listener,
+) -> impl Iterator<Item = &'a wire::Listener> {
+    let is_shared = server.kind != Kind::TlsTerminate
+        && server.hosts.iter().any(|entry| entry.host.starts_with('*'));
+    let others = if is_shared { &plan.messages[..] } else { &[] };
+    others.iter().filter(move |other| {
+        other.own_routes_only
+            && other.target_port == own.target_port
+            && other.kind == own.kind
+            && other.tls == own.tls
+    })
 }
 
 impl<'a> Part<'a> {
@@ -105,7 +127,11 @@ Some(format!("spec.hosts: the older Gateway {owner} has {host} on port {}, and d
     }
 
     fn refusing(&self, host: &str) -> Option<&'a NamespacedName> {
-        let host = if self.kind == Kind::Tcp { "" } else { host };
+        let host = match self.kind {
+            Kind::Tcp => "",
+            _ if host == "*" => return None,
+            _ => host,
+        };
         self.owners
             .refusing(self.target_port, host, self.gateway, self.namespace)
     }

@@ -29,7 +29,19 @@ pub(crate) struct IstioGateway {
     pub servers: Vec<Server>,
     /// The hosts of the servers that are left out.
     pub held_hosts: Vec<HeldHost>,
+    /// Of all servers, also those that are left out.
+    pub claims: Vec<HostClaim>,
     pub problems: Vec<Problem>,
+}
+
+/// Says which namespace may route an exact host or a TCP port.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct HostClaim {
+    pub port: u16,
+    /// Empty for a TCP port.
+    pub host: Host,
+    /// `None` for all.
+    pub namespace: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -132,7 +144,16 @@ pub(crate) fn parse(gateway: &kinds::IstioGateway) -> Parsed<IstioGateway> {
         }
     }
 
+    // Without its selector, a Gateway would claim the hosts at every gateway.
+    let claiming = spec
+        .servers
+        .iter()
+        .take(MAX_SERVERS)
+        .filter(|_| !is_ignored || !spec.selector.is_empty());
     let value = IstioGateway {
+        claims: claiming
+            .flat_map(|server| claims(server, namespace))
+            .collect(),
         created: created(&gateway.metadata).unwrap_or_default(),
         selector: spec.selector.clone(),
         servers,
@@ -140,6 +161,41 @@ pub(crate) fn parse(gateway: &kinds::IstioGateway) -> Parsed<IstioGateway> {
         problems: problems.clone(),
     };
     Parsed { value, problems }
+}
+
+fn claims(spec: &api::Server, own: &str) -> Vec<HostClaim> {
+    let Some((port, protocol)) = spec
+        .port
+        .as_ref()
+        .and_then(|port| Some((port_number(port.number)?, &port.protocol)))
+    else {
+        return Vec::new();
+    };
+    // An unknown protocol claims both.
+    let is_tcp = kind(protocol, spec.tls.as_ref())
+        .ok()
+        .map(|kind| kind == Kind::Tcp);
+
+    let mut claims = Vec::new();
+    for entry in spec
+        .hosts
+        .iter()
+        .take(MAX_HOSTS)
+        .filter_map(|text| host(text, own))
+    {
+        let claim = |host| HostClaim {
+            port,
+            host,
+            namespace: entry.namespace.clone(),
+        };
+        if is_tcp != Some(false) {
+            claims.push(claim("".into()));
+        }
+        if is_tcp != Some(true) && !entry.host.starts_with('*') {
+            claims.push(claim(entry.host.clone()));
+        }
+    }
+    claims
 }
 
 fn may_ask_for_certificates(spec: &api::Server) -> bool {
@@ -309,7 +365,7 @@ fn host(text: &str, own: &str) -> Option<ServerHost> {
         Some((".", host)) => (Some(own), host),
         Some((namespace, host)) => (Some(namespace), host),
     };
-    let host = host.to_ascii_lowercase();
+    let host = host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase();
     Some(ServerHost {
         namespace: namespace.map(str::to_owned),
         host: parse_wildcard(&host).or_else(|| is_hostname(&host).then(|| host.into()))?,

@@ -249,7 +249,10 @@ fn parse(
         export_to: spec.export_to.clone(),
         gateway_hosts: match gateways.is_empty() {
             true => Vec::new(),
-            false => hosts.clone(),
+            false => hosts
+                .iter()
+                .map(|host| host.trim_end_matches('.').into())
+                .collect(),
         },
         gateways,
         ..VirtualServiceRules::default()

@@ -152,7 +152,7 @@ fn is_open(cluster: &Cluster, host: &str) -> bool {
                 },
                 &request,
             );
-            listener.tls.as_ref().is_some_and(admits) && matches!(routing, Routing::Matched(_))
+            listener.tls.as_ref().is_none_or(admits) && matches!(routing, Routing::Matched(_))
         })
 }
 
@@ -478,4 +478,35 @@ fn a_newer_gateway_cannot_admit_its_namespace_to_the_host_of_an_older_one() {
             );
         }
     }
+}
+
+#[test]
+fn a_host_without_routes_is_kept_from_every_name_of_a_newer_gateway() {
+    let common = [manifests(COMMON), manifests(SHARED_GATEWAY)].concat();
+    for protocol in ["HTTP", "HTPP"] {
+        for host in ["*", "*.shop.com", "WWW.shop.com."] {
+            for (owned, is_routed) in [("./www.shop.com", false), ("./other.shop.com", true)] {
+                let [shop, _] = site("shop", 2024, protocol, owned);
+                let [acme, mut routes] = site("acme", 2025, "HTTP", "./*");
+                routes["spec"]["hosts"][0] = host.into();
+                let cluster = cluster(&common, &[shop, acme, routes]);
+                assert_eq!(
+                    is_open(&cluster, PUBLIC),
+                    is_routed,
+                    "{protocol} {host} {owned}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn a_refused_server_keeps_its_tcp_port() {
+    let common = [manifests(COMMON), manifests(SHARED_GATEWAY)].concat();
+    let sites = [
+        site("shop", 2024, "TPC", "./*"),
+        site("acme", 2025, "TCP", "./*"),
+    ];
+    let findings = cluster(&common, &sites.concat()).findings(Kind::VirtualService, "acme/site");
+    assert!(findings.contains("older Gateway shop/site"), "{findings}");
 }
