@@ -312,6 +312,7 @@ impl Controller {
         }
         changes = changes.merge(self.fetched.adopt_jwks(offered, &mut adopted));
         changes = changes.merge(self.fetched.adopt_authorities(offered, &mut adopted));
+        self.fetched.pass_over_unused(offered);
         changes = changes.merge(self.fetched.forget_dropped());
         changes = changes.merge(remote::remove_unlinked(&self.state).unwrap_or_default());
 

@@ -6,7 +6,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use aws_lc_rs::digest::{SHA256, digest};
 
@@ -37,6 +37,14 @@ impl DroppedInputs {
         {
             self.insert_id(id, other.read_at);
         }
+    }
+
+    /// Refuses all values that are older than one that is not needed, and so is not kept.
+    pub(super) fn pass_over(&mut self, unused: &StoredInput) {
+        self.insert_id(
+            id_of(&unused.input),
+            unused.read_at - Duration::from_nanos(1),
+        );
     }
 
     fn insert_id(&mut self, id: u64, time: SystemTime) {

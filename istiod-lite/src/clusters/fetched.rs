@@ -172,6 +172,34 @@ impl FetchedInputs {
         changes.merge(index.set_unread(unread))
     }
 
+    /// Records the offered values that nothing refers to. Their objects may have been deleted while no replica ran.
+    pub(super) fn pass_over_unused(&self, offered: &Offered) {
+        let mut needed: BTreeSet<_> = self
+            .jwks_sources
+            .borrow()
+            .values()
+            .flatten()
+            .map(Input::of_jwks)
+            .collect();
+        needed.extend(
+            self.referenced
+                .borrow()
+                .objects()
+                .into_iter()
+                .map(Input::of_object),
+        );
+
+        for (input, value) in offered {
+            let is_fetched = matches!(
+                input.kind,
+                InputKind::Jwks | InputKind::Secret | InputKind::ConfigMap
+            );
+            if is_fetched && !needed.contains(input) {
+                self.state.dropped_inputs.write().pass_over(value);
+            }
+        }
+    }
+
     /// Forgets the restored values that another replica had forgotten.
     pub(super) fn forget_dropped(&self) -> Changes {
         let mut index = self.state.index.write();

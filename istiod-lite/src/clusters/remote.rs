@@ -90,13 +90,18 @@ pub(super) fn adopt(state: &SharedState, stored: &StoredInput) -> Option<Changes
     if is_synced(&remotes.statuses(), cluster) {
         return None;
     }
-    let may_be_linked = match remotes.linked() {
-        Some(linked) => linked.contains(cluster),
-        None => !state
-            .dropped_inputs
-            .read()
-            .was_dropped_since(&stored.input, stored.read_at),
-    };
+    let was_unlinked = state
+        .dropped_inputs
+        .read()
+        .was_dropped_since(&stored.input, stored.read_at);
+    let may_be_linked = remotes
+        .linked()
+        .map_or(!was_unlinked, |linked| linked.contains(cluster));
+    // Its Secret may have been deleted while no replica ran.
+    if !may_be_linked && !was_unlinked {
+        state.dropped_inputs.write().insert(&stored.input);
+    }
+
     let is_newer =
         !state.index.read().has_remote(cluster) || state.unknown_inputs.is_older_than(stored);
     if !is_newer || !may_be_linked {

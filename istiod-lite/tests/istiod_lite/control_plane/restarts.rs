@@ -301,6 +301,35 @@ async fn a_rule_that_is_created_again_takes_no_keys_from_an_old_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_rule_that_was_deleted_during_a_restart_takes_no_keys_from_an_old_copy() {
+    let (mut server, mut stale, _) = with_stored_jwks().await;
+    let mut current = Proxy::of(&server).await;
+    revoke_at_another_replica(&server).await;
+    current.wait_for_new_copy(&server).await;
+
+    let rule = server.manifests().join("rule.json");
+    let aside = server.state("rule.json");
+    server
+        .restart_after(|server| {
+            fs::rename(&rule, &aside).expect("renamed");
+            fs::remove_file(server.state(KEYS)).expect("removed");
+        })
+        .await;
+    current.connect(&server).await;
+    fs::rename(&aside, &rule).expect("renamed");
+    eventually(async || {
+        has_text(&new_waypoint(&server).await.next().await, "shop/tokens").then_some(())
+    })
+    .await;
+
+    stale.connect(&server).await;
+    assert!(!has_text(
+        &new_waypoint(&server).await.next().await,
+        "revoked-key"
+    ));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn keys_from_before_a_rollback_are_not_used() {
     let (mut server, mut proxy, _) = with_stored_jwks().await;
     // An older release removes the files there that it does not know.
