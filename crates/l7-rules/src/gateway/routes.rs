@@ -309,24 +309,35 @@ impl Routes {
         }
         // A trusted proxy in front may have terminated TLS.
         let forwarded = || request.headers.get(FORWARDED_PROTO);
-        if listener.https_redirect && forwarded().is_none_or(|scheme| scheme != "https") {
+        let redirects = |listener: &Listener| {
+            listener.https_redirect && forwarded().is_none_or(|scheme| scheme != "https")
+        };
+        if redirects(listener) {
             return Routing::HttpsRedirect;
         }
+
+        // A shared route keeps the redirect of its own server.
+        let serve = |(matched, server)| {
+            if redirects(server) {
+                Routing::HttpsRedirect
+            } else {
+                Routing::Matched(matched)
+            }
+        };
         for key in hostname::matching_keys(&host) {
             let (mut fallback, mut is_final) = (None, false);
-            for table in self
-                .hosts(port, listener, &host, key)
-                .map(|host| &host.http)
-            {
-                match table.find(request) {
-                    Some(matched) if matched.is_fallback() => fallback = fallback.or(Some(matched)),
-                    Some(matched) => return Routing::Matched(matched),
+            for (server, routes) in self.hosts(port, listener, &host, key) {
+                match routes.http.find(request) {
+                    Some(matched) if matched.is_fallback() => {
+                        fallback = fallback.or(Some((matched, server)))
+                    }
+                    Some(matched) => return serve((matched, server)),
                     None => {}
                 }
-                is_final |= table.is_final();
+                is_final |= routes.http.is_final();
             }
             if is_final {
-                return fallback.map_or(Routing::NoRoute, Routing::Matched);
+                return fallback.map_or(Routing::NoRoute, serve);
             }
         }
         Routing::NoRoute
@@ -349,7 +360,7 @@ impl Routes {
         let name = hostname::normalize(server_name.unwrap_or_default());
         let route = hostname::matching_keys(&name).find_map(|key| {
             let hosts = self.hosts(port, listener, &name, key);
-            let mut routes = hosts.filter_map(|host| host.opaque.first());
+            let mut routes = hosts.filter_map(|(_, host)| host.opaque.first());
             match listener.kind {
                 // A TCP route has no hostnames, so the most specific listener decides.
                 Kind::TlsTerminate => routes.next(),
@@ -366,15 +377,19 @@ impl Routes {
         listener: &'q Listener,
         name: &'q str,
         key: &'q str,
-    ) -> impl Iterator<Item = &'r VirtualHost> {
+    ) -> impl Iterator<Item = (&'q Listener, &'r VirtualHost)> {
         let is_shared = listener.dialect == Dialect::Istio && !listener.own_routes_only;
         let shared = is_shared.then(|| port.matching(name));
         let shared = shared.into_iter().flatten().map(|other| &**other);
         let shared = shared
             .filter(move |other| other.name != listener.name && other.has_handshake_of(listener));
         let listeners = std::iter::once(listener).chain(shared);
-        listeners
-            .filter_map(move |listener| Some(&**self.by_listener.get(&*listener.name)?.get(key)?))
+        listeners.filter_map(move |listener| {
+            Some((
+                listener,
+                &**self.by_listener.get(&*listener.name)?.get(key)?,
+            ))
+        })
     }
 }
 

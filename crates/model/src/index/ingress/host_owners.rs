@@ -22,8 +22,7 @@ struct Owner {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Claimant {
     pub(super) name: NamespacedName,
-    /// Its position in the order of precedence.
-    pub(super) rank: usize,
+
     /// Whether it is in the namespace of the gateway's pods, or the operator's.
     pub(super) is_trusted: bool,
 }
@@ -69,8 +68,6 @@ impl HostOwners {
 
 impl Owner {
     fn restricts(&self, other: &Claimant) -> bool {
-        other.rank > self.gateway.rank
-            && other.name.namespace != self.gateway.name.namespace
-            && !other.is_trusted
+        other.name.namespace != self.gateway.name.namespace && !other.is_trusted
     }
 }

@@ -34,6 +34,8 @@ pub(crate) struct Listeners {
     /// The servers of each Istio Gateway that configures the gateway.
     pub(crate) objects: BTreeMap<NamespacedName, Vec<PlacedServer>>,
     pub(super) owners: HostOwners,
+    /// Positions in `messages`, by the port that the proxy binds and [`host_pattern`].
+    positions: BTreeMap<u32, BTreeMap<String, usize>>,
     /// Those of them that exceed the budget of their namespace.
     pub(crate) over_budget: BTreeSet<NamespacedName>,
     /// The hosts of the servers that are left out, with the ports that the proxy binds.
@@ -54,6 +56,12 @@ pub(crate) struct PlacedServer {
 }
 
 impl Listeners {
+    /// The listeners of a port whose hostname is `host`, or a wider one.
+    pub(super) fn covering(&self, port: u32, host: &str) -> impl Iterator<Item = &wire::Listener> {
+        let positions = self.positions.get(&port);
+        matching_names(host).filter_map(move |name| Some(&self.messages[*positions?.get(&*name)?]))
+    }
+
     pub(crate) fn of<'a>(
         &'a self,
         server: &'a PlacedServer,
@@ -173,6 +181,8 @@ impl<'a> Planner<'a> {
 
     pub(crate) fn finish(mut self) -> Listeners {
         for (&(port, host), &(position, _)) in &self.by_host {
+            let positions = self.plan.positions.entry(port.into()).or_default();
+            positions.insert(host_pattern(host).to_owned(), position);
             self.plan.messages[position].own_routes_only =
                 self.plan.owners.is_restricted(port, host);
         }
@@ -294,11 +304,10 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// The Istio Gateway that is being added.
     fn claimant(&self, name: &NamespacedName) -> Claimant {
         Claimant {
             name: name.clone(),
-            rank: self.plan.objects.len(),
+
             is_trusted: name.namespace == self.gateway.namespace
                 || self.state.settings.consent().is_operator(&name.namespace),
         }
@@ -443,6 +452,11 @@ impl ResolvedTls<'_> {
         }
         message
     }
+}
+
+/// A listener's hostname, with `*` for any.
+pub(super) fn host_pattern(hostname: &str) -> &str {
+    if hostname.is_empty() { "*" } else { hostname }
 }
 
 fn claim_bytes(object: &IstioGateway) -> usize {

@@ -8,7 +8,7 @@ use proto::waypoint::gateway_route::Attachment;
 use proto::waypoint::listener::Kind;
 
 use super::host_owners::{Claimant, HostOwners};
-use super::istio_listeners::{Listeners, PlacedServer};
+use super::istio_listeners::{Listeners, PlacedServer, host_pattern};
 use crate::input::istio::gateway::Server;
 use crate::input::route::{Host, matching_names};
 use crate::object::NamespacedName;
@@ -28,6 +28,7 @@ pub(super) struct ServerGroup<'a> {
 }
 
 /// Hosts of a VirtualService, and listeners that they may use.
+#[derive(Default)]
 struct Part<'a> {
     hosts: BTreeSet<&'a str>,
     /// By hostname, with `*` for any.
@@ -66,53 +67,41 @@ pub(super) fn server_groups<'a>(
                 gateway: &placed.gateway,
                 namespace,
             });
+
+        // Only the listeners that cover a host are looked up, so the servers of others cost a route nothing.
+        let covering = hosts
+            .iter()
+            .flat_map(|host| plan.covering(first.target_port, host));
+        let neighbours = covering.filter(|other| shares_port || needs_copy(other, first));
+        let listeners: Vec<_> = plan.of(placed).chain(neighbours).collect();
         match group.parts.first_mut() {
-            Some(shared) if shares_port => shared.hosts.extend(hosts),
-            None if shares_port => {
-                let on_port = plan
-                    .messages
-                    .iter()
-                    .filter(|other| other.target_port == first.target_port);
-                group.parts.push(Part::new(hosts, on_port));
-            }
+            Some(shared) if shares_port => shared.extend(hosts, listeners),
             _ => {
-                let listeners = plan
-                    .of(placed)
-                    .chain(restricted_neighbours(plan, server, first));
-                group.parts.push(Part::new(hosts, listeners));
+                let mut part = Part::default();
+                part.extend(hosts, listeners);
+                group.parts.push(part);
             }
         }
     }
     groups.into_values().collect()
 }
 
-/// The listeners with which the proxy would share a wildcard server's routes, if they admitted all namespaces.
-fn restricted_neighbours<'a>(
-    plan: &'a Listeners,
-    server: &Server,
-    own: &'a wire::Listener,
-) -> impl Iterator<Item = &'a wire::Listener> {
-    let is_shared = server.kind != Kind::TlsTerminate
-        && server.hosts.iter().any(|entry| entry.host.starts_with('*'));
-    let others = if is_shared { &plan.messages[..] } else { &[] };
-    others.iter().filter(move |other| {
-        other.own_routes_only
-            && other.target_port == own.target_port
-            && other.kind == own.kind
-            && other.tls == own.tls
-    })
+/// Whether the proxy would share the routes of `own` with a listener, if that admitted all namespaces.
+fn needs_copy(other: &wire::Listener, own: &wire::Listener) -> bool {
+    other.own_routes_only
+        && matches!(own.kind(), Kind::Https | Kind::TlsPassthrough)
+        && other.kind == own.kind
+        && other.tls == own.tls
 }
 
 impl<'a> Part<'a> {
-    fn new(hosts: BTreeSet<&'a str>, listeners: impl Iterator<Item = &'a wire::Listener>) -> Self {
-        let by_hostname = |listener: &'a wire::Listener| match listener.hostname.as_str() {
-            "" => ("*", listener),
-            hostname => (hostname, listener),
-        };
-        Self {
-            hosts,
-            listeners: listeners.map(by_hostname).collect(),
-        }
+    fn extend(&mut self, hosts: BTreeSet<&'a str>, listeners: Vec<&'a wire::Listener>) {
+        self.hosts.extend(hosts);
+        self.listeners.extend(
+            listeners
+                .into_iter()
+                .map(|listener| (host_pattern(&listener.hostname), listener)),
+        );
     }
 }
 
@@ -122,7 +111,7 @@ impl<'a> ServerGroup<'a> {
         let hosts = self.parts.iter().flat_map(|part| &part.hosts);
         hosts.filter_map(|host| {
 let owner = self.refusing(host)?;
-Some(format!("spec.hosts: the older Gateway {owner} has {host} on port {}, and does not admit this namespace", self.port))
+Some(format!("spec.hosts: Gateway {owner} has {host} on port {}, and does not admit this namespace", self.port))
 })
     }
 

@@ -453,7 +453,8 @@ fn a_newer_gateway_cannot_admit_its_namespace_to_the_host_of_an_older_one() {
         for (shop, acme, year, is_routed) in [
             ("./www.shop.com", "./www.shop.com", 2025, false),
             ("./www.shop.com", "./*", 2025, false),
-            ("./www.shop.com", "./*", 2023, true),
+            ("./www.shop.com", "./*", 2023, protocol == "TCP"),
+            ("./www.shop.com", "./www.shop.com", 2023, true),
             ("acme/www.shop.com", "./*", 2025, true),
             ("www.shop.com", "./*", 2025, true),
         ] {
@@ -472,7 +473,7 @@ fn a_newer_gateway_cannot_admit_its_namespace_to_the_host_of_an_older_one() {
                 "{case}"
             );
             assert_eq!(
-                findings.contains("older Gateway shop/site"),
+                findings.contains("Gateway shop/site has"),
                 !is_routed,
                 "{case}"
             );
@@ -508,5 +509,41 @@ fn a_refused_server_keeps_its_tcp_port() {
         site("acme", 2025, "TCP", "./*"),
     ];
     let findings = cluster(&common, &sites.concat()).findings(Kind::VirtualService, "acme/site");
-    assert!(findings.contains("older Gateway shop/site"), "{findings}");
+    assert!(findings.contains("Gateway shop/site has"), "{findings}");
+}
+
+#[test]
+fn the_hosts_of_another_namespace_do_not_enlarge_a_wildcard_route() {
+    let common = [manifests(COMMON), manifests(SHARED_GATEWAY)].concat();
+    let mut shop = site("shop", 2024, "HTTP", "./*");
+    shop[1]["spec"]["hosts"][0] = "*".into();
+    let mut cluster = cluster(&common, &shop);
+    let before: Vec<wire::GatewayRoute> = cluster.decoded(ResourceType::GatewayRoute);
+    assert_eq!(before.len(), 1);
+
+    for host in ["./a.acme.com", "a.acme.com"] {
+        cluster.apply(&site("acme", 2025, "HTTP", host)[..1]);
+        assert_eq!(
+            before,
+            cluster.decoded(ResourceType::GatewayRoute),
+            "{host}"
+        );
+    }
+}
+
+#[test]
+fn a_plain_server_does_not_serve_the_routes_of_one_that_redirects() {
+    let common = [manifests(COMMON), manifests(SHARED_GATEWAY)].concat();
+    for redirects in [false, true] {
+        for host in [PUBLIC, "./www.shop.com", "*.com"] {
+            let [mut shop, routes] = site("istio-system", 2024, "HTTP", "./*");
+            shop["spec"]["servers"][0]["tls"] = json!({"httpsRedirect": redirects});
+            let [acme, _] = site("acme", 2025, "HTTP", host);
+            assert_eq!(
+                is_open(&cluster(&common, &[shop, routes, acme]), PUBLIC),
+                !redirects,
+                "{host}"
+            );
+        }
+    }
 }
