@@ -7,7 +7,7 @@
 mod certificate;
 mod subject;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -79,23 +79,11 @@ pub async fn serve<T: Transport>(proxy: Arc<Proxy>, client: Client, incoming: T)
     connection::serve(proxy, downstream, incoming).await;
 }
 
-/// Whether an address belongs to another pod of this one's Deployment.
-pub(crate) fn is_replica(proxy: &Proxy, ip: IpAddr) -> bool {
-    let xds = proxy.state.read();
-    let Some(pod) = xds.mesh.workload_by_ip(&proxy.local.network, ip) else {
-        return false;
-    };
-    ip != proxy.local.address
-        && pod.identity == proxy.local.identity
-        && own_workload(&xds.mesh, &proxy.local)
-            .is_ok_and(|own| own.workload_name == pod.workload_name)
-}
-
 impl Client {
     fn into_downstream(self, proxy: &Proxy, source: WorkloadLabels) -> Downstream {
         let canonical = |addr: SocketAddr| SocketAddr::new(addr.ip().to_canonical(), addr.port());
         let client_ip = canonical(self.addr).ip();
-        let is_own_pod = client_ip == canonical(self.local).ip() || is_replica(proxy, client_ip);
+        let is_own_pod = client_ip == canonical(self.local).ip() || proxy.is_replica(client_ip);
 
         Downstream {
             peer: DownstreamPeer {

@@ -3,6 +3,7 @@
 
 pub(crate) mod protocol_cache;
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -158,6 +159,18 @@ impl Proxy {
             let denial = denial.or_else(|| caller.connection_denial(&xds, attrs.endpoint.get()?));
             denial.map_or(ConnectionVerdict::Allowed, ConnectionVerdict::Denied)
         })
+    }
+
+    /// Whether an address belongs to another pod of this one's Deployment.
+    pub(crate) fn is_replica(&self, ip: IpAddr) -> bool {
+        let xds = self.state.read();
+        let Some(pod) = xds.mesh.workload_by_ip(&self.local.network, ip) else {
+            return false;
+        };
+        ip != self.local.address
+            && pod.identity == self.local.identity
+            && own_workload(&xds.mesh, &self.local)
+                .is_ok_and(|own| own.workload_name == pod.workload_name)
     }
 
     /// Expires idle upstream connections, rate limit buckets, endpoint state and request history. Call it periodically.

@@ -30,7 +30,6 @@ use crate::destination::{Destination, ListenerClient};
 use crate::downstream::{DownstreamConnection, Transport};
 use crate::endpoints::client_target;
 use crate::failure::Failure;
-use crate::gateway::is_replica;
 use crate::labels::MetricLabels;
 use crate::policy::EffectivePolicies;
 use crate::policy::cross_namespace::{CrossNamespaceBackend, CrossNamespaceTcpRoute};
@@ -279,7 +278,7 @@ async fn connect_by_route(
     let (proxy, peer, original) = (&downstream.proxy, &downstream.peer, &downstream.destination);
     if let Some(client) = downstream.outside() {
         // Unlike a request, a connection cannot count its passes, so a loop would never end.
-        if is_replica(proxy, peer.addr.ip()) {
+        if proxy.is_replica(peer.addr.ip()) {
             return Err(Failure::no_route(
                 "a route has led back to a TCP or TLS listener of this gateway",
             ));
