@@ -45,8 +45,10 @@ const TWO_NETWORKS: &str = "guides/multi-network.md";
 const LINKERD: &str = "guides/migrating-from-linkerd.md";
 const IPAM: &str = "guides/ipam.md";
 /// Guides that another suite runs, with its file.
-const RUN_ELSEWHERE: [(&str, &str); 1] =
-    [("guides/migrating-from-istio.md", "e2e/tests/istio/mod.rs")];
+const RUN_ELSEWHERE: [(&str, &str); 2] = [
+    ("guides/migrating-from-istio.md", "e2e/tests/istio/mod.rs"),
+    ("guides/oauth2-proxy.md", "e2e/ingress/oauth2-proxy.sh"),
+];
 
 /// The exit status of `timeout` when it has ended its command.
 const TIMED_OUT: i32 = 124;
