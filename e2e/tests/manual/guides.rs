@@ -11,6 +11,7 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use e2e::handle::{HANG_TIMEOUT, Lab, SharedLab, StartOptions, eventually};
@@ -49,6 +50,9 @@ const RUN_ELSEWHERE: [(&str, &str); 2] = [
     ("guides/migrating-from-istio.md", "e2e/tests/istio/mod.rs"),
     ("guides/oauth2-proxy.md", "e2e/ingress/oauth2-proxy.sh"),
 ];
+
+/// Only guards against a hang. An unoptimized waypoint needs minutes to compile a Go module while other suites run.
+const BLOCK_TIMEOUT: Duration = HANG_TIMEOUT.saturating_mul(4);
 
 /// The exit status of `timeout` when it has ended its command.
 const TIMED_OUT: i32 = 124;
@@ -140,7 +144,7 @@ fn run_page(lab: &Lab, page: &str, inspect: fn(&Lab) -> Result<()>) -> Result<()
         let run = || run_script(lab, directory, &block.text);
         let result = match blocks.get(index + 1).filter(|next| next.language == "text") {
             None => run().map(drop),
-            Some(expected) => eventually(&expected.text, HANG_TIMEOUT, || {
+            Some(expected) => eventually(&expected.text, BLOCK_TIMEOUT, || {
                 let output = run()?;
                 ensure!(matches(&expected.text, &output), "got:\n{output}");
                 Ok(())
