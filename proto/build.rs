@@ -2,7 +2,7 @@
 //! Compiles the schemas with protox, so that building needs no protoc.
 
 /// Every schema, by owner.
-const SCHEMAS: [&str; 20] = [
+const SCHEMAS: [&str; 21] = [
     "istio/workload.proto",
     "istio/security.proto",
     "istio/zds.proto",
@@ -12,6 +12,7 @@ const SCHEMAS: [&str; 20] = [
     "mesh/handover.proto",
     "mesh/connection_logs.proto",
     "mesh/gateway.proto",
+    "mesh/gateway_policy.proto",
     "mesh/inbound_policy.proto",
     "mesh/plugin.proto",
     "mesh/waypoint.proto",
@@ -35,7 +36,8 @@ const SHARED_BYTES: [&str; 5] = [
 ];
 
 /// Rarely set fields, boxed to keep their messages small.
-const BOXED: [&str; 4] = [
+const BOXED: [&str; 5] = [
+    ".culvert.waypoint.HttpFilter.kind.external_auth",
     ".culvert.waypoint.Service.other_ports",
     ".istio.workload.Workload.linkerd",
     ".culvert.waypoint.Port.traffic_policy",

@@ -1234,3 +1234,105 @@ spec:
   policyName: culvert-validate-trafficextensions
   validationActions:
     - Deny
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  labels:
+    app: istiod
+  name: culvert-validate-gatewaypolicies
+spec:
+  failurePolicy: Fail
+  matchConditions:
+    - expression: "oldObject == null || has(oldObject.spec) != has(object.spec) || dyn(object).exists(k, !(k in ['apiVersion', 'kind', 'metadata', 'status']) && !(k in dyn(oldObject) && dyn(oldObject)[k] == dyn(object)[k]))"
+      name: changes-content
+  matchConstraints:
+    resourceRules:
+      - apiGroups:
+          - culvert.io
+        apiVersions:
+          - "*"
+        operations:
+          - CREATE
+          - UPDATE
+        resources:
+          - gatewaypolicies
+  validations:
+    - expression: "dyn(object).filter(k, k != 'spec' && !(k in ['apiVersion', 'kind', 'metadata', 'status'])).size() == 0"
+      messageExpression: "'unknown top-level field: ' + dyn(object).filter(k, k != 'spec' && !(k in ['apiVersion', 'kind', 'metadata', 'status'])).join(' ')"
+    - expression: "!has(variables.spec.clientAddresses) || (variables.spec.clientAddresses != null)"
+      message: "spec.clientAddresses: has no value; set one or remove the key"
+    - expression: "!has(variables.spec.clientAddresses) || !has(variables.spec.clientAddresses.allow) || (variables.spec.clientAddresses.allow != null)"
+      message: "spec.clientAddresses.allow: has no value; set one or remove the key"
+    - expression: "!has(variables.spec.clientAddresses) || !has(variables.spec.clientAddresses.deny) || (variables.spec.clientAddresses.deny != null)"
+      message: "spec.clientAddresses.deny: has no value; set one or remove the key"
+    - expression: "!has(variables.spec.clientCertificates) || (variables.spec.clientCertificates != null)"
+      message: "spec.clientCertificates: has no value; set one or remove the key"
+    - expression: "!has(variables.spec.requestBody) || (variables.spec.requestBody != null)"
+      message: "spec.requestBody: has no value; set one or remove the key"
+    - expression: "!dyn(object).metadata.?annotations[?'kubectl.kubernetes.io/last-applied-configuration'].orValue('').matches('\"spec\":.*\"(allow|clientAddresses|clientCertificates|deny|requestBody)\":null') || oldObject != null && dyn(oldObject).metadata.?annotations[?'kubectl.kubernetes.io/last-applied-configuration'].orValue('') == dyn(object).metadata.?annotations[?'kubectl.kubernetes.io/last-applied-configuration'].orValue('')"
+      messageExpression: "'spec: a key has no value; set one or remove the key: ' + dyn(object).metadata.?annotations[?'kubectl.kubernetes.io/last-applied-configuration'].orValue('').find('\"spec\":.*\"(allow|clientAddresses|clientCertificates|deny|requestBody)\":null').find('[^,{]*$')"
+    - expression: "(variables.spec.all(k, k in ['clientAddresses', 'clientCertificates', 'compression', 'errorPages', 'requestBody', 'requestId', 'targetRefs']))"
+      messageExpression: "'spec: unknown field:' + (variables.spec.filter(k, !(k in ['clientAddresses', 'clientCertificates', 'compression', 'errorPages', 'requestBody', 'requestId', 'targetRefs'])).map(k, ' ' + k).join())"
+    - expression: "!has(variables.spec.clientAddresses) || (variables.spec.clientAddresses.all(k, k in ['allow', 'deny']))"
+      messageExpression: "'spec.clientAddresses: unknown field:' + (has(variables.spec.clientAddresses) ? (variables.spec.clientAddresses.filter(k, !(k in ['allow', 'deny'])).map(k, ' ' + k).join()) : '')"
+    - expression: "!has(variables.spec.clientCertificates) || (variables.spec.clientCertificates.all(k, k in ['crlSecrets']))"
+      messageExpression: "'spec.clientCertificates: unknown field:' + (has(variables.spec.clientCertificates) ? (variables.spec.clientCertificates.filter(k, !(k in ['crlSecrets'])).map(k, ' ' + k).join()) : '')"
+    - expression: "!has(variables.spec.compression) || (variables.spec.compression.all(k, k in ['algorithms', 'contentTypes', 'minSize']))"
+      messageExpression: "'spec.compression: unknown field:' + (has(variables.spec.compression) ? (variables.spec.compression.filter(k, !(k in ['algorithms', 'contentTypes', 'minSize'])).map(k, ' ' + k).join()) : '')"
+    - expression: "!has(variables.spec.errorPages) || variables.spec.errorPages == null || variables.spec.errorPages.all(x0, (x0.all(k, k in ['body', 'contentType', 'source', 'statusCodes'])))"
+      messageExpression: "'spec.errorPages[]: unknown field:' + (has(variables.spec.errorPages) ? variables.spec.errorPages.map(x0, (x0.filter(k, !(k in ['body', 'contentType', 'source', 'statusCodes'])).map(k, ' ' + k).join())).join() : '')"
+    - expression: "!has(variables.spec.requestBody) || (variables.spec.requestBody.all(k, k in ['maxSize']))"
+      messageExpression: "'spec.requestBody: unknown field:' + (has(variables.spec.requestBody) ? (variables.spec.requestBody.filter(k, !(k in ['maxSize'])).map(k, ' ' + k).join()) : '')"
+    - expression: "!has(variables.spec.requestId) || (variables.spec.requestId.all(k, k in ['keep']))"
+      messageExpression: "'spec.requestId: unknown field:' + (has(variables.spec.requestId) ? (variables.spec.requestId.filter(k, !(k in ['keep'])).map(k, ' ' + k).join()) : '')"
+    - expression: "!has(variables.spec.targetRefs) || variables.spec.targetRefs == null || variables.spec.targetRefs.all(x0, (x0.all(k, k in ['group', 'kind', 'name', 'sectionName'])))"
+      messageExpression: "'spec.targetRefs[]: unknown field:' + (has(variables.spec.targetRefs) ? variables.spec.targetRefs.map(x0, (x0.filter(k, !(k in ['group', 'kind', 'name', 'sectionName'])).map(k, ' ' + k).join())).join() : '')"
+    - expression: "!has(variables.spec.clientAddresses) || !has(variables.spec.clientAddresses.allow) || variables.spec.clientAddresses.allow == null || variables.spec.clientAddresses.allow.all(x0, (x0.matches('^((25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])([.](25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])){3}(/(3[0-2]|[12]?[0-9]))?|([0-9a-fA-F]{0,4}:){2,8}[0-9a-fA-F.]*(/(12[0-8]|1[01][0-9]|[1-9]?[0-9]))?)$')))"
+      message: "spec.clientAddresses.allow[]: must be an IP address or a CIDR block"
+    - expression: "!has(variables.spec.clientAddresses) || !has(variables.spec.clientAddresses.deny) || variables.spec.clientAddresses.deny == null || variables.spec.clientAddresses.deny.all(x0, (x0.matches('^((25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])([.](25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])){3}(/(3[0-2]|[12]?[0-9]))?|([0-9a-fA-F]{0,4}:){2,8}[0-9a-fA-F.]*(/(12[0-8]|1[01][0-9]|[1-9]?[0-9]))?)$')))"
+      message: "spec.clientAddresses.deny[]: must be an IP address or a CIDR block"
+    - expression: "(has(variables.spec.targetRefs) && dyn(variables.spec.targetRefs) != '')"
+      message: "spec: targetRefs is required"
+    - expression: "!has(variables.spec.targetRefs) || (variables.spec.targetRefs != null && variables.spec.targetRefs.size() > 0)"
+      message: "spec.targetRefs: must not be empty"
+    - expression: "!has(variables.spec.targetRefs) || (variables.spec.targetRefs.size() <= 16)"
+      message: "spec.targetRefs: is longer than 16"
+    - expression: "!has(variables.spec.targetRefs) || variables.spec.targetRefs == null || variables.spec.targetRefs.all(x0, (has(x0.group) && dyn(x0.group) != ''))"
+      message: "spec.targetRefs[]: group is required"
+    - expression: "!has(variables.spec.targetRefs) || variables.spec.targetRefs == null || variables.spec.targetRefs.all(x0, (has(x0.kind) && dyn(x0.kind) != ''))"
+      message: "spec.targetRefs[]: kind is required"
+    - expression: "!has(variables.spec.targetRefs) || variables.spec.targetRefs == null || variables.spec.targetRefs.all(x0, (has(x0.name) && dyn(x0.name) != ''))"
+      message: "spec.targetRefs[]: name is required"
+    - expression: "!has(variables.spec.targetRefs) || variables.spec.targetRefs == null || variables.spec.targetRefs.all(x0, (x0.group + '/' + x0.kind in ['gateway.networking.k8s.io/Gateway', 'gateway.networking.k8s.io/ListenerSet', 'gateway.networking.k8s.io/HTTPRoute', 'gateway.networking.k8s.io/GRPCRoute', 'networking.istio.io/Gateway', 'networking.istio.io/VirtualService', 'networking.k8s.io/Ingress', 'apps/Deployment']))"
+      message: "spec.targetRefs[]: group and kind must name a Gateway, ListenerSet, HTTPRoute, GRPCRoute, VirtualService, Ingress or Deployment"
+    - expression: "!has(variables.spec.clientAddresses) || !has(variables.spec.clientAddresses.allow) || (variables.spec.clientAddresses.allow != null && variables.spec.clientAddresses.allow.size() > 0)"
+      message: "spec.clientAddresses.allow: must not be empty"
+    - expression: "!has(variables.spec.clientCertificates) || (has(variables.spec.clientCertificates.crlSecrets) && dyn(variables.spec.clientCertificates.crlSecrets) != '')"
+      message: "spec.clientCertificates: crlSecrets is required"
+    - expression: "!has(variables.spec.clientCertificates) || !has(variables.spec.clientCertificates.crlSecrets) || (variables.spec.clientCertificates.crlSecrets != null && variables.spec.clientCertificates.crlSecrets.size() > 0)"
+      message: "spec.clientCertificates.crlSecrets: must not be empty"
+    - expression: "!has(variables.spec.requestBody) || (has(variables.spec.requestBody.maxSize) && dyn(variables.spec.requestBody.maxSize) != '')"
+      message: "spec.requestBody: maxSize is required"
+    - expression: "!has(variables.spec.requestBody) || !has(variables.spec.requestBody.maxSize) || (string(variables.spec.requestBody.maxSize).matches('^[0-9]+([.][0-9]+)?([kMGT]|[KMGT]i)?$'))"
+      message: "spec.requestBody.maxSize: must be a number of bytes, such as 10Mi"
+    - expression: "!has(variables.spec.compression) || !has(variables.spec.compression.minSize) || (string(variables.spec.compression.minSize).matches('^[0-9]+([.][0-9]+)?([kMGT]|[KMGT]i)?$'))"
+      message: "spec.compression.minSize: must be a number of bytes, such as 1Ki"
+    - expression: "!has(variables.spec.errorPages) || variables.spec.errorPages == null || variables.spec.errorPages.all(x0, (has(x0.statusCodes) && dyn(x0.statusCodes) != ''))"
+      message: "spec.errorPages[]: statusCodes is required"
+    - expression: "!has(variables.spec.errorPages) || variables.spec.errorPages == null || variables.spec.errorPages.all(x1, !has(x1.statusCodes) || x1.statusCodes == null || x1.statusCodes.all(x0, (string(x0).matches('^[45]([0-9][0-9]|xx)$'))))"
+      message: "spec.errorPages[].statusCodes[]: must be a status from 400 to 599, 4xx or 5xx"
+  variables:
+    - expression: "has(object.spec) ? dyn(object.spec) : dyn({})"
+      name: spec
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  labels:
+    app: istiod
+  name: culvert-validate-gatewaypolicies
+spec:
+  policyName: culvert-validate-gatewaypolicies
+  validationActions:
+    - Deny

@@ -8,6 +8,7 @@ resources:
 - quota.yaml
 - crds.yaml
 - crds-traffic.yaml
+- crds-gateway.yaml
 - admission.yaml
 - istiod-lite.yaml
 - redirect.yaml

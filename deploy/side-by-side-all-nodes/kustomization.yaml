@@ -5,9 +5,9 @@ kind: Kustomization
 resources:
 - ../base
 - renamed.yaml
-# Of the base, only the admission policies and the quota remain.
+# Of the base, only the admission policies, the quota and Culvert's own CRD remain.
 patches:
-- target: {kind: CustomResourceDefinition|Namespace}
+- target: {kind: CustomResourceDefinition|Namespace, name: .*\.istio\.io|istio-system}
   patch: '{$patch: delete, apiVersion: v1, kind: Any, metadata: {name: any}}'
 - target: {name: istiod|istiod-clusterrole-istio-system|istio-cni|istio-cni-own-node|istio-cni-node|ztunnel}
   patch: '{$patch: delete, apiVersion: v1, kind: Any, metadata: {name: any}}'

@@ -133,6 +133,18 @@ fn has_unique_names(list: &[Value]) -> bool {
     names.len() == list.len()
 }
 
+/// Adds the annotation with which Helm leaves CRDs in place. Returns their number.
+fn keep_crds(objects: &mut Objects) -> usize {
+    let mut crds = 0;
+    for object in objects.values_mut() {
+        if object["kind"] == "CustomResourceDefinition" {
+            object["metadata"]["annotations"] = json!({"helm.sh/resource-policy": "keep"});
+            crds += 1;
+        }
+    }
+    crds
+}
+
 #[test]
 fn kustomize_and_helm_render_the_same_objects() -> Result<()> {
     let kustomized = kustomized(Path::new(DEPLOY))?;
@@ -144,14 +156,7 @@ fn kustomize_and_helm_render_the_same_objects() -> Result<()> {
     expected
         .remove("Namespace /istio-system")
         .context("no Namespace")?;
-    let mut crds = 0;
-    for object in expected.values_mut() {
-        if object["kind"] == "CustomResourceDefinition" {
-            object["metadata"]["annotations"] = json!({"helm.sh/resource-policy": "keep"});
-            crds += 1;
-        }
-    }
-    assert_eq!(crds, 15, "each CRD occurs once");
+    assert_eq!(keep_crds(&mut expected), 16, "each CRD occurs once");
     let rendered = helm(&[])?;
     assert_eq!(changes(&expected, &rendered), BTreeMap::new());
     assert_eq!(rendered.len(), expected.len());
@@ -508,7 +513,9 @@ fn kustomize_and_helm_render_the_same_side_by_side_install() -> Result<()> {
         (all_nodes, "revision=culvert,allNodes=true"),
         (Path::new(DEPLOY).join("side-by-side"), "revision=culvert"),
     ] {
-        let changed = changes(&helm(&[values])?, &kustomized(&dir)?);
+        let mut expected = kustomized(&dir)?;
+        assert_eq!(keep_crds(&mut expected), 1, "only Culvert's own CRD");
+        let changed = changes(&helm(&[values])?, &expected);
         assert_eq!(
             changed,
             BTreeMap::new(),
@@ -526,6 +533,7 @@ fn a_side_by_side_install_shares_no_name_and_no_pod_with_istio() -> Result<()> {
     for name in beside.keys() {
         let is_distinct = name.ends_with("-culvert")
             || name.contains("/culvert-")
+            || name.ends_with(".culvert.io")
             || name.starts_with("ResourceQuota ");
         ensure!(is_distinct, "{name}");
     }
@@ -591,8 +599,10 @@ fn without_ingress_the_control_plane_has_no_right_to_other_secrets() -> Result<(
 #[test]
 fn crds_can_be_omitted_and_mesh_config_can_be_set() -> Result<()> {
     let (all, without) = (helm(&[])?, helm(&["crds=false"])?);
-    let is_crd = |name: &&String| name.starts_with("CustomResourceDefinition ");
-    let expected: Vec<&String> = all.keys().filter(|name| !is_crd(name)).collect();
+    let is_istios = |name: &&String| {
+        name.starts_with("CustomResourceDefinition ") && name.ends_with(".istio.io")
+    };
+    let expected: Vec<&String> = all.keys().filter(|name| !is_istios(name)).collect();
     assert_eq!(without.keys().collect::<Vec<_>>(), expected);
     assert_eq!(all.len() - without.len(), 15);
 

@@ -12,7 +12,7 @@ use ca::authenticate::{JwksAuthenticator, NodeAuthorizer, TokenSource};
 use ca::signing::CaMaterial;
 use ca::{CaSource, ReloadableCa, SecretPoller, signing};
 use model::deployment::{Reconciler, WaypointSettings};
-use model::index::{Index, Startup};
+use model::index::{Index, IngressSupport, Startup};
 use multicluster::RemoteClusters;
 use ops::health::Readiness;
 use ops::metrics::Metrics;
@@ -42,6 +42,7 @@ use crate::controllers::plugin_sync::PluginSync;
 use crate::controllers::root_configmaps::{REVOCATION_LISTS, ROOTS};
 use crate::controllers::status::StatusSink;
 use crate::controllers::{gateways, root_configmaps};
+use crate::first_release::FirstRelease;
 use crate::inputs::UnknownInputs;
 use crate::inputs::exchange::CopyExchange;
 use crate::inputs::storage::{Location, Validity};
@@ -110,6 +111,14 @@ pub async fn start(
             )
         }
     };
+    if cluster.first_release(&deployed, &config.ca).await == FirstRelease::Earlier
+        && config.kubernetes_ingress.is_none()
+    {
+        tracing::info!(
+            "Ingresses are not served in an upgraded installation without ENABLE_KUBERNETES_INGRESS=true"
+        );
+        config.kubernetes_ingress = Some(false);
+    }
     let validity = Validity {
         max_age: config.stored_max_age,
         valid_from: cluster
@@ -141,6 +150,16 @@ pub async fn start(
             Some(IstiodDetector::start(client, namespace, timers, drain.clone()).await)
         }
     };
+
+    // Locks that cannot be read must not take the Ingresses from running gateways.
+    let serving_istiod = istiod
+        .clone()
+        .filter(|istiod| config.kubernetes_ingress.is_none() && istiod.has_seen_live_istiod());
+    let index = index.with_ingress_support(match (config.kubernetes_ingress, &serving_istiod) {
+        (Some(false), _) => IngressSupport::Off,
+        (_, Some(_)) => IngressSupport::LeftToIstiod,
+        (_, None) => IngressSupport::On,
+    });
 
     let remotes = cluster.remotes(&config, &metrics)?;
     let xds_cache = Arc::new(XdsCache::default());
@@ -176,6 +195,7 @@ pub async fn start(
         remotes,
         restored,
         offers: offered,
+        serving_istiod,
     };
     let (leadership, election) =
         cluster.leadership(&deployed, &config.replica, config.lease, drain.clone());

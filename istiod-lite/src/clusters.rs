@@ -36,6 +36,7 @@ use self::fetched::FetchedInputs;
 use self::offers::{Offer, Offered, Offers};
 use self::stored::Restored;
 use crate::config::Config;
+use crate::controllers::istiod_detector::IstiodDetector;
 use crate::controllers::jwks::JwksFetcher;
 use crate::controllers::status::{CONCURRENT_STATUS_WRITES, StatusQueue, StatusSink};
 use crate::inputs::exchange::CopyExchange;
@@ -112,6 +113,7 @@ pub struct Controller {
     reported: BTreeSet<String>,
     fetched: FetchedInputs,
     offers: mpsc::Receiver<Offer>,
+    serving_istiod: Option<IstiodDetector>,
 }
 
 /// Where the controller's objects come from.
@@ -120,6 +122,8 @@ pub(crate) struct Sources {
     pub(crate) remotes: Option<RemoteClusters>,
     pub(crate) restored: Restored,
     pub(crate) offers: mpsc::Receiver<Offer>,
+    /// Set while Kubernetes' Ingresses are left to Istio's control plane.
+    pub(crate) serving_istiod: Option<IstiodDetector>,
 }
 
 impl Controller {
@@ -140,6 +144,7 @@ impl Controller {
             source: sources.own,
             remotes: sources.remotes,
             offers: sources.offers,
+            serving_istiod: sources.serving_istiod,
             remote_timeout: config.remote_cluster_timeout,
             state: state.clone(),
             reported: BTreeSet::new(),
@@ -257,6 +262,11 @@ impl Controller {
                 }
                 _ = periodic.tick() => {
                     if let Some(changes) = remote::remove_unlinked(&self.state) {
+                        self.publish_changes(changes);
+                    }
+                    if self.serving_istiod.take_if(|istiod| !istiod.presence().is_live()).is_some() {
+                        let changes = self.state.index.write().serve_ingresses();
+                        let changes = self.fetched.with_new(changes).await;
                         self.publish_changes(changes);
                     }
                     self.check_mixed_ztunnels(&mut mixed_checked);

@@ -79,6 +79,8 @@ pub struct Config {
     pub proxies: http_client::Proxies,
     /// Whether ingress gateways are deployed and configured.
     pub ingress: bool,
+    /// Whether they serve Kubernetes' Ingresses. `None` leaves it to the installation's age and to istiod's presence.
+    pub kubernetes_ingress: Option<bool>,
     /// Pod settings of deployed waypoints and ingress gateways.
     pub waypoint_pods: PodSettings,
     /// Log format and filter.
@@ -189,6 +191,9 @@ impl Config {
         let installation = Installation {
             linkerd: linkerd(&mut reader),
             cidr_groups: reader.parse("CIDR_GROUPS_ENABLED"),
+            ingress_namespace: Some(reader.parse::<String>("K8S_INGRESS_NS"))
+                .filter(|namespace| !namespace.is_empty())
+                .unwrap_or_else(|| mesh.root_namespace.clone()),
             consent: consent(&mut reader, &mesh.root_namespace),
             ..Installation::new(mesh.root_namespace.clone(), &revisions)
         };
@@ -242,6 +247,10 @@ impl Config {
             jwks_roots: reader.parse("JWKS_EXTRA_ROOTS"),
             proxies: http_client::Proxies::read(&mut reader),
             ingress: reader.parse("ENABLE_INGRESS"),
+            kubernetes_ingress: reader
+                .parse::<String>("ENABLE_KUBERNETES_INGRESS")
+                .parse()
+                .ok(),
             waypoint_pods: waypoint_pods(&mut reader),
             log: reader.log(),
             source,
@@ -291,6 +300,7 @@ fn consent(reader: &mut Reader<'_>, own_namespace: &str) -> Consent {
     Consent {
         operator_namespaces: [own_namespace.to_owned()].into(),
         network_gateways: namespaces(reader, "NETWORK_GATEWAY_NAMESPACES"),
+        acme_solvers: namespaces(reader, "ACME_SOLVER_NAMESPACES"),
         privileged_gateways: namespaces(reader, "PRIVILEGED_GATEWAY_NAMESPACES"),
         istio_gateways,
         namespace_budget: reader.value("NAMESPACE_BUDGET_MIB", |text| match text.parse::<u16>() {

@@ -31,6 +31,7 @@ mod cluster_probe;
 pub mod clusters;
 pub mod config;
 mod controllers;
+mod first_release;
 mod injector;
 mod inputs;
 mod linkerd;

@@ -81,6 +81,7 @@ fn service(routes: usize) -> Service {
         missing_as_empty: false,
     };
     let route = |index: usize| HttpRoute {
+        policies: Vec::new(),
         rate_limit: None,
         kind: "HTTPRoute".into(),
         namespace: "shop".into(),

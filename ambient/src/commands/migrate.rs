@@ -3,7 +3,9 @@
 //!
 //! It reads a cluster or manifest files, and changes nothing. [`linkerd`] does the same for Linkerd.
 
+mod envoy_filters;
 mod findings;
+mod ingress;
 mod inventory;
 mod linkerd;
 mod policies;

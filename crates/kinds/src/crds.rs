@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
+use crate::gateway_policy::GatewayPolicySpec;
 use crate::istio::destination_rule::DestinationRuleSpec;
 use crate::istio::extension::{
     RequestAuthenticationSpec, TelemetrySpec, TrafficExtensionSpec, WasmPluginSpec,
@@ -27,10 +28,11 @@ use crate::schema::OpenApiSchema;
 const DEPLOY_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/base");
 
 /// The name, header and CRDs of each file.
-fn files() -> [(&'static str, &'static str, Vec<Crd>); 2] {
+fn files() -> [(&'static str, &'static str, Vec<Crd>); 3] {
     [
         ("crds.yaml", MESH_HEADER, mesh_crds()),
         ("crds-traffic.yaml", TRAFFIC_HEADER, traffic_crds()),
+        ("crds-gateway.yaml", GATEWAY_HEADER, gateway_crds()),
     ]
 }
 
@@ -51,6 +53,12 @@ const TRAFFIC_HEADER: &str = "\
 #
 # Unknown fields are preserved: pruning one could change the meaning of a rule. The control plane counts an unknown field
 # as an error in its rule, and reports it in the object's status.
+";
+
+const GATEWAY_HEADER: &str = "\
+# SPDX-License-Identifier: Apache-2.0
+# The CRD of Culvert's own kind. A cluster that has Istio's CRDs needs it too. Generated from the types in crates/kinds,
+# and checked by a test there: `BLESS=1 cargo test -p kinds definitions` writes this file.
 ";
 
 struct Crd {
@@ -212,6 +220,21 @@ fn traffic_crds() -> Vec<Crd> {
     ]
 }
 
+fn gateway_crds() -> Vec<Crd> {
+    vec![Crd {
+        columns: &[(
+            "Accepted",
+            ".status.conditions[?(@.type==\"culvert.io/GatewayAccepted\")].reason",
+        )],
+        ..Crd::new(
+            Kind::GatewayPolicy,
+            "Client addresses, limits, compression and error pages at an ingress gateway",
+            "gwp",
+            GatewayPolicySpec::schema(),
+        )
+    }]
+}
+
 /// The kinds that are only reported. Their CRDs let a chart that has one of them install.
 fn reported_crds() -> [Crd; 4] {
     let any = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
@@ -288,6 +311,8 @@ impl Crd {
                 })
             })
             .collect();
+        let categories = self.kind.is_istio().then(|| "istio-io".to_owned());
+        let categories = Vec::from_iter(categories.into_iter().chain([group.replace('.', "-")]));
         json!({
             "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
             "metadata": {"name": format!("{plural}.{group}"), "labels": {"app": "istiod"}},
@@ -297,7 +322,7 @@ impl Crd {
                     "kind": self.kind.name(), "listKind": format!("{}List", self.kind.name()),
                     "plural": plural, "singular": self.kind.name().to_lowercase(),
                     "shortNames": Vec::from_iter(Some(self.short_name).filter(|name| !name.is_empty())),
-                    "categories": ["istio-io", group.replace('.', "-")],
+                    "categories": categories,
                 },
                 "versions": versions,
             },

@@ -7,6 +7,7 @@
 //! | modules | job |
 //! |---|---|
 //! | `kubernetes`, `secret`, `gateway_api`, `istio`, `cilium` | the API types, all exported from the crate root |
+//! | [`gateway_policy`] | Culvert's own kind |
 //! | [`linkerd`] | Linkerd's API types and annotations |
 //! | [`slim`] | built-in kinds with few fields, for address management |
 //! | [`labels`] | label selectors: validation and matching |
@@ -26,6 +27,7 @@ pub mod diagnostic;
 mod documents;
 mod event;
 mod gateway_api;
+pub mod gateway_policy;
 mod istio;
 mod kubernetes;
 pub mod labels;
@@ -49,6 +51,7 @@ pub use diagnostic::{Diagnostic, Severity};
 pub use documents::{Document, Documents};
 pub use event::{Batch, Event, Events};
 pub use gateway_api::*;
+pub use gateway_policy::GatewayPolicy;
 pub use istio::*;
 pub use k8s_openapi;
 pub use kubernetes::*;

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::cilium::CiliumCIDRGroup;
 use crate::defect::Defect;
 use crate::gateway_api::*;
+use crate::gateway_policy::GatewayPolicy;
 use crate::istio::*;
 use crate::kubernetes::*;
 use crate::linkerd::{
@@ -297,6 +298,9 @@ objects! {
         Telemetry, "telemetries", Namespace, with_status, "telemetry.istio.io", ["v1", "v1alpha1"];
         WasmPlugin, "wasmplugins", Namespace, with_status, "extensions.istio.io", ["v1alpha1"];
         TrafficExtension, "trafficextensions", Namespace, with_status, "extensions.istio.io", ["v1alpha1"];
+        IngressClass, "ingressclasses", Cluster, without_status, "networking.k8s.io", ["v1"];
+        Ingress, "ingresses", Namespace, with_status, "networking.k8s.io", ["v1"];
+        GatewayPolicy, "gatewaypolicies", Namespace, with_status, "culvert.io", ["v1alpha1"];
     }
     advisory {
         NetworkPolicy, "networkpolicies", Namespace, without_status, "networking.k8s.io", ["v1"];
@@ -355,6 +359,7 @@ defects!(
     AuthorizationPolicy,
     DestinationRule,
     Gateway,
+    GatewayPolicy,
     IstioGateway,
     ListenerSet,
     PeerAuthentication,
@@ -427,9 +432,12 @@ impl Kind {
         self.group() == SECURITY_GROUP
     }
 
-    /// Whether the kind is a security resource of Istio or Linkerd, or a plugin.
+    /// Whether the kind is a security resource of Istio or Linkerd, a plugin or a GatewayPolicy.
     pub fn restricts_access(self) -> bool {
-        self.is_security() || self.is_plugin() || self.group() == crate::linkerd::POLICY_GROUP
+        self.is_security()
+            || self.is_plugin()
+            || self == Self::GatewayPolicy
+            || self.group() == crate::linkerd::POLICY_GROUP
     }
 
     /// Whether the kind runs a plugin, which may restrict access.
@@ -467,6 +475,8 @@ impl Kind {
                 | Self::Telemetry
                 | Self::WasmPlugin
                 | Self::TrafficExtension
+                | Self::GatewayPolicy
+                | Self::Ingress
                 | Self::EgressNetwork
                 | Self::HTTPLocalRateLimitPolicy
         ) || self.controller_status_list().is_some()

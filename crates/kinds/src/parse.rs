@@ -106,7 +106,7 @@ impl From<DecodeError> for Finding {
 pub enum SecurityImpact {
     /// No security resource is lost.
     None,
-    /// A security resource is lost. This placeholder has its metadata and status, and [`Loss::Spec`]. Plugins and
+    /// A security resource is lost. This placeholder has its metadata and status, and [`Loss::Spec`]. Plugins, GatewayPolicies and
     /// the kinds of `policy.linkerd.io` count as such, as do objects with TLS origination. These also keep the
     /// readable fields of their spec.
     Policy(PackedObject),
@@ -125,14 +125,14 @@ impl SecurityImpact {
         // The parser does not know whether Linkerd support is enabled, so Linkerd's kinds never block other objects.
         let unidentified = match kind {
             _ if kind.group() == POLICY_GROUP || originates_tls => Self::None,
-            _ if kind.is_security() || kind.is_plugin() => Self::Unknown,
+            _ if kind.restricts_access() => Self::Unknown,
             _ => return Self::None,
         };
         let Ok(key) = key_of(node, kind) else {
             return unidentified;
         };
         let (mut rest, mut dropped) = (select_keys(node, &repair::SECTIONS), Vec::new());
-        if kind.is_plugin() || kind.is_linkerd() || originates_tls {
+        if kind.is_plugin() || kind.is_linkerd() || kind == Kind::GatewayPolicy || originates_tls {
             rest = select_keys(node, &["metadata", "spec", "status"]);
             let decodes = |part: Node<'_>| read(&part, &key).is_ok();
             readable::drop_unreadable(&mut rest, "", &decodes, &mut dropped);

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Message bodies. They are streamed frame by frame and counted, never buffered whole.
 
+pub(crate) mod compressed;
 pub(crate) mod grpc_messages;
 pub(crate) mod replay;
 pub(crate) mod timer;

@@ -13,6 +13,7 @@ use hbone::wire::MalformedRequest;
 use hbone::{InnerTunnelError, OpenError, TunnelError};
 use http::StatusCode;
 use l7_rules::authz::jwt::JwtError;
+use l7_rules::gateway_policy::BodyLimit;
 use l7_rules::traffic::circuit_breaker::Overflow;
 use mesh::failover::FailureDomain;
 use mesh::{NoEndpoint, Service};
@@ -29,7 +30,7 @@ pub enum Failure {
     /// A policy denies it, or a policy that this waypoint's pod refers to is missing.
     #[error("{0}")]
     Denied(Arc<str>),
-    /// The ext_authz server of a CUSTOM policy did not allow the request.
+    /// The ext_authz server of a CUSTOM policy or an ExternalAuth filter did not allow the request.
     #[error("{0}")]
     ExtAuthzDenied(Arc<str>),
     #[error("{0}")]
@@ -49,6 +50,8 @@ pub enum Failure {
     ClientProtocol(TunnelError),
     #[error("invalid HTTP from the client: {0}")]
     ClientHttp(Arc<str>),
+    #[error("{0}")]
+    BodyTooLarge(BodyLimit),
     /// The client sent no valid TLS ClientHello.
     #[error("invalid TLS from the client: {0}")]
     ClientTls(Arc<str>),
@@ -320,6 +323,7 @@ impl Failure {
             Self::Malformed(_)
             | Self::ClientProtocol(_)
             | Self::ClientHttp(_)
+            | Self::BodyTooLarge(_)
             | Self::ClientTls(_) => Flag::DownstreamProtocolError,
             Self::Jwt(_) | Self::ClientHandshake(_) | Self::Revoked(_) | Self::Certificate(_) => {
                 Flag::Identity
@@ -364,6 +368,7 @@ impl Failure {
             | Self::ClientProtocol(_)
             | Self::ClientHttp(_)
             | Self::ClientTls(_) => StatusCode::BAD_REQUEST,
+            Self::BodyTooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
             Self::RateLimited(_) => StatusCode::TOO_MANY_REQUESTS,
             Self::Timeout => StatusCode::GATEWAY_TIMEOUT,
             Self::Plugin { fault, .. } => fault.status(),

@@ -79,6 +79,22 @@ pub fn decide(policies: &PolicySet, conn: &ConnectionAttrs) -> ConnectionVerdict
     }
 }
 
+/// Why the GatewayPolicies of its listener refuse a TCP or TLS connection, if they do.
+pub(crate) fn listener_denial(xds: &XdsState, conn: &ConnectionAttrs) -> Option<Arc<str>> {
+    let server_name = conn.server_name.get().and_then(Option::as_deref);
+    let policies = xds
+        .listeners
+        .as_ref()?
+        .connection_policies(conn.destination.port(), server_name);
+    Some(
+        policies
+            .check_address(Some(conn.source_ip))
+            .err()?
+            .to_string()
+            .into(),
+    )
+}
+
 /// A snapshot of the policies and JWT rules that apply to one destination.
 #[derive(Debug, Clone)]
 pub struct EffectivePolicies {

@@ -39,6 +39,9 @@ const MAX_MIRRORED_REQUESTS: usize = 1024;
 /// Limit on the request bodies buffered for ext_authz at one time.
 const MAX_BUFFERED_BODY_BYTES: usize = 64 << 20;
 
+/// Limit on the memory of the encoders that compress responses. Further responses are not compressed.
+const MAX_COMPRESSION_BYTES: usize = 128 << 20;
+
 pub struct Proxy {
     pub local: LocalInfo,
     pub state: Arc<SharedState>,
@@ -67,6 +70,8 @@ pub struct Proxy {
     pub(crate) mirror_quota: Quota,
     /// The bytes that are buffered for ext_authz, by the namespace of their client.
     pub(crate) body_quota: Quota,
+    /// The memory of encoders, by the namespace of their route.
+    pub(crate) compression_quota: Quota,
     per_worker: Box<[WorkerPools]>,
 }
 
@@ -105,6 +110,7 @@ impl Proxy {
             connection_quota: quota(parts.limits.connections),
             mirror_quota: quota(MAX_MIRRORED_REQUESTS),
             body_quota: quota(MAX_BUFFERED_BODY_BYTES),
+            compression_quota: quota(MAX_COMPRESSION_BYTES),
             hostnames: DnsCache::new(&parts.local.namespace),
             local: parts.local,
             state: parts.state,
@@ -153,7 +159,8 @@ impl Proxy {
                 Ok(effective) => effective,
                 Err(error) => return ConnectionVerdict::Missing(error.to_string().into()),
             };
-            let denial = effective.authorize_tcp(attrs).err();
+            let denial = policy::listener_denial(&xds, attrs);
+            let denial = denial.or_else(|| effective.authorize_tcp(attrs).err());
             let denial = denial.or_else(|| attrs.routed.get()?.check(&xds, attrs).err());
             let caller = InboundCaller::from(attrs);
             let denial = denial.or_else(|| caller.connection_denial(&xds, attrs.endpoint.get()?));

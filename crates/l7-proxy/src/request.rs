@@ -5,7 +5,7 @@
 //!  validate ─► admit ──────► match_route ─► select_backend ─► upstream_request ─► attempts ─► client_response
 //!              ext_authz,    rate limit,    cross-namespace   route filters,      retries,    route filters
 //!              JWT, RBAC,    local reply    checks            mirrors             timeouts
-//!              plugins
+//!              plugins       ExternalAuth
 //! ```
 //!
 //! Each request is authorized with the policies that are current when it arrives. Bodies are streamed in both
@@ -17,6 +17,7 @@ mod attempt;
 mod callout;
 mod checkout;
 mod filter;
+mod gateway_policy;
 mod grpc_web;
 mod ingress;
 mod mirror;
@@ -53,6 +54,8 @@ use l7_rules::validate::framing::FramingResult;
 use self::admission::ExtraHeaders;
 use self::attempt::{Forwarder, Origin, UpstreamRequest, UpstreamState};
 use self::filter::{FILTERS, FILTERS_WITH_PLUGINS, Filter as _, FilterRequest, FilterState};
+use self::gateway_policy::RequestPolicies;
+use self::outgoing::REQUEST_ID;
 use self::reauthorize::RewrittenRequest;
 pub(crate) use self::reply::LocalReply;
 use self::target::{CurrentPort, UpstreamTarget};
@@ -121,6 +124,7 @@ struct RequestContext<'c> {
     reentries: u8,
     /// Set if the request is translated from gRPC-Web.
     grpc_web: Option<grpc_web::Encoding>,
+    gateway_policies: RequestPolicies,
 }
 
 /// A validated request from the client.
@@ -186,6 +190,7 @@ impl<'c> RequestContext<'c> {
             handshakes: None,
             reentries: 0,
             grpc_web: None,
+            gateway_policies: RequestPolicies::of_listener(downstream, head),
         }
     }
 
@@ -195,6 +200,15 @@ impl<'c> RequestContext<'c> {
             Ok(Forwarded::Response(mut response, upstream)) => {
                 FILTERS.on_response(&self.filters, response.headers_mut());
                 self.extra_headers.apply(response.headers_mut());
+                if self
+                    .gateway_policies
+                    .replace_error(&mut response, &self.record)
+                {
+                    // The backend's body is not read, so its connection is not reused.
+                    return response.map(|body| ResponseBody::new(body, self.record, None, None));
+                }
+                self.gateway_policies
+                    .compress(self.downstream, &mut response);
                 let (lease, deadline) = (upstream.lease, upstream.deadline);
                 response.map(|body| ResponseBody::new(body, self.record, lease, deadline))
             }
@@ -215,6 +229,9 @@ impl<'c> RequestContext<'c> {
     fn local_response(&mut self, mut reply: LocalReply) -> Response<AnyBody> {
         if self.downstream.outside().is_some() {
             reply.hide_details();
+            if !self.record.is_grpc() {
+                self.gateway_policies.edit_reply(&mut reply);
+            }
         }
         let mut response = reply.into_response(&mut self.record);
         self.extra_headers.add_cors(response.headers_mut());
@@ -245,12 +262,20 @@ impl<'c> RequestContext<'c> {
             self.grpc_web =
                 grpc_web::translate_request(&mut request.head.headers, &mut request.body);
         }
+        self.gateway_policies
+            .admit_at_listener(self.downstream, &request)?;
         self.admit(&policies, &mut request).await?;
 
         let port = self.current_port()?;
         let port = port.as_ref().map(CurrentPort::get);
         let matched = ingress::find_route(self.downstream, &request)?;
-        let action = self.match_route(port, matched.as_ref(), &request)?;
+        let action = self.match_route(port, matched.as_ref(), &mut request)?;
+        if let Some(action) = action
+            .as_ref()
+            .filter(|action| action.authorizers().next().is_some())
+        {
+            Box::pin(self.ask_route_authorizers(action, &mut request)).await?;
+        }
         let start = self.inject_delay(action.as_ref()).await;
         let forward = match action {
             Some(RouteAction::Local(action)) => {
@@ -324,7 +349,9 @@ impl<'c> RequestContext<'c> {
         let is_outside = self.downstream.outside().is_some();
         let trusted_hops = is_outside.then(|| policies.settings.hops_trusted_from(None));
         if let Some(hops) = trusted_hops {
+            let kept_id = self.gateway_policies.kept_request_id(&head.headers);
             remove_untrusted(&mut head.headers, hops);
+            head.headers.extend(kept_id.map(|id| (REQUEST_ID, id)));
             self.reentries = ingress::count_reentries(self.downstream, &mut head.headers)?;
         }
         if let Some(telemetry) = policies.telemetry() {
@@ -383,6 +410,10 @@ impl<'c> RequestContext<'c> {
             Box::pin(self.admit_with_plugins(&mut filtered)).await?;
         }
         request.jwt = filtered.jwt;
+        if !policies.plugins().is_empty() {
+            self.gateway_policies
+                .admit_at_listener(self.downstream, request)?;
+        }
         // Routes may copy it into another header.
         self.ensure_request_id(&mut request.head.headers);
         Ok(())
@@ -402,7 +433,7 @@ impl<'c> RequestContext<'c> {
         &mut self,
         port: Option<&'p Port>,
         matched: Option<&'p MatchedRoute>,
-        request: &ClientRequest,
+        request: &mut ClientRequest,
     ) -> Result<Option<RouteAction<'p>>, LocalReply> {
         let attrs = || request.route_attrs(self.downstream);
         let table = port.and_then(|port| port.table(self.downstream.peer.namespace()));
@@ -413,11 +444,16 @@ impl<'c> RequestContext<'c> {
             }
             (None, _) => None,
         };
-        let head = &request.head;
         if let Some(action) = &action {
-            self.extra_headers.cors = action.cors_headers(&head.headers).map(Box::new);
+            self.extra_headers.cors = action.cors_headers(&request.head.headers).map(Box::new);
             if let Some(rule) = action.rule() {
-                FILTERS.on_route(self, rule, &head.headers)?;
+                self.gateway_policies.admit_at_rule(
+                    self.downstream,
+                    rule,
+                    request,
+                    &mut self.record,
+                )?;
+                FILTERS.on_route(self, rule, &request.head.headers)?;
             }
         }
         Ok(action)

@@ -31,9 +31,9 @@ use crate::downstream::{DownstreamConnection, Transport};
 use crate::endpoints::client_target;
 use crate::failure::Failure;
 use crate::labels::MetricLabels;
-use crate::policy::EffectivePolicies;
 use crate::policy::cross_namespace::{CrossNamespaceBackend, CrossNamespaceTcpRoute};
 use crate::policy::inbound::{self, InboundCaller};
+use crate::policy::{EffectivePolicies, listener_denial};
 use crate::state::XdsState;
 use crate::telemetry::{DecisionLog, TcpRecord, TcpRecordParams};
 use crate::upstream::UpstreamStream;
@@ -195,7 +195,13 @@ pub(crate) fn authorize(downstream: &DownstreamConnection) -> Result<DecisionLog
     let record = |decision| proxy.recorder.record_decision(peer.worker, &decision);
     tracked.mark_opaque();
     let attrs = tracked.attrs();
-    let policies = EffectivePolicies::lookup(&proxy.state.read(), attrs.service.as_ref())?;
+    let policies = {
+        let xds = proxy.state.read();
+        if let Some(reason) = listener_denial(&xds, attrs) {
+            return Err(Failure::Denied(reason));
+        }
+        EffectivePolicies::lookup(&xds, attrs.service.as_ref())?
+    };
     if let Some(history) = &downstream.history {
         history.record(&policies.tcp_context(attrs));
     }

@@ -8,6 +8,7 @@
 //! | [`authz`] | JWT, RBAC, ext_authz requests and results |
 //! | [`route`] | route tables, route filters, traffic splitting, session persistence |
 //! | [`gateway`] | an ingress gateway's listeners, its routes by hostname, and untrusted headers |
+//! | [`gateway_policy`] | client addresses, body limits, compression and error pages at an ingress gateway |
 //! | [`plugin`] | selection of Wasm plugins |
 //! | [`rate_limit`] | token buckets |
 //! | [`traffic`] | traffic policy: retries, timeouts, circuit breaker, outlier detection, locality, TLS settings |
@@ -20,6 +21,7 @@ pub mod authz;
 pub mod balance;
 pub mod detect;
 pub mod gateway;
+pub mod gateway_policy;
 mod pattern;
 pub mod plugin;
 pub mod rate_limit;

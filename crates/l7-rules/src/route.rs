@@ -33,6 +33,7 @@ use std::sync::{Arc, LazyLock};
 
 pub use error::RouteError;
 pub use fault::{Abort, DirectResponse};
+pub use filters::ExternalAuth;
 use foldhash::HashMap;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 pub use http_table::{HttpTable, RouteMatch};
@@ -172,6 +173,18 @@ impl<'t> RouteAction<'t> {
             ) => Some(rule),
             Self::Local(LocalAction::Reject { rule, .. }) => *rule,
         }
+    }
+
+    /// The authorizers that must allow the request first. A browser sends no credentials with a CORS preflight.
+    pub fn authorizers(&self) -> impl Iterator<Item = &'t ExternalAuth> + use<'t> {
+        let authorizers = match self {
+            Self::Forward(forward) => forward.response_edits().authorizers(),
+            Self::Local(
+                LocalAction::Redirect { edits, .. } | LocalAction::Direct { edits, .. },
+            ) => edits.authorizers(),
+            Self::Local(LocalAction::Preflight { .. } | LocalAction::Reject { .. }) => [None, None],
+        };
+        authorizers.into_iter().flatten()
     }
 
     /// The CORS headers for an error that the waypoint makes itself, so that the script can read it.

@@ -101,7 +101,12 @@ pub(crate) fn filters(filters: &[wire::HttpFilter]) -> Vec<Filter> {
             http_filter::Kind::Mirror(_) => return None,
             http_filter::Kind::Rewrite(_) => Filter::Fail(Failure::unsupported("URLRewrite")),
             http_filter::Kind::Cors(_) => Filter::Fail(Failure::unsupported("CORS")),
-            http_filter::Kind::Unknown(_) => Filter::Fail(Failure::unsupported("ExtensionRef")),
+            http_filter::Kind::ExternalAuth(_) => {
+                Filter::Fail(Failure::unsupported("ExternalAuth"))
+            }
+            http_filter::Kind::Unknown(_) | http_filter::Kind::Restricted(_) => {
+                Filter::Fail(Failure::unsupported("ExtensionRef"))
+            }
         })
     };
     filters.iter().filter_map(filter).collect()

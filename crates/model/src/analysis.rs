@@ -13,6 +13,7 @@ use crate::input::istio::mesh_config;
 use crate::input::istio::mesh_config::MeshConfig;
 use crate::installation::Installation;
 use crate::mesh::{Mesh, VipRanges};
+use crate::object::NamespacedName;
 use crate::status::{Condition, Verdict};
 
 /// An index built from manifests, as the control plane would build it at startup.
@@ -160,6 +161,17 @@ impl<'d> Analysis<'d> {
     /// Whether the mesh configuration has `httpOnlyDeny: IGNORE`.
     pub fn ignores_http_only_deny(&self) -> bool {
         self.index.ignores_http_only_deny()
+    }
+
+    /// The value of the label `istio` on the pods that serve Ingresses.
+    pub fn ingress_selector(&self) -> &str {
+        self.index.ingress_selector()
+    }
+
+    /// Whether an Ingress has the mesh's class.
+    pub fn serves_ingress(&self, namespace: &str, name: &str) -> bool {
+        self.index
+            .serves_ingress(&NamespacedName::new(namespace, name))
     }
 
     /// The L4 policies that Istio's ztunnel evaluates differently, because their pods are behind a waypoint.

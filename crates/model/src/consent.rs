@@ -17,6 +17,8 @@ pub struct Consent {
     pub network_gateways: BTreeSet<String>,
     /// The other namespaces whose Gateways may get pods with access to their node.
     pub privileged_gateways: BTreeSet<String>,
+    /// The other namespaces whose Ingresses may answer ACME challenges for any host.
+    pub acme_solvers: BTreeSet<String>,
     pub istio_gateways: IstioGatewayScope,
     /// The bytes of proxy configuration that the objects of one namespace may expand to.
     pub namespace_budget: usize,
@@ -28,6 +30,7 @@ impl Default for Consent {
             operator_namespaces: BTreeSet::new(),
             network_gateways: BTreeSet::new(),
             privileged_gateways: BTreeSet::new(),
+            acme_solvers: BTreeSet::new(),
             istio_gateways: IstioGatewayScope::default(),
             namespace_budget: 32 << 20,
         }
@@ -60,6 +63,10 @@ impl Consent {
         Err(format!(
             "namespace {namespace} may not have gateways between networks: move it to the root namespace, or add {namespace} to the control plane's NETWORK_GATEWAY_NAMESPACES"
         ))
+    }
+
+    pub(crate) fn allows_acme_solvers(&self, namespace: &str) -> bool {
+        is_listed(&self.acme_solvers, namespace)
     }
 
     pub fn allows_privileged_gateways(&self, namespace: &str) -> bool {

@@ -58,6 +58,7 @@ use crate::status::proxy_rejected;
 use crate::wellknown;
 
 pub use self::findings::{AffectedTraffic, Findings};
+pub use self::ingress::kubernetes::IngressSupport;
 pub use self::ingress::rollout::MissingKeys;
 pub use self::linkerd::routes::{Outbound, OutboundRoute};
 pub use self::mesh_config::OutdatedStartup;
@@ -182,6 +183,27 @@ impl Index {
     pub fn without_ingress(mut self) -> Self {
         self.state.settings.serves_ingress = false;
         self
+    }
+
+    /// Says whether Kubernetes' Ingresses are served at first.
+    #[must_use]
+    pub fn with_ingress_support(mut self, support: IngressSupport) -> Self {
+        self.state
+            .ingress
+            .kubernetes
+            .support
+            .set(support, &mut self.work);
+        self
+    }
+
+    /// Starts to serve Kubernetes' Ingresses.
+    pub fn serve_ingresses(&mut self) -> Changes {
+        self.state
+            .ingress
+            .kubernetes
+            .support
+            .set(IngressSupport::On, &mut self.work);
+        self.derive()
     }
 
     /// Applies a batch of events and returns the resulting changes.

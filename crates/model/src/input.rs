@@ -5,6 +5,7 @@
 //! invalid field. Nothing here looks up other objects. `route`, `waypoint` and `lints` serve the kinds of several APIs.
 
 pub mod gateway_api;
+pub(crate) mod gateway_policy;
 pub(crate) mod held_host;
 pub mod istio;
 pub mod kubernetes;

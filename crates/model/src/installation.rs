@@ -13,6 +13,8 @@ pub const SERVICE: &str = "istiod";
 pub struct Installation {
     /// Holds the CA's Secrets, the Leases and the mesh configuration.
     pub namespace: String,
+    /// Has the gateway that serves Kubernetes' Ingresses, and its Service.
+    pub ingress_namespace: String,
     /// None for the default revision.
     pub revision: Option<String>,
     /// None unless Linkerd support is enabled.
@@ -31,6 +33,7 @@ impl Installation {
                 operator_namespaces: [namespace.clone()].into(),
                 ..Consent::default()
             },
+            ingress_namespace: namespace.clone(),
             namespace,
             revision: revision.cloned(),
             linkerd: None,

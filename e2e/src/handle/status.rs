@@ -209,6 +209,7 @@ impl LabStatus {
             | Kind::RequestAuthentication
             | Kind::DestinationRule
             | Kind::BackendTLSPolicy
+            | Kind::GatewayPolicy
             | Kind::Telemetry
             | Kind::TrafficExtension
             | Kind::WasmPlugin => Some(&mut self.policies),

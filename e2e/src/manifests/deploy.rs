@@ -20,6 +20,7 @@ macro_rules! embedded {
 }
 const FILES: &[(&str, &str)] = embedded![
     "admission.yaml",
+    "crds-gateway.yaml",
     "crds-traffic.yaml",
     "crds.yaml",
     "istiod-lite.yaml",

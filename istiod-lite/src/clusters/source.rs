@@ -21,10 +21,11 @@ use ops::shutdown::DrainSignal;
 use tokio::task::JoinHandle;
 
 use crate::api_reads;
-use crate::config::{Config, SourceConfig};
+use crate::config::{CaConfig, Config, SourceConfig};
 use crate::controllers::leader;
 use crate::controllers::leader::Leadership;
 use crate::controllers::status::field_manager;
+use crate::first_release::FirstRelease;
 use crate::inputs::rollback;
 
 /// The subdirectory of the state directory that keeps the last valid version of each manifest file.
@@ -203,12 +204,22 @@ impl ClusterBackend {
         let Self::ApiServer { client, .. } = self else {
             return rollback::valid_from_directory(&state.join(SAVED_MANIFESTS));
         };
-        let namespace = &installation.namespace;
-        let name = installation.name(leader::LEASE_NAME);
-        let path = format!("/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases/{name}");
-        // The election reports a Lease that is forbidden.
-        let lease = api_reads::get_when_available(client, &path).await;
-        rollback::valid_from_lease(&lease.ok().flatten().unwrap_or_default())
+        rollback::valid_from_lease(&leader_lease(client, installation).await.unwrap_or_default())
+    }
+
+    /// Waits for the API server. Call it before the CA is opened and before the election.
+    pub(crate) async fn first_release(
+        &self,
+        installation: &Installation,
+        ca: &CaConfig,
+    ) -> FirstRelease {
+        let Self::ApiServer { client, .. } = self else {
+            return FirstRelease::by_directory(&ca.state_dir, &ca.roots_path());
+        };
+        let lease = leader_lease(client, installation).await;
+        lease.map_or(FirstRelease::Earlier, |lease| {
+            FirstRelease::by_lease(&lease)
+        })
     }
 
     /// Creates the status writer for these revisions. Call it within the runtime that will do the writes.
@@ -267,6 +278,15 @@ impl ClusterBackend {
     }
 }
 
+/// The Lease of the leader election, or null. `None` if it is forbidden, which the election reports.
+async fn leader_lease(client: &Client, installation: &Installation) -> Option<serde_json::Value> {
+    let namespace = &installation.namespace;
+    let name = installation.name(leader::LEASE_NAME);
+    let path = format!("/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases/{name}");
+    let lease = api_reads::get_when_available(client, &path).await;
+    lease.ok().map(Option::unwrap_or_default)
+}
+
 /// The watches that the index needs, metadata-only where that is enough.
 fn watch_specs(config: &Config) -> impl Iterator<Item = WatchSpec> {
     let installation = &config.installation;
@@ -283,7 +303,12 @@ fn watch_specs(config: &Config) -> impl Iterator<Item = WatchSpec> {
         kind if kind.is_advisory() && kind.is_istio() => Some(WatchSpec::metadata(*kind)),
         Kind::Namespace | Kind::Node => Some(WatchSpec::metadata(*kind)),
         // A mesh route may reference a Service in any namespace without a ReferenceGrant.
-        Kind::ListenerSet | Kind::ReferenceGrant if !config.ingress => None,
+        Kind::ListenerSet | Kind::ReferenceGrant | Kind::GatewayPolicy if !config.ingress => None,
+        Kind::Ingress | Kind::IngressClass
+            if !config.ingress || config.kubernetes_ingress == Some(false) =>
+        {
+            None
+        }
         Kind::ServiceAccount
         | Kind::Deployment
         | Kind::HorizontalPodAutoscaler

@@ -112,6 +112,17 @@ const VARIABLES: &[Variable] = &[
     variable("ENABLE_INGRESS", "true",
         "Whether to deploy and configure ingress gateways, and to read the Secrets that their listeners reference")
         .flag("ingress").syntax(Syntax::BOOLEAN),
+    variable("ENABLE_KUBERNETES_INGRESS", "auto",
+        "Whether gateways serve Kubernetes' Ingresses. With `auto`, they do once Istio's istiod is not live, unless the \
+         installation was upgraded from a release without this setting")
+        .flag("kubernetes-ingress").syntax(Syntax::OneOf(&["auto", "true", "false"])),
+    variable("K8S_INGRESS_NS", "",
+        "The namespace of the gateway that serves Ingresses, and of its Service; by default the root namespace")
+        .flag("ingress-namespace"),
+    variable("ACME_SOLVER_NAMESPACES", "",
+        "Namespaces besides the root namespace whose Ingresses may serve /.well-known/acme-challenge/ for the hosts of \
+         other namespaces; `*` for all")
+        .flag("acme-solver-namespaces"),
     variable("PILOT_ENABLE_STRICT_GATEWAY_MERGING", "true",
         "Whether a gateway that the control plane deploys ignores the Istio Gateways of other namespaces")
         .flag("strict-gateway-merging").syntax(Syntax::BOOLEAN),

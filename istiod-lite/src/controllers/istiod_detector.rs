@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use cluster::k8s_openapi::jiff::Timestamp;
@@ -42,6 +43,7 @@ struct Shared {
     namespace: String,
     history: Mutex<LockHistory>,
     presence: RwLock<IstiodPresence>,
+    has_read: AtomicBool,
 }
 
 impl IstiodDetector {
@@ -57,6 +59,7 @@ impl IstiodDetector {
             namespace: namespace.to_owned(),
             history: Mutex::new(LockHistory::new(takeover_delay)),
             presence: RwLock::new(IstiodPresence::Live(BTreeSet::new())),
+            has_read: AtomicBool::new(false),
         }));
         detector.refresh().await;
         let polling = detector.clone();
@@ -74,6 +77,11 @@ impl IstiodDetector {
     /// The result of the last successful read.
     pub fn presence(&self) -> IstiodPresence {
         self.0.presence.read().clone()
+    }
+
+    /// Whether a successful read has shown a live istiod. Before one, [`Self::presence`] only assumes it.
+    pub(crate) fn has_seen_live_istiod(&self) -> bool {
+        self.0.has_read.load(Ordering::Acquire) && self.presence().is_live()
     }
 
     /// Reads the locks now. istiod takes a lock before it writes, so a read that follows one of its writes finds it.
@@ -94,6 +102,7 @@ impl IstiodDetector {
         let presence = history.observe(locks, Instant::now(), now());
         metrics::gauge!("culvert_istiod_live").set(f64::from(u8::from(presence.is_live())));
         let before = std::mem::replace(&mut *self.0.presence.write(), presence.clone());
+        self.0.has_read.store(true, Ordering::Release);
         match presence {
             IstiodPresence::Live(revisions) if is_first || !before.is_live() => tracing::warn!(
                 ?revisions,

@@ -70,7 +70,11 @@ pub(crate) fn campaign(
         times,
     };
     let (election, lease) = Election::new(client, spec);
-    let election = election.with_annotations(rollback::lease_annotations);
+    let election = election.with_annotations(|before, transitions| {
+        let mut annotations = rollback::lease_annotations(before, transitions);
+        crate::first_release::annotate(before, &mut annotations);
+        annotations
+    });
     let running = election.run(async move { drain.requested().await }, |is_leader| {
         metrics::gauge!("culvert_leader").set(f64::from(u8::from(is_leader)));
     });

@@ -119,6 +119,17 @@ pub(crate) fn write_all(
         let result = match update {
             StatusUpdate::Remove { object } => writer.remove(object),
             StatusUpdate::Deleted { object } => writer.on_deleted(object),
+            StatusUpdate::WriteLoadBalancer {
+                object,
+                uid,
+                status,
+            } => {
+                let mut patch = StatusPatch::default();
+                patch
+                    .status
+                    .insert("loadBalancer".to_owned(), serde_json::json!(status));
+                writer.write(object, uid, &patch)
+            }
             StatusUpdate::WriteParents {
                 object,
                 uid,

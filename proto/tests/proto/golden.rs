@@ -856,6 +856,7 @@ fn waypoint_authorizers() {
     };
     check(
         waypoint::Authorizer {
+            grpc_request_headers: Vec::new(),
             name: text("a"),
             invalid: String::new(),
             namespace: text("n"),
@@ -873,6 +874,7 @@ fn waypoint_authorizers() {
                 as_bytes: true,
             }),
             protocol: Some(Protocol::Http(waypoint::HttpAuthorizer {
+                gateway_api: false,
                 path_prefix: text("/p"),
                 request_headers: vec![pattern("q")],
                 added_headers: vec![waypoint::AddedHeader {

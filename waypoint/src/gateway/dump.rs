@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! A gateway's part of the config dump. It never contains a private key.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use l7_rules::gateway::{Listener, Route};
@@ -40,12 +40,18 @@ struct ListenerDump {
     certificates: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     client_validation: Option<&'static str>,
+    /// Its GatewayPolicies, the most specific first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    policies: Vec<Arc<str>>,
 }
 
 #[derive(Serialize)]
 struct RouteDump {
     /// The host names of the route on each listener that it is attached to.
     listeners: BTreeMap<String, Vec<String>>,
+    /// The GatewayPolicies of any of its rules.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    policies: BTreeSet<Arc<str>>,
 }
 
 impl Gateway {
@@ -109,6 +115,11 @@ impl ListenerDump {
             hostname: listener.hostname.clone(),
             certificates: tls.map(|tls| tls.certificates.clone()).unwrap_or_default(),
             client_validation: validation.map(|validation| validation.mode().as_str_name()),
+            policies: listener
+                .policies
+                .iter()
+                .map(|policy| Arc::clone(&policy.name))
+                .collect(),
         }
     }
 }
@@ -119,8 +130,10 @@ impl RouteDump {
             let hostnames = attachment.hostnames.iter().map(ToString::to_string);
             (attachment.listener.to_string(), hostnames.collect())
         });
+        let policies = route.rules().flat_map(|rule| rule.policies.iter());
         Self {
             listeners: listeners.collect(),
+            policies: policies.map(|policy| Arc::clone(&policy.name)).collect(),
         }
     }
 }

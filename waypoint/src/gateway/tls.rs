@@ -8,6 +8,7 @@
 mod client_verifier;
 mod legacy_chain;
 mod mesh;
+mod revoked;
 
 use std::fmt;
 use std::sync::{Arc, LazyLock};

@@ -2,12 +2,15 @@
 //! Gateway mode over real sockets. The tests configure it through its xDS handlers.
 
 mod fixture;
+mod manifests;
 mod pki;
 
 mod backends;
+mod external_auth;
 mod grpc_web;
 mod limits;
 mod listeners;
 mod load_balancers;
+mod policies;
 mod requests;
 mod tls;

@@ -313,6 +313,7 @@ impl TestEnv {
         } else {
             vec![wire::RouteTable {
                 http: vec![wire::HttpRoute {
+                    policies: Vec::new(),
                     rate_limit: None,
                     kind: "HTTPRoute".into(),
                     namespace: "shop".into(),

@@ -37,6 +37,7 @@ fn route_table(limit: Option<RateLimit>) -> RouteTable {
     };
     RouteTable {
         http: vec![HttpRoute {
+            policies: Vec::new(),
             kind: "HTTPRoute".into(),
             namespace: "shop".into(),
             name: "limited".into(),

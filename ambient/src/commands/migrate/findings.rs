@@ -10,7 +10,7 @@ use model::installation::Installation;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use super::{policies, settings};
+use super::{envoy_filters, ingress, policies, settings};
 use crate::client::ztunnels::SIDE_BY_SIDE_REVISION as REVISION;
 use crate::commands::finding::object_name;
 use crate::json::parse_leniently;
@@ -19,8 +19,6 @@ use crate::kubernetes::{Object, Pod};
 pub(super) const REMOTE_CLUSTER_LABEL: &str = "istio/multiCluster";
 const REVISION_LABEL: &str = "istio.io/rev";
 const AMBIENT: &str = "move it to ambient mode under Istio first: Culvert has no sidecars";
-const INGRESS: &str =
-    "Culvert does not read Ingress resources; convert it to a Gateway and HTTPRoutes";
 const ENVOY_GATEWAY: &str = "runs Istio's gateway proxy, which needs istiod; replace it with Culvert's, \
     with the same labels (docs/reference/istio-gateway.md)";
 
@@ -40,7 +38,6 @@ pub(super) type Finding = crate::commands::finding::Finding<Effect>;
 #[serde(rename_all = "camelCase", default)]
 struct Spec {
     lua: Option<Map<String, Value>>,
-    ingress_class_name: String,
     gateway_class_name: String,
 }
 
@@ -60,7 +57,12 @@ pub(super) fn collect(documents: &Documents, system_namespace: &str) -> Vec<Find
     }
     findings.extend(settings::differences(&documents.objects, system_namespace));
     let installation = Installation::new(system_namespace.to_owned(), &[REVISION.to_owned()]);
-    let analysis = Analysis::new(&documents.objects, installation);
+    let analysis = Analysis::new(&documents.objects, installation.clone());
+    findings.extend(ingress::findings(
+        &documents.objects,
+        &installation,
+        analysis.ingress_selector(),
+    ));
     let mut differences = policies::differences(&documents.objects);
     if analysis.ignores_http_only_deny() {
         differences.retain(|finding| finding.message != policies::HTTP_ONLY_DENY);
@@ -81,7 +83,12 @@ pub(super) fn collect(documents: &Documents, system_namespace: &str) -> Vec<Find
     // The inventory has no Secrets, so it cannot tell whether a plugin's pull Secret exists.
     let unsupported = analysis.problems().into_iter().filter(|problem| {
         let field = problem.field.as_deref().unwrap_or_default();
-        !(field.ends_with(".imagePullSecret") && problem.reason.starts_with("there is no Secret"))
+        problem
+            .object
+            .as_ref()
+            .is_none_or(|object| object.kind != Kind::Ingress)
+            && !(field.ends_with(".imagePullSecret")
+                && problem.reason.starts_with("there is no Secret"))
     });
     let unsupported =
         unsupported.map(|problem| Finding::from_problem(Effect::Unsupported, &problem));
@@ -101,7 +108,10 @@ fn stops_working(document: &Document, system_namespace: &str) -> Option<Finding>
     };
     let (group, kind) = (document.group(), document.kind());
     if let Some(message) = Kind::find(group, kind).and_then(lints::unsupported_kind) {
-        return finding("", message);
+        return finding(
+            "",
+            &format!("{message}{}", envoy_filters::replacement(&document.value)),
+        );
     }
     match (group, kind) {
         ("", "Namespace") => {
@@ -133,13 +143,6 @@ fn stops_working(document: &Document, system_namespace: &str) -> Option<Finding>
             "spec.lua",
             "Culvert does not run Lua: the requests that it covers fail",
         ),
-        ("networking.k8s.io", "Ingress") => {
-            let annotated = object.metadata.annotation("kubernetes.io/ingress.class");
-            let classes = [annotated, Some(&object.spec.ingress_class_name)];
-            classes
-                .contains(&Some("istio"))
-                .then(|| finding("", INGRESS))?
-        }
         ("gateway.networking.k8s.io", "Gateway") => match &*object.spec.gateway_class_name {
             "istio" | "istio-waypoint" | "istio-remote" => None,
             "istio-east-west" => finding(

@@ -12,13 +12,17 @@ use crate::client::admin::Error;
 use crate::client::kubectl::Cluster;
 use crate::json::parse_leniently;
 
-const OTHER_KINDS: [&str; 6] = [
+const OTHER_KINDS: [&str; 10] = [
     "pods",
     "services",
     "deployments.apps",
     "daemonsets.apps",
     "statefulsets.apps",
     "ingresses.networking.k8s.io",
+    "ingressclasses.networking.k8s.io",
+    "certificates.cert-manager.io",
+    "clusterissuers.cert-manager.io",
+    "issuers.cert-manager.io",
 ];
 
 /// Reads the cluster. A kind that cannot be listed becomes a problem, and the others are still read.

@@ -73,6 +73,15 @@ pub(super) fn differences(documents: &[Document], namespace: &str) -> Vec<Findin
             (env_var(istiod, "CLUSTER_ID"), id.unwrap_or("Kubernetes")),
             "clusterId",
         );
+        let ingress_namespace = ours.and_then(|ours| env_var(ours, "K8S_INGRESS_NS"));
+        compare(
+            istiod,
+            (
+                env_var(istiod, "K8S_INGRESS_NS"),
+                ingress_namespace.unwrap_or(namespace),
+            ),
+            "istiod.env.K8S_INGRESS_NS",
+        );
     }
     let our_agent = system.get("DaemonSet", "istio-cni-node-culvert");
     if let Some(config) = system.get("ConfigMap", "istio-cni-config") {

@@ -400,3 +400,128 @@ fn a_private_ca_without_names_is_checked_more_strictly() {
         );
     }
 }
+
+const INGRESS: &str = "
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata:
+  name: web
+  namespace: shop
+  annotations: {nginx.ingress.kubernetes.io/rewrite-target: /}
+spec:
+  ingressClassName: istio
+  rules: [{host: shop.example, http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: web, port: {number: 80}}}}]}}]
+---
+{apiVersion: v1, kind: Service, metadata: {name: web, namespace: shop}, spec: {ports: [{name: http, port: 80}]}}
+";
+
+#[test]
+fn an_annotation_of_ingress_nginx_is_named() {
+    let field = r#"metadata.annotations["nginx.ingress.kubernetes.io/rewrite-target"]"#;
+    let found = fields(INGRESS);
+    assert!(
+        found.contains(&(Unsupported, field.to_owned())),
+        "{found:?}"
+    );
+}
+
+#[test]
+fn a_certificate_whose_challenges_would_be_refused_stops_working() {
+    for (namespace, class, is_reported) in [
+        ("other", "istio", true),
+        ("shop", "istio", false),
+        ("other", "nginx", false),
+    ] {
+        let manifests = format!(
+            "{INGRESS}---
+apiVersion: cert-manager.io/v1
+kind: ClusterIssuer
+metadata: {{name: acme}}
+spec: {{acme: {{solvers: [{{http01: {{ingress: {{ingressClassName: {class}}}}}}}]}}}}
+---
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata: {{name: web, namespace: {namespace}}}
+spec: {{dnsNames: [shop.example], issuerRef: {{kind: ClusterIssuer, name: acme}}}}
+"
+        );
+        let found = fields(&manifests);
+        let stops = |field: &str| found.contains(&(StopsWorking, field.to_owned()));
+        assert_eq!(
+            stops("spec.dnsNames"),
+            is_reported,
+            "{namespace} {class}: {found:?}"
+        );
+        assert_eq!(
+            stops("spec.acme.solvers[0].http01.ingress"),
+            class == "istio",
+            "{found:?}"
+        );
+    }
+}
+
+#[test]
+fn a_known_envoy_filter_is_given_its_replacement() {
+    for (patch, expected) in [
+        (
+            "patch: {value: {name: envoy.filters.http.compressor}}",
+            Some("GatewayPolicy's compression"),
+        ),
+        (
+            "patch: {value: {name: envoy.filters.http.buffer}}",
+            Some("GatewayPolicy's requestBody"),
+        ),
+        (
+            "match: {name: envoy.filters.http.ext_authz}, patch: {value: {name: envoy.lua}}",
+            None,
+        ),
+    ] {
+        let spec = format!("spec: {{configPatches: [{{{patch}}}]}}");
+        let findings = analyze(&object(
+            "networking.istio.io/v1alpha3",
+            "EnvoyFilter",
+            "",
+            &spec,
+        ));
+        let message = &findings[0].message;
+        assert_eq!(
+            message.contains("at an ingress gateway, use"),
+            expected.is_some(),
+            "{message}"
+        );
+        assert!(message.contains(expected.unwrap_or_default()), "{message}");
+    }
+}
+
+#[test]
+fn only_the_solver_that_cert_manager_would_choose_is_checked() {
+    for (selector, is_reported) in [
+        ("{}", true),
+        ("{dnsZones: [other.example]}", true),
+        ("{dnsZones: [example]}", false),
+    ] {
+        let manifests = format!(
+            "{INGRESS}---
+apiVersion: cert-manager.io/v1
+kind: Issuer
+metadata: {{name: acme, namespace: other}}
+spec:
+  acme:
+    solvers:
+    - http01: {{ingress: {{ingressTemplate: {{metadata: {{annotations: {{kubernetes.io/ingress.class: istio}}}}}}}}}}
+    - {{selector: {selector}, dns01: {{}}}}
+---
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata: {{name: web, namespace: other}}
+spec: {{commonName: shop.example, issuerRef: {{name: acme}}}}
+"
+        );
+        let found = fields(&manifests);
+        assert_eq!(
+            found.contains(&(StopsWorking, "spec.dnsNames".to_owned())),
+            is_reported,
+            "{selector}: {found:?}"
+        );
+    }
+}

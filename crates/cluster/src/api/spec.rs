@@ -180,6 +180,7 @@ mod tests {
                 &Kind::Telemetry,
                 &Kind::WasmPlugin,
                 &Kind::TrafficExtension,
+                &Kind::GatewayPolicy,
             ]
         );
     }

@@ -210,7 +210,7 @@ pub struct RouteFilter {
     pub request_redirect: Option<RedirectFilter>,
     pub url_rewrite: Option<RewriteFilter>,
     pub cors: Option<CorsFilter>,
-    pub external_auth: Option<Value>,
+    pub external_auth: Option<Box<ExternalAuthFilter>>,
     pub extension_ref: Option<ExtensionReference>,
     #[serde(flatten)]
     pub unknown_fields: UnknownFields,
@@ -231,6 +231,45 @@ pub struct HeaderFilter {
 pub struct HeaderValue {
     pub name: String,
     pub value: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ExternalAuthFilter {
+    /// `HTTP` or `GRPC`.
+    pub protocol: String,
+    pub backend_ref: RouteBackendReference,
+    pub grpc: Option<GrpcAuthConfig>,
+    pub http: Option<HttpAuthConfig>,
+    pub forward_body: Option<ForwardBodyConfig>,
+    #[serde(flatten)]
+    pub unknown_fields: UnknownFields,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct GrpcAuthConfig {
+    pub allowed_headers: Vec<String>,
+    #[serde(flatten)]
+    pub unknown_fields: UnknownFields,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct HttpAuthConfig {
+    pub path: String,
+    pub allowed_headers: Vec<String>,
+    pub allowed_response_headers: Vec<String>,
+    #[serde(flatten)]
+    pub unknown_fields: UnknownFields,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ForwardBodyConfig {
+    pub max_size: i64,
+    #[serde(flatten)]
+    pub unknown_fields: UnknownFields,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

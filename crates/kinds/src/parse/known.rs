@@ -2,6 +2,7 @@
 //! Classifies an `apiVersion` and `kind` as supported, ignored or unknown.
 
 use crate::object::{Kind, SECURITY_GROUP};
+use crate::restriction::resembles;
 
 /// How a source treats a kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,7 +60,6 @@ const IGNORED_KINDS: &[(&str, &[&str])] = &[
     ("coordination.k8s.io", &["Lease"]),
     ("events.k8s.io", &["Event"]),
     ("gateway.networking.k8s.io", &["UDPRoute"]),
-    ("networking.k8s.io", &["Ingress", "IngressClass"]),
     (
         "rbac.authorization.k8s.io",
         &["ClusterRole", "ClusterRoleBinding", "Role", "RoleBinding"],
@@ -86,6 +86,13 @@ pub(crate) fn classify(api_version: &str, name: &str) -> KindSupport {
         {
             KindSupport::Ignored
         }
+        // It may restrict access, and no other product has a kind of this name in such a group.
+        None if name == Kind::GatewayPolicy.name()
+            && (group.is_empty() || resembles(group, Kind::GatewayPolicy.group())) =>
+        {
+            KindSupport::UnknownVersion(Kind::GatewayPolicy)
+        }
+        None if group == Kind::GatewayPolicy.group() => KindSupport::UnknownSecurityKind,
         // A security resource under a mistyped group must not pass for another product's kind.
         None if group.is_empty() || group.contains("istio") || group.starts_with("security.") => {
             let mut security = Kind::ALL

@@ -49,6 +49,13 @@ pub(crate) fn paths(kind: Kind) -> impl Iterator<Item = &'static str> {
         ],
         Kind::WasmPlugin => &[".targetRef", ".targetRefs", ".sha256", ".type"],
         Kind::TrafficExtension => &[".targetRefs", ".wasm", ".wasm.sha256", ".wasm.type"],
+        Kind::GatewayPolicy => &[
+            ".clientAddresses",
+            ".clientAddresses.allow",
+            ".clientAddresses.deny",
+            ".clientCertificates",
+            ".requestBody",
+        ],
         Kind::LinkerdServer => &[".podSelector.matchLabels", ".podSelector.matchLabels{}"],
         Kind::ServerAuthorization => &[
             ".server.selector.matchLabels",

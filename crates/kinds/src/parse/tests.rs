@@ -162,7 +162,7 @@ fn ignored_kinds_produce_no_finding() {
     for (version, kind) in [
         ("gateway.networking.k8s.io/v1", "UDPRoute"),
         ("apps/v1", "DaemonSet"),
-        ("networking.k8s.io/v1", "Ingress"),
+        ("storage.k8s.io/v1", "StorageClass"),
         ("v1", "Secret"),
     ] {
         assert_eq!(

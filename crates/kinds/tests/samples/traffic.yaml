@@ -196,3 +196,15 @@ spec:
     vmConfig:
       env:
       - {name: POD_NAME, valueFrom: HOST}
+---
+apiVersion: culvert.io/v1alpha1
+kind: GatewayPolicy
+metadata: {name: edge, namespace: shop}
+spec:
+  targetRefs: [{group: gateway.networking.k8s.io, kind: Gateway, name: edge, sectionName: https}]
+  clientAddresses: {allow: [192.0.2.0/24, "2001:db8::/32"], deny: [192.0.2.7]}
+  clientCertificates: {crlSecrets: [revoked]}
+  compression: {algorithms: [Brotli, Gzip], minSize: 1Ki, contentTypes: [text/*]}
+  errorPages: [{statusCodes: [404, 5xx], source: Any, contentType: text/html, body: Sorry}]
+  requestBody: {maxSize: 1048576}
+  requestId: {keep: true}

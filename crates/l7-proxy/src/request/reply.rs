@@ -8,11 +8,13 @@ use http::header::{self, HeaderMap, HeaderValue};
 use http::{HeaderName, Response, StatusCode};
 use l7_rules::authz::ext_authz::DeniedResponse;
 use l7_rules::authz::jwt::JwtError;
+use l7_rules::gateway_policy::{ErrorPage, ErrorSource};
 use l7_rules::rate_limit::RateLimitStatus;
 use l7_rules::route::{DirectResponse, LocalAction, RouteError};
 use l7_rules::validate::InvalidRequest;
 use l7_rules::validate::path::PathError;
 
+use super::gateway_policy::describe_page;
 use crate::body::AnyBody;
 use crate::failure::{Failure, Flag, PluginFault, grpc_status_for};
 use crate::telemetry::request_record::RequestRecord;
@@ -34,6 +36,7 @@ pub(crate) struct LocalReply {
     /// Overrides the default body, which describes the flag.
     body: Option<Bytes>,
     kind: ReplyKind,
+    source: ErrorSource,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -56,6 +59,7 @@ impl LocalReply {
             grpc_status: None,
             body: None,
             kind: ReplyKind::Error,
+            source: ErrorSource::Gateway,
         }
     }
 
@@ -110,6 +114,7 @@ impl LocalReply {
         Self {
             headers: Box::new(headers),
             body: Some(response.body.clone()),
+            source: ErrorSource::Application,
             ..Self::new(response.status, Flag::None, "direct response")
         }
     }
@@ -138,6 +143,7 @@ impl LocalReply {
         Self {
             headers: Box::new(denied.headers),
             body: Some(denied.body),
+            source: ErrorSource::Application,
             ..Self::new(denied.status, Flag::ExternalAuthorization, reason)
         }
     }
@@ -195,6 +201,16 @@ impl LocalReply {
             let phrase = self.status.canonical_reason().unwrap_or("Error");
             self.body = Some(format!("{phrase}\n").into());
         }
+    }
+
+    /// Its status and who has written its body, unless it has none.
+    pub(crate) fn error(&self) -> Option<(StatusCode, ErrorSource)> {
+        (self.kind == ReplyKind::Error).then_some((self.status, self.source))
+    }
+
+    pub(crate) fn set_page(&mut self, page: &ErrorPage) {
+        describe_page(page, &mut self.headers);
+        self.body = Some(page.body.clone());
     }
 
     /// Builds the response, and records its flag and reason.
@@ -263,6 +279,7 @@ impl LocalReply {
         Self {
             headers: Box::new(reply.headers),
             body: Some(reply.body),
+            source: ErrorSource::Application,
             grpc_status: reply.grpc_status,
             ..Self::new(reply.status, Flag::None, reason)
         }

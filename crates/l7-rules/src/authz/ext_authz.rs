@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! External authorization for CUSTOM policies: Envoy's ext_authz protocol, over gRPC or HTTP. No I/O.
+//! External authorization for CUSTOM policies and ExternalAuth filters: Envoy's ext_authz protocol, over gRPC or HTTP. No I/O.
 //!
 //! Compiles a [`proto::waypoint::Authorizer`], encodes a [`CheckInput`] as a [`CheckCall`], and decodes the
 //! authorizer's response as a [`CheckResult`].
@@ -26,7 +26,7 @@ pub use self::check_result::{CheckError, CheckResult, DeniedResponse, HeaderMuta
 use self::http::HttpCheckConfig;
 
 /// Maximum bytes read from the body of an authorizer's response.
-pub const MAX_RESPONSE_BYTES: usize = 64 << 10;
+pub const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 /// Maximum bytes of a request body that are buffered for a check.
 const MAX_BUFFERED_BYTES: u32 = 1 << 20;
@@ -78,7 +78,8 @@ pub struct BodyLimit {
 
 #[derive(Debug)]
 enum Protocol {
-    Grpc,
+    /// With the only request headers that a check includes; empty for all.
+    Grpc(Box<[String]>),
     Http(HttpCheckConfig),
 }
 
@@ -181,7 +182,9 @@ impl ExtAuthzConfig {
             on_error,
             body: body.transpose()?,
             protocol: match &authorizer.protocol {
-                Some(wire::authorizer::Protocol::Grpc(())) => Protocol::Grpc,
+                Some(wire::authorizer::Protocol::Grpc(())) => {
+                    Protocol::Grpc(authorizer.grpc_request_headers.as_slice().into())
+                }
                 Some(wire::authorizer::Protocol::Http(http)) => {
                     Protocol::Http(HttpCheckConfig::compile(http)?)
                 }
@@ -192,7 +195,7 @@ impl ExtAuthzConfig {
 
     /// Whether it uses gRPC, and therefore HTTP/2.
     pub fn is_grpc(&self) -> bool {
-        matches!(self.protocol, Protocol::Grpc)
+        matches!(self.protocol, Protocol::Grpc(_))
     }
 
     /// Encodes a check.
@@ -201,7 +204,7 @@ impl ExtAuthzConfig {
     /// If the path or host cannot be encoded.
     pub fn encode(&self, input: &CheckInput<'_>) -> Result<CheckCall, CheckError> {
         match &self.protocol {
-            Protocol::Grpc => Ok(grpc::encode(self, input)),
+            Protocol::Grpc(headers) => Ok(grpc::encode(self, headers, input)),
             Protocol::Http(config) => config.encode(input),
         }
     }
@@ -217,7 +220,7 @@ impl ExtAuthzConfig {
         trailers: Option<&HeaderMap>,
     ) -> Result<CheckResult, CheckError> {
         match &self.protocol {
-            Protocol::Grpc => grpc::decode(head, &body, trailers),
+            Protocol::Grpc(_) => grpc::decode(head, &body, trailers),
             Protocol::Http(config) => config.decode(head, body),
         }
     }

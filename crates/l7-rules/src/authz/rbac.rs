@@ -34,7 +34,7 @@ use spiffe::SpiffeId;
 use self::condition::Condition;
 pub use self::decide::{CustomMatch, Decision, RuleRef, Verdict, custom_matches, decide, verdict};
 pub use self::forwarded_for::remote_ip;
-pub(crate) use self::pattern::{Case, Pattern};
+pub(crate) use self::pattern::{Case, Cidr, Pattern};
 pub use self::template::Template;
 
 /// All attributes of a request or connection that rules can match on.

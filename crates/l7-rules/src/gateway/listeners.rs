@@ -11,6 +11,8 @@ use proto::waypoint::listener::Kind;
 use proto::waypoint::{Dialect, ServerTls};
 
 use super::hostname;
+use crate::gateway_policy::{GatewayPolicy, Policies};
+use crate::validate::split_host;
 
 /// A compiled [`wire::Gateway`].
 #[derive(Debug, Default)]
@@ -23,6 +25,9 @@ pub struct Listeners {
     pub unread_certificates: Vec<String>,
     /// How long a stopping pod accepts connections, if its proxy configuration says.
     pub drain_duration: Option<Duration>,
+    /// For a host that has no listener.
+    common_policies: Policies,
+    has_policies: bool,
     ports: BTreeMap<u16, ListenerPort>,
     problems: Vec<String>,
 }
@@ -54,12 +59,18 @@ pub struct Listener {
     pub dialect: Dialect,
     /// Whether the routes of wider Istio servers do not apply.
     pub(super) own_routes_only: bool,
+    /// Its own, and then the gateway's.
+    pub policies: Policies,
 }
 
 impl Listeners {
     /// Compiles a resource. An invalid listener is left out, and [`Self::problems`] has the reason.
     pub fn compile(gateway: &wire::Gateway) -> Self {
+        let policies = GatewayPolicy::compile_all(&gateway.policies);
         let mut listeners = Self {
+            common_policies: Policies::select(&policies, &gateway.common_policies)
+                .unwrap_or_default(),
+            has_policies: !policies.is_empty(),
             proxy_protocol: gateway.proxy_protocol,
             backend_certificate: gateway.backend_certificate.clone(),
             unread_certificates: gateway.unread_certificates.clone(),
@@ -68,8 +79,17 @@ impl Listeners {
                 .map(|millis| Duration::from_millis(millis.into())),
             ..Self::default()
         };
-        for wire in &gateway.listeners {
-            if let Err(cause) = Listener::compile(wire).and_then(|new| listeners.add(new)) {
+        for wire in gateway
+            .listeners
+            .iter()
+            .chain(&gateway.restricted_listeners)
+        {
+            let own = Policies::select(
+                &policies,
+                wire.policies.iter().chain(&gateway.common_policies),
+            );
+            let compiled = own.and_then(|policies| Listener::compile(wire, policies));
+            if let Err(cause) = compiled.and_then(|new| listeners.add(new)) {
                 let name = &wire.name;
                 listeners.problems.push(format!("listener {name}: {cause}"));
             }
@@ -114,6 +134,28 @@ impl Listeners {
         self.ports.get(&target_port)
     }
 
+    /// Whether a policy applies to the gateway or to any listener.
+    pub fn has_policies(&self) -> bool {
+        self.has_policies
+    }
+
+    /// The policies of the listener that a request belongs to.
+    pub fn request_policies(&self, target_port: u16, authority: &str) -> &Policies {
+        let host = hostname::normalize(split_host(authority).map_or("", |(host, _)| host));
+        let listener = self
+            .port(target_port)
+            .and_then(|port| port.matching(&host).next());
+        listener.map_or(&self.common_policies, |listener| &listener.policies)
+    }
+
+    /// The policies of the listener that a TCP or TLS connection belongs to.
+    pub fn connection_policies(&self, target_port: u16, server_name: Option<&str>) -> &Policies {
+        let listener = self
+            .port(target_port)
+            .and_then(|port| port.select(server_name));
+        listener.map_or(&self.common_policies, |listener| &listener.policies)
+    }
+
     /// Why listeners were left out.
     pub fn problems(&self) -> &[String] {
         &self.problems
@@ -147,7 +189,7 @@ impl ListenerPort {
 }
 
 impl Listener {
-    fn compile(wire: &wire::Listener) -> Result<Self, String> {
+    fn compile(wire: &wire::Listener, policies: Policies) -> Result<Self, String> {
         let port = |field: &str, number: u32| match u16::try_from(number) {
             Ok(0) | Err(_) => Err(format!("{field} {number} is not a port")),
             Ok(port) => Ok(port),
@@ -172,6 +214,7 @@ impl Listener {
             https_redirect: wire.https_redirect,
             grpc_web: wire.grpc_web,
             own_routes_only: wire.own_routes_only,
+            policies,
             dialect: dialect.map_err(|_| unsupported("dialect", wire.dialect))?,
         })
     }

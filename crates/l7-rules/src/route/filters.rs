@@ -1,12 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
-//! HTTP route filters: header modifiers, redirect, URL rewrite, request mirroring and CORS.
+//! HTTP route filters: header modifiers, redirect, URL rewrite, request mirroring, CORS and external authorization.
 //!
 //! The filters of a rule or of one of its backends are compiled once and applied to each request and its response. An
 //! invalid or unsupported filter is never skipped: its rule (or backend) returns 500 with the reason.
 //!
 //! ```text
-//! request ─► CORS (may reply) ─► redirect (replies) ─► headers, host, path ─► mirrors ─► backend
-//! response ◄──────────────── CORS ◄── headers ◄─────────────────────────────────────────────┘
+//! request ─► CORS, authorizer (may reply) ─► redirect (replies) ─► headers, host, path ─► mirrors ─► backend
+//! response ◄──────────────── CORS ◄── headers ◄─────────────────────────────────────────────────────────┘
 //! ```
 
 pub(crate) mod cors;
@@ -21,6 +21,7 @@ pub(crate) use location::{PathChange, Redirect, Rewrite};
 use proto::waypoint::Dialect;
 use proto::waypoint::http_filter::Kind;
 
+use crate::authz::ext_authz::{Authorizer, ExtAuthzConfig};
 use crate::route::split::Fraction;
 use crate::route::{Destination, DestinationError, RouteRequest};
 
@@ -34,9 +35,19 @@ pub(crate) struct Mirror {
     pub fraction: Fraction,
 }
 
+/// The Gateway API's ExternalAuth filter.
+#[derive(Debug)]
+pub struct ExternalAuth {
+    /// `hostname:port`, for logs and metrics.
+    pub name: Box<str>,
+    pub config: ExtAuthzConfig,
+    pub destination: Destination,
+}
+
 /// The filters of a rule or of a backend, in the order in which they apply. Boxed, because most rules have none.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Default)]
 pub(crate) struct Filters {
+    pub external_auth: Option<Box<ExternalAuth>>,
     request: Option<Box<HeaderEdit>>,
     response: Option<Box<HeaderEdit>>,
     /// Replies without contacting a backend.
@@ -71,6 +82,8 @@ pub(crate) enum FilterError {
     Cors(cors::CorsError),
     #[error("mirror: {0}")]
     Mirror(DestinationError),
+    #[error("ExternalAuth: {0}")]
+    ExternalAuth(Box<str>),
 }
 
 impl Filters {
@@ -82,8 +95,11 @@ impl Filters {
         filters: &[proto::waypoint::HttpFilter],
         dialect: Dialect,
     ) -> Result<Self, FilterError> {
-        if filters.len() > MAX_FILTERS {
-            return Err(FilterError::TooMany(filters.len()));
+        let is_marker =
+            |filter: &&proto::waypoint::HttpFilter| filter.kind == Some(Kind::Restricted(()));
+        let count = filters.len() - filters.iter().filter(is_marker).count();
+        if count > MAX_FILTERS {
+            return Err(FilterError::TooMany(count));
         }
         let mut compiled = Self::default();
         let mut mirrors = Vec::new();
@@ -117,6 +133,11 @@ impl Filters {
                     let cors = cors.with_dialect(dialect, wire.max_age);
                     set_once(&mut compiled.cors, cors, "CORS")?;
                 }
+                Kind::ExternalAuth(wire) => {
+                    let filter = ExternalAuth::compile(wire).map_err(FilterError::ExternalAuth)?;
+                    set_once(&mut compiled.external_auth, filter, "ExternalAuth")?;
+                }
+                Kind::Restricted(()) => {}
                 Kind::Unknown(name) => return Err(FilterError::Unknown(name.clone())),
             }
         }
@@ -152,6 +173,21 @@ impl Filters {
     /// The rewritten upstream host, if any.
     pub(crate) fn host(&self) -> Option<&HeaderValue> {
         self.rewrite.as_ref()?.host.as_ref()
+    }
+}
+
+impl ExternalAuth {
+    fn compile(wire: &proto::waypoint::ExternalAuth) -> Result<Self, Box<str>> {
+        let Authorizer { name, config } =
+            Authorizer::compile(wire.authorizer.as_ref().ok_or("it has no authorizer")?);
+        let config = config?;
+        let destination =
+            Destination::compile(wire.destination.as_ref().ok_or("it has no destination")?);
+        Ok(Self {
+            name,
+            config,
+            destination: destination.map_err(|error| error.to_string())?,
+        })
     }
 }
 

@@ -12,6 +12,7 @@ use super::conditions::Conditions;
 use super::paths::{self, NameMatcher, PathIndex, PathMatcher, PathPattern};
 use super::rule::{self, Rule, RuleName};
 use super::{LocalAction, RouteAction, RouteError, RouteRequest};
+use crate::gateway_policy::{GatewayPolicy, Policies};
 use crate::pattern;
 use crate::pattern::Pattern;
 use crate::route::session::UnixTime;
@@ -97,6 +98,7 @@ impl HttpTable {
 
     fn add_route(&mut self, route: &HttpRoute) {
         let limit = RuleName::rate_limit(route);
+        let all_policies = GatewayPolicy::compile_all(&route.policies);
         for (index, wire) in route.rules.iter().enumerate() {
             let mut problems: Vec<_> = limit.as_ref().err().cloned().into_iter().collect();
             if wire.matches.is_empty() {
@@ -107,7 +109,12 @@ impl HttpTable {
             }
             let name = RuleName::new(route, index, wire);
             let limit = limit.as_ref().ok().cloned().flatten();
-            self.rules.push(rule::compile(name, wire, limit, problems));
+            let policies = Policies::select(&all_policies, &wire.policies);
+            problems.extend(policies.as_ref().err().cloned());
+
+            let mut rule = rule::compile(name, wire, limit, problems);
+            rule.policies = policies.unwrap_or_default();
+            self.rules.push(rule);
         }
     }
 

@@ -17,9 +17,10 @@ use rand::Rng;
 
 use super::fault::{DirectResponse, Fault};
 use super::{Destination, LocalAction, RouteAction, RouteError, RouteMatch, RouteRequest};
+use crate::gateway_policy::Policies;
 use crate::rate_limit::RateLimit;
 use crate::route::filters::cors::{AllowedOrigin, Cors, CorsVerdict};
-use crate::route::filters::{BoundFilters, Filters, Mirror, Redirect};
+use crate::route::filters::{BoundFilters, ExternalAuth, Filters, Mirror, Redirect};
 use crate::route::session::{Session, SessionPin, UnixTime};
 use crate::route::split::WeightedSplit;
 use crate::traffic::retry::RetryPolicy;
@@ -43,6 +44,8 @@ pub struct Rule {
     pub text: Arc<str>,
     /// The route's rate limit.
     pub limit: Option<Arc<RateLimit>>,
+    /// At an ingress gateway: those of the rule and its route.
+    pub policies: Policies,
     /// Its actions, or why the rule is invalid.
     actions: Result<Actions, Box<str>>,
 }
@@ -122,6 +125,7 @@ pub(super) fn compile(
         text: name.to_string().into(),
         name,
         limit,
+        policies: Policies::default(),
         actions,
     }
 }
@@ -376,7 +380,13 @@ impl<'t> ForwardAction<'t> {
     }
 }
 
-impl ResponseEdits<'_> {
+impl<'t> ResponseEdits<'t> {
+    /// The ExternalAuth filters of the rule and of the selected backend.
+    pub(super) fn authorizers(&self) -> [Option<&'t ExternalAuth>; 2] {
+        let of_backend = self.backend.as_ref().map(|backend| backend.filters);
+        [Some(self.rule.filters), of_backend].map(|filters| filters?.external_auth.as_deref())
+    }
+
     /// Applies the backend's filters, then the rule's, then the CORS headers.
     pub fn apply(&self, headers: &mut HeaderMap) {
         if let Some(backend) = &self.backend {

@@ -117,6 +117,7 @@ pub(crate) fn rule(text: &str) -> HttpRule {
 /// Builds a route from rules.
 pub(crate) fn route(name: &str, rules: impl IntoIterator<Item = HttpRule>) -> HttpRoute {
     HttpRoute {
+        policies: Vec::new(),
         rate_limit: None,
         kind: "HTTPRoute".into(),
         namespace: "shop".into(),

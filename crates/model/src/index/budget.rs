@@ -60,6 +60,8 @@ enum Holder {
     Claims,
     /// See [`Item::for_policies`].
     Policies,
+    /// See [`Item::for_gateway_policies`].
+    GatewayPolicies,
 }
 
 /// What an item is of its object, in the order of admission.
@@ -147,6 +149,13 @@ impl Item {
     #[must_use]
     pub(crate) fn for_policies(mut self) -> Self {
         self.account.holder = Holder::Policies;
+        self
+    }
+
+    /// For a GatewayPolicy. These have accounts of their own, because their copies depend on the admission of routes of any age.
+    #[must_use]
+    pub(crate) fn for_gateway_policies(mut self) -> Self {
+        self.account.holder = Holder::GatewayPolicies;
         self
     }
 

@@ -7,6 +7,8 @@
 //! | Gateway API route at a gateway | the Service or ServiceEntry that a backend resolves to | a ReferenceGrant |
 //! | route, ListenerSet | Gateway, ListenerSet | its `allowedRoutes` or `allowedListeners` |
 //! | Istio Gateway | gateway pods | the operator |
+//! | Ingress | a host of another namespace | see `ingress::kubernetes::hosts` |
+//! | gateway pods | the Secret of an Ingress | the operator's namespace, or a ReferenceGrant |
 //! | network or east-west Gateway | traffic between networks | the operator |
 //! | VirtualService | service | the service uses a waypoint of that namespace |
 //!
@@ -78,8 +80,13 @@ pub(crate) fn permit_reference(
             return Ok(());
         }
     }
+    let plural = if from.kind == Kind::Ingress {
+        "es"
+    } else {
+        "s"
+    };
     Err(format!(
-        "no ReferenceGrant lets {}s in {} refer to {kind} {target}",
+        "no ReferenceGrant lets {}{plural} in {} refer to {kind} {target}",
         from.kind, from.namespace
     ))
 }
@@ -220,6 +227,25 @@ pub(crate) fn permit_istio_gateway(
         ),
         IstioGatewayScope::Unmanaged | IstioGatewayScope::All => Ok(()),
     }
+}
+
+/// Checks that a gateway may get the key of an Ingress. Any namespace can run pods with the label that selects them.
+pub(crate) fn permit_ingress_key(
+    state: &State,
+    gateway: &NamespacedName,
+    secret: &NamespacedName,
+) -> Result<(), String> {
+    let installation = &state.settings.startup.installation;
+    if *gateway.namespace == *installation.ingress_namespace
+        || installation.consent.is_operator(&gateway.namespace)
+    {
+        return Ok(());
+    }
+    let from = Referrer {
+        kind: Kind::Gateway,
+        namespace: &gateway.namespace,
+    };
+    permit_reference(state, from, Kind::Secret, secret)
 }
 
 /// Whether a Gateway of this or of a remote cluster may be the way into a network.

@@ -18,6 +18,8 @@ pub(crate) struct Derived<S = ()> {
     pub(crate) conditions: Vec<Condition>,
     /// A route's status for each parent.
     pub(crate) parents: Vec<ParentStatus>,
+    /// The addresses of an Ingress that is served.
+    pub(crate) load_balancer: Option<Vec<String>>,
     /// The object's problems that depend on other objects.
     pub(crate) problems: Vec<Problem>,
     /// What it takes of the budgets of namespaces.

@@ -264,6 +264,7 @@ impl<D: Derivation> AnyDerivation for D {
             let status = Status {
                 conditions: derived.conditions,
                 parents: derived.parents,
+                load_balancer: derived.load_balancer,
                 problems: derived.problems,
             };
             statuses.set(&object, D::ORIGIN, status);

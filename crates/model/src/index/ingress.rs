@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Ingress gateways, as the Gateway API and Istio's kinds configure them.
+//! Ingress gateways, as the Gateway API, Istio's kinds and Kubernetes' Ingress configure them.
 //!
 //! ```text
-//!  Gateways, ListenerSets, Istio Gateways, pods, Secrets ─► listeners ─► routes, policies ─► reports
+//!  Gateways, ListenerSets, Istio Gateways, Ingresses, pods, Secrets ─► listeners ─► routes, policies ─► reports
 //! ```
 //!
 //! A route depends on the listeners of its parents, and a report on the number of routes per listener. Neither depends
@@ -10,14 +10,18 @@
 
 mod findings;
 pub(crate) mod gateway;
+mod gateway_policy;
 mod held_hosts;
 mod host_owners;
 mod istio_gateway;
 mod istio_listeners;
 pub(crate) mod istio_routes;
 mod istio_servers;
+mod istio_tls;
+pub(crate) mod kubernetes;
 mod listener_tls;
 mod listeners;
+mod older_sites;
 pub(crate) mod policies;
 mod references;
 mod reports;
@@ -34,6 +38,8 @@ area! {
         routes: routes::GatewayRoutes,
         gateways: gateway::IngressGateways,
         istio_gateways: istio_gateway::IstioGateways,
+        kubernetes: kubernetes::Ingresses,
+        gateway_policies: gateway_policy::GatewayPolicies,
         workloads: workload::GatewayWorkloads,
         secrets: references::Secrets,
         rollouts: rollout::Rollouts,

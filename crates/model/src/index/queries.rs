@@ -62,6 +62,19 @@ impl Index {
         self.statuses.allocation(object)
     }
 
+    /// The addresses of an Ingress. `None` unless this control plane serves it.
+    pub fn load_balancer(&self, object: &ObjectKey) -> Option<&[String]> {
+        self.statuses.load_balancer(object)
+    }
+
+    pub(crate) fn serves_ingress(&self, name: &NamespacedName) -> bool {
+        self.state.ingress.kubernetes.served().contains_key(name)
+    }
+
+    pub(crate) fn ingress_selector(&self) -> &str {
+        self.state.mesh_config().settings.ingress.selector()
+    }
+
     /// The UID and current status of an object, if its kind gets conditions.
     pub fn status_target(&self, object: &ObjectKey) -> Option<&StatusTarget> {
         self.statuses.targets().get(object)

@@ -3,7 +3,9 @@
 //! written again.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
+use k8s_openapi::api::networking::v1::{IngressLoadBalancerIngress, IngressLoadBalancerStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kinds::{Kind, ObjectKey};
@@ -44,6 +46,13 @@ pub enum StatusUpdate {
         list: &'static str,
         entries: StatusEntries,
     },
+    /// Replace `status.loadBalancer` of an Ingress.
+    WriteLoadBalancer {
+        object: ObjectKey,
+        /// Its UID, used as a precondition.
+        uid: String,
+        status: IngressLoadBalancerStatus,
+    },
     /// Remove the status that this controller wrote.
     Remove {
         /// The object to update.
@@ -62,6 +71,7 @@ impl StatusUpdate {
         match self {
             Self::Write { object, .. }
             | Self::WriteParents { object, .. }
+            | Self::WriteLoadBalancer { object, .. }
             | Self::Remove { object }
             | Self::Deleted { object } => object,
         }
@@ -78,6 +88,9 @@ pub fn compute_updates(
         if let Some(list) = object.kind.controller_status_list() {
             return route_update(index, object, list, now);
         }
+        if object.kind == Kind::Ingress {
+            return ingress_update(index, object);
+        }
         let desired = DesiredStatus {
             conditions: &index.conditions(object),
             addresses: index.allocation(object),
@@ -85,6 +98,34 @@ pub fn compute_updates(
         object_update(object, desired, index.status_target(object), now)
     };
     objects.iter().filter_map(update_for).collect()
+}
+
+/// The status of an Ingress that is not served here is left to its controller.
+fn ingress_update(index: &Index, object: &ObjectKey) -> Option<StatusUpdate> {
+    let Some(target) = index.status_target(object) else {
+        return Some(StatusUpdate::Deleted {
+            object: object.clone(),
+        });
+    };
+    let desired = index
+        .load_balancer(object)
+        .filter(|desired| *desired != target.load_balancer)?;
+
+    let entry = |address: &String| {
+        let is_ip = address.parse::<IpAddr>().is_ok();
+        IngressLoadBalancerIngress {
+            ip: is_ip.then(|| address.clone()),
+            hostname: (!is_ip).then(|| address.clone()),
+            ports: None,
+        }
+    };
+    Some(StatusUpdate::WriteLoadBalancer {
+        object: object.clone(),
+        uid: target.uid.clone(),
+        status: IngressLoadBalancerStatus {
+            ingress: Some(desired.iter().map(entry).collect()),
+        },
+    })
 }
 
 fn route_update(

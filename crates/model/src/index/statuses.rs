@@ -37,6 +37,7 @@ pub(crate) enum Origin {
 pub(crate) struct Status {
     pub(crate) conditions: Vec<Condition>,
     pub(crate) parents: Vec<ParentStatus>,
+    pub(crate) load_balancer: Option<Vec<String>>,
     pub(crate) problems: Vec<Problem>,
 }
 
@@ -67,7 +68,10 @@ impl Statuses {
         if *before == after {
             return;
         }
-        if before.conditions != after.conditions || before.parents != after.parents {
+        if before.conditions != after.conditions
+            || before.parents != after.parents
+            || before.load_balancer != after.load_balancer
+        {
             self.changed.insert(object.clone());
         }
 
@@ -155,6 +159,13 @@ impl Statuses {
             .map_or(&[], |status| &status.parents)
     }
 
+    /// The addresses of an Ingress. `None` unless this control plane serves it.
+    pub(crate) fn load_balancer(&self, object: &ObjectKey) -> Option<&[String]> {
+        self.get(object, Origin::References)?
+            .load_balancer
+            .as_deref()
+    }
+
     /// The objects that have a status for any parent.
     pub(crate) fn with_parents(&self) -> impl Iterator<Item = &ObjectKey> {
         self.desired
@@ -192,6 +203,8 @@ pub struct StatusTarget {
     pub conditions: Vec<kinds::Condition>,
     /// The host addresses in its current status.
     pub addresses: Vec<ServiceEntryAddress>,
+    /// The addresses and host names in the current status of an Ingress.
+    pub(crate) load_balancer: Vec<String>,
     /// Its current status entries from all controllers: a route's parents, or a policy's ancestors.
     pub parents: Vec<serde_json::Value>,
     /// Its resource version, if other controllers may write to the same list. Otherwise empty.
@@ -251,6 +264,10 @@ impl StatusTarget {
             } else {
                 Vec::new()
             },
+            load_balancer: match object {
+                Object::Ingress(ingress) => current_addresses(ingress),
+                _ => Vec::new(),
+            },
             parents: current.parents,
             resource_version: resource_version.unwrap_or_default(),
             other_revision: false,
@@ -267,4 +284,15 @@ impl StatusTarget {
             ..Self::new(object)?
         })
     }
+}
+
+fn current_addresses(ingress: &kinds::Ingress) -> Vec<String> {
+    let balancer = ingress
+        .status
+        .iter()
+        .flat_map(|status| &status.load_balancer);
+    let entries = balancer.flat_map(|balancer| balancer.ingress.iter().flatten());
+    entries
+        .filter_map(|entry| entry.ip.clone().or(entry.hostname.clone()))
+        .collect()
 }

@@ -9,7 +9,7 @@ pub(crate) mod ingress;
 pub(crate) mod listener;
 pub mod names;
 pub(crate) mod network_gateway;
-mod pem_files;
+pub(crate) mod pem_files;
 pub mod report;
 pub(crate) mod routes;
 pub(crate) mod secret;

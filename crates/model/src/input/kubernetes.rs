@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The Kubernetes kinds.
 
+pub mod ingress;
 pub(crate) mod namespace;
 pub(crate) mod network_policy;
 pub mod pod;

@@ -113,6 +113,12 @@ pub(crate) enum Filter {
         /// The denominator of the mirrored fraction.
         denominator: u32,
     },
+    /// An authorizer must allow each request.
+    ExternalAuth {
+        target: BackendRef,
+        /// Without its name and address.
+        authorizer: Box<wire::Authorizer>,
+    },
     /// An ExtensionRef. No extension is supported.
     Extension {
         /// The field path.
@@ -266,7 +272,7 @@ impl KindPrecedence {
 }
 
 impl Route {
-    /// All backend and mirror references, each with the traffic that is sent to it.
+    /// All backend, mirror and authorizer references, each with the traffic that is sent to it.
     pub(crate) fn targets(&self) -> impl Iterator<Item = (TrafficKind, &BackendRef)> {
         self.delegated_targets()
             .map(|(_, traffic, target)| (traffic, target))
@@ -283,7 +289,7 @@ impl Route {
         };
         let http = self.delegated_http_rules().flat_map(|(delegate, rule)| {
             let of_backends = rule.backends.iter().flat_map(Backend::targets);
-            let targets = mirrors(&rule.filters).chain(of_backends);
+            let targets = filter_targets(&rule.filters).chain(of_backends);
             targets.map(move |target| (delegate, TrafficKind::Http, target))
         });
         let l4 = backends.into_iter().flat_map(Backend::targets);
@@ -292,18 +298,20 @@ impl Route {
 
     /// Calls `change` for each of [`Self::delegated_targets`].
     pub(crate) fn change_targets(&mut self, mut change: impl FnMut(Option<&str>, &mut Reference)) {
-        let mut visit =
-            |delegate: Option<&str>, filters: &mut [Filter], backends: &mut [Backend]| {
-                for backend in &mut *backends {
-                    change(delegate, &mut backend.target.reference);
+        let mut visit = |delegate: Option<&str>,
+                         filters: &mut [Filter],
+                         backends: &mut [Backend]| {
+            for backend in &mut *backends {
+                change(delegate, &mut backend.target.reference);
+            }
+            let of_backends = backends.iter_mut().flat_map(|backend| &mut backend.filters);
+            for filter in filters.iter_mut().chain(of_backends) {
+                if let Filter::Mirror { target, .. } | Filter::ExternalAuth { target, .. } = filter
+                {
+                    change(delegate, &mut target.reference);
                 }
-                let of_backends = backends.iter_mut().flat_map(|backend| &mut backend.filters);
-                for filter in filters.iter_mut().chain(of_backends) {
-                    if let Filter::Mirror { target, .. } = filter {
-                        change(delegate, &mut target.reference);
-                    }
-                }
-            };
+            }
+        };
 
         match &mut self.rules {
             Rules::Http(rules) => {
@@ -341,15 +349,30 @@ impl Route {
         rules.iter().map(|rule| (None, rule)).chain(vs_rules)
     }
 
-    /// The field path and name of each ExtensionRef.
-    pub(crate) fn extensions(&self) -> impl Iterator<Item = (&str, &str)> {
-        let filters = self.http_rules().flat_map(|rule| {
+    /// The filters of all rules and backends.
+    fn filters(&self) -> impl Iterator<Item = &Filter> {
+        self.http_rules().flat_map(|rule| {
             let backend_filters = rule.backends.iter().flat_map(|backend| &backend.filters);
             rule.filters.iter().chain(backend_filters)
-        });
-        filters.filter_map(|filter| match filter {
+        })
+    }
+
+    /// The authorizer of each ExternalAuth filter.
+    pub(crate) fn authorizers(&self) -> impl Iterator<Item = &BackendRef> {
+        self.filters().filter_map(|filter| match filter {
+            Filter::ExternalAuth { target, .. } => Some(target),
+            _ => None,
+        })
+    }
+
+    /// The field path and name of each ExtensionRef.
+    pub(crate) fn extensions(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.filters().filter_map(|filter| match filter {
             Filter::Extension { field, name } => Some((field.as_str(), name.as_str())),
-            Filter::Resolved(_) | Filter::RedirectToRequestPort(_) | Filter::Mirror { .. } => None,
+            Filter::Resolved(_)
+            | Filter::RedirectToRequestPort(_)
+            | Filter::Mirror { .. }
+            | Filter::ExternalAuth { .. } => None,
         })
     }
 
@@ -372,6 +395,13 @@ impl Route {
 }
 
 impl HttpRule {
+    /// Whether it or any of its backends has an ExternalAuth filter.
+    pub(crate) fn has_authorizer(&self) -> bool {
+        let of_backends = self.backends.iter().flat_map(|backend| &backend.filters);
+        let mut filters = self.filters.iter().chain(of_backends);
+        filters.any(|filter| matches!(filter, Filter::ExternalAuth { .. }))
+    }
+
     /// A catch-all rule that returns an error. It replaces the rules of a route that exceeds the size limits.
     pub(crate) fn reject_all(errors: &[RouteError]) -> Self {
         Self {
@@ -402,7 +432,7 @@ impl Filter {
 
 impl Backend {
     fn targets(&self) -> impl Iterator<Item = &BackendRef> {
-        std::iter::once(&self.target).chain(mirrors(&self.filters))
+        std::iter::once(&self.target).chain(filter_targets(&self.filters))
     }
 }
 
@@ -411,9 +441,10 @@ pub(crate) fn weighted(backends: &[Backend]) -> impl Iterator<Item = &Backend> {
     backends.iter().filter(|backend| backend.weight > 0)
 }
 
-fn mirrors(filters: &[Filter]) -> impl Iterator<Item = &BackendRef> {
+/// The mirrors and authorizers.
+fn filter_targets(filters: &[Filter]) -> impl Iterator<Item = &BackendRef> {
     filters.iter().filter_map(|filter| match filter {
-        Filter::Mirror { target, .. } => Some(target),
+        Filter::Mirror { target, .. } | Filter::ExternalAuth { target, .. } => Some(target),
         Filter::Resolved(_) | Filter::RedirectToRequestPort(_) | Filter::Extension { .. } => None,
     })
 }

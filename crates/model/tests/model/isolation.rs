@@ -9,6 +9,7 @@ mod jwks;
 mod linkerd;
 mod listeners;
 mod routes;
+mod shared_gateway;
 mod tenant;
 mod tls_origination;
 

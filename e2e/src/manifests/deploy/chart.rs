@@ -34,9 +34,11 @@ struct Template {
     wrapper: (&'static str, &'static str),
 }
 
+/// Istio does not install these, so the chart always does.
+const OWN_CRDS: &str = "crds-gateway.yaml";
 const NO_WRAPPER: (&str, &str) = ("", "");
 
-const TEMPLATED: [Template; 9] = [
+const TEMPLATED: [Template; 10] = [
     Template {
         file: "admission.yaml",
         lines: &[],
@@ -54,6 +56,12 @@ const TEMPLATED: [Template; 9] = [
         lines: &[],
         everywhere: &[],
         wrapper: CRD_WRAPPER,
+    },
+    Template {
+        file: OWN_CRDS,
+        lines: &[],
+        everywhere: &[],
+        wrapper: NO_WRAPPER,
     },
     Template {
         file: "quota.yaml",
@@ -540,7 +548,7 @@ impl Template {
             );
             text = text.replace(part, replacement);
         }
-        if self.wrapper == CRD_WRAPPER {
+        if self.wrapper == CRD_WRAPPER || self.file == OWN_CRDS {
             text = annotate_crds(&text);
         } else if self.file == ipam::CRDS {
             text = ipam::guard_crds(&text);

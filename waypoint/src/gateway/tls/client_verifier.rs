@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Client certificate validation: the chain, the subject alt names, and what the mode makes of a failure.
+//! Client certificate validation: the chain, revocation, the subject alt names, and what the mode makes of a failure.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -18,6 +18,7 @@ use rustls::{
 use x509_parser::prelude::{GeneralName, X509Certificate};
 
 use super::legacy_chain::{Chain, has_signed};
+use super::revoked::RevokedCertificates;
 use crate::gateway::secret::{covers, parse_certificates};
 
 #[derive(Debug)]
@@ -25,6 +26,7 @@ pub(super) struct ClientVerifier {
     /// Verifies chains. After an error in the CA certificates, no chain is valid.
     chains: Result<Arc<dyn ClientCertVerifier>, String>,
     authorities: Vec<CertificateDer<'static>>,
+    revoked: RevokedCertificates,
     mode: Mode,
     names: Vec<String>,
     algorithms: WebPkiSupportedAlgorithms,
@@ -32,10 +34,24 @@ pub(super) struct ClientVerifier {
 
 impl ClientVerifier {
     pub(super) fn new(validation: &ClientValidation, provider: &Arc<CryptoProvider>) -> Self {
+        let pem = match validation.authorities_with_crls.as_str() {
+            "" => &validation.authorities,
+            pem => pem,
+        };
+        let chains = chain_verifier(pem, provider)
+            .map_err(|error| format!("CA certificates for clients: {error}"));
+        let (chains, revoked) = match RevokedCertificates::parse(pem) {
+            Ok(revoked) => (chains, revoked),
+            Err(error) => (
+                Err(format!("revocation lists for clients: {error}")),
+                RevokedCertificates::default(),
+            ),
+        };
+
         Self {
-            chains: chain_verifier(&validation.authorities, provider)
-                .map_err(|error| format!("CA certificates for clients: {error}")),
-            authorities: parse_certificates(&validation.authorities).unwrap_or_default(),
+            chains,
+            authorities: parse_certificates(pem).unwrap_or_default(),
+            revoked,
             // An unknown mode reads as `Required`.
             mode: validation.mode(),
             names: validation.subject_alt_names.clone(),
@@ -76,10 +92,26 @@ impl ClientVerifier {
             chains.verify_client_cert(leaf, intermediates, now)?;
         }
 
+        if self.is_revoked(&chain) {
+            return Err(CertificateError::Revoked.into());
+        }
+
         if self.names.is_empty() || self.names.iter().any(|name| has_name(&chain.leaf, name)) {
             return Ok(());
         }
         Err(CertificateError::NotValidForName.into())
+    }
+
+    /// Whether a list names a presented certificate, or a configured CA that has issued one. A client need not send that CA.
+    fn is_revoked(&self, chain: &Chain<'_>) -> bool {
+        let presented = || std::iter::once(&chain.leaf).chain(&chain.intermediates);
+        let mut issuers = self.authorities.iter().flat_map(parse).filter(|authority| {
+            presented()
+                .any(|certificate| certificate.issuer().as_raw() == authority.subject().as_raw())
+        });
+        !self.revoked.is_empty()
+            && (presented().any(|certificate| self.revoked.contains(certificate))
+                || issuers.any(|authority| self.revoked.contains(&authority)))
     }
 }
 

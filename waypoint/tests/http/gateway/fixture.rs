@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::Request;
-use http_body_util::Full;
+use http::{Request, Response};
+use http_body_util::{BodyExt as _, Full};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use l7_proxy::gateway::HttpLimits;
@@ -129,7 +129,7 @@ impl TestGateway {
             let listeners = dump["listeners"].as_array().unwrap();
             assert_eq!(
                 listeners.len(),
-                message.listeners.len(),
+                message.listeners.len() + message.restricted_listeners.len(),
                 "{:?}",
                 self.problems()
             );
@@ -344,6 +344,17 @@ impl HttpClient {
     ) -> hyper::Result<TestResponse> {
         with_timeout(self.0.ready()).await?;
         Ok(read_response(with_timeout(self.0.send_request(request)).await?).await)
+    }
+
+    /// For a body that is not text.
+    pub(super) async fn send_for_bytes(
+        &mut self,
+        request: Request<Full<Bytes>>,
+    ) -> Response<Bytes> {
+        with_timeout(self.0.ready()).await.unwrap();
+        let response = with_timeout(self.0.send_request(request)).await.unwrap();
+        let (head, body) = response.into_parts();
+        Response::from_parts(head, with_timeout(body.collect()).await.unwrap().to_bytes())
     }
 
     /// The name of the application that responds for this host, or else the status.

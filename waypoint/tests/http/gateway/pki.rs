@@ -46,6 +46,27 @@ impl Ca {
         }
     }
 
+    /// A revocation list with this certificate, as PEM.
+    pub(super) fn revoke(&self, revoked: &GatewaySecret) -> String {
+        let certificate = der(&revoked.chain);
+        let (_, certificate) = x509_parser::parse_x509_certificate(&certificate).unwrap();
+        let day = rcgen::date_time_ymd(2020, 1, 1);
+        let list = rcgen::CertificateRevocationListParams {
+            this_update: day,
+            next_update: rcgen::date_time_ymd(2020, 1, 2),
+            crl_number: 1.into(),
+            issuing_distribution_point: None,
+            revoked_certs: vec![rcgen::RevokedCertParams {
+                serial_number: certificate.raw_serial().to_vec().into(),
+                revocation_time: day,
+                reason_code: None,
+                invalidity_date: None,
+            }],
+            key_identifier_method: rcgen::KeyIdMethod::Sha256,
+        };
+        list.signed_by(&self.issuer).unwrap().pem().unwrap()
+    }
+
     pub(super) fn roots(&self) -> RootCertStore {
         let mut roots = RootCertStore::empty();
         roots.add(der(&self.pem)).unwrap();

@@ -53,6 +53,7 @@ async fn presents(
 fn validating(mode: Mode, authorities: &str, names: &[&str]) -> wire::Listener {
     let mut listener = https("a", "", &["shop/any"]);
     listener.tls.as_mut().unwrap().client_validation = Some(wire::ClientValidation {
+        authorities_with_crls: String::new(),
         authorities: authorities.into(),
         mode: mode.into(),
         subject_alt_names: names.iter().map(ToString::to_string).collect(),

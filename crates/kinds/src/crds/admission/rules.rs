@@ -78,6 +78,7 @@ pub(super) fn for_kind(kind: Kind) -> Vec<Rule> {
             .required(".lua", &["inlineCode"])
             .required(".wasm", &["url"])
             .module(".wasm"),
+        Kind::GatewayPolicy => rules.gateway_policy(),
         _ => &mut rules,
     };
     rules.0
@@ -170,6 +171,43 @@ impl Rules {
                 );
         }
         self
+    }
+
+    fn gateway_policy(&mut self) -> &mut Self {
+        const KINDS: &str = "['gateway.networking.k8s.io/Gateway', 'gateway.networking.k8s.io/ListenerSet', \
+            'gateway.networking.k8s.io/HTTPRoute', 'gateway.networking.k8s.io/GRPCRoute', 'networking.istio.io/Gateway', \
+            'networking.istio.io/VirtualService', 'networking.k8s.io/Ingress', 'apps/Deployment']";
+        const SIZE: &str = "string(self).matches('^[0-9]+([.][0-9]+)?([kMGT]|[KMGT]i)?$')";
+
+        for list in [".clientAddresses.allow", ".clientAddresses.deny"] {
+            let test = format!("self.matches('{IP_BLOCK}')");
+            self.add(
+                &format!("{list}[]"),
+                &test,
+                "must be an IP address or a CIDR block",
+            );
+        }
+        self.required("", &["targetRefs"])
+            .non_empty(".targetRefs")
+            .max_len(".targetRefs", 16)
+            .required(".targetRefs[]", &["group", "kind", "name"])
+            .add(
+                ".targetRefs[]",
+                &format!("self.group + '/' + self.kind in {KINDS}"),
+                "group and kind must name a Gateway, ListenerSet, HTTPRoute, GRPCRoute, VirtualService, Ingress or Deployment",
+            )
+            .non_empty(".clientAddresses.allow")
+            .required(".clientCertificates", &["crlSecrets"])
+            .non_empty(".clientCertificates.crlSecrets")
+            .required(".requestBody", &["maxSize"])
+            .add(".requestBody.maxSize", SIZE, "must be a number of bytes, such as 10Mi")
+            .add(".compression.minSize", SIZE, "must be a number of bytes, such as 1Ki")
+            .required(".errorPages[]", &["statusCodes"])
+            .add(
+                ".errorPages[].statusCodes[]",
+                "string(self).matches('^[45]([0-9][0-9]|xx)$')",
+                "must be a status from 400 to 599, 4xx or 5xx",
+            )
     }
 
     fn authorization(&mut self) -> &mut Self {

@@ -2,6 +2,8 @@
 //! External authorization (ext_authz) for CUSTOM policies. It runs before JWT authentication and all other policies,
 //! and every matching authorizer must allow the request. Later steps see their header mutations. Authorizers of dry-run
 //! policies are called too, as in Istio's waypoints, but their result is only logged and counted.
+//!
+//! The authorizers of a route's ExternalAuth filters are called in the same way, once the request is routed.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -14,7 +16,7 @@ use l7_rules::authz::ext_authz::{
     ExtAuthzConfig, HeaderMutations, MAX_RESPONSE_BYTES, OnError,
 };
 use l7_rules::authz::rbac::{CustomMatch, Decision, RuleRef, Verdict};
-use l7_rules::route::Protocol;
+use l7_rules::route::{self, Protocol, RouteAction};
 use l7_rules::traffic::TrafficPolicy;
 use l7_rules::traffic::retry::RetryPolicy;
 use l7_rules::traffic::timeouts::Timeouts;
@@ -28,13 +30,16 @@ use crate::destination::Destination;
 use crate::downstream::DownstreamConnection;
 use crate::failure::{Failure, Flag};
 use crate::policy::EffectivePolicies;
-use crate::request::RequestContext;
 use crate::request::attempt::{Forwarder, Origin};
 use crate::request::outgoing::OutgoingHead;
 use crate::request::reply::LocalReply;
 use crate::request::target::UpstreamTarget;
 use crate::request::uri::NormalizedUri;
+use crate::request::{ClientRequest, RequestContext};
 use crate::telemetry::ExtAuthzResult;
+
+/// Stands for the authorizers of all routes in metrics, so that no namespace can use up the series.
+const ROUTE_AUTHORIZER_LABEL: &str = "ExternalAuth";
 
 /// Why a check produced no result.
 #[derive(Debug, thiserror::Error)]
@@ -72,6 +77,37 @@ impl CheckOutcome {
             Self::FailedClosed(..) | Self::UnknownAuthorizer(_) => ExtAuthzResult::Error,
         }
     }
+
+    /// Why the request is not simply allowed.
+    fn reason(&self) -> String {
+        match self {
+            Self::Allowed(_) => String::new(),
+            Self::Denied(denied) => format!("responded with {}", denied.status.as_u16()),
+            Self::FailedOpen(reason)
+            | Self::FailedClosed(_, reason)
+            | Self::UnknownAuthorizer(reason) => reason.clone(),
+        }
+    }
+
+    fn into_reply(self, message: String) -> LocalReply {
+        match self {
+            Self::Denied(denied) => LocalReply::ext_authz_denied(denied, message),
+            Self::FailedClosed(status, _) => {
+                LocalReply::new(status, Flag::ExternalAuthorization, message)
+            }
+            _ => LocalReply::denied(message),
+        }
+    }
+}
+
+/// An authorizer to call.
+#[derive(Clone, Copy)]
+struct Callee<'a> {
+    config: &'a ExtAuthzConfig,
+    /// Set for a route's. That of a CUSTOM policy is looked up by its host name.
+    destination: Option<&'a route::Destination>,
+    /// The namespace whose share of the memory for request bodies is used.
+    charged_to: &'a str,
 }
 
 pub(crate) struct ExtAuthzFilter;
@@ -124,15 +160,23 @@ impl RequestContext<'_> {
             dry_run,
         } in matches
         {
-            let check = self.run_check(policies, name, (request.head, request.uri), request.body);
-            let outcome = check.await;
+            let outcome = match policies.settings.ext_authz_config(name) {
+                Ok(config) => {
+                    let callee = Callee {
+                        config,
+                        destination: None,
+                        charged_to: self.downstream.peer.namespace(),
+                    };
+                    self.run_check(callee, (request.head, request.uri), request.body)
+                        .await
+                }
+                Err(reason) => CheckOutcome::UnknownAuthorizer(reason.to_owned()),
+            };
             recorder.count_ext_authz_check(name, outcome.metric_result());
             let reason = match &outcome {
                 CheckOutcome::Allowed(mutations) => {
                     if !dry_run {
-                        mutations.edit_request(&mut request.head.headers);
-                        request.body.forbid_trailers(mutations.request_headers());
-                        self.filters.ext_authz.push(mutations.clone());
+                        self.apply_mutations(mutations, request.head, request.body);
                     }
                     continue;
                 }
@@ -146,12 +190,7 @@ impl RequestContext<'_> {
                     );
                     continue;
                 }
-                CheckOutcome::Denied(denied) => {
-                    format!("responded with {}", denied.status.as_u16())
-                }
-                CheckOutcome::UnknownAuthorizer(reason) | CheckOutcome::FailedClosed(_, reason) => {
-                    reason.clone()
-                }
+                refused => refused.reason(),
             };
             if dry_run {
                 request.dry_run_denial.get_or_insert(rule);
@@ -159,38 +198,81 @@ impl RequestContext<'_> {
             }
             let message = format!("denied by {rule}: authorizer {name:?}: {reason}");
             self.record_ext_authz_denial(policies, rule, &message);
-            return Err(match outcome {
-                CheckOutcome::Denied(denied) => LocalReply::ext_authz_denied(denied, message),
-                CheckOutcome::FailedClosed(status, _) => {
-                    LocalReply::new(status, Flag::ExternalAuthorization, message)
-                }
-                _ => LocalReply::denied(message),
-            });
+            return Err(outcome.into_reply(message));
         }
         Ok(())
+    }
+
+    /// Calls the authorizers of a route's ExternalAuth filters in turn, until one denies the request.
+    pub(in crate::request) async fn ask_route_authorizers(
+        &mut self,
+        action: &RouteAction<'_>,
+        request: &mut ClientRequest,
+    ) -> Result<(), LocalReply> {
+        let Some(rule) = action.rule() else {
+            return Ok(());
+        };
+        self.record.set_route(Arc::clone(&rule.text));
+
+        for filter in action.authorizers() {
+            let callee = Callee {
+                config: &filter.config,
+                destination: Some(&filter.destination),
+                charged_to: &rule.name.namespace,
+            };
+            let outcome = self
+                .run_check(callee, (&request.head, &request.uri), &mut request.body)
+                .await;
+            let recorder = &self.downstream.proxy.recorder;
+            recorder.count_ext_authz_check(ROUTE_AUTHORIZER_LABEL, outcome.metric_result());
+            if let CheckOutcome::Allowed(mutations) = &outcome {
+                self.apply_mutations(mutations, &mut request.head, &mut request.body);
+                continue;
+            }
+
+            let message = format!(
+                "denied by {}: authorizer {}: {}",
+                rule.text,
+                filter.name,
+                outcome.reason()
+            );
+            recorder.push_recent_failure(
+                self.record.conn(),
+                &Failure::ExtAuthzDenied(message.as_str().into()),
+            );
+            return Err(outcome.into_reply(message));
+        }
+        Ok(())
+    }
+
+    fn apply_mutations(
+        &mut self,
+        mutations: &HeaderMutations,
+        head: &mut Parts,
+        body: &mut RequestBody,
+    ) {
+        mutations.edit_request(&mut head.headers);
+        body.forbid_trailers(mutations.request_headers());
+        self.filters.ext_authz.push(mutations.clone());
     }
 
     /// Runs the check of one authorizer and applies its failure mode.
     async fn run_check(
         &self,
-        policies: &EffectivePolicies,
-        name: &str,
+        callee: Callee<'_>,
         (head, uri): (&Parts, &NormalizedUri),
         body: &mut RequestBody,
     ) -> CheckOutcome {
-        let config = match policies.settings.ext_authz_config(name) {
-            Ok(config) => config,
-            Err(reason) => return CheckOutcome::UnknownAuthorizer(reason.to_owned()),
-        };
+        let config = callee.config;
         let buffered = match config.body {
             None => None,
-            Some(limit) => match self.buffer_body(limit, config.timeout, body).await {
+            Some(limit) => match self.buffer_body(callee, limit, body).await {
                 Ok(buffered) => Some(buffered),
                 Err((status, reason)) => return CheckOutcome::FailedClosed(status, reason),
             },
         };
         let reason = match self
-            .send_check(config, (head, uri), buffered.as_ref())
+            .send_check(callee, (head, uri), buffered.as_ref())
             .await
         {
             Ok(CheckResult::Allowed(mutations)) => return CheckOutcome::Allowed(mutations),
@@ -229,12 +311,13 @@ impl RequestContext<'_> {
     /// Buffers the part of the body that is sent to the authorizer. On failure, returns a status and a reason.
     async fn buffer_body(
         &self,
+        callee: Callee<'_>,
         limit: BodyLimit,
-        read_timeout: Duration,
         body: &mut RequestBody,
     ) -> Result<BufferedBody, (StatusCode, String)> {
-        let DownstreamConnection { proxy, peer, .. } = &**self.downstream;
-        let Some(permit) = proxy.body_quota.acquire(peer.namespace(), limit.max_bytes) else {
+        let read_timeout = callee.config.timeout;
+        let quota = &self.downstream.proxy.body_quota;
+        let Some(permit) = quota.acquire(callee.charged_to, limit.max_bytes) else {
             let message = "buffer limit for ext_authz request bodies reached".to_owned();
             return Err((StatusCode::SERVICE_UNAVAILABLE, message));
         };
@@ -263,10 +346,11 @@ impl RequestContext<'_> {
 
     async fn send_check(
         &self,
-        config: &ExtAuthzConfig,
+        callee: Callee<'_>,
         (head, uri): (&Parts, &NormalizedUri),
         buffered: Option<&BufferedBody>,
     ) -> Result<CheckResult, CheckFailure> {
+        let config = callee.config;
         let DownstreamConnection { proxy, peer, .. } = &**self.downstream;
         let path = uri.path_and_query();
         let path = path.map_err(|_| CheckError::Encode("invalid path"))?;
@@ -289,7 +373,7 @@ impl RequestContext<'_> {
             proxy,
             peer,
             origin: Origin::Proxy,
-            target: self.authorizer_target(config)?,
+            target: self.authorizer_target(callee)?,
             retry: &RetryPolicy::safe(),
             deadlines: Timeouts::default().start(Instant::now()),
             pin: None,
@@ -325,7 +409,8 @@ impl RequestContext<'_> {
     }
 
     /// Resolves the authorizer's service.
-    fn authorizer_target(&self, config: &ExtAuthzConfig) -> Result<UpstreamTarget, CheckFailure> {
+    fn authorizer_target(&self, callee: Callee<'_>) -> Result<UpstreamTarget, CheckFailure> {
+        let config = callee.config;
         let proxy = &self.downstream.proxy;
         let xds = proxy.state.read();
         let (namespace, host) = (&*config.namespace, &*config.hostname);
@@ -343,7 +428,10 @@ impl RequestContext<'_> {
             },
             (None, namespace) => Err(format!("unknown service {namespace}/{host}")),
         };
-        let policy = Arc::new(TrafficPolicy::default());
+        let policy = callee.destination.map_or_else(
+            || Arc::new(TrafficPolicy::default()),
+            |to| Arc::clone(&to.policy),
+        );
         let destination = Destination::Routed {
             service: Arc::clone(service.map_err(CheckFailure::UnknownService)?),
             port: config.port,
@@ -355,9 +443,10 @@ impl RequestContext<'_> {
             host: None,
             dest_state: proxy.endpoints.destination_state(&destination),
             destination,
-            protocol: match config.is_grpc() {
-                true => Protocol::Grpc,
-                false => Protocol::Http1,
+            protocol: match callee.destination.map(|to| to.protocol) {
+                _ if config.is_grpc() => Protocol::Grpc,
+                Some(Protocol::Http2) => Protocol::Http2,
+                _ => Protocol::Http1,
             },
             policy,
         })

@@ -27,8 +27,13 @@ const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
-pub(super) fn encode(config: &ExtAuthzConfig, input: &CheckInput<'_>) -> CheckCall {
-    let message = check_request(config, input);
+/// `included` names the request headers of the check; empty for all.
+pub(super) fn encode(
+    config: &ExtAuthzConfig,
+    included: &[String],
+    input: &CheckInput<'_>,
+) -> CheckCall {
+    let message = check_request(config, included, input);
     let length = message.encoded_len();
     let mut body = Vec::with_capacity(5 + length);
     body.push(0);
@@ -57,7 +62,11 @@ pub(super) fn encode(config: &ExtAuthzConfig, input: &CheckInput<'_>) -> CheckCa
     }
 }
 
-fn check_request(config: &ExtAuthzConfig, input: &CheckInput<'_>) -> auth::CheckRequest {
+fn check_request(
+    config: &ExtAuthzConfig,
+    included: &[String],
+    input: &CheckInput<'_>,
+) -> auth::CheckRequest {
     let head = input.head;
     let text = |name: &str| {
         let value = head.headers.get(name);
@@ -73,6 +82,9 @@ fn check_request(config: &ExtAuthzConfig, input: &CheckInput<'_>) -> auth::Check
     .map(|(name, value)| (name.to_owned(), value.to_owned()))
     .into();
     for name in head.headers.keys().filter(|name| **name != header::HOST) {
+        if !included.is_empty() && !included.iter().any(|listed| listed == name.as_str()) {
+            continue;
+        }
         let values = head.headers.get_all(name).iter();
         let values: Vec<_> = values
             .map(|value| String::from_utf8_lossy(value.as_bytes()))
@@ -200,8 +212,8 @@ fn from_proto(response: auth::CheckResponse) -> Result<CheckResult, CheckError> 
                 remove: remove
                     .filter(|name| !super::is_reserved_header(name))
                     .collect(),
-                upstream: header_mutations(&ok.headers)?,
-                downstream: header_mutations(&ok.response_headers_to_add)?,
+                upstream: header_mutations(&ok.headers, AppendAction::Set)?,
+                downstream: header_mutations(&ok.response_headers_to_add, AppendAction::Append)?,
             }))
         }
         (true, Some(HttpResponse::DeniedResponse(_))) => {
@@ -216,7 +228,12 @@ fn from_proto(response: auth::CheckResponse) -> Result<CheckResult, CheckError> 
             };
             let status = status.ok().filter(|status| !status.is_informational());
             let mut headers = HeaderMap::new();
-            super::check_result::apply(&header_mutations(&denied.headers)?, &mut headers);
+            // As in Envoy, every value is sent, such as each of several cookies.
+            let mut mutations = header_mutations(&denied.headers, AppendAction::Append)?;
+            for mutation in &mut mutations {
+                mutation.action = AppendAction::Append;
+            }
+            super::check_result::apply(&mutations, &mut headers);
             Ok(CheckResult::Denied(DeniedResponse {
                 status: status.ok_or(CheckError::Malformed("invalid HTTP status code"))?,
                 headers,
@@ -231,8 +248,10 @@ fn from_proto(response: auth::CheckResponse) -> Result<CheckResult, CheckError> 
     }
 }
 
+/// `unset` stands for the enum's default value. Envoy overwrites a request's header then, and appends to a response's.
 fn header_mutations(
     options: &[auth::HeaderValueOption],
+    unset: AppendAction,
 ) -> Result<Vec<HeaderMutation>, CheckError> {
     use auth::header_value_option::HeaderAppendAction as Action;
     let mutation = |option: &auth::HeaderValueOption| {
@@ -245,10 +264,8 @@ fn header_mutations(
         let action = match (option.append, option.append_action()) {
             (Some(true), _) => AppendAction::Append,
             (Some(false), _) => AppendAction::Set,
-            // In ext_authz, the enum's default (append) counts as unset, which means overwrite.
-            (None, Action::AppendIfExistsOrAdd | Action::OverwriteIfExistsOrAdd) => {
-                AppendAction::Set
-            }
+            (None, Action::AppendIfExistsOrAdd) => unset,
+            (None, Action::OverwriteIfExistsOrAdd) => AppendAction::Set,
             (None, Action::AddIfAbsent) => AppendAction::IfAbsent,
             (None, Action::OverwriteIfExists) => AppendAction::IfPresent,
         };

@@ -31,6 +31,10 @@ pub(super) struct HttpCheckConfig {
     downstream_on_deny: Option<HeaderNameMatcher>,
     /// The authorizer's response headers that are appended to the upstream's response to an allowed client.
     downstream_on_allow: HeaderNameMatcher,
+    /// Whether it is an ExternalAuth filter.
+    is_gateway_api: bool,
+    /// The request headers that only the authorizer may set.
+    reserved_for_authorizer: Box<[HeaderName]>,
 }
 
 /// Matches header names, ignoring case. Reuses the string matcher of RBAC, which has the same exact, prefix and suffix
@@ -61,9 +65,26 @@ impl HttpCheckConfig {
             }
         });
         let on_deny = HeaderNameMatcher::compile(&http.downstream_on_deny)?;
+        let request_headers = HeaderNameMatcher::compile(&http.request_headers)?;
+
+        // A backend would take the client's value for the authorizer's, whenever that sets none.
+        let mut reserved_for_authorizer = Vec::new();
+        for pattern in &http.upstream_on_allow {
+            if let Some(wire::pattern::Kind::Exact(name)) = &pattern.kind
+                && http.gateway_api
+                && let Ok(name) = name.parse::<HeaderName>()
+                && name != header::AUTHORIZATION
+                && !request_headers.matches(&name)
+            {
+                reserved_for_authorizer.push(name);
+            }
+        }
+
         Ok(Self {
             path_prefix: http.path_prefix.as_str().into(),
-            request_headers: HeaderNameMatcher::compile(&http.request_headers)?,
+            request_headers,
+            is_gateway_api: http.gateway_api,
+            reserved_for_authorizer: reserved_for_authorizer.into(),
             additional_headers: additional.collect::<Result<_, String>>()?,
             upstream_on_allow: HeaderNameMatcher::compile(&http.upstream_on_allow)?,
             downstream_on_deny: (!http.downstream_on_deny.is_empty()).then_some(on_deny),
@@ -93,12 +114,25 @@ impl HttpCheckConfig {
             headers.insert(PARTIAL_BODY, HeaderValue::from_static(partial));
             body = buffered.bytes.clone();
         }
+        if self.is_gateway_api {
+            headers.insert(header::CONTENT_LENGTH, body.len().into());
+        }
         Ok(CheckCall {
             method: input.head.method.clone(),
             path,
             headers,
             body,
         })
+    }
+
+    /// Whether a header of the authorizer's response is set on an allowed request.
+    fn is_for_upstream(&self, name: &HeaderName) -> bool {
+        if self.is_gateway_api && self.upstream_on_allow.0.is_empty() {
+            // These describe the check's own response. Its Content-Type would replace that of the client's body.
+            return !name.as_str().starts_with("content-")
+                && !matches!(*name, header::DATE | header::SERVER);
+        }
+        self.upstream_on_allow.matches(name)
     }
 
     pub(super) fn decode(
@@ -135,10 +169,9 @@ impl HttpCheckConfig {
         let removed = removed.filter_map(|value| value.to_str().ok());
         let removed = removed.flat_map(|value| value.split(','));
         let removed = removed.filter_map(|name| name.trim().parse::<HeaderName>().ok());
+        let removed = removed.chain(self.reserved_for_authorizer.iter().cloned());
         let mut upstream: Vec<HeaderMutation> = Vec::new();
-        for (name, value) in
-            response_headers().filter(|(name, _)| self.upstream_on_allow.matches(name))
-        {
+        for (name, value) in response_headers().filter(|(name, _)| self.is_for_upstream(name)) {
             // The authorizer's values for a name, taken together, replace the client's.
             let is_first = upstream.iter().all(|mutation| mutation.name != *name);
             upstream.push(HeaderMutation {

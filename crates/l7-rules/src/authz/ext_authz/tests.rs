@@ -494,3 +494,41 @@ fn grpc_message_is_percent_decoded() {
         assert_eq!(error, Err(expected));
     }
 }
+
+#[test]
+fn each_cookie_of_a_grpc_authorizer_reaches_the_client() {
+    let cookies = || {
+        vec![
+            option("set-cookie", "a=1", None, 0),
+            option("set-cookie", "b=2", None, 0),
+        ]
+    };
+    let allowed = ok_response(auth::OkHttpResponse {
+        response_headers_to_add: cookies(),
+        ..auth::OkHttpResponse::default()
+    });
+    let denied = auth::CheckResponse {
+        status: Some(auth::Status {
+            code: 7,
+            message: String::new(),
+        }),
+        http_response: Some(auth::check_response::HttpResponse::DeniedResponse(
+            auth::DeniedHttpResponse {
+                headers: cookies(),
+                ..auth::DeniedHttpResponse::default()
+            },
+        )),
+    };
+
+    for response in [allowed, denied] {
+        let mut headers = HeaderMap::new();
+        match decode_response(&grpc_config(), 200, &GRPC_OK, &message(&response)).unwrap() {
+            CheckResult::Allowed(mutations) => mutations.edit_response(&mut headers),
+            CheckResult::Denied(denied) => headers = denied.headers,
+        }
+        assert_eq!(
+            Vec::from_iter(headers.get_all("set-cookie")),
+            ["a=1", "b=2"]
+        );
+    }
+}

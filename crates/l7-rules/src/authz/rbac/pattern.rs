@@ -101,13 +101,13 @@ fn exact_text(text: &str, case: Case) -> Box<str> {
 
 /// A CIDR block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Cidr {
+pub(crate) struct Cidr {
     network: IpAddr,
     prefix_len: u8,
 }
 
 impl Cidr {
-    pub(super) fn compile(cidr: &wire::IpBlock) -> Result<Self, String> {
+    pub(crate) fn compile(cidr: &wire::IpBlock) -> Result<Self, String> {
         let invalid = || {
             format!(
                 "{:?}/{} is not a valid CIDR block",
@@ -131,7 +131,7 @@ impl Cidr {
         })
     }
 
-    pub(super) fn contains(&self, ip: IpAddr) -> bool {
+    pub(crate) fn contains(&self, ip: IpAddr) -> bool {
         fn same_prefix(a: u128, b: u128, host_bits: u32) -> bool {
             (a ^ b).checked_shr(host_bits).unwrap_or(0) == 0
         }

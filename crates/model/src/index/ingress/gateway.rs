@@ -8,6 +8,7 @@ use kinds::Kind;
 use proto::waypoint as wire;
 
 use super::findings::{check_certificate_names, check_parents};
+use super::gateway_policy::{add_listener_policies, as_sent};
 use super::held_hosts::add_refusing_listeners;
 use super::listeners::{ResolvedGateway, resolve_gateway};
 use super::references::Referenced;
@@ -195,6 +196,9 @@ impl Derivation for GatewayListeners {
             &(&resolved.held_hosts | &workload.listeners.held_hosts),
         );
 
+        add_listener_policies(state, name, &workload, &mut resolved, &mut charges);
+
+        let message = &mut resolved.message;
         let secrets = used_secrets(message);
         let awaited = secrets
             .iter()
@@ -205,7 +209,7 @@ impl Derivation for GatewayListeners {
             ResourceType::Gateway,
             name,
             &name.to_string(),
-            message,
+            &*as_sent(message),
         )];
         resources.extend(secrets.iter().map(|secret| Resource {
             key: ResourceKey::new(

@@ -1,10 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Keeps a host for the namespaces that its oldest Istio Gateway admits.
+//! Keeps a host for the namespaces that its first Istio Gateway admits.
 //!
 //! The servers of a port share their routes. Without this, any namespace could admit itself with a server of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::index::state::State;
 use crate::object::NamespacedName;
 
 /// By the port that the proxy binds and the exact host, which is empty for a TCP port.
@@ -18,13 +19,27 @@ struct Owner {
     admitted: BTreeSet<Option<String>>,
 }
 
-/// An Istio Gateway at one gateway.
+/// An Istio Gateway, an Ingress or a VirtualService at one gateway.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Claimant {
     pub(super) name: NamespacedName,
 
     /// Whether it is in the namespace of the gateway's pods, or the operator's.
     pub(super) is_trusted: bool,
+}
+
+impl Claimant {
+    pub(super) fn new(state: &State, gateway: &NamespacedName, name: &NamespacedName) -> Self {
+        Self {
+            name: name.clone(),
+            is_trusted: is_trusted(state, gateway, &name.namespace),
+        }
+    }
+}
+
+/// Whether it is the namespace of the gateway's pods, or the operator's.
+pub(super) fn is_trusted(state: &State, gateway: &NamespacedName, namespace: &str) -> bool {
+    *gateway.namespace == *namespace || state.settings.consent().is_operator(namespace)
 }
 
 impl HostOwners {
@@ -45,13 +60,12 @@ impl HostOwners {
         !host.is_empty() && owner.is_some_and(|owner| !owner.admitted.contains(&None))
     }
 
-    /// The Gateway that keeps a host from a VirtualService in `namespace` that is bound to `bound_to`.
+    /// The Gateway that keeps a host from a VirtualService, whichever Gateway that is bound to.
     pub(super) fn refusing(
         &self,
         port: u16,
         host: &str,
-        bound_to: &Claimant,
-        namespace: &str,
+        route: &Claimant,
     ) -> Option<&NamespacedName> {
         // The proxy takes all these forms for one name.
         let host = host
@@ -59,9 +73,11 @@ impl HostOwners {
             .trim_end_matches('.')
             .to_ascii_lowercase();
         let owner = self.0.get(&port)?.get(&host)?;
-        let is_refused = owner.restricts(bound_to)
+        let is_refused = owner.restricts(route)
             && !owner.admitted.contains(&None)
-            && !owner.admitted.contains(&Some(namespace.to_owned()));
+            && !owner
+                .admitted
+                .contains(&Some(route.name.namespace.to_string()));
         is_refused.then_some(&owner.gateway.name)
     }
 }

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Merges the servers of the Istio Gateways that select a gateway into listeners, one for each port and host.
 //!
-//! Servers that terminate no TLS share a listener. Otherwise the older Gateway keeps the port or host.
+//! Servers that terminate no TLS share a listener. Otherwise the earlier Gateway keeps the port or host.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -10,13 +10,15 @@ use proto::waypoint as wire;
 use proto::waypoint::listener::Kind;
 
 use super::host_owners::{Claimant, HostOwners};
+use super::istio_tls::ResolvedTls;
+use super::kubernetes::listeners::PlacedIngress;
 use super::listeners::{LISTENER_BYTES, ResolvedGateway};
-use super::references::NoKeyPair;
+use super::older_sites::{OlderSites, Site, Source};
 use crate::index::budget::{self, Charges, Item};
 use crate::index::state::State;
 use crate::input::gateway_api::claims::{Claims, is_compatible};
 use crate::input::held_host::HeldHost;
-use crate::input::istio::gateway::{IstioGateway, Server, Termination};
+use crate::input::istio::gateway::{IstioGateway, Server};
 use crate::input::kubernetes::pod::Pod;
 use crate::input::kubernetes::service::TargetPort;
 use crate::input::route::matching_names;
@@ -26,13 +28,19 @@ use crate::object::NamespacedName;
 const PROXY_PORTS: [u16; 3] = [15000, 15020, 15021];
 
 /// What a refusing listener costs besides its host.
-const HELD_HOST_BYTES: usize = 48;
+pub(super) const HELD_HOST_BYTES: usize = 48;
 
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Listeners {
     pub(crate) messages: Vec<wire::Listener>,
     /// The servers of each Istio Gateway that configures the gateway.
     pub(crate) objects: BTreeMap<NamespacedName, Vec<PlacedServer>>,
+    /// The Ingresses, if the gateway serves them.
+    pub(crate) ingresses: BTreeMap<NamespacedName, PlacedIngress>,
+    /// The Ingress that has each listener first, by the listener's name.
+    first_ingresses: BTreeMap<String, NamespacedName>,
+    /// The namespace of the object that has each listener first, by its position.
+    first_namespaces: BTreeMap<usize, Arc<str>>,
     pub(super) owners: HostOwners,
     /// Positions in `messages`, by the port that the proxy binds and [`host_pattern`].
     positions: BTreeMap<u32, BTreeMap<String, usize>>,
@@ -62,6 +70,23 @@ impl Listeners {
         matching_names(host).filter_map(move |name| Some(&self.messages[*positions?.get(&*name)?]))
     }
 
+    /// The Ingress that has added a listener, unless an Istio Gateway has.
+    pub(super) fn ingress_of(&self, listener: &wire::Listener) -> Option<&NamespacedName> {
+        self.first_ingresses.get(&listener.name)
+    }
+
+    /// The names of a server's listeners, without those that another namespace has had first.
+    pub(super) fn controlled_by<'a>(
+        &'a self,
+        server: &'a PlacedServer,
+    ) -> impl Iterator<Item = &'a str> {
+        let Claimant { name, is_trusted } = &server.gateway;
+        let positions = server.listeners.iter().filter(move |position| {
+            *is_trusted || self.first_namespaces.get(position) == Some(&name.namespace)
+        });
+        positions.map(|position| self.messages[*position].name.as_str())
+    }
+
     pub(crate) fn of<'a>(
         &'a self,
         server: &'a PlacedServer,
@@ -86,15 +111,8 @@ pub(crate) struct Planner<'a> {
     grpc_web: HashMap<u16, bool>,
     /// The position of each listener, and the Istio Gateway that has it first.
     by_host: HashMap<(u16, &'a str), (usize, &'a NamespacedName)>,
+    sites: OlderSites<'a>,
     plan: Listeners,
-}
-
-/// The TLS settings of a server. They borrow the CA certificates, so their size is known before those are copied.
-struct ResolvedTls<'a> {
-    settings: &'a Termination,
-    certificates: Vec<NamespacedName>,
-    authorities: &'a str,
-    errors: Vec<String>,
 }
 
 impl<'a> Planner<'a> {
@@ -122,6 +140,7 @@ impl<'a> Planner<'a> {
             protocols: HashMap::new(),
             grpc_web: HashMap::new(),
             by_host: HashMap::new(),
+            sites: OlderSites::new(state, gateway),
             plan: Listeners::default(),
         }
     }
@@ -132,11 +151,18 @@ impl<'a> Planner<'a> {
         object: &'a IstioGateway,
         charges: &mut Charges,
     ) {
+        let source = Source {
+            name,
+            created: object.created,
+        };
         let servers = object.servers.iter();
         let servers: Vec<_> = servers
             .map(|server| {
-                let tls = server.tls.as_ref();
-                (server, tls.map(|tls| self.resolve_tls(name, tls)))
+                let tls = server.tls.as_ref().map(|tls| {
+                    let referenced = self.plan.secrets.entry(name.namespace.clone()).or_default();
+                    ResolvedTls::new(self.state, self.gateway, tls, referenced)
+                });
+                (server, tls)
             })
             .collect();
 
@@ -154,7 +180,7 @@ impl<'a> Planner<'a> {
         )
         .used_by(&self.gateway.namespace);
         if !charges.admit(self.state, item.clone(), bytes) {
-            self.hold_all(name, object, item, charges);
+            self.hold_all(source, object, item, charges);
             let refused = object.servers.first().map(|server| PlacedServer {
                 gateway: self.claimant(name),
                 index: server.index,
@@ -169,18 +195,21 @@ impl<'a> Planner<'a> {
         }
 
         for held in &object.held_hosts {
-            self.hold(held.port, &held.hostname);
+            self.hold(source, held.port, &held.hostname);
         }
         let placed = servers
             .into_iter()
-            .map(|(server, tls)| self.place(name, server, tls))
+            .map(|(server, tls)| self.place(source, server, tls))
             .collect();
-        self.claim_hosts(name, object);
+        self.claim_hosts(source, object);
         self.plan.objects.insert(name.clone(), placed);
     }
 
     pub(crate) fn finish(mut self) -> Listeners {
-        for (&(port, host), &(position, _)) in &self.by_host {
+        for (&(port, host), &(position, first)) in &self.by_host {
+            self.plan
+                .first_namespaces
+                .insert(position, first.namespace.clone());
             let positions = self.plan.positions.entry(port.into()).or_default();
             positions.insert(host_pattern(host).to_owned(), position);
             self.plan.messages[position].own_routes_only =
@@ -192,7 +221,7 @@ impl<'a> Planner<'a> {
     /// Keeps the claims of a refused Istio Gateway, and the hosts at which it may ask for client certificates.
     fn hold_all(
         &mut self,
-        name: &NamespacedName,
+        source: Source<'_>,
         object: &IstioGateway,
         item: Item,
         charges: &mut Charges,
@@ -210,25 +239,29 @@ impl<'a> Planner<'a> {
             .map(|(_, host)| HELD_HOST_BYTES + 2 * host.len());
         let bytes = bytes.sum::<usize>() + claim_bytes(object);
         if bytes > 0 && charges.admit(self.state, item.for_claims(), bytes) {
-            self.claim_hosts(name, object);
+            self.claim_hosts(source, object);
             for (port, host) in hosts {
-                self.hold(port, host);
+                self.hold(source, port, host);
             }
         }
     }
 
-    fn hold(&mut self, port: u16, hostname: &str) {
+    /// Has the clients of a host refused, unless they are those of an older site.
+    pub(super) fn hold(&mut self, source: Source<'_>, port: u16, hostname: &str) {
         let port = self.target_port(port);
-        let hostname = hostname.to_owned();
-        self.plan.held_hosts.insert(HeldHost { port, hostname });
+        if self.displaced(source, port, hostname).is_none() {
+            let hostname = hostname.to_owned();
+            self.plan.held_hosts.insert(HeldHost { port, hostname });
+        }
     }
 
     fn place(
         &mut self,
-        name: &'a NamespacedName,
+        source: Source<'a>,
         server: &'a Server,
         tls: Option<ResolvedTls<'_>>,
     ) -> PlacedServer {
+        let name = source.name;
         let target_port = self.target_port(server.port);
         let hosts: BTreeSet<&str> = server
             .hosts
@@ -246,18 +279,7 @@ impl<'a> Planner<'a> {
             ..wire::Listener::default()
         };
 
-        let port_error = if PROXY_PORTS.contains(&target_port) {
-            Some(format!("port {target_port} is one of the proxy's own"))
-        } else if !is_compatible(
-            *self.protocols.entry(target_port).or_insert(server.kind),
-            server.kind,
-        ) {
-            Some(format!(
-                "an earlier server has another protocol on port {target_port}"
-            ))
-        } else {
-            None
-        };
+        let port_error = self.use_port(target_port, server.kind).err();
         let is_port_usable = port_error.is_none();
         let mut placed = PlacedServer {
             gateway: self.claimant(name),
@@ -276,7 +298,25 @@ impl<'a> Planner<'a> {
             placed.errors.push(format!("gRPC-Web is not translated, because an earlier server has another protocol on port {target_port}"));
         }
         for host in hosts {
-            match self.place_host(name, server, host, &listener) {
+            let listener = wire::Listener {
+                name: format!("{name}/{}/{host}", server.index),
+                hostname: host.to_owned(),
+                ..listener.clone()
+            };
+            if !host.is_empty()
+                && !host.starts_with('*')
+                && !self.by_host.contains_key(&(target_port, host))
+                && let Some(owner) = self
+                    .plan
+                    .owners
+                    .refusing(target_port, host, &placed.gateway)
+            {
+                placed.errors.push(format!(
+                    "{owner} has {host}, and does not admit this namespace"
+                ));
+                continue;
+            }
+            match self.place_host(source, host, listener) {
                 Ok(position) => placed.listeners.push(position),
                 Err(error) => placed.errors.push(error),
             }
@@ -285,47 +325,171 @@ impl<'a> Planner<'a> {
         placed
     }
 
-    /// Records who may route the hosts. One whose server is left out must not fall to the wildcard of a newer Gateway.
-    fn claim_hosts(&mut self, name: &NamespacedName, object: &IstioGateway) {
-        let claimant = self.claimant(name);
-        for claim in &object.claims {
-            let port = self.target_port(claim.port);
+    fn use_port(&mut self, target_port: u16, kind: Kind) -> Result<(), String> {
+        if PROXY_PORTS.contains(&target_port) {
+            return Err(format!("port {target_port} is one of the proxy's own"));
+        }
+        if !is_compatible(*self.protocols.entry(target_port).or_insert(kind), kind) {
+            return Err(format!(
+                "an earlier server has another protocol on port {target_port}"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Adds a listener of an Ingress, or joins an equal one. Returns its [`host_pattern`].
+    pub(super) fn add_for_ingress(
+        &mut self,
+        ingress: Source<'a>,
+        host: &'a str,
+        mut listener: wire::Listener,
+    ) -> Result<&str, String> {
+        let port = u16::try_from(listener.target_port).unwrap_or_default();
+        self.use_port(port, listener.kind())?;
+        listener.grpc_web = self.grpc_web.get(&port) == Some(&true);
+
+        let next = self.plan.messages.len();
+        let position = self.place_host(ingress, host, listener)?;
+        let placed = &self.plan.messages[position];
+        if position == next {
+            self.plan
+                .first_ingresses
+                .insert(placed.name.clone(), ingress.name.clone());
+        }
+        Ok(host_pattern(&placed.hostname))
+    }
+
+    /// Keeps an exact host on these ports for the namespace of an Ingress.
+    pub(super) fn claim_for_ingress(
+        &mut self,
+        ingress: &'a NamespacedName,
+        host: &'a str,
+        target_ports: [u16; 2],
+    ) {
+        let claimant = self.claimant(ingress);
+        for port in target_ports {
             self.plan
                 .owners
-                .claim(port, &claim.host, &claimant, claim.namespace.as_deref());
+                .claim(port, host, &claimant, Some(&ingress.namespace));
+        }
+        self.sites.add_ingress(Site {
+            host,
+            object: ingress,
+        });
+    }
 
-            let has_listener = |host: &str| self.by_host.contains_key(&(port, host));
-            if self.plan.owners.is_restricted(port, &claim.host)
-                && !has_listener("")
-                && !matching_names(&claim.host).any(|host| has_listener(&host))
-            {
-                self.hold(claim.port, &claim.host);
+    /// Whether a trusted object has a listener for exactly this host that asks for no client certificate.
+    pub(super) fn has_trusted_https(&self, target_port: u16, host: &str) -> bool {
+        self.by_host
+            .get(&(target_port, host))
+            .is_some_and(|(position, first)| {
+                let listener = &self.plan.messages[*position];
+                let is_open = listener
+                    .tls
+                    .as_ref()
+                    .is_some_and(|tls| tls.client_validation.is_none());
+                listener.kind() == Kind::Https && is_open && self.claimant(first).is_trusted
+            })
+    }
+
+    /// The position of the listener that gets the clients of a host.
+    fn listener_for(&self, target_port: u16, host: &str) -> Option<usize> {
+        let by_host: &HashMap<(u16, &str), (usize, &NamespacedName)> = &self.by_host;
+        matching_names(host).find_map(|name| {
+            Some(
+                by_host
+                    .get(&(target_port, if name == "*" { "" } else { &*name }))?
+                    .0,
+            )
+        })
+    }
+
+    /// An older site of another namespace that would lose its clients to a new listener for this host, and the position of
+    /// the listener that has them.
+    fn displaced(
+        &self,
+        source: Source<'_>,
+        target_port: u16,
+        host: &str,
+    ) -> Option<(Site<'a>, usize)> {
+        let wider = self.listener_for(target_port, host)?;
+        if self.plan.messages[wider].hostname == host || self.claimant(source.name).is_trusted {
+            return None;
+        }
+        let mut sites = self.sites.covered_by(host, source);
+        let site = sites.find(|site| {
+            site.object.namespace != source.name.namespace
+                && self.listener_for(target_port, site.host) == Some(wider)
+        })?;
+        Some((site, wider))
+    }
+
+    /// Has a Secret read for an object of this namespace.
+    pub(super) fn refer_to(&mut self, namespace: &Arc<str>, secret: &NamespacedName) {
+        self.plan
+            .secrets
+            .entry(namespace.clone())
+            .or_default()
+            .insert(secret.clone());
+    }
+
+    /// Records who may route the hosts. One whose server is left out must not fall to the wildcard of another Gateway.
+    fn claim_hosts(&mut self, source: Source<'_>, object: &IstioGateway) {
+        let claimant = self.claimant(source.name);
+        for claim in &object.claims {
+            let port = self.target_port(claim.port);
+            let owners = &mut self.plan.owners;
+            owners.claim(port, &claim.host, &claimant, claim.namespace.as_deref());
+
+            // A tenant's Gateway must not take down a site that the operator's wildcard already serves.
+            let mut is_served = self.by_host.contains_key(&(port, &*claim.host));
+            if !claimant.is_trusted {
+                for site in self.sites.routes_covered_by(&claim.host, source) {
+                    owners.claim(port, &claim.host, &claimant, Some(&site.object.namespace));
+                    is_served = true;
+                }
+            }
+            if !is_served && owners.is_restricted(port, &claim.host) {
+                self.hold(source, claim.port, &claim.host);
             }
         }
     }
 
     fn claimant(&self, name: &NamespacedName) -> Claimant {
-        Claimant {
-            name: name.clone(),
-
-            is_trusted: name.namespace == self.gateway.namespace
-                || self.state.settings.consent().is_operator(&name.namespace),
-        }
+        Claimant::new(self.state, self.gateway, name)
     }
 
     /// Adds the listener for one host of a server, or joins an equal one. Returns its position.
     fn place_host(
         &mut self,
-        name: &'a NamespacedName,
-        server: &Server,
+        source: Source<'a>,
         host: &'a str,
-        listener: &wire::Listener,
+        listener: wire::Listener,
     ) -> Result<usize, String> {
-        let port = self.target_port(server.port);
-        if self.reserved.conflict(port, host, server.kind).is_some() {
+        let port = u16::try_from(listener.target_port).unwrap_or_default();
+        if self
+            .reserved
+            .conflict(port, host, listener.kind())
+            .is_some()
+        {
             return Err("conflicts with a listener of the Gateway API Gateway".to_owned());
         }
 
+        if let Some((site, position)) = self.displaced(source, port, host) {
+            let wider = &self.plan.messages[position];
+            let is_equal = wider.kind == listener.kind
+                && wider.tls == listener.tls
+                && wider.https_redirect == listener.https_redirect;
+            let reason = || {
+                format!(
+                    "listener {} has other settings, and serves {} for {}",
+                    wider.name, site.host, site.object
+                )
+            };
+            return is_equal.then_some(position).ok_or_else(reason);
+        }
+
+        let name = source.name;
         let Some(&(position, first_object)) = self.by_host.get(&(port, host)) else {
             let hostname = host.to_owned();
             if self.plan.held_hosts.contains(&HeldHost { port, hostname }) {
@@ -335,11 +499,7 @@ impl<'a> Planner<'a> {
             }
             self.by_host
                 .insert((port, host), (self.plan.messages.len(), name));
-            self.plan.messages.push(wire::Listener {
-                name: format!("{name}/{}/{host}", server.index),
-                hostname: host.to_owned(),
-                ..listener.clone()
-            });
+            self.plan.messages.push(listener);
             return Ok(self.plan.messages.len() - 1);
         };
 
@@ -350,19 +510,19 @@ impl<'a> Planner<'a> {
             first.https_redirect || name.namespace == first_object.namespace || is_trusted;
         if first.kind != listener.kind
             || first.tls != listener.tls
-            || (server.https_redirect && !may_redirect)
+            || (listener.https_redirect && !may_redirect)
         {
             return Err(format!(
                 "listener {} has the same port and host",
                 first.name
             ));
         }
-        first.https_redirect |= server.https_redirect;
+        first.https_redirect |= listener.https_redirect;
         Ok(position)
     }
 
     /// As in Istio, a server's port is a port of a Service that selects the gateway, or else a port of its pods.
-    fn target_port(&mut self, port: u16) -> u16 {
+    pub(super) fn target_port(&mut self, port: u16) -> u16 {
         let of_pod = |pod: &&Pod| {
             let services = self
                 .state
@@ -382,75 +542,6 @@ impl<'a> Planner<'a> {
             .target_ports
             .entry(port)
             .or_insert_with(|| self.pods.iter().find_map(of_pod).unwrap_or(port))
-    }
-
-    /// Resolves Secret names in the gateway's own namespace, whichever namespace the Istio Gateway is in.
-    fn resolve_tls(
-        &mut self,
-        object: &NamespacedName,
-        settings: &'a Termination,
-    ) -> ResolvedTls<'a> {
-        let referenced = self
-            .plan
-            .secrets
-            .entry(object.namespace.clone())
-            .or_default();
-        let secrets = &self.state.ingress.secrets;
-        let qualify =
-            |name: &String| NamespacedName::new(self.gateway.namespace.clone(), name.as_str());
-        let mut tls = ResolvedTls {
-            settings,
-            certificates: Vec::new(),
-            authorities: "",
-            errors: Vec::new(),
-        };
-
-        for name in settings.credentials.iter().map(qualify) {
-            let error = secrets.key_pair(&name).err();
-            if error.as_ref().is_none_or(NoKeyPair::keeps_previous) {
-                tls.certificates.push(name.clone());
-            }
-            tls.errors.extend(error.map(|error| error.to_string()));
-            referenced.insert(name);
-        }
-
-        let names: Vec<_> = settings.authorities.iter().map(qualify).collect();
-        if !names.is_empty() {
-            match secrets.authorities(&names) {
-                Ok(pem) => tls.authorities = pem,
-                Err(error) => tls.errors.push(error),
-            }
-        }
-        referenced.extend(names);
-        tls
-    }
-}
-
-impl ResolvedTls<'_> {
-    fn bytes_per_host(&self) -> usize {
-        let names = self
-            .settings
-            .credentials
-            .iter()
-            .map(String::len)
-            .sum::<usize>();
-        prost::Message::encoded_len(&self.settings.message) + names + self.authorities.len()
-    }
-
-    fn key_bytes(&self, state: &State) -> usize {
-        self.certificates
-            .iter()
-            .map(|name| state.ingress.secrets.key_pair_bytes(name))
-            .sum()
-    }
-
-    fn message(&self) -> wire::ServerTls {
-        let mut message = self.settings.message.clone();
-        message.certificates = self.certificates.iter().map(ToString::to_string).collect();
-        if let Some(validation) = &mut message.client_validation {
-            self.authorities.clone_into(&mut validation.authorities);
-        }
-        message
     }
 }
 

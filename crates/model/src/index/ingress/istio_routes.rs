@@ -8,6 +8,8 @@ use proto::waypoint as wire;
 use proto::waypoint::gateway_route::Route as Message;
 use proto::waypoint::listener::Kind;
 
+use super::gateway_policy::{RouteResource, add_route_policies};
+use super::host_owners::Claimant;
 use super::istio_servers::{ServerGroup, intersections, server_groups};
 use super::policies::served_by;
 use super::routes::{GatewayResolver, plain_http_warnings};
@@ -91,7 +93,8 @@ pub(crate) fn derive_gateway_routes(
             );
 
             let servers = spec.servers.iter().zip(placed);
-            for server in server_groups(plan, servers, &id.name.namespace, &rules.gateway_hosts) {
+            let claimant = Claimant::new(state, gateway, &id.name);
+            for server in server_groups(plan, servers, &claimant, &rules.gateway_hosts) {
                 errors.extend(server.refusals());
                 let binding = Binding {
                     id,
@@ -138,7 +141,9 @@ pub(crate) fn derive_gateway_routes(
                 server,
                 ..
             } = &binding;
-            for (position, message) in server_routes(state, &binding, &admitted).iter().enumerate()
+            for (position, mut message) in server_routes(state, &binding, &admitted)
+                .into_iter()
+                .enumerate()
             {
                 serving.insert(*gateway);
                 reasons.remove(*object);
@@ -146,11 +151,18 @@ pub(crate) fn derive_gateway_routes(
                     "VirtualService/{}/{}/{object}/{}/{position}",
                     id.name, server.port, server.index
                 );
+                let resource = RouteResource {
+                    id,
+                    gateway,
+                    name: &name,
+                    bound_to: Some(object),
+                };
+                add_route_policies(state, &resource, &mut message, &mut derived.charges);
                 derived.resources.push(Resource::for_proxy(
                     ResourceType::GatewayRoute,
                     gateway,
                     &name,
-                    message,
+                    &message,
                 ));
             }
         }
@@ -227,6 +239,7 @@ fn server_routes(state: &State, binding: &Binding<'_>, route: &Route) -> Vec<wir
             });
 
             let message = wire::HttpRoute {
+                policies: Vec::new(),
                 rate_limit: route.rate_limit.clone(),
                 kind: id.kind.as_str().to_owned(),
                 namespace,

@@ -22,9 +22,7 @@ pub(super) struct ServerGroup<'a> {
     parts: Vec<Part<'a>>,
     target_port: u16,
     owners: &'a HostOwners,
-    gateway: &'a Claimant,
-    /// Of the VirtualService.
-    namespace: &'a str,
+    route: Claimant,
 }
 
 /// Hosts of a VirtualService, and listeners that they may use.
@@ -35,13 +33,14 @@ struct Part<'a> {
     listeners: BTreeMap<&'a str, &'a wire::Listener>,
 }
 
-/// The servers that a VirtualService of this namespace and with these hosts may use.
+/// The servers that a VirtualService with these hosts may use.
 pub(super) fn server_groups<'a>(
     plan: &'a Listeners,
     servers: impl Iterator<Item = (&'a Server, &'a PlacedServer)>,
-    namespace: &'a str,
+    route: &Claimant,
     hosts: &'a [Host],
 ) -> Vec<ServerGroup<'a>> {
+    let namespace = &route.name.namespace;
     let mut groups = BTreeMap::new();
     for (server, placed) in servers {
         let bound = server
@@ -64,8 +63,7 @@ pub(super) fn server_groups<'a>(
                 parts: Vec::new(),
                 target_port: u16::try_from(first.target_port).unwrap_or_default(),
                 owners: &plan.owners,
-                gateway: &placed.gateway,
-                namespace,
+                route: route.clone(),
             });
 
         // Only the listeners that cover a host are looked up, so the servers of others cost a route nothing.
@@ -110,9 +108,12 @@ impl<'a> ServerGroup<'a> {
     pub(super) fn refusals(&self) -> impl Iterator<Item = String> {
         let hosts = self.parts.iter().flat_map(|part| &part.hosts);
         hosts.filter_map(|host| {
-let owner = self.refusing(host)?;
-Some(format!("spec.hosts: Gateway {owner} has {host} on port {}, and does not admit this namespace", self.port))
-})
+            let owner = self.refusing(host)?;
+            let port = self.port;
+            Some(format!(
+                "spec.hosts: {owner} has {host} on port {port}, and does not admit this namespace"
+            ))
+        })
     }
 
     fn refusing(&self, host: &str) -> Option<&'a NamespacedName> {
@@ -121,8 +122,7 @@ Some(format!("spec.hosts: Gateway {owner} has {host} on port {}, and does not ad
             _ if host == "*" => return None,
             _ => host,
         };
-        self.owners
-            .refusing(self.target_port, host, self.gateway, self.namespace)
+        self.owners.refusing(self.target_port, host, &self.route)
     }
 
     /// The listeners at which clients arrive. `narrow` chooses the hosts to attach from those that a server admits.

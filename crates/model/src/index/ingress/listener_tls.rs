@@ -152,7 +152,7 @@ impl<'s> ListenerTls<'s> {
                 mode
             }
             .into(),
-            subject_alt_names: Vec::new(),
+            ..wire::ClientValidation::default()
         });
         wire::ServerTls {
             certificates: self.certificates.iter().map(ToString::to_string).collect(),

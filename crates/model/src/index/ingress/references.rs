@@ -12,8 +12,9 @@ use crate::index::consent::{NOT_PERMITTED, Referrer, permit_reference};
 use crate::index::engine::Table;
 use crate::index::state::{Change, Component, State};
 use crate::index::unread::{Unread, describe_missing};
-use crate::input::gateway_api::backend_tls::check_certificates;
+use crate::input::gateway_api::backend_tls::{check_certificates, check_revocation_lists};
 use crate::input::gateway_api::listener::{CoreReference, Refusal};
+use crate::input::gateway_api::pem_files::CRL_HEADER;
 use crate::input::gateway_api::report::PENDING;
 use crate::input::gateway_api::secret::{KeyPair, key_pair};
 use crate::object::NamespacedName;
@@ -32,7 +33,7 @@ pub(crate) struct Secrets {
 struct Secret {
     object: Arc<kinds::Secret>,
     key_pair: Result<KeyPair, String>,
-    /// The CA certificates for clients, if it has any.
+    /// The CA certificates for clients and then the revocation lists, if it has either.
     authorities: Option<Result<String, String>>,
 }
 
@@ -133,6 +134,16 @@ impl Secrets {
         ))
     }
 
+    /// The revocation lists of a Secret, or why there are none.
+    pub(crate) fn revocation_lists(&self, name: &NamespacedName) -> Result<&str, String> {
+        let pem = self.own_authorities(name)?;
+        match pem.find(CRL_HEADER) {
+            Some(start) => Ok(&pem[start..]),
+            None if self.get(name).is_none() => Err(self.describe_missing(name)),
+            None => Err(format!("there is no ca.crl in Secret {name}")),
+        }
+    }
+
     /// The bytes that a gateway is sent of a Secret.
     pub(crate) fn key_pair_bytes(&self, name: &NamespacedName) -> usize {
         self.key_pair(name)
@@ -141,11 +152,16 @@ impl Secrets {
 }
 
 fn authorities(secret: &kinds::Secret) -> Option<Result<String, String>> {
-    let pem = secret.get("cacert").or_else(|| secret.get("ca.crt"))?;
-    Some(match secret.get("crl").or_else(|| secret.get("ca.crl")) {
-        Some(_) => Err("it has a revocation list, which is not supported".to_owned()),
-        None => check_certificates(&pem),
-    })
+    let certificates = secret.get("cacert").or_else(|| secret.get("ca.crt"));
+    let lists = secret.get("crl").or_else(|| secret.get("ca.crl"));
+    let parts = [
+        certificates.map(|pem| check_certificates(&pem)),
+        lists.map(|pem| check_revocation_lists(&pem)),
+    ];
+    parts
+        .iter()
+        .any(Option::is_some)
+        .then(|| parts.into_iter().flatten().collect())
 }
 
 impl Component for Secrets {

@@ -11,6 +11,7 @@ use proto::waypoint as wire;
 use proto::waypoint::listener::Kind as Protocol;
 
 use super::gateway::is_ingress;
+use super::gateway_policy::{RouteResource, add_route_policies};
 use super::listeners::Owner;
 use crate::index::budget::{self, Charges};
 use crate::index::consent::{admits, permit_authenticated_backend, permit_backend};
@@ -21,6 +22,7 @@ use crate::index::routes::backends::{backend_host, resolve_at_gateway};
 use crate::index::routes::destination_rule::client_certificate;
 use crate::index::routes::route::{GatewayApiRoutes, RouteUse, unresolved, with_refused_backends};
 use crate::index::routes::size::is_oversized;
+use crate::index::routes::size::route_item;
 use crate::index::state::{Change, Component, State};
 use crate::input::gateway_api::attachment::{self, Attachment, GatewayParent, shared_hostnames};
 use crate::input::gateway_api::listener::{Listener, Refusal};
@@ -30,6 +32,7 @@ use crate::input::route::tables::{Resolver, ServedService};
 use crate::input::route::{
     Host, Reference, ResolveError, Route, RouteId, TrafficKind, status, tables,
 };
+use crate::input::route::{HttpRule, Reachability, Rules};
 use crate::object::{NamespacedName, Problem};
 use crate::output::xds::ResourceType;
 
@@ -53,6 +56,22 @@ pub(crate) struct GatewayUse {
     backends: Vec<Host>,
 }
 
+impl GatewayUse {
+    /// For a route that attaches to no listener of the Gateway API.
+    pub(crate) fn without_listeners(
+        state: &State,
+        id: &RouteId,
+        route: &Route,
+        gateways: BTreeSet<NamespacedName>,
+    ) -> Self {
+        Self {
+            gateways,
+            listeners: Vec::new(),
+            backends: permitted_hosts(state, id, route),
+        }
+    }
+}
+
 impl GatewayRoutes {
     pub(crate) fn attachments(&self) -> &Table<RouteId, Attachment> {
         &self.attachments
@@ -61,6 +80,11 @@ impl GatewayRoutes {
     /// The number of accepted routes at a listener.
     pub(crate) fn count_at(&self, gateway: &NamespacedName, listener: String) -> usize {
         self.by_listener.get(&(gateway.clone(), listener)).len()
+    }
+
+    /// Whether any gateway accepts a Gateway API route.
+    pub(crate) fn is_served(&self, route: &RouteId) -> bool {
+        self.gateways.contains_key(route)
     }
 
     /// The gateways that have an accepted route to a host.
@@ -270,8 +294,17 @@ fn admit<'a>(
             per_port: 1,
             added_bytes: names.map(String::len).sum(),
         };
-        let Some(route) = Admission::new(state, owners.place()).admit_one(copies, charges) else {
+        let ports = copies.ports.len();
+        let names_bytes = copies.added_bytes;
+        let within_budget = Admission::new(state, owners.place()).admit_one(copies, charges);
+        let Some(route) = within_budget.or_else(|| {
             refused.insert(owners);
+            let (guard, rule_bytes) = closed_guards(route)?;
+            let item = route_item(id, route, owners.place().description).for_claims();
+            charges
+                .admit(state, item, rule_bytes * ports + names_bytes)
+                .then_some(Cow::Owned(guard))
+        }) else {
             continue;
         };
 
@@ -289,6 +322,35 @@ fn admit<'a>(
         }
     }
     (admitted, refused)
+}
+
+/// What stays of a route over its budget, with its size: the rules with an ExternalAuth filter, which respond with an error.
+/// Otherwise an open route would serve their requests.
+fn closed_guards(route: &Route) -> Option<(Route, usize)> {
+    let guarded = route
+        .http_rules()
+        .filter(|rule| rule.has_authorizer() && rule.reachability == Reachability::Reachable);
+    let close = |rule: &HttpRule| {
+        let mut closed = HttpRule::reject_all(&[]);
+        closed.message.matches.clone_from(&rule.message.matches);
+        "the route is over the budget of its namespace".clone_into(&mut closed.message.invalid);
+        closed
+    };
+    let rules: Vec<_> = guarded.map(close).collect();
+    let bytes = rules
+        .iter()
+        .map(|rule| prost::Message::encoded_len(&rule.message))
+        .sum();
+
+    let closed = Route {
+        created: route.created,
+        parents: Vec::new(),
+        hosts: Vec::new(),
+        rules: Rules::Http(rules),
+        rate_limit: None,
+        errors: Vec::new(),
+    };
+    (bytes > 0).then_some((closed, bytes))
 }
 
 fn add_route_resources(
@@ -325,6 +387,13 @@ fn add_route_resources(
         if previous.replace((gateway, port)) == Some((gateway, port)) {
             name = format!("{name}/{}", protocol.as_str_name());
         }
+        let resource = RouteResource {
+            id,
+            gateway,
+            name: &name,
+            bound_to: None,
+        };
+        add_route_policies(state, &resource, &mut message, &mut derived.charges);
         derived.resources.push(Resource::for_proxy(
             ResourceType::GatewayRoute,
             gateway,
@@ -414,6 +483,10 @@ pub(crate) struct GatewayResolver<'a> {
 }
 
 impl Resolver for GatewayResolver<'_> {
+    fn is_at_gateway(&self) -> bool {
+        true
+    }
+
     fn resolve(
         &self,
         route: &RouteId,

@@ -9,7 +9,9 @@ use kinds::Kind;
 
 use super::findings::{check_deny_rules, check_servers};
 use super::gateway::GatewayListeners;
+use super::host_owners::is_trusted;
 use super::istio_listeners::{Listeners, Planner};
+use super::kubernetes::listeners::{HostClaims, IngressPlanner, serves_ingresses};
 use super::listeners::ResolvedGateway;
 use crate::index::budget::Charges;
 use crate::index::consent::permit_istio_gateway;
@@ -36,6 +38,8 @@ pub(crate) struct GatewayWorkloads {
     labels: Table<NamespacedName, LabelSets>,
     /// The gateways that each Istio Gateway configures.
     by_istio_gateway: Links<NamespacedName, NamespacedName>,
+    /// The gateways that have each Ingress.
+    by_ingress: Links<NamespacedName, NamespacedName>,
 }
 
 /// The distinct label sets of a gateway's pods.
@@ -63,6 +67,15 @@ impl GatewayWorkloads {
         object: &NamespacedName,
     ) -> impl Iterator<Item = (&NamespacedName, &GatewayWorkload)> {
         let gateways = self.by_istio_gateway.get(object);
+        gateways.filter_map(|gateway| self.workloads.get_key_value(gateway))
+    }
+
+    /// Those that have an Ingress.
+    pub(crate) fn serving_ingress(
+        &self,
+        ingress: &NamespacedName,
+    ) -> impl Iterator<Item = (&NamespacedName, &GatewayWorkload)> {
+        let gateways = self.by_ingress.get(ingress);
         gateways.filter_map(|gateway| self.workloads.get_key_value(gateway))
     }
 
@@ -139,6 +152,10 @@ impl GatewayWorkloads {
             .iter()
             .flat_map(|workload| workload.listeners.objects.keys());
         self.by_istio_gateway.set(gateway, objects.cloned(), work);
+        let ingresses = after
+            .iter()
+            .flat_map(|workload| workload.listeners.ingresses.keys());
+        self.by_ingress.set(gateway, ingresses.cloned(), work);
         self.workloads.set(gateway, after, work);
     }
 }
@@ -172,6 +189,20 @@ impl GatewayWorkload {
     pub(crate) fn is_selected_by(&self, selector: &Labels) -> bool {
         self.labels.iter().any(|labels| selects(selector, labels))
     }
+}
+
+/// The gateway that the pods of a Deployment are, unless they belong to a Gateway API Gateway.
+pub(crate) fn workload_gateway(deployment: &NamespacedName) -> NamespacedName {
+    NamespacedName::new(
+        deployment.namespace.clone(),
+        format!("{WORKLOAD_PREFIX}{}", deployment.name),
+    )
+}
+
+/// The Deployment of a gateway that has no Gateway object.
+pub(crate) fn deployment_of(gateway: &NamespacedName) -> Option<NamespacedName> {
+    let name = gateway.name.strip_prefix(WORKLOAD_PREFIX)?;
+    Some(NamespacedName::new(gateway.namespace.clone(), name))
 }
 
 /// The gateway that a pod is an instance of, if that is an ingress gateway. A long name is shortened, as in its label.
@@ -229,12 +260,40 @@ pub(crate) fn gateway_workload(
         .filter(|(_, object)| workload.is_selected_by(&object.selector))
         .filter(|(object, _)| permit_istio_gateway(state, object, name).is_ok())
         .collect();
-    objects.sort_by_key(|(name, object)| (object.created, *name));
+
+    // A host has no age of its own, so only this order lets the operator keep one from the edit of an older Gateway.
+    let is_tenants = |object: &NamespacedName| !is_trusted(state, name, &object.namespace);
+    objects.sort_by_key(|(name, object)| (is_tenants(name), object.created, *name));
+
+    let mut ingresses = Vec::new();
+    if serves_ingresses(state, name, &workload) {
+        ingresses.extend(state.ingress.kubernetes.served().iter());
+    }
+    ingresses.sort_by_key(|(name, ingress)| (is_tenants(name), ingress.created, *name));
 
     let mut planner = Planner::new(state, name, &pods, own);
+    let claims = HostClaims::new(
+        state,
+        name,
+        own,
+        if ingresses.is_empty() { &[] } else { &objects },
+    );
+    let mut ingress_planner = IngressPlanner::new(state, name, own, claims);
+    let mut objects = objects.into_iter().peekable();
+    for (ingress, spec) in ingresses {
+        let rank = (is_tenants(ingress), spec.created);
+        while let Some((object, older)) =
+            objects.next_if(|(name, object)| (is_tenants(name), object.created) <= rank)
+        {
+            planner.add(object, older, charges);
+        }
+        ingress_planner.add(&mut planner, ingress, spec, charges);
+    }
     for (object, spec) in objects {
         planner.add(object, spec, charges);
     }
+
     workload.listeners = planner.finish();
+    workload.listeners.ingresses = ingress_planner.finish();
     workload
 }

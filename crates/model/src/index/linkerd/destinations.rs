@@ -129,7 +129,7 @@ pub fn inbound_rules(rules: &Rules) -> Vec<wire::HttpRule> {
             Filter::Resolved(filter) => return Some(filter),
             Filter::RedirectToRequestPort(redirect) => http_filter::Kind::Redirect(redirect),
             Filter::Extension { name, .. } => http_filter::Kind::Unknown(name),
-            Filter::Mirror { .. } => return None,
+            Filter::Mirror { .. } | Filter::ExternalAuth { .. } => return None,
         };
         Some(wire::HttpFilter { kind: Some(kind) })
     };

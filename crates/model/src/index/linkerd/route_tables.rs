@@ -38,6 +38,7 @@ impl ParentPort<'_> {
     /// A route that ranks after all others.
     pub(crate) fn last_route(&self, rule: wire::HttpRule) -> wire::HttpRoute {
         wire::HttpRoute {
+            policies: Vec::new(),
             kind: self.kind.as_str().to_owned(),
             namespace: self.name.namespace.to_string(),
             name: self.name.name.to_string(),

@@ -27,6 +27,10 @@ pub(crate) fn backend_host(state: &State, reference: &Reference) -> Option<Host>
 
 /// Resolves backends for a waypoint.
 impl Resolver for State {
+    fn is_at_gateway(&self) -> bool {
+        false
+    }
+
     fn policy(
         &self,
         service: &ServedService<'_>,

@@ -16,6 +16,7 @@ use crate::index::budget;
 use crate::index::derived::Derived;
 use crate::index::engine::{Derivation, Links, Table, Work};
 use crate::index::ingress::istio_routes::bound_rules;
+use crate::index::ingress::kubernetes::routes::derive_ingress_routes;
 use crate::index::ingress::routes::{GatewayResolver, GatewayUse, derive_gateway_route};
 use crate::index::linkerd::egress::{egress_binding, egress_ports};
 use crate::index::linkerd::policy::report::server_parents;
@@ -103,6 +104,7 @@ impl Component for RouteBackends {}
 pub(crate) fn find_route<'s>(state: &'s State, id: &RouteId) -> Option<&'s Route> {
     match id.kind {
         Kind::VirtualService => state.routes.virtual_services.get(id),
+        Kind::Ingress => state.ingress.kubernetes.route(&id.name),
         Kind::ServiceProfile => state.linkerd.outbound.profile_route(id),
         _ => state.routes.gateway_api.objects.get(id),
     }
@@ -173,29 +175,31 @@ impl Derivation for RouteStatus {
     fn derive(&self, state: &State) -> Option<Derived<RouteUse>> {
         let id = &self.0;
         let route = find_route(state, id)?;
-        let unresolved = if route.hosts.is_empty() && bound_rules(route).is_some() {
-            unresolved(
-                state,
-                id,
-                route,
-                &GatewayResolver {
+        let unresolved =
+            if id.kind == Kind::Ingress || route.hosts.is_empty() && bound_rules(route).is_some() {
+                unresolved(
                     state,
-                    listener: None,
-                },
-            )
-        } else {
-            unresolved(state, id, route, state)
-        };
+                    id,
+                    route,
+                    &GatewayResolver {
+                        state,
+                        listener: None,
+                    },
+                )
+            } else {
+                unresolved(state, id, route, state)
+            };
         let mut derived = Derived::<RouteUse>::default();
         derived.stored.backends = backends_with_aliases(state, route);
 
         match id.kind {
-            // It has no status.
-            Kind::ServiceProfile => {
+            // These have no conditions.
+            Kind::ServiceProfile | Kind::Ingress => {
                 let problems = unresolved
                     .into_iter()
                     .map(|(field, error)| Problem::new(field, error.message));
                 derived.problems.extend(problems);
+                derive_ingress_routes(state, id, route, &mut derived);
             }
             Kind::VirtualService => {
                 derive_virtual_service(state, id, route, &unresolved, &mut derived)
@@ -264,6 +268,12 @@ impl RouteStatus {
             && !is_oversized(state, id)
         {
             unresolved.extend(backends_that_need_http(state, id, route, service));
+            let error = tables::external_auth_at_waypoint();
+            for target in route.authorizers() {
+                let filter = target.field.trim_end_matches(".backendRef");
+                derived.problems.push(Problem::new(filter, &error.message));
+                unresolved.push((filter.to_owned(), error.clone()));
+            }
         }
         let mut conditions = status::conditions(id, route, parent, service, &unresolved);
 

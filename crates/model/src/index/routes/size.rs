@@ -167,6 +167,9 @@ fn filters_bytes(filters: &[Filter]) -> usize {
         Filter::RedirectToRequestPort(redirect) => redirect.encoded_len(),
         Filter::Extension { field, name } => field.len() + name.len(),
         Filter::Mirror { target, .. } => target_bytes(target),
+        Filter::ExternalAuth { target, authorizer } => {
+            3 * target_bytes(target) + authorizer.encoded_len()
+        }
     });
     bytes.sum()
 }

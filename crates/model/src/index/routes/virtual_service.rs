@@ -19,7 +19,7 @@ use crate::index::statuses::Origin;
 use crate::input::istio::virtual_service::{self, Delegates, Source};
 use crate::input::route::tables::{AttachedRoute, Resolver};
 use crate::input::route::{
-    Reference, ResolveError, Route, RouteId, Rules, is_exported, matching_names,
+    Host, Reference, ResolveError, Route, RouteId, Rules, is_exported, matching_names,
 };
 use crate::input::waypoint::binding::Binding;
 use crate::object::{NamespacedName, Problem, created};
@@ -35,6 +35,10 @@ pub(crate) struct VirtualServices {
     objects: Table<RouteId, Route>,
     /// By `namespace/host`, for each of their `spec.hosts`, which may be wildcards.
     by_host: Links<String, RouteId>,
+    /// By each host that they have at gateways.
+    by_gateway_host: Links<Host, RouteId>,
+    /// By each wildcard that covers an exact one of those.
+    by_gateway_domain: Links<Host, RouteId>,
     /// The original objects of those that delegate or may be delegates.
     sources: Table<NamespacedName, Source>,
     /// Those that delegate to each delegate.
@@ -46,6 +50,17 @@ impl VirtualServices {
         self.objects.get(id)
     }
 
+    pub(crate) fn with_gateway_host(&self, host: &str) -> impl Iterator<Item = &RouteId> + use<'_> {
+        self.by_gateway_host.get(host)
+    }
+
+    pub(crate) fn in_gateway_domain(
+        &self,
+        wildcard: &str,
+    ) -> impl Iterator<Item = &RouteId> + use<'_> {
+        self.by_gateway_domain.get(wildcard)
+    }
+
     fn set(&mut self, name: &NamespacedName, after: Option<Route>, work: &mut Work) {
         let id = RouteId {
             kind: Kind::VirtualService,
@@ -54,6 +69,16 @@ impl VirtualServices {
         let hosts = after.iter().flat_map(|route| &route.hosts);
         let keys = hosts.map(|host| host_key(&name.namespace, host));
         self.by_host.set(&id, keys, work);
+        let gateway_hosts = after
+            .iter()
+            .filter_map(bound_rules)
+            .flat_map(|rules| &rules.gateway_hosts);
+        let exact = gateway_hosts.clone().filter(|host| !host.starts_with('*'));
+        let domains =
+            exact.flat_map(|host| matching_names(host).filter(|name| name.starts_with("*.")));
+        self.by_gateway_domain
+            .set(&id, domains.map(Host::from), work);
+        self.by_gateway_host.set(&id, gateway_hosts.cloned(), work);
         self.objects.set(&id, after, work);
         work.ensure(RouteSize(id.clone()));
         work.ensure(RouteStatus(id));

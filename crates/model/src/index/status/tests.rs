@@ -24,6 +24,7 @@ fn entry() -> ObjectKey {
 
 fn target(conditions: Vec<kinds::Condition>) -> StatusTarget {
     StatusTarget {
+        load_balancer: Vec::new(),
         uid: "u".into(),
         generation: Some(2),
         conditions,

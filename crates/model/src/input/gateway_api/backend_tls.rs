@@ -17,6 +17,8 @@ const ISTIO_GROUP: &str = "networking.istio.io";
 /// The ConfigMap key that holds the CA certificates.
 pub(crate) const CA_CERT_KEY: &str = "ca.crt";
 /// The maximum total size of the CA certificates in one policy's ConfigMaps.
+const CRL_KEY: &str = "ca.crl";
+const MAX_CRL_BYTES: usize = 1 << 20;
 pub(crate) const MAX_CA_BYTES: usize = 256 << 10;
 
 const MAX_TARGETS: usize = 16;
@@ -257,7 +259,7 @@ fn parse_ca_certs(
     CaCerts::ConfigMaps(references.collect())
 }
 
-/// Returns the PEM CA certificates of a ConfigMap, to be sent to waypoints.
+/// Returns the PEM CA certificates of a ConfigMap, and then its revocation lists, which apply to a gateway's clients.
 ///
 /// # Errors
 /// The certificates are missing, too large or invalid.
@@ -266,7 +268,24 @@ pub fn certificates(map: &kinds::ConfigMap) -> Result<String, String> {
     let Some(pem) = data.and_then(|data| data.get(CA_CERT_KEY)) else {
         return Err(format!("it has no key {CA_CERT_KEY}"));
     };
-    check_certificates(pem)
+    let lists = data
+        .and_then(|data| data.get(CRL_KEY))
+        .map(|pem| check_revocation_lists(pem));
+    Ok(check_certificates(pem)? + &lists.transpose()?.unwrap_or_default())
+}
+
+/// Validates revocation lists in PEM. As in Istio, an empty value stands for none.
+pub(crate) fn check_revocation_lists(pem: &str) -> Result<String, String> {
+    if pem.is_empty() {
+        return Ok(String::new());
+    }
+    if pem.len() > MAX_CRL_BYTES {
+        return Err(format!(
+            "its {CRL_KEY} is longer than {MAX_CRL_BYTES} bytes"
+        ));
+    }
+    pem_files::revocation_lists(pem)
+        .ok_or_else(|| format!("its {CRL_KEY} is not a revocation list in PEM"))
 }
 
 /// Validates CA certificates in PEM.

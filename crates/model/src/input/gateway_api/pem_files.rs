@@ -34,6 +34,24 @@ pub(super) fn certificates(text: &str) -> Option<Vec<CertificateDer<'static>>> {
     Some(blocks.map(|block| block.into_contents().into()).collect())
 }
 
+/// Begins each revocation list that [`revocation_lists`] writes.
+pub(crate) const CRL_HEADER: &str = "-----BEGIN X509 CRL-----";
+
+/// The revocation lists of a file, in PEM. `None` unless it has one, and all are valid.
+pub(super) fn revocation_lists(text: &str) -> Option<String> {
+    const LABEL: &str = "X509 CRL";
+    let blocks = blocks(text)?
+        .into_iter()
+        .filter(|block| block.tag() == LABEL);
+    let lists = blocks.map(|block| {
+        x509_parser::parse_x509_crl(block.contents()).ok()?;
+        Some(encode(LABEL, block.contents()))
+    });
+    lists
+        .collect::<Option<String>>()
+        .filter(|pem| !pem.is_empty())
+}
+
 /// The certificates of a chain. `None` if it is not PEM, or one of them is not X.509.
 ///
 /// OpenSSL's trust settings follow a `TRUSTED CERTIFICATE`. They mean nothing in a chain, but may reject a CA in a bundle.

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Translates HTTPRoute, GRPCRoute, TLSRoute and TCPRoute into the shared [`Route`].
 
+mod external_auth;
 pub(crate) mod filters;
 pub(crate) mod grpc;
 pub(crate) mod http;

@@ -21,7 +21,7 @@ mod fail_closed;
 mod lint;
 mod matching;
 pub(crate) mod status;
-mod values;
+pub(crate) mod values;
 mod waypoint;
 
 use std::collections::BTreeMap;

@@ -382,7 +382,11 @@ fn termination(tls: &api::ServerTls, warnings: &mut Vec<Problem>) -> Result<Term
         ("privateKey", is_set(&tls.private_key), FILES),
         ("caCertificates", is_set(&tls.ca_certificates), FILES),
         ("tlsCertificates", !tls.tls_certificates.is_empty(), FILES),
-        ("caCrl", is_set(&tls.ca_crl), UNSUPPORTED),
+        (
+            "caCrl",
+            is_set(&tls.ca_crl),
+            "is not supported: put the list in the key ca.crl of the CA's Secret",
+        ),
         (
             "verifyCertificateSpki",
             !tls.verify_certificate_spki.is_empty(),
@@ -512,7 +516,7 @@ pub(crate) fn mesh_tls(subject_alt_names: Vec<String>) -> wire::ServerTls {
     }
 }
 
-fn secret_name(field: &str, name: &str) -> Result<String, Problem> {
+pub(crate) fn secret_name(field: &str, name: &str) -> Result<String, Problem> {
     if kinds::check_subdomain(name).is_err() {
         return Err(Problem::new(
             field,

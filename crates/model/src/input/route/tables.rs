@@ -59,6 +59,9 @@ pub(crate) trait Resolver {
         traffic: (Option<u16>, TrafficKind),
     ) -> Result<wire::Destination, ResolveError>;
 
+    /// Whether the routes are an ingress gateway's.
+    fn is_at_gateway(&self) -> bool;
+
     /// The traffic policy for a port of the service itself.
     ///
     /// # Errors
@@ -68,6 +71,12 @@ pub(crate) trait Resolver {
         service: &ServedService<'_>,
         port: u16,
     ) -> Result<Option<Box<wire::TrafficPolicy>>, ResolveError>;
+}
+
+/// At a waypoint, a client's namespace could avoid the filter with a route of its own.
+pub(crate) fn external_auth_at_waypoint() -> ResolveError {
+    let message = "is not supported at a waypoint, only at an ingress gateway; use a CUSTOM policy";
+    ResolveError::new(ResolveError::INVALID_KIND, message)
 }
 
 /// Blocks traffic because of a resource that cannot be enforced.
@@ -119,6 +128,7 @@ impl TrafficBlock {
         };
         if is_http {
             table.http.push(wire::HttpRoute {
+                policies: Vec::new(),
                 rate_limit: None,
                 kind: self.kind.to_owned(),
                 namespace,
@@ -303,6 +313,7 @@ pub(crate) fn route(
     let created = route.created;
     Some(match &route.rules {
         Rules::Http(rules) => WireRoute::Http(wire::HttpRoute {
+            policies: Vec::new(),
             rate_limit: route.rate_limit.clone(),
             kind: id.kind.as_str().to_owned(),
             namespace,
@@ -403,11 +414,40 @@ impl<R: Resolver> RouteResolver<'_, R> {
                     numerator: *numerator,
                     denominator: *denominator,
                 }),
+                Filter::ExternalAuth { target, authorizer } => {
+                    Kind::ExternalAuth(Box::new(self.external_auth(target, authorizer)))
+                }
                 Filter::Extension { field, name } => Kind::Unknown(format!("{field}: {name}")),
             };
             wire::HttpFilter { kind: Some(kind) }
         };
         filters.iter().map(filter).collect()
+    }
+
+    fn external_auth(
+        &self,
+        target: &BackendRef,
+        settings: &wire::Authorizer,
+    ) -> wire::ExternalAuth {
+        let mut authorizer = settings.clone();
+        let destination = if self.resolver.is_at_gateway() {
+            self.resolve(target, TrafficKind::Http)
+        } else {
+            Err(external_auth_at_waypoint())
+        };
+        match &destination {
+            Ok(to) => {
+                authorizer.name = format!("{}:{}", to.hostname, to.port);
+                authorizer.namespace.clone_from(&to.namespace);
+                authorizer.hostname.clone_from(&to.hostname);
+                authorizer.port = to.port;
+            }
+            Err(error) => authorizer.invalid = format!("{}: {}", target.field, error.message),
+        }
+        wire::ExternalAuth {
+            authorizer: Some(authorizer),
+            destination: destination.ok(),
+        }
     }
 
     fn backend(&self, backend: &Backend) -> wire::HttpBackend {

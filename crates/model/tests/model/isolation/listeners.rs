@@ -472,11 +472,7 @@ fn a_newer_gateway_cannot_admit_its_namespace_to_the_host_of_an_older_one() {
                 is_routed,
                 "{case}"
             );
-            assert_eq!(
-                findings.contains("Gateway shop/site has"),
-                !is_routed,
-                "{case}"
-            );
+            assert_eq!(findings.contains("shop/site has"), !is_routed, "{case}");
         }
     }
 }
@@ -509,7 +505,7 @@ fn a_refused_server_keeps_its_tcp_port() {
         site("acme", 2025, "TCP", "./*"),
     ];
     let findings = cluster(&common, &sites.concat()).findings(Kind::VirtualService, "acme/site");
-    assert!(findings.contains("Gateway shop/site has"), "{findings}");
+    assert!(findings.contains("shop/site has"), "{findings}");
 }
 
 #[test]

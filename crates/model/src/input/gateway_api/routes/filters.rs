@@ -8,7 +8,7 @@ use kinds::{FilterType, Kind, PathModifierType, check_subdomain};
 use proto::waypoint as wire;
 use proto::waypoint::{http_filter, path_rewrite};
 
-use super::matching;
+use super::{external_auth, matching};
 use crate::input::kubernetes::service::port_number;
 use crate::input::route::{BackendRef, ErrorReason, Filter, RouteErrors, reference, values};
 
@@ -61,6 +61,10 @@ pub(crate) fn parse(
         if !repeatable && seen.contains(kind) {
             let message = format!("{kind} is duplicated");
             errors.add_with_reason(ErrorReason::IncompatibleFilters, &at, message);
+        }
+        // Skipping it would let every request pass.
+        if spec.external_auth.is_some() && *kind != FilterType::ExternalAuth {
+            errors.add(format!("{at}.externalAuth"), "needs the type ExternalAuth");
         }
         seen.push(kind.clone());
         parsed.extend(filter(spec, kind, &at, context, errors));
@@ -185,7 +189,11 @@ fn filter(
                 name: format!("{kind} {name} of group {}", extension.group),
             })
         }
-        FilterType::ExternalAuth | FilterType::Unknown(_) => {
+        FilterType::ExternalAuth => match &filter.external_auth {
+            Some(spec) => Some(external_auth::parse(spec, at, context.namespace, errors)),
+            None => missing(errors),
+        },
+        FilterType::Unknown(_) => {
             errors.add(format!("{at}.type"), format!("{kind} is not supported"));
             None
         }

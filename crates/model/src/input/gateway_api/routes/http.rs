@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use kinds::{Kind, PathMatchType};
+use kinds::{FilterType, Kind, PathMatchType};
 use proto::waypoint as wire;
 
 use super::filters::{FilterContext, PrefixMatch};
@@ -38,7 +38,11 @@ pub(crate) fn parse(route: &kinds::HTTPRoute) -> Route {
             .map(|(position, rule)| parse_rule(rule, position, &namespace, &mut errors))
             .collect()
     } else {
-        vec![HttpRule::reject_all(&errors.0)]
+        let mut rule = HttpRule::reject_all(&errors.0);
+        if rules.iter().any(is_guarded) {
+            rule.message.matches.push(matching::overriding(None));
+        }
+        vec![rule]
     };
     Route {
         rate_limit: None,
@@ -70,7 +74,10 @@ fn parse_rule(
     let at = format!("spec.rules[{position}]");
     let mut rule_errors = RouteErrors::default();
     rule_errors.add_unknown(&at, &spec.unknown_fields);
-    let matches = matching::http(&spec.matches, &at, &mut rule_errors);
+    let mut matches = matching::http(&spec.matches, &at, &mut rule_errors);
+    if is_guarded(spec) {
+        matches.extend(matching::widened(&spec.matches));
+    }
     let context = FilterContext {
         namespace,
         kind: Kind::HTTPRoute,
@@ -105,6 +112,18 @@ fn parse_rule(
         backends: backends(&spec.backend_refs, &at, context, &mut rule_errors),
     };
     draft.finish(rule_errors, errors)
+}
+
+/// Whether a rule has an ExternalAuth filter, valid or not.
+fn is_guarded(spec: &kinds::HTTPRouteRule) -> bool {
+    let of_backends = spec
+        .backend_refs
+        .iter()
+        .flat_map(|backend| &backend.filters);
+    let mut filters = spec.filters.iter().chain(of_backends);
+    filters.any(|filter| {
+        filter.external_auth.is_some() || filter.filter_type == Some(FilterType::ExternalAuth)
+    })
 }
 
 /// A rule whose errors are not recorded yet.

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Parses HTTPRoute and GRPCRoute matches. An invalid match matches nothing, and makes its rule invalid.
+//! Parses HTTPRoute and GRPCRoute matches. An invalid match makes its rule invalid. It matches nothing, unless it is [`widened`].
 
 use kinds::{PathMatchType, ValueMatchType};
 use proto::waypoint as wire;
@@ -68,6 +68,43 @@ fn http_match(
         method,
         ..wire::HttpMatch::default()
     })
+}
+
+/// Matches for all that the invalid matches of a rule may have meant, so that no open rule serves the requests of a guarded one.
+pub(crate) fn widened(matches: &[kinds::HTTPRouteMatch]) -> Vec<wire::HttpMatch> {
+    let is_invalid =
+        |spec: &&kinds::HTTPRouteMatch| http_match(spec, "", &mut RouteErrors::default()).is_none();
+    let widen = |spec: &kinds::HTTPRouteMatch| {
+        let path = spec.path.as_ref().and_then(|path| {
+            let known = path
+                .match_type
+                .as_ref()
+                .filter(|kind| !matches!(kind, PathMatchType::Unknown(_)));
+            path_match(known, path.value.as_deref().filter(|value| *value != "/")?).ok()
+        });
+        overriding(path)
+    };
+    matches
+        .iter()
+        .take(MAX_MATCHES)
+        .filter(is_invalid)
+        .map(widen)
+        .collect()
+}
+
+/// A match that takes precedence over one with only the same path, even an older one. `None` is any path.
+pub(crate) fn overriding(path: Option<wire::path_match::Kind>) -> wire::HttpMatch {
+    let any_host = wire::ValueMatch {
+        name: ":authority".to_owned(),
+        value: Some(wire::value_match::Value::Regex(".*".to_owned())),
+        ..wire::ValueMatch::default()
+    };
+    let path = path.unwrap_or_else(|| wire::path_match::Kind::Regex(".*".to_owned()));
+    wire::HttpMatch {
+        path: Some(wire::PathMatch { kind: Some(path) }),
+        headers: vec![any_host],
+        ..wire::HttpMatch::default()
+    }
 }
 
 /// Parses the matches of the GRPCRoute rule at `at`.

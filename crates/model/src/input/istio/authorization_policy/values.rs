@@ -10,7 +10,7 @@ use crate::mesh::octets;
 
 /// Why a value is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ValueError {
+pub(crate) enum ValueError {
     /// An empty string.
     Empty,
     /// Not an IP address or CIDR block.
@@ -24,7 +24,7 @@ pub(super) enum ValueError {
 }
 
 impl ValueError {
-    pub(super) fn describe(self, text: &str) -> String {
+    pub(crate) fn describe(self, text: &str) -> String {
         match self {
             Self::Empty => "is empty".to_owned(),
             Self::IpBlock => format!("{text:?} is neither an IP address nor a CIDR block"),
@@ -71,7 +71,7 @@ pub(super) fn trust_domain(domain: &str) -> Result<wire::StringMatch, ValueError
 }
 
 /// An IP address or CIDR block. Host bits are kept as written.
-pub(super) fn ip_block(text: &str) -> Result<wire::Address, ValueError> {
+pub(crate) fn ip_block(text: &str) -> Result<wire::Address, ValueError> {
     let (address, length) = text
         .split_once('/')
         .map_or((text, None), |(a, l)| (a, Some(l)));

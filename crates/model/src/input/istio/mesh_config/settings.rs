@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use spiffe::TrustDomain;
 
 use crate::input::istio::topology::drain_millis;
+use crate::input::kubernetes::ingress::IngressSettings;
 use crate::object::Problem;
 use crate::wellknown;
 
@@ -40,6 +41,7 @@ pub struct Settings {
     pub locality: Option<LocalitySetting>,
     /// `defaultConfig.terminationDrainDuration`, for ingress gateways.
     pub(crate) drain_millis: Option<u32>,
+    pub ingress: IngressSettings,
     /// The certificates of `caCertificates`, as PEM.
     pub extra_roots: String,
     /// A Culvert extension: which identities ztunnel treats as the source of a connection from a waypoint.
@@ -150,6 +152,12 @@ pub(super) fn parse(top: Keys, proxy: Keys) -> Settings {
         insecure_skip_verify: reader.insecure_skip_verify(),
         http_only_deny: reader.take("httpOnlyDeny").unwrap_or_default(),
         drain_millis: reader.text("defaultConfig.terminationDrainDuration", drain_millis),
+        ingress: IngressSettings {
+            mode: reader.take("ingressControllerMode").unwrap_or_default(),
+            class: reader.take("ingressClass"),
+            service: reader.take("ingressService"),
+            selector: reader.take("ingressSelector"),
+        },
         extra_roots: reader.extra_roots(),
         problems: reader.problems,
     };

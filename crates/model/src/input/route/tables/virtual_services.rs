@@ -121,6 +121,7 @@ impl<R: Resolver> TableBuilder<'_, R> {
                 })
             });
             wire::HttpRoute {
+                policies: Vec::new(),
                 rate_limit: attached.route.rate_limit.clone(),
                 kind: attached.id.kind.as_str().to_owned(),
                 namespace: attached.id.name.namespace.to_string(),

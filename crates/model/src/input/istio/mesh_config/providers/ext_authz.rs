@@ -37,6 +37,7 @@ pub(super) fn http(name: &str, mut raw: Map<String, Value>) -> Result<wire::Auth
     // The deprecated name of the same field.
     request_headers.extend(patterns(&mut raw, "includeHeadersInCheck")?);
     let http = wire::HttpAuthorizer {
+        gateway_api: false,
         path_prefix,
         request_headers,
         added_headers: added_headers(&mut raw)?,
@@ -67,6 +68,7 @@ fn common(name: &str, raw: &mut Map<String, Value>) -> Result<wire::Authorizer, 
     // Has no effect: the route is selected only after authorization.
     take_bool(raw, "clearRouteCache")?;
     Ok(wire::Authorizer {
+        grpc_request_headers: Vec::new(),
         name: name.to_owned(),
         invalid: String::new(),
         namespace: target.namespace,

@@ -45,6 +45,7 @@ fn http_ext_authz_provider_is_parsed_with_all_fields() {
     assert_eq!(
         parsed,
         wire::Authorizer {
+            grpc_request_headers: Vec::new(),
             name: "opa".into(),
             invalid: String::new(),
             namespace: "auth".into(),
@@ -62,6 +63,7 @@ fn http_ext_authz_provider_is_parsed_with_all_fields() {
                 as_bytes: true
             }),
             protocol: Some(Protocol::Http(wire::HttpAuthorizer {
+                gateway_api: false,
                 path_prefix: "/check".into(),
                 request_headers: vec![
                     pattern(Kind::Exact("cookie".into())),

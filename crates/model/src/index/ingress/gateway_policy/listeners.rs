@@ -1,0 +1,170 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Adds the policies of a gateway and of its listeners to its Gateway resource.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+
+use kinds::Kind;
+use proto::waypoint as wire;
+
+use super::{Attached, Named, PolicyTable};
+use crate::index::budget::Charges;
+use crate::index::ingress::listeners::ResolvedGateway;
+use crate::index::ingress::workload::{GatewayWorkload, deployment_of};
+use crate::index::state::State;
+use crate::input::gateway_api::pem_files::CRL_HEADER;
+use crate::input::gateway_policy::restricts_addresses;
+use crate::object::NamespacedName;
+
+/// `resolved` has all listeners of the gateway.
+pub(in crate::index::ingress) fn add_listener_policies(
+    state: &State,
+    gateway: &NamespacedName,
+    workload: &GatewayWorkload,
+    resolved: &mut ResolvedGateway,
+    charges: &mut Charges,
+) {
+    let common = match deployment_of(gateway) {
+        Some(deployment) => Attached::to(state, Kind::Deployment, &deployment),
+        None => Attached::to(state, Kind::Gateway, gateway),
+    };
+    let by_listener = by_listener(state, gateway, workload, &common);
+    let mut table = PolicyTable {
+        state,
+        charges,
+        place: format!("at {gateway}"),
+        gateway_namespace: &gateway.namespace,
+        messages: Vec::new(),
+        positions: BTreeMap::new(),
+    };
+
+    let ResolvedGateway {
+        message,
+        referenced,
+        ..
+    } = resolved;
+    message.common_policies = table.add(common.whole.iter().copied());
+    for listener in &mut message.listeners {
+        let own = by_listener
+            .get(listener.name.as_str())
+            .map_or(&[][..], Vec::as_slice);
+        listener.policies = table.add(own.iter().copied());
+
+        // The mesh's certificates have the mesh's lists.
+        let tls = listener.tls.as_mut().filter(|tls| !tls.mesh_certificates);
+        if let Some(validation) = tls.and_then(|tls| tls.client_validation.as_mut()) {
+            let mut policies: Vec<_> = own.iter().chain(&common.whole).copied().collect();
+            policies.sort_by_key(|(name, _)| *name);
+            policies.dedup_by_key(|(name, _)| *name);
+            for (_, policy) in &policies {
+                referenced
+                    .secrets
+                    .extend(policy.crl_secrets.iter().cloned());
+            }
+            add_revocation_lists(&mut table, &listener.name, &policies, validation);
+        }
+    }
+    message.policies = table.messages;
+}
+
+/// The policies of each listener that has its own, by its name.
+fn by_listener<'s>(
+    state: &'s State,
+    gateway: &NamespacedName,
+    workload: &GatewayWorkload,
+    common: &Attached<'s>,
+) -> BTreeMap<String, Vec<Named<'s>>> {
+    let sections = common.by_section.iter();
+    let mut by_listener: BTreeMap<_, _> = sections
+        .map(|(name, policies)| ((*name).to_owned(), policies.clone()))
+        .collect();
+
+    for (name, set) in state.ingress.gateways.sets_of(gateway) {
+        let attached = Attached::to(state, Kind::ListenerSet, name);
+        for listener in set.listeners.iter().filter(|_| !attached.is_empty()) {
+            let policies = attached
+                .of_section(&listener.name)
+                .chain(attached.whole.iter().copied());
+            by_listener.insert(format!("{name}/{}", listener.name), policies.collect());
+        }
+    }
+
+    let plan = &workload.listeners;
+    for (name, servers) in &plan.objects {
+        let attached = Attached::to(state, Kind::IstioGateway, name);
+        if attached.is_empty() {
+            continue;
+        }
+        let controlled: BTreeSet<_> = servers
+            .iter()
+            .flat_map(|server| plan.controlled_by(server))
+            .collect();
+        for listener in controlled {
+            by_listener
+                .entry(listener.to_owned())
+                .or_default()
+                .extend(&attached.whole);
+        }
+    }
+    by_listener
+}
+
+/// A list that is missing or over the budget leaves the listener without CA certificates, so it accepts no client.
+fn add_revocation_lists(
+    table: &mut PolicyTable<'_>,
+    listener: &str,
+    policies: &[Named<'_>],
+    validation: &mut wire::ClientValidation,
+) {
+    let secrets = &table.state.ingress.secrets;
+    let mut is_complete = true;
+    for &(name, policy) in policies
+        .iter()
+        .filter(|(_, policy)| !policy.crl_secrets.is_empty())
+    {
+        let lists = policy
+            .crl_secrets
+            .iter()
+            .map(|secret| secrets.revocation_lists(secret));
+        let lists = lists.collect::<Result<Vec<_>, _>>().ok().filter(|lists| {
+            let bytes = lists.iter().map(|pem| pem.len()).sum();
+            table.charge((name, policy), &format!(", listener {listener}"), bytes)
+        });
+        is_complete &= lists.is_some();
+        validation.authorities.extend(lists.unwrap_or_default());
+    }
+
+    if !is_complete {
+        validation.authorities.clear();
+    } else if validation.authorities.contains(CRL_HEADER) {
+        validation.authorities_with_crls = mem::take(&mut validation.authorities);
+    }
+}
+
+/// The resource with the listeners of restricted ports in the field that older proxies do not read.
+pub(in crate::index::ingress) fn as_sent(message: &wire::Gateway) -> Cow<'_, wire::Gateway> {
+    if !message.policies.iter().any(restricts_addresses) {
+        return Cow::Borrowed(message);
+    }
+    let bound_port = |listener: &wire::Listener| match listener.target_port {
+        0 => listener.port,
+        port => port,
+    };
+    let is_restricted = |listener: &&wire::Listener| {
+        let mut positions = listener.policies.iter().chain(&message.common_policies);
+        positions.any(|position| restricts_addresses(&message.policies[*position as usize]))
+    };
+    let ports: BTreeSet<_> = message
+        .listeners
+        .iter()
+        .filter(is_restricted)
+        .map(bound_port)
+        .collect();
+
+    let mut sent = message.clone();
+    let all = mem::take(&mut sent.listeners).into_iter();
+    (sent.restricted_listeners, sent.listeners) =
+        all.partition(|listener| ports.contains(&bound_port(listener)));
+    Cow::Owned(sent)
+}
