@@ -441,3 +441,24 @@ fn a_guarded_route_over_the_budget_keeps_its_requests() {
         "{closed:?}"
     );
 }
+
+#[test]
+fn a_default_backend_that_gets_no_request_is_reported() {
+    let default = |namespace| {
+        let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+        object(
+            "networking.k8s.io/v1",
+            "Ingress",
+            namespace,
+            json!({"ingressClassName": "istio", "defaultBackend": backend}),
+        )
+    };
+    let cluster = cluster(&[default("shop"), default("acme")]);
+
+    assert_eq!(served_by(&cluster, PAY, "/").as_deref(), Some("shop"));
+    assert!(
+        cluster
+            .findings(Kind::Ingress, "acme/site")
+            .contains("Ingress shop/site gets")
+    );
+}

@@ -20,7 +20,7 @@ use crate::index::ingress::older_sites::Source;
 use crate::index::ingress::references::NoKeyPair;
 use crate::index::ingress::workload::GatewayWorkload;
 use crate::index::state::State;
-use crate::input::kubernetes::ingress::{ANY_HOST, Ingress, Role, Tls};
+use crate::input::kubernetes::ingress::{ANY_HOST, HostRules, Ingress, Role, Tls};
 use crate::input::route::{Host, matching_names};
 use crate::object::{NamespacedName, Problem};
 
@@ -75,6 +75,8 @@ pub(in crate::index::ingress) struct IngressPlanner<'a> {
     claims: HostClaims<'a>,
     /// The ports that have listeners of the Gateway API.
     reserved_ports: BTreeSet<u16>,
+    /// The Ingress that gets the requests that match no host and no path, and the role of its path.
+    catch_all: Option<(&'a NamespacedName, Role)>,
     placed: BTreeMap<NamespacedName, PlacedIngress>,
 }
 
@@ -106,6 +108,7 @@ impl<'a> IngressPlanner<'a> {
             reserved_ports: served
                 .chain(own.held_hosts.iter().map(|held| held.port))
                 .collect(),
+            catch_all: None,
             placed: BTreeMap::new(),
         }
     }
@@ -276,6 +279,15 @@ impl<'a> IngressPlanner<'a> {
             return None;
         }
 
+        if host == ANY_HOST
+            && let Some(first) = self.hiding_catch_all(name, ingress, rules)
+        {
+            let reason =
+                format!("Ingress {first} gets the requests that match no host; it is not served");
+            placed.problems.push(Problem::new(&rules.field, reason));
+            return None;
+        }
+
         let reason = match self.claims.permission(&name.namespace, host) {
             Permission::Refused(reason) => reason,
             _ if !is_site => return Some(Access::Challenges),
@@ -309,6 +321,27 @@ impl<'a> IngressPlanner<'a> {
             .problems
             .push(Problem::new(&rules.field, format!("{reason}; {effect}")));
         (has_challenges && may_solve).then_some(Access::Challenges)
+    }
+
+    /// Records the rules without a host. Returns the earlier Ingress that gets all their requests, if there is one.
+    fn hiding_catch_all(
+        &mut self,
+        name: &'a NamespacedName,
+        ingress: &Ingress,
+        rules: &HostRules,
+    ) -> Option<&'a NamespacedName> {
+        let mut paths = rules.paths.iter().map(|position| &ingress.paths[*position]);
+        // The default backend is the last path, and any `/` takes precedence over it.
+        let role = paths.clone().find(|path| path.matcher.is_none())?.role;
+        match self.catch_all {
+            Some((first, earlier)) if earlier == Role::Rule || role == Role::DefaultBackend => {
+                paths.all(|path| path.matcher.is_none()).then_some(first)
+            }
+            _ => {
+                self.catch_all = Some((name, role));
+                None
+            }
+        }
     }
 
     /// The Secrets that may hold the key pair of a TLS entry: that of the gateway's namespace, as in Istio, or else the

@@ -268,7 +268,7 @@ impl<'a> AtGateway<'a> {
             .is_empty()
         {
             // The `/` of any other Ingress comes before a default backend.
-            fallback.created = i64::MAX;
+            fallback.created = fallback.created.saturating_add(i64::MAX / 2);
         }
         parts.push(fallback);
         for part in &mut parts {
