@@ -359,6 +359,8 @@ impl Failure {
                 | UnservedError::NoPort { .. },
             )
             | Self::Routing { .. } => StatusCode::NOT_FOUND,
+            // As in Envoy. A new token of the same kind would not help.
+            Self::Jwt(JwtError::Audience) => StatusCode::FORBIDDEN,
             Self::Jwt(_) => StatusCode::UNAUTHORIZED,
             Self::Misdirected(_) => StatusCode::MISDIRECTED_REQUEST,
             Self::Denied(_) | Self::ExtAuthzDenied(_) | Self::PolicyChanged(_) => {

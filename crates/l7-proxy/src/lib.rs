@@ -40,6 +40,7 @@ pub mod failure;
 pub mod gateway;
 mod http;
 pub mod labels;
+pub mod legacy_chain;
 pub mod local;
 pub mod otlp;
 pub mod plugin;

@@ -6,7 +6,6 @@
 //! connections has passed the current validation.
 
 mod client_verifier;
-mod legacy_chain;
 mod mesh;
 mod revoked;
 

@@ -68,9 +68,13 @@ impl ExternalCa {
 
     /// TLS for a server with these SANs, optionally requiring a client certificate.
     fn acceptor(&self, names: &[SanType], require_client_cert: bool) -> TlsAcceptor {
-        let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::default();
         params.subject_alt_names = names.to_vec();
+        self.acceptor_for(&params, require_client_cert)
+    }
+
+    fn acceptor_for(&self, params: &CertificateParams, require_client_cert: bool) -> TlsAcceptor {
+        let key = KeyPair::generate().unwrap();
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
@@ -489,5 +493,41 @@ async fn by_default_the_certificate_may_be_for_the_requests_host_or_for_the_serv
             is_served,
             "{response:?}"
         );
+    }
+}
+
+#[tokio::test]
+async fn a_server_certificate_that_is_marked_as_a_ca_needs_its_issuer_and_its_name() {
+    let ca = ExternalCa::new();
+    let other = ExternalCa::new();
+    let mut env = TestEnv::new().await;
+    for (service, issuer, name, status) in [
+        ("a", &ca, SERVER_NAME, 200),
+        ("b", &other, SERVER_NAME, 503),
+        ("c", &ca, "other.example.com", 503),
+    ] {
+        let mut params = CertificateParams::new([name.to_owned()]).unwrap();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let server = start_https_server(issuer.acceptor_for(&params, false)).await;
+        let vip = env.add_service(service, &[server]);
+        env.serve_with_policy(service, Protocol::Http1, vec![], policy(ca.tls()));
+        assert_eq!(env.get(vip, "/").await.status, status, "{service}");
+    }
+}
+
+#[tokio::test]
+async fn a_subject_alt_name_may_be_any_uri() {
+    let ca = ExternalCa::new();
+    let mut env = TestEnv::new().await;
+    let tls = Tls {
+        subject_alt_names: vec!["urn:example:db".into()],
+        ..ca.tls()
+    };
+    for (service, uri, status) in [("a", "urn:example:db", 200), ("b", "urn:example:web", 503)] {
+        let server =
+            start_https_server(ca.acceptor(&[SanType::URI(uri.try_into().unwrap())], false)).await;
+        let vip = env.add_service(service, &[server]);
+        env.serve_with_policy(service, Protocol::Http1, vec![], policy(tls.clone()));
+        assert_eq!(env.get(vip, "/").await.status, status, "{uri}");
     }
 }

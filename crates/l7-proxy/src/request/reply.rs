@@ -148,7 +148,7 @@ impl LocalReply {
         }
     }
 
-    /// A 401 for an invalid JWT, with the reason in the body. `realm` is the requested URL.
+    /// The response to an invalid JWT, with the reason in the body. `realm` is the requested URL.
     pub(crate) fn unauthorized(error: JwtError, realm: &str) -> Self {
         let mut headers = HeaderMap::new();
         let challenge = format!("Bearer realm=\"{realm}\", error=\"invalid_token\"");

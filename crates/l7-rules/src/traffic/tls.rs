@@ -97,11 +97,12 @@ impl TlsSettings {
             if name.starts_with("*.") {
                 return Ok(SubjectAltName::Wildcard(name.as_str().into()));
             }
-            match name.parse::<http::Uri>() {
-                Ok(uri) if uri.scheme().is_some() => Ok(SubjectAltName::Uri(name.as_str().into())),
-                _ => parse_name(name)
-                    .map(SubjectAltName::Dns)
-                    .map_err(|_| format!("tls.subject_alt_names: {name:?} is not a valid name")),
+            match parse_name(name) {
+                Ok(name) => Ok(SubjectAltName::Dns(name)),
+                Err(_) if name.contains(':') => Ok(SubjectAltName::Uri(name.as_str().into())),
+                Err(_) => Err(format!(
+                    "tls.subject_alt_names: {name:?} is not a valid name"
+                )),
             }
         });
         let ca = match (wire.given_authorities.as_str(), wire.authorities.as_str()) {

@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use l7_proxy::legacy_chain::{Chain, Peer, has_signed, parse};
 use proto::waypoint::ClientValidation;
 use proto::waypoint::client_validation::Mode;
 use rustls::client::danger::HandshakeSignatureValid;
@@ -17,7 +18,6 @@ use rustls::{
 };
 use x509_parser::prelude::{GeneralName, X509Certificate};
 
-use super::legacy_chain::{Chain, has_signed};
 use super::revoked::RevokedCertificates;
 use crate::gateway::secret::{covers, parse_certificates};
 
@@ -82,6 +82,7 @@ impl ClientVerifier {
         let chains = self.chains.as_ref();
         let chains = chains.map_err(|_| CertificateError::UnknownIssuer)?;
         let chain = Chain {
+            peer: Peer::Client,
             leaf: parse(leaf)?,
             intermediates: intermediates.iter().flat_map(parse).collect(),
         };
@@ -112,13 +113,6 @@ impl ClientVerifier {
         !self.revoked.is_empty()
             && (presented().any(|certificate| self.revoked.contains(certificate))
                 || issuers.any(|authority| self.revoked.contains(&authority)))
-    }
-}
-
-fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, CertificateError> {
-    match x509_parser::parse_x509_certificate(der) {
-        Ok(([], certificate)) => Ok(certificate),
-        Ok(_) | Err(_) => Err(CertificateError::BadEncoding),
     }
 }
 

@@ -104,18 +104,20 @@ async fn policies_and_jwt_rules_apply_to_outside_clients() {
         token_rules: vec![wire::TokenRule {
             of: "shop/jwt".into(),
             issuer: "https://a".into(),
+            audiences: vec!["shop".into()],
             keys: json!({"keys": [jwk]}).to_string(),
             ..wire::TokenRule::default()
         }],
         ..wire::Waypoint::default()
     };
     gw.push(WAYPOINT_TYPE_URL, "shop/wp", &settings);
-    for (path, exp, status) in [
-        ("/", 4_000_000_000_u64, 200),
-        ("/", 1, 401),
-        ("/admin", 4_000_000_000, 403),
+    for (path, exp, aud, status) in [
+        ("/", 4_000_000_000_u64, "shop", 200),
+        ("/", 1, "shop", 401),
+        ("/", 4_000_000_000, "other", 403),
+        ("/admin", 4_000_000_000, "shop", 403),
     ] {
-        let claims = json!({"iss": "https://a", "sub": "me", "exp": exp});
+        let claims = json!({"iss": "https://a", "sub": "me", "aud": aud, "exp": exp});
         let token = encode(&Header::new(Algorithm::ES256), &claims, &key).unwrap();
         let request = request("x", path, &[("authorization", &format!("Bearer {token}"))]);
         assert_eq!(

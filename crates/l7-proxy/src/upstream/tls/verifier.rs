@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Verifies a server certificate against the configured subject alt names, which may differ from the SNI. A server may
-//! present one of the configured CA certificates as its own, as OpenSSL allows for self-signed ones.
+//! present one of the configured CA certificates as its own, as OpenSSL allows for self-signed ones, or a CA certificate that one of them has issued.
 
 use std::sync::Arc;
 
@@ -13,6 +13,8 @@ use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+
+use crate::legacy_chain::{Chain, Peer, parse};
 
 #[derive(Debug)]
 pub(super) struct SanVerifier {
@@ -70,7 +72,23 @@ impl ServerCertVerifier for SanVerifier {
             Err(Error::InvalidCertificate(CertificateError::Other(error)))
                 if error.to_string() == "CaUsedAsEndEntity"
                     && self.ca_certs.iter().any(|ca| ca == end_entity) => {}
-            other => other?,
+            Err(error) => {
+                let chain = Chain {
+                    peer: Peer::Server,
+                    leaf: parse(end_entity)?,
+                    intermediates: intermediates.iter().flat_map(parse).collect(),
+                };
+                if !chain.is_legacy() || self.ca_certs.is_empty() {
+                    return Err(error);
+                }
+                let authorities: Vec<_> = self.ca_certs.iter().flat_map(parse).collect();
+                chain.verify(
+                    &authorities,
+                    self.provider.signature_verification_algorithms.all,
+                    now,
+                )?;
+            }
+            Ok(()) => {}
         }
         if self.names.is_empty() {
             return verify_server_name(&parsed, server_name)

@@ -100,11 +100,11 @@ fn unsupported_wire_settings_block_the_host() {
             "spec.trafficPolicy.tls.caCrl",
         ),
         (
-            json!({"tls": {"mode": "SIMPLE", "sni": "*.example.com"}}),
+            json!({"tls": {"mode": "SIMPLE", "sni": "example.com:443"}}),
             "spec.trafficPolicy.tls.sni",
         ),
         (
-            json!({"tls": {"mode": "SIMPLE", "subjectAltNames": ["a.example", "http://x"]}}),
+            json!({"tls": {"mode": "SIMPLE", "subjectAltNames": ["a.example", "b.example:443"]}}),
             "spec.trafficPolicy.tls.subjectAltNames[1]",
         ),
         (
@@ -318,4 +318,16 @@ fn locality_settings_are_translated_as_written() {
         .iter()
         .map(|share| (share.to.as_str(), share.weight));
     assert_eq!(to.collect::<Vec<_>>(), [("a/b/*", 70), ("a/c", 30)]);
+}
+
+#[test]
+fn tls_settings_that_work_in_istio_refuse_no_traffic() {
+    for tls in [
+        json!({"mode": "SIMPLE", "sni": "*.example.com"}),
+        json!({"mode": "SIMPLE", "subjectAltNames": ["urn:example:db", "https://example.com/db"]}),
+        json!({"mode": "SIMPLE", "insecureSkipVerify": true, "caCrl": "/crl.pem"}),
+    ] {
+        let rule = parse_spec(json!({"host": "a.example.com", "trafficPolicy": {"tls": tls}}));
+        assert_eq!(rule.blocked(1, None), None, "{tls}");
+    }
 }

@@ -16,6 +16,7 @@ const CREDENTIALS_DIR: &str = "/var/run/secrets/credentials";
 
 /// The maximum number of `subjectAltNames`.
 const MAX_SANS: usize = 64;
+const MAX_URI_BYTES: usize = 2048;
 const MAX_PATH_LEN: usize = 1024;
 
 /// The keys that only the settings of TLS and of the PROXY protocol have.
@@ -106,14 +107,21 @@ pub(super) fn parse(
     if insecure_skip_verify {
         diag.accept_any_server(format!("{at}.insecureSkipVerify"));
     }
-    if !spec.ca_crl.is_empty() {
+    // Without verification, Istio does not read the list either.
+    if !spec.ca_crl.is_empty() && !insecure_skip_verify {
         diag.block(
             format!("{at}.caCrl"),
             "is not supported: its traffic is refused",
         );
     }
-    let sni = spec.sni.to_ascii_lowercase();
-    if !sni.is_empty() && !is_server_name(&sni) {
+    let mut sni = spec.sni.to_ascii_lowercase();
+    if sni.strip_prefix("*.").is_some_and(is_server_name) {
+        diag.warn(
+            format!("{at}.sni"),
+            "is a wildcard, which is no server name; the default is sent instead",
+        );
+        sni.clear();
+    } else if !sni.is_empty() && !is_server_name(&sni) {
         diag.block(
             format!("{at}.sni"),
             &format!("{sni:?} is not a valid server name"),
@@ -146,16 +154,29 @@ fn parse_sans(sans: &[String], at: &str, diag: &mut Diagnostics) -> Vec<String> 
     }
     let mut names = Vec::new();
     for (position, name) in sans.iter().take(MAX_SANS).enumerate() {
-        if name.parse::<spiffe::SpiffeId>().is_ok() {
+        if is_uri(name) {
             names.push(name.clone());
         } else if is_server_name(&name.strip_prefix("*.").unwrap_or(name).to_ascii_lowercase()) {
             names.push(name.to_ascii_lowercase());
         } else {
-            let reason = format!("{name:?} is neither a DNS name nor a SPIFFE id");
+            let reason = format!("{name:?} is neither a DNS name nor a URI");
             diag.block(format!("{at}.subjectAltNames[{position}]"), &reason);
         }
     }
     names
+}
+
+/// RFC 3986 §3.1. A host with a port is taken for a mistake.
+fn is_uri(text: &str) -> bool {
+    text.split_once(':').is_some_and(|(scheme, rest)| {
+        scheme.starts_with(|first: char| first.is_ascii_alphabetic())
+            && scheme
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte))
+            && !rest.bytes().all(|byte| byte.is_ascii_digit())
+            && text.len() <= MAX_URI_BYTES
+            && text.bytes().all(|byte| byte.is_ascii_graphic())
+    })
 }
 
 #[derive(Default)]

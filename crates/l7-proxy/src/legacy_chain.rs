@@ -1,28 +1,38 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Path validation (RFC 5280 §6) for the client certificates that Envoy accepts and webpki does not read: X.509 version 1,
+//! Path validation (RFC 5280 §6) for the certificates that Envoy accepts and webpki does not read: X.509 version 1,
 //! a leaf that is marked as a CA, and a critical certificatePolicies extension.
 //!
 //! It evaluates no name or policy constraints, and so refuses a chain that has any.
 
 use rustls::CertificateError;
-use rustls::pki_types::{SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer, UnixTime};
+use rustls::pki_types::{
+    CertificateDer, SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer, UnixTime,
+};
 use webpki::RawPublicKeyEntity;
 use x509_parser::prelude::{ParsedExtension, X509Certificate, X509Version};
 
 /// Bounds the signatures that one handshake has checked.
 const MAX_INTERMEDIATES: usize = 6;
 
-pub(super) type Algorithms = &'static [&'static dyn SignatureVerificationAlgorithm];
+pub type Algorithms = &'static [&'static dyn SignatureVerificationAlgorithm];
 
-/// The certificates that a client has presented.
-pub(super) struct Chain<'a> {
-    pub(super) leaf: X509Certificate<'a>,
-    pub(super) intermediates: Vec<X509Certificate<'a>>,
+/// Who has presented a chain.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Peer {
+    Client,
+    Server,
+}
+
+/// The certificates that a peer has presented.
+pub struct Chain<'a> {
+    pub peer: Peer,
+    pub leaf: X509Certificate<'a>,
+    pub intermediates: Vec<X509Certificate<'a>>,
 }
 
 impl Chain<'_> {
     /// Whether webpki would refuse it for its form alone.
-    pub(super) fn is_legacy(&self) -> bool {
+    pub fn is_legacy(&self) -> bool {
         let all = self.intermediates.iter().chain([&self.leaf]);
         let mut critical = all
             .flat_map(|one| one.extensions())
@@ -39,13 +49,13 @@ impl Chain<'_> {
 
     /// # Errors
     /// If the leaf is not one of `authorities`, and does not lead to one.
-    pub(super) fn verify(
+    pub fn verify(
         &self,
         authorities: &[X509Certificate<'_>],
         algorithms: Algorithms,
         now: UnixTime,
     ) -> Result<(), CertificateError> {
-        check(&self.leaf, Position::Leaf, now)?;
+        check(&self.leaf, self.peer, Position::Leaf, now)?;
         if authorities.contains(&self.leaf) {
             return Ok(());
         }
@@ -57,6 +67,7 @@ impl Chain<'_> {
                 issuer.subject().as_raw() == current.issuer().as_raw()
                     && check(
                         issuer,
+                        self.peer,
                         Position::Issuer {
                             intermediates_below,
                         },
@@ -93,6 +104,7 @@ enum Position {
 /// Checks the validity period and the extensions of one certificate.
 fn check(
     certificate: &X509Certificate<'_>,
+    peer: Peer,
     position: Position,
     now: UnixTime,
 ) -> Result<(), CertificateError> {
@@ -106,7 +118,10 @@ fn check(
 
     for extension in certificate.extensions() {
         let permits = match (extension.parsed_extension(), position) {
-            (ParsedExtension::ExtendedKeyUsage(usage), _) => usage.client_auth,
+            (ParsedExtension::ExtendedKeyUsage(usage), _) => match peer {
+                Peer::Client => usage.client_auth,
+                Peer::Server => usage.server_auth,
+            },
             (ParsedExtension::KeyUsage(usage), Position::Leaf) => usage.digital_signature(),
             (ParsedExtension::KeyUsage(usage), Position::Issuer { .. }) => usage.key_cert_sign(),
             (
@@ -140,8 +155,17 @@ fn check(
     Ok(())
 }
 
+/// # Errors
+/// If it is not exactly one certificate.
+pub fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, CertificateError> {
+    match x509_parser::parse_x509_certificate(der) {
+        Ok(([], certificate)) => Ok(certificate),
+        Ok(_) | Err(_) => Err(CertificateError::BadEncoding),
+    }
+}
+
 /// Whether the certificate's key has signed `message` with one of these algorithms.
-pub(super) fn has_signed(
+pub fn has_signed(
     signer: &X509Certificate<'_>,
     message: &[u8],
     signature: &[u8],
@@ -183,6 +207,7 @@ mod tests {
         let [leaf, intermediate, root] = [leaf, intermediate, root]
             .map(|one| x509_parser::parse_x509_certificate(one.der()).unwrap().1);
         let chain = Chain {
+            peer: Peer::Client,
             leaf,
             intermediates: vec![intermediate],
         };
