@@ -11,7 +11,7 @@ use serde_json::Value;
 /// A port that Istio's Service has and Culvert's does not.
 const WEBHOOK_PORT: &str = "https-webhook";
 
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Gets an object or a list; `None` on 404.
 pub(crate) async fn get(client: &Client, path: &str) -> Result<Option<Value>, RequestError> {

@@ -111,13 +111,16 @@ pub async fn start(
             )
         }
     };
-    if cluster.first_release(&deployed, &config.ca).await == FirstRelease::Earlier
-        && config.kubernetes_ingress.is_none()
-    {
-        tracing::info!(
-            "Ingresses are not served in an upgraded installation without ENABLE_KUBERNETES_INGRESS=true"
-        );
-        config.kubernetes_ingress = Some(false);
+    // A state directory is marked in any case, so that the setting can be removed later.
+    let is_auto = config.kubernetes_ingress.is_none();
+    if is_auto || cluster.client().is_none() {
+        let first_release = cluster.first_release(&deployed, &config.ca).await;
+        if is_auto && first_release == FirstRelease::Earlier {
+            tracing::info!(
+                "Ingresses are not served in an upgraded installation without ENABLE_KUBERNETES_INGRESS=true"
+            );
+            config.kubernetes_ingress = Some(false);
+        }
     }
     let validity = Validity {
         max_age: config.stored_max_age,

@@ -167,18 +167,25 @@ async fn crds_accept_istio_samples_and_reject_invalid_fields() -> Result<()> {
 }
 
 #[tokio::test]
-async fn report_only_kinds_and_traffic_extension_need_no_list_permission() -> Result<()> {
+async fn report_only_kinds_and_those_of_later_releases_need_no_list_permission() -> Result<()> {
+    let later = [
+        "trafficextensions",
+        "ingresses",
+        "ingressclasses",
+        "gatewaypolicies",
+    ];
     let mut objects = deploy::objects()?;
     for rules in objects
         .iter_mut()
         .filter_map(|object| object.get_mut("rules")?.as_array_mut())
     {
         rules.retain(|rule| rule["resources"] != json!(["networkpolicies"]));
-        for rule in rules {
+        for rule in rules.iter_mut() {
             if let Some(resources) = rule["resources"].as_array_mut() {
-                resources.retain(|resource| resource != "trafficextensions");
+                resources.retain(|resource| later.iter().all(|name| resource != name));
             }
         }
+        rules.retain(|rule| rule["resources"] != json!([]));
     }
     let cluster = prepared_cluster(&objects).await?;
     for object in &objects {
@@ -219,9 +226,16 @@ async fn report_only_kinds_and_traffic_extension_need_no_list_permission() -> Re
             texts.any(|text| text.starts_with(&format!("{kind}: can't be watched")))
         };
         page["objects"]["Sidecar istio-system/all"].is_array()
-            && source.len() == 2
-            && is_unwatched("NetworkPolicy")
-            && is_unwatched("TrafficExtension")
+            && source.len() == 5
+            && [
+                "NetworkPolicy",
+                "TrafficExtension",
+                "Ingress",
+                "IngressClass",
+                "GatewayPolicy",
+            ]
+            .into_iter()
+            .all(is_unwatched)
     };
     fixture
         .wait_for_page("/debug/problems", is_reported)

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use aws_lc_rs::aead::LessSafeKey;
 use ca::ReloadableCa;
@@ -47,6 +47,8 @@ pub(crate) struct CopyKeeper {
     renewed_at: Instant,
     signer: Ca,
     next_keys: Instant,
+    /// When the last update began. The values that it saw were current then.
+    keys_read_at: SystemTime,
     next_exports: Instant,
     /// Of the exports that are sealed, unless some are held back.
     exports_version: Option<u64>,
@@ -74,6 +76,7 @@ impl CopyKeeper {
             signer: ca.desired(),
             ca,
             next_keys: now,
+            keys_read_at: SystemTime::now(),
             next_exports: now,
             exports_version: None,
         }
@@ -203,6 +206,7 @@ impl CopyKeeper {
         };
 
         // The defaults, too, replace a mesh configuration that is stored.
+        let keys_read_at = SystemTime::now();
         let mut keys = values::keys(&self.state, self.polled_in.as_deref());
         let defaults = || [(Input::mesh_config(), Vec::new().into())].into();
         keys.entry(Input::mesh_config().to_string())
@@ -210,7 +214,15 @@ impl CopyKeeper {
         let dropped = self.state.dropped_inputs.read().values();
         keys.extend((!dropped.is_empty()).then(|| ("dropped inputs".to_owned(), dropped)));
         self.next_keys = now + pause(&keys, KEY_BYTES_PER_SECOND);
-        self.keys.update(keys, &context);
+        let unsealed = self.keys.update(keys, &context);
+
+        // An outdated copy could bring back a revoked key or certificate. The next update tells the proxies not to trust it.
+        let mut dropped = self.state.dropped_inputs.write();
+        for input in &unsealed.superseded {
+            dropped.refuse_until(input, self.keys_read_at);
+        }
+        drop(dropped);
+        self.keys_read_at = keys_read_at;
 
         let version = self.state.remotes_version.load(Ordering::Relaxed);
         let is_due = now >= self.next_exports && self.exports_version != Some(version);
@@ -221,8 +233,8 @@ impl CopyKeeper {
         {
             let exports = values::remotes(&self.state);
             self.next_exports = now + pause(&exports, EXPORT_BYTES_PER_SECOND);
-            let is_complete = self.exports.update(exports, &context);
-            self.exports_version = is_complete.then_some(version);
+            let unsealed = self.exports.update(exports, &context);
+            self.exports_version = (!unsealed.is_delayed).then_some(version);
         }
     }
 }

@@ -41,10 +41,12 @@ impl DroppedInputs {
 
     /// Refuses all values that are older than one that is not needed, and so is not kept.
     pub(super) fn pass_over(&mut self, unused: &StoredInput) {
-        self.insert_id(
-            id_of(&unused.input),
-            unused.read_at - Duration::from_nanos(1),
-        );
+        self.refuse_until(&unused.input, unused.read_at - Duration::from_nanos(1));
+    }
+
+    /// Refuses the values of an input that were confirmed until this time.
+    pub(super) fn refuse_until(&mut self, input: &Input, time: SystemTime) {
+        self.insert_id(id_of(input), time);
     }
 
     fn insert_id(&mut self, id: u64, time: SystemTime) {

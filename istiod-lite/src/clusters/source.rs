@@ -216,10 +216,28 @@ impl ClusterBackend {
         let Self::ApiServer { client, .. } = self else {
             return FirstRelease::by_directory(&ca.state_dir, &ca.roots_path());
         };
-        let lease = leader_lease(client, installation).await;
-        lease.map_or(FirstRelease::Earlier, |lease| {
-            FirstRelease::by_lease(&lease)
-        })
+
+        // A wrong guess would take down the sites of Ingresses, or publish them.
+        for attempt in 0_u64.. {
+            if let Some(lease) = leader_lease(client, installation).await {
+                return FirstRelease::by_lease(&lease);
+            }
+            let ingresses = api_reads::get_when_available(
+                client,
+                "/apis/networking.k8s.io/v1/ingresses?limit=1",
+            )
+            .await;
+            if ingresses.is_ok_and(|list| list.is_none_or(|list| list["items"][0].is_null())) {
+                break;
+            }
+            if attempt == 0 {
+                tracing::warn!(
+                    "waiting for the right to read the leader's Lease, which says whether Ingresses are served; or set ENABLE_KUBERNETES_INGRESS"
+                );
+            }
+            tokio::time::sleep(api_reads::RETRY_INTERVAL).await;
+        }
+        FirstRelease::Earlier
     }
 
     /// Creates the status writer for these revisions. Call it within the runtime that will do the writes.

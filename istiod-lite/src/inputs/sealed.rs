@@ -13,7 +13,7 @@ use proto::ads::{DeltaDiscoveryResponse, InputCopies};
 use tokio::time::Instant;
 
 use super::format::{self, MAX_DOCUMENT_BYTES, StoredInput};
-use super::storage::{Document, Values, hash_of, owners};
+use super::storage::{Document, InputValue, Values, hash_of, owners};
 use super::{Input, UnknownInputs};
 
 /// Every proxy gets each copy, so an owner's changes are sent at 1 kB/s on average, after a burst of 64 kB.
@@ -50,10 +50,21 @@ pub(crate) struct SealedCopies {
 struct OwnerCopy {
     /// Of the values that were sealed last. `None` if they must be sealed again.
     hash: Option<u64>,
+    /// Of each value at the last update, sealed or not.
+    seen: BTreeMap<Input, u64>,
     /// The id of the copy, and an encoded response that adds it.
     sealed: Option<(u64, Bytes)>,
     /// When the bytes that were sent are paid for.
     paid_at: Instant,
+}
+
+/// What an update could not pass on to the proxies.
+#[derive(Debug, Default)]
+pub(crate) struct Unsealed {
+    /// Whether the rate limit has held back any value.
+    pub(crate) is_delayed: bool,
+    /// The inputs that have changed since the last update, and whose new value no copy has.
+    pub(crate) superseded: Vec<Input>,
 }
 
 /// What sealing depends on, apart from the values.
@@ -83,8 +94,8 @@ impl SealedCopies {
         self.owners.values_mut().for_each(|owner| owner.hash = None);
     }
 
-    /// Seals the values that have changed. Returns whether the rate limit has allowed all of them.
-    pub(crate) fn update(&mut self, values: Values, context: &SealContext<'_>) -> bool {
+    /// Seals the values that have changed.
+    pub(crate) fn update(&mut self, values: Values, context: &SealContext<'_>) -> Unsealed {
         let now = context.now;
         self.owners.retain(|name, owner| {
             let exists = values.contains_key(name);
@@ -94,10 +105,12 @@ impl SealedCopies {
             exists || owner.paid_at > now
         });
 
-        let mut is_complete = true;
+        let mut unsealed = Unsealed::default();
+        let mut changes = Vec::new();
         for (name, inputs) in values {
             let owner = self.owners.entry(name.clone()).or_insert(OwnerCopy {
                 hash: None,
+                seen: BTreeMap::new(),
                 sealed: None,
                 paid_at: now,
             });
@@ -105,12 +118,15 @@ impl SealedCopies {
             if owner.hash == hash {
                 continue;
             }
+            let changed = owner.see(&inputs);
             let is_adopted = inputs.keys().any(|input| context.adopted.contains(input));
             if owner.paid_at > now + BURST && !is_adopted {
-                is_complete = false;
+                unsealed.is_delayed = true;
+                unsealed.superseded.extend(changed);
                 continue;
             }
 
+            changes.push((name.clone(), changed));
             owner.hash = hash;
             owner.sealed = response(self.document, [(name, inputs)].into(), context);
             let bytes = u32::try_from(owner.bytes()).unwrap_or(u32::MAX);
@@ -118,7 +134,13 @@ impl SealedCopies {
         }
 
         self.withdraw_largest();
-        is_complete
+        let left_out = changes
+            .into_iter()
+            .filter(|(name, _)| self.owners[name].sealed.is_none());
+        unsealed
+            .superseded
+            .extend(left_out.flat_map(|(_, changed)| changed));
+        unsealed
     }
 
     /// Keeps the smallest copies that fit in one document.
@@ -136,6 +158,18 @@ impl SealedCopies {
 }
 
 impl OwnerCopy {
+    /// Returns the inputs that had another value at the last call.
+    fn see(&mut self, inputs: &BTreeMap<Input, InputValue>) -> Vec<Input> {
+        let hashes = inputs
+            .iter()
+            .map(|(input, value)| (input.clone(), hash_of(&value.bytes)));
+        let before = std::mem::replace(&mut self.seen, hashes.collect());
+        let changed = before
+            .into_iter()
+            .filter(|(input, old)| self.seen.get(input).is_some_and(|new| new != old));
+        changed.map(|(input, _)| input).collect()
+    }
+
     fn bytes(&self) -> usize {
         self.sealed
             .as_ref()
@@ -176,8 +210,8 @@ mod tests {
         LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &[byte; 32]).unwrap())
     }
 
-    /// Gives each owner a new value of this many KiB, which does not compress. Returns the ids of the copies.
-    fn update(copies: &mut SealedCopies, sizes: &[usize], now: Instant) -> Vec<u64> {
+    /// Gives each owner a new value of this many KiB, which does not compress.
+    fn seal_new_values(copies: &mut SealedCopies, sizes: &[usize], now: Instant) -> Unsealed {
         let values = sizes.iter().enumerate().map(|(owner, size)| {
             let mut value = vec![0; size << 10];
             aws_lc_rs::rand::fill(&mut value).unwrap();
@@ -190,7 +224,12 @@ mod tests {
             adopted: &BTreeSet::new(),
             now,
         };
-        copies.update(values.collect(), &context);
+        copies.update(values.collect(), &context)
+    }
+
+    /// Returns the ids of the copies.
+    fn update(copies: &mut SealedCopies, sizes: &[usize], now: Instant) -> Vec<u64> {
+        seal_new_values(copies, sizes, now);
         copies.responses().map(|(id, _)| id).collect()
     }
 
@@ -216,6 +255,22 @@ mod tests {
         assert_eq!(first[0], second[0]);
         assert_ne!(first[1], second[1]);
         assert_ne!(first[0], update(&mut copies, &[100, 1], now + BURST)[0]);
+    }
+
+    #[test]
+    fn a_value_that_is_delayed_or_too_large_supersedes_the_one_before_it() {
+        let now = Instant::now();
+        for (first, second) in [(100, 100), (1, 1100)] {
+            let mut copies = SealedCopies::new(Document::Keys);
+            assert_eq!(
+                seal_new_values(&mut copies, &[first, 1], now).superseded,
+                []
+            );
+
+            let superseded = seal_new_values(&mut copies, &[second, 1], now).superseded;
+
+            assert_eq!(superseded, [Input::new(InputKind::Jwks, "0")]);
+        }
     }
 
     #[test]

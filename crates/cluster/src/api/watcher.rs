@@ -27,6 +27,14 @@ const ADVISORY_CRD_POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// Failures that last less than this are not reported.
 const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
+/// The kinds that the role of an earlier release may lack.
+const LATER_KINDS: [Kind; 4] = [
+    Kind::TrafficExtension,
+    Kind::Ingress,
+    Kind::IngressClass,
+    Kind::GatewayPolicy,
+];
+
 pub(super) struct KindWatcher {
     client: Client,
     spec: WatchSpec,
@@ -106,7 +114,9 @@ impl Subscriber for KindWatcher {
     /// Reports the error if failures have outlasted the grace period.
     async fn on_failure(&mut self, error: RequestError, since: Instant) -> Retry {
         // An older installation's role may lack this kind, and must still start.
-        let is_optional = self.spec.kind == Kind::TrafficExtension && error.code() == Some(403);
+        let is_optional = error.code() == Some(403)
+            && LATER_KINDS.contains(&self.spec.kind)
+            && has_earlier_role(&self.client).await;
         if is_optional && !self.synced {
             self.send_empty_list().await;
         }
@@ -201,6 +211,25 @@ async fn get(client: &Client, path: &str, accept: &str) -> Result<Bytes, Request
         .body(Vec::new())
         .expect("broken invariant: discovery paths are constants");
     client.read(request, MAX_DISCOVERY_BYTES).await
+}
+
+/// Whether the role is that of an earlier release. Any other 403 is an outage, which must not remove objects.
+async fn has_earlier_role(client: &Client) -> bool {
+    let list = async |kind: Kind| {
+        let version = kind.versions().first().copied().unwrap_or_default();
+        let path = format!("{}/{}?limit=1", group_path(kind, version), kind.plural());
+        get(client, &path, "application/json").await
+    };
+    let is_forbidden = async |kind| {
+        list(kind)
+            .await
+            .is_err_and(|error| error.code() == Some(403))
+    };
+
+    // In this order, a role that is restored meanwhile is not taken for an earlier one.
+    list(Kind::Service).await.is_ok()
+        && is_forbidden(Kind::IngressClass).await
+        && is_forbidden(Kind::GatewayPolicy).await
 }
 
 /// Whether a discovery response (`APIResourceList`) contains the kind.
