@@ -28,7 +28,10 @@ use crate::gateway::Gateway;
 /// The handlers of the resource types that a waypoint subscribes to, or a gateway if there is one.
 pub fn handlers(state: &Arc<SharedState>, gateway: Option<&Arc<Gateway>>) -> Vec<Box<dyn Handler>> {
     let mut handlers = mesh_handlers(state);
-    handlers.push(Box::new(SettingsHandler(Arc::clone(state))));
+    handlers.push(Box::new(SettingsHandler {
+        state: Arc::clone(state),
+        is_gateway: gateway.is_some(),
+    }));
     match gateway {
         Some(gateway) => handlers.extend(gateway::handlers(gateway)),
         None => handlers.push(Box::new(ServiceHandler::new(Arc::clone(state)))),
@@ -85,7 +88,10 @@ impl ServiceHandler {
 }
 
 /// Handles the waypoint-wide settings. The control plane sends each waypoint only its own resource.
-pub struct SettingsHandler(pub Arc<SharedState>);
+pub struct SettingsHandler {
+    pub state: Arc<SharedState>,
+    pub is_gateway: bool,
+}
 
 impl Handler for SettingsHandler {
     fn type_url(&self) -> &'static str {
@@ -99,13 +105,16 @@ impl Handler for SettingsHandler {
     fn apply(&mut self, resources: Vec<Resource>, removed: Vec<String>) -> Vec<Rejection> {
         let mut rejections = Vec::new();
         if resources.is_empty() && !removed.is_empty() {
-            self.0.update_settings(None);
+            self.state.update_settings(None);
         }
         for resource in resources {
             match compile_settings(&resource) {
-                Ok(settings) => self.0.update_settings(Some(settings)),
+                Ok(settings) => self.state.update_settings(Some(Settings {
+                    appends_peer_first: self.is_gateway,
+                    ..settings
+                })),
                 Err(reason) => {
-                    self.0.update_settings(None);
+                    self.state.update_settings(None);
                     let name = resource.name.to_string();
                     rejections.push(Rejection { name, reason });
                 }

@@ -254,9 +254,12 @@ impl EffectivePolicies {
         request: RequestAttrs<'r>,
     ) -> AccessContext<'r> {
         let connection = self.tcp_context(conn);
-        let hops = self.settings.hops_trusted_from(conn.identity.as_ref());
         AccessContext {
-            remote_ip: rbac::remote_ip(conn.source_ip, request.headers, hops),
+            remote_ip: self.settings.remote_ip(
+                conn.source_ip,
+                conn.identity.as_ref(),
+                request.headers,
+            ),
             request: Some(request),
             server_name: match connection.server_name {
                 ServerName::NotInspected => ServerName::Absent,

@@ -125,6 +125,8 @@ struct RequestContext<'c> {
     /// Set if the request is translated from gRPC-Web.
     grpc_web: Option<grpc_web::Encoding>,
     gateway_policies: RequestPolicies,
+    /// Whether `X-Forwarded-For` has the peer's address.
+    has_appended_peer: bool,
 }
 
 /// A validated request from the client.
@@ -143,10 +145,13 @@ impl ClientRequest {
         policies: &EffectivePolicies,
         peer: &DownstreamPeer,
     ) -> Credentials {
-        let hops = policies.settings.hops_trusted_from(peer.identity.as_ref());
         Credentials {
             claims: self.jwt.take().map(|jwt| Arc::new(jwt.claims)),
-            remote_ip: l7_rules::authz::rbac::remote_ip(peer.addr.ip(), &self.head.headers, hops),
+            remote_ip: policies.settings.remote_ip(
+                peer.addr.ip(),
+                peer.identity.as_ref(),
+                &self.head.headers,
+            ),
         }
     }
 
@@ -190,6 +195,7 @@ impl<'c> RequestContext<'c> {
             handshakes: None,
             reentries: 0,
             grpc_web: None,
+            has_appended_peer: false,
             gateway_policies: RequestPolicies::of_listener(downstream, head),
         }
     }
@@ -367,6 +373,9 @@ impl<'c> RequestContext<'c> {
         if let Some(hops) = trusted_hops {
             ingress::describe_client(self.downstream, &mut head.headers, hops);
             self.ensure_request_id(&mut head.headers);
+        }
+        if policies.settings.appends_peer_first {
+            self.append_peer(&mut head.headers);
         }
         let mut body = RequestBody::new(body, Arc::clone(self.record.received()));
         if is_outside {

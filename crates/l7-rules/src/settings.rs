@@ -3,8 +3,10 @@
 //!
 //! If any part is invalid or unsupported, the whole resource is rejected.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
+use http::HeaderMap;
 use proto::waypoint as wire;
 use spiffe::SpiffeId;
 
@@ -28,6 +30,8 @@ pub struct Settings {
     pub trusted_hops: u32,
     /// Service accounts as `namespace/name`. If there are any, only these clients count as such proxies.
     pub trusted_gateways: Box<[String]>,
+    /// Whether the peer's address is added to `X-Forwarded-For` before policies and routes see it, as at Istio's gateways.
+    pub appends_peer_first: bool,
     /// The mesh's trust domain and its aliases.
     pub trust_domains: Box<[Box<str>]>,
     pub authorizers: Box<[Authorizer]>,
@@ -98,6 +102,7 @@ impl Settings {
             jwt_rules: jwt_rules.collect::<Result<_, _>>()?,
             normalization,
             trusted_hops: waypoint.trusted_hops,
+            appends_peer_first: false,
             trusted_gateways: waypoint.trusted_gateways.as_slice().into(),
             trust_domains: trust_domains.map(|domain| domain.as_str().into()).collect(),
             authorizers: authorizers.collect(),
@@ -108,6 +113,20 @@ impl Settings {
                 telemetry::compile_or_warn(waypoint.telemetry.as_ref(), &waypoint.name)
             }),
         })
+    }
+
+    /// The client of a validated request. `None` if a trusted proxy has sent no address.
+    pub fn remote_ip(
+        &self,
+        peer: IpAddr,
+        identity: Option<&SpiffeId>,
+        headers: &HeaderMap,
+    ) -> Option<IpAddr> {
+        let hops = match self.hops_trusted_from(identity) {
+            0 => 0,
+            hops => hops.saturating_add(self.appends_peer_first.into()),
+        };
+        crate::authz::rbac::remote_ip(peer, headers, hops)
     }
 
     /// How many entries at the end of this client's `X-Forwarded-For` are trusted.

@@ -55,8 +55,11 @@ async fn a_rejected_service_fails_closed_with_the_reason_until_it_is_valid_again
 #[tokio::test]
 async fn rejected_waypoint_settings_do_not_leave_the_previous_ones_active() {
     let env = TestEnv::new().await;
-    let rejected =
-        SettingsHandler(Arc::clone(&env.state)).apply(resource("shop/wp", vec![0xff]), vec![]);
+    let rejected = SettingsHandler {
+        state: Arc::clone(&env.state),
+        is_gateway: false,
+    }
+    .apply(resource("shop/wp", vec![0xff]), vec![]);
     assert_eq!(rejected.len(), 1);
     assert!(env.state.read().settings.is_none());
 }

@@ -11,7 +11,6 @@ use http::request::Parts;
 use http::{Method, Response};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use hyper::body::Body as _;
-use l7_rules::authz::rbac::remote_ip;
 use l7_rules::gateway::Listeners;
 use l7_rules::gateway_policy::{
     BodyLimit, Compression, Encoding, ErrorPage, ErrorSource, Policies,
@@ -217,9 +216,8 @@ fn check_address(
     }
     let DownstreamConnection { proxy, peer, .. } = downstream;
     let settings = proxy.state.read().settings.clone();
-    let hops = settings.map_or(0, |settings| settings.hops_trusted_from(None));
-
-    let address = remote_ip(peer.addr.ip(), &request.head.headers, hops);
+    let address = settings
+        .and_then(|settings| settings.remote_ip(peer.addr.ip(), None, &request.head.headers));
     policies.check_address(address).map_err(|denial| {
         let failure = Failure::Denied(denial.to_string().into());
         proxy

@@ -111,6 +111,18 @@ impl RequestContext<'_> {
     /// Sets the `x-forwarded-*` headers and the request id.
     fn add_forwarding_headers(&mut self, headers: &mut HeaderMap) {
         self.set_xfcc(headers);
+        if !self.has_appended_peer {
+            self.append_peer(headers);
+        }
+        headers
+            .entry(FORWARDED_PROTO)
+            .or_insert_with(|| HeaderValue::from_static(self.downstream.scheme()));
+        self.ensure_request_id(headers);
+    }
+
+    /// Adds the peer's address to `X-Forwarded-For`.
+    pub(super) fn append_peer(&mut self, headers: &mut HeaderMap) {
+        self.has_appended_peer = true;
         let client = self.downstream.client_headers();
         match headers.entry(FORWARDED_FOR) {
             Entry::Vacant(entry) => {
@@ -124,10 +136,6 @@ impl RequestContext<'_> {
                 }
             }
         }
-        headers
-            .entry(FORWARDED_PROTO)
-            .or_insert_with(|| HeaderValue::from_static(self.downstream.scheme()));
-        self.ensure_request_id(headers);
     }
 
     pub(super) fn ensure_request_id(&mut self, headers: &mut HeaderMap) {

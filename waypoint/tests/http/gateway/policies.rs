@@ -298,3 +298,26 @@ spec:
         }
     }
 }
+
+#[tokio::test]
+async fn behind_a_trusted_proxy_the_client_is_the_address_that_it_has_added() {
+    let only = policy("only", GATEWAY, "clientAddresses: {allow: [192.0.2.1]}");
+    let mut gateway = start(&[PLAIN_GATEWAY, &only]).await;
+    let settings = proto::waypoint::Waypoint {
+        trusted_hops: 1,
+        ..Default::default()
+    };
+    gateway.push(proto::WAYPOINT_TYPE_URL, "shop/wp", &settings);
+    let mut client = connect(&gateway).await;
+
+    for (forwarded, status) in [
+        ("192.0.2.1", 200),
+        ("192.0.2.9, 192.0.2.1", 200),
+        ("192.0.2.1, 192.0.2.9", 403),
+    ] {
+        let response = client
+            .send(request("a", "/app", &[("x-forwarded-for", forwarded)]))
+            .await;
+        assert_eq!(response.unwrap().status, status, "{forwarded}");
+    }
+}

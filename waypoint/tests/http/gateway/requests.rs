@@ -22,7 +22,7 @@ use super::fixture::{
 };
 use crate::harness::{application, host, http_server, id};
 use crate::networks::start_proxy;
-use crate::policies::{path_prefix, policy};
+use crate::policies::{condition, path_prefix, policy};
 use crate::rules::backend_ref;
 
 async fn setup() -> (TestGateway, HttpClient) {
@@ -215,4 +215,39 @@ async fn a_backends_waypoint_is_used_only_if_the_service_asks_for_it() {
     }
     let authority = waypoint.requests.lock()[0].authority.to_string();
     assert_eq!(authority, format!("{}:80", service.vips[0].address));
+}
+
+#[tokio::test]
+async fn policies_see_the_peer_in_x_forwarded_for() {
+    let (mut gw, mut client) = setup().await;
+    for (trusted_hops, denied, status) in [
+        (0, "127.0.0.1", 403),
+        (1, "192.0.2.1, 127.0.0.1", 403),
+        (1, "192.0.2.1", 200),
+    ] {
+        let exact = wire::pattern::Kind::Exact(denied.into());
+        let by_header = wire::Condition {
+            key: vec!["x-forwarded-for".into()],
+            ..condition(wire::Attribute::RequestHeader, exact)
+        };
+        let settings = wire::Waypoint {
+            trusted_hops,
+            policies: vec![policy("listed", wire::PolicyAction::Deny, &[&[by_header]])],
+            ..wire::Waypoint::default()
+        };
+        gw.push(WAYPOINT_TYPE_URL, "shop/wp", &settings);
+
+        let response = client
+            .send(request("x", "/", &[("x-forwarded-for", "192.0.2.1")]))
+            .await
+            .unwrap();
+
+        assert_eq!(response.status, status, "{trusted_hops} {denied}");
+        if status == 200 {
+            assert_eq!(
+                response.echoed()["headers"]["x-forwarded-for"],
+                "192.0.2.1, 127.0.0.1"
+            );
+        }
+    }
 }

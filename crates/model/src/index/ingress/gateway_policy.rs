@@ -20,6 +20,7 @@ use crate::index::budget::{Charges, Item};
 use crate::index::engine::{Links, Table};
 use crate::index::state::{Change, Component, State};
 use crate::input::gateway_policy::{self, GatewayPolicy, restricts_addresses};
+use crate::input::istio::virtual_service::MergedFrom;
 use crate::input::route::RouteId;
 use crate::object::NamespacedName;
 
@@ -199,6 +200,8 @@ pub(super) struct RouteResource<'a> {
     pub(super) name: &'a str,
     /// The Istio Gateway that it is bound to. Plain servers share their routes, so its policies must go with the route.
     pub(super) bound_to: Option<&'a NamespacedName>,
+    /// For each rule of a VirtualService.
+    pub(super) merged_from: &'a [Option<&'a MergedFrom>],
 }
 
 /// Adds the policies of an HTTP route and of its rules.
@@ -216,7 +219,13 @@ pub(super) fn add_route_policies(
         .bound_to
         .map(|name| Attached::to(state, Kind::IstioGateway, name))
         .unwrap_or_default();
-    if own.is_empty() && inherited.is_empty() {
+    let mut delegates = BTreeMap::new();
+    for MergedFrom { delegate, .. } in resource.merged_from.iter().flatten() {
+        delegates
+            .entry(delegate)
+            .or_insert_with(|| Attached::to(state, Kind::VirtualService, delegate));
+    }
+    if own.is_empty() && inherited.is_empty() && delegates.values().all(Attached::is_empty) {
         return;
     }
 
@@ -235,8 +244,17 @@ pub(super) fn add_route_policies(
             .copied()
             .take_while(|_| !route.rules.is_empty()),
     );
-    for rule in &mut route.rules {
-        rule.policies = table.add(own.of_section(&rule.name));
+    for (position, rule) in route.rules.iter_mut().enumerate() {
+        rule.policies = match resource.merged_from.get(position).copied().flatten() {
+            None => table.add(own.of_section(&rule.name)),
+            Some(from) => {
+                let delegate = &delegates[&from.delegate];
+                let of_delegate = delegate
+                    .of_section(&from.delegate_rule)
+                    .chain(delegate.whole.iter().copied());
+                table.add(of_delegate.chain(own.of_section(&from.root_rule)))
+            }
+        };
         rule.policies.extend(&shared);
         if table.restricts_addresses(&rule.policies) {
             let kind = Some(wire::http_filter::Kind::Restricted(()));

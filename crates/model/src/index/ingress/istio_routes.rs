@@ -141,6 +141,14 @@ pub(crate) fn derive_gateway_routes(
                 server,
                 ..
             } = &binding;
+            let http_rules = bound_rules(&admitted)
+                .into_iter()
+                .flat_map(|rules| &rules.http);
+            let applicable =
+                http_rules.filter(|entry| binding.applicable(&entry.matches).is_some());
+            let merged_from: Vec<_> = applicable
+                .map(|entry| entry.merged_from.as_deref())
+                .collect();
             for (position, mut message) in server_routes(state, &binding, &admitted)
                 .into_iter()
                 .enumerate()
@@ -156,6 +164,7 @@ pub(crate) fn derive_gateway_routes(
                     gateway,
                     name: &name,
                     bound_to: Some(object),
+                    merged_from: &merged_from,
                 };
                 add_route_policies(state, &resource, &mut message, &mut derived.charges);
                 derived.resources.push(Resource::for_proxy(

@@ -392,6 +392,7 @@ fn add_route_resources(
             gateway,
             name: &name,
             bound_to: None,
+            merged_from: &[],
         };
         add_route_policies(state, &resource, &mut message, &mut derived.charges);
         derived.resources.push(Resource::for_proxy(

@@ -54,6 +54,32 @@ impl VirtualServices {
         self.by_gateway_host.get(host)
     }
 
+    /// The names of its HTTP rules before delegates are merged, if it or a root that delegates to it is bound to a gateway.
+    pub(crate) fn gateway_rule_names(&self, name: &NamespacedName) -> Option<Vec<String>> {
+        let route = |name: &NamespacedName| {
+            self.objects.get(&RouteId {
+                kind: Kind::VirtualService,
+                name: name.clone(),
+            })
+        };
+        let mut roots = self.delegated_by.get(name).chain([name]);
+        roots.find_map(|root| route(root).and_then(bound_rules))?;
+
+        Some(match self.sources.get(name) {
+            Some(source) => source
+                .object
+                .spec
+                .http
+                .iter()
+                .filter_map(|rule| rule.name.clone())
+                .collect(),
+            None => route(name)?
+                .http_rules()
+                .map(|rule| rule.message.name.clone())
+                .collect(),
+        })
+    }
+
     pub(crate) fn in_gateway_domain(
         &self,
         wildcard: &str,

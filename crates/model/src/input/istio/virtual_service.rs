@@ -70,6 +70,16 @@ pub(crate) struct VirtualHttpRule {
     pub matches: Vec<ScopedMatch<wire::HttpMatch>>,
     /// Set if it comes from a delegate in another namespace.
     pub delegation: Option<Arc<Delegation>>,
+    /// Set if it comes from any delegate.
+    pub merged_from: Option<Arc<MergedFrom>>,
+}
+
+/// The two rules that a rule is merged from. A GatewayPolicy may target either.
+#[derive(Debug, PartialEq)]
+pub(crate) struct MergedFrom {
+    pub root_rule: String,
+    pub delegate: NamespacedName,
+    pub delegate_rule: String,
 }
 
 impl VirtualHttpRule {
@@ -303,6 +313,7 @@ fn parse(
             rule,
             matches: Vec::new(),
             delegation: None,
+            merged_from: None,
         });
     }
     Route {
@@ -506,6 +517,7 @@ fn http_rule(
         rule,
         matches,
         delegation: None,
+        merged_from: None,
     })
 }
 

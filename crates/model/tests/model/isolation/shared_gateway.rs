@@ -462,3 +462,46 @@ fn a_default_backend_that_gets_no_request_is_reported() {
             .contains("Ingress shop/site gets")
     );
 }
+
+#[test]
+fn a_policy_applies_to_the_rules_that_are_merged_from_its_target() {
+    let routed = |name: &str| json!({"name": name, "match": [{"uri": {"prefix": format!("/{name}")}}], "route": [{"destination": {"host": "web"}}]});
+    let mut root = virtual_service("shop", PAY, "/", "shop");
+    root["spec"]["http"] = json!([{"name": "outer", "delegate": {"name": "site", "namespace": "team"}}, routed("outer-own")]);
+    let delegate = object(
+        "networking.istio.io/v1",
+        "VirtualService",
+        "team",
+        json!({"http": [routed("a"), routed("b")]}),
+    );
+
+    for (namespace, section, expected) in [
+        ("shop", Some("outer"), [true, true, false]),
+        ("team", None, [true, true, false]),
+        ("team", Some("b"), [false, true, false]),
+    ] {
+        let mut closed = policy(
+            namespace,
+            ["networking.istio.io", "VirtualService"],
+            json!({"clientAddresses": {"deny": ["0.0.0.0/0"]}}),
+        );
+        closed["spec"]["targetRefs"][0]["sectionName"] = json!(section);
+        let cluster = cluster(&[gateway("shop", PAY), root.clone(), delegate.clone(), closed]);
+
+        let route = cluster
+            .decoded::<wire::GatewayRoute>(ResourceType::GatewayRoute)
+            .remove(0);
+        let Some(wire::gateway_route::Route::Http(route)) = route.route else {
+            panic!("not an HTTP route");
+        };
+        assert_eq!(
+            Vec::from_iter(route.rules.iter().map(|rule| !rule.policies.is_empty())),
+            expected,
+            "{namespace} {section:?}"
+        );
+        assert_eq!(
+            cluster.findings(Kind::GatewayPolicy, &format!("{namespace}/site")),
+            ""
+        );
+    }
+}

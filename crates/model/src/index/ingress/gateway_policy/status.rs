@@ -122,6 +122,7 @@ fn check_target(
             );
         }
         Kind::Deployment => Some(Vec::new()),
+        Kind::VirtualService => state.routes.virtual_services.gateway_rule_names(name),
         Kind::IstioGateway => ingress
             .workloads
             .configured_by(name)
@@ -132,11 +133,8 @@ fn check_target(
                 kind,
                 name: name.clone(),
             };
-            let route = find_route(state, &id).filter(|route| match kind {
-                Kind::Ingress => true,
-                Kind::VirtualService => bound_rules(route).is_some(),
-                _ => ingress.routes.is_served(&id),
-            });
+            let route = find_route(state, &id)
+                .filter(|_| kind == Kind::Ingress || ingress.routes.is_served(&id));
             route.map(|route| {
                 route
                     .http_rules()

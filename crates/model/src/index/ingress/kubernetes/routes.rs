@@ -370,6 +370,7 @@ impl<'a> AtGateway<'a> {
             gateway: self.gateway,
             name: &name,
             bound_to: None,
+            merged_from: &[],
         };
         add_route_policies(self.state, &resource, &mut message, &mut derived.charges);
         derived.resources.push(Resource::for_proxy(

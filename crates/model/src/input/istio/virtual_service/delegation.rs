@@ -13,8 +13,8 @@ use kinds::virtual_service as vs;
 use proto::waypoint as wire;
 
 use super::{
-    HostContext, MAX_MATCHES, MAX_RULES, MESH_GATEWAY, VirtualHttpRule, gateway_names, http_rule,
-    matching,
+    HostContext, MAX_MATCHES, MAX_RULES, MESH_GATEWAY, MergedFrom, VirtualHttpRule, gateway_names,
+    http_rule, matching,
 };
 use crate::input::route::hosts::is_exported;
 use crate::input::route::{HttpRule, RouteErrors};
@@ -75,6 +75,8 @@ struct DelegatedRule {
     rule: vs::HttpRoute,
     /// Its field path.
     at: String,
+    /// In the delegate.
+    name: String,
 }
 
 /// The delegates of a VirtualService.
@@ -223,7 +225,15 @@ impl<'a, 'd> Merger<'a, 'd> {
             let matches = rule.as_ref().map_or(0, |rule| rule.matches.len());
             has_invalid_match |=
                 matches < leaf.rule.r#match.len() && leaf.has_invalid_match(context);
-            rules.extend(rule);
+            let merged_from = Some(Arc::new(MergedFrom {
+                root_rule: root.name.clone().unwrap_or_default(),
+                delegate: name.clone(),
+                delegate_rule: leaf.name.clone(),
+            }));
+            rules.extend(rule.map(|rule| VirtualHttpRule {
+                merged_from,
+                ..rule
+            }));
         }
 
         // The requests that an invalid match is meant for must not reach the root's later rules.
@@ -288,6 +298,7 @@ fn error_rule(
         rule,
         matches,
         delegation: None,
+        merged_from: None,
     })
 }
 
@@ -322,6 +333,7 @@ fn expand(
                 ..with_defaults(leaf, root, context)
             },
             at,
+            name: leaf.name.clone().unwrap_or_default(),
         });
     }
     Ok(rules)
