@@ -160,6 +160,15 @@ impl ErrorPage {
 }
 
 impl Policies {
+    /// Whether these have each of the address lists of `other`, which belongs to the same gateway.
+    pub(crate) fn has_addresses_of(&self, other: &Self) -> bool {
+        let is_open = |lists: &AddressLists| lists.allow.is_empty() && lists.deny.is_empty();
+        let mut restricting = other
+            .iter()
+            .filter(|policy| !policy.addresses.as_ref().is_ok_and(is_open));
+        restricting.all(|policy| self.iter().any(|own| own.name == policy.name))
+    }
+
     /// The policies at these positions of a table.
     ///
     /// # Errors

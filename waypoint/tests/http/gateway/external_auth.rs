@@ -102,3 +102,19 @@ async fn a_mistake_in_the_match_leaves_no_guarded_request_to_an_open_rule() {
         assert_eq!(response.unwrap().status, 500, "{mistake}");
     }
 }
+
+#[tokio::test]
+async fn an_invalid_hostname_does_not_remove_the_guard_from_the_others() {
+    let mut gateway = TestGateway::new().await;
+    gateway.env.add_service("app", &[application("app").await]);
+    let backends = "backendRefs: [{name: app, port: 80}]";
+    let open = route(&format!("[{{{backends}}}]")).replace("name: web", "name: open");
+    let guarded = route(&format!(
+        "[{{filters: [{{type: ExternalAuth, externalAuth: {FILTER}}}], {backends}}}], hostnames: [a.test, 10.0.0.1]"
+    ));
+    configure(&mut gateway, &[PLAIN_GATEWAY, &open, &guarded]).await;
+    let mut client = HttpClient::new(gateway.connect(PORT).await).await;
+
+    assert_eq!(client.ask("a.test").await, "403");
+    assert_eq!(client.ask("b.test").await, "app");
+}

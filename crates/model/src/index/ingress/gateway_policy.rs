@@ -20,6 +20,7 @@ use crate::index::budget::{Charges, Item};
 use crate::index::engine::{Links, Table};
 use crate::index::state::{Change, Component, State};
 use crate::input::gateway_policy::{self, GatewayPolicy, restricts_addresses};
+use crate::input::istio::gateway::Server;
 use crate::input::istio::virtual_service::MergedFrom;
 use crate::input::route::RouteId;
 use crate::object::NamespacedName;
@@ -191,6 +192,23 @@ impl PolicyTable<'_> {
             .iter()
             .any(|position| restricts_addresses(&self.messages[*position as usize]))
     }
+}
+
+/// Whether the policies of an Istio Gateway have a restriction that only a listener can enforce for this server.
+pub(super) fn needs_own_listener(state: &State, gateway: &NamespacedName, server: &Server) -> bool {
+    let is_http = matches!(
+        server.kind,
+        wire::listener::Kind::Http | wire::listener::Kind::Https
+    );
+    let validates_clients = server
+        .tls
+        .as_ref()
+        .is_some_and(|tls| !tls.authorities.is_empty());
+    let policies = Attached::to(state, Kind::IstioGateway, gateway).whole;
+    policies.iter().any(|(_, policy)| {
+        !is_http && restricts_addresses(&policy.message)
+            || validates_clients && !policy.crl_secrets.is_empty()
+    })
 }
 
 /// A GatewayRoute resource.

@@ -54,9 +54,28 @@ impl HostOwners {
         }
     }
 
+    pub(super) fn is_claimed(&self, port: u16, host: &str) -> bool {
+        self.owner(port, host).is_some()
+    }
+
+    /// Whether a trusted Gateway has given a host to this namespace alone.
+    pub(super) fn is_assigned_to(&self, port: u16, host: &str, namespace: &str) -> bool {
+        self.owner(port, host).is_some_and(|owner| {
+            owner.gateway.is_trusted
+                && owner
+                    .admitted
+                    .iter()
+                    .all(|admitted| admitted.as_deref() == Some(namespace))
+        })
+    }
+
+    fn owner(&self, port: u16, host: &str) -> Option<&Owner> {
+        self.0.get(&port)?.get(host)
+    }
+
     /// Whether only some namespaces may route an exact host.
     pub(super) fn is_restricted(&self, port: u16, host: &str) -> bool {
-        let owner = self.0.get(&port).and_then(|hosts| hosts.get(host));
+        let owner = self.owner(port, host);
         !host.is_empty() && owner.is_some_and(|owner| !owner.admitted.contains(&None))
     }
 
@@ -72,7 +91,7 @@ impl HostOwners {
             .trim_start_matches('*')
             .trim_end_matches('.')
             .to_ascii_lowercase();
-        let owner = self.0.get(&port)?.get(&host)?;
+        let owner = self.owner(port, &host)?;
         let is_refused = owner.restricts(route)
             && !owner.admitted.contains(&None)
             && !owner

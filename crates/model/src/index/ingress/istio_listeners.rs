@@ -9,6 +9,7 @@ use std::sync::Arc;
 use proto::waypoint as wire;
 use proto::waypoint::listener::Kind;
 
+use super::gateway_policy::needs_own_listener;
 use super::host_owners::{Claimant, HostOwners};
 use super::istio_tls::ResolvedTls;
 use super::kubernetes::listeners::PlacedIngress;
@@ -39,8 +40,6 @@ pub(crate) struct Listeners {
     pub(crate) ingresses: BTreeMap<NamespacedName, PlacedIngress>,
     /// The Ingress that has each listener first, by the listener's name.
     first_ingresses: BTreeMap<String, NamespacedName>,
-    /// The namespace of the object that has each listener first, by its position.
-    first_namespaces: BTreeMap<usize, Arc<str>>,
     pub(super) owners: HostOwners,
     /// Positions in `messages`, by the port that the proxy binds and [`host_pattern`].
     positions: BTreeMap<u32, BTreeMap<String, usize>>,
@@ -53,13 +52,16 @@ pub(crate) struct Listeners {
 }
 
 /// A server at one gateway.
-#[derive(Debug, PartialEq)]
+#[derive(Debug, Default, PartialEq)]
 pub(crate) struct PlacedServer {
-    pub(super) gateway: Claimant,
     /// Its position in `spec.servers`.
     pub(crate) index: usize,
     /// Positions in [`Listeners::messages`].
     pub(crate) listeners: Vec<usize>,
+    /// Those of them that get the policies of its Gateway: not the ones that another namespace has had first.
+    controlled: Vec<usize>,
+    /// Whether its routes must be served only by listeners with those policies.
+    pub(super) is_restricted: bool,
     pub(crate) errors: Vec<String>,
 }
 
@@ -75,15 +77,12 @@ impl Listeners {
         self.first_ingresses.get(&listener.name)
     }
 
-    /// The names of a server's listeners, without those that another namespace has had first.
+    /// The names of the listeners that get the policies of a server's Gateway.
     pub(super) fn controlled_by<'a>(
         &'a self,
         server: &'a PlacedServer,
     ) -> impl Iterator<Item = &'a str> {
-        let Claimant { name, is_trusted } = &server.gateway;
-        let positions = server.listeners.iter().filter(move |position| {
-            *is_trusted || self.first_namespaces.get(position) == Some(&name.namespace)
-        });
+        let positions = server.controlled.iter();
         positions.map(|position| self.messages[*position].name.as_str())
     }
 
@@ -140,7 +139,7 @@ impl<'a> Planner<'a> {
             protocols: HashMap::new(),
             grpc_web: HashMap::new(),
             by_host: HashMap::new(),
-            sites: OlderSites::new(state, gateway),
+            sites: OlderSites::new(state),
             plan: Listeners::default(),
         }
     }
@@ -155,6 +154,9 @@ impl<'a> Planner<'a> {
             name,
             created: object.created,
         };
+        if self.claimant(name).is_trusted {
+            self.sites.add_trusted_gateway(name);
+        }
         let servers = object.servers.iter();
         let servers: Vec<_> = servers
             .map(|server| {
@@ -182,10 +184,9 @@ impl<'a> Planner<'a> {
         if !charges.admit(self.state, item.clone(), bytes) {
             self.hold_all(source, object, item, charges);
             let refused = object.servers.first().map(|server| PlacedServer {
-                gateway: self.claimant(name),
                 index: server.index,
-                listeners: Vec::new(),
                 errors: vec![budget::exceeded(self.state, &name.namespace)],
+                ..PlacedServer::default()
             });
             self.plan
                 .objects
@@ -206,10 +207,7 @@ impl<'a> Planner<'a> {
     }
 
     pub(crate) fn finish(mut self) -> Listeners {
-        for (&(port, host), &(position, first)) in &self.by_host {
-            self.plan
-                .first_namespaces
-                .insert(position, first.namespace.clone());
+        for (&(port, host), &(position, _)) in &self.by_host {
             let positions = self.plan.positions.entry(port.into()).or_default();
             positions.insert(host_pattern(host).to_owned(), position);
             self.plan.messages[position].own_routes_only =
@@ -249,9 +247,13 @@ impl<'a> Planner<'a> {
     /// Has the clients of a host refused, unless they are those of an older site.
     pub(super) fn hold(&mut self, source: Source<'_>, port: u16, hostname: &str) {
         let port = self.target_port(port);
-        if self.displaced(source, port, hostname).is_none() {
-            let hostname = hostname.to_owned();
-            self.plan.held_hosts.insert(HeldHost { port, hostname });
+        let held = HeldHost {
+            port,
+            hostname: hostname.to_owned(),
+        };
+        if !self.plan.held_hosts.contains(&held) && self.displaced(source, port, hostname).is_none()
+        {
+            self.plan.held_hosts.insert(held);
         }
     }
 
@@ -281,10 +283,12 @@ impl<'a> Planner<'a> {
 
         let port_error = self.use_port(target_port, server.kind).err();
         let is_port_usable = port_error.is_none();
+        let claimant = self.claimant(name);
         let mut placed = PlacedServer {
-            gateway: self.claimant(name),
             index: server.index,
             listeners: Vec::new(),
+            controlled: Vec::new(),
+            is_restricted: needs_own_listener(self.state, name, server),
             errors: port_error
                 .into_iter()
                 .chain(tls.into_iter().flat_map(|tls| tls.errors))
@@ -306,10 +310,7 @@ impl<'a> Planner<'a> {
             if !host.is_empty()
                 && !host.starts_with('*')
                 && !self.by_host.contains_key(&(target_port, host))
-                && let Some(owner) = self
-                    .plan
-                    .owners
-                    .refusing(target_port, host, &placed.gateway)
+                && let Some(owner) = self.plan.owners.refusing(target_port, host, &claimant)
             {
                 placed.errors.push(format!(
                     "{owner} has {host}, and does not admit this namespace"
@@ -317,12 +318,35 @@ impl<'a> Planner<'a> {
                 continue;
             }
             match self.place_host(source, host, listener) {
+                Ok(position) if self.controls(&claimant, target_port, position) => {
+                    placed.listeners.push(position);
+                    placed.controlled.push(position);
+                }
+                Ok(position) if placed.is_restricted => placed.errors.push(format!(
+                    "listener {} belongs to another namespace, so it cannot enforce this Gateway's GatewayPolicy",
+                    self.plan.messages[position].name
+                )),
                 Ok(position) => placed.listeners.push(position),
                 Err(error) => placed.errors.push(error),
             }
         }
         placed.errors.dedup();
         placed
+    }
+
+    /// Whether the policies of an Istio Gateway may apply to all clients of a listener.
+    fn controls(&self, gateway: &Claimant, target_port: u16, position: usize) -> bool {
+        let namespace = &gateway.name.namespace;
+        let host = self.plan.messages[position].hostname.as_str();
+        let by_host: &HashMap<(u16, &str), (usize, &NamespacedName)> = &self.by_host;
+        gateway.is_trusted
+            || by_host
+                .get(&(target_port, host))
+                .is_some_and(|(_, first)| first.namespace == *namespace)
+            || self
+                .plan
+                .owners
+                .is_assigned_to(target_port, host, namespace)
     }
 
     fn use_port(&mut self, target_port: u16, kind: Kind) -> Result<(), String> {
@@ -372,10 +396,7 @@ impl<'a> Planner<'a> {
                 .owners
                 .claim(port, host, &claimant, Some(&ingress.namespace));
         }
-        self.sites.add_ingress(Site {
-            host,
-            object: ingress,
-        });
+        self.sites.add_ingress(ingress, host);
     }
 
     /// Whether a trusted object has a listener for exactly this host that asks for no client certificate.
@@ -392,34 +413,30 @@ impl<'a> Planner<'a> {
             })
     }
 
-    /// The position of the listener that gets the clients of a host.
-    fn listener_for(&self, target_port: u16, host: &str) -> Option<usize> {
-        let by_host: &HashMap<(u16, &str), (usize, &NamespacedName)> = &self.by_host;
-        matching_names(host).find_map(|name| {
-            Some(
-                by_host
-                    .get(&(target_port, if name == "*" { "" } else { &*name }))?
-                    .0,
-            )
-        })
-    }
-
     /// An older site of another namespace that would lose its clients to a new listener for this host, and the position of
     /// the listener that has them.
     fn displaced(
-        &self,
+        &mut self,
         source: Source<'_>,
         target_port: u16,
         host: &str,
     ) -> Option<(Site<'a>, usize)> {
-        let wider = self.listener_for(target_port, host)?;
+        let by_host: &HashMap<(u16, &str), (usize, &NamespacedName)> = &self.by_host;
+        let listener_for = |host: &str| {
+            matching_names(host).find_map(|name| {
+                Some(
+                    by_host
+                        .get(&(target_port, if name == "*" { "" } else { &*name }))?
+                        .0,
+                )
+            })
+        };
+        let wider = listener_for(host)?;
         if self.plan.messages[wider].hostname == host || self.claimant(source.name).is_trusted {
             return None;
         }
-        let mut sites = self.sites.covered_by(host, source);
-        let site = sites.find(|site| {
-            site.object.namespace != source.name.namespace
-                && self.listener_for(target_port, site.host) == Some(wider)
+        let site = self.sites.find_older(host, source, |site| {
+            site.object.namespace != source.name.namespace && listener_for(site.host) == Some(wider)
         })?;
         Some((site, wider))
     }
@@ -439,12 +456,20 @@ impl<'a> Planner<'a> {
         for claim in &object.claims {
             let port = self.target_port(claim.port);
             let owners = &mut self.plan.owners;
+            let is_first = !owners.is_claimed(port, &claim.host);
             owners.claim(port, &claim.host, &claimant, claim.namespace.as_deref());
+            if !is_first {
+                continue;
+            }
 
             // A tenant's Gateway must not take down a site that the operator's wildcard already serves.
             let mut is_served = self.by_host.contains_key(&(port, &*claim.host));
             if !claimant.is_trusted {
-                for site in self.sites.routes_covered_by(&claim.host, source) {
+                for site in self
+                    .sites
+                    .older(&claim.host, source)
+                    .filter(|site| site.rules.is_some())
+                {
                     owners.claim(port, &claim.host, &claimant, Some(&site.object.namespace));
                     is_served = true;
                 }
@@ -475,6 +500,14 @@ impl<'a> Planner<'a> {
             return Err("conflicts with a listener of the Gateway API Gateway".to_owned());
         }
 
+        let hostname = host.to_owned();
+        if !self.by_host.contains_key(&(port, host))
+            && self.plan.held_hosts.contains(&HeldHost { port, hostname })
+        {
+            return Err(format!(
+                "a server that is left out has the same port and the host {host:?}"
+            ));
+        }
         if let Some((site, position)) = self.displaced(source, port, host) {
             let wider = &self.plan.messages[position];
             let is_equal = wider.kind == listener.kind
@@ -491,12 +524,6 @@ impl<'a> Planner<'a> {
 
         let name = source.name;
         let Some(&(position, first_object)) = self.by_host.get(&(port, host)) else {
-            let hostname = host.to_owned();
-            if self.plan.held_hosts.contains(&HeldHost { port, hostname }) {
-                return Err(format!(
-                    "a server that is left out has the same port and the host {host:?}"
-                ));
-            }
             self.by_host
                 .insert((port, host), (self.plan.messages.len(), name));
             self.plan.messages.push(listener);

@@ -41,6 +41,12 @@ pub(super) fn server_groups<'a>(
     hosts: &'a [Host],
 ) -> Vec<ServerGroup<'a>> {
     let namespace = &route.name.namespace;
+    let servers: Vec<_> = servers.collect();
+    let restricted = servers.iter().filter(|(_, placed)| placed.is_restricted);
+    let controlled: BTreeSet<_> = restricted
+        .flat_map(|(_, placed)| plan.controlled_by(placed))
+        .collect();
+
     let mut groups = BTreeMap::new();
     for (server, placed) in servers {
         let bound = server
@@ -70,7 +76,11 @@ pub(super) fn server_groups<'a>(
         let covering = hosts
             .iter()
             .flat_map(|host| plan.covering(first.target_port, host));
-        let neighbours = covering.filter(|other| shares_port || needs_copy(other, first));
+        let has_policies = |other: &wire::Listener| {
+            !placed.is_restricted || controlled.contains(other.name.as_str())
+        };
+        let neighbours =
+            covering.filter(|other| shares_port || needs_copy(other, first) && has_policies(other));
         let listeners: Vec<_> = plan.of(placed).chain(neighbours).collect();
         match group.parts.first_mut() {
             Some(shared) if shares_port => shared.extend(hosts, listeners),

@@ -3,11 +3,11 @@
 //!
 //! A site is an exact host of an Ingress, or of a VirtualService that is bound to a trusted Istio Gateway.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
-use super::host_owners::is_trusted;
 use super::istio_routes::bound_rules;
 use crate::index::state::State;
+use crate::input::istio::virtual_service::VirtualServiceRules;
 use crate::input::route::{RouteId, matching_names};
 use crate::object::NamespacedName;
 
@@ -23,72 +23,124 @@ pub(super) struct Site<'a> {
     pub(super) host: &'a str,
     /// The Ingress or the VirtualService.
     pub(super) object: &'a NamespacedName,
+    /// `None` for an Ingress.
+    pub(super) rules: Option<&'a VirtualServiceRules>,
+    created: i64,
 }
 
-/// The sites of one gateway.
+impl Site<'_> {
+    /// A VirtualService that is bound to `source` too wants its listeners.
+    fn precedes(&self, source: Source<'_>) -> bool {
+        self.rules.is_none_or(|rules| {
+            self.created < source.created && !rules.gateways.contains(source.name)
+        })
+    }
+}
+
+/// The sites of one gateway. VirtualServices are read as their hosts are asked for, each of them once.
 pub(super) struct OlderSites<'a> {
     state: &'a State,
-    gateway: &'a NamespacedName,
-    /// Those of the Ingresses that were added so far, by their host and by each wildcard that covers it.
-    of_ingresses: HashMap<String, Vec<Site<'a>>>,
+    /// These are added before any tenant's object.
+    trusted_gateways: HashSet<&'a NamespacedName>,
+    /// By their host, and by each wildcard that covers it.
+    by_name: HashMap<String, Vec<Site<'a>>>,
+    read_names: HashSet<String>,
+    read_routes: HashSet<&'a RouteId>,
 }
 
 impl<'a> OlderSites<'a> {
-    pub(super) fn new(state: &'a State, gateway: &'a NamespacedName) -> Self {
+    pub(super) fn new(state: &'a State) -> Self {
         Self {
             state,
-            gateway,
-            of_ingresses: HashMap::new(),
+            trusted_gateways: HashSet::new(),
+            by_name: HashMap::new(),
+            read_names: HashSet::new(),
+            read_routes: HashSet::new(),
         }
     }
 
-    pub(super) fn add_ingress(&mut self, site: Site<'a>) {
+    pub(super) fn add_trusted_gateway(&mut self, name: &'a NamespacedName) {
+        self.trusted_gateways.insert(name);
+    }
+
+    /// It precedes all objects that are added later.
+    pub(super) fn add_ingress(&mut self, object: &'a NamespacedName, host: &'a str) {
+        self.add(Site {
+            host,
+            object,
+            rules: None,
+            created: 0,
+        });
+    }
+
+    /// The sites from before `source` that a listener for this host or wildcard would cover.
+    pub(super) fn older<'s>(
+        &'s mut self,
+        host: &str,
+        source: Source<'s>,
+    ) -> impl Iterator<Item = Site<'a>> + use<'a, 's> {
+        self.read_routes(host);
+        let sites = self.by_name.get(host).into_iter().flatten().copied();
+        sites.filter(move |site| site.precedes(source))
+    }
+
+    /// One of [`Self::older`]. It is tried first the next time, so that many objects with one host do not each search all.
+    pub(super) fn find_older(
+        &mut self,
+        host: &str,
+        source: Source<'_>,
+        is_wanted: impl Fn(&Site<'a>) -> bool,
+    ) -> Option<Site<'a>> {
+        self.read_routes(host);
+        let sites = self.by_name.get_mut(host)?;
+        let position = sites
+            .iter()
+            .position(|site| site.precedes(source) && is_wanted(site))?;
+        sites[..=position].rotate_right(1);
+        Some(sites[0])
+    }
+
+    fn read_routes(&mut self, name: &str) {
+        if self.trusted_gateways.is_empty() || !self.read_names.insert(name.to_owned()) {
+            return;
+        }
+        let services = &self.state.routes.virtual_services;
+        for id in services
+            .with_gateway_host(name)
+            .chain(services.in_gateway_domain(name))
+        {
+            let route = services.get(id).filter(|_| self.read_routes.insert(id));
+            let Some((route, rules)) = route.and_then(|route| Some((route, bound_rules(route)?)))
+            else {
+                continue;
+            };
+            if rules
+                .gateways
+                .iter()
+                .any(|gateway| self.trusted_gateways.contains(gateway))
+            {
+                for host in rules
+                    .gateway_hosts
+                    .iter()
+                    .filter(|host| !host.starts_with('*'))
+                {
+                    self.add(Site {
+                        host,
+                        object: &id.name,
+                        rules: Some(rules),
+                        created: route.created,
+                    });
+                }
+            }
+        }
+    }
+
+    fn add(&mut self, site: Site<'a>) {
         for name in matching_names(site.host) {
-            self.of_ingresses
+            self.by_name
                 .entry(name.into_owned())
                 .or_default()
                 .push(site);
         }
-    }
-
-    /// The sites from before `source` that a listener for this host or wildcard would cover.
-    pub(super) fn covered_by<'s>(
-        &'s self,
-        host: &'s str,
-        source: Source<'s>,
-    ) -> impl Iterator<Item = Site<'a>> + 's {
-        let of_ingresses = self.of_ingresses.get(host).into_iter().flatten().copied();
-        of_ingresses.chain(self.routes_covered_by(host, source))
-    }
-
-    /// Like [`Self::covered_by`], without Ingresses. A VirtualService that is bound to `source` too wants its listeners.
-    pub(super) fn routes_covered_by<'s>(
-        &'s self,
-        host: &'s str,
-        source: Source<'s>,
-    ) -> impl Iterator<Item = Site<'a>> + 's {
-        let services = &self.state.routes.virtual_services;
-        let sites = move |id: &'a RouteId| {
-            let older = services
-                .get(id)
-                .filter(|route| route.created < source.created);
-            let rules = older.and_then(bound_rules).filter(|rules| {
-                let mut bound_to = rules.gateways.iter();
-                !rules.gateways.contains(source.name)
-                    && bound_to.any(|name| is_trusted(self.state, self.gateway, &name.namespace))
-            });
-            let hosts = rules.into_iter().flat_map(|rules| &rules.gateway_hosts);
-            let covered = hosts.filter(move |own| {
-                !own.starts_with('*') && matching_names(own).any(|name| name == host)
-            });
-            covered.map(|host| Site {
-                host,
-                object: &id.name,
-            })
-        };
-        let ids = services
-            .with_gateway_host(host)
-            .chain(services.in_gateway_domain(host));
-        ids.flat_map(sites)
     }
 }

@@ -4,6 +4,7 @@
 use kinds::{Kind, ParentReference};
 
 use super::listener::{Listener, Refusal, UNSUPPORTED_VALUE, parse_hostname, qualify};
+use super::routes::http::is_guarded;
 use crate::input::route::reference::gateway_kind;
 use crate::input::route::specificity;
 use crate::object::NamespacedName;
@@ -15,6 +16,8 @@ pub(crate) struct Attachment {
     pub parents: Vec<GatewayParent>,
     /// In lower case. An invalid one keeps the route from attaching, as the route might otherwise match any host.
     pub hostnames: Result<Vec<String>, Refusal>,
+    /// An invalid hostname that does not refuse the route.
+    pub left_out: Option<Refusal>,
 }
 
 /// A reference to a Gateway or a ListenerSet.
@@ -64,9 +67,19 @@ pub(crate) fn parse(route: &kinds::Object) -> Option<Attachment> {
             Refusal::new(UNSUPPORTED_VALUE, message)
         })
     });
-    (!parents.is_empty()).then(|| Attachment {
+    let mut all: Result<Vec<_>, _> = hostnames.clone().collect();
+
+    // Without a guarded route, an open one would serve its paths.
+    let is_guarded =
+        matches!(route, kinds::Object::HTTPRoute(route) if route.spec.rules.iter().any(is_guarded));
+    let mut left_out = None;
+    if is_guarded && hostnames.clone().any(|hostname| hostname.is_ok()) {
+        left_out = std::mem::replace(&mut all, Ok(hostnames.flatten().collect())).err();
+    }
+    (!parents.is_empty()).then_some(Attachment {
         parents,
-        hostnames: hostnames.collect(),
+        hostnames: all,
+        left_out,
     })
 }
 

@@ -80,12 +80,7 @@ fn cluster(objects: &[Value]) -> Cluster {
     cluster_with(objects, |_| {})
 }
 
-fn served_by(cluster: &Cluster, host: &str, path: &str) -> Option<String> {
-    served_at(cluster, 80, host, path)
-}
-
-/// The namespace of the route that gets a request, or `redirect`.
-fn served_at(cluster: &Cluster, port: u16, host: &str, path: &str) -> Option<String> {
+fn compiled(cluster: &Cluster) -> Option<(Listeners, Routes)> {
     let gateway = cluster
         .decoded::<wire::Gateway>(ResourceType::Gateway)
         .pop()?;
@@ -97,7 +92,16 @@ fn served_at(cluster: &Cluster, port: u16, host: &str, path: &str) -> Option<Str
         .enumerate();
     let resources = resources.map(|(position, route)| (position.to_string(), Some(route)));
     routes.update(&RouteCompiler::default().update(resources));
+    Some((listeners, routes))
+}
 
+fn served_by(cluster: &Cluster, host: &str, path: &str) -> Option<String> {
+    served_at(cluster, 80, host, path)
+}
+
+/// The namespace of the route that gets a request, or `redirect`.
+fn served_at(cluster: &Cluster, port: u16, host: &str, path: &str) -> Option<String> {
+    let (listeners, routes) = compiled(cluster)?;
     let server_name = (port == 443).then_some(host);
     let handshake = Handshake {
         listener: listeners.port(port)?.select(server_name)?,
@@ -504,4 +508,100 @@ fn a_policy_applies_to_the_rules_that_are_merged_from_its_target() {
             ""
         );
     }
+}
+
+/// A site with a passthrough server, whose Gateway has a policy that denies all clients.
+fn restricted_passthrough(host: &str) -> Vec<Value> {
+    let mut routes = virtual_service("shop", "*.example.com", "/", "shop");
+    routes["spec"] = json!({
+        "hosts": ["*.example.com"], "gateways": ["site"],
+        "tls": [{"match": [{"sniHosts": ["*.example.com"]}], "route": [{"destination": {"host": "web", "port": {"number": 80}}}]}],
+    });
+    let closed = policy(
+        "shop",
+        ["networking.istio.io", "Gateway"],
+        json!({"clientAddresses": {"deny": ["0.0.0.0/0"]}}),
+    );
+    let service = json!({"ports": [{"name": "tls", "port": 80}]});
+    let mut service = object("v1", "Service", "shop", service);
+    service["metadata"]["name"] = "web".into();
+    vec![passthrough("shop", host), routes, closed, service]
+}
+
+fn passthrough(namespace: &str, host: &str) -> Value {
+    let mut gateway = gateway_with(namespace, "TLS", &[host]);
+    gateway["spec"]["servers"][0]["tls"] = json!({"mode": "PASSTHROUGH"});
+    gateway
+}
+
+/// Whether a TLS connection for [`PAY`] has a route, and whether a policy refuses it.
+fn connection(cluster: &Cluster) -> (bool, bool) {
+    let (listeners, routes) = compiled(cluster).expect("a gateway");
+    let listener = listeners
+        .port(80)
+        .and_then(|port| port.select(Some(PAY)))
+        .expect("a listener");
+    let handshake = Handshake {
+        listener,
+        server_name: Some(PAY),
+    };
+    let is_routed = routes
+        .select(&listeners, handshake, &mut rand::rng())
+        .is_ok();
+    let denial = listeners
+        .connection_policies(80, Some(PAY))
+        .check_address(Some([192, 0, 2, 1].into()));
+    (is_routed, denial.is_err())
+}
+
+#[test]
+fn no_other_gateway_serves_a_restricted_route_without_its_policy() {
+    let wildcard = || restricted_passthrough("./*.example.com");
+    let exact = || restricted_passthrough("./pay.example.com");
+    for (objects, expected) in [
+        (wildcard(), (true, true)),
+        (
+            [wildcard(), vec![passthrough("acme", PAY)]].concat(),
+            (false, false),
+        ),
+        (
+            [
+                wildcard(),
+                vec![passthrough("acme", "shop/pay.example.com")],
+            ]
+            .concat(),
+            (false, false),
+        ),
+        (
+            [vec![passthrough("acme", "*.example.com")], wildcard()].concat(),
+            (false, false),
+        ),
+        (
+            [exact(), vec![passthrough(OPERATOR, "shop/pay.example.com")]].concat(),
+            (true, true),
+        ),
+    ] {
+        assert_eq!(
+            connection(&cluster(&objects)),
+            expected,
+            "{}",
+            json!(objects)
+        );
+    }
+}
+
+#[test]
+fn a_route_whose_gateway_does_not_exist_keeps_no_host() {
+    let mut unbound = virtual_service("acme", "x.example.com", "/", OPERATOR);
+    unbound["spec"]["gateways"][0] = "istio-system/missing".into();
+    let objects = [
+        gateway(OPERATOR, "*"),
+        unbound,
+        redirecting(gateway("shop", "./*.example.com")),
+    ];
+
+    assert_eq!(
+        served_by(&cluster(&objects), PAY, "/").as_deref(),
+        Some("redirect")
+    );
 }

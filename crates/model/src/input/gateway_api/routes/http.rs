@@ -115,7 +115,7 @@ fn parse_rule(
 }
 
 /// Whether a rule has an ExternalAuth filter, valid or not.
-fn is_guarded(spec: &kinds::HTTPRouteRule) -> bool {
+pub(crate) fn is_guarded(spec: &kinds::HTTPRouteRule) -> bool {
     let of_backends = spec
         .backend_refs
         .iter()
