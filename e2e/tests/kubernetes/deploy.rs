@@ -244,6 +244,76 @@ async fn report_only_kinds_and_those_of_later_releases_need_no_list_permission()
 }
 
 #[tokio::test]
+async fn a_start_waits_for_a_right_that_the_role_has_lost() -> Result<()> {
+    let objects = deploy::objects()?;
+    let cluster = prepared_cluster(&objects).await?;
+    for object in &objects {
+        match crd_kind(object) {
+            Some(_) => cluster.install_crd(object).await?,
+            None => cluster.put(object).await?,
+        }
+    }
+    let istiod = running_pod("istio-system", "istiod-0", "istiod", "node-a", "10.0.0.9");
+    let ingress = json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": {"namespace": "istio-system", "name": "web"},
+        "spec": {"ingressClassName": "istio", "rules": [{"host": "shop.example"}]},
+    });
+    for object in [&ztunnel(), &istiod, &ingress] {
+        cluster.put(object).await?;
+    }
+
+    let put_roles = async |without: &[&str]| -> Result<()> {
+        for mut role in objects
+            .iter()
+            .filter(|object| object["rules"].is_array())
+            .cloned()
+        {
+            for rule in role["rules"].as_array_mut().into_iter().flatten() {
+                for resource in rule["resources"].as_array_mut().into_iter().flatten() {
+                    if without.iter().any(|name| resource == name) {
+                        *resource = "nothing".into();
+                    }
+                }
+            }
+            cluster.put(&role).await?;
+        }
+        Ok(())
+    };
+    let wait_for_log = async |parts: &[&str]| {
+        let read = || std::fs::read_to_string(cluster.dir().join("log")).unwrap_or_default();
+        while !read()
+            .lines()
+            .any(|line| parts.iter().all(|part| line.contains(part)))
+        {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    put_roles(&["leases", "trafficextensions"]).await?;
+
+    let e2e = Path::new(env!("CARGO_BIN_EXE_e2e"));
+    let programs = binaries::build_only(&["istiod-lite"], &Environment::from_process(), e2e)?;
+    let kubeconfig = cluster.kubeconfig_for_pod(&istiod).await?;
+    let source = Source::Kubernetes {
+        kubeconfig: &kubeconfig,
+        token: cluster.token(&ztunnel(), AUDIENCE).await?,
+    };
+    let mut start = std::pin::pin!(ControlPlane::start(&programs, cluster.dir(), source));
+    let outage = async {
+        wait_for_log(&["the right to read the leader's Lease"]).await;
+        put_roles(&["trafficextensions"]).await?;
+        wait_for_log(&["initial sync is not complete", "TrafficExtension"]).await;
+        anyhow::Ok(())
+    };
+    tokio::select! {
+        plane = &mut start => anyhow::bail!("it has not waited: {:?}", plane.err()),
+        result = outage => result?,
+    }
+
+    put_roles(&[]).await?;
+    start.await.map(drop)
+}
+
+#[tokio::test]
 async fn the_control_plane_works_with_only_its_rbac_permissions() -> Result<()> {
     let objects = deploy::objects()?;
     let cluster = prepared_cluster(&objects).await?;

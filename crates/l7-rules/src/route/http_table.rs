@@ -210,6 +210,10 @@ fn http_matcher(path: &PathMatch, problems: &mut Vec<String>) -> PathMatcher {
         Some(Kind::Start(start)) => {
             PathMatcher::Pattern(PathPattern::Start(start.as_str().into(), (start.len(), 0)))
         }
+        // As in Istio, this is a catch-all, which does not hide the other VirtualServices of its host.
+        Some(Kind::Regex(expression)) if expression == ".*" => {
+            PathMatcher::Pattern(PathPattern::Start("".into(), (expression.len(), 0)))
+        }
         Some(Kind::Regex(expression)) => {
             let rank = (expression.len(), 0);
             PathMatcher::Pattern(match Pattern::new(expression) {

@@ -61,9 +61,10 @@ impl JwtLocations {
     /// Extracts the tokens at these locations. Stops at [`MAX_TOKENS`] + 1, so that the caller can detect an excess.
     pub(super) fn extract(&self, headers: &HeaderMap, query: Option<&str>) -> Vec<ExtractedJwt> {
         let tokens = self.0.iter().flat_map(|location| -> Vec<ExtractedJwt> {
+            // Other cookies of a line may have any bytes.
             let header_values = |name: &HeaderName| {
                 let values = headers.get_all(name).iter();
-                values.filter_map(|value| value.to_str().ok())
+                values.map(|value| String::from_utf8_lossy(value.as_bytes()))
             };
             let without_header = |token: &str| ExtractedJwt {
                 token: token.to_owned(),
@@ -71,10 +72,11 @@ impl JwtLocations {
             };
             match location {
                 JwtLocation::Header(name, prefix) => header_values(name)
-                    .filter_map(|value| value.strip_prefix(&**prefix))
-                    .map(|token| ExtractedJwt {
-                        token: token.trim().to_owned(),
-                        header: Some(name.clone()),
+                    .filter_map(|value| {
+                        Some(ExtractedJwt {
+                            token: value.strip_prefix(&**prefix)?.trim().to_owned(),
+                            header: Some(name.clone()),
+                        })
                     })
                     .collect(),
                 JwtLocation::Param(name) => {
@@ -84,10 +86,14 @@ impl JwtLocations {
                     matching.map(|(_, token)| without_header(token)).collect()
                 }
                 JwtLocation::Cookie(name) => {
-                    let pairs = header_values(&header::COOKIE).flat_map(|value| value.split(';'));
+                    let lines: Vec<_> = header_values(&header::COOKIE).collect();
+                    let pairs = lines.iter().flat_map(|line| line.split(';'));
                     let pairs = pairs.filter_map(|pair| pair.trim().split_once('='));
                     let matching = pairs.filter(|(key, _)| *key == &**name);
-                    matching.map(|(_, token)| without_header(token)).collect()
+                    // RFC 6265 §4.1.1 allows quotes around a value.
+                    matching
+                        .map(|(_, token)| without_header(token.trim_matches('"')))
+                        .collect()
                 }
             }
         });
@@ -95,5 +101,31 @@ impl JwtLocations {
             .filter(|jwt| !jwt.token.is_empty())
             .take(MAX_TOKENS + 1)
             .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http::HeaderValue;
+
+    use super::*;
+
+    #[test]
+    fn a_cookie_is_found_in_quotes_and_beside_any_other() {
+        let locations = JwtLocations([JwtLocation::Cookie("session".into())].into());
+        for line in [
+            &b"session=a.b.c"[..],
+            b"session=\"a.b.c\"",
+            "city=Zürich; session=a.b.c".as_bytes(),
+            b"x=\xff; session=a.b.c",
+        ] {
+            let headers =
+                HeaderMap::from_iter([(header::COOKIE, HeaderValue::from_bytes(line).unwrap())]);
+            let tokens = locations
+                .extract(&headers, None)
+                .into_iter()
+                .map(|jwt| jwt.token);
+            assert!(tokens.eq(["a.b.c"]), "{}", line.escape_ascii());
+        }
     }
 }

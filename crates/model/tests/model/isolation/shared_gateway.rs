@@ -605,3 +605,17 @@ fn a_route_whose_gateway_does_not_exist_keeps_no_host() {
         Some("redirect")
     );
 }
+
+#[test]
+fn a_catch_all_expression_does_not_hide_a_newer_virtual_service() {
+    let mut catch_all = virtual_service("shop", PAY, "/", OPERATOR);
+    catch_all["spec"]["http"][0]["match"] = json!([{"uri": {"regex": ".*"}}]);
+    let cluster = cluster(&[
+        gateway(OPERATOR, PAY),
+        catch_all,
+        virtual_service("api", PAY, "/api", OPERATOR),
+    ]);
+
+    assert_eq!(served_by(&cluster, PAY, "/api").as_deref(), Some("api"));
+    assert_eq!(served_by(&cluster, PAY, "/cart").as_deref(), Some("shop"));
+}
