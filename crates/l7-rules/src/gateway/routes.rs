@@ -384,10 +384,9 @@ impl Routes {
         let shared = shared
             .filter(move |other| other.name != listener.name && other.has_handshake_of(listener));
 
-        // An HTTP route has the policies of its Gateway itself. Any other would lose them.
-        let is_http = matches!(listener.kind, Kind::Http | Kind::Https);
-        let shared = shared
-            .filter(move |other| is_http || listener.policies.has_addresses_of(&other.policies));
+        // Their routes must not be served without their address lists.
+        let shared =
+            shared.filter(move |other| listener.policies.has_addresses_of(&other.policies));
         let listeners = std::iter::once(listener).chain(shared);
         listeners.filter_map(move |listener| {
             Some((

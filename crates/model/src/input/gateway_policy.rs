@@ -207,7 +207,7 @@ fn target(spec: &api::PolicyTarget, field: String, problems: &mut Vec<Problem>) 
     match known {
         None => {
             let reason = format!(
-                "kind {:?} of group {:?} is not supported; a policy that restricts access applies to any kind of this name",
+                "kind {:?} of group {:?} is not supported; a policy that restricts access applies to any supported kind of this name",
                 spec.kind, spec.group
             );
             problems.push(Problem::new(&field, reason));

@@ -155,7 +155,7 @@ impl<'a> Planner<'a> {
             created: object.created,
         };
         if self.claimant(name).is_trusted {
-            self.sites.add_trusted_gateway(name);
+            self.sites.add_trusted_gateway(name, object);
         }
         let servers = object.servers.iter();
         let servers: Vec<_> = servers

@@ -1,13 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Finds the sites that may have no listener of their own, and so lose their clients to a newer, narrower one.
 //!
-//! A site is an exact host of an Ingress, or of a VirtualService that is bound to a trusted Istio Gateway.
+//! A site is an exact host of an Ingress, or of a VirtualService that a trusted Istio Gateway admits.
 
 use std::collections::{HashMap, HashSet};
 
 use super::istio_routes::bound_rules;
 use crate::index::state::State;
+use crate::input::istio::gateway::IstioGateway;
 use crate::input::istio::virtual_service::VirtualServiceRules;
+use crate::input::route::hosts::indexed_domains;
 use crate::input::route::{RouteId, matching_names};
 use crate::object::NamespacedName;
 
@@ -40,8 +42,8 @@ impl Site<'_> {
 /// The sites of one gateway. VirtualServices are read as their hosts are asked for, each of them once.
 pub(super) struct OlderSites<'a> {
     state: &'a State,
-    /// These are added before any tenant's object.
-    trusted_gateways: HashSet<&'a NamespacedName>,
+    /// Each host of a trusted Istio Gateway, with the namespace that it admits. These are added before any tenant's object.
+    admissions: HashSet<(&'a NamespacedName, &'a str, Option<&'a str>)>,
     /// By their host, and by each wildcard that covers it.
     by_name: HashMap<String, Vec<Site<'a>>>,
     read_names: HashSet<String>,
@@ -52,15 +54,21 @@ impl<'a> OlderSites<'a> {
     pub(super) fn new(state: &'a State) -> Self {
         Self {
             state,
-            trusted_gateways: HashSet::new(),
+            admissions: HashSet::new(),
             by_name: HashMap::new(),
             read_names: HashSet::new(),
             read_routes: HashSet::new(),
         }
     }
 
-    pub(super) fn add_trusted_gateway(&mut self, name: &'a NamespacedName) {
-        self.trusted_gateways.insert(name);
+    pub(super) fn add_trusted_gateway(
+        &mut self,
+        name: &'a NamespacedName,
+        object: &'a IstioGateway,
+    ) {
+        let hosts = object.servers.iter().flat_map(|server| &server.hosts);
+        self.admissions
+            .extend(hosts.map(|entry| (name, &*entry.host, entry.namespace.as_deref())));
     }
 
     /// It precedes all objects that are added later.
@@ -101,7 +109,7 @@ impl<'a> OlderSites<'a> {
     }
 
     fn read_routes(&mut self, name: &str) {
-        if self.trusted_gateways.is_empty() || !self.read_names.insert(name.to_owned()) {
+        if self.admissions.is_empty() || !self.read_names.insert(name.to_owned()) {
             return;
         }
         let services = &self.state.routes.virtual_services;
@@ -114,33 +122,41 @@ impl<'a> OlderSites<'a> {
             else {
                 continue;
             };
-            if rules
-                .gateways
+            for host in rules
+                .gateway_hosts
                 .iter()
-                .any(|gateway| self.trusted_gateways.contains(gateway))
+                .filter(|host| !host.starts_with('*'))
             {
-                for host in rules
-                    .gateway_hosts
+                let site = Site {
+                    host,
+                    object: &id.name,
+                    rules: Some(rules),
+                    created: route.created,
+                };
+                if rules
+                    .gateways
                     .iter()
-                    .filter(|host| !host.starts_with('*'))
+                    .any(|gateway| self.is_admitted(site, gateway))
                 {
-                    self.add(Site {
-                        host,
-                        object: &id.name,
-                        rules: Some(rules),
-                        created: route.created,
-                    });
+                    self.add(site);
                 }
             }
         }
     }
 
+    fn is_admitted(&self, site: Site<'_>, gateway: &NamespacedName) -> bool {
+        let admissions: &HashSet<(&NamespacedName, &str, Option<&str>)> = &self.admissions;
+        let namespaces = [None, Some(&*site.object.namespace)];
+        matching_names(site.host).any(|name| {
+            namespaces
+                .iter()
+                .any(|namespace| admissions.contains(&(gateway, &*name, *namespace)))
+        })
+    }
+
     fn add(&mut self, site: Site<'a>) {
-        for name in matching_names(site.host) {
-            self.by_name
-                .entry(name.into_owned())
-                .or_default()
-                .push(site);
+        for name in indexed_domains(site.host).chain([site.host.to_owned()]) {
+            self.by_name.entry(name).or_default().push(site);
         }
     }
 }

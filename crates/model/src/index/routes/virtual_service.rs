@@ -17,6 +17,7 @@ use crate::index::ingress::istio_routes::{bound_rules, derive_gateway_routes};
 use crate::index::state::{Change, Component, State};
 use crate::index::statuses::Origin;
 use crate::input::istio::virtual_service::{self, Delegates, Source};
+use crate::input::route::hosts::indexed_domains;
 use crate::input::route::tables::{AttachedRoute, Resolver};
 use crate::input::route::{
     Host, Reference, ResolveError, Route, RouteId, Rules, is_exported, matching_names,
@@ -100,8 +101,7 @@ impl VirtualServices {
             .filter_map(bound_rules)
             .flat_map(|rules| &rules.gateway_hosts);
         let exact = gateway_hosts.clone().filter(|host| !host.starts_with('*'));
-        let domains =
-            exact.flat_map(|host| matching_names(host).filter(|name| name.starts_with("*.")));
+        let domains = exact.flat_map(|host| indexed_domains(host));
         self.by_gateway_domain
             .set(&id, domains.map(Host::from), work);
         self.by_gateway_host.set(&id, gateway_hosts.cloned(), work);

@@ -23,6 +23,13 @@ pub(crate) fn matching_names(host: &str) -> impl Iterator<Item = Cow<'_, str>> {
         .chain(std::iter::once(Cow::Borrowed("*")))
 }
 
+/// The wildcards by which an index finds an exact host. Longer ones are left out, so that the size of its keys is bounded.
+pub(crate) fn indexed_domains(host: &str) -> impl Iterator<Item = String> {
+    const MAX_LABELS: usize = 8;
+    let dots = host.rmatch_indices('.').take(MAX_LABELS);
+    dots.map(|(dot, _)| format!("*{}", &host[dot..]))
+}
+
 /// How specifically a name matches a host: greater is more specific. None if it does not match.
 pub(crate) fn specificity(name: &str, host: &str) -> Option<usize> {
     match name.strip_prefix('*') {

@@ -591,18 +591,66 @@ fn no_other_gateway_serves_a_restricted_route_without_its_policy() {
 }
 
 #[test]
-fn a_route_whose_gateway_does_not_exist_keeps_no_host() {
-    let mut unbound = virtual_service("acme", "x.example.com", "/", OPERATOR);
-    unbound["spec"]["gateways"][0] = "istio-system/missing".into();
-    let objects = [
-        gateway(OPERATOR, "*"),
-        unbound,
-        redirecting(gateway("shop", "./*.example.com")),
+fn a_route_that_the_operator_does_not_admit_keeps_no_host() {
+    for bound_to in ["istio-system/missing", "istio-system/site"] {
+        let mut refused = virtual_service("acme", PAY, "/login", OPERATOR);
+        refused["spec"]["gateways"] = json!([bound_to]);
+        let older = [gateway(OPERATOR, "./*"), refused];
+
+        let wildcard = cluster(
+            &[
+                &older[..],
+                &[redirecting(gateway("shop", "./*.example.com"))],
+            ]
+            .concat(),
+        );
+        assert_eq!(
+            served_by(&wildcard, PAY, "/").as_deref(),
+            Some("redirect"),
+            "{bound_to}"
+        );
+
+        let mut newer = virtual_service("acme", PAY, "/login", "acme");
+        newer["metadata"]["name"] = "newer".into();
+        let exact = cluster(
+            &[
+                &older[..],
+                &[
+                    gateway("shop", "./pay.example.com"),
+                    gateway("acme", "./*"),
+                    newer,
+                ],
+            ]
+            .concat(),
+        );
+        assert_eq!(served_by(&exact, PAY, "/login"), None, "{bound_to}");
+    }
+}
+
+#[test]
+fn a_narrower_listener_does_not_serve_an_ingress_without_the_address_list_of_its_own() {
+    let closed = policy(
+        "shop",
+        ["networking.istio.io", "Gateway"],
+        json!({"clientAddresses": {"deny": ["0.0.0.0/0"]}}),
+    );
+    let site = [
+        gateway("shop", "./*.example.com"),
+        closed,
+        ingress("shop", Some("*.example.com"), "/"),
     ];
+    assert_eq!(
+        served_by(&cluster(&site), PAY, "/").as_deref(),
+        Some("shop")
+    );
 
     assert_eq!(
-        served_by(&cluster(&objects), PAY, "/").as_deref(),
-        Some("redirect")
+        served_by(
+            &cluster(&[&site[..], &[gateway("acme", PAY)]].concat()),
+            PAY,
+            "/"
+        ),
+        None
     );
 }
 

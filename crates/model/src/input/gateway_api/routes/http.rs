@@ -114,16 +114,20 @@ fn parse_rule(
     draft.finish(rule_errors, errors)
 }
 
-/// Whether a rule has an ExternalAuth filter, valid or not.
+/// Whether a rule has an ExternalAuth filter, even an invalid one or one that is indented below a match.
 pub(crate) fn is_guarded(spec: &kinds::HTTPRouteRule) -> bool {
     let of_backends = spec
         .backend_refs
         .iter()
         .flat_map(|backend| &backend.filters);
     let mut filters = spec.filters.iter().chain(of_backends);
+    let mut misplaced = spec
+        .matches
+        .iter()
+        .flat_map(|entry| entry.unknown_fields.values());
     filters.any(|filter| {
         filter.external_auth.is_some() || filter.filter_type == Some(FilterType::ExternalAuth)
-    })
+    }) || misplaced.any(|value| value.to_string().contains("ExternalAuth"))
 }
 
 /// A rule whose errors are not recorded yet.
