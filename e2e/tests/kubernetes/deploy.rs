@@ -190,6 +190,7 @@ async fn report_only_kinds_and_those_of_later_releases_need_no_list_permission()
     let cluster = prepared_cluster(&objects).await?;
     for object in &objects {
         match crd_kind(object) {
+            Some(Kind::GatewayPolicy) => {}
             Some(_) => cluster.install_crd(object).await?,
             None => cluster.put(object).await?,
         }
@@ -214,7 +215,8 @@ async fn report_only_kinds_and_those_of_later_releases_need_no_list_permission()
         kubeconfig: &cluster.kubeconfig_for_pod(&istiod).await?,
         token: cluster.token(&ztunnel(), AUDIENCE).await?,
     };
-    let plane = ControlPlane::start(&programs, cluster.dir(), source).await?;
+    let as_upgraded = [("ENABLE_KUBERNETES_INGRESS", "false")];
+    let plane = ControlPlane::start_with(&programs, cluster.dir(), source, &as_upgraded).await?;
     let fixture = Fixture { plane, cluster };
     fixture
         .wait_served("Kubernetes//Pod/istio-system/istiod-0", true)
@@ -226,16 +228,9 @@ async fn report_only_kinds_and_those_of_later_releases_need_no_list_permission()
             texts.any(|text| text.starts_with(&format!("{kind}: can't be watched")))
         };
         page["objects"]["Sidecar istio-system/all"].is_array()
-            && source.len() == 5
-            && [
-                "NetworkPolicy",
-                "TrafficExtension",
-                "Ingress",
-                "IngressClass",
-                "GatewayPolicy",
-            ]
-            .into_iter()
-            .all(is_unwatched)
+            && source.len() == 2
+            && is_unwatched("NetworkPolicy")
+            && is_unwatched("TrafficExtension")
     };
     fixture
         .wait_for_page("/debug/problems", is_reported)
@@ -288,7 +283,13 @@ async fn a_start_waits_for_a_right_that_the_role_has_lost() -> Result<()> {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    put_roles(&["leases", "trafficextensions"]).await?;
+    put_roles(&[
+        "leases",
+        "trafficextensions",
+        "gatewaypolicies",
+        "ingressclasses",
+    ])
+    .await?;
 
     let e2e = Path::new(env!("CARGO_BIN_EXE_e2e"));
     let programs = binaries::build_only(&["istiod-lite"], &Environment::from_process(), e2e)?;
@@ -300,7 +301,7 @@ async fn a_start_waits_for_a_right_that_the_role_has_lost() -> Result<()> {
     let mut start = std::pin::pin!(ControlPlane::start(&programs, cluster.dir(), source));
     let outage = async {
         wait_for_log(&["the right to read the leader's Lease"]).await;
-        put_roles(&["trafficextensions"]).await?;
+        put_roles(&["trafficextensions", "gatewaypolicies", "ingressclasses"]).await?;
         wait_for_log(&["initial sync is not complete", "TrafficExtension"]).await;
         anyhow::Ok(())
     };

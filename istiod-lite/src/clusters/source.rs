@@ -228,6 +228,9 @@ impl ClusterBackend {
             )
             .await;
             if ingresses.is_ok_and(|list| list.is_none_or(|list| list["items"][0].is_null())) {
+                tracing::warn!(
+                    "Ingresses are not served until a restart, because the leader's Lease cannot be read"
+                );
                 break;
             }
             if attempt == 0 {

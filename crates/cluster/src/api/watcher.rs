@@ -27,14 +27,6 @@ const ADVISORY_CRD_POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// Failures that last less than this are not reported.
 const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// The kinds that the role of an earlier release may lack.
-const LATER_KINDS: [Kind; 4] = [
-    Kind::TrafficExtension,
-    Kind::Ingress,
-    Kind::IngressClass,
-    Kind::GatewayPolicy,
-];
-
 pub(super) struct KindWatcher {
     client: Client,
     spec: WatchSpec,
@@ -115,7 +107,7 @@ impl Subscriber for KindWatcher {
     async fn on_failure(&mut self, error: RequestError, since: Instant) -> Retry {
         // An older installation's role may lack this kind, and must still start.
         let is_optional = error.code() == Some(403)
-            && LATER_KINDS.contains(&self.spec.kind)
+            && self.spec.kind == Kind::TrafficExtension
             && has_earlier_role(&self.client).await;
         if is_optional && !self.synced {
             self.send_empty_list().await;
@@ -213,23 +205,21 @@ async fn get(client: &Client, path: &str, accept: &str) -> Result<Bytes, Request
     client.read(request, MAX_DISCOVERY_BYTES).await
 }
 
-/// Whether the role is that of an earlier release. Any other 403 is an outage, which must not remove objects.
+/// Whether the manifests are those of an earlier release: Services can be listed, but GatewayPolicies are neither permitted
+/// nor installed. Any other 403 is an outage, which must not remove objects.
 async fn has_earlier_role(client: &Client) -> bool {
-    let list = async |kind: Kind| {
-        let version = kind.versions().first().copied().unwrap_or_default();
-        let path = format!("{}/{}?limit=1", group_path(kind, version), kind.plural());
-        get(client, &path, "application/json").await
-    };
-    let is_forbidden = async |kind| {
-        list(kind)
-            .await
-            .is_err_and(|error| error.code() == Some(403))
-    };
+    let failure = async |path: String| get(client, &path, "application/json").await.err();
+    let group = |kind: Kind| group_path(kind, kind.versions().first().copied().unwrap_or_default());
+    let list = |kind: Kind| format!("{}/{}?limit=1", group(kind), kind.plural());
 
     // In this order, a role that is restored meanwhile is not taken for an earlier one.
-    list(Kind::Service).await.is_ok()
-        && is_forbidden(Kind::IngressClass).await
-        && is_forbidden(Kind::GatewayPolicy).await
+    failure(list(Kind::Service)).await.is_none()
+        && failure(list(Kind::GatewayPolicy))
+            .await
+            .is_some_and(|error| error.code() == Some(403))
+        && failure(group(Kind::GatewayPolicy))
+            .await
+            .is_some_and(|error| error.code() == Some(404))
 }
 
 /// Whether a discovery response (`APIResourceList`) contains the kind.
