@@ -18,6 +18,8 @@ use super::upgrade::UpgradeRequest;
 use super::uri::NormalizedUri;
 
 pub(super) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+/// Applications behind Envoy build their links from it.
+const ORIGINAL_PATH: HeaderName = HeaderName::from_static("x-envoy-original-path");
 
 /// The method, path and headers of an upstream request.
 #[derive(Debug, Clone)]
@@ -68,6 +70,12 @@ impl RequestContext<'_> {
         headers.remove(header::UPGRADE);
         self.add_forwarding_headers(headers);
         self.record.propagate(headers);
+        if self.downstream.outside().is_some()
+            && forward.is_some_and(|forward| forward.path_and_query.is_some())
+            && let Ok(original) = HeaderValue::from_str(uri.path_and_query()?.as_str())
+        {
+            headers.insert(ORIGINAL_PATH, original);
+        }
         if let Some(forward) = forward {
             forward.edit_request(headers);
         }

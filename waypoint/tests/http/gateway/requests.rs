@@ -20,6 +20,7 @@ use tokio::sync::mpsc;
 use super::fixture::{
     HttpClient, PORT, TestGateway, http_route, listener, read_until_closed, request,
 };
+use super::manifests::{PLAIN_GATEWAY, configure, route};
 use crate::harness::{application, host, http_server, id};
 use crate::networks::start_proxy;
 use crate::policies::{condition, path_prefix, policy};
@@ -250,4 +251,25 @@ async fn policies_see_the_peer_in_x_forwarded_for() {
             );
         }
     }
+}
+
+#[tokio::test]
+async fn a_backend_gets_the_path_from_before_a_rewrite() {
+    let mut gw = TestGateway::new().await;
+    gw.env.add_service("app", &[application("app").await]);
+    let rule = "[{filters: [{type: URLRewrite, urlRewrite: {path: {type: ReplaceFullPath, replaceFullPath: /new}}}], backendRefs: [{name: app, port: 80}]}]";
+    configure(&mut gw, &[PLAIN_GATEWAY, &route(rule)]).await;
+    let mut client = HttpClient::new(gw.connect(PORT).await).await;
+
+    let response = client
+        .send(request(
+            "a",
+            "/old?x=1",
+            &[("x-envoy-original-path", "/forged")],
+        ))
+        .await;
+
+    let echo = response.unwrap().echoed();
+    assert_eq!(echo["uri"], "/new?x=1");
+    assert_eq!(echo["headers"]["x-envoy-original-path"], "/old?x=1");
 }

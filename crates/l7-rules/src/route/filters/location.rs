@@ -114,8 +114,14 @@ impl PathChange {
             Self::Prefix(replacement) => (&**replacement, path.get(prefix..).unwrap_or_default()),
             Self::Regex(substitution) => {
                 replaced = substitution.apply(path)?;
-                let is_path = replaced.starts_with('/') && !replaced.contains(['?', '#']);
-                (is_path.then_some(&*replaced)?, "")
+                // As in Envoy, an empty result leaves the path as it is.
+                let result = if replaced.is_empty() {
+                    path
+                } else {
+                    &*replaced
+                };
+                let is_path = result.starts_with('/') && !result.contains(['?', '#']);
+                (is_path.then_some(result)?, "")
             }
         };
         let query_len = query.map_or(0, |query| query.len() + 1);

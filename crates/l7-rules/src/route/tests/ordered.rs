@@ -169,6 +169,7 @@ fn regex_rewrite_preserves_the_query() {
     let path = |text: &str| Some(text.to_owned());
     let swapped = rewritten("^/([^/]+)/(.*)$", r"/\2/\1", "/a/b/c?q=1");
     assert_eq!(swapped, path("/b/c/a?q=1"));
+    assert_eq!(rewritten("^/e(.*)", r"\1", "/e?a=1"), path("/e?a=1"));
     let no_path = path("the route's rewrite produced an invalid path");
     assert_eq!(rewritten("^/", "", "/a"), no_path);
     assert_eq!(rewritten("b", "?", "/b"), no_path);

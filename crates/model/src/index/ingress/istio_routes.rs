@@ -292,18 +292,24 @@ fn server_routes(state: &State, binding: &Binding<'_>, route: &Route) -> Vec<wir
                 .tcp
                 .iter()
                 .find(|rule| binding.applicable(&rule.matches).is_some());
-            routes.extend(rule.map(|rule| {
+            if let Some(rule) = rule {
                 let message = wire::TcpRoute {
                     namespace,
                     name,
                     created: route.created,
                     backends: backends(rule),
                 };
-                (
-                    server.attachments(|hosts| hosts.clone()),
-                    Message::Tcp(message),
-                )
-            }));
+                let attachments = server.attachments(|hosts| hosts.clone());
+                let others = server.other_attachments(&attachments);
+
+                // Any route that names one of those other hosts comes first.
+                let fallback = wire::TcpRoute {
+                    created: route.created.saturating_add(i64::MAX / 2),
+                    ..message.clone()
+                };
+                routes.push((attachments, Message::Tcp(message)));
+                routes.push((others, Message::Tcp(fallback)));
+            }
         }
     }
 
@@ -352,6 +358,11 @@ impl Binding<'_> {
 
     fn attachment_bytes(&self) -> usize {
         let attachments = self.server.attachments(|hosts| hosts.clone());
-        attachments.iter().map(prost::Message::encoded_len).sum()
+        let others = self.server.other_attachments(&attachments);
+        attachments
+            .iter()
+            .chain(&others)
+            .map(prost::Message::encoded_len)
+            .sum()
     }
 }

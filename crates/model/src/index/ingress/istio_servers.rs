@@ -20,6 +20,8 @@ pub(super) struct ServerGroup<'a> {
     /// The position of its first server in `spec.servers`.
     pub(super) index: usize,
     parts: Vec<Part<'a>>,
+    /// If they terminate TLS: all their listeners that admit the namespace.
+    admitting: Vec<&'a wire::Listener>,
     target_port: u16,
     owners: &'a HostOwners,
     route: Claimant,
@@ -67,10 +69,23 @@ pub(super) fn server_groups<'a>(
                 kind: server.kind,
                 index: server.index,
                 parts: Vec::new(),
+                admitting: Vec::new(),
                 target_port: u16::try_from(first.target_port).unwrap_or_default(),
                 owners: &plan.owners,
                 route: route.clone(),
             });
+
+        if server.kind == Kind::TlsTerminate {
+            let entries = server
+                .hosts
+                .iter()
+                .filter(|entry| entry.bind(namespace, &entry.host).is_some());
+            let admitted: BTreeSet<&str> = entries.map(|entry| &*entry.host).collect();
+            let listeners = plan
+                .of(placed)
+                .filter(|listener| admitted.contains(host_pattern(&listener.hostname)));
+            group.admitting.extend(listeners);
+        }
 
         // Only the listeners that cover a host are looked up, so the servers of others cost a route nothing.
         let covering = hosts
@@ -133,6 +148,23 @@ impl<'a> ServerGroup<'a> {
             _ => host,
         };
         self.owners.refusing(self.target_port, host, &self.route)
+    }
+
+    /// As in Istio, a `tcp` rule for one host of a server that terminates TLS gets the connections of its other hosts too.
+    pub(super) fn other_attachments(&self, attached: &[Attachment]) -> Vec<Attachment> {
+        let mut seen: BTreeSet<_> = attached
+            .iter()
+            .map(|attachment| &attachment.listener)
+            .collect();
+        let others = self.admitting.iter().filter(|listener| {
+            seen.insert(&listener.name) && self.refusing(host_pattern(&listener.hostname)).is_none()
+        });
+        others
+            .map(|listener| Attachment {
+                listener: listener.name.clone(),
+                hostnames: Vec::new(),
+            })
+            .collect()
     }
 
     /// The listeners at which clients arrive. `narrow` chooses the hosts to attach from those that a server admits.

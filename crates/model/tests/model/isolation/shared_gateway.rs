@@ -667,3 +667,22 @@ fn a_catch_all_expression_does_not_hide_a_newer_virtual_service() {
     assert_eq!(served_by(&cluster, PAY, "/api").as_deref(), Some("api"));
     assert_eq!(served_by(&cluster, PAY, "/cart").as_deref(), Some("shop"));
 }
+
+#[test]
+fn a_tcp_rule_gets_the_other_hosts_of_a_terminating_server_that_admit_it() {
+    for (other, is_routed) in [(PAY, true), ("acme/pay.example.com", false)] {
+        let mut server = gateway_with("shop", "TLS", &["db.example.com", other]);
+        server["spec"]["servers"][0]["tls"] = json!({"mode": "SIMPLE", "credentialName": "site"});
+        let [_, mut routes, _, service] =
+            <[Value; 4]>::try_from(restricted_passthrough(PAY)).expect("four objects");
+        let rule = routes["spec"]["tls"][0]["route"].take();
+        routes["spec"] =
+            json!({"hosts": ["db.example.com"], "gateways": ["site"], "tcp": [{"route": rule}]});
+
+        assert_eq!(
+            connection(&cluster(&[server, routes, service])).0,
+            is_routed,
+            "{other}"
+        );
+    }
+}
