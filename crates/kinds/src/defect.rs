@@ -29,6 +29,6 @@ pub enum Loss {
         value: serde_json::Value,
     },
     /// The whole spec. The object is a placeholder for a security resource with no previous valid version.
-    /// That of a plugin, a Linkerd policy or a DestinationRule lacks only the fields that have such a defect.
+    /// That of a plugin, a Linkerd policy, a route or a DestinationRule lacks only the fields that have such a defect.
     Spec,
 }

@@ -107,7 +107,7 @@ pub enum SecurityImpact {
     /// No security resource is lost.
     None,
     /// A security resource is lost. This placeholder has its metadata and status, and [`Loss::Spec`]. Plugins, GatewayPolicies and
-    /// the kinds of `policy.linkerd.io` count as such, as do objects with TLS origination. These also keep the
+    /// the kinds of `policy.linkerd.io` count as such, as do objects with TLS origination or an ExternalAuth filter. These also keep the
     /// readable fields of their spec.
     Policy(PackedObject),
     /// The text may contain any security resource, in any namespace.
@@ -116,15 +116,16 @@ pub enum SecurityImpact {
 
 impl SecurityImpact {
     fn assess(node: &Node<'_>, kind: Kind, failure: &DecodeError) -> Self {
-        let originates_tls = node.field("spec").is_some_and(|spec| match kind {
+        let has_security_settings = node.field("spec").is_some_and(|spec| match kind {
             Kind::BackendTLSPolicy => true,
             Kind::DestinationRule => readable::has_key(spec, "tls"),
+            Kind::HTTPRoute => readable::has_key(spec, "externalAuth"),
             _ => false,
         });
 
         // The parser does not know whether Linkerd support is enabled, so Linkerd's kinds never block other objects.
         let unidentified = match kind {
-            _ if kind.group() == POLICY_GROUP || originates_tls => Self::None,
+            _ if kind.group() == POLICY_GROUP || has_security_settings => Self::None,
             _ if kind.restricts_access() => Self::Unknown,
             _ => return Self::None,
         };
@@ -132,8 +133,15 @@ impl SecurityImpact {
             return unidentified;
         };
         let (mut rest, mut dropped) = (select_keys(node, &repair::SECTIONS), Vec::new());
-        if kind.is_plugin() || kind.is_linkerd() || kind == Kind::GatewayPolicy || originates_tls {
+        if kind.is_plugin()
+            || kind.is_linkerd()
+            || kind == Kind::GatewayPolicy
+            || has_security_settings
+        {
             rest = select_keys(node, &["metadata", "spec", "status"]);
+            if kind == Kind::HTTPRoute {
+                readable::wrap_in_lists(&mut rest, &["parentRefs", "hostnames"]);
+            }
             let decodes = |part: Node<'_>| read(&part, &key).is_ok();
             readable::drop_unreadable(&mut rest, "", &decodes, &mut dropped);
         }

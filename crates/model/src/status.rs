@@ -154,7 +154,9 @@ pub(crate) fn unknown_fields(object: &kinds::Object) -> Option<Condition> {
     let fields: Vec<_> = dropped
         .map(|defect| format!("{}: {}", defect.field, defect.reason))
         .collect();
-    (!fields.is_empty() && !object.kind().is_security()).then(|| Condition {
+    let kind = object.kind();
+    let has_conditions = kind.controller_status_list().is_none();
+    (!fields.is_empty() && has_conditions && !kind.is_security()).then(|| Condition {
         kind: UNKNOWN_FIELDS,
         verdict: Verdict::True,
         reason: "UnknownField",

@@ -8,7 +8,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::defect::UnknownFields;
+use crate::defect::{Defect, UnknownFields};
 use crate::open_enum::open_enum;
 
 /// Declares a route of one kind: its metadata, its spec and its status.
@@ -22,6 +22,8 @@ macro_rules! route {
             pub spec: $spec,
             #[serde(skip_serializing_if = "Option::is_none")]
             pub status: Option<RouteStatus>,
+            #[serde(rename = "x-defects", skip_serializing_if = "Vec::is_empty")]
+            pub defects: Vec<Defect>,
         }
     };
 }

@@ -8,7 +8,7 @@ use crate::object::Kind;
 use crate::tree::{IgnoredField, Node, Step, Value, field_path};
 
 /// The ignored keys that are configuration errors: those at the top level, in the metadata, and in the spec of Istio's,
-/// Linkerd's, Cilium's and Culvert's kinds, and in a Gateway's listeners and TLS settings. The other specs have valid fields that are not read.
+/// Linkerd's, Cilium's and Culvert's kinds, in routes, and in a Gateway's listeners and TLS settings. The other specs have valid fields that are not read.
 pub(super) fn unknown_keys(kind: Kind, ignored: Vec<IgnoredField>) -> impl Iterator<Item = Defect> {
     ignored
         .into_iter()
@@ -21,6 +21,9 @@ pub(super) fn unknown_keys(kind: Kind, ignored: Vec<IgnoredField>) -> impl Itera
                 "spec" if kind.is_istio() => !kind.is_advisory(),
                 "spec" if matches!(kind, Kind::Gateway | Kind::ListenerSet) => {
                     path.len() == 2 || matches!(&path[1], Step::Field(part) if part == "listeners" || part == "tls")
+                }
+                "spec" if matches!(kind, Kind::HTTPRoute | Kind::GRPCRoute | Kind::TLSRoute | Kind::TCPRoute) => {
+                    key != "useDefaultGateways"
                 }
                 "spec" => kind == Kind::GatewayPolicy || kind.is_linkerd() || Kind::CILIUM.contains(&kind),
                 "metadata" => path.len() == 2,

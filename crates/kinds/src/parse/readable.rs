@@ -41,3 +41,26 @@ pub(super) fn has_key(node: &Node<'_>, wanted: &str) -> bool {
         _ => false,
     }
 }
+
+/// Makes a list of each of these fields of the spec that has a single value.
+pub(super) fn wrap_in_lists(object: &mut Node<'_>, fields: &[&str]) {
+    let Value::Mapping(sections) = &mut object.value else {
+        return;
+    };
+    let Some((
+        _,
+        Node {
+            value: Value::Mapping(spec),
+            ..
+        },
+    )) = sections.iter_mut().find(|(key, _)| *key == "spec")
+    else {
+        return;
+    };
+    for (key, node) in spec {
+        if fields.contains(&key.as_ref()) && !matches!(node.value, Value::Sequence(_) | Value::Null)
+        {
+            node.value = Value::Sequence(vec![node.clone()]);
+        }
+    }
+}

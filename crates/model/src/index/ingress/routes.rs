@@ -186,12 +186,7 @@ pub(crate) fn derive_gateway_route(
         listener: None,
     };
     let unresolved = unresolved(state, id, route, &resolver);
-    if let Some(refusal) = &attachment.left_out {
-        let reason = format!("{}; it is left out", refusal.message);
-        derived
-            .problems
-            .push(Problem::new("spec.hostnames", reason));
-    }
+    derived.problems.extend(attachment.problems.iter().cloned());
 
     let parents = attachment.parents.iter().filter_map(|parent| {
         let gateway = state.ingress.gateways.gateway_of(parent);

@@ -4,20 +4,19 @@
 use kinds::{Kind, ParentReference};
 
 use super::listener::{Listener, Refusal, UNSUPPORTED_VALUE, parse_hostname, qualify};
-use super::routes::http::is_guarded;
+use super::routes::guard;
 use crate::input::route::reference::gateway_kind;
 use crate::input::route::specificity;
-use crate::object::NamespacedName;
+use crate::object::{NamespacedName, Problem};
 
 /// What a route asks of ingress gateways.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Attachment {
-    /// Never empty.
     pub parents: Vec<GatewayParent>,
     /// In lower case. An invalid one keeps the route from attaching, as the route might otherwise match any host.
     pub hostnames: Result<Vec<String>, Refusal>,
-    /// An invalid hostname that does not refuse the route.
-    pub left_out: Option<Refusal>,
+    /// The mistakes that no parent's status can show.
+    pub problems: Vec<Problem>,
 }
 
 /// A reference to a Gateway or a ListenerSet.
@@ -56,30 +55,50 @@ pub(crate) fn parse(route: &kinds::Object) -> Option<Attachment> {
         kinds::Object::TCPRoute(route) => (&route.spec.parent_refs, &[][..]),
         _ => return None,
     };
-    let mut parents = Vec::new();
-    for reference in references {
-        let parent = GatewayParent::parse(reference, route.namespace());
-        parents.extend(parent.filter(|parent| !parents.contains(parent)));
+    let mut problems = Vec::new();
+    for (position, reference) in references.iter().enumerate() {
+        if let Some(kind) = guard::intended_kind(reference) {
+            let reason = format!(
+                "is not a {kind} of the group gateway.networking.k8s.io: check its kind and group"
+            );
+            problems.push(Problem::new(format!("spec.parentRefs[{position}]"), reason));
+        }
     }
+
     let hostnames = hostnames.iter().enumerate().map(|(position, text)| {
         parse_hostname(text).ok_or_else(|| {
             let message = format!("spec.hostnames[{position}]: {text:?} is not a valid hostname");
             Refusal::new(UNSUPPORTED_VALUE, message)
         })
     });
-    let mut all: Result<Vec<_>, _> = hostnames.clone().collect();
+    let mut hostnames: Result<Vec<_>, _> = hostnames.collect();
 
-    // Without a guarded route, an open one would serve its paths.
-    let is_guarded =
-        matches!(route, kinds::Object::HTTPRoute(route) if route.spec.rules.iter().any(is_guarded));
-    let mut left_out = None;
-    if is_guarded && hostnames.clone().any(|hostname| hostname.is_ok()) {
-        left_out = std::mem::replace(&mut all, Ok(hostnames.flatten().collect())).err();
+    let mut references = references.clone();
+    if let kinds::Object::HTTPRoute(route) = route
+        && guard::has_guard(route)
+    {
+        references = guard::parents(route);
+        let intended = guard::hostnames(route);
+        if !intended.is_empty()
+            && let Err(refusal) = std::mem::replace(&mut hostnames, Ok(intended))
+        {
+            let reason = format!(
+                "{}; the route keeps the hosts that can be read",
+                refusal.message
+            );
+            problems.push(Problem::new("spec.hostnames", reason));
+        }
     }
-    (!parents.is_empty()).then_some(Attachment {
+
+    let mut parents = Vec::new();
+    for reference in &references {
+        let parent = GatewayParent::parse(reference, route.namespace());
+        parents.extend(parent.filter(|parent| !parents.contains(parent)));
+    }
+    (!parents.is_empty() || !problems.is_empty()).then_some(Attachment {
         parents,
-        hostnames: all,
-        left_out,
+        hostnames,
+        problems,
     })
 }
 

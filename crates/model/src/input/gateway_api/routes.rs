@@ -4,6 +4,7 @@
 mod external_auth;
 pub(crate) mod filters;
 pub(crate) mod grpc;
+pub(crate) mod guard;
 pub(crate) mod http;
 mod l4;
 pub(crate) mod matching;

@@ -30,7 +30,7 @@ pub(crate) fn parse(object: &Object) -> Option<Route> {
             let route = routes::http(&kinds::HTTPRoute {
                 metadata: o.metadata.clone(),
                 spec,
-                status: None,
+                ..kinds::HTTPRoute::default()
             });
             let backends = o.spec.rules.iter().map(|rule| &rule.backend_refs);
             (route, &o.spec.parent_refs, backends.collect())

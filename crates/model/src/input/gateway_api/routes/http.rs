@@ -3,10 +3,11 @@
 
 use std::sync::Arc;
 
-use kinds::{FilterType, Kind, PathMatchType};
+use kinds::{Kind, PathMatchType};
 use proto::waypoint as wire;
 
 use super::filters::{FilterContext, PrefixMatch};
+use super::guard::{self, is_guarded};
 use super::{filters, matching, policy};
 use crate::input::route::{
     Backend, BackendRef, ErrorReason, Filter, HttpRule, Reachability, Route, RouteErrors, Rules,
@@ -32,14 +33,20 @@ pub(crate) fn parse(route: &kinds::HTTPRoute) -> Route {
     };
     let mut errors = RouteErrors::default();
     let matches = rules.iter().map(|rule| rule.matches.len()).sum();
-    let rules = if check_limits(rules.len(), matches, &mut errors) {
+    if let Some(defect) = guard::lost_field(route) {
+        errors.add(
+            &defect.field,
+            "may belong to an ExternalAuth filter, so the route responds with 500",
+        );
+    }
+    let rules = if check_limits(rules.len(), matches, &mut errors) && errors.0.is_empty() {
         let indexed = rules.iter().enumerate();
         indexed
             .map(|(position, rule)| parse_rule(rule, position, &namespace, &mut errors))
             .collect()
     } else {
         let mut rule = HttpRule::reject_all(&errors.0);
-        if rules.iter().any(is_guarded) {
+        if guard::has_guard(route) {
             rule.message.matches.push(matching::overriding(None));
         }
         vec![rule]
@@ -112,22 +119,6 @@ fn parse_rule(
         backends: backends(&spec.backend_refs, &at, context, &mut rule_errors),
     };
     draft.finish(rule_errors, errors)
-}
-
-/// Whether a rule has an ExternalAuth filter, even an invalid one or one that is indented below a match.
-pub(crate) fn is_guarded(spec: &kinds::HTTPRouteRule) -> bool {
-    let of_backends = spec
-        .backend_refs
-        .iter()
-        .flat_map(|backend| &backend.filters);
-    let mut filters = spec.filters.iter().chain(of_backends);
-    let mut misplaced = spec
-        .matches
-        .iter()
-        .flat_map(|entry| entry.unknown_fields.values());
-    filters.any(|filter| {
-        filter.external_auth.is_some() || filter.filter_type == Some(FilterType::ExternalAuth)
-    }) || misplaced.any(|value| value.to_string().contains("ExternalAuth"))
 }
 
 /// A rule whose errors are not recorded yet.
