@@ -96,6 +96,15 @@ pub(crate) struct Target {
     pub section: Option<String>,
 }
 
+impl Target {
+    fn is_route(&self) -> bool {
+        matches!(
+            self.kind,
+            Some(Kind::HTTPRoute | Kind::GRPCRoute | Kind::VirtualService | Kind::Ingress)
+        )
+    }
+}
+
 impl GatewayPolicy {
     /// Whether it keeps any client or request out.
     pub(crate) fn restricts(&self) -> bool {
@@ -138,11 +147,20 @@ pub(crate) fn parse(object: &kinds::GatewayPolicy) -> Parsed<GatewayPolicy> {
         problems.push(problem);
         Vec::new()
     });
+    let targets = targets(&spec.target_refs, &mut problems);
+    if !crl_secrets.is_empty() && targets.iter().all(Target::is_route) {
+        let problem = Problem::new(
+            "spec.clientCertificates",
+            "needs a gateway or a listener as its target",
+        );
+        lost.push(problem.clone());
+        problems.push(problem);
+    }
     message.invalid = summarize(&lost);
 
     let mut policy = GatewayPolicy {
         created: created(&object.metadata).unwrap_or_default(),
-        targets: targets(&spec.target_refs, &mut problems),
+        targets,
         message,
         crl_secrets,
         problems: problems.clone(),
@@ -207,7 +225,7 @@ fn target(spec: &api::PolicyTarget, field: String, problems: &mut Vec<Problem>) 
     match known {
         None => {
             let reason = format!(
-                "kind {:?} of group {:?} is not supported; a policy that restricts access applies to any supported kind of this name",
+                "kind {:?} of group {:?} is not supported; a policy that restricts access applies to any kind of this name",
                 spec.kind, spec.group
             );
             problems.push(Problem::new(&field, reason));
@@ -216,6 +234,15 @@ fn target(spec: &api::PolicyTarget, field: String, problems: &mut Vec<Problem>) 
         Some((kind, false)) if section.take().is_some() => {
             let reason = format!("is not supported for a {kind}; the policy applies to all of it");
             problems.push(Problem::new(format!("{field}.sectionName"), reason));
+        }
+        // The rules of a VirtualService may have any name.
+        Some((kind, _)) if kind != Kind::VirtualService => {
+            if let Some(name) = section.take_if(|name| kinds::check_subdomain(name).is_err()) {
+                let reason = format!(
+                    "{name:?} is not a valid name; the policy applies to all of the {kind}"
+                );
+                problems.push(Problem::new(format!("{field}.sectionName"), reason));
+            }
         }
         Some(_) => {}
     }

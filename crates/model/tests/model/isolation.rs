@@ -4,6 +4,7 @@
 mod addresses;
 mod budgets;
 mod consent;
+mod guards;
 mod hosts;
 mod jwks;
 mod linkerd;

@@ -13,6 +13,7 @@ use std::sync::LazyLock;
 use kinds::Kind;
 use prost::Message as _;
 use proto::waypoint as wire;
+use proto::waypoint::gateway_route::Route;
 
 pub(super) use self::listeners::{add_listener_policies, as_sent};
 use self::status::PolicyStatus;
@@ -222,17 +223,34 @@ pub(super) struct RouteResource<'a> {
     pub(super) merged_from: &'a [Option<&'a MergedFrom>],
 }
 
-/// Adds the policies of an HTTP route and of its rules.
+/// Only a listener can check the address of a TCP or TLS client, so a route that asks for it serves nobody.
+fn refuse_if_restricted(policies: &Attached<'_>, backends: &mut Vec<wire::TcpBackend>) {
+    let mut whole = policies.whole.iter();
+    if let Some((name, _)) = whole.find(|(_, policy)| restricts_addresses(&policy.message)) {
+        let reason = format!(
+            "GatewayPolicy {name} restricts its clients, which needs a listener as the target"
+        );
+        *backends = vec![wire::TcpBackend {
+            weight: 1,
+            target: Some(wire::tcp_backend::Target::Invalid(reason)),
+        }];
+    }
+}
+
+/// Adds the policies of a route and of its rules.
 pub(super) fn add_route_policies(
     state: &State,
     resource: &RouteResource<'_>,
     message: &mut wire::GatewayRoute,
     charges: &mut Charges,
 ) {
-    let Some(wire::gateway_route::Route::Http(route)) = &mut message.route else {
-        return;
-    };
     let own = Attached::to(state, resource.id.kind, &resource.id.name);
+    let route = match &mut message.route {
+        Some(Route::Http(route)) => route,
+        Some(Route::Tls(route)) => return refuse_if_restricted(&own, &mut route.backends),
+        Some(Route::Tcp(route)) => return refuse_if_restricted(&own, &mut route.backends),
+        None => return,
+    };
     let inherited = resource
         .bound_to
         .map(|name| Attached::to(state, Kind::IstioGateway, name))

@@ -24,6 +24,8 @@ pub(crate) struct Ingress {
     pub is_deployed_manually: bool,
     /// The service account of its pods.
     pub service_account: String,
+    /// The name of the Deployment that the control plane creates for it.
+    pub deployment: String,
     pub listeners: Vec<Listener>,
     pub held_hosts: Vec<HeldHost>,
     /// The namespaces whose ListenerSets may attach, if any may.
@@ -125,6 +127,7 @@ pub(crate) fn parse(gateway: &kinds::Gateway) -> Ingress {
         class: spec.gateway_class_name.clone(),
         is_deployed_manually: matches!(&spec.addresses[..], [address] if address.address_type.as_deref() == Some("Hostname")),
         service_account: names::service_account(gateway),
+        deployment: names::common_name(gateway),
         listeners: parsed.listeners,
         held_hosts: parsed.held_hosts,
         set_namespaces: allowed.and_then(|allowed| {

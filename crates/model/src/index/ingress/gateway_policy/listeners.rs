@@ -25,10 +25,7 @@ pub(in crate::index::ingress) fn add_listener_policies(
     resolved: &mut ResolvedGateway,
     charges: &mut Charges,
 ) {
-    let common = match deployment_of(gateway) {
-        Some(deployment) => Attached::to(state, Kind::Deployment, &deployment),
-        None => Attached::to(state, Kind::Gateway, gateway),
-    };
+    let common = common_policies(state, gateway);
     let by_listener = by_listener(state, gateway, workload, &common);
     let mut table = PolicyTable {
         state,
@@ -66,6 +63,24 @@ pub(in crate::index::ingress) fn add_listener_policies(
         }
     }
     message.policies = table.messages;
+}
+
+/// The policies of a gateway's Gateway, and then those of its Deployment.
+fn common_policies<'s>(state: &'s State, gateway: &NamespacedName) -> Attached<'s> {
+    if let Some(deployment) = deployment_of(gateway) {
+        return Attached::to(state, Kind::Deployment, &deployment);
+    }
+
+    let mut common = Attached::to(state, Kind::Gateway, gateway);
+    if let Some(spec) = state.ingress.gateways.objects().get(gateway) {
+        let deployment = NamespacedName::new(gateway.namespace.clone(), &*spec.deployment);
+        for policy in Attached::to(state, Kind::Deployment, &deployment).whole {
+            if common.whole.iter().all(|(name, _)| *name != policy.0) {
+                common.whole.push(policy);
+            }
+        }
+    }
+    common
 }
 
 /// The policies of each listener that has its own, by its name.

@@ -12,7 +12,7 @@ use crate::index::ingress::workload::workload_gateway;
 use crate::index::routes::route::find_route;
 use crate::index::state::State;
 use crate::input::gateway_api::listener::Listener;
-use crate::input::gateway_policy::{GatewayPolicy, Target};
+use crate::input::gateway_policy::{GatewayPolicy, Target, restricts_addresses};
 use crate::input::route::RouteId;
 use crate::object::{NamespacedName, Problem};
 use crate::status::{GATEWAY_ACCEPTED, Verdict, condition, summarize};
@@ -116,12 +116,14 @@ fn check_target(
                 .filter(|set| is_ingress(state, &set.gateway));
             set.map(|set| listener_names(&set.listeners))
         }
-        Kind::Deployment if !is_ingress(state, &workload_gateway(name)) => {
-            return Err(
-                "has no pod that runs an ingress gateway without a Gateway API Gateway".to_owned(),
-            );
+        Kind::Deployment => {
+            let mut gateways = ingress.gateways.objects().in_namespace(&name.namespace);
+            let is_gateway = is_ingress(state, &workload_gateway(name))
+                || gateways.any(|(gateway, spec)| {
+                    spec.deployment == *name.name && is_ingress(state, gateway)
+                });
+            is_gateway.then(Vec::new)
         }
-        Kind::Deployment => Some(Vec::new()),
         Kind::VirtualService => state.routes.virtual_services.gateway_rule_names(name),
         Kind::IstioGateway => ingress
             .workloads
@@ -198,9 +200,13 @@ fn unapplied_settings(
                 .and_then(bound_rules)
                 .is_some_and(|rules| !(rules.tls.is_empty() && rules.tcp.is_empty()))
             {
-                let reason = format!(
-                    "has no effect on the tls and tcp rules of {kind} {name}; target its Gateway"
-                );
+                let effect = if restricts_addresses(&policy.message) && target.section.is_none() {
+                    "refuses all connections of"
+                } else {
+                    "has no effect on"
+                };
+                let reason =
+                    format!("{effect} the tls and tcp rules of {kind} {name}; target its Gateway");
                 problems.push(Problem::new(&target.field, reason));
             }
         }
