@@ -41,6 +41,8 @@ pub(crate) struct Listeners {
     /// The Ingress that has each listener first, by the listener's name.
     first_ingresses: BTreeMap<String, NamespacedName>,
     pub(super) owners: HostOwners,
+    /// The names of the listeners that the restricted servers of each Istio Gateway control.
+    restricted: BTreeMap<NamespacedName, BTreeSet<String>>,
     /// Positions in `messages`, by the port that the proxy binds and [`host_pattern`].
     positions: BTreeMap<u32, BTreeMap<String, usize>>,
     /// Those of them that exceed the budget of their namespace.
@@ -84,6 +86,17 @@ impl Listeners {
     ) -> impl Iterator<Item = &'a str> {
         let positions = server.controlled.iter();
         positions.map(|position| self.messages[*position].name.as_str())
+    }
+
+    /// Whether a listener may serve the routes of an Istio Gateway's restricted servers.
+    pub(super) fn enforces_policies_of(
+        &self,
+        object: &NamespacedName,
+        listener: &wire::Listener,
+    ) -> bool {
+        self.restricted
+            .get(object)
+            .is_some_and(|names| names.contains(&listener.name))
     }
 
     pub(crate) fn of<'a>(
@@ -198,10 +211,14 @@ impl<'a> Planner<'a> {
         for held in &object.held_hosts {
             self.hold(source, held.port, &held.hostname);
         }
-        let placed = servers
+        let placed: Vec<_> = servers
             .into_iter()
             .map(|(server, tls)| self.place(source, server, tls))
             .collect();
+        let restricted = placed.iter().filter(|server| server.is_restricted);
+        let controlled = restricted.flat_map(|server| self.plan.controlled_by(server));
+        let controlled = controlled.map(str::to_owned).collect();
+        self.plan.restricted.insert(name.clone(), controlled);
         self.claim_hosts(source, object);
         self.plan.objects.insert(name.clone(), placed);
     }

@@ -10,7 +10,7 @@ use proto::waypoint::listener::Kind;
 
 use super::gateway_policy::{RouteResource, add_route_policies};
 use super::host_owners::Claimant;
-use super::istio_servers::{ServerGroup, intersections, server_groups};
+use super::istio_servers::{MatchingHosts, ServerGroup, intersections, server_groups};
 use super::policies::served_by;
 use super::routes::{GatewayResolver, plain_http_warnings};
 use super::workload::GatewayWorkload;
@@ -18,6 +18,7 @@ use crate::index::budget;
 use crate::index::derived::{Derived, Resource};
 use crate::index::routes::admission::{Admission, Place, RouteCopies};
 use crate::index::routes::route::{RouteUse, find_route};
+use crate::index::routes::size::route_item;
 use crate::index::state::State;
 use crate::input::istio::virtual_service::{ScopedMatch, VirtualL4Rule, VirtualServiceRules};
 use crate::input::route::tables::RouteResolver;
@@ -25,6 +26,9 @@ use crate::input::route::{Route, RouteId, Rules, is_exported};
 use crate::object::NamespacedName;
 use crate::output::xds::ResourceType;
 use crate::status::{Condition, GATEWAY_ACCEPTED, Verdict, WAYPOINT_ACCEPTED, summarize};
+
+/// The charge for finding the listeners of one host of a server. It bounds the work that comes before a route's size is known.
+const MATCHING_HOST_BYTES: usize = 128;
 
 /// A VirtualService at one group of servers of one gateway.
 struct Binding<'a> {
@@ -65,13 +69,13 @@ pub(crate) fn derive_gateway_routes(
             errors.push(format!("spec.gateways: there is no Istio Gateway {object}"));
             continue;
         };
+        let matching = MatchingHosts::new(spec, &id.name.namespace, &rules.gateway_hosts);
         reasons.insert(object, "selects no gateway that this is exported to");
         for (gateway, workload) in state.ingress.workloads.configured_by(object) {
             let plan = &workload.listeners;
-            let Some(placed) = plan.objects.get(object) else {
-                continue;
-            };
-            if !is_exported(&rules.export_to, &id.name.namespace, &gateway.namespace) {
+            if !plan.objects.contains_key(object)
+                || !is_exported(&rules.export_to, &id.name.namespace, &gateway.namespace)
+            {
                 continue;
             }
 
@@ -92,9 +96,19 @@ pub(crate) fn derive_gateway_routes(
                 "has no server for these hosts, this namespace and these rules",
             );
 
-            let servers = spec.servers.iter().zip(placed);
+            let item = route_item(id, route, format!("to Gateway {object} at {gateway}"))
+                .in_control_plane()
+                .used_by(&object.namespace)
+                .used_by(&gateway.namespace);
+            let bytes = matching.count() * MATCHING_HOST_BYTES;
+            if bytes > 0 && !derived.charges.admit(state, item, bytes) {
+                errors.push(budget::exceeded(state, &id.name.namespace));
+                reasons.remove(object);
+                continue;
+            }
+
             let claimant = Claimant::new(state, gateway, &id.name);
-            for server in server_groups(plan, servers, &claimant, &rules.gateway_hosts) {
+            for server in server_groups(plan, object, &matching, &claimant) {
                 errors.extend(server.refusals());
                 let binding = Binding {
                     id,

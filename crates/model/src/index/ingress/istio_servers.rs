@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Finds the listeners at which the hosts of a VirtualService arrive, in time that is linear in hosts and listeners.
+//! Finds the listeners at which the hosts of a VirtualService arrive, in time that is linear in the hosts that match.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,8 +8,8 @@ use proto::waypoint::gateway_route::Attachment;
 use proto::waypoint::listener::Kind;
 
 use super::host_owners::{Claimant, HostOwners};
-use super::istio_listeners::{Listeners, PlacedServer, host_pattern};
-use crate::input::istio::gateway::Server;
+use super::istio_listeners::{Listeners, host_pattern};
+use crate::input::istio::gateway::{IndexedHost, IstioGateway, narrower};
 use crate::input::route::{Host, matching_names};
 use crate::object::NamespacedName;
 
@@ -35,27 +35,56 @@ struct Part<'a> {
     listeners: BTreeMap<&'a str, &'a wire::Listener>,
 }
 
-/// The servers that a VirtualService with these hosts may use.
+/// The hosts of an Istio Gateway that intersect those of a VirtualService. They are counted before they are read.
+pub(super) struct MatchingHosts<'a> {
+    gateway: &'a IstioGateway,
+    /// Each with the VirtualService's host.
+    runs: Vec<(&'a str, &'a [IndexedHost])>,
+}
+
+impl<'a> MatchingHosts<'a> {
+    pub(super) fn new(gateway: &'a IstioGateway, namespace: &str, hosts: &'a [Host]) -> Self {
+        let mut runs = Vec::new();
+        for host in hosts {
+            let found = gateway.hosts.intersecting(namespace, host);
+            runs.extend(found.into_iter().map(|run| (&**host, run)));
+        }
+        Self { gateway, runs }
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.runs.iter().map(|(_, run)| run.len()).sum()
+    }
+
+    /// The hosts that the VirtualService gets, by the position of their server.
+    fn by_server(&self) -> BTreeMap<usize, BTreeSet<&'a str>> {
+        let mut bound = BTreeMap::<_, BTreeSet<_>>::new();
+        for &(host, run) in &self.runs {
+            for entry in run {
+                bound
+                    .entry(entry.server)
+                    .or_default()
+                    .extend(narrower(&entry.host, host));
+            }
+        }
+        bound
+    }
+}
+
+/// The servers of the Istio Gateway `object` that a VirtualService may use.
 pub(super) fn server_groups<'a>(
     plan: &'a Listeners,
-    servers: impl Iterator<Item = (&'a Server, &'a PlacedServer)>,
+    object: &NamespacedName,
+    matching: &MatchingHosts<'a>,
     route: &Claimant,
-    hosts: &'a [Host],
 ) -> Vec<ServerGroup<'a>> {
     let namespace = &route.name.namespace;
-    let servers: Vec<_> = servers.collect();
-    let restricted = servers.iter().filter(|(_, placed)| placed.is_restricted);
-    let controlled: BTreeSet<_> = restricted
-        .flat_map(|(_, placed)| plan.controlled_by(placed))
-        .collect();
-
     let mut groups = BTreeMap::new();
-    for (server, placed) in servers {
-        let bound = server
-            .hosts
-            .iter()
-            .flat_map(|entry| hosts.iter().filter_map(|host| entry.bind(namespace, host)));
-        let hosts: BTreeSet<_> = bound.collect();
+    for (position, hosts) in matching.by_server() {
+        let server = &matching.gateway.servers[position];
+        let Some(placed) = plan.objects.get(object).and_then(|all| all.get(position)) else {
+            continue;
+        };
         let Some(first) = plan.of(placed).next().filter(|_| !hosts.is_empty()) else {
             continue;
         };
@@ -92,7 +121,7 @@ pub(super) fn server_groups<'a>(
             .iter()
             .flat_map(|host| plan.covering(first.target_port, host));
         let has_policies = |other: &wire::Listener| {
-            !placed.is_restricted || controlled.contains(other.name.as_str())
+            !placed.is_restricted || plan.enforces_policies_of(object, other)
         };
         let neighbours =
             covering.filter(|other| shares_port || needs_copy(other, first) && has_policies(other));

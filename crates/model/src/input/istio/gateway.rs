@@ -4,11 +4,14 @@
 //! A server whose TLS settings cannot be enforced has no certificate. One with an invalid port, protocol, mode, address
 //! or host is left out. Both keep their hosts, so that their clients are not served by another server's wildcard.
 
+mod host_index;
+
 use kinds::istio_gateway::{self as api, ServerTlsMode, TlsVersion};
 use proto::waypoint as wire;
 use proto::waypoint::client_validation::Mode;
 use proto::waypoint::listener::Kind;
 
+pub(crate) use self::host_index::{HostIndex, IndexedHost};
 use crate::input::held_host::{HeldHost, UnknownHosts, mentions_mutual_tls};
 use crate::input::istio::endpoint::is_hostname;
 use crate::input::kubernetes::service::port_number;
@@ -27,6 +30,7 @@ pub(crate) struct IstioGateway {
     /// If empty, it selects every gateway.
     pub selector: Labels,
     pub servers: Vec<Server>,
+    pub hosts: HostIndex,
     /// The hosts of the servers that are left out.
     pub held_hosts: Vec<HeldHost>,
     /// Of all servers, also those that are left out.
@@ -156,6 +160,7 @@ pub(crate) fn parse(gateway: &kinds::IstioGateway) -> Parsed<IstioGateway> {
             .collect(),
         created: created(&gateway.metadata).unwrap_or_default(),
         selector: spec.selector.clone(),
+        hosts: HostIndex::new(&servers),
         servers,
         held_hosts,
         problems: problems.clone(),

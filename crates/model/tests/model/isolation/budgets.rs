@@ -351,6 +351,30 @@ fn a_refused_route_is_applied_once_older_ones_are_deleted() {
 }
 
 #[test]
+fn a_virtual_service_is_charged_for_the_server_hosts_that_it_matches() {
+    let server = json!({"port": {"number": 80, "protocol": "HTTP"}, "hosts": times(64, |n| format!("h{n}.example").into())});
+    let gateway = object(
+        Kind::IstioGateway,
+        "big",
+        json!({"servers": vec![server; 8]}),
+    );
+    let spec = json!({"hosts": ["*.example"], "gateways": ["big"], "http": [{"directResponse": {"status": 200}}]});
+    let mut objects = times(40, |n| {
+        object(Kind::VirtualService, &format!("v{n:02}"), spec.clone())
+    });
+    objects.push(gateway);
+
+    let cluster = cluster(&objects);
+
+    assert_eq!(cluster.findings(Kind::VirtualService, "acme/v00"), "");
+    let findings = cluster.findings(Kind::VirtualService, "acme/v39");
+    assert!(
+        findings.contains("it is not applied to Gateway acme/big"),
+        "{findings}"
+    );
+}
+
+#[test]
 fn the_servers_of_one_port_share_one_copy_of_a_virtual_service() {
     let cluster = cluster(&[
         istio_gateway(64, 4, |_| 80),
