@@ -655,6 +655,38 @@ fn a_narrower_listener_does_not_serve_an_ingress_without_the_address_list_of_its
 }
 
 #[test]
+fn only_the_operator_frees_a_host_from_the_address_list_of_its_wildcard() {
+    let closed = policy(
+        OPERATOR,
+        ["networking.istio.io", "Gateway"],
+        json!({"clientAddresses": {"deny": ["0.0.0.0/0"]}}),
+    );
+    let mut exempting = gateway(OPERATOR, PAY);
+    exempting["metadata"]["name"] = "exempt".into();
+
+    for (narrower, is_restricted) in [
+        (gateway("acme", PAY), true),
+        (ingress("shop", Some(PAY), "/"), true),
+        (exempting, false),
+    ] {
+        let cluster = cluster(&[
+            gateway(OPERATOR, "*.example.com"),
+            closed.clone(),
+            narrower.clone(),
+        ]);
+
+        let gateway = cluster
+            .decoded::<wire::Gateway>(ResourceType::Gateway)
+            .remove(0);
+        let mut listeners = gateway.restricted_listeners.iter();
+        let listener = listeners
+            .find(|listener| listener.hostname == PAY)
+            .expect("a listener");
+        assert_eq!(!listener.policies.is_empty(), is_restricted, "{narrower}");
+    }
+}
+
+#[test]
 fn a_catch_all_expression_does_not_hide_a_newer_virtual_service() {
     let mut catch_all = virtual_service("shop", PAY, "/", OPERATOR);
     catch_all["spec"]["http"][0]["match"] = json!([{"uri": {"regex": ".*"}}]);

@@ -10,6 +10,8 @@ use proto::waypoint as wire;
 
 use super::{Attached, Named, PolicyTable};
 use crate::index::budget::Charges;
+use crate::index::ingress::host_owners::is_trusted;
+use crate::index::ingress::istio_listeners::host_pattern;
 use crate::index::ingress::listeners::ResolvedGateway;
 use crate::index::ingress::workload::{GatewayWorkload, deployment_of};
 use crate::index::state::State;
@@ -106,20 +108,46 @@ fn by_listener<'s>(
     }
 
     let plan = &workload.listeners;
+    let mut trusted_lists = BTreeMap::<_, Vec<Named<'s>>>::new();
     for (name, servers) in &plan.objects {
-        let attached = Attached::to(state, Kind::IstioGateway, name);
-        if attached.is_empty() {
-            continue;
+        let policies = Attached::to(state, Kind::IstioGateway, name).whole;
+        let controlled =
+            BTreeSet::from_iter(servers.iter().flat_map(|server| plan.controlled_by(server)));
+        if is_trusted(state, gateway, &name.namespace) {
+            let lists = policies
+                .iter()
+                .filter(|(_, policy)| restricts_addresses(&policy.message));
+            for listener in &controlled {
+                trusted_lists
+                    .entry(*listener)
+                    .or_default()
+                    .extend(lists.clone());
+            }
         }
-        let controlled: BTreeSet<_> = servers
+        if !policies.is_empty() {
+            for listener in controlled {
+                by_listener
+                    .entry(listener.to_owned())
+                    .or_default()
+                    .extend(&policies);
+            }
+        }
+    }
+
+    // A tenant's listener takes clients from a wider one. It must not free them from the operator's address lists.
+    if trusted_lists.values().any(|lists| !lists.is_empty()) {
+        for listener in plan
+            .messages
             .iter()
-            .flat_map(|server| plan.controlled_by(server))
-            .collect();
-        for listener in controlled {
-            by_listener
-                .entry(listener.to_owned())
-                .or_default()
-                .extend(&attached.whole);
+            .filter(|listener| !trusted_lists.contains_key(listener.name.as_str()))
+        {
+            let mut wider = plan.covering(listener.target_port, host_pattern(&listener.hostname));
+            if let Some(lists) = wider.find_map(|wider| trusted_lists.get(wider.name.as_str())) {
+                by_listener
+                    .entry(listener.name.clone())
+                    .or_default()
+                    .extend(lists);
+            }
         }
     }
     by_listener
