@@ -36,7 +36,7 @@ const PATH_FRAGMENTS: [&str; 32] = [
     "=:@", "?",
 ];
 
-struct Envoy(Child);
+pub(crate) struct Envoy(Child);
 
 impl Envoy {
     /// Listens on `socket` and responds with the path that it would forward.
@@ -58,7 +58,7 @@ impl Envoy {
     }
 
     /// Listens on `socket`, with these settings of the HTTP connection manager.
-    fn start(socket: &Path, mut manager: Value, clusters: &[Value]) -> Self {
+    pub(crate) fn start(socket: &Path, mut manager: Value, clusters: &[Value]) -> Self {
         let types = "type.googleapis.com/envoy.extensions.filters";
         manager["@type"] =
             format!("{types}.network.http_connection_manager.v3.HttpConnectionManager").into();
@@ -77,7 +77,7 @@ impl Envoy {
         Self(command.spawn().unwrap())
     }
 
-    async fn connect(&mut self, socket: &Path) -> UnixStream {
+    pub(crate) async fn connect(&mut self, socket: &Path) -> UnixStream {
         loop {
             assert_eq!(self.0.try_wait().unwrap(), None, "Envoy has exited");
             match UnixStream::connect(socket).await {

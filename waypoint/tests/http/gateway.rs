@@ -6,6 +6,7 @@ mod manifests;
 mod pki;
 
 mod backends;
+mod envoy;
 mod external_auth;
 mod grpc_web;
 mod limits;

@@ -120,7 +120,7 @@ impl PathChange {
                 } else {
                     &*replaced
                 };
-                let is_path = result.starts_with('/') && !result.contains(['?', '#']);
+                let is_path = result.starts_with('/') && !result.contains('#');
                 (is_path.then_some(result)?, "")
             }
         };

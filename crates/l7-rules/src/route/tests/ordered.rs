@@ -172,7 +172,11 @@ fn regex_rewrite_preserves_the_query() {
     assert_eq!(rewritten("^/e(.*)", r"\1", "/e?a=1"), path("/e?a=1"));
     let no_path = path("the route's rewrite produced an invalid path");
     assert_eq!(rewritten("^/", "", "/a"), no_path);
-    assert_eq!(rewritten("b", "?", "/b"), no_path);
+    assert_eq!(rewritten("b", "#", "/b"), no_path);
+    assert_eq!(
+        rewritten("^/q/(.*)", r"/i?id=\1", "/q/5?a=1"),
+        path("/i?id=5&a=1")
+    );
     assert_eq!(
         rewritten("(a", "", "/a"),
         path("the route's rule is invalid: rewrite: path expression \"(a\": unclosed group")

@@ -191,8 +191,8 @@ pub(crate) fn check_substitution(text: &str, groups: usize) -> Result<(), String
             text.len()
         ));
     }
-    if text.contains(['?', '#']) {
-        return Err(format!("{text:?} must not contain ? or #"));
+    if text.contains('#') {
+        return Err(format!("{text:?} must not contain #"));
     }
     let mut rest = text.chars();
     while let Some(letter) = rest.next() {
@@ -279,7 +279,7 @@ mod tests {
         assert_eq!(count_groups("^/a/([^/]+)(/.*)$"), Ok(3));
         assert!(count_groups("(").is_err());
         assert_eq!(check_substitution(r"/b\2\\\0", 3), Ok(()));
-        for invalid in [r"\3", r"\x", "\\", "/a?b"] {
+        for invalid in [r"\3", r"\x", "\\", "/a#b"] {
             assert!(check_substitution(invalid, 3).is_err(), "{invalid}");
         }
     }
