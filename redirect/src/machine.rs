@@ -3,25 +3,29 @@
 //!
 //! The rules outlive the command and ztunnel, so connections are refused while ztunnel is down.
 
+mod host;
+
 use std::fmt::Display;
 use std::net::IpAddr;
 use std::num::NonZeroU16;
+use std::path::PathBuf;
 use std::str::FromStr;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, bail};
 use capture::Netns;
 use clap::{ArgAction, Args, Parser};
 use ipnet::IpNet;
 use ops::env_vars::split_list;
 
-use crate::rules::plan::{Dns, Exclusions, Families, MachineOptions, machine_plan};
+use self::host::Host;
+use crate::rules::plan::{Dns, Exclusions, Families, MachineOptions, Tunnels, machine_plan};
 use crate::rules::program;
 
 #[derive(Debug, Parser)]
 #[command(
     name = "redirect machine",
     about = "Captures the traffic of a machine outside the cluster for ztunnel in dedicated mode. Do not run it on a Kubernetes node",
-    after_help = "The exit status is 0 on success, 1 if the rules cannot be changed, 2 for a usage error."
+    after_help = "The exit status is 0 on success, 1 for a conflict or if the rules cannot be changed, 2 for a usage error."
 )]
 pub enum Arguments {
     /// Installs or updates the rules in this network namespace; open connections are not affected
@@ -52,6 +56,15 @@ pub struct Options {
     /// Whether IPv6 is captured; if not, IPv6 connections bypass all policies
     #[arg(long, env = "IPV6_ENABLED", default_value_t = true, action = ArgAction::Set)]
     ipv6: bool,
+    /// The ports that tunnels may reach, which ztunnel enforces: a list, `*` for all, or `auto` for all unless the machine has a firewall
+    #[arg(long, env = "TUNNEL_PORTS", value_name = "PORTS")]
+    tunnel_ports: Option<String>,
+    /// Report conflicts with the machine's own rules and routes, and install the rules nonetheless
+    #[arg(long, env = "IGNORE_CONFLICTS")]
+    ignore_conflicts: bool,
+    /// ztunnel's certificate directory. A machine that has a certificate has joined the mesh, so a conflict does not stop its capture
+    #[arg(long, env = "OUTPUT_CERTS", value_name = "DIR")]
+    certificates: Option<PathBuf>,
 }
 
 /// Values separated by commas. It may be empty.
@@ -104,6 +117,7 @@ impl From<&Options> for MachineOptions {
                 &options.exclude_outbound_ports,
                 &options.exclude_outbound_ip_ranges,
             ),
+            tunnels: Tunnels::Accepted,
         }
     }
 }
@@ -116,16 +130,59 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<String> {
     let netns = || Netns::current().context("own network namespace");
     Ok(match arguments {
         Arguments::Print(options) => machine_plan(&options.into()).to_string(),
-        Arguments::Apply(options) => {
-            program::apply(&netns()?, &machine_plan(&options.into()))
-                .context("installing the capture rules")?;
-            "the capture rules are installed".to_owned()
-        }
+        Arguments::Apply(options) => apply(&netns()?, options)?,
         Arguments::Remove => {
-            program::remove(&netns()?).context("removing the capture rules")?;
+            program::remove_machine(&netns()?).context("removing the capture rules")?;
             "the capture rules are removed".to_owned()
         }
     })
+}
+
+fn apply(netns: &Netns, options: &Options) -> anyhow::Result<String> {
+    let host = Host::read().context("reading the machine's rules and routes")?;
+    let mut report = Vec::from_iter(
+        host.conflicts
+            .iter()
+            .map(|conflict| format!("conflict: {conflict}")),
+    );
+
+    // Without its rules, a member of the mesh would accept and send plaintext.
+    let certificate = options
+        .certificates
+        .as_ref()
+        .map(|directory| directory.join("cert-chain.pem"));
+    let has_joined = host.is_captured || certificate.is_some_and(|file| file.exists());
+    if !(report.is_empty() || has_joined || options.ignore_conflicts) {
+        bail!(
+            "nothing was changed; resolve each conflict, or set IGNORE_CONFLICTS=true\n{}",
+            report.join("\n")
+        );
+    }
+
+    let mut plan = MachineOptions::from(options);
+    if !host.firewall.is_empty() {
+        let cause = format!(
+            "the firewall ({}) sees only port 15008 of a tunnel",
+            host.firewall.join(", ")
+        );
+        let remedy = "list the ports for the mesh in TUNNEL_PORTS, or set it to *";
+        match options.tunnel_ports.as_deref() {
+            Some("auto") => {
+                plan.tunnels = Tunnels::Dropped;
+                report.push(format!(
+                    "warning: {cause}, so that port is closed; {remedy}"
+                ));
+            }
+            None | Some("") => report.push(format!(
+                "warning: {cause}, so mesh workloads reach every port; {remedy}"
+            )),
+            Some(_) => {}
+        }
+    }
+
+    program::apply_machine(netns, &machine_plan(&plan)).context("installing the capture rules")?;
+    report.push("the capture rules are installed".to_owned());
+    Ok(report.join("\n"))
 }
 
 #[cfg(test)]

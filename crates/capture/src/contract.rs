@@ -51,6 +51,16 @@ pub const ROUTE_TABLE: u32 = 100;
 /// Priority of the routing rule that selects [`ROUTE_TABLE`].
 pub const RULE_PRIORITY: u32 = 32764;
 
+/// A machine's [`ROUTE_TABLE`]. Hosts often use 100 themselves.
+pub const MACHINE_ROUTE_TABLE: u32 = 15006;
+/// A machine's [`RULE_PRIORITY`]. It precedes the usual rules that route by source address.
+pub const MACHINE_RULE_PRIORITY: u32 = 90;
+/// Set on the connections to a machine that ztunnel's transparent listener has taken.
+pub const DIVERTED_MARK: Mark = Mark {
+    value: 0x112,
+    mask: 0xfff,
+};
+
 /// Kubelet probes are SNATed to this address, so that pods can distinguish them from other node traffic.
 pub const PROBE_SOURCE_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 7, 127);
 /// See [`PROBE_SOURCE_V4`].

@@ -220,6 +220,11 @@ pub fn domain_of(address: IpAddr) -> Domain {
     }
 }
 
+/// Sets `IP_TRANSPARENT` on a listener, so that it accepts the connections of a `tproxy` rule.
+pub fn set_transparent(listener: &impl AsFd) -> io::Result<()> {
+    SockRef::from(listener).set_ip_transparent_v4(true)
+}
+
 /// Clears `IP_TRANSPARENT` on a listener inherited from another process; see [`listen_at`] for the reason.
 pub fn clear_transparent(listener: &impl AsFd) -> io::Result<()> {
     SockRef::from(listener).set_ip_transparent_v4(false)

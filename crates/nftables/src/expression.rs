@@ -26,9 +26,15 @@ const META_OIFNAME: u32 = 7;
 const META_SKUID: u32 = 10;
 const META_NFPROTO: u32 = 15;
 const META_L4PROTO: u32 = 16;
+const CT_STATE: u32 = 0;
+const CT_STATUS: u32 = 2;
 const CT_MARK: u32 = 3;
 const CT_ZONE: u32 = 17;
 const IP_CT_DIR_ORIGINAL: u8 = 0;
+const CT_STATE_NEW: u32 = 1 << 3;
+const IPS_SRC_NAT: u32 = 1 << 4;
+const FIB_RESULT_ADDRTYPE: u32 = 3;
+const FIB_DADDR: u32 = 1 << 1;
 const NETWORK_HEADER: u32 = 1;
 const TRANSPORT_HEADER: u32 = 2;
 const INTERFACE_NAME_LENGTH: usize = 16;
@@ -43,10 +49,12 @@ const TCP_URGENT: u32 = 18;
 const SYN: u8 = 0x02;
 const ACK: u8 = 0x10;
 
+const NF_DROP: u32 = 0;
 const NF_ACCEPT: u32 = 1;
 const NFT_JUMP: u32 = -3i32 as u32;
 const NFT_RETURN: u32 = -5i32 as u32;
 const NFT_NAT_SNAT: u32 = 0;
+const NFT_NAT_DNAT: u32 = 1;
 const NFT_CMP_LTE: u32 = 3;
 const NFT_CMP_GTE: u32 = 5;
 
@@ -219,6 +227,39 @@ fn lower_match(condition: &Match, exprs: &mut Vec<Expression>) {
                 compare(CmpOp::Eq, tag.urgent.to_be_bytes()),
             ]);
         }
+        Match::NoSyn => {
+            exprs.extend(match_transport(Transport::Tcp));
+            exprs.extend([
+                payload(TRANSPORT_HEADER, TCP_FLAGS, 1),
+                bitwise_bytes([SYN], [0]),
+                compare(CmpOp::Eq, [0]),
+            ]);
+        }
+        Match::FromNetwork => {
+            exprs.extend([meta(META_IIFNAME), compare(CmpOp::Ne, interface("lo"))])
+        }
+        Match::LocalDestination => {
+            // destination register, result, flags
+            let lookup = [
+                number(1, REGISTER),
+                number(2, FIB_RESULT_ADDRTYPE),
+                number(3, FIB_DADDR),
+            ];
+            let local = u32::from(libc::RTN_LOCAL).to_ne_bytes();
+            exprs.extend([expression("fib", lookup), compare(CmpOp::Eq, local)]);
+        }
+        Match::NewConnection => exprs.extend(match_ct_flag(CT_STATE, CT_STATE_NEW)),
+        Match::SourceTranslated => exprs.extend(match_ct_flag(CT_STATUS, IPS_SRC_NAT)),
+        Match::Family(family) => exprs.extend(match_family(*family)),
+        Match::Tproxy(port) => {
+            exprs.extend(match_transport(Transport::Tcp));
+            // family, register of the port
+            let both_families = number(1, libc::NFPROTO_UNSPEC as u32);
+            exprs.extend([
+                immediate(port.to_be_bytes().to_vec()),
+                expression("tproxy", [both_families, number(3, REGISTER)]),
+            ]);
+        }
         Match::SocketOwner(uid) => {
             exprs.extend([meta(META_SKUID), compare(CmpOp::Eq, uid.to_ne_bytes())])
         }
@@ -229,6 +270,7 @@ fn lower_action(action: &Action, exprs: &mut Vec<Expression>) {
     match action {
         Action::Jump(chain) => exprs.push(verdict(vec![number(1, NFT_JUMP), text(2, chain)])),
         Action::Accept => exprs.push(verdict(vec![number(1, NF_ACCEPT)])),
+        Action::Drop => exprs.push(verdict(vec![number(1, NF_DROP)])),
         Action::Return => exprs.push(verdict(vec![number(1, NFT_RETURN)])),
         // register of the lowest port
         Action::Redirect(port) => {
@@ -266,19 +308,14 @@ fn lower_action(action: &Action, exprs: &mut Vec<Expression>) {
             exprs.extend(set_tcp(TCP_URGENT, &tag.urgent.to_be_bytes()));
         }
         Action::Masquerade => exprs.push(expression("masq", [])),
-        Action::Snat(address) => {
-            let family = match address {
-                IpAddr::V4(_) => libc::NFPROTO_IPV4,
-                IpAddr::V6(_) => libc::NFPROTO_IPV6,
-            };
-            // type, family, register of the lowest address
-            let nat = [
-                number(1, NFT_NAT_SNAT),
-                number(2, family as u32),
-                number(3, REGISTER),
-            ];
-            exprs.extend([immediate(octets(*address)), expression("nat", nat)]);
-        }
+        Action::Snat(address) => exprs.extend([
+            immediate(octets(*address)),
+            nat(NFT_NAT_SNAT, Family::of(*address)),
+        ]),
+        Action::KeepDestination(family) => exprs.extend([
+            load_address(*family, Side::Destination),
+            nat(NFT_NAT_DNAT, *family),
+        ]),
     }
 }
 
@@ -297,11 +334,18 @@ fn match_transport(transport: Transport) -> [Expression; 2] {
 }
 
 fn match_family(family: Family) -> [Expression; 2] {
-    let protocol = match family {
-        Family::V4 => libc::NFPROTO_IPV4,
-        Family::V6 => libc::NFPROTO_IPV6,
-    };
-    [meta(META_NFPROTO), compare(CmpOp::Eq, [protocol as u8])]
+    [meta(META_NFPROTO), compare(CmpOp::Eq, [nfproto(family)])]
+}
+
+fn nfproto(family: Family) -> u8 {
+    match family {
+        Family::V4 => libc::NFPROTO_IPV4 as u8,
+        Family::V6 => libc::NFPROTO_IPV6 as u8,
+    }
+}
+
+fn match_ct_flag(key: u32, flag: u32) -> [Expression; 3] {
+    [ct(key), bitwise(flag, 0), compare(CmpOp::Ne, [0; 4])]
 }
 
 fn match_address(address: IpAddr, side: Side, op: CmpOp) -> impl Iterator<Item = Expression> {
@@ -381,6 +425,12 @@ fn ct(key: u32) -> Expression {
 fn set_ct(key: u32) -> Expression {
     // key, source register
     expression("ct", [number(2, key), number(4, REGISTER)])
+}
+
+fn nat(kind: u32, family: Family) -> Expression {
+    // type, family, register of the lowest address
+    let family = number(2, nfproto(family).into());
+    expression("nat", [number(1, kind), family, number(3, REGISTER)])
 }
 
 fn payload(base: u32, offset: u32, length: u32) -> Expression {

@@ -7,6 +7,7 @@
 
 pub mod compat;
 mod expression;
+pub mod firewall;
 #[doc(hidden)]
 pub mod fuzzing;
 pub mod model;

@@ -120,12 +120,27 @@ pub enum Match {
     SocketOwner(u32),
     /// The packet that opens a TCP connection, with this tag.
     Syn(Tag),
+    /// A TCP packet without the SYN flag.
+    NoSyn,
+    /// The packet did not arrive on the loopback interface.
+    FromNetwork,
+    /// The destination is an address of this host.
+    LocalDestination,
+    /// Connection tracking has seen no reply yet.
+    NewConnection,
+    /// NAT has changed the connection's source.
+    SourceTranslated,
+    Family(Family),
+    /// Assigns a TCP packet to its transparent socket, or to the transparent listener on this port, without changing it.
+    /// Matches if there is one.
+    Tproxy(u16),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     Jump(&'static str),
     Accept,
+    Drop,
     Return,
     /// To this port of the same host.
     Redirect(u16),
@@ -137,6 +152,8 @@ pub enum Action {
     Zone(u16),
     /// Assigns only the original direction to a conntrack zone. Replies are looked up in the default zone.
     OriginalZone(u16),
+    /// Translates the destination to itself, so that later NAT chains leave the connection alone.
+    KeepDestination(Family),
     /// Rewrites the source.
     Snat(IpAddr),
     /// Rewrites the source to an address of the outgoing interface.
@@ -273,6 +290,14 @@ impl fmt::Display for Match {
             Self::ConnectionMark(op, Mark { value, mask }) => {
                 write!(f, "ct mark & {mask:#x} {}{value:#x}", equality(*op))
             }
+            Self::NoSyn => f.write_str("tcp flags & syn == 0"),
+            Self::FromNetwork => f.write_str("iifname != \"lo\""),
+            Self::LocalDestination => f.write_str("fib daddr type local"),
+            Self::NewConnection => f.write_str("ct state new"),
+            Self::SourceTranslated => f.write_str("ct status snat"),
+            Self::Family(Family::V4) => f.write_str("meta nfproto ipv4"),
+            Self::Family(Family::V6) => f.write_str("meta nfproto ipv6"),
+            Self::Tproxy(port) => write!(f, "meta l4proto tcp tproxy to :{port}"),
             Self::SocketOwner(uid) => write!(f, "meta skuid {uid}"),
             Self::Syn(tag) => write!(
                 f,
@@ -294,7 +319,9 @@ impl fmt::Display for Action {
         match self {
             Self::Jump(chain) => write!(f, "jump {chain}"),
             Self::Accept => f.write_str("accept"),
+            Self::Drop => f.write_str("drop"),
             Self::Return => f.write_str("return"),
+            Self::KeepDestination(family) => write!(f, "dnat {0} to {0} daddr", ip(*family)),
             Self::Redirect(port) => write!(f, "redirect to :{port}"),
             Self::MarkConnection(Mark { value, mask }) => {
                 write!(f, "ct mark set ct mark & {:#x} ^ {value:#x}", !mask)

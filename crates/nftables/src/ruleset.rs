@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Reads the kernel's nftables ruleset of family `inet` with netlink dumps.
+//! Reads the kernel's nftables ruleset with netlink dumps.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use netlink_bindings::nftables;
+use netlink_bindings::nftables::{self, Nfgenmsg};
 use netlink_bindings::utils::ErrorContext;
 use netlink_socket2::{NetlinkSocket, ReplyError};
 
@@ -14,9 +14,9 @@ use crate::model::{BaseChain, Family, Set};
 /// NFT_TABLE_F_DORMANT.
 const DORMANT: u32 = 1;
 /// NF_ACCEPT.
-const ACCEPT: u32 = 1;
+pub(crate) const ACCEPT: u32 = 1;
 
-/// The kernel's tables of family `inet`.
+/// The kernel's tables of one family.
 #[derive(Default)]
 pub(crate) struct Ruleset {
     pub(crate) tables: BTreeMap<String, KernelTable>,
@@ -77,24 +77,35 @@ impl From<BaseChain> for KernelBaseChain {
 }
 
 impl Ruleset {
+    /// Reads the family `inet`.
     pub(crate) fn read() -> Result<Self, NftError> {
+        Self::read_family(&inet())
+    }
+
+    pub(crate) fn read_family(family: &Nfgenmsg) -> Result<Self, NftError> {
         let mut socket = NetlinkSocket::new();
         let mut ruleset = Self::default();
         ruleset
-            .read_tables(&mut socket)
+            .read_tables(&mut socket, family)
             .map_err(read_error("tables"))?;
         ruleset
-            .read_chains(&mut socket)
+            .read_chains(&mut socket, family)
             .map_err(read_error("chains"))?;
-        ruleset.read_sets(&mut socket).map_err(read_error("sets"))?;
         ruleset
-            .read_rules(&mut socket)
+            .read_sets(&mut socket, family)
+            .map_err(read_error("sets"))?;
+        ruleset
+            .read_rules(&mut socket, family)
             .map_err(read_error("rules"))?;
         Ok(ruleset)
     }
 
-    fn read_tables(&mut self, socket: &mut NetlinkSocket) -> Result<(), ReplyError> {
-        let request = nftables::Request::new().op_gettable_dump(&inet());
+    fn read_tables(
+        &mut self,
+        socket: &mut NetlinkSocket,
+        family: &Nfgenmsg,
+    ) -> Result<(), ReplyError> {
+        let request = nftables::Request::new().op_gettable_dump(family);
         let mut replies = socket.request(&request)?;
         while let Some(reply) = replies.recv() {
             self.add_table(&reply?.1)?;
@@ -102,8 +113,12 @@ impl Ruleset {
         Ok(())
     }
 
-    fn read_chains(&mut self, socket: &mut NetlinkSocket) -> Result<(), ReplyError> {
-        let request = nftables::Request::new().op_getchain_dump(&inet());
+    fn read_chains(
+        &mut self,
+        socket: &mut NetlinkSocket,
+        family: &Nfgenmsg,
+    ) -> Result<(), ReplyError> {
+        let request = nftables::Request::new().op_getchain_dump(family);
         let mut replies = socket.request(&request)?;
         while let Some(reply) = replies.recv() {
             self.add_chain(&reply?.1)?;
@@ -111,8 +126,12 @@ impl Ruleset {
         Ok(())
     }
 
-    fn read_sets(&mut self, socket: &mut NetlinkSocket) -> Result<(), ReplyError> {
-        let request = nftables::Request::new().op_getset_dump(&inet());
+    fn read_sets(
+        &mut self,
+        socket: &mut NetlinkSocket,
+        family: &Nfgenmsg,
+    ) -> Result<(), ReplyError> {
+        let request = nftables::Request::new().op_getset_dump(family);
         let mut replies = socket.request(&request)?;
         while let Some(reply) = replies.recv() {
             self.add_set(&reply?.1)?;
@@ -120,8 +139,12 @@ impl Ruleset {
         Ok(())
     }
 
-    fn read_rules(&mut self, socket: &mut NetlinkSocket) -> Result<(), ReplyError> {
-        let request = nftables::Request::new().op_getrule_dump(&inet());
+    fn read_rules(
+        &mut self,
+        socket: &mut NetlinkSocket,
+        family: &Nfgenmsg,
+    ) -> Result<(), ReplyError> {
+        let request = nftables::Request::new().op_getrule_dump(family);
         let mut replies = socket.request(&request)?;
         while let Some(reply) = replies.recv() {
             self.add_rule(&reply?.1)?;

@@ -4,7 +4,7 @@
 //! Covers both backends and both families, without the iptables binary. Istio's native nftables mode needs nothing
 //! here: it uses the same table names as we do, so [`super::nftables::apply`] replaces its tables.
 
-mod legacy;
+pub(crate) mod legacy;
 
 use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
@@ -19,6 +19,8 @@ use crate::rules::nftables::{NftError, compat};
 
 /// The chains of a pod. Sidecars have `ISTIO_OUTPUT` too, so only a table with the first one counts.
 pub(crate) const POD_CHAINS: &[&str] = &["ISTIO_PRERT", "ISTIO_OUTPUT"];
+/// The chain of Istio's sidecar on a machine.
+pub(crate) const SIDECAR_CHAINS: &[&str] = &["ISTIO_OUTPUT"];
 /// The chain that rewrites the source of probes on the node.
 pub(crate) const HOST_CHAINS: &[&str] = &["ISTIO_POSTRT"];
 /// In deletion order: `nat` first, so that nothing is redirected while the marks are missing.
@@ -55,7 +57,7 @@ pub(crate) struct IstioRules {
 }
 
 impl IstioRules {
-    /// `chains` is [`POD_CHAINS`] or [`HOST_CHAINS`].
+    /// `chains` is [`POD_CHAINS`], [`SIDECAR_CHAINS`] or [`HOST_CHAINS`].
     pub(crate) fn find(chains: &'static [&'static str]) -> Result<Self, IptablesError> {
         let mut tables = Vec::new();
         for family in [Family::V4, Family::V6] {
@@ -138,7 +140,7 @@ fn try_lock(path: &Path) -> io::Result<Option<File>> {
     }
 }
 
-fn version(family: Family) -> Version {
+pub(crate) fn version(family: Family) -> Version {
     match family {
         Family::V4 => Version::V4,
         Family::V6 => Version::V6,

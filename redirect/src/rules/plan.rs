@@ -29,7 +29,7 @@ use capture::contract::{
 
 pub(crate) use self::host::tag_plan;
 pub use self::host::{HostOptions, TAG_TABLE, host_plan, probe_set};
-pub use self::machine::{Exclusions, MachineOptions, machine_plan};
+pub use self::machine::{Exclusions, MachineOptions, Tunnels, machine_plan, machine_routing};
 pub use self::skipped::Skipped;
 use crate::rules::model::{
     Action, BaseChain, Chain, ChainKind, CmpOp, Family, Hook, Match, Rule, Table, Transport,
@@ -257,7 +257,6 @@ fn nat_table(options: &PodOptions) -> Table {
     }
 
     let mut output: Vec<_> = families
-        .clone()
         .map(|family| {
             rule(
                 [
@@ -268,7 +267,23 @@ fn nat_table(options: &PodOptions) -> Table {
             )
         })
         .collect();
-    if options.dns == Dns::Captured {
+    output.extend(outbound_rules(
+        options.families,
+        options.dns,
+        &options.skipped,
+    ));
+    Table {
+        name: NAT_TABLE,
+        sets: Vec::new(),
+        chains: pod_chains([ChainKind::Nat, ChainKind::Nat], -100, prerouting, output),
+    }
+}
+
+/// Redirects DNS queries and outbound connections.
+fn outbound_rules(captured: Families, dns: Dns, skipped: &Skipped) -> Vec<Rule> {
+    let families = families(captured);
+    let mut output = Vec::new();
+    if dns == Dns::Captured {
         output.push(rule(
             [
                 Match::OutInterface(CmpOp::Ne, "lo".into()),
@@ -305,7 +320,7 @@ fn nat_table(options: &PodOptions) -> Table {
             Action::Accept,
         )
     }));
-    output.extend(options.skipped.outbound_rules());
+    output.extend(skipped.outbound_rules());
     output.extend(families.map(|family| {
         rule(
             [
@@ -316,23 +331,23 @@ fn nat_table(options: &PodOptions) -> Table {
             Action::Redirect(OUTBOUND_PORT),
         )
     }));
-    Table {
-        name: NAT_TABLE,
-        sets: Vec::new(),
-        chains: pod_chains([ChainKind::Nat, ChainKind::Nat], -100, prerouting, output),
-    }
+    output
 }
 
-fn raw_table(dns: Dns) -> Table {
-    let mut prerouting = Vec::new();
-    let mut output = vec![rule(
+fn original_source_zone() -> Rule {
+    rule(
         [
             Match::OutInterface(CmpOp::Eq, "lo".into()),
             Match::Transport(Transport::Tcp),
             Match::PacketMark(CmpOp::Eq, ORIGINAL_SOURCE_MARK),
         ],
         Action::OriginalZone(ORIGINAL_SOURCE_ZONE),
-    )];
+    )
+}
+
+fn raw_table(dns: Dns) -> Table {
+    let mut prerouting = Vec::new();
+    let mut output = vec![original_source_zone()];
     if dns == Dns::Captured {
         prerouting.push(rule(
             [

@@ -18,6 +18,8 @@ use crate::rules::plan::{Families, HostOptions, POD_TABLES, PodPlan, TAG_TABLE};
 use crate::rules::routes::RouteError;
 use crate::rules::{conntrack, dns_listener, nftables, plan, routes};
 
+const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
+
 #[derive(Debug, thiserror::Error)]
 pub enum ProgramError {
     #[error(transparent)]
@@ -137,8 +139,25 @@ pub fn remove(netns: &Netns) -> Result<(), ProgramError> {
     in_netns(netns, || {
         IstioRules::find(POD_CHAINS)?.delete()?;
         nftables::remove(&POD_TABLES)?;
-        routes::remove(&[plan::routing(Family::V4), plan::routing(Family::V6)])?;
+        routes::remove(&FAMILIES.map(plan::routing))?;
         Ok(())
+    })
+}
+
+/// Applies a machine's plan, and removes the routing that earlier releases gave a machine.
+pub fn apply_machine(netns: &Netns, plan: &PodPlan) -> Result<(), ProgramError> {
+    apply(netns, plan)?;
+    in_netns(netns, || {
+        Ok(routes::remove_if_selected(&FAMILIES.map(plan::routing))?)
+    })
+}
+
+/// Removes the rules of this and of earlier releases from a machine, and nothing else.
+pub fn remove_machine(netns: &Netns) -> Result<(), ProgramError> {
+    in_netns(netns, || {
+        nftables::remove(&POD_TABLES)?;
+        routes::remove(&FAMILIES.map(plan::machine_routing))?;
+        Ok(routes::remove_if_selected(&FAMILIES.map(plan::routing))?)
     })
 }
 

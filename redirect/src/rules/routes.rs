@@ -2,8 +2,10 @@
 //! Policy routing for marked replies: the ip rule and its local route, in the calling thread's network namespace.
 //! Blocking. Each address family is handled separately, so that a missing one does not block the other.
 
+use std::future::ready;
 use std::io;
 
+use futures_util::TryStreamExt as _;
 use netlink_packet_core::ErrorMessage;
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteScope, RouteType};
@@ -52,6 +54,90 @@ pub fn remove(routing: &[Routing]) -> Result<(), RouteError> {
         }
         Ok(())
     })
+}
+
+/// Like [`remove`], but only where the rule exists. Without it, the same route in that table is another program's.
+pub fn remove_if_selected(routing: &[Routing]) -> Result<(), RouteError> {
+    with_rtnetlink(async |handle| {
+        for routing in routing {
+            match find_rules(&handle, *routing).await {
+                Ok(rules) if rules.is_empty() => {}
+                Ok(_) => remove_family(&handle, *routing).await?,
+                Err(error) if error.is_absent_family() => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    })
+}
+
+/// What other programs have set up that would interfere with a [`Routing`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RouteConflict {
+    #[error("the {family} routing table {table} has other routes")]
+    Table { family: Family, table: u32 },
+    #[error(
+        "the {family} routing rule with priority {priority} selects the packet mark {mark:#x}, which the mesh uses"
+    )]
+    Mark {
+        family: Family,
+        priority: u32,
+        mark: u32,
+    },
+}
+
+/// Finds other routes in the table, and other rules that select packets with one of these marks.
+pub fn conflicts(routing: &[Routing], marks: &[u32]) -> Result<Vec<RouteConflict>, RouteError> {
+    with_rtnetlink(async |handle| {
+        let mut found = Vec::new();
+        for routing in routing {
+            match family_conflicts(&handle, *routing, marks).await {
+                Err(error) if error.is_absent_family() => {}
+                conflicts => found.extend(conflicts?),
+            }
+        }
+        Ok(found)
+    })
+}
+
+async fn family_conflicts(
+    handle: &Handle,
+    routing: Routing,
+    marks: &[u32],
+) -> Result<Vec<RouteConflict>, RouteError> {
+    let Routing { family, table, .. } = routing;
+    let mut found = Vec::new();
+    if !table_routes(handle, routing)
+        .await?
+        .iter()
+        .all(is_local_default)
+    {
+        found.push(RouteConflict::Table { family, table });
+    }
+
+    for rule in all_rules(handle, family).await? {
+        let (mut priority, mut value, mut mask) = (0, None, u32::MAX);
+        for attribute in &rule.attributes {
+            match attribute {
+                RuleAttribute::Priority(number) => priority = *number,
+                RuleAttribute::FwMark(number) => value = Some(*number),
+                RuleAttribute::FwMask(number) => mask = *number,
+                _ => {}
+            }
+        }
+        // An inverted rule, as a VPN has, treats our packets like unmarked ones.
+        let is_ours = (value, mask) == (Some(routing.mark), routing.mask);
+        if is_ours || rule.header.flags.contains(RuleFlags::Invert) {
+            continue;
+        }
+        let selected = marks.iter().find(|mark| Some(**mark & mask) == value);
+        found.extend(selected.map(|&mark| RouteConflict::Mark {
+            family,
+            priority,
+            mark,
+        }));
+    }
+    Ok(found)
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -128,27 +214,28 @@ async fn remove_family(handle: &Handle, routing: Routing) -> Result<(), RouteErr
 }
 
 async fn find_rules(handle: &Handle, routing: Routing) -> Result<Vec<RuleMessage>, RouteError> {
-    let mut found = Vec::new();
-    let version = match routing.family {
+    let mut rules = all_rules(handle, routing.family).await?;
+    rules.retain(|rule| {
+        let has = |attribute: &RuleAttribute| rule.attributes.contains(attribute);
+        has(&RuleAttribute::Priority(routing.priority))
+            && has(&RuleAttribute::FwMark(routing.mark))
+            && has(&RuleAttribute::FwMask(routing.mask))
+            && rule_table(rule) == routing.table
+            && has_no_other_condition(rule)
+    });
+    Ok(rules)
+}
+
+async fn all_rules(handle: &Handle, family: Family) -> Result<Vec<RuleMessage>, RouteError> {
+    let version = match family {
         Family::V4 => IpVersion::V4,
         Family::V6 => IpVersion::V6,
     };
-    let mut rules = handle.rule().get(version).execute();
-    while let Some(rule) = next(&mut rules)
+    let rules = handle.rule().get(version).execute();
+    rules
+        .try_collect()
         .await
-        .map_err(netlink_error("reading rules", routing.family))?
-    {
-        let has = |attribute: &RuleAttribute| rule.attributes.contains(attribute);
-        if has(&RuleAttribute::Priority(routing.priority))
-            && has(&RuleAttribute::FwMark(routing.mark))
-            && has(&RuleAttribute::FwMask(routing.mask))
-            && rule_table(&rule) == routing.table
-            && has_no_other_condition(&rule)
-        {
-            found.push(rule);
-        }
-    }
-    Ok(found)
+        .map_err(netlink_error("reading rules", family))
 }
 
 /// A rule with further conditions is not ours, and does not cover all marked packets.
@@ -173,22 +260,24 @@ fn has_no_other_condition(rule: &RuleMessage) -> bool {
 }
 
 async fn find_routes(handle: &Handle, routing: Routing) -> Result<Vec<RouteMessage>, RouteError> {
+    let mut routes = table_routes(handle, routing).await?;
+    routes.retain(is_local_default);
+    Ok(routes)
+}
+
+fn is_local_default(route: &RouteMessage) -> bool {
+    route.header.kind == RouteType::Local && route.header.destination_prefix_length == 0
+}
+
+async fn table_routes(handle: &Handle, routing: Routing) -> Result<Vec<RouteMessage>, RouteError> {
     let mut filter = RouteMessage::default();
     filter.header.address_family = address_family(routing.family);
-    let mut found = Vec::new();
-    let mut routes = handle.route().get(filter).execute();
-    while let Some(route) = next(&mut routes)
+    let routes = handle.route().get(filter).execute();
+    let in_table = routes.try_filter(|route| ready(route_table(route) == routing.table));
+    in_table
+        .try_collect()
         .await
-        .map_err(netlink_error("reading routes", routing.family))?
-    {
-        if route_table(&route) == routing.table
-            && route.header.kind == RouteType::Local
-            && route.header.destination_prefix_length == 0
-        {
-            found.push(route);
-        }
-    }
-    Ok(found)
+        .map_err(netlink_error("reading routes", routing.family))
 }
 
 fn rule(routing: Routing) -> RuleMessage {
@@ -249,7 +338,8 @@ fn route_table(route: &RouteMessage) -> u32 {
 
 async fn loopback_index(handle: &Handle) -> Result<u32, RouteError> {
     let mut links = handle.link().get().match_name("lo".to_owned()).execute();
-    let link = next(&mut links)
+    let link = links
+        .try_next()
         .await
         .map_err(netlink_error("finding the loopback interface", Family::V4))?;
     link.map(|link| link.header.index).ok_or_else(|| {
@@ -276,12 +366,6 @@ fn netlink_error(
         family,
         cause,
     }
-}
-
-async fn next<T>(
-    stream: &mut (impl futures_util::TryStream<Ok = T, Error = rtnetlink::Error> + Unpin),
-) -> Result<Option<T>, rtnetlink::Error> {
-    futures_util::TryStreamExt::try_next(stream).await
 }
 
 /// Runs rtnetlink requests on a dedicated runtime, because sockets belong to the namespace of the thread that opens

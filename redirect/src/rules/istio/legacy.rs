@@ -13,6 +13,9 @@ use capture::xtables::{Table, Version};
 /// Offsets in `struct xt_entry_target`.
 const TARGET_NAME: Range<usize> = 2..31;
 const TARGET_DATA: usize = 32;
+/// Verdicts of a standard target.
+const ACCEPT: i32 = -libc::NF_ACCEPT - 1;
+const RETURN: i32 = -libc::NF_REPEAT - 1;
 
 struct Entry<'a> {
     bytes: Range<usize>,
@@ -20,6 +23,8 @@ struct Entry<'a> {
     chain: Option<&'a str>,
     /// Where the verdict is stored, and the offset at which packets continue.
     jump: Option<(usize, usize)>,
+    /// The verdict of a standard target.
+    verdict: Option<i32>,
 }
 
 /// Returns the `chains` that are non-empty and are the target of a jump, or `None` if `chains[0]` does not exist.
@@ -35,6 +40,24 @@ pub(super) fn active_chains(
         .filter_map(|entry| jump_target(&entries, entry));
     let active = targets.filter(|name| chains.contains(name) && size(*name) > 2);
     Ok((size(chains[0]) > 0).then(|| active.map(str::to_owned).collect()))
+}
+
+/// Whether `INPUT` has a rule, or a policy other than `ACCEPT`.
+pub(crate) fn filters_input(table: &Table, version: Version) -> bool {
+    const INPUT: usize = libc::NF_INET_LOCAL_IN as usize;
+    let (first, policy) = (table.hook_entry[INPUT], table.underflow[INPUT]);
+    let policy_entry = parse_entry(&table.entries, policy as usize, version, None);
+    first != policy || policy_entry.is_none_or(|entry| entry.verdict != Some(ACCEPT))
+}
+
+/// The number of entries of a user-defined chain that do not return.
+pub(crate) fn rule_count(table: &Table, version: Version, chain: &str) -> io::Result<usize> {
+    let entries = parse_entries(table, version)?;
+    let rules = entries
+        .iter()
+        .filter(|entry| entry.chain == Some(chain))
+        .skip(1);
+    Ok(rules.filter(|entry| entry.verdict != Some(RETURN)).count())
 }
 
 /// The table without these chains and the jumps to them.
@@ -103,11 +126,14 @@ fn parse_entry<'a>(
         bytes: start..end,
         chain,
         jump: None,
+        verdict: None,
     };
     match text(&target[TARGET_NAME]) {
         "ERROR" => entry.chain = Some(text(data)),
         "" => {
-            let to = usize::try_from(i32::from_ne_bytes(*data.first_chunk()?));
+            let verdict = i32::from_ne_bytes(*data.first_chunk()?);
+            let to = usize::try_from(verdict);
+            entry.verdict = Some(verdict);
             entry.jump = to.ok().map(|to| (target_start + TARGET_DATA, to));
         }
         _ => {}

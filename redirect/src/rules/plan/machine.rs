@@ -1,14 +1,27 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The capture plan of a machine outside the cluster: a pod's plan, with exclusions and without kubelet probes.
+//! The capture plan of a machine outside the cluster. It captures outbound traffic as a pod's plan does, and differs where
+//! a host differs from a pod:
+//!
+//! - It has a firewall. Inbound plaintext is diverted with `tproxy`, which leaves the port for the firewall to check.
+//! - It forwards the traffic of containers. Only connections to its own addresses are captured, also those to a published
+//!   port, whose DNAT then applies to ztunnel's connection.
+//! - It has its own routing tables and rules.
 
-use capture::contract::{NAT_TABLE, OUTBOUND_PORT};
+use capture::contract::{
+    CONNECTION_MARK, DIVERTED_MARK, INBOUND_HBONE_PORT, INBOUND_PLAINTEXT_PORT,
+    MACHINE_ROUTE_TABLE, MACHINE_RULE_PRIORITY, MANGLE_TABLE, NAT_TABLE, ORIGINAL_SOURCE_MARK,
+    OUTBOUND_PORT, PACKET_MARK, RAW_TABLE,
+};
 use ipnet::IpNet;
 
 use super::{
-    Dns, Families, Inbound, OUTPUT, PREROUTING, PodOptions, PodPlan, Skipped, pod_plan, rule,
+    DNS_ZONE, Dns, Families, PodPlan, Routing, Skipped, families, original_source_zone,
+    outbound_rules, pod_chains, routing, rule,
 };
-use crate::rules::model::{Action, CmpOp, Match, Rule, Transport};
-use crate::rules::probes::ProbeOptions;
+use crate::rules::model::{Action, ChainKind, CmpOp, Family, Match, Rule, Table, Transport};
+
+/// One before the priority of iptables, so that a container runtime's DNAT comes later.
+const NAT_PRIORITY: i32 = -101;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MachineOptions {
@@ -16,6 +29,14 @@ pub struct MachineOptions {
     pub dns: Dns,
     pub inbound: Exclusions,
     pub outbound: Exclusions,
+    pub tunnels: Tunnels,
+}
+
+/// Whether peers can open HBONE tunnels to the machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Tunnels {
+    Accepted,
+    Dropped,
 }
 
 /// TCP connections that are not captured.
@@ -37,41 +58,152 @@ impl Exclusions {
 }
 
 pub fn machine_plan(options: &MachineOptions) -> PodPlan {
-    let mut plan = pod_plan(&PodOptions {
-        families: options.families,
-        inbound: Inbound::Captured,
-        dns: options.dns,
-        outbound_interfaces: Vec::new(),
-        probes: ProbeOptions::default(),
-        skipped: Skipped::default(),
-    });
-    let nat = plan
-        .tables
-        .iter_mut()
-        .filter(|table| table.name == NAT_TABLE);
-    for chain in nat.flat_map(|table| &mut table.chains) {
-        let rules = &mut chain.rules;
-        rules.retain(|rule| !exempts_probes(rule));
-        match chain.name {
-            PREROUTING => drop(rules.splice(..0, options.inbound.rules(Match::SourceRange))),
-            OUTPUT => {
-                // After the DNS rules, because the DNS server may be in an excluded range.
-                let redirects = |rule: &Rule| rule.action == Action::Redirect(OUTBOUND_PORT);
-                let at = rules.iter().position(redirects).unwrap_or(rules.len());
-                rules.splice(at..at, options.outbound.rules(Match::DestinationRange));
-            }
-            _ => {}
-        }
+    PodPlan {
+        tables: vec![
+            mangle_table(options),
+            nat_table(options),
+            raw_table(options.dns),
+        ],
+        routing: families(options.families).map(machine_routing).collect(),
     }
-    plan
 }
 
-/// No node protects the source address of kubelet probes here, so any neighbour could use it to bypass policy.
-fn exempts_probes(rule: &Rule) -> bool {
-    matches!(
-        rule.matches.first(),
-        Some(Match::Source(CmpOp::Eq, _) | Match::Destination(CmpOp::Eq, _) | Match::Syn(_))
-    )
+/// A machine's routing rule of one family.
+pub fn machine_routing(family: Family) -> Routing {
+    Routing {
+        priority: MACHINE_RULE_PRIORITY,
+        table: MACHINE_ROUTE_TABLE,
+        ..routing(family)
+    }
+}
+
+/// Matches the first packet of a plaintext connection to the machine.
+fn inbound_plaintext(family: Family) -> [Match; 5] {
+    [
+        Match::Family(family),
+        Match::NewConnection,
+        Match::FromNetwork,
+        Match::DestinationPort(Transport::Tcp, CmpOp::Ne, INBOUND_HBONE_PORT),
+        Match::LocalDestination,
+    ]
+}
+
+fn mangle_table(options: &MachineOptions) -> Table {
+    let diverted = || Match::ConnectionMark(CmpOp::Eq, DIVERTED_MARK);
+    let to_application = || Match::ConnectionMark(CmpOp::Eq, CONNECTION_MARK);
+    let tproxy = || Match::Tproxy(INBOUND_PLAINTEXT_PORT);
+
+    let mut prerouting = vec![
+        // A container's replies to ztunnel, which connects from the client's address.
+        rule([to_application(), Match::FromNetwork], Action::RestoreMark),
+        // NAT changes the source port if a recent connection of ztunnel had the same. `tproxy` would look up the old one.
+        rule(
+            [diverted(), Match::SourceTranslated, Match::NoSyn],
+            Action::Accept,
+        ),
+        // Every packet, or a SYN cookie would be answered by the application's own listener.
+        rule([diverted(), tproxy()], Action::Accept),
+        rule([diverted()], Action::Drop),
+    ];
+    if options.tunnels == Tunnels::Dropped {
+        let hbone = Match::DestinationPort(Transport::Tcp, CmpOp::Eq, INBOUND_HBONE_PORT);
+        let matches = [
+            Match::NewConnection,
+            Match::FromNetwork,
+            hbone,
+            Match::LocalDestination,
+        ];
+        prerouting.push(rule(matches, Action::Drop));
+    }
+    prerouting.extend(options.inbound.rules(Match::SourceRange));
+    prerouting.extend(families(options.families).map(|family| {
+        Rule {
+            matches: inbound_plaintext(family)
+                .into_iter()
+                .chain([tproxy()])
+                .collect(),
+            action: Action::MarkConnection(DIVERTED_MARK),
+        }
+    }));
+
+    let output = vec![
+        rule(
+            [Match::PacketMark(CmpOp::Eq, ORIGINAL_SOURCE_MARK)],
+            Action::MarkConnection(CONNECTION_MARK),
+        ),
+        // Only the application's replies: ztunnel's own packets may have to reach a container.
+        rule(
+            [to_application(), Match::PacketMark(CmpOp::Ne, PACKET_MARK)],
+            Action::RestoreMark,
+        ),
+    ];
+    Table {
+        name: MANGLE_TABLE,
+        sets: Vec::new(),
+        chains: pod_chains(
+            [ChainKind::Filter, ChainKind::Route],
+            -150,
+            prerouting,
+            output,
+        ),
+    }
+}
+
+fn nat_table(options: &MachineOptions) -> Table {
+    let mut prerouting = Vec::from_iter(options.inbound.rules(Match::SourceRange));
+    for family in families(options.families) {
+        let diverted = Match::ConnectionMark(CmpOp::Eq, DIVERTED_MARK);
+        prerouting.push(rule(
+            [Match::Family(family), diverted],
+            Action::KeepDestination(family),
+        ));
+        // `tproxy` found no transparent listener: ztunnel is down and the connection is refused, or it is an older one.
+        prerouting.push(rule(
+            inbound_plaintext(family),
+            Action::Redirect(INBOUND_PLAINTEXT_PORT),
+        ));
+    }
+
+    // After the DNS rules, because the DNS server may be in an excluded range.
+    let mut output = outbound_rules(options.families, options.dns, &Skipped::default());
+    let redirects = |rule: &Rule| rule.action == Action::Redirect(OUTBOUND_PORT);
+    let at = output.iter().position(redirects).unwrap_or(output.len());
+    output.splice(at..at, options.outbound.rules(Match::DestinationRange));
+
+    Table {
+        name: NAT_TABLE,
+        sets: Vec::new(),
+        chains: pod_chains(
+            [ChainKind::Nat, ChainKind::Nat],
+            NAT_PRIORITY,
+            prerouting,
+            output,
+        ),
+    }
+}
+
+/// Unlike in a pod, DNS replies stay in the default zone, where the queries of containers are tracked.
+fn raw_table(dns: Dns) -> Table {
+    let mut output = vec![original_source_zone()];
+    if dns == Dns::Captured {
+        output.push(rule(
+            [
+                Match::DestinationPort(Transport::Udp, CmpOp::Eq, 53),
+                Match::PacketMark(CmpOp::Eq, PACKET_MARK),
+            ],
+            Action::OriginalZone(DNS_ZONE),
+        ));
+    }
+    Table {
+        name: RAW_TABLE,
+        sets: Vec::new(),
+        chains: pod_chains(
+            [ChainKind::Filter, ChainKind::Filter],
+            -300,
+            Vec::new(),
+            output,
+        ),
+    }
 }
 
 #[cfg(test)]
@@ -89,10 +221,14 @@ mod tests {
             dns: Dns::Captured,
             inbound: exclusions(22, "192.0.2.0/24"),
             outbound: exclusions(2049, "2001:db8::/32"),
+            tunnels: Tunnels::Accepted,
         });
         let text = plan.to_string();
         let mut rest = text.as_str();
         for part in [
+            "tcp dport 22 counter accept",
+            "ip saddr 192.0.2.0/24 counter accept",
+            "tproxy to :15006 counter ct mark set",
             "tcp dport 22 counter accept",
             "ip saddr 192.0.2.0/24 counter accept",
             "redirect to :15006",
@@ -106,6 +242,7 @@ mod tests {
                 .unwrap_or_else(|| panic!("{part} in {text}"))
                 .1;
         }
+        // No node protects the source address of kubelet probes here, so any neighbour could use it to bypass policy.
         assert!(
             !text.contains("169.254") && !text.contains("fd16:"),
             "{text}"
