@@ -185,6 +185,7 @@ fn record_history(times: usize) {
                 method: "GET",
                 authority: "cart.shop.svc.cluster.local",
                 path: black_box(path),
+                query: None,
                 headers: &headers,
                 jwt: None,
                 assumption: None,

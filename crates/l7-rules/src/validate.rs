@@ -212,7 +212,9 @@ fn check_framing(headers: &HeaderMap) -> Result<(), InvalidRequest> {
             return Err(InvalidRequest::TransferCoding);
         }
     }
-    let mut expected = headers.get_all(header::EXPECT).iter();
+    // An empty value lists no expectation.
+    let expected = headers.get_all(header::EXPECT).into_iter();
+    let mut expected = expected.filter(|value| !value.is_empty());
     if expected.any(|value| !value.as_bytes().eq_ignore_ascii_case(b"100-continue")) {
         return Err(InvalidRequest::Expectation);
     }

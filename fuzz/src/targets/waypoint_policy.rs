@@ -64,6 +64,7 @@ fn check_request(settings: &Settings, identity: &SpiffeId, text: &str) {
             method,
             authority,
             path,
+query: None,
             headers: &headers,
             jwt: None,
             assumption: None,

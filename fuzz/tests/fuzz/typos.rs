@@ -175,6 +175,7 @@ fn at_waypoint(resources: &[ResourceChange], callers: &[SpiffeId]) -> Vec<(Strin
                     method,
                     authority: "web",
                     path: "/",
+                    query: None,
                     headers: &head.headers,
                     jwt: None,
                     assumption: None,

@@ -170,6 +170,7 @@ fn evaluate(
             method: head.method.as_str(),
             authority: &authority,
             path: &path,
+            query: head.uri.query(),
             headers: &head.headers,
             jwt: claims,
             assumption: None,

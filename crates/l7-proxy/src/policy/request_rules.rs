@@ -117,6 +117,7 @@ impl<'x> EndpointRules<'x> {
                 method: request.method.as_str(),
                 authority: request.authority,
                 path,
+                query: request.query,
                 headers: request.headers,
                 jwt: credentials.claims.as_deref(),
                 assumption: None,

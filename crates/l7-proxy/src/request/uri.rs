@@ -45,6 +45,7 @@ impl NormalizedUri {
             method: head.method.as_str(),
             authority: &self.authority,
             path: &self.path,
+            query: self.query.as_deref(),
             headers: &head.headers,
             jwt: jwt.map(|jwt| &jwt.claims),
             assumption: None,

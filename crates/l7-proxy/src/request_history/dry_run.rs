@@ -179,6 +179,7 @@ impl AccessRecord {
                     method,
                     authority,
                     path,
+                    query: None,
                     headers: &NO_HEADERS,
                     jwt: None,
                     assumption: Some(assumption),

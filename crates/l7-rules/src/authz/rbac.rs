@@ -76,6 +76,8 @@ pub struct RequestAttrs<'r> {
     pub authority: &'r str,
     /// Normalized, without the query.
     pub path: &'r str,
+    /// Without the `?`.
+    pub query: Option<&'r str>,
     pub headers: &'r HeaderMap,
     /// The claims of the request's verified JWT.
     pub jwt: Option<&'r Map<String, Value>>,

@@ -32,7 +32,9 @@ fn message(text: &str) -> Message {
 }
 
 fn header(line: &str) -> (HeaderName, HeaderValue) {
-    let (name, value) = line.split_once(": ").unwrap_or((line, ""));
+    let (name, value) = line
+        .split_once(": ")
+        .unwrap_or((line.trim_end_matches(':'), ""));
     (name.parse().unwrap(), value.parse().unwrap())
 }
 
@@ -125,6 +127,7 @@ fn ambiguous_framing_headers_are_rejected() {
         );
     }
     check(&with("Expect: 100-Continue"), Ok(("x", "/", None)));
+    check(&with("Expect: "), Ok(("x", "/", None)));
     check(&with("Expect: 200-ok"), Err(InvalidRequest::Expectation));
     for name in [
         "Host",

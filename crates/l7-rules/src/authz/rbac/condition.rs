@@ -37,6 +37,8 @@ enum HttpAttribute {
     Host(Comparison, Box<[Pattern]>),
     Method(Box<[Pattern]>),
     Path(Comparison, Box<[Pattern]>),
+    /// The path with the query, as in `:path`.
+    Target(Box<[Pattern]>),
     Header(HeaderName, Comparison, Box<[Pattern]>),
     /// Issuer and subject.
     Principal(Box<[(Pattern, Pattern)]>),
@@ -125,9 +127,15 @@ impl Condition {
             }
             Wire::RequestHeader => {
                 let name = key()?;
-                let parsed = name.parse::<HeaderName>();
-                let parsed = parsed.map_err(|_| format!("{name:?} is not a valid header name"))?;
-                Attribute::Http(HttpAttribute::Header(parsed, comparison, texts()?))
+                Attribute::Http(match name {
+                    ":authority" => HttpAttribute::Header(http::header::HOST, comparison, texts()?),
+                    ":method" => HttpAttribute::Method(texts()?),
+                    ":path" => HttpAttribute::Target(texts()?),
+                    _ => {
+                        let invalid = |_| format!("{name:?} is not a valid header name");
+                        HttpAttribute::Header(name.parse().map_err(invalid)?, comparison, texts()?)
+                    }
+                })
             }
             Wire::RequestPrincipal => {
                 require_values(condition.request_principals.len())?;
@@ -251,12 +259,12 @@ impl Attribute {
 }
 
 impl HttpAttribute {
-    /// Whether it depends on the request's headers or JWT.
+    /// Whether it depends on the request's query, headers or JWT.
     fn uses_headers(&self) -> bool {
         match self {
             Self::Host(..) | Self::Method(_) | Self::Path(..) => false,
             Self::Header(name, ..) => *name != http::header::HOST,
-            Self::Principal(_) | Self::Claim(..) => true,
+            Self::Target(_) | Self::Principal(_) | Self::Claim(..) => true,
         }
     }
 
@@ -277,6 +285,10 @@ impl HttpAttribute {
                         && request.path.contains('%')
                         && matches_any(patterns, &path::decode(request.path, is_reserved))
             }
+            Self::Target(patterns) => match request.query {
+                Some(query) => matches_any(patterns, &format!("{}?{query}", request.path)),
+                None => matches_any(patterns, request.path),
+            },
             Self::Header(name, comparison, patterns) => {
                 header_matches(request, name, *comparison, |value| {
                     matches_any(patterns, value)

@@ -18,6 +18,7 @@ struct TestAccess {
     method: &'static str,
     authority: &'static str,
     path: &'static str,
+    query: Option<&'static str>,
     headers: Vec<(&'static str, &'static str)>,
     claims: Option<Map<String, Value>>,
     server_name: ServerName<'static>,
@@ -34,6 +35,7 @@ impl TestAccess {
             method: "GET",
             authority: "app.shop:8080",
             path: "/a/b",
+            query: None,
             headers: vec![("x-a", "one")],
             claims: None,
             server_name: ServerName::Absent,
@@ -63,6 +65,7 @@ impl TestAccess {
                 method: self.method,
                 authority: self.authority,
                 path: self.path,
+                query: self.query,
                 headers: &headers,
                 jwt: self.claims.as_ref(),
                 assumption: self.assumption,
@@ -242,6 +245,23 @@ fn a_host_without_a_port_denies_every_port_and_exempts_none() {
     let (host, input) = (one_of(Attribute::Host, &["app.shop"]), TestAccess::new());
     assert!(denies(&host, &input));
     assert!(denies(&not(host), &input));
+}
+
+#[test]
+fn pseudo_headers_are_the_authority_the_method_and_the_path_with_its_query() {
+    let mut input = TestAccess::new();
+    input.query = Some("debug=1");
+    for (name, value, expected) in [
+        (":authority", "app.*", true),
+        (":authority", "admin.*", false),
+        (":method", "GET", true),
+        (":method", "PUT", false),
+        (":path", "/a/b?debug=1", true),
+        (":path", "/a/b", false),
+    ] {
+        let condition = with_key(&[name], one_of(Attribute::RequestHeader, &[value]));
+        assert_eq!(denies(&condition, &input), expected, "{name}: {value}");
+    }
 }
 
 #[test]
@@ -676,6 +696,7 @@ fn any_access() -> impl Strategy<Value = TestAccess> {
     )
         .prop_map(
             |(account, method, authority, path, header, port, last, is_request)| TestAccess {
+                query: None,
                 identity: format!("spiffe://cluster.local/ns/{account}")
                     .parse()
                     .unwrap(),

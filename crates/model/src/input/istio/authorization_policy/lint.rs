@@ -92,6 +92,14 @@ impl Linter {
                 ],
                 check_path,
             );
+            self.values(
+                &path,
+                [
+                    ("hosts", &operation.hosts),
+                    ("notHosts", &operation.not_hosts),
+                ],
+                check_host,
+            );
         }
         for (index, when) in rule.when.iter().enumerate() {
             let path = format!("{path}.when[{index}]");
@@ -146,8 +154,16 @@ impl Linter {
 }
 
 fn check_method(method: &str) -> Option<&'static str> {
+    if method.contains([',', ' ']) {
+        return Some("never matches: write each method as an entry of its own");
+    }
     let is_lower = method.contains(|c: char| c.is_ascii_lowercase());
     is_lower.then_some("never matches: write methods in upper case")
+}
+
+fn check_host(host: &str) -> Option<&'static str> {
+    host.contains(['/', ',', ' '])
+        .then_some("never matches: write one host, without a scheme or a path")
 }
 
 fn check_principal(principal: &str) -> Option<&'static str> {
@@ -174,6 +190,15 @@ mod tests {
     use serde_json::json;
 
     use crate::input::istio::authorization_policy::translate;
+
+    #[test]
+    fn a_list_in_one_value_and_a_url_for_a_host_are_reported() {
+        assert!(super::check_method("GET,POST").is_some() && super::check_method("GET").is_none());
+        assert!(
+            super::check_host("http://a.example").is_some()
+                && super::check_host("a.example:80").is_none()
+        );
+    }
 
     #[test]
     fn values_that_cannot_match_are_reported_and_enforced_as_written() {

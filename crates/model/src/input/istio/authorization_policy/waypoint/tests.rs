@@ -132,7 +132,11 @@ fn only_supported_when_keys_are_accepted() {
         ("request.headers", None),
         ("request.headers[]", None),
         ("request.headers[a][b]", None),
-        ("request.headers[:path]", None),
+        (
+            "request.headers[:path]",
+            Some((wire::Attribute::RequestHeader, 1)),
+        ),
+        ("request.headers[:status]", None),
         ("request.auth.claims[a", None),
         ("request.auth.claims[a]b", None),
         ("destination.labels[a]", None),

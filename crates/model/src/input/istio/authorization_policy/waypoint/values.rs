@@ -190,10 +190,15 @@ pub(super) fn key(key: &str) -> Result<ConditionKey, String> {
                 claim.and_then(split_brackets),
             ) {
                 (Some(path), _) => match &*path {
-                    [name] if name.parse::<HeaderName>().is_ok() => ConditionKey {
-                        attribute: Attribute::RequestHeader,
-                        path,
-                    },
+                    [name]
+                        if PSEUDO_HEADERS.contains(&&**name)
+                            || name.parse::<HeaderName>().is_ok() =>
+                    {
+                        ConditionKey {
+                            attribute: Attribute::RequestHeader,
+                            path,
+                        }
+                    }
                     _ => return Err(format!("{key:?} does not name a valid header")),
                 },
                 (None, Some(path)) => ConditionKey {
@@ -205,6 +210,8 @@ pub(super) fn key(key: &str) -> Result<ConditionKey, String> {
         }
     })
 }
+
+const PSEUDO_HEADERS: [&str; 3] = [":authority", ":method", ":path"];
 
 /// Splits `[a][b]` into its names. Returns None for any other form.
 fn split_brackets(text: &str) -> Option<Vec<String>> {
