@@ -194,12 +194,17 @@ impl Proxy {
     /// Takes a free connection to the endpoint from any worker's pool, for a request that is at the connection limit.
     pub(crate) fn checkout_from_any_worker(
         &self,
+        destination: &DestinationState,
         chosen: &ResolvedEndpoint,
         version: HttpVersion,
     ) -> Option<Lease> {
         let max_requests = self.limits.requests_per_endpoint;
         let mut workers = self.per_worker.iter();
-        workers.find_map(|worker| worker.http.try_reuse(chosen, version, max_requests))
+        workers.find_map(|worker| {
+            worker
+                .http
+                .try_reuse(destination, chosen, version, max_requests)
+        })
     }
 
     /// Closes a destination's idle connections on all workers, to free capacity for a new one.

@@ -36,7 +36,7 @@ pub(super) async fn checkout(
     let timeout = connect::connect_timeout(&target.policy.connections);
     // Wait at most half the connect timeout for other requests' connections, which leaves time to connect.
     let limits = (proxy.limits.requests_per_endpoint, timeout / 2);
-    let try_pool = || pool.checkout(chosen, version, limits);
+    let try_pool = || pool.checkout(&target.dest_state, chosen, version, limits);
     // Boxed: few requests wait, but it would enlarge the future of every request.
     let waiting = match try_pool()? {
         Checkout::Ready(lease) => return Ok(lease),
@@ -85,7 +85,7 @@ async fn wait_or_connect(
             // Join the queue before checking the pools, so that a connection freed in between is not missed.
             let was_queued = queued.is_some();
             let queued = queued.get_or_insert_with(|| dest_state.queue.join(chosen.address));
-            if let Some(lease) = proxy.checkout_from_any_worker(chosen, version) {
+            if let Some(lease) = proxy.checkout_from_any_worker(dest_state, chosen, version) {
                 return Ok(lease);
             }
             proxy.close_idle(dest_state);

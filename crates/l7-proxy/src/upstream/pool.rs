@@ -39,6 +39,9 @@ use crate::local::HeaderLimits;
 /// Requests with equal keys may share a connection.
 #[derive(Debug, PartialEq, Eq)]
 struct ConnectionKey {
+    /// The address of the destination's state. A connection counts toward one destination's limit, wakes only that
+    /// destination's waiters and follows its settings, so services with the same pods do not share connections.
+    destination: usize,
     workload: Arc<str>,
     address: SocketAddr,
     transport: UpstreamTransport,
@@ -48,8 +51,13 @@ struct ConnectionKey {
 }
 
 impl ConnectionKey {
-    fn new(endpoint: &ResolvedEndpoint, version: HttpVersion) -> Self {
+    fn new(
+        destination: &DestinationState,
+        endpoint: &ResolvedEndpoint,
+        version: HttpVersion,
+    ) -> Self {
         Self {
+            destination: std::ptr::from_ref(destination).addr(),
             workload: endpoint.workload.uid.clone(),
             address: endpoint.address,
             transport: endpoint.transport.clone(),
@@ -120,11 +128,12 @@ impl HttpPool {
     /// The endpoint's limit on active and waiting requests is reached.
     pub(crate) fn checkout(
         &self,
+        destination: &DestinationState,
         endpoint: &ResolvedEndpoint,
         version: HttpVersion,
         bounds: (usize, Duration),
     ) -> Result<Checkout, Failure> {
-        let key = ConnectionKey::new(endpoint, version);
+        let key = ConnectionKey::new(destination, endpoint, version);
         let mut inner = self.0.lock();
         let entries = &mut inner.entries;
         let entry = match entries.get_mut(&key) {
@@ -155,11 +164,12 @@ impl HttpPool {
     /// worker's pool.
     pub(crate) fn try_reuse(
         &self,
+        destination: &DestinationState,
         endpoint: &ResolvedEndpoint,
         version: HttpVersion,
         max: usize,
     ) -> Option<Lease> {
-        let key = ConnectionKey::new(endpoint, version);
+        let key = ConnectionKey::new(destination, endpoint, version);
         let mut inner = self.0.lock();
         let entry = inner.entries.get_mut(&key)?;
         let connection = entry.try_reuse(max, Instant::now())?;

@@ -64,7 +64,7 @@ impl Fixture {
     fn checkout_with_limit(&self, max: usize) -> Result<Checkout, Failure> {
         let bounds = (max, Duration::from_secs(5));
         self.pool
-            .checkout(&self.endpoint, HttpVersion::Http1, bounds)
+            .checkout(&self.dest_state, &self.endpoint, HttpVersion::Http1, bounds)
     }
 
     fn checkout(&self) -> Checkout {
@@ -168,6 +168,17 @@ fn concurrent_connect_limit_grows_with_open_connections() {
         let allowed = entry::max_concurrent_connects(version, open);
         assert_eq!(allowed, expected, "{version:?}, {open}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn services_with_the_same_endpoint_do_not_share_connections() {
+    let mut fixture = fixture(100).await;
+    let (mut permits, _) = fixture.burst(1);
+    drop(fixture.connect(permits.remove(0)).await);
+    assert_eq!(fixture.count_ready(1), 1);
+
+    fixture.dest_state = Arc::default();
+    assert_eq!(fixture.count_ready(1), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -292,7 +303,11 @@ async fn unused_leases_do_not_count_toward_the_requests_per_connection() {
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         fixture.endpoint.address = silent.local_addr().unwrap();
         let bounds = (1, Duration::from_secs(5));
-        let checkout = || fixture.pool.checkout(&fixture.endpoint, version, bounds);
+        let checkout = || {
+            fixture
+                .pool
+                .checkout(&fixture.dest_state, &fixture.endpoint, version, bounds)
+        };
         let Ok(Checkout::Connect(permit)) = checkout() else {
             panic!("there is no connection yet");
         };
