@@ -171,7 +171,7 @@ fn stops_working(document: &Document, system_namespace: &str) -> Option<Finding>
 fn add_tls_settings(rule: &Document, field: &str, value: &Value, findings: &mut BTreeSet<Finding>) {
     let message = match (field.rsplit_once(".tls."), value) {
         (Some((_, "credentialName")), Value::String(_)) => {
-            "Culvert does not send Secrets to waypoints; mount this one in the waypoint first (docs/guides/egress-and-dns.md)"
+            "Culvert does not send this Secret to proxies; first mount it in the waypoints and gateways that use the rule (docs/guides/egress-and-dns.md)"
         }
         (_, Value::Object(fields)) => {
             if field.ends_with(".tls") && may_have_unchecked_name(&parse_leniently(value)) {

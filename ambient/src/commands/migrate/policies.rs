@@ -30,6 +30,19 @@ const EMPTY_SELECTOR: &str = "has no labels. Istio applies the policy to no work
 const TRUST_DOMAINS: &str = "Istio's ztunnel ignores trust domains; Culvert's enforces them";
 const FORWARDED_FOR: &str =
     "Istio trusts any caller's X-Forwarded-For here; Culvert trusts only that of a trusted gateway";
+const PROXY_HEADER: &str = "Istio's gateway passes this header on; Culvert's removes it before policies apply, unless \
+    gatewayTopology.numTrustedProxies is set (docs/guides/ingress.md)";
+/// The usual ones of those that a gateway removes.
+const PROXY_HEADERS: [&str; 8] = [
+    "forwarded",
+    "x-forwarded-host",
+    "x-original-forwarded-for",
+    "x-real-ip",
+    "client-ip",
+    "x-client-ip",
+    "true-client-ip",
+    "x-cluster-client-ip",
+];
 const EXPORT_TO: &str =
     "Istio's ambient mode ignores it; Culvert hides the entry from other namespaces";
 
@@ -67,6 +80,7 @@ struct RuleEntry {
 }
 
 pub(super) fn differences(documents: &[Document]) -> Vec<Finding> {
+    let gateway_labels = gateway_labels(documents);
     let mut findings = Vec::new();
     for document in documents {
         let mut add = |field: &str, message: &str| {
@@ -80,7 +94,9 @@ pub(super) fn differences(documents: &[Document]) -> Vec<Finding> {
         let spec = || parse_leniently::<Object<Spec>>(&document.value).spec;
         let is_limited = |to: Vec<String>| !to.is_empty() && to.iter().all(|to| to != "*");
         match (document.group(), document.kind()) {
-            ("security.istio.io", "AuthorizationPolicy") => authorization(&spec(), &mut add),
+            ("security.istio.io", "AuthorizationPolicy") => {
+                authorization(&spec(), &gateway_labels, &mut add)
+            }
             ("networking.istio.io", "ServiceEntry") if is_limited(spec().export_to) => {
                 add("spec.exportTo", EXPORT_TO);
             }
@@ -90,8 +106,62 @@ pub(super) fn differences(documents: &[Document]) -> Vec<Finding> {
     findings
 }
 
-fn authorization(spec: &Spec, add: &mut impl FnMut(&str, &str)) {
+/// The labels by which Istio Gateways select their pods, and those of Istio's default gateway.
+fn gateway_labels(documents: &[Document]) -> Vec<(String, Value)> {
+    #[derive(Default, Deserialize)]
+    #[serde(default)]
+    struct GatewaySpec {
+        selector: Map<String, Value>,
+    }
+
+    let gateways = documents.iter().filter(|document| {
+        (document.group(), document.kind()) == ("networking.istio.io", "Gateway")
+    });
+    let selectors = gateways.flat_map(|gateway| {
+        parse_leniently::<Object<GatewaySpec>>(&gateway.value)
+            .spec
+            .selector
+    });
+    let default = [("istio", "ingressgateway"), ("app", "istio-ingressgateway")];
+    selectors
+        .chain(default.map(|(key, value)| (key.to_owned(), value.into())))
+        .collect()
+}
+
+fn authorization(
+    spec: &Spec,
+    gateway_labels: &[(String, Value)],
+    add: &mut impl FnMut(&str, &str),
+) {
     let at_waypoint = is_set(&spec.target_ref) || is_set(&spec.target_refs);
+    let selects_gateway = spec
+        .selector
+        .as_ref()
+        .is_some_and(|Selector { match_labels }| {
+            is_set(&match_labels["gateway.networking.k8s.io/gateway-name"])
+                || gateway_labels
+                    .iter()
+                    .any(|(key, value)| match_labels[key] == *value)
+        });
+    for (position, rule) in spec.rules.iter().enumerate() {
+        for (index, condition) in rule.when.iter().enumerate() {
+            let key = condition.key.to_ascii_lowercase();
+            let header = key
+                .strip_prefix("request.headers[")
+                .and_then(|key| key.strip_suffix(']'));
+            if header.is_some_and(|header| PROXY_HEADERS.contains(&header)) {
+                add(
+                    &format!("spec.rules[{position}].when[{index}]"),
+                    PROXY_HEADER,
+                );
+            }
+        }
+    }
+
+    // The gateway itself enforces such a policy, in both meshes.
+    if selects_gateway {
+        return;
+    }
     if !at_waypoint
         && spec
             .selector
