@@ -2,7 +2,7 @@
 //! Compiles the schemas with protox, so that building needs no protoc.
 
 /// Every schema, by owner.
-const SCHEMAS: [&str; 21] = [
+const SCHEMAS: [&str; 22] = [
     "istio/workload.proto",
     "istio/security.proto",
     "istio/zds.proto",
@@ -14,6 +14,7 @@ const SCHEMAS: [&str; 21] = [
     "mesh/gateway.proto",
     "mesh/gateway_policy.proto",
     "mesh/inbound_policy.proto",
+    "mesh/machine.proto",
     "mesh/plugin.proto",
     "mesh/waypoint.proto",
     "mesh/waypoint_policy.proto",
@@ -36,7 +37,8 @@ const SHARED_BYTES: [&str; 5] = [
 ];
 
 /// Rarely set fields, boxed to keep their messages small.
-const BOXED: [&str; 5] = [
+const BOXED: [&str; 6] = [
+    ".istio.workload.Service.cluster_waypoints",
     ".culvert.waypoint.HttpFilter.kind.external_auth",
     ".culvert.waypoint.Service.other_ports",
     ".istio.workload.Workload.linkerd",

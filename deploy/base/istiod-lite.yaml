@@ -44,6 +44,13 @@ rules:
 - apiGroups: [networking.istio.io]
   resources: [envoyfilters, proxyconfigs, sidecars, workloadgroups]
   verbs: [list, watch]
+# The WorkloadEntries of machines that register themselves or report their health.
+- apiGroups: [networking.istio.io]
+  resources: [workloadgroups]
+  verbs: [get]
+- apiGroups: [networking.istio.io]
+  resources: [workloadentries]
+  verbs: [create, patch, delete]
 # To check which CRDs are installed. The Gateway API's standard channel lacks TCPRoute and TLSRoute, and the control plane
 # does not wait for missing kinds.
 - apiGroups: [apiextensions.k8s.io]

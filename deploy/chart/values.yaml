@@ -43,6 +43,8 @@ multiCluster:
   # Whether the control plane reads the clusters that remote Secrets name, and deploys east-west gateways. It may then list
   # the Secrets of istio-system. Also creates the account with which other clusters read this one.
   enabled: false
+  # The linked clusters that have another trust domain than this one, such as {west: west.example}.
+  trustDomains: {}
 linkerd:
   # Whether the mesh reads Linkerd's resources and annotations, signs with its issuer and serves its sidecars
   # (docs/guides/migrating-from-linkerd.md).

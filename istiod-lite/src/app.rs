@@ -13,6 +13,7 @@ use ca::signing::CaMaterial;
 use ca::{CaSource, ReloadableCa, SecretPoller, signing};
 use model::deployment::{Reconciler, WaypointSettings};
 use model::index::{Index, IngressSupport, Startup};
+use model::installation::Installation;
 use multicluster::RemoteClusters;
 use ops::health::Readiness;
 use ops::metrics::Metrics;
@@ -20,6 +21,7 @@ use ops::shutdown::DrainSignal;
 use ops::task;
 use parking_lot::RwLock;
 use proto::ca::istio_certificate_service_server::IstioCertificateServiceServer;
+use proto::machine::machine_service_server::MachineServiceServer;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tonic::transport::Server;
@@ -47,6 +49,7 @@ use crate::inputs::UnknownInputs;
 use crate::inputs::exchange::CopyExchange;
 use crate::inputs::storage::{Location, Validity};
 use crate::linkerd;
+use crate::machines::Machines;
 use crate::modules::{FetchSettings, Modules};
 use crate::serving::{ListenerLimits, ServingCertResolver};
 use crate::xds::cache::XdsCache;
@@ -61,6 +64,7 @@ const STREAM_WINDOW: u32 = 64 * 1024;
 const MAX_STREAMS: u32 = 100;
 /// A certificate request is read before its caller is authenticated. The CA accepts a CSR of half this size.
 const MAX_CA_REQUEST_BYTES: usize = 128 << 10;
+const MAX_MACHINE_REPORT_BYTES: usize = 4 << 10;
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// Longer than the maximum stream age, so it only closes connections without streams.
@@ -111,17 +115,7 @@ pub async fn start(
             )
         }
     };
-    // A state directory is marked in any case, so that the setting can be removed later.
-    let is_auto = config.kubernetes_ingress.is_none();
-    if is_auto || cluster.client().is_none() {
-        let first_release = cluster.first_release(&deployed, &config.ca).await;
-        if is_auto && first_release == FirstRelease::Earlier {
-            tracing::info!(
-                "Ingresses are not served in an upgraded installation without ENABLE_KUBERNETES_INGRESS=true"
-            );
-            config.kubernetes_ingress = Some(false);
-        }
-    }
+    choose_defaults(&mut config, &cluster, &deployed).await;
     let validity = Validity {
         max_age: config.stored_max_age,
         valid_from: cluster
@@ -247,6 +241,20 @@ pub async fn start(
         find: Arc::new(move |plugin, digest| modules.module(plugin, digest)),
     };
     let connections = Arc::clone(&state.connections);
+    let machines = cluster.client().map(|client| {
+        let (index, callers) = (Arc::clone(&state.index), Arc::clone(&callers));
+        let machines = Arc::new(Machines::new(
+            client,
+            index,
+            callers,
+            config.replica.clone(),
+        ));
+        task::spawn(
+            "silent machines",
+            Arc::clone(&machines).sweep(leadership.clone(), drain.clone()),
+        );
+        MachineServiceServer::from_arc(machines).max_decoding_message_size(MAX_MACHINE_REPORT_BYTES)
+    });
     let certificates = CaService {
         context: ca_context.clone(),
         callers,
@@ -373,6 +381,7 @@ pub async fn start(
         .max_connection_age_grace(MAX_CONNECTION_AGE_GRACE)
         .add_service(discovery)
         .add_service(modules)
+        .add_optional_service(machines)
         .add_service(
             IstioCertificateServiceServer::new(certificates)
                 .max_decoding_message_size(MAX_CA_REQUEST_BYTES),
@@ -480,6 +489,35 @@ fn start_modules(
     };
     let running = Arc::clone(&state.modules).run(settings, move || leadership.is_held(), drain);
     task::spawn("module fetcher", running);
+}
+
+/// Decides the settings that are `auto`. An upgraded installation keeps its earlier behaviour.
+async fn choose_defaults(config: &mut Config, cluster: &ClusterBackend, deployed: &Installation) {
+    // A state directory is marked in any case, so that the settings can be removed later.
+    let first_release = if config.kubernetes_ingress.is_none() || cluster.client().is_none() {
+        cluster.first_release(deployed, &config.ca).await
+    } else if config.multi_cluster && config.single_waypoint.is_none() {
+        cluster
+            .first_release_by_lease(deployed)
+            .await
+            .unwrap_or(FirstRelease::Earlier)
+    } else {
+        FirstRelease::This
+    };
+    let is_upgraded = first_release == FirstRelease::Earlier;
+
+    if is_upgraded && config.kubernetes_ingress.is_none() {
+        tracing::info!(
+            "Ingresses are not served in an upgraded installation without ENABLE_KUBERNETES_INGRESS=true"
+        );
+        config.kubernetes_ingress = Some(false);
+    }
+    if is_upgraded && config.multi_cluster && config.single_waypoint.is_none() {
+        tracing::info!(
+            "requests across networks pass both clusters' waypoints in an upgraded installation without SINGLE_WAYPOINT=true"
+        );
+    }
+    config.installation.single_waypoint = config.single_waypoint.unwrap_or(!is_upgraded);
 }
 
 fn bind(address: SocketAddr) -> anyhow::Result<TcpListener> {

@@ -7,7 +7,9 @@
 use std::fmt::{Display, Write as _};
 use std::time::Duration;
 
-use admin_api::istiod::clusters::{ClusterStatus, GatewayProbe, Probe, RemoteProbe, Root};
+use admin_api::istiod::clusters::{
+    ClusterStatus, GatewayProbe, Probe, RemoteProbe, Root, WaypointService,
+};
 use aws_lc_rs::digest::{SHA256, digest};
 use cluster::{Client, Connection};
 use futures_util::future::join_all;
@@ -56,7 +58,16 @@ async fn report(state: SharedState, ca: CaContext, client: Option<Client>) -> Pr
     });
     let remotes = join_all(remotes);
     let (uid, remotes) = tokio::join!(cluster_uid(client.as_ref()), remotes);
+    let shared = state.index.read().shared_with_waypoints();
+    let waypoint_services = shared
+        .into_iter()
+        .map(|(service, waypoints)| WaypointService {
+            namespace: service.namespace.to_string(),
+            name: service.name.to_string(),
+            waypoints: waypoints.iter().map(ToString::to_string).collect(),
+        });
     Probe {
+        waypoint_services: waypoint_services.collect(),
         uid,
         roots: describe_roots(&roots),
         signing_root: describe_roots(ca.signing_root_pem()).into_iter().next(),

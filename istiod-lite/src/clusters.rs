@@ -346,7 +346,7 @@ impl Controller {
             }
         };
         if let Some(remotes) = &self.remotes {
-            remotes.set_scope(index.service_scope());
+            remotes.set_interest(&index.interest());
         }
         match index.mesh_config_error() {
             Some(error) => self.state.unknown_inputs.fail(Input::mesh_config(), &error),

@@ -59,6 +59,8 @@ pub struct Config {
     pub multi_root: bool,
     /// Whether remote clusters are read and east-west gateways deployed.
     pub multi_cluster: bool,
+    /// Whether a request to another cluster passes one waypoint. `None` leaves it to the installation's age.
+    pub single_waypoint: Option<bool>,
     /// How long startup waits for the remote clusters.
     pub remote_cluster_timeout: Duration,
     /// The network that ztunnels are installed with, if known.
@@ -190,6 +192,7 @@ impl Config {
         let revisions = list(&mut reader, "REVISION", None);
         let installation = Installation {
             linkerd: linkerd(&mut reader),
+            remote_trust_domains: reader.parse("REMOTE_TRUST_DOMAINS"),
             cidr_groups: reader.parse("CIDR_GROUPS_ENABLED"),
             ingress_namespace: Some(reader.parse::<String>("K8S_INGRESS_NS"))
                 .filter(|namespace| !namespace.is_empty())
@@ -211,6 +214,7 @@ impl Config {
             trust_domain_is_set: reader.optional::<String>("TRUST_DOMAIN").is_some(),
             multi_root: reader.parse("ISTIO_MULTIROOT_MESH"),
             multi_cluster: reader.parse("AMBIENT_ENABLE_MULTI_NETWORK"),
+            single_waypoint: reader.parse::<String>("SINGLE_WAYPOINT").parse().ok(),
             remote_cluster_timeout: duration(&mut reader, "PILOT_REMOTE_CLUSTER_TIMEOUT"),
             network: reader.optional("NETWORK"),
             ca: CaConfig {
@@ -410,6 +414,7 @@ fn waypoint_pods(reader: &mut Reader<'_>) -> PodSettings {
     let is_openshift = reader.text_with_default("PLATFORM") == "openshift";
     let key_exchange = reader.value("COMPLIANCE_POLICY", KeyExchange::parse);
     PodSettings {
+        remote_trust_domains: reader.parse("REMOTE_TRUST_DOMAINS"),
         is_post_quantum: key_exchange == KeyExchange::PostQuantum,
         image: image.unwrap_or_else(|| default_image.to_owned()),
         pull_policy: (!pull_policy.is_empty()).then_some(pull_policy),

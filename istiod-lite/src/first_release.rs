@@ -11,7 +11,7 @@ use serde_json::Value;
 /// Its value lists the features that are on by default.
 const ANNOTATION: &str = "culvert.io/default-features";
 const MARKER_FILE: &str = "default-features";
-const FEATURES: &str = "ingress";
+const FEATURES: &str = "ingress,single-waypoint";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FirstRelease {

@@ -15,6 +15,7 @@
 //! | `certificates` | The certificate signing service, and the loops that keep the CA current. |
 //! | `controllers` | Leader election, and the loops that write to the API server or poll other objects. |
 //! | `inputs` | The inputs that cannot be read, and the storage of their last values. |
+//! | `machines` | The registration and health of machines. |
 //! | `modules` | Fetches Wasm modules for the proxies. |
 //! | `injector` | The admission webhook that adds Linkerd's sidecar. |
 //! | `linkerd` | Opens Linkerd's issuer, and runs the listeners for its sidecars. |
@@ -35,6 +36,7 @@ mod first_release;
 mod injector;
 mod inputs;
 mod linkerd;
+mod machines;
 mod modules;
 mod serving;
 pub mod xds;

@@ -39,6 +39,20 @@ pub const INPUT_COPIES_NONCE: &str = "copies";
 /// Type URL of [`telemetry::ConnectionLogs`] resources.
 pub const CONNECTION_LOGS_TYPE_URL: &str = "type.googleapis.com/culvert.telemetry.ConnectionLogs";
 
+/// How often a machine calls [`machine`]'s `Report`.
+pub const MACHINE_REPORT_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
+
+/// The name of the WorkloadEntry of a machine that registers itself.
+pub fn registered_entry_name(group: &str, address: std::net::IpAddr) -> String {
+    let name = format!("{group}-{address}").replace(':', "-");
+    // An IPv6 address may end in `::`, and a name must end in a letter or digit.
+    if name.ends_with('-') {
+        name + "0"
+    } else {
+        name
+    }
+}
+
 /// Prefix of the type URLs that only Culvert's control plane serves.
 pub const CULVERT_TYPE_URL_PREFIX: &str = "type.googleapis.com/culvert.";
 
@@ -96,6 +110,10 @@ package! {
 package! {
     /// `culvert.handover`: ztunnel's hot restart, which passes listeners to the new process.
     handover = "culvert.handover"
+}
+package! {
+    /// `culvert.machine`: the registration and health of machines.
+    machine = "culvert.machine"
 }
 package! {
     /// `culvert.waypoint`: waypoint routes, policies and telemetry settings.

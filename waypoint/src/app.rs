@@ -53,6 +53,7 @@ const TRIM_INTERVAL: Duration = Duration::from_secs(5);
 pub async fn run(mut config: Config, logs: Logs) -> anyhow::Result<()> {
     config.fit_descriptors(ops::serve::descriptor_limit().unwrap_or(usize::MAX));
     tls::install_provider(&config.cipher_suites, config.key_exchange)?;
+    tls::accept_trust_domains(&config.remote_trust_domains);
     let metrics = bootstrap::install_metrics("waypoint", &config.local.istio_version)?;
     let readiness = Readiness::default();
     let xds_ready = readiness.register("control plane");

@@ -58,6 +58,7 @@ pub struct Config {
     pub hbone: hbone::Config,
     pub cipher_suites: CipherSuites,
     pub key_exchange: KeyExchange,
+    pub remote_trust_domains: spiffe::RemoteTrustDomains,
     pub limits: Limits,
     pub drain_deadline: Duration,
     pub drain_idle_timeout: Duration,
@@ -124,6 +125,7 @@ impl Config {
         };
         let cipher_suites = reader.value("MESH_CIPHER_SUITES", CipherSuites::parse);
         let key_exchange = reader.value("COMPLIANCE_POLICY", KeyExchange::parse);
+        let remote_trust_domains = reader.parse("REMOTE_TRUST_DOMAINS");
         let limits = Limits {
             tunnels: positive_number(&mut reader, "MAX_TUNNELS", 1_000_000),
             connections: positive_number(&mut reader, "MAX_CONNECTIONS", 10_000_000),
@@ -160,6 +162,7 @@ impl Config {
             hbone,
             cipher_suites,
             key_exchange,
+            remote_trust_domains,
             limits,
             drain_deadline,
             drain_idle_timeout,

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hbone::Incoming;
+use hbone::wire::GatewayRequest;
 use l7_proxy::downstream::DownstreamPeer;
 use l7_proxy::failure::Failure;
 use l7_proxy::labels::{ConnectionSecurity, MetricLabels};
@@ -33,7 +34,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tracing::warn;
 
-use self::route::{NextHop, Router};
+use self::route::{NextHop, Request, Router};
 use crate::listener::hbone::{self as listener, Clients, StreamService};
 
 /// Short, because the endpoint is in this cluster, and the client has other clusters to try.
@@ -166,12 +167,23 @@ impl EastWestGateway {
     }
 
     /// Connects to an endpoint of the service or of its waypoint. After a failure, tries another.
-    async fn connect(&self, service: Arc<Service>, port: u16) -> Result<Upstream<'_>, Failure> {
+    async fn connect(
+        &self,
+        service: Arc<Service>,
+        peer: &DownstreamPeer,
+        headers: &GatewayRequest,
+    ) -> Result<Upstream<'_>, Failure> {
         let mut tried = Vec::new();
         let mut last_failure = None;
         loop {
             // The last connect failure is more informative than "no endpoint left".
-            let picked = self.pick(&service, port, &tried);
+            let request = Request {
+                service: &service,
+                port: peer.authority.port(),
+                peer,
+                headers,
+            };
+            let picked = self.pick(request, &tried);
             let (hop, load) = picked.map_err(|error| last_failure.take().unwrap_or(error))?;
             let failure = match self.dial(hop.address).await {
                 Ok(socket) => {
@@ -201,8 +213,7 @@ impl EastWestGateway {
 
     fn pick(
         &self,
-        service: &Service,
-        port: u16,
+        request: Request<'_>,
         tried: &[Endpoint],
     ) -> Result<(NextHop, LoadGuard<'_>), Failure> {
         let mesh = &self.proxy.state.read().mesh;
@@ -216,7 +227,7 @@ impl EastWestGateway {
             tried,
             now,
         };
-        let hop = router.pick(service, port, context, &mut rand::rng())?;
+        let hop = router.pick(request, context, &mut rand::rng())?;
         health.start_attempt(&hop.endpoint, now);
         let load = LoadGuard {
             health: &self.health,
@@ -254,8 +265,9 @@ impl StreamService for Arc<EastWestGateway> {
         // Boxed: this future is large and short-lived, while the connection may last for days.
         let connected = Box::pin(async {
             let (service, tracked) = self.admit(&peer)?;
+            let headers = incoming.request.gateway.take().unwrap_or_default();
             let upstream = tokio::select! {
-                upstream = self.connect(service, peer.authority.port()) => upstream?,
+                upstream = self.connect(service, &peer, &headers) => upstream?,
                 error = incoming.cancelled() => return Err(Failure::client_gone(error)),
             };
             Ok((upstream, tracked))

@@ -85,6 +85,7 @@ fn requests(times: usize) {
         network: None,
         caller: None,
         enforced: None,
+        gateway: None,
     };
     let mut requests = RequestBench::new();
     for _ in 0..times {

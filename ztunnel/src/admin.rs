@@ -1,9 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Admin API (port 15000, loopback only): config dump, log level, profiling and shutdown.
 //!
-//! Paths and responses match Istio's ztunnel. `/debug/connections`, `/debug/drain`, `/debug/dry-run` and
+//! Paths and responses match Istio's ztunnel. `/debug/cluster_paths`, `/debug/connections`, `/debug/drain`, `/debug/dry-run` and
 //! `/debug/explain` are Culvert additions.
 
+mod cluster_paths;
 mod dry_run;
 mod dump;
 mod explain;
@@ -38,6 +39,7 @@ const INDEX: &str = "<!DOCTYPE html><title>ztunnel</title><ul>\
 <li><a href=\"/debug/pprof/heap/profiling\">debug/pprof/heap/profiling</a>: heap profiling status; ?activate=true, false\
 <li><a href=\"/debug/connections?seconds=10\">debug/connections</a>: live stream of connection events, one per line; \
 ?event= (opened, closed, denied, failed), direction=, resource=, from=, to=, limit=, seconds=, max_rps=, follow=true\
+<li><a href=\"/debug/cluster_paths\">debug/cluster_paths</a>: whether this node reaches the linked clusters\
 <li><a href=\"/debug/drain\">debug/drain</a>: drain status and open connections\
 <li><a href=\"/debug/explain?source=NAMESPACE/POD&destination=SERVICE&port=PORT\">debug/explain</a>: route and policy decision for a connection\
 <li><a href=\"/debug/dry-run\">debug/dry-run</a>: effect of dry-run policies on recent connections; \
@@ -58,6 +60,8 @@ pub(crate) struct AdminState {
     pub stored_config: Option<Arc<StoredConfig>>,
     pub config: Arc<BTreeMap<String, String>>,
     pub istio_version: Arc<str>,
+    pub cluster_id: Arc<str>,
+    pub network: Arc<str>,
     pub predecessors: Arc<Predecessors>,
     pub drain_deadline: Duration,
 }
@@ -74,6 +78,7 @@ pub(crate) fn routes(state: AdminState, logs: Logs, shutdown: Shutdown) -> Route
     let dry_run_proxies = Arc::clone(&state.proxies);
     let taps = Arc::clone(&state.recorder.taps);
     let explain_state = state.clone();
+    let paths_state = state.clone();
     proxy_core::admin::routes(INDEX, logs, shutdown, state.drain_deadline, open)
         .any("/config_dump", move |_| dump::config_dump(&state))
         .get("/debug/connections", move |request| taps.respond(&request))
@@ -82,6 +87,16 @@ pub(crate) fn routes(state: AdminState, logs: Logs, shutdown: Shutdown) -> Route
         })
         .any("/debug/dry-run", move |request| {
             dry_run::page(&dry_run_proxies, &request)
+        })
+        .any_async("/debug/cluster_paths", move |_| {
+            let AdminState {
+                mesh,
+                cluster_id,
+                network,
+                ..
+            } = &paths_state;
+            let targets = cluster_paths::targets(&mesh.read(), cluster_id, network);
+            async move { ops::admin::json(&cluster_paths::connect(targets).await) }
         })
         .any_async("/debug/pprof/profile", profile::cpu)
         .any_async("/debug/pprof/heap", |_| heap::profile())

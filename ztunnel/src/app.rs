@@ -65,6 +65,7 @@ const METRIC_EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     config.warnings.log();
     identity::tls::install_provider(&config.cipher_suites, config.key_exchange)?;
+    identity::tls::accept_trust_domains(&config.remote_trust_domains);
     let own_netns = match config.dedicated {
         Some(_) => capture::Netns::resident(),
         None => capture::Netns::current(),
@@ -165,6 +166,8 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         config: Arc::new(config.effective.clone()),
         drain_deadline: config.drain_deadline,
         istio_version: config.node.istio_version.as_str().into(),
+        cluster_id: Arc::clone(&config.node.cluster_id),
+        network: Arc::clone(&config.node.network),
         predecessors: Arc::clone(&predecessors),
     };
     let routes = AdminRoutes {
@@ -181,6 +184,9 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
             Some(dedicated) => dedicated.control_plane(plane),
             None => plane,
         };
+        if let Some(dedicated) = &dedicated {
+            dedicated.start_reporting(&plane);
+        }
         let mut client = bootstrap::xds_client(plane, node(&config.node), handlers);
         if let Some(stored) = &stored_config {
             stored.attach(&mut client);

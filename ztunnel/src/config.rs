@@ -63,6 +63,7 @@ pub struct Config {
     pub hbone: hbone::Config,
     pub cipher_suites: CipherSuites,
     pub key_exchange: KeyExchange,
+    pub remote_trust_domains: spiffe::RemoteTrustDomains,
     pub warnings: ConfigWarnings,
     pub baggage: Baggage,
     pub decisions: DecisionLog,
@@ -152,6 +153,17 @@ pub struct InPodConfig {
     pub original_source: OriginalSource,
     pub ipv6: Ipv6,
     pub app_tunnel: AppTunnel,
+    pub interception: Interception,
+    /// The only ports that a tunnel may reach. `None` allows all.
+    pub tunnel_ports: Option<Vec<u16>>,
+}
+
+/// How the capture rules bring inbound plaintext to its listener.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Interception {
+    Redirect,
+    /// With `tproxy`, as on a machine.
+    Transparent,
 }
 
 /// The address used to connect to applications that expect the PROXY protocol.
@@ -255,10 +267,12 @@ impl Config {
         };
         let mut xds = read::xds(&mut reader, &proxy_config, &credentials);
         let mut ca = read::ca(&mut reader, &credentials);
-        let inpod = read::inpod(&mut reader);
+        let mut inpod = read::inpod(&mut reader);
         let mut handover = read::handover(&mut reader, &inpod);
         if let Some(workload) = &dedicated {
             handover.socket = None;
+            inpod.interception = Interception::Transparent;
+            inpod.tunnel_ports = dedicated::tunnel_ports(&mut reader);
             for server in xds.iter_mut().chain([&mut ca]) {
                 let header = identity::WORKLOAD_ENTRY_HEADER.to_owned();
                 server.headers.push((header, workload.name.clone()));
@@ -299,6 +313,7 @@ impl Config {
                 Baggage::SentOnly,
             ),
             cipher_suites: reader.value("MESH_CIPHER_SUITES", CipherSuites::parse),
+            remote_trust_domains: reader.parse("REMOTE_TRUST_DOMAINS"),
             key_exchange: read::key_exchange(&mut reader, &mut warnings),
             decisions: read::decision_log(&mut reader, &mut warnings),
             connections_per_pod: Some(reader.number("MAX_CONNECTIONS_PER_POD"))

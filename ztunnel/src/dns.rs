@@ -11,10 +11,11 @@ pub mod names;
 pub mod resolv_conf;
 pub(crate) mod upstreams;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use mesh::Workload;
+use mesh::{PortRule, Workload, balance};
+use rand::seq::IndexedRandom as _;
 use tokio::sync::Semaphore;
 
 use self::message::{Family, Query};
@@ -94,7 +95,7 @@ impl Resolver {
             family,
         };
         let name = query.host().ok_or_else(invalid)?;
-        let (domains, client) = (&self.domains, self.client(&workload.namespace));
+        let (domains, client) = (&self.domains, self.client(workload));
         let picked = names::pick(
             &mesh.read(),
             domains,
@@ -117,15 +118,34 @@ impl Resolver {
         addresses.first().copied().ok_or_else(no_address)
     }
 
-    /// Decides whether a query from a pod in `namespace` is answered from the mesh or forwarded.
-    pub(crate) fn decide(&self, mesh: &MeshState, namespace: &str, query: &Query) -> Decision {
-        let client = self.client(namespace);
+    /// Decides whether a query of a workload is answered from the mesh or forwarded.
+    pub(crate) fn decide(&self, mesh: &MeshState, workload: &Workload, query: &Query) -> Decision {
+        let client = self.client(workload);
         names::decide(&mesh.read(), &self.domains, client, query, &mut rand::rng())
     }
 
-    fn client<'a>(&'a self, namespace: &'a str) -> Client<'a> {
+    /// A ready pod of the cluster's DNS Service, if the query is for a name in the cluster's domain.
+    pub(crate) fn cluster_server(
+        &self,
+        mesh: &MeshState,
+        workload: &Workload,
+        query: &Query,
+    ) -> Option<SocketAddr> {
+        let domain = &*self.domains.cluster;
+        query.host()?.strip_suffix(domain)?.strip_suffix('.')?;
+
+        let store = mesh.read();
+        let service =
+            store.service("kube-system", &format!("kube-dns.kube-system.svc.{domain}"))?;
+        let servers = balance::candidates(&store, service, workload, 53, PortRule::Defined).ok()?;
+        let (server, port) = servers.choose(&mut rand::rng())?;
+        Some(SocketAddr::new(*server.addresses.first()?, *port))
+    }
+
+    fn client<'a>(&'a self, workload: &'a Workload) -> Client<'a> {
         Client {
-            namespace,
+            namespace: &workload.namespace,
+            cluster: &workload.cluster_id,
             network: &self.network,
             ipv6: self.ipv6,
         }

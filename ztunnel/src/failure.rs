@@ -191,7 +191,9 @@ impl Failure {
 
     pub(crate) fn flag(&self) -> ResponseFlag {
         match self {
-            Self::Denied(..) | Self::PolicyChanged(_) => ResponseFlag::Deny,
+            Self::Denied(..)
+            | Self::PolicyChanged(_)
+            | Self::InboundRejected(InboundRouteError::ClosedPort(_)) => ResponseFlag::Deny,
             Self::Loop(_)
             | Self::NoRoute(_)
             | Self::OnDemand(_)

@@ -20,6 +20,7 @@
 //! | `dns` | codec, mesh names, cache, forwarder and host name resolution |
 //! | `binding` | verifies that a pod is the workload whose identity it uses |
 //! | `mesh_state` | workloads, services and policies, from xDS |
+//! | `machine` | a machine's readiness probe, and its reports to the control plane |
 //! | `stored_config` | a machine's last configuration on disk |
 //! | `limits` | per-pod connection limits |
 //! | `intern` | interning of values that connections share |
@@ -37,6 +38,7 @@ mod failure;
 mod hot_restart;
 mod intern;
 mod limits;
+mod machine;
 mod mesh_state;
 mod pods;
 mod proxy;

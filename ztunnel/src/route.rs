@@ -10,6 +10,7 @@
 //!    ├─ service with a waypoint ───────────────► Waypoint      authority: the original destination
 //!    ├─ service, or address of a workload
 //!    │    ├─ on another network ──────────────► Gateway       authority: the service's name and port
+//!    │    ├─ behind its cluster's waypoint ───► Waypoint      authority: the service's name and port
 //!    │    ├─ workload addressed, has a waypoint► Waypoint      unless the source is that waypoint
 //!    │    ├─ HBONE endpoint ───────────────────► Hbone         authority: the endpoint and its target port
 //!    │    ├─ any other endpoint ───────────────► Direct        with Linkerd's mutual TLS if it has a sidecar
@@ -30,7 +31,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 pub use declared::{declared_address, reroute_declared};
-use gateway::through_gateway;
+use gateway::{through_gateway, through_remote_waypoint};
 use hbone::wire::Authority;
 pub use inbound::{
     InboundRouteError, NextHop, ProxyHeaderInfo, candidate_services, check_destination,
@@ -41,7 +42,7 @@ use mesh::service::Mode;
 use mesh::workload::TunnelProtocol;
 use mesh::{
     AddressOwner, GatewayAddress, GatewayDestination, NamespacedHostname, NoEndpoint, PickContext,
-    Service, Store, Workload,
+    RemoteAccess, Service, Store, Workload,
 };
 use rand::Rng;
 use spiffe::SpiffeId;
@@ -275,16 +276,40 @@ fn decide(
     if let Some(service) = addressed
         && let Some(waypoint) = service.pick_waypoint(rng)
     {
-        return through_waypoint(store, input, waypoint, addressed.cloned(), rng);
+        return through_waypoint(store, input, waypoint, addressed.cloned(), rng).or_else(
+            |error| {
+                if !service.has_equivalent_waypoints() {
+                    return Err(error);
+                }
+                to_endpoint(store, input, addressed, RemoteAccess::Failover, rng).or(Err(error))
+            },
+        );
     }
-    let Some(upstream) = pick_upstream(store, input, addressed, rng)? else {
+    to_endpoint(store, input, addressed, RemoteAccess::Client, rng)
+}
+
+/// Routes a connection that passes no waypoint of its service in this cluster.
+fn to_endpoint(
+    store: &Store,
+    input: &RouteInput<'_>,
+    addressed: Option<&Arc<Service>>,
+    access: RemoteAccess,
+    rng: &mut impl Rng,
+) -> Result<Route, RouteError> {
+    let Some(upstream) = pick_upstream(store, input, addressed, access, rng)? else {
         return Ok(Route::Passthrough {
             destination: input.destination,
         });
     };
-    if upstream.workload.network != source.network {
+    if upstream.workload.network != input.source.network {
         return through_gateway(store, input, upstream, addressed, rng);
     }
+    if let Some(service) = addressed
+        && let Some(waypoint) = access.waypoint_for(service, &upstream.workload)
+    {
+        return through_remote_waypoint(store, input, waypoint, service, rng);
+    }
+
     // A connection to a service never uses the waypoint of one of its endpoints.
     if addressed.is_none()
         && let Some(waypoint) = &upstream.workload.waypoint
@@ -300,6 +325,7 @@ fn pick_upstream(
     store: &Store,
     input: &RouteInput<'_>,
     addressed: Option<&Arc<Service>>,
+    access: RemoteAccess,
     rng: &mut impl Rng,
 ) -> Result<Option<Upstream>, RouteError> {
     let source = input.source;
@@ -314,12 +340,16 @@ fn pick_upstream(
             return Ok(None);
         }
         let (rule, context) = (PortRule::Defined, input.pick_context);
-        return balance::pick(store, service, source, port, rule, context, rng)
-            .map(Some)
-            .map_err(|reason| RouteError::NoEndpoint {
-                service: service.key(),
-                reason,
-            });
+        let eligible =
+            balance::eligible_endpoints(store, service, source, port, rule, context.tried);
+        let picked = eligible.and_then(|mut eligible| {
+            access.retain(&mut eligible, service, source)?;
+            balance::pick_among(store, eligible, service, source, context, rng)
+        });
+        return picked.map(Some).map_err(|reason| RouteError::NoEndpoint {
+            service: service.key(),
+            reason,
+        });
     }
     let workload = store.workload_by_ip(&source.network, ip);
     Ok(workload.map(|workload| Upstream {

@@ -2,12 +2,15 @@
 //! `ambient cluster`: links the clusters of a mesh and checks the links.
 //!
 //! [`link`] creates and deletes the objects that [`objects`] defines. [`list`] and [`findings`] are pure: they read the
-//! control planes' pages `/debug/clusterz` and `/debug/cluster_probe`, and [`trust`] compares their roots.
+//! control planes' pages `/debug/clusterz` and `/debug/cluster_probe`, and [`trust`] compares their roots. [`paths`] reads
+//! what the ztunnels reach, and [`policies`] compares the policies of shared services.
 
 mod findings;
 mod link;
 mod list;
 mod objects;
+mod paths;
+mod policies;
 #[cfg(test)]
 mod tests;
 mod trust;
@@ -15,7 +18,7 @@ mod trust;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use admin_api::istiod::clusters::ClusterStatus;
+use admin_api::istiod::clusters::{ClusterStatus, Probe};
 use clap::{Args, Subcommand};
 
 use self::findings::Report;
@@ -29,6 +32,7 @@ use crate::json::Verbatim;
 use crate::output::{CommandResult, Output, note, pretty_json};
 
 const CLUSTERZ: &str = "/debug/clusterz";
+const PATHS: &str = "/debug/cluster_paths";
 const PROBE: &str = "/debug/cluster_probe";
 const DISABLED: &str = "multi-cluster is off, so remote Secrets are ignored: set the chart value \
     multiCluster.enabled=true, or apply deploy/multi-cluster";
@@ -151,9 +155,22 @@ impl ControlPlane {
     }
 
     fn report(&self) -> Result<Report, Error> {
+        let clusters = self.clusters()?.value;
+        let mesh = match self {
+            Self::Address(_) => None,
+            Self::Pods(mesh) => Some(mesh),
+        };
+        let paths = mesh.map(|mesh| {
+            mesh.query(AdminRequest::Get(PATHS))
+                .map_err(|error| error.to_string())
+        });
+        let probe: Probe = self.page(PROBE)?;
+        let policies = mesh.map(|mesh| policies::read(&mesh.cluster, &probe.waypoint_services));
         Ok(Report {
-            clusters: self.clusters()?.value,
-            probe: self.page(PROBE)?,
+            clusters,
+            probe,
+            paths,
+            policies,
         })
     }
 }

@@ -20,7 +20,7 @@ use http::uri::Authority;
 use ops::env_vars::{parse_duration, split_list};
 use serde_json::Value;
 
-use self::entry::{Entry, Member};
+use self::entry::{AUTO_REGISTER, Entry, Member};
 use crate::client::admin::Error;
 use crate::client::kubectl::{self, Cluster};
 use crate::json::parse_leniently;
@@ -30,10 +30,11 @@ use crate::output::{CommandResult, note, pretty_json};
 const CLUSTER_ID: &str = "ISTIO_META_CLUSTER_ID";
 const CONTROL_PLANE_NAME: &str = "ALT_XDS_HOSTNAME";
 /// The settings of the cluster's ztunnels that a machine must share.
-const INHERITED: [&str; 4] = [
+const INHERITED: [&str; 5] = [
     "CLUSTER_DOMAIN",
     "COMPLIANCE_POLICY",
     "MESH_CIPHER_SUITES",
+    "REMOTE_TRUST_DOMAINS",
     "SECRET_TTL",
 ];
 
@@ -60,6 +61,9 @@ pub(crate) struct BootstrapArgs {
     /// For a WorkloadGroup: the address of one of the machine's interfaces, which pods can reach
     #[arg(long, value_name = "IP")]
     address: Option<IpAddr>,
+    /// For a WorkloadGroup in the cluster: write files for any number of machines, each of which has its WorkloadEntry created when it starts
+    #[arg(long, conflicts_with_all = ["name", "address", "file"])]
+    auto_register: bool,
     /// The control plane, as the machine reaches it; the port defaults to 15012
     #[arg(long, value_name = "HOST[:PORT]", value_parser = control_plane_url)]
     control_plane: String,
@@ -101,6 +105,9 @@ struct MachineArgs {
     /// Remote addresses and CIDR ranges that are not captured
     #[arg(long, value_name = "RANGES", value_parser = ranges)]
     exclude_outbound_ip_ranges: Option<String>,
+    /// The ports that mesh workloads may reach by mutual TLS: a list, `*` for all, or `auto` for all unless the machine has a firewall
+    #[arg(long, default_value = "auto", value_name = "PORTS", value_parser = tunnel_ports)]
+    tunnel_ports: String,
     /// Where the directory will be on the machine
     #[arg(long, default_value = "/etc/culvert", value_name = "DIR", value_parser = files::unit_path)]
     install_dir: String,
@@ -158,6 +165,14 @@ fn ports(text: &str) -> Result<String, String> {
     list(text, "a port", |item| item.parse::<NonZeroU16>().is_ok())
 }
 
+fn tunnel_ports(text: &str) -> Result<String, String> {
+    match text {
+        "*" | "auto" => Ok(text.to_owned()),
+        "" => Err("expected ports, * or auto".to_owned()),
+        _ => ports(text),
+    }
+}
+
 fn ranges(text: &str) -> Result<String, String> {
     list(text, "an address or a CIDR range", |item| {
         let (address, prefix) = item.split_once('/').unwrap_or((item, "0"));
@@ -182,10 +197,9 @@ pub(crate) fn run(Action::Bootstrap(args): &Action) -> CommandResult {
     let (source, namespace) = args.source()?;
     let object: Object = parse_leniently(&source);
     let target = format!("{} {namespace}/{}", object.kind, object.metadata.name);
-    let member = Member {
-        name: args.name.as_deref(),
-        address: args.address,
-    };
+    let member = args
+        .member(&object)
+        .map_err(|cause| failure(&target, cause))?;
     let entry = Entry::new(&source, &namespace, member).map_err(|cause| failure(&target, cause))?;
     for warning in &entry.warnings {
         note(format!("{target}: {warning}"));
@@ -204,12 +218,26 @@ pub(crate) fn run(Action::Bootstrap(args): &Action) -> CommandResult {
         ),
         (files::ROOTS, args.roots()?),
         (files::TOKEN, args.token(&entry)?),
-        (files::ENTRY, pretty_json(&entry.manifest)),
     ];
+    contents.extend(
+        entry
+            .probe
+            .as_ref()
+            .map(|probe| (files::PROBE, pretty_json(probe))),
+    );
     contents.extend(files::units(
         &args.machine.install_dir,
         &args.machine.bin_dir,
     ));
+    if args.auto_register {
+        files::write(directory, &contents).map_err(io_failure)?;
+        let (directory, install_dir) = (directory.display(), &args.machine.install_dir);
+        let text =
+            format!("wrote {directory} for {target}; copy it to {install_dir} on each machine\n");
+        return Ok((text, ExitCode::SUCCESS));
+    }
+
+    contents.push((files::ENTRY, pretty_json(&entry.manifest)));
     let is_current = args.object.is_some() && entry::is_marked(&object);
     if !args.offline && !is_current {
         args.cluster.apply::<Object>(&entry.manifest)?;
@@ -229,6 +257,27 @@ pub(crate) fn run(Action::Bootstrap(args): &Action) -> CommandResult {
 }
 
 impl BootstrapArgs {
+    /// The machine that the files are for. With `--auto-register`, an example, with which the group's template is checked.
+    fn member<'a>(&'a self, source: &'a Object) -> Result<Member<'a>, String> {
+        if !self.auto_register {
+            return Ok(Member {
+                name: self.name.as_deref(),
+                address: self.address,
+            });
+        }
+        if source.kind != "WorkloadGroup"
+            || source.metadata.annotation(AUTO_REGISTER) != Some("true")
+        {
+            return Err(format!(
+                "--auto-register needs a WorkloadGroup with the annotation {AUTO_REGISTER}: \"true\""
+            ));
+        }
+        Ok(Member {
+            name: Some(&source.metadata.name),
+            address: Some([192, 0, 2, 1].into()),
+        })
+    }
+
     /// The WorkloadEntry or WorkloadGroup, and its namespace.
     fn source(&self) -> Result<(Value, String), Error> {
         let default_namespace = || match &self.namespace {
@@ -281,7 +330,9 @@ impl BootstrapArgs {
             entry.address
         );
         let paths = [&pods, "/apis/networking.istio.io/v1/workloadentries"];
-        let lists = paths.into_iter().filter(|_| !self.offline);
+        let lists = paths
+            .into_iter()
+            .filter(|_| !self.offline && !self.auto_register);
         lists
             .filter_map(|path| self.cluster.items(path).ok())
             .find_map(|list| entry::address_owner(entry, &list))
@@ -329,6 +380,16 @@ impl BootstrapArgs {
             variables.extend(self.cluster_settings()?);
         }
         let own_network = Some(entry.network.clone()).filter(|network| !network.is_empty());
+        let cluster_network = mesh.network.as_ref().or(variables.get("NETWORK"));
+        if let Some(own) = own_network
+            .as_ref()
+            .filter(|own| !self.offline && Some(*own) != cluster_network)
+        {
+            note(format!(
+                "WorkloadEntry {}/{}: spec.network: {own} is not the cluster's network, so the cluster's Services have no address on this machine, and pods reach it only through an east-west gateway of {own}",
+                entry.namespace, entry.name
+            ));
+        }
         let optional = [
             (CONTROL_PLANE_NAME, mesh.control_plane_name.clone()),
             (CLUSTER_ID, mesh.cluster_id.clone()),
@@ -364,7 +425,10 @@ impl BootstrapArgs {
                 "PROXY_WORKLOAD_INFO",
                 format!("{namespace}/{name}/{service_account}"),
             ),
-            ("INSTANCE_IP", entry.address.to_string()),
+            match self.auto_register {
+                true => ("ISTIO_META_AUTO_REGISTER_GROUP", name.clone()),
+                false => ("INSTANCE_IP", entry.address.to_string()),
+            },
             ("XDS_ADDRESS", self.control_plane.clone()),
             ("CA_ADDRESS", self.control_plane.clone()),
             ("ALT_CA_HOSTNAME", variables[CONTROL_PLANE_NAME].clone()),
@@ -377,7 +441,14 @@ impl BootstrapArgs {
                 "EXCLUDE_INBOUND_PORTS",
                 machine.exclude_inbound_ports.clone(),
             ),
+            ("TUNNEL_PORTS", machine.tunnel_ports.clone()),
         ]);
+        variables.extend(
+            entry
+                .probe
+                .as_ref()
+                .map(|_| ("READINESS_PROBE", relative(files::PROBE))),
+        );
         Ok(variables)
     }
 

@@ -13,6 +13,23 @@ use crate::UnknownFields;
 use crate::mesh::list_or_map;
 use crate::open::open_enums;
 
+/// The response of `/debug/cluster_paths`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ClusterPaths {
+    /// By linked cluster: a TCP connection to each address of its gateways, or to a few of its pods on this network.
+    pub clusters: BTreeMap<String, Vec<PathAttempt>>,
+}
+
+/// The result of one connection.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PathAttempt {
+    pub address: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
 /// The keys of the config dump beside those of [`crate::mesh::Mesh`].
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]

@@ -15,8 +15,8 @@ use identity::tls;
 use spiffe::SpiffeId;
 use tokio::time::timeout;
 
-use crate::client::connect::{self, NewTunnel};
-use crate::client::{Dial, RequestError, TunnelInfo};
+use crate::bridge::InnerTransport;
+use crate::client::{Dial, RequestError, TunnelInfo, connect};
 use crate::config::Config;
 use crate::engine::driver::CloseMode;
 use crate::error::{InnerTunnelError, OpenError, TunnelError};
@@ -74,9 +74,10 @@ impl Pool {
                 reason: error.to_string().into(),
             },
         })?;
+        let outer = InnerTransport::new(outer, self.registry().clone());
         let handshake =
             connect::handshake(outer, tls, &certificate, CloseMode::WaitForPeer, &config);
-        let NewTunnel { tunnel, driver } = timeout(config.handshake_timeout, handshake)
+        let opened = timeout(config.handshake_timeout, handshake)
             .await
             .map_err(|_| inner_error(InnerTunnelError::HandshakeTimeout(config.handshake_timeout)))?
             .map_err(|error| {
@@ -85,14 +86,10 @@ impl Pool {
                     None => InnerTunnelError::Handshake(Arc::new(error)),
                 })
             })?;
-        let checkout = tunnel.checkout();
+        let checkout = opened.tunnel.checkout();
         // Retire at once, so that the tunnel closes with its only stream.
-        tunnel.retire();
-        tokio::spawn(async move {
-            if let Err(error) = driver.await {
-                tracing::debug!(%gateway, %error, "inner tunnel ended");
-            }
-        });
+        opened.tunnel.retire();
+        self.spawn_driver(key.clone(), opened);
         let Checkout::Ready(lease) = checkout else {
             return Err(inner_error(InnerTunnelError::Tunnel(TunnelError::closed())));
         };

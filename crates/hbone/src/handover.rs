@@ -8,7 +8,8 @@
 //!
 //! A tunnel is suspended between two iterations of its driver, once it has settled: every stream is relayed to a socket
 //! or is a request that no handler has seen. Until then it keeps running and only holds back new requests. The peer
-//! sees a KeyUpdate, a pause and a PING. Tunnels of the h2 engine and those that carry double HBONE cannot be moved.
+//! sees a KeyUpdate, a pause and a PING. Tunnels of the h2 engine cannot be moved. With double HBONE, the inner tunnels must move
+//! first (`bridge`).
 
 use std::collections::HashMap;
 use std::io;
@@ -28,7 +29,9 @@ use crate::engine::driver::check_state;
 use crate::engine::shared::TunnelHandle;
 use crate::role::Role;
 use crate::stream::Stream;
-use crate::suspended::{PoolMembership, ResumeError, SuspendedTunnel, TunnelState, require};
+use crate::suspended::{
+    PoolMembership, ResumeError, StreamState, SuspendedTunnel, TunnelState, require,
+};
 use crate::tunnel::PoolKey;
 
 /// The open native tunnels of the pools and servers that share it. Clones share their state.
@@ -39,6 +42,8 @@ pub struct TunnelRegistry(Arc<Mutex<Entries>>);
 struct Entries {
     tunnels: HashMap<u64, MovableTunnel>,
     next_id: u64,
+    /// Each bridge holds a clone.
+    bridges: Arc<()>,
 }
 
 /// Removes a tunnel from its registry on drop.
@@ -53,6 +58,7 @@ pub struct MovableTunnel {
     handle: TunnelHandle,
     peer: SpiffeId,
     end: TunnelEnd,
+    is_inner: bool,
 }
 
 /// This process's end of a tunnel.
@@ -82,9 +88,20 @@ pub struct ResumedStream {
 }
 
 impl TunnelRegistry {
-    /// The tunnels that are open now.
+    /// The tunnels that are open now, in the order in which they can be suspended.
     pub fn tunnels(&self) -> Vec<MovableTunnel> {
-        self.0.lock().tunnels.values().cloned().collect()
+        let mut tunnels = Vec::from_iter(self.0.lock().tunnels.values().cloned());
+        tunnels.sort_by_key(|tunnel| !tunnel.is_inner);
+        tunnels
+    }
+
+    /// Whether one of its tunnels carries an inner tunnel that has been suspended, and may now run in another process.
+    pub fn has_bridges(&self) -> bool {
+        Arc::strong_count(&self.0.lock().bridges) > 1
+    }
+
+    pub(crate) fn count_bridge(&self) -> Arc<()> {
+        Arc::clone(&self.0.lock().bridges)
     }
 
     pub(crate) fn register(
@@ -92,13 +109,20 @@ impl TunnelRegistry {
         handle: TunnelHandle,
         peer: SpiffeId,
         end: TunnelEnd,
+        is_inner: bool,
     ) -> Registration {
         let mut entries = self.0.lock();
         entries.next_id += 1;
         let id = entries.next_id;
-        entries
-            .tunnels
-            .insert(id, MovableTunnel { handle, peer, end });
+        entries.tunnels.insert(
+            id,
+            MovableTunnel {
+                handle,
+                peer,
+                end,
+                is_inner,
+            },
+        );
         let registry = self.clone();
         Registration { registry, id }
     }
@@ -117,6 +141,11 @@ impl Drop for Registration {
 }
 
 impl MovableTunnel {
+    /// Whether it is the inner tunnel of double HBONE.
+    pub fn is_inner(&self) -> bool {
+        self.is_inner
+    }
+
     /// Suspends the tunnel if it settles within `limit`. Cancelling the future may reset its connections.
     ///
     /// # Errors
@@ -163,8 +192,19 @@ impl TunnelState {
 
     /// What the owner of each relayed stream attached, in the order in which the streams are resumed.
     pub fn attachments(&self) -> impl Iterator<Item = Option<&Bytes>> {
-        let relayed = (self.streams.iter()).filter(|stream| stream.request.is_none());
-        relayed.map(|stream| stream.attachment.as_ref())
+        let owned = self.relayed().filter(|stream| !stream.is_bridge);
+        owned.map(|stream| stream.attachment.as_ref())
+    }
+
+    /// The number of its sockets: its own, and one for each relayed stream.
+    pub fn socket_count(&self) -> usize {
+        1 + self.relayed().count()
+    }
+
+    pub(crate) fn relayed(&self) -> impl Iterator<Item = &StreamState> {
+        self.streams
+            .iter()
+            .filter(|stream| stream.request.is_none())
     }
 
     /// Checks that the state can be resumed with this number of sockets. Needs no keys and has no effect.
@@ -172,7 +212,11 @@ impl TunnelState {
     /// # Errors
     /// Names the invalid field.
     pub fn check(&self, sockets: usize) -> Result<(), ResumeError> {
-        require(sockets == 1 + self.attachments().count(), "socket count")?;
+        require(sockets == self.socket_count(), "socket count")?;
+        require(
+            self.is_client() || !self.streams.iter().any(|stream| stream.is_bridge),
+            "bridge",
+        )?;
         let role = match self.ends()?.1 {
             TunnelEnd::Client(_) => Role::Client,
             TunnelEnd::Server(_) => Role::Server,

@@ -49,6 +49,7 @@ mod stream;
 mod stream_relay;
 mod suspended;
 
+mod bridge;
 mod chunks;
 mod io;
 mod keepalive;

@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
+use crate::bridge;
 use crate::client::{Dial, RequestError, TunnelInfo, connect};
 use crate::config::Config;
 use crate::engine::driver::Driver;
@@ -100,6 +101,7 @@ impl Pool {
             return Err(ResumeError::Invalid("role"));
         };
         let is_retired = suspended.state.retired;
+        let bridges = Vec::from_iter(suspended.state.relayed().map(|stream| stream.is_bridge));
         let (driver, streams) = Driver::resume(Role::Client, suspended, revocation, self.config())?;
         let opened = connect::open_native(driver, peer, self.config());
         let tunnel = Arc::clone(&opened.tunnel);
@@ -110,7 +112,14 @@ impl Pool {
             },
             socket,
         });
-        let streams = streams.collect();
+        let mut owned = Vec::new();
+        for (resumed, is_bridge) in streams.zip(bridges) {
+            match is_bridge {
+                true => bridge::spawn(resumed.stream, resumed.socket, self.registry()),
+                false => owned.push(resumed),
+            }
+        }
+
         tunnel.mark_spare();
         if is_retired {
             tunnel.retire();
@@ -119,7 +128,7 @@ impl Pool {
             let _closed = self.insert(&key, tunnel);
         }
         self.spawn_driver(key, opened);
-        Ok(streams)
+        Ok(owned)
     }
 
     /// Opens a stream to the authority of `request`, over a tunnel for `key`.
@@ -224,6 +233,10 @@ impl Pool {
 
     pub(crate) fn config(&self) -> &Config {
         &self.0.config
+    }
+
+    pub(crate) fn registry(&self) -> &TunnelRegistry {
+        &self.0.registry
     }
 
     pub(crate) fn certificates(&self) -> &dyn CertificateSource {
@@ -360,12 +373,20 @@ impl Pool {
         Ok(tunnel)
     }
 
-    fn spawn_driver(&self, key: PoolKey, opened: connect::NewTunnel) {
-        let connect::NewTunnel { tunnel, driver } = opened;
+    pub(crate) fn spawn_driver(&self, key: PoolKey, opened: connect::NewTunnel) {
+        let connect::NewTunnel {
+            tunnel,
+            driver,
+            is_inner,
+        } = opened;
         let registration = match &tunnel.engine {
             EngineHandle::Native(handle) => {
                 let (peer, end) = (tunnel.peer.clone(), TunnelEnd::Client(key.clone()));
-                Some(self.0.registry.register(handle.clone(), peer, end))
+                Some(
+                    self.0
+                        .registry
+                        .register(handle.clone(), peer, end, is_inner),
+                )
             }
             EngineHandle::H2(_) => None,
         };

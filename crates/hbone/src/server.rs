@@ -109,7 +109,7 @@ impl Server {
     ) -> impl Future<Output = Result<(), ServeError>> + use<H> {
         let drain = drain_signal(drain, driver.valid_until());
         let (identity, end) = (peer.identity.clone(), TunnelEnd::Server(peer.address));
-        let registration = (self.registry).register(driver.handle().clone(), identity, end);
+        let registration = (self.registry).register(driver.handle().clone(), identity, end, false);
         native::serve(driver, registration, peer, handler, drain)
     }
 

@@ -14,7 +14,6 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_util::either::Either;
 
-use crate::engine::driver::Transport;
 use crate::engine::stream::{NativeRelay, NativeStream};
 use crate::error::TunnelError;
 use crate::h2_stream::H2Stream;
@@ -128,8 +127,6 @@ impl std::fmt::Debug for Stream {
             .finish_non_exhaustive()
     }
 }
-
-impl Transport for Stream {}
 
 impl AsyncRead for Stream {
     fn poll_read(

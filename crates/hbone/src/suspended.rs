@@ -87,6 +87,9 @@ pub struct TunnelState {
     pub(crate) retired: bool,
     #[prost(bool, tag = 11)]
     pub(crate) has_reset: bool,
+    /// Whether it is the inner tunnel of double HBONE, whose socket leads to a bridge.
+    #[prost(bool, tag = 12)]
+    pub(crate) is_inner: bool,
 }
 
 /// The pool key, apart from the peer's address.
@@ -262,6 +265,9 @@ pub(crate) struct StreamState {
     /// See [`Attachment`].
     #[prost(bytes = "bytes", optional, tag = 9)]
     pub(crate) attachment: Option<Bytes>,
+    /// Whether its socket leads to an inner tunnel. Such a stream has no owner.
+    #[prost(bool, tag = 10)]
+    pub(crate) is_bridge: bool,
 }
 
 #[derive(Message)]
@@ -319,6 +325,12 @@ impl Attachment {
     pub fn set(self, state: Bytes) {
         if let Some((tunnel, _)) = &mut *self.collector.0.lock() {
             tunnel.state.streams[self.stream].attachment = Some(state);
+        }
+    }
+
+    pub(crate) fn set_bridge(self) {
+        if let Some((tunnel, _)) = &mut *self.collector.0.lock() {
+            tunnel.state.streams[self.stream].is_bridge = true;
         }
     }
 }

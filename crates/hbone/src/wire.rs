@@ -15,6 +15,8 @@ pub use baggage::{Baggage, WorkloadKind};
 pub use forwarded::Forwarded;
 pub use traceparent::TraceParent;
 
+use std::sync::Arc;
+
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Request, Response, StatusCode, Uri};
 use spiffe::SpiffeId;
@@ -28,6 +30,8 @@ const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 const FORWARDED_NETWORK: HeaderName = HeaderName::from_static("x-forwarded-network");
 const CALLER: HeaderName = HeaderName::from_static("x-culvert-caller");
 const ENFORCED: HeaderName = HeaderName::from_static("x-culvert-enforced");
+const SOURCE: HeaderName = HeaderName::from_static("x-istio-source");
+const ENDPOINT: HeaderName = HeaderName::from_static("x-culvert-endpoint");
 
 /// Maximum length of a metadata header, in bytes; longer ones count as absent.
 const MAX_HEADER: usize = 8 * 1024;
@@ -49,6 +53,57 @@ pub struct ConnectRequest {
     pub caller: Option<SpiffeId>,
     /// The digest of the destination's rules that a waypoint enforces on this stream's requests. As trustworthy as `caller`.
     pub enforced: Option<u64>,
+    /// What an east-west gateway is asked for besides the service.
+    pub gateway: Option<Box<GatewayRequest>>,
+}
+
+/// The headers that only an east-west gateway reads.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+pub struct GatewayRequest {
+    /// The kind of proxy that the request has passed. Only as trustworthy as the peer that sends it.
+    pub source: Option<RequestSource>,
+    /// The endpoint that the client has picked: its workload's UID without the cluster.
+    pub endpoint: Option<Arc<str>>,
+}
+
+/// A value of Istio's `x-istio-source`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum RequestSource {
+    Waypoint,
+    IngressGateway,
+}
+
+impl GatewayRequest {
+    /// `None` if it has no header.
+    pub fn boxed(self) -> Option<Box<Self>> {
+        (self != Self::default()).then(|| Box::new(self))
+    }
+
+    fn write(&self, headers: &mut HeaderMap) {
+        if let Some(source) = self.source {
+            let value = match source {
+                RequestSource::Waypoint => "waypoint",
+                RequestSource::IngressGateway => "gateway",
+            };
+            headers.insert(SOURCE, HeaderValue::from_static(value));
+        }
+        if let Some(endpoint) = &self.endpoint
+            && let Ok(value) = HeaderValue::from_str(endpoint)
+        {
+            headers.insert(ENDPOINT, value);
+        }
+    }
+
+    fn read(headers: &HeaderMap) -> Self {
+        Self {
+            source: match single_value(headers, &SOURCE) {
+                Some("waypoint") => Some(RequestSource::Waypoint),
+                Some("gateway") => Some(RequestSource::IngressGateway),
+                _ => None,
+            },
+            endpoint: single_value(headers, &ENDPOINT).map(Arc::from),
+        }
+    }
 }
 
 /// Why a request is not a valid CONNECT.
@@ -73,6 +128,7 @@ impl ConnectRequest {
             network: None,
             caller: None,
             enforced: None,
+            gateway: None,
         }
     }
 
@@ -106,6 +162,9 @@ impl ConnectRequest {
         if let Some(digest) = self.enforced {
             headers.insert(ENFORCED, digest.into());
         }
+        if let Some(gateway) = &self.gateway {
+            gateway.write(headers);
+        }
         Ok(request)
     }
 
@@ -124,6 +183,7 @@ impl ConnectRequest {
             network: first_value(headers, &FORWARDED_NETWORK).map(str::to_owned),
             caller: single_value(headers, &CALLER).and_then(|caller| caller.parse().ok()),
             enforced: single_value(headers, &ENFORCED).and_then(|digest| digest.parse().ok()),
+            gateway: GatewayRequest::read(headers).boxed(),
         })
     }
 }

@@ -10,7 +10,7 @@ pub mod linkerd;
 mod optional_client;
 mod reason;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
 use rustls::client::Resumption;
@@ -24,7 +24,7 @@ use rustls::{
     ClientConfig, CommonState, DigitallySignedStruct, DistinguishedName, Error, OtherError,
     ProtocolVersion, RootCertStore, ServerConfig, SignatureScheme,
 };
-use spiffe::{LinkerdDomain, SpiffeId};
+use spiffe::{LinkerdDomain, RemoteTrustDomains, SpiffeId};
 
 pub use self::optional_client::{optional_client_auth, verify_client};
 pub use self::reason::handshake_reason;
@@ -86,8 +86,15 @@ pub fn server_name() -> ServerName<'static> {
     ServerName::IpAddress(IpAddr::V4(Ipv4Addr::from([0, 0, 0, 0])))
 }
 
+static REMOTE_TRUST_DOMAINS: OnceLock<RemoteTrustDomains> = OnceLock::new();
+
+/// Makes this process's servers accept the clients of linked clusters. Only the first call has an effect.
+pub fn accept_trust_domains(domains: &RemoteTrustDomains) {
+    REMOTE_TRUST_DOMAINS.get_or_init(|| domains.clone());
+}
+
 /// The server configuration for accepting tunnels. Clients must present a certificate that chains to our roots and is
-/// in our trust domain. Cached per certificate.
+/// in our trust domain or an accepted one. Cached per certificate.
 pub fn server_config(certificate: &WorkloadCertificate) -> Result<Arc<ServerConfig>, TlsError> {
     if let Some(config) = certificate.server_config.get() {
         return Ok(Arc::clone(config));
@@ -365,7 +372,9 @@ impl ClientCertVerifier for ClientVerifier {
                 expected: format!("one of trust domain {domain}"),
             })
         })?;
-        if found.trust_domain() != domain {
+        let remote = REMOTE_TRUST_DOMAINS.get();
+        let is_linked = remote.is_some_and(|remote| remote.contains(found.trust_domain()));
+        if found.trust_domain() != domain && !is_linked {
             return Err(to_rustls_error(PeerIdentityError::WrongTrustDomain {
                 expected: domain.to_string(),
                 found,

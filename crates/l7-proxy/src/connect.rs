@@ -19,6 +19,7 @@ use linkerd_bridge::Payload;
 use linkerd_bridge::header::SessionProtocol;
 use mesh::{Endpoint, Service};
 use proxy_core::config::AdminPorts;
+use proxy_core::fallback_dial::FallbackDial;
 use proxy_core::proxy_protocol::ProxyHeader;
 use proxy_core::telemetry::{WorkloadLabels, baggage};
 use tokio::io::AsyncWriteExt as _;
@@ -77,7 +78,7 @@ pub(crate) async fn connect(
         LbPolicy::Hash(source) => source.key(HashInput {
             headers: &HeaderMap::new(),
             query: None,
-            client: downstream.addr.ip(),
+            client: downstream.balancing_address(),
         }),
         _ => None,
     };
@@ -91,7 +92,7 @@ pub(crate) async fn connect(
             pin: None,
             tried,
             caller: downstream.identity.as_ref(),
-            client: Some(downstream.addr.ip()),
+            client: Some(downstream.balancing_address()),
             requested: target,
             reach: downstream.reach,
         };
@@ -465,9 +466,13 @@ async fn open_transport(
                     network: Some(proxy.local.network.to_string()),
                     ..to_gateway.clone()
                 },
-                outer_request: to_gateway,
+                outer_request: ConnectRequest {
+                    gateway: gateway.request.clone().boxed(),
+                    ..to_gateway
+                },
             };
-            let opened = Box::pin(pool.open_via_gateway(&key, &DirectDialer, target)).await;
+            let dial = gateway_dial(proxy, &gateway.gateway_host);
+            let opened = Box::pin(pool.open_via_gateway(&key, &dial, target)).await;
             let (stream, peer) = opened.map_err(tunnel_failure)?;
             let mut labels = WorkloadLabels::from_peer(peer.baggage.as_ref(), &peer.peer);
             if labels.cluster.is_empty() {
@@ -478,6 +483,17 @@ async fn open_transport(
                 behind_gateway: Some(Arc::new(labels)),
             })
         }
+    }
+}
+
+/// Tries each permitted address of a gateway's host name.
+fn gateway_dial(proxy: &Proxy, host: &str) -> FallbackDial<'static> {
+    let mut addresses = proxy.hostnames.addresses(host);
+    let mesh = &proxy.state.read().mesh;
+    addresses.retain(|ip| proxy.dial_guard.check(*ip, &proxy.local, mesh).is_ok());
+    FallbackDial {
+        dial: &DirectDialer,
+        addresses,
     }
 }
 

@@ -199,7 +199,7 @@ fn resolve_host(
 }
 
 /// Whether the service is bound to a waypoint that this pod belongs to.
-fn is_bound(mesh: &Store, service: &Service, pod: &Workload) -> bool {
+pub(crate) fn is_bound(mesh: &Store, service: &Service, pod: &Workload) -> bool {
     let mut waypoints = service.waypoints();
     waypoints.any(|waypoint| points_to(mesh, waypoint, pod))
 }

@@ -68,6 +68,15 @@ impl DownstreamPeer {
         self.identity.as_ref().map_or("", SpiffeId::namespace)
     }
 
+    /// The address that session affinity uses. All clients behind an east-west gateway have its addresses, so theirs is the one that they report.
+    pub fn balancing_address(&self) -> IpAddr {
+        let reported = self
+            .propagated
+            .forwarded_for
+            .filter(|_| self.reach == Reach::OwnCluster);
+        reported.unwrap_or(self.addr).ip()
+    }
+
     /// The authority that the client dialled, with the host of one request or the SNI.
     pub(crate) fn requested<'a>(&'a self, host: Option<&'a str>) -> ClientTarget<'a> {
         ClientTarget {

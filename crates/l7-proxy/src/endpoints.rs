@@ -26,7 +26,7 @@ use l7_rules::traffic::TrafficPolicy;
 use l7_rules::traffic::tls::SniSource;
 use mesh::failover::FailureDomain;
 use mesh::hash::Key;
-use mesh::{Endpoint, EndpointHealth, PickContext, Service};
+use mesh::{Endpoint, EndpointHealth, PickContext, RemoteAccess, Service};
 use ops::metrics::Metrics;
 use proxy_core::failover::{self, EjectedCluster};
 use rand::Rng;
@@ -69,12 +69,12 @@ struct DestinationKey {
     subset: Arc<str>,
 }
 
-/// The networks whose endpoints may serve a client.
+/// The clusters whose endpoints may serve a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reach {
-    AnyNetwork,
-    /// The client has already crossed an east-west gateway. Another crossing could loop.
-    OwnNetwork,
+    AnyCluster,
+    /// The client has come from another cluster. Another crossing could loop.
+    OwnCluster,
 }
 
 /// Input for picking the endpoint of one attempt.
@@ -143,11 +143,7 @@ impl Endpoints {
             Destination::Service { service, port, .. }
             | Destination::Routed { service, port, .. } => {
                 let health = self.health.read();
-                let pick = match input.reach {
-                    Reach::AnyNetwork => Self::pick_for_service,
-                    Reach::OwnNetwork => Self::pick_on_network,
-                };
-                pick((state, &health), local, (service, *port), input, rng)?
+                Self::pick_for_service((state, &health), local, (service, *port), input, rng)?
             }
             Destination::Listener(_) => return Err(Failure::no_route(RouteError::NoRoute)),
         };
@@ -187,39 +183,6 @@ impl Endpoints {
         (!view.domains.is_avoided(picked.domain.as_ref(), now)).then_some(picked)
     }
 
-    /// Picks among the endpoints on this proxy's network, by treating the others as tried.
-    fn pick_on_network(
-        (state, health): (&XdsState, &EndpointHealth),
-        local: &LocalInfo,
-        (service, port): (&Arc<Service>, u16),
-        input: PickInput<'_>,
-        rng: &mut impl Rng,
-    ) -> Result<PickedEndpoint, Failure> {
-        let latest = state.mesh.service(&service.namespace, &service.hostname);
-        let service = latest.unwrap_or(service);
-        let endpoints = state.mesh.endpoints(service).iter();
-        let remote = endpoints.filter(|workload| workload.network != local.network);
-        let remote = remote.filter_map(|workload| {
-            let rule = mesh::PortRule::Defined;
-            let port = mesh::balance::target_port(service, workload, port, rule)?;
-            Some(mesh::balance::endpoint(&(workload, port)))
-        });
-        let excluded: Vec<_> = remote.chain(input.tried.iter().cloned()).collect();
-        let on_network = PickInput {
-            tried: &excluded,
-            ..input
-        };
-        match Self::pick_for_service((state, health), local, (service, port), on_network, rng) {
-            Err(Failure::NoEndpoint {
-                reason: mesh::NoEndpoint::AllTried,
-                ..
-            }) if input.tried.is_empty() => {
-                Err(Failure::no_endpoint(service, mesh::NoEndpoint::Locality))
-            }
-            picked => picked,
-        }
-    }
-
     fn pick_for_service(
         (state, health): (&XdsState, &EndpointHealth),
         local: &LocalInfo,
@@ -236,18 +199,43 @@ impl Endpoints {
             tried: input.tried,
             now: Instant::now(),
         };
-        let resolver = TransportResolver {
+        let mut resolver = TransportResolver {
             state,
             local,
             pod,
             context,
+            access: remote_access(state, service, input.reach),
         };
         if service.ingress_use_waypoint
             && state.listeners.is_some()
             && let Some(waypoint) = service.pick_waypoint(rng)
         {
-            return resolver.via_waypoint(waypoint, (service, port), rng);
+            resolver.access = RemoteAccess::Failover;
+            return resolver
+                .via_waypoint(waypoint, (service, port), rng)
+                .or_else(|failure| {
+                    if !service.has_equivalent_waypoints() {
+                        return Err(failure);
+                    }
+                    Self::pick_endpoint(resolver, (service, port), input, rng).or(Err(failure))
+                });
         }
+        Self::pick_endpoint(resolver, (service, port), input, rng)
+    }
+
+    fn pick_endpoint(
+        resolver: TransportResolver<'_>,
+        (service, port): (&Arc<Service>, u16),
+        input: PickInput<'_>,
+        rng: &mut impl Rng,
+    ) -> Result<PickedEndpoint, Failure> {
+        let TransportResolver {
+            state,
+            local,
+            pod,
+            context,
+            access,
+        } = resolver;
         if client_target::is_passthrough(&state.mesh, service) {
             if !input.tried.is_empty() {
                 return Err(Failure::no_endpoint(service, mesh::NoEndpoint::AllTried));
@@ -263,6 +251,7 @@ impl Endpoints {
                 .key
                 .or_else(|| client::affinity_key(service, input.client)),
             pin: input.pin,
+            access,
         };
         let source = client::locality_source(&state.mesh, service, pod, input.client);
         let upstream = input
@@ -273,6 +262,9 @@ impl Endpoints {
         input
             .requested
             .resolve_wildcard(&state.mesh, service, &mut picked)?;
+        if matches!(picked.transport, UpstreamTransport::Waypoint(_)) {
+            return Ok(picked);
+        }
         with_tls(picked, service, input)
     }
 
@@ -421,6 +413,17 @@ impl Endpoints {
         let outliers = outliers
             .map(|(endpoint, remaining)| entry(&endpoint, "answers with errors", remaining));
         failing.chain(outliers).collect()
+    }
+}
+
+fn remote_access(state: &XdsState, service: &Service, reach: Reach) -> RemoteAccess {
+    // Only the cluster that has the Service object has its policies.
+    let has_local_policies = service.exposed && service.waypoints().next().is_some();
+    match reach {
+        Reach::OwnCluster => RemoteAccess::None,
+        Reach::AnyCluster if state.listeners.is_some() => RemoteAccess::Ingress,
+        Reach::AnyCluster if has_local_policies => RemoteAccess::Direct,
+        Reach::AnyCluster => RemoteAccess::Client,
     }
 }
 

@@ -87,7 +87,7 @@ impl Client {
 
         Downstream {
             peer: DownstreamPeer {
-                reach: Reach::AnyNetwork,
+                reach: Reach::AnyCluster,
                 scheme: self.listener.scheme(),
                 worker: self.worker,
                 addr: canonical(self.addr),

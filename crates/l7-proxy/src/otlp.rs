@@ -82,7 +82,7 @@ async fn connect(
     };
     let local = &proxy.local;
     let downstream = DownstreamPeer {
-        reach: Reach::AnyNetwork,
+        reach: Reach::AnyCluster,
         scheme: "http",
         worker,
         addr: (local.address, 0).into(),

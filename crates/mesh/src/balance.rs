@@ -67,6 +67,8 @@ pub enum NoEndpoint {
     AllTried,
     #[error("all of its usable endpoints have a capacity of 0")]
     NoCapacity,
+    #[error("its endpoints are in other clusters, where it has no usable waypoint")]
+    NoRemoteWaypoint,
 }
 
 /// Picks an endpoint for a connection from `source` to a service port.
@@ -83,6 +85,21 @@ pub fn pick(
     rng: &mut impl Rng,
 ) -> Result<Upstream, NoEndpoint> {
     let eligible = eligible_endpoints(store, service, source, port, rule, ctx.tried)?;
+    pick_among(store, eligible, service, source, ctx, rng)
+}
+
+/// Picks one of the [`eligible_endpoints`].
+///
+/// # Errors
+/// If none has any capacity.
+pub fn pick_among(
+    store: &Store,
+    eligible: Vec<Candidate<'_>>,
+    service: &Arc<Service>,
+    source: &Workload,
+    ctx: PickContext<'_>,
+    rng: &mut impl Rng,
+) -> Result<Upstream, NoEndpoint> {
     let eligible = fail_over(store, eligible, source, ctx);
     let preferred = preferred(eligible, service, source, ctx);
     let weight = |candidate: &Candidate<'_>| u64::from(candidate.0.capacity);

@@ -11,6 +11,7 @@ use serde::ser::{SerializeMap, SerializeSeq};
 use serde::{Serialize, Serializer};
 
 use crate::address::{GatewayAddress, NamespacedHostname, NetworkCidr, Ports};
+use crate::cluster_waypoints::ClusterWaypoints;
 use crate::pod_uid::PodUid;
 use crate::policy::{
     Action, Enforcement, Match, Policy, PolicyScope, Rule, Sources, StringMatch, Unparsable, Values,
@@ -125,6 +126,10 @@ struct WorkloadDump<'a> {
     native_tunnel: bool,
     #[serde(skip_serializing_if = "is_default")]
     east_west_gateway: bool,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    remote_ingresses: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    remote_name: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     application_tunnel: Option<&'a ApplicationTunnel>,
     cluster_id: &'a str,
@@ -171,6 +176,8 @@ impl Serialize for Workload {
             canonical_revision: &self.canonical_revision,
             native_tunnel: self.native_tunnel,
             east_west_gateway: self.east_west_gateway,
+            remote_ingresses: strings(&self.remote_ingresses),
+            remote_name: self.remote_name.as_deref(),
             application_tunnel: self.application_tunnel.as_ref(),
             cluster_id: &self.cluster_id,
             locality: &self.locality,
@@ -201,6 +208,10 @@ struct ServiceDump<'a> {
     canonical: bool,
     #[serde(skip_serializing_if = "is_default")]
     exposed: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cluster_waypoints: Option<&'a ClusterWaypoints>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    member_of: Option<&'a str>,
     visibility: Visibility,
 }
 
@@ -223,6 +234,8 @@ impl<'a> ServiceDump<'a> {
             ip_families: Some(service.ip_families).filter(|set| *set != IpFamilies::Automatic),
             canonical: service.canonical,
             exposed: service.exposed,
+            cluster_waypoints: service.cluster_waypoints.as_deref(),
+            member_of: service.member_of.as_deref(),
             visibility: service.visibility,
         }
     }

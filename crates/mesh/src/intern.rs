@@ -89,6 +89,9 @@ impl Interner {
             authorization_policies,
             cluster_id,
             east_west_gateway: _,
+            remote_ingresses: _,
+            remote_name: _,
+            member: _,
             linkerd: _,
         } = template;
         for text in [

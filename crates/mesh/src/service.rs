@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use spiffe::SpiffeId;
 
 use crate::address::{GatewayAddress, NamespacedHostname, NetworkAddress, NetworkCidr, Ports};
+use crate::cluster_waypoints::ClusterWaypoints;
 
 /// A Kubernetes Service or a host of a ServiceEntry.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,6 +38,9 @@ pub struct Service {
     pub ingress_use_waypoint: bool,
     /// Whether clients on other networks may reach it through an east-west gateway.
     pub exposed: bool,
+    pub cluster_waypoints: Option<Box<ClusterWaypoints>>,
+    /// The host of a headless Service, if this stands for one of its endpoints on another network.
+    pub member_of: Option<Box<str>>,
     /// How an endpoint is chosen.
     pub load_balancer: LoadBalancer,
     /// The IP families that its endpoints may use.
@@ -73,6 +77,8 @@ impl Service {
             weighted_waypoints: Vec::new(),
             ingress_use_waypoint: false,
             exposed: false,
+            cluster_waypoints: None,
+            member_of: None,
             load_balancer: LoadBalancer::default(),
             ip_families: IpFamilies::Automatic,
             canonical: false,

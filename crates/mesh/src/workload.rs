@@ -85,8 +85,22 @@ pub struct WorkloadTemplate {
     pub cluster_id: Arc<str>,
     /// Whether it is an east-west gateway. The tunnels from its address start on other networks.
     pub east_west_gateway: bool,
+    /// For an east-west gateway: the ingress gateways of the linked clusters.
+    pub remote_ingresses: Box<[SpiffeId]>,
+    /// The name by which the gateway of its network is asked for it.
+    pub remote_name: Option<Arc<str>>,
+    pub member: Option<Box<MemberName>>,
     /// Set if it accepts Linkerd's mutual TLS.
     pub linkerd: Option<Arc<Linkerd>>,
+}
+
+/// A pod's DNS name under a headless Service.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct MemberName {
+    /// The name of the Service.
+    pub subdomain: String,
+    /// `None` for the pod's name, so that the pods of a StatefulSet share their template.
+    pub hostname: Option<String>,
 }
 
 impl Deref for Workload {
@@ -127,6 +141,9 @@ impl Workload {
             authorization_policies: Vec::new(),
             cluster_id: DEFAULT_CLUSTER.into(),
             east_west_gateway: false,
+            remote_ingresses: Box::default(),
+            remote_name: None,
+            member: None,
             linkerd: None,
         };
         Self {
@@ -143,6 +160,15 @@ impl Workload {
             capacity: 1,
             template: Arc::new(template),
         }
+    }
+
+    /// The first label of its DNS name under the Service of this name.
+    pub fn member_name(&self, service: &str) -> Option<&str> {
+        let member = self
+            .member
+            .as_ref()
+            .filter(|member| member.subdomain == service)?;
+        Some(member.hostname.as_deref().unwrap_or(&self.name))
     }
 
     /// Changes fields of its template.

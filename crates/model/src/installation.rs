@@ -22,6 +22,9 @@ pub struct Installation {
     /// Whether AuthorizationPolicies may refer to CiliumCIDRGroups.
     pub cidr_groups: bool,
     pub consent: Consent,
+    /// Whether a request to another cluster passes one waypoint. If not, across networks it passes that of each cluster.
+    pub single_waypoint: bool,
+    pub remote_trust_domains: spiffe::RemoteTrustDomains,
 }
 
 impl Installation {
@@ -38,6 +41,8 @@ impl Installation {
             revision: revision.cloned(),
             linkerd: None,
             cidr_groups: false,
+            single_waypoint: true,
+            remote_trust_domains: spiffe::RemoteTrustDomains::default(),
         }
     }
 

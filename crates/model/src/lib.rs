@@ -38,6 +38,7 @@ pub mod linkerd_routes {
     pub use crate::input::linkerd::traffic::{Accrual, Annotations};
 }
 
+pub use input::istio::workload_entry::MachineStatus;
 pub use mesh::{Mesh, VipRanges};
 pub use object::{Labels, NamespacedName, Parsed, Problem};
 pub use status::{Condition, Verdict};

@@ -10,12 +10,15 @@ pub(crate) const MAX_SUMMARY_ITEMS: usize = 4;
 
 pub(crate) const ZTUNNELS_DIFFER: &str = "culvert.io/ZtunnelsDiffer";
 pub(crate) const GATEWAY_ACCEPTED: &str = "culvert.io/GatewayAccepted";
+/// Tells linked clusters that an east-west gateway relays to the endpoint that a client names.
+pub(crate) const ENDPOINT_SELECTION: &str = "culvert.io/EndpointSelection";
 pub(crate) const WAYPOINT_ACCEPTED: &str = "WaypointAccepted";
 pub(crate) const WAYPOINT_BOUND: &str = "istio.io/WaypointBound";
 pub(crate) const WAYPOINT_MISSING: &str = "istio.io/WaypointMissing";
 pub(crate) const VISIBILITY_APPLIED: &str = "istio.io/VisibilityApplied";
 pub(crate) const ADDRESS_CONFLICT: &str = "culvert.io/AddressConflict";
 pub(crate) const LOADED: &str = "culvert.io/Loaded";
+pub(crate) const MACHINE_HEALTHY: &str = "culvert.io/Healthy";
 pub(crate) const OVER_BUDGET: &str = "culvert.io/OverBudget";
 pub(crate) const PROXY_REJECTED: &str = "culvert.io/ProxyRejected";
 pub(crate) const UNKNOWN_FIELDS: &str = "culvert.io/UnknownFields";
@@ -23,7 +26,8 @@ pub(crate) const ZTUNNEL_ACCEPTED: &str = "ZtunnelAccepted";
 pub(crate) const CANARY_UNUSED: &str = ". The canary waypoint receives no traffic";
 
 /// The condition types that this controller owns. It never changes other types.
-pub(crate) const OWNED_TYPES: [&str; 12] = [
+pub(crate) const OWNED_TYPES: [&str; 13] = [
+    MACHINE_HEALTHY,
     OVER_BUDGET,
     LOADED,
     GATEWAY_ACCEPTED,

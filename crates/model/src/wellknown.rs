@@ -64,6 +64,8 @@ pub(crate) const MESH_CONTROLLERS: [&str; 2] = [WAYPOINT_MANAGED, EAST_WEST_MANA
 /// Label of the root namespace: the network of this cluster's pods. Label of a Gateway: the network that it gives
 /// access to.
 pub(crate) const NETWORK: &str = "topology.istio.io/network";
+/// Every endpoint has it for subsets. On a Gateway of class `istio-remote`, it names the linked cluster behind it.
+pub(crate) const CLUSTER: &str = "topology.istio.io/cluster";
 /// Label of a Service: `true` merges its endpoints across clusters, unless `serviceScopeConfigs` has other rules.
 pub(crate) const GLOBAL: &str = "istio.io/global";
 /// Linkerd's label of a Service: other clusters see it as `<service>-<cluster>`.
@@ -87,7 +89,9 @@ pub(crate) const AUTO_ALLOCATE: &str = "networking.istio.io/enable-autoallocate-
 /// Annotation of a ServiceEntry: how a waypoint connects to its endpoints.
 pub(crate) const CONNECT_STRATEGY: &str = "istio.io/connect-strategy";
 /// Annotation of a WorkloadEntry: the WorkloadGroup that it was auto-registered from.
-pub(crate) const REGISTRATION_GROUP: &str = "istio.io/autoRegistrationGroup";
+pub const REGISTRATION_GROUP: &str = "istio.io/autoRegistrationGroup";
+/// Annotation of a WorkloadEntry: what its machine last reported, as a [`crate::MachineStatus`].
+pub const MACHINE_STATUS: &str = "culvert.io/machine-status";
 /// Label that each namespace has, with its name as value.
 pub(crate) const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
 /// The ConfigMap of the root namespace that holds the mesh's configuration under [`MESH_KEY`].

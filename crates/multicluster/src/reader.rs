@@ -11,7 +11,7 @@ use admin_api::istiod::clusters::SyncStatus;
 use futures_util::FutureExt as _;
 use futures_util::future::{Fuse, FusedFuture as _};
 use model::Mesh;
-use model::index::remote::{Reducer, ServiceScope, Update};
+use model::index::remote::{Interest, Reducer, Update};
 use ops::metrics::Metrics;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -41,9 +41,10 @@ pub enum RemoteChange {
 #[derive(Debug)]
 pub(crate) struct Context {
     pub(crate) mesh: Mesh,
+    pub(crate) trust_domains: spiffe::RemoteTrustDomains,
     pub(crate) namespace: String,
     pub(crate) sync_timeout: Duration,
-    pub(crate) scope: watch::Receiver<Option<ServiceScope>>,
+    pub(crate) interest: watch::Receiver<Option<Interest>>,
     pub(crate) changes: mpsc::Sender<RemoteChange>,
     pub(crate) state: watch::Sender<State>,
     pub(crate) metrics: Metrics,
@@ -98,13 +99,18 @@ impl Reader {
         let Context {
             mesh,
             namespace,
-            scope,
+            interest,
+            trust_domains,
             ..
         } = &*self.context;
+        let mut mesh = mesh.clone();
+        if let Some(domain) = trust_domains.of(&self.cluster) {
+            mesh.trust_domain = domain.clone();
+        }
         loop {
             tokio::time::sleep(delay).await;
-            let scope = scope.borrow().clone().unwrap_or_default();
-            let reducer = Reducer::new(&self.cluster, mesh, namespace, scope);
+            let interest = interest.borrow().clone().unwrap_or_default();
+            let reducer = Reducer::new(&self.cluster, &mesh, namespace, interest);
             let failure = match Box::pin(Session::open(&kubeconfig, reducer)).await {
                 Ok(session) => return session,
                 Err(failure) => failure,
@@ -119,14 +125,14 @@ impl Reader {
 
     /// Publishes a session's exports and their changes, until it fails.
     async fn follow(&self, mut session: Session) -> Failure {
-        let mut scope = self.context.scope.clone();
+        let mut interest = self.context.interest.clone();
         let mut is_first = true;
         loop {
-            // The scope may also have changed while the session was opened.
-            if is_first || scope.has_changed().unwrap_or(false) {
+            // The interest may also have changed while the session was opened.
+            if is_first || interest.has_changed().unwrap_or(false) {
                 session
                     .reducer
-                    .set_scope(scope.borrow_and_update().clone().unwrap_or_default());
+                    .set_interest(interest.borrow_and_update().clone().unwrap_or_default());
             }
             if let Err(failure) = session.complete().await {
                 return failure;
@@ -142,7 +148,7 @@ impl Reader {
                 self.update_state(|state| (state.sync, state.error) = (SyncStatus::Synced, None));
             }
             self.update_state(|state| state.problems = session.problems());
-            if let Err(failure) = debounce(&mut session, scope.clone()).await {
+            if let Err(failure) = debounce(&mut session, interest.clone()).await {
                 return failure;
             }
         }
@@ -171,14 +177,14 @@ impl Reader {
     }
 }
 
-/// Waits for a change of the cluster or of the scope, and applies the cluster's changes that follow closely.
+/// Waits for a change of the cluster or of the interest, and applies the cluster's changes that follow closely.
 async fn debounce(
     session: &mut Session,
-    mut scope: watch::Receiver<Option<ServiceScope>>,
+    mut interest: watch::Receiver<Option<Interest>>,
 ) -> Result<(), Failure> {
     tokio::select! {
         result = session.advance() => result?,
-        Ok(()) = scope.changed() => {}
+        Ok(()) = interest.changed() => {}
     }
     let deadline = Instant::now() + DEBOUNCE_DELAY;
     while Instant::now() < deadline

@@ -9,7 +9,7 @@ use std::time::Duration;
 use admin_api::istiod::clusters::SyncStatus;
 use cluster::{Batch, Severity, Source};
 use model::Mesh;
-use model::index::remote::ServiceScope;
+use model::index::remote::Interest;
 use ops::metrics::Metrics;
 use ops::task;
 use parking_lot::Mutex;
@@ -32,6 +32,7 @@ pub struct Settings {
     pub mesh: Mesh,
     /// The control plane's namespace, which is also that of the other clusters' control planes.
     pub namespace: String,
+    pub trust_domains: spiffe::RemoteTrustDomains,
     pub directories: Directories,
     /// How long a cluster may take to sync before it is reported.
     pub sync_timeout: Duration,
@@ -41,19 +42,19 @@ pub struct Settings {
 #[derive(Debug)]
 pub struct RemoteClusters {
     changes: mpsc::Receiver<RemoteChange>,
-    scope: watch::Sender<Option<ServiceScope>>,
+    interest: watch::Sender<Option<Interest>>,
     clusters: Clusters,
 }
 
 impl RemoteClusters {
-    /// Starts the thread that reads the remote clusters. It waits for the first call of [`Self::set_scope`]. `secrets`
+    /// Starts the thread that reads the remote clusters. It waits for the first call of [`Self::set_interest`]. `secrets`
     /// may also yield other objects.
     ///
     /// # Errors
     /// If the thread cannot be started.
     pub fn start(secrets: Source, settings: Settings, metrics: &Metrics) -> io::Result<Self> {
         let (changes_sender, changes) = mpsc::channel(QUEUE_SIZE);
-        let (scope, scope_receiver) = watch::channel(None);
+        let (interest, interest_receiver) = watch::channel(None);
         let (state, state_receiver) = watch::channel(State::default());
         let clusters = Clusters(state_receiver);
         register_metrics(metrics, clusters.clone());
@@ -67,9 +68,10 @@ impl RemoteClusters {
             readers: BTreeMap::new(),
             context: Arc::new(Context {
                 mesh: settings.mesh,
+                trust_domains: settings.trust_domains,
                 namespace: settings.namespace,
                 sync_timeout: settings.sync_timeout,
-                scope: scope_receiver,
+                interest: interest_receiver,
                 changes: changes_sender,
                 state,
                 metrics: metrics.clone(),
@@ -83,7 +85,7 @@ impl RemoteClusters {
         thread.spawn(move || runtime.block_on(running))?;
         Ok(Self {
             changes,
-            scope,
+            interest,
             clusters,
         })
     }
@@ -93,10 +95,10 @@ impl RemoteClusters {
         self.clusters.clone()
     }
 
-    /// Sets which services are global.
-    pub fn set_scope(&self, scope: &ServiceScope) {
-        if self.scope.borrow().as_ref() != Some(scope) {
-            self.scope.send_replace(Some(scope.clone()));
+    /// Sets what this cluster needs of the others.
+    pub fn set_interest(&self, interest: &Interest) {
+        if self.interest.borrow().as_ref() != Some(interest) {
+            self.interest.send_replace(Some(interest.clone()));
         }
     }
 
@@ -122,7 +124,7 @@ impl Supervisor {
     async fn run(mut self, mut source: Source) {
         if self
             .context
-            .scope
+            .interest
             .clone()
             .wait_for(Option::is_some)
             .await

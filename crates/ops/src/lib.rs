@@ -3,7 +3,7 @@
 //!
 //! - Start and stop: [`program`], [`env_vars`], [`duration`], [`file_watcher`], [`shutdown`]
 //! - Threads and connections: [`workers`], [`task`], [`listen`], [`serve`], [`http_server`], [`handshake_limiter`]
-//! - Observability: [`logging`], [`metrics`], [`export`], [`health`], [`admin`], [`pprof`]
+//! - Observability: [`logging`], [`metrics`], [`export`], [`health`], [`probe`], [`admin`], [`pprof`]
 //!
 //! Code that is specific to one daemon does not belong here. This crate knows nothing about pods, tunnels or policies.
 
@@ -19,6 +19,7 @@ pub mod listen;
 pub mod logging;
 pub mod metrics;
 pub mod pprof;
+pub mod probe;
 pub mod program;
 pub mod serve;
 pub mod shutdown;

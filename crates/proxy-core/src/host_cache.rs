@@ -64,6 +64,15 @@ impl<E: Clone> HostCache<E> {
         Ok(chosen.copied())
     }
 
+    /// The addresses of the latest answer for a host, without a lookup.
+    pub fn addresses(&self, host: &str) -> Vec<IpAddr> {
+        let hosts = self.0.lock();
+        let answer = hosts.get(host).and_then(|cell| cell.get());
+        answer
+            .and_then(|answer| answer.addresses.clone().ok())
+            .unwrap_or_default()
+    }
+
     fn cell(&self, host: &Arc<str>) -> Cell<E> {
         let now = Instant::now();
         // An empty cell that no caller holds is left from a cancelled lookup.

@@ -11,6 +11,7 @@
 //! | [`admin`] | the index, log level and shutdown routes |
 //! | [`dry_run`] | the clock, ranking and admin page of policy dry runs |
 //! | [`failover`] | which failures eject a remote cluster or gateway; their log lines, metrics and admin view |
+//! | [`fallback_dial`] | tries the other addresses of a host |
 //! | [`host_cache`] | DNS cache for endpoints that have only a host name |
 //! | [`log_throttle`] | limits the log lines that clients can cause |
 //! | [`proxy_protocol`] | reads and writes PROXY protocol headers |
@@ -25,6 +26,7 @@ pub mod config;
 mod crl;
 pub mod dry_run;
 pub mod failover;
+pub mod fallback_dial;
 pub mod host_cache;
 pub mod log_throttle;
 pub mod proxy_protocol;

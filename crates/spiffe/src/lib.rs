@@ -9,6 +9,7 @@
 //! parts, each non-empty, with only the characters that SPIFFE and Kubernetes permit, and 2,048 bytes at most.
 
 mod linkerd;
+mod remote;
 
 use std::fmt;
 use std::str::FromStr;
@@ -17,6 +18,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 pub use crate::linkerd::LinkerdDomain;
+pub use crate::remote::RemoteTrustDomains;
 
 /// The longest id accepted, in bytes (SPIFFE-ID §2.3).
 pub const MAX_LEN: usize = 2048;

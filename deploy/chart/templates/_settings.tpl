@@ -46,6 +46,8 @@
 {{- end }}
 
 {{- $multiCluster := (.Values.multiCluster).enabled | default false }}
+{{- $trustDomains := list }}
+{{- range $cluster, $domain := (.Values.multiCluster).trustDomains }}{{ $trustDomains = append $trustDomains (print $cluster "=" $domain) }}{{ end }}
 
 {{- dict
   "suffix" ($sideBySide | ternary "-culvert" "")
@@ -62,6 +64,7 @@
   "clusterDomain" (.Values.clusterDomain | default ($global.proxy).clusterDomain)
   "clusterId" (.Values.clusterId | default ($global.multiCluster).clusterName)
   "multiCluster" $multiCluster
+  "remoteTrustDomains" (join "," $trustDomains)
   "linkerd" ((.Values.linkerd).enabled | default false | ternary .Values.linkerd dict)
   "ipam" (include "culvert.ipam" . | fromJson)
   "network" (.Values.network | default (ternary $global.network "" $multiCluster))

@@ -17,7 +17,7 @@ use serde_json::Value;
 const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     (
         "ztunnel",
-        "linkerd-bridge proxy-core capture hbone mesh xds identity ops spiffe proto admin-api",
+        "linkerd-bridge proxy-core capture hbone mesh xds http-client identity ops spiffe proto admin-api",
     ),
     (
         "waypoint",
@@ -50,7 +50,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
         "proxy-core",
         "hbone mesh xds identity ops spiffe proto admin-api",
     ),
-    ("multicluster", "model cluster kinds ops admin-api"),
+    ("multicluster", "model cluster kinds ops spiffe admin-api"),
     ("model", "linkerd-policy kinds spiffe proto"),
     (
         "linkerd-api",

@@ -2,6 +2,8 @@
 //! A machine outside the cluster: the lab's external host, which runs the units that `ambient workload bootstrap`
 //! writes.
 
+mod host;
+
 use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;

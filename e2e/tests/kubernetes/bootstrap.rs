@@ -9,7 +9,7 @@ use anyhow::{Result, ensure};
 use e2e::handle::{HANG_TIMEOUT, eventually};
 use e2e::host::binaries;
 use e2e::host::environment::Environment;
-use e2e::topology::{Cluster, external};
+use e2e::topology::{Cluster, Node, external};
 use serde_json::{Value, json};
 
 use super::ambient_cli::CliRunner;
@@ -20,6 +20,13 @@ kind: WorkloadGroup
 metadata: {name: db, namespace: machines}
 spec:
   metadata: {labels: {app: db}}
+  template: {serviceAccount: db}
+";
+const SELF_REGISTERING_GROUP: &str = "apiVersion: networking.istio.io/v1
+kind: WorkloadGroup
+metadata: {name: cache, namespace: machines, annotations: {culvert.io/auto-register: 'true'}}
+spec:
+  metadata: {labels: {app: cache}}
   template: {serviceAccount: db}
 ";
 const OBJECTS: &str = "apiVersion: v1
@@ -42,7 +49,7 @@ spec: {address: 10.77.0.103, serviceAccount: missing}
 ";
 
 #[test]
-fn bootstrap_marks_the_entry_and_its_token_gets_a_certificate() -> Result<()> {
+fn a_machine_joins_with_an_applied_entry_or_registers_itself() -> Result<()> {
     let (lab, _up) = lab();
     lab.apply(OBJECTS)?;
     let cli = CliRunner::new(lab)?;
@@ -99,5 +106,61 @@ fn bootstrap_marks_the_entry_and_its_token_gets_a_certificate() -> Result<()> {
     });
     ztunnel.kill()?;
     ztunnel.wait()?;
-    issued
+    issued?;
+
+    // The same test, because the host has room for one ztunnel.
+    cli.kubectl("delete workloadentry db-1 -n machines")?;
+    let ready = directory("is-ready");
+    let probe = json!({"periodSeconds": 1, "exec": {"command": ["test", "-e", ready]}});
+    fs::write(&file, format!("{SELF_REGISTERING_GROUP}  probe: {probe}\n"))?;
+    cli.kubectl(&format!("apply -f {}", file.display()))?;
+    cli.stdout(&command("workloadgroup/cache --auto-register", "cache"), 0)?;
+    let script = script.replace(
+        &*home.to_string_lossy(),
+        &directory("cache").to_string_lossy(),
+    );
+    let mut ztunnel = lab
+        .command(&["exec", "external", "--", "sh", "-c", &script])
+        .spawn()?;
+    let follows_the_probe = (|| {
+        wait_for_health(&cli, "False", "NotReady")?;
+        fs::write(&ready, "")?;
+        wait_for_health(&cli, "True", "Healthy")?;
+        fs::remove_file(&ready)?;
+        wait_for_health(&cli, "False", "NotReady")
+    })();
+    ztunnel.kill()?;
+    ztunnel.wait()?;
+    follows_the_probe?;
+    wait_for_health(&cli, "False", "Disconnected")?;
+    cli.kubectl(&format!(
+        "delete workloadentry cache-{} -n machines",
+        external().v4
+    ))
+    .map(drop)
+}
+
+/// Waits for the condition of the registered machine, and until a ztunnel agrees.
+fn wait_for_health(cli: &CliRunner<'_>, status: &str, reason: &str) -> Result<()> {
+    let name = format!("cache-{}", external().v4);
+    eventually("the machine's health", 2 * HANG_TIMEOUT, || {
+        let entry = cli.kubectl(&format!("get workloadentry {name} -n machines -o json"))?;
+        let entry: Value = serde_json::from_str(&entry)?;
+        let mut conditions = entry["status"]["conditions"]
+            .as_array()
+            .into_iter()
+            .flatten();
+        let is_expected = |it: &Value| {
+            it["type"] == "culvert.io/Healthy" && it["status"] == status && it["reason"] == reason
+        };
+        ensure!(conditions.any(is_expected), "{entry}");
+        Ok(())
+    })?;
+    lab()
+        .0
+        .wait_for_workload(Node::A, &format!("machines/{name}"), |workload| {
+            workload["protocol"] == "HBONE"
+                && (workload["status"] == "Healthy") == (status == "True")
+        })
+        .map(drop)
 }

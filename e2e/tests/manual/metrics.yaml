@@ -145,6 +145,7 @@ sections:
     culvert_config_problems: [gauge, "", "Invalid fields, conflicts and unreadable input. Other [findings](../troubleshooting.md#findings) are not counted."]
     culvert_istiod_live: [gauge, "", "1 while Istio's istiod runs in the cluster."]
     culvert_linkerd_admissions_total: [counter, reason result, "Requests to the [injector webhook](linkerd.md#injection). `result` is `injected`, `skipped`, `rejected` or `bad_request`."]
+    culvert_machine_reports_refused_total: [counter, reason, "Refused reports of machines: `not_a_machine`, `registration`, `write` (the API server refused the WorkloadEntry), or a reason of `culvert_ca_refused_total`."]
     culvert_linkerd_certify_total: [counter, result, "Certificate requests of Linkerd sidecars: `issued`, `identity` (the token is for another name), or a reason of `culvert_ca_refused_total`."]
     culvert_linkerd_sidecars_with_other_roots: [gauge, "", "Linkerd sidecars that were injected with other trust anchors than the configured ones."]
     culvert_jwks_fetches_total: [counter, result, "Fetches of an issuer's keys: `fetched` or `failed`."]

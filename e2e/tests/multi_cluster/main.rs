@@ -17,6 +17,8 @@ mod fixture;
 mod links;
 #[path = "../networks/tunnels.rs"]
 mod tunnels;
+#[path = "../networks/waypoint_matrix.rs"]
+mod waypoint_matrix;
 #[path = "../networks/waypoints.rs"]
 mod waypoints;
 

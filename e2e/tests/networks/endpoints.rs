@@ -103,6 +103,7 @@ fn a_gateway_that_is_cut_off_is_avoided_and_used_again() {
 
 #[test]
 fn the_same_holds_on_a_flat_network() {
+    let _lock = lock_exclusive();
     let lab = flat_lab();
     endpoints_merge(lab);
     linkerd_names_answer(lab);

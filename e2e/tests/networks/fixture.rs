@@ -59,7 +59,7 @@ pub(crate) fn lab() -> &'static Lab {
     prepared(&TWO_NETWORKS, &READY)
 }
 
-/// The lab with one network. One test uses it.
+/// The lab with one network.
 pub(crate) fn flat_lab() -> &'static Lab {
     static READY: OnceLock<anyhow::Result<()>> = OnceLock::new();
     prepared(&FLAT_NETWORK, &READY)

@@ -10,6 +10,7 @@ mod exposure;
 mod fixture;
 mod links;
 mod tunnels;
+mod waypoint_matrix;
 mod waypoints;
 
 const API_SERVERS: bool = false;

@@ -87,7 +87,7 @@ fn assert_path(expected: &[Cluster]) {
 }
 
 #[test]
-fn waypoints_work_on_either_side_and_on_both() {
+fn a_waypoint_authorizes_and_counts_the_client_and_avoids_a_partition() {
     let _lock = lock_exclusive();
     let (used, unused) = ("istio.io/use-waypoint=waypoint", "istio.io/use-waypoint-");
     for cluster in Cluster::ALL {
@@ -133,7 +133,7 @@ fn waypoints_work_on_either_side_and_on_both() {
     counted.unwrap();
 
     bind(Cluster::First, "shop/far", used);
-    assert_path(&Cluster::ALL);
+    assert_path(&[Cluster::First]);
     bind(Cluster::Second, "shop/far", unused);
     assert_path(&[Cluster::First]);
 

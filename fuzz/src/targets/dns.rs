@@ -45,6 +45,7 @@ static DOMAINS: LazyLock<Domains> = LazyLock::new(|| Domains {
 const CLIENT: Client<'static> = Client {
     namespace: "shop",
     network: "",
+    cluster: "",
     ipv6: Ipv6::Enabled,
 };
 

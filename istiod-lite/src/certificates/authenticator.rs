@@ -14,7 +14,6 @@ use ca::authenticate::{
 };
 use identity::PeerValidity;
 use rustls::CertificateError;
-use spiffe::SpiffeId;
 use tonic::metadata::MetadataMap;
 
 use super::reconciler::CaContext;
@@ -32,6 +31,7 @@ pub(crate) enum CallerError {
     Certificate(String),
     #[error("client certificate: WorkloadEntry {0:?}: it is revoked")]
     Revoked(String),
+    /// The caller has proved its account, but the WorkloadEntry that it names is not its own.
     #[error("{caller}: {denial}")]
     Entry {
         caller: Box<Caller>,
@@ -94,7 +94,11 @@ impl Authenticator {
         };
         // The token has usually expired long ago, so the certificate's error is the useful one.
         let by_token = self.by_token(metadata, Some(entry)).await;
-        by_token.map_err(|error| if error.is_outage() { error } else { refusal })
+        by_token.map_err(|error| match error {
+            CallerError::Entry { .. } => error,
+            _ if error.is_outage() => error,
+            _ => refusal,
+        })
     }
 
     /// Whether a machine's WorkloadEntry was deleted, or has changed its identity, since it was authenticated.
@@ -111,7 +115,7 @@ impl Authenticator {
         let caller = match self.tokens.authenticate(token, SystemTime::now()).await {
             Ok(pod) => pod,
             Err(error) => match error.unbound_account().zip(entry) {
-                Some((account, entry)) => self.machine(account, entry)?.0,
+                Some((account, entry)) => self.machine(account, entry)?,
                 None => return Err(error.into()),
             },
         };
@@ -135,22 +139,22 @@ impl Authenticator {
             _ => CallerError::Certificate(format!("WorkloadEntry {entry:?}: {error}")),
         })?;
 
-        let account = (presented.namespace(), presented.service_account());
-        let (caller, identity) = self.machine(account, entry)?;
-        // They differ if the certificate is of another trust domain under the same root.
-        match identity == presented {
-            true => Ok(Authenticated { caller, validity }),
-            false => Err(CallerError::Certificate(format!(
-                "is for {presented}, not for {identity}"
-            ))),
+        // Another trust domain may have the same root.
+        let own = self.context.authorizer.trust_domain();
+        if presented.trust_domain() != own.as_str() {
+            let reason = format!("is for {presented}, not for the trust domain {own}");
+            return Err(CallerError::Certificate(reason));
         }
+        let account = (presented.namespace(), presented.service_account());
+        let caller = self.machine(account, entry)?;
+        Ok(Authenticated { caller, validity })
     }
 
     fn machine(
         &self,
         (namespace, service_account): (&str, &str),
         entry: &str,
-    ) -> Result<(Caller, SpiffeId), CallerError> {
+    ) -> Result<Caller, CallerError> {
         let caller = Caller {
             namespace: namespace.to_owned(),
             service_account: service_account.to_owned(),
@@ -160,7 +164,7 @@ impl Authenticator {
             node: None,
         };
         match self.context.own_identity(&caller) {
-            Ok(identity) => Ok((caller, identity)),
+            Ok(_) => Ok(caller),
             Err(denial) => Err(CallerError::Entry {
                 caller: Box::new(caller),
                 denial: Box::new(denial),

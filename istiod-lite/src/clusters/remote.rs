@@ -19,6 +19,7 @@ use crate::xds::cache::UnknownClusters;
 pub struct OwnCluster {
     id: String,
     trust_domain: String,
+    remote_trust_domains: spiffe::RemoteTrustDomains,
     namespace: String,
     network: Option<String>,
 }
@@ -28,6 +29,7 @@ impl OwnCluster {
         Self {
             id: config.mesh.cluster_id.clone(),
             trust_domain: config.mesh.trust_domain.to_string(),
+            remote_trust_domains: config.installation.remote_trust_domains.clone(),
             namespace: config.installation.namespace.clone(),
             network: config.network.clone(),
         }
@@ -203,6 +205,10 @@ pub(crate) fn statuses(state: &SharedState) -> Vec<ClusterStatus> {
         .iter_mut()
         .filter(|status| status.sync_status != SyncStatus::Refused)
     {
+        status.trust_domain = own
+            .remote_trust_domains
+            .of(&status.id)
+            .map(ToString::to_string);
         if let Some(summary) = index.remote_summary(&status.id) {
             add_summary(status, summary);
         }

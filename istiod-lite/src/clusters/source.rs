@@ -105,6 +105,7 @@ impl ClusterBackend {
         let settings = multicluster::Settings {
             mesh: config.mesh.clone(),
             namespace: namespace.clone(),
+            trust_domains: config.installation.remote_trust_domains.clone(),
             directories,
             sync_timeout: config.remote_cluster_timeout,
         };
@@ -219,8 +220,8 @@ impl ClusterBackend {
 
         // A wrong guess would take down the sites of Ingresses, or publish them.
         for attempt in 0_u64.. {
-            if let Some(lease) = leader_lease(client, installation).await {
-                return FirstRelease::by_lease(&lease);
+            if let Some(release) = self.first_release_by_lease(installation).await {
+                return release;
             }
             let ingresses = api_reads::get_when_available(
                 client,
@@ -241,6 +242,15 @@ impl ClusterBackend {
             tokio::time::sleep(api_reads::RETRY_INTERVAL).await;
         }
         FirstRelease::Earlier
+    }
+
+    /// `None` without an API server, or without the right to read the leader's Lease.
+    pub(crate) async fn first_release_by_lease(
+        &self,
+        installation: &Installation,
+    ) -> Option<FirstRelease> {
+        let lease = leader_lease(&self.client()?, installation).await?;
+        Some(FirstRelease::by_lease(&lease))
     }
 
     /// Creates the status writer for these revisions. Call it within the runtime that will do the writes.

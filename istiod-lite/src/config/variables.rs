@@ -46,6 +46,14 @@ const VARIABLES: &[Variable] = &[
     variable("AMBIENT_ENABLE_MULTI_NETWORK", "false",
         "Whether to read the clusters that remote Secrets name, and to deploy east-west gateways")
         .flag("multi-network").syntax(Syntax::BOOLEAN),
+    variable("SINGLE_WAYPOINT", "auto",
+        "Whether a request to another cluster passes one waypoint. With `false`, across networks it passes that of each \
+         cluster. `auto` means `true`, unless the installation was upgraded from a release without this setting")
+        .flag("single-waypoint").syntax(Syntax::OneOf(&["auto", "true", "false"])),
+    variable("REMOTE_TRUST_DOMAINS", "",
+        "The linked clusters that have another trust domain, as CLUSTER=DOMAIN, separated by commas. Deployed proxies get the \
+         same variable; set it on ztunnel too")
+        .flag("remote-trust-domains"),
     variable("PILOT_REMOTE_CLUSTER_TIMEOUT", "30s",
         "How long startup waits for remote clusters; one that is slower is added once it has synced")
         .flag("remote-cluster-timeout"),

@@ -137,6 +137,10 @@ fn workload_workload() {
             capacity: Some(5),
             pod_uid: text("i"),
             east_west_gateway: true,
+            subdomain: String::new(),
+            member_name: String::new(),
+            remote_name: String::new(),
+            remote_ingresses: Vec::new(),
             linkerd: Some(Box::new(workload::Linkerd {
                 server_name: text("n"),
                 inbound_port: 1,
@@ -165,6 +169,8 @@ fn workload_service() {
         workload::Service {
             service_entry: None,
             exposed: true,
+            cluster_waypoints: None,
+            member_of: String::new(),
             name: text("n"),
             namespace: text("s"),
             hostname: text("h"),

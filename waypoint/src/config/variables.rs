@@ -279,6 +279,11 @@ pub const VARIABLES: &[Variable] = &[
         "CPU time of each step of a VM's start",
     ),
     variable(
+        "REMOTE_TRUST_DOMAINS",
+        "",
+        "linked clusters with another trust domain, whose clients are accepted: CLUSTER=DOMAIN, separated by commas",
+    ),
+    variable(
         "COMPLIANCE_POLICY",
         "",
         "pqc: only the key exchange X25519MLKEM768, with peers, the control plane, a gateway's clients and TLS backends",

@@ -7,9 +7,11 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use hbone::wire::Authority;
+use hbone::wire::{Authority, GatewayRequest, RequestSource};
+use l7_proxy::downstream::DownstreamPeer;
 use l7_proxy::failure::{Failure, Flag};
 use mesh::balance::{self, Candidate, EndpointAddress, PortRule};
+use mesh::hash::{self, Key};
 use mesh::workload::TunnelProtocol;
 use mesh::{
     AddressOwner, Endpoint, GatewayAddress, NoEndpoint, PickContext, Service, Store, Workload,
@@ -61,6 +63,15 @@ pub(super) struct NextHop {
     pub address: SocketAddr,
 }
 
+/// What a client asks for.
+#[derive(Clone, Copy)]
+pub(super) struct Request<'a> {
+    pub service: &'a Service,
+    pub port: u16,
+    pub peer: &'a DownstreamPeer,
+    pub headers: &'a GatewayRequest,
+}
+
 /// The inputs of endpoint selection.
 #[derive(Clone, Copy)]
 pub(super) struct Router<'s> {
@@ -72,15 +83,27 @@ pub(super) struct Router<'s> {
 }
 
 impl<'s> Router<'s> {
-    /// Picks a replica of the service's waypoint if it has one, and otherwise an endpoint.
+    /// Picks a replica of the service's waypoint if the request needs it, and otherwise an endpoint.
     pub(super) fn pick(
         self,
-        service: &Service,
-        port: u16,
+        request: Request<'_>,
         context: PickContext<'_>,
         rng: &mut impl Rng,
     ) -> Result<NextHop, Failure> {
-        let mut candidates = self.candidates(service, port, service.pick_waypoint(rng))?;
+        let Request { service, port, .. } = request;
+        let mut candidates = match service.pick_waypoint(rng) {
+            None => self.requested_endpoints(request)?,
+            Some(waypoint) if self.skips_waypoint(request) => {
+                match self.requested_endpoints(request) {
+                    // Only the waypoint reaches endpoints outside the mesh.
+                    Err(_) if self.has_plain_endpoints(service) => {
+                        self.candidates(service, port, Some(waypoint))?
+                    }
+                    endpoints => endpoints?,
+                }
+            }
+            waypoint => self.candidates(service, port, waypoint)?,
+        };
         candidates.retain(|candidate| !context.tried.contains(&balance::endpoint(candidate)));
         let reason = match candidates.is_empty() {
             true => NoEndpoint::AllTried,
@@ -91,7 +114,14 @@ impl<'s> Router<'s> {
         let load = |candidate: &Candidate<'_>| {
             u64::from(context.health.load(&balance::endpoint(candidate)))
         };
-        let picked = balance::pick_p2c(&preferred, weight, load, rng);
+        let picked = if service.load_balancer.client_ip_affinity {
+            let key = Key::new(request.peer.balancing_address().to_string().as_bytes());
+            let endpoints = Vec::from_iter(preferred.iter().map(balance::endpoint));
+            let weighted = endpoints.iter().zip(preferred.iter().map(weight));
+            hash::choose(key, weighted).map(|position| preferred[position])
+        } else {
+            balance::pick_p2c(&preferred, weight, load, rng)
+        };
         let hop = picked.and_then(|picked| {
             Some(NextHop {
                 workload: Arc::clone(picked.0),
@@ -102,7 +132,41 @@ impl<'s> Router<'s> {
         hop.ok_or_else(|| no_endpoint("service", service, reason))
     }
 
-    /// Every address that [`Self::pick`] can return.
+    /// Whether the client is the proxy that it claims to be, and the service lets that skip its waypoint.
+    fn skips_waypoint(self, request: Request<'_>) -> bool {
+        match (request.headers.source, &request.peer.identity) {
+            (Some(RequestSource::Waypoint), Some(peer)) => request.service.trusts_waypoint(peer),
+            (Some(RequestSource::IngressGateway), Some(peer)) => {
+                request.service.admits_ingress(peer, self.pod)
+            }
+            _ => false,
+        }
+    }
+
+    fn has_plain_endpoints(self, service: &Service) -> bool {
+        let mut endpoints = self.mesh.endpoints(service).iter();
+        endpoints.any(|endpoint| {
+            endpoint.cluster_id == self.pod.cluster_id && endpoint.protocol == TunnelProtocol::None
+        })
+    }
+
+    /// The endpoint that the client has picked, or else all. No other replaces it, because it may be one of a subset.
+    fn requested_endpoints(self, request: Request<'_>) -> Result<Vec<Candidate<'s>>, Failure> {
+        let mut endpoints = self.candidates(request.service, request.port, None)?;
+        if let Some(name) = &request.headers.endpoint {
+            endpoints.retain(|(workload, _)| {
+                workload
+                    .uid
+                    .split_once('/')
+                    .is_some_and(|(_, own)| *own == **name)
+            });
+        }
+        non_empty(endpoints, NoEndpoint::Empty).map_err(|reason| {
+            no_endpoint("the requested endpoint of service", request.service, reason)
+        })
+    }
+
+    /// Every address that [`Self::pick`] returns for a client that skips no waypoint.
     pub(super) fn addresses(
         self,
         service: &Service,

@@ -202,7 +202,7 @@ impl StreamService for Waypoint {
                 Err(failure) => return reject(proxy, &peer, *incoming, &failure),
             };
             // A client on another network learns only from the baggage which workload and cluster it has reached.
-            let own_baggage = (peer.reach == Reach::OwnNetwork).then(|| {
+            let own_baggage = (peer.reach == Reach::OwnCluster).then(|| {
                 let xds = proxy.state.read();
                 let pod = own_workload(&xds.mesh, &proxy.local).ok()?;
                 Some(Box::new(baggage(pod)))
@@ -239,6 +239,10 @@ impl<S: StreamService> StreamHandler<S> {
         let is_remote = S::CLIENTS == Clients::OtherNetworks
             || sender.is_some_and(|sender| sender.east_west_gateway)
             || claimed.is_some_and(|claimed| !claimed.eq_ignore_ascii_case(network));
+        // On one network, a client that has picked an endpoint of this cluster names the service by its host.
+        let is_for_this_cluster = matches!(incoming.request.authority, Authority::Host(..))
+            && sender.is_some_and(|sender| sender.cluster_id != self.proxy.local.cluster_id);
+
         // Prefer the workload found by source IP to the client's unverified baggage. Networks may share addresses.
         let source = match sender {
             Some(workload) if !is_remote && workload.identity == incoming.peer => {
@@ -261,9 +265,10 @@ impl<S: StreamService> StreamHandler<S> {
                 traceparent: request.traceparent,
                 default_host: None,
             },
-            reach: match is_remote {
-                true => Reach::OwnNetwork,
-                false => Reach::AnyNetwork,
+            reach: if is_remote || is_for_this_cluster {
+                Reach::OwnCluster
+            } else {
+                Reach::AnyCluster
             },
         }
     }
@@ -300,7 +305,7 @@ fn check_exposed(
 ) -> Result<(), Failure> {
     let is_exposed = matches!(peer.authority, Authority::Host(..))
         && destination.service().is_some_and(|service| service.exposed);
-    if is_exposed || peer.reach == Reach::AnyNetwork {
+    if is_exposed || peer.reach == Reach::AnyCluster {
         return Ok(());
     }
     let sender = xds.mesh.workload_by_ip(network, peer.addr.ip());

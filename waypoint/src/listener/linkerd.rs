@@ -199,6 +199,6 @@ fn identify_peer(
         identity: Some(identity),
         authority,
         propagated,
-        reach: Reach::AnyNetwork,
+        reach: Reach::AnyCluster,
     }
 }

@@ -9,8 +9,11 @@ use anyhow::Context as _;
 use capture::Netns;
 use identity::{BoxFuture, Certificates, ControlPlane, IstioCa, TcpConnector};
 use ops::health::ReadyHandle;
+use ops::task;
+use proto::machine::Registration;
 use socket2::Domain;
 use tokio::net::{TcpSocket, TcpStream};
+use tokio::sync::watch;
 use tracing::warn;
 
 use crate::binding::PodInfo;
@@ -18,15 +21,19 @@ use crate::config::DedicatedConfig;
 use crate::dns::hostnames::HostResolver;
 use crate::dns::upstreams::SocketContext;
 use crate::hot_restart::NamedSockets;
+use crate::machine::{self, Health, probe};
 use crate::mesh_state::MeshState;
 use crate::pods::{Pod, Proxies};
 
 /// How often readiness is updated.
 const READINESS_INTERVAL: std::time::Duration = std::time::Duration::from_millis(250);
 
+const NOT_READY: &str = "ztunnel is not ready";
+
 pub(super) struct Dedicated {
     config: DedicatedConfig,
     connector: Arc<MarkedConnector>,
+    health: watch::Sender<Health>,
 }
 
 impl Dedicated {
@@ -37,7 +44,41 @@ impl Dedicated {
         hosts: HostResolver,
     ) -> Self {
         let connector = Arc::new(MarkedConnector { netns, mark, hosts });
-        Self { config, connector }
+        let probe = config
+            .reporting
+            .as_ref()
+            .and_then(|reporting| reporting.probe.as_ref());
+        let health = watch::Sender::new(Health {
+            proxy: Some(NOT_READY),
+            application: probe.map(|_| "the readiness probe has not passed yet".to_owned()),
+        });
+        Self {
+            config,
+            connector,
+            health,
+        }
+    }
+
+    /// Starts the probe and the reports, if the machine has either.
+    pub(super) fn start_reporting(&self, plane: &ControlPlane) {
+        let Some(reporting) = self.config.reporting.clone() else {
+            return;
+        };
+        let address = reporting.address;
+        if let Some(probe) = reporting.probe {
+            task::spawn(
+                "readiness probe",
+                probe::run(probe, address, self.health.clone()),
+            );
+        }
+        let registration = reporting.group.map(|group| Registration {
+            group,
+            address: address.to_string(),
+        });
+        task::spawn(
+            "machine reports",
+            machine::report(plane.clone(), registration, self.health.subscribe()),
+        );
     }
 
     /// Exempts the connections from capture, and authenticates them with the stored certificate.
@@ -83,10 +124,15 @@ impl Dedicated {
                 .context("the proxy has stopped")?;
             let identity = workload.as_ref().ok().map(|workload| &workload.identity);
             identity.inspect(|identity| certificates.prefetch((*identity).clone()));
-            match identity.and_then(|identity| certificates.cached(identity)) {
+            let certificate = identity.and_then(|identity| certificates.cached(identity));
+            match certificate {
                 Some(_) => ready.ready(),
                 None => ready.not_ready(),
             }
+            let proxy = certificate.is_none().then_some(NOT_READY);
+            self.health
+                .send_if_modified(|health| std::mem::replace(&mut health.proxy, proxy) != proxy);
+
             let error = workload.err();
             if let Some(error) = error.as_ref().filter(|_| error != reported) {
                 warn!(%error, "connections are rejected until a WorkloadEntry matches this machine");

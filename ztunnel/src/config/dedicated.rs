@@ -1,11 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The settings of dedicated mode, in which ztunnel serves one workload in its own network namespace.
 
+use std::net::{IpAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use identity::CertificateDirectory;
-use ops::env_vars::Reader;
+use ops::env_vars::{Reader, split_list};
+use ops::probe::Probe;
 use proxy_core::config::non_empty;
 
 const WORKLOAD: &str = "PROXY_WORKLOAD_INFO";
@@ -24,6 +26,17 @@ pub struct DedicatedConfig {
     pub credentials: Option<CertificateDirectory>,
     /// The maximum age of the configuration in `output` that a start uses. `None` if none is stored.
     pub stored_config_max_age: Option<Duration>,
+    /// Set if the machine reports to the control plane.
+    pub reporting: Option<Reporting>,
+}
+
+/// A machine reports if it has a group, a probe or both.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Reporting {
+    pub address: IpAddr,
+    /// The WorkloadGroup from which the control plane creates its WorkloadEntry.
+    pub group: Option<String>,
+    pub probe: Option<Probe>,
 }
 
 /// Returns `None` in shared mode.
@@ -52,15 +65,79 @@ pub(super) fn dedicated(reader: &mut Reader<'_>) -> Option<DedicatedConfig> {
         return None;
     };
     let max_age = reader.duration("STORED_CONFIG_MAX_AGE");
+    let reporting = reporting(reader);
+    let name = match &reporting {
+        Some(Reporting {
+            address,
+            group: Some(group),
+            ..
+        }) => proto::registered_entry_name(group, *address),
+        _ => name.to_owned(),
+    };
+
     let mut directory =
         |name| non_empty(reader, name).map(|path| CertificateDirectory(path.into()));
     Some(DedicatedConfig {
         namespace: namespace.to_owned(),
-        name: name.to_owned(),
+        name,
+        reporting,
         service_account: service_account.to_owned(),
         output: directory("OUTPUT_CERTS"),
         credentials: directory("PROV_CERT"),
         stored_config_max_age: Some(max_age).filter(|age| !age.is_zero()),
+    })
+}
+
+fn reporting(reader: &mut Reader<'_>) -> Option<Reporting> {
+    let group = non_empty(reader, "ISTIO_META_AUTO_REGISTER_GROUP");
+    let probe = reader.parsed("READINESS_PROBE", |path| {
+        let text = std::fs::read(path).map_err(|error| format!("cannot be read: {error}"))?;
+        let json =
+            serde_json::from_slice(&text).map_err(|error| format!("is not JSON: {error}"))?;
+        Probe::parse(&json).map_err(|reason| format!("is not a valid probe: {reason}"))
+    });
+    if group.is_none() && probe.is_none() {
+        return None;
+    }
+
+    let Some(address) = reader.optional("INSTANCE_IP").or_else(default_address) else {
+        reader.add_error(
+            "INSTANCE_IP",
+            "is required on a machine without a default route",
+        );
+        return None;
+    };
+    Some(Reporting {
+        address,
+        group,
+        probe,
+    })
+}
+
+/// The source address of the default route. Connecting a UDP socket to a documentation address sends nothing.
+fn default_address() -> Option<IpAddr> {
+    let towards = |local: &str, remote: &str| {
+        let socket = UdpSocket::bind(local).ok()?;
+        socket.connect(remote).ok()?;
+        Some(socket.local_addr().ok()?.ip())
+    };
+    towards("0.0.0.0:0", "192.0.2.1:9").or_else(|| towards("[::]:0", "[2001:db8::1]:9"))
+}
+
+/// Returns `None` for all ports. With `auto`, `redirect machine` closes the tunnel port of a machine that has a firewall.
+pub(super) fn tunnel_ports(reader: &mut Reader<'_>) -> Option<Vec<u16>> {
+    reader.value("TUNNEL_PORTS", |text| {
+        let port = |item: &str| {
+            item.parse()
+                .map_err(|_| format!("has {item:?}, which is not a port"))
+        };
+        match text {
+            "" | "*" | "auto" => Ok(None),
+            _ => split_list(text)
+                .map(port)
+                .collect::<Result<_, _>>()
+                .map(Some),
+        }
     })
 }
 

@@ -198,6 +198,8 @@ pub(super) fn inpod(reader: &mut Reader<'_>) -> InPodConfig {
         None => OriginalSource::WherePossible,
     };
     InPodConfig {
+        interception: super::Interception::Redirect,
+        tunnel_ports: None,
         socket: reader.text_with_default("INPOD_UDS").into(),
         port_reuse: reader.select_by_bool(
             "INPOD_PORT_REUSE",

@@ -36,6 +36,21 @@ pub const VARIABLES: &[Variable] = &[
         "24h",
         "dedicated mode: maximum age of the stored configuration with which a start serves without the control plane; 0s stores none",
     ),
+    variable(
+        "ISTIO_META_AUTO_REGISTER_GROUP",
+        "",
+        "dedicated mode: the WorkloadGroup from which the control plane creates the WorkloadEntry GROUP-ADDRESS, which replaces the name in PROXY_WORKLOAD_INFO",
+    ),
+    variable(
+        "READINESS_PROBE",
+        "",
+        "dedicated mode: JSON file with a WorkloadGroup's probe; the machine gets traffic only while it passes",
+    ),
+    variable(
+        "TUNNEL_PORTS",
+        "*",
+        "dedicated mode: the ports that HBONE tunnels may reach, separated by commas; * and auto allow all",
+    ),
     variable("NETWORK", "", "network of this node"),
     variable(
         "CLUSTER_ID",
@@ -106,6 +121,11 @@ pub const VARIABLES: &[Variable] = &[
         "file or literal token (secret)",
     ),
     variable("SECRET_TTL", "24h", "requested lifetime of certificates"),
+    variable(
+        "REMOTE_TRUST_DOMAINS",
+        "",
+        "linked clusters with another trust domain, whose clients are accepted: CLUSTER=DOMAIN, separated by commas",
+    ),
     variable(
         "COMPLIANCE_POLICY",
         "",

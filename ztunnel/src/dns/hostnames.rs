@@ -73,6 +73,11 @@ impl HostResolver {
         address.ok_or(HostError::NoAddress)
     }
 
+    /// All addresses of a host that was resolved recently.
+    pub(crate) fn addresses(&self, host: &str) -> Vec<IpAddr> {
+        self.hosts.addresses(host)
+    }
+
     /// Resolves `host` for a connection of ztunnel itself. Prefers IPv4.
     pub(crate) async fn resolve_own(
         &self,

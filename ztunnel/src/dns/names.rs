@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use mesh::service::HealthPolicy;
 use mesh::workload::HealthStatus;
-use mesh::{Service, Store};
+use mesh::{Service, Store, Workload};
 use rand::Rng;
 use rand::seq::SliceRandom as _;
 
@@ -40,6 +40,7 @@ pub struct Domains {
 pub struct Client<'a> {
     pub namespace: &'a str,
     pub network: &'a str,
+    pub cluster: &'a str,
     pub ipv6: Ipv6,
 }
 
@@ -64,6 +65,8 @@ struct ServiceMatch<'a> {
     service: &'a Arc<Service>,
     /// If a search domain was stripped, the number of leading labels that form the CNAME target.
     alias_of: Option<usize>,
+    /// The endpoints that have the name, if it is that of a headless Service's pod.
+    members: Option<Vec<&'a Arc<Workload>>>,
 }
 
 /// Decides whether to answer or forward a query. Addresses are shuffled.
@@ -84,7 +87,7 @@ pub fn decide(
     let Some(family) = query.family() else {
         return Decision::Forward(NameScope::Mesh);
     };
-    let mut addresses = addresses(store, found.service, client, family);
+    let mut addresses = addresses(store, &found, client, family);
     addresses.shuffle(rng);
     Decision::Answer(Answer {
         alias_of: found.alias_of,
@@ -102,7 +105,7 @@ pub fn pick(
     rng: &mut impl Rng,
 ) -> Option<Option<IpAddr>> {
     let found = find(store, domains, client, host)?;
-    let mut addresses = addresses(store, found.service, client, family);
+    let mut addresses = addresses(store, &found, client, family);
     addresses.shuffle(rng);
     Some(addresses.first().copied())
 }
@@ -120,18 +123,32 @@ fn find<'a>(
             .then_some((service, MatchKind::Exact))
     };
     let any = |name: &str| by_name(store, domains, client, name);
-    search(domains, client, host, exact).or_else(|| {
-        let found = search(domains, client, host, any)?;
-        // The cluster's resolver knows the pods of a headless Service, such as `db-0.db.shop`.
-        let is_pod = |name: &str| {
-            let (service, _) = exact(name.split_once('.')?.1)?;
-            (service.vips.is_empty() && service.namespace != found.service.namespace)
-                .then_some((service, MatchKind::Exact))
+    let member = || {
+        let label = host.split('.').next()?;
+        let of_member = |name: &str| {
+            let (service, kind) = exact(name.split_once('.')?.1)?;
+            (!members_named(store, service, client, label).is_empty()).then_some((service, kind))
         };
-        search(domains, client, host, is_pod)
-            .is_none()
-            .then_some(found)
-    })
+        let found = search(domains, client, host, of_member)?;
+        Some(ServiceMatch {
+            members: Some(members_named(store, found.service, client, label)),
+            ..found
+        })
+    };
+    search(domains, client, host, exact)
+        .or_else(member)
+        .or_else(|| {
+            let found = search(domains, client, host, any)?;
+            // The cluster's resolver may know more pods of a headless Service, such as `db-0.db.shop`.
+            let is_pod = |name: &str| {
+                let (service, _) = exact(name.split_once('.')?.1)?;
+                (service.vips.is_empty() && service.namespace != found.service.namespace)
+                    .then_some((service, MatchKind::Exact))
+            };
+            search(domains, client, host, is_pod)
+                .is_none()
+                .then_some(found)
+        })
 }
 
 /// Looks up a name, and then the name without each search domain.
@@ -145,6 +162,7 @@ fn search<'a>(
         return Some(ServiceMatch {
             service,
             alias_of: None,
+            members: None,
         });
     }
     let cluster = &domains.cluster;
@@ -166,6 +184,7 @@ fn search<'a>(
                     // The queried name matches the wildcard too, so no CNAME is needed.
                     MatchKind::Wildcard => None,
                 },
+                members: None,
             })
         })
 }
@@ -271,36 +290,81 @@ fn is_kubernetes_service(domains: &Domains, service: &Service) -> bool {
         .is_some_and(|rest| rest.ends_with(".svc."))
 }
 
-/// All addresses of a family at which the client's network reaches the service.
-fn addresses(store: &Store, service: &Service, client: Client<'_>, family: Family) -> Vec<IpAddr> {
+/// The ready pods that have a name under a Service. If several clusters have the name, the client's or else the first keeps it.
+fn members_named<'a>(
+    store: &'a Store,
+    service: &Service,
+    client: Client<'_>,
+    label: &str,
+) -> Vec<&'a Arc<Workload>> {
+    let endpoints = store.endpoints(service).iter();
+    let mut named = Vec::from_iter(
+        endpoints.filter(|endpoint| endpoint.member_name(&service.name) == Some(label)),
+    );
+
+    let clusters = named
+        .iter()
+        .map(|endpoint| Arc::clone(&endpoint.cluster_id));
+    let cluster =
+        clusters.min_by_key(|cluster| (**cluster != *client.cluster, Arc::clone(cluster)));
+    named.retain(|endpoint| {
+        Some(&endpoint.cluster_id) == cluster.as_ref() && takes_traffic(service, endpoint)
+    });
+    named
+}
+
+fn takes_traffic(service: &Service, endpoint: &Workload) -> bool {
+    endpoint.status == HealthStatus::Healthy
+        || service.load_balancer.health_policy == HealthPolicy::AllowAll
+}
+
+/// All addresses of a family at which the client's network reaches the service or its members.
+fn addresses(
+    store: &Store,
+    found: &ServiceMatch<'_>,
+    client: Client<'_>,
+    family: Family,
+) -> Vec<IpAddr> {
     if family == Family::V6 && client.ipv6 == Ipv6::Disabled {
         return Vec::new();
     }
+    let service = found.service;
     let is_usable =
         |address: &IpAddr| Family::of(*address) == family && service.ip_families.accepts(*address);
-    let found: BTreeSet<IpAddr> = if service.vips.is_empty() {
-        let takes_traffic = |status| {
-            status == HealthStatus::Healthy
-                || service.load_balancer.health_policy == HealthPolicy::AllowAll
-        };
-        store
-            .endpoints(service)
-            .iter()
-            .filter(|endpoint| takes_traffic(endpoint.status))
-            // An address in another network may belong to a different workload here.
-            .filter(|endpoint| *endpoint.network == *client.network)
-            .filter_map(|endpoint| endpoint.addresses.iter().copied().find(is_usable))
-            .collect()
-    } else {
-        service
+    let vips = |service: &Service| {
+        let on_network = service
             .vips
             .iter()
-            .filter(|vip| *vip.network == *client.network)
-            .map(|vip| vip.address)
-            .filter(is_usable)
-            .collect()
+            .filter(|vip| *vip.network == *client.network);
+        Vec::from_iter(on_network.map(|vip| vip.address).filter(is_usable))
     };
-    found.into_iter().collect()
+
+    // An address in another network may belong to a different workload here, so such an endpoint has a generated one.
+    let address_of = |endpoint: &Arc<Workload>| {
+        if *endpoint.network == *client.network {
+            return endpoint.addresses.iter().copied().find(is_usable);
+        }
+        let names = endpoint
+            .services
+            .iter()
+            .map(|membership| &membership.service);
+        let mut services = names.filter_map(|name| store.service(&name.namespace, &name.hostname));
+        let own = services.find(|own| own.member_of.as_deref() == Some(&*service.hostname))?;
+        vips(own).pop()
+    };
+
+    let addresses: BTreeSet<IpAddr> = match &found.members {
+        Some(members) => members.iter().copied().filter_map(address_of).collect(),
+        None if service.vips.is_empty() => {
+            let endpoints = store.endpoints(service).iter();
+            endpoints
+                .filter(|endpoint| takes_traffic(service, endpoint))
+                .filter_map(address_of)
+                .collect()
+        }
+        None => vips(service).into_iter().collect(),
+    };
+    addresses.into_iter().collect()
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use capture::Netns;
 use capture::contract::{INBOUND_HBONE_PORT, INBOUND_PLAINTEXT_PORT, OUTBOUND_PORT, SOCKS5_PORT};
 use capture::socket::{AcceptOptions, ListenOptions, OnClose};
 
-use crate::config::{InPodConfig, Ipv6, PortReuse, Socks5, TcpConfig};
+use crate::config::{InPodConfig, Interception, Ipv6, PortReuse, Socks5, TcpConfig};
 use crate::telemetry::Reporter;
 
 /// Which of a pod's listeners accepted a connection.
@@ -33,7 +33,11 @@ impl ListenerKind {
     pub(super) fn listen(self, netns: &Netns, inpod: &InPodConfig) -> io::Result<TcpListener> {
         let options = listen_options(inpod);
         if self != Self::Socks5 {
-            return capture::socket::listen(netns, self.port(), options);
+            let listener = capture::socket::listen(netns, self.port(), options)?;
+            if (self, inpod.interception) == (Self::Plaintext, Interception::Transparent) {
+                capture::socket::set_transparent(&listener)?;
+            }
+            return Ok(listener);
         }
         // Loopback only: SOCKS5 serves just the pod itself, and its connections are not redirected.
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, self.port()));

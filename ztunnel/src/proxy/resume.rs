@@ -22,7 +22,7 @@ use prost::Message as _;
 use tokio::net::TcpStream;
 use tracing::warn;
 
-use super::connections::{HBONE, SAME_NODE, TCP, TrackedConnection};
+use super::connections::{DOUBLE_HBONE, HBONE, SAME_NODE, TCP, TrackedConnection};
 use super::context::PodContext;
 use super::inbound::connection::AppConnection;
 use super::inbound::{self, InboundStream};
@@ -145,7 +145,8 @@ impl ParsedBatch {
 fn parse_stream(bytes: &Bytes, tunnel: &TunnelState) -> Result<SuspendedConnection, InvalidState> {
     let connection = ConnectionState::decode(bytes.clone())?.parse()?;
     // An inbound connection without attributes would escape authorization.
-    if connection.view.protocol != HBONE || connection.attrs.is_none() != tunnel.is_client() {
+    let is_tunneled = [HBONE, DOUBLE_HBONE].contains(&connection.view.protocol);
+    if !is_tunneled || connection.attrs.is_none() != tunnel.is_client() {
         return Err(InvalidState::Field("kind of stream"));
     }
     Ok(connection)
@@ -356,7 +357,7 @@ impl Target<'_> {
 /// The entry point for fuzzing: decodes and validates the state of a batch. Returns its number of connections.
 pub fn fuzz_batch(bytes: &[u8], sockets: usize) -> Option<usize> {
     let batch = ParsedBatch::parse(BatchState::decode(bytes).ok()?, sockets).ok()?;
-    let tunnel_sockets = usize::from(batch.tunnel.is_some()) + batch.streams.len();
+    let tunnel_sockets = batch.tunnel.as_ref().map_or(0, TunnelState::socket_count);
     assert_eq!(tunnel_sockets + 2 * batch.relays.len(), sockets);
     Some(batch.connections)
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Multi-network routing: picks the network gateway, the CONNECT authority, and the identities expected at both tunnel
+//! Routing to other clusters: picks the network gateway, the CONNECT authority, and the identities expected at both tunnel
 //! ends.
 //!
 //! Addresses of another network are not routable here, so both CONNECT requests name the service by host name. The
@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use hbone::wire::Authority;
 use mesh::balance::{PortRule, Upstream, server_identities};
+use mesh::cluster_waypoints::RemoteWaypoint;
 use mesh::{Service, Store};
 use rand::Rng;
 
@@ -56,10 +57,10 @@ pub(super) fn through_gateway(
     let family = preferred_family(reference, input);
     let target = DialTarget::choose(&hop.workload, hop.service.as_deref(), family)?;
     let expected_inner = serving.subject_alt_names.iter().cloned().collect();
-    let authority = Authority::Host(
-        addressed.hostname.to_ascii_lowercase(),
-        input.destination.port(),
-    );
+    let authority = match &addressed.member_of {
+        Some(host) => Authority::Host(host.to_string(), port),
+        None => service_authority(addressed, input),
+    };
     Ok(target.route(family, |ip| Route::Gateway {
         tunnel: SocketAddr::new(ip, hop.port),
         authority,
@@ -70,4 +71,36 @@ pub(super) fn through_gateway(
         port,
         service: Arc::clone(addressed),
     }))
+}
+
+/// Routes to the service's waypoint in another cluster of this network, which may not know the service's local address.
+pub(super) fn through_remote_waypoint(
+    store: &Store,
+    input: &RouteInput<'_>,
+    waypoint: &RemoteWaypoint,
+    service: &Arc<Service>,
+    rng: &mut impl Rng,
+) -> Result<Route, RouteError> {
+    let hop = waypoint.pick(store, input.pick_context, rng);
+    let hop = hop.map_err(|reason| RouteError::NoEndpoint {
+        service: service.key(),
+        reason,
+    })?;
+
+    let family = input.destination.ip();
+    let target = DialTarget::choose(&hop.workload, None, family)?;
+    Ok(target.route(family, |ip| Route::Waypoint {
+        tunnel: SocketAddr::new(ip, hop.port),
+        authority: service_authority(service, input),
+        expected: server_identities(&hop.workload, None),
+        waypoint: hop.workload,
+        service: Some(Arc::clone(service)),
+    }))
+}
+
+fn service_authority(service: &Service, input: &RouteInput<'_>) -> Authority {
+    Authority::Host(
+        service.hostname.to_ascii_lowercase(),
+        input.destination.port(),
+    )
 }

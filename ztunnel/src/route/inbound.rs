@@ -37,6 +37,9 @@ pub enum InboundRouteError {
     /// The tunnel came through an east-west gateway, and asks for something else than the gateway relays to this pod.
     #[error("{0} is not exposed to other networks through this workload")]
     NotExposed(String),
+    /// The machine's firewall cannot see the port inside a tunnel, so its administrator lists them.
+    #[error("port {0} is not in this machine's TUNNEL_PORTS")]
+    ClosedPort(u16),
     /// A Linkerd transport header names a service, which only a waypoint or a gateway accepts.
     #[error("the Linkerd transport header names {0:?}, but this workload is not a gateway")]
     NotAGateway(String),
@@ -48,6 +51,7 @@ impl InboundRouteError {
         match self {
             Self::WrongDestination { .. } | Self::NotAGateway(_) => StatusCode::BAD_REQUEST,
             Self::NotExposed(_) => StatusCode::NOT_FOUND,
+            Self::ClosedPort(_) => StatusCode::FORBIDDEN,
             Self::UnknownHost(_) | Self::NoPort { .. } | Self::Loop(_) | Self::NoVip(_) => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
@@ -92,7 +96,8 @@ pub fn check_destination(
 }
 
 /// Checks a tunnel that an east-west gateway relays, because the gateway cannot read its authority. It must name an exposed
-/// service whose connections enter at this pod: at the service's waypoint if it has one, and otherwise at an endpoint.
+/// service whose connections enter at this pod: at the service's waypoint if it has one, and otherwise at an endpoint. A `peer`
+/// that need not pass the waypoint may enter at an endpoint too.
 ///
 /// # Errors
 /// `from` is a gateway's address, and the authority is anything else.
@@ -101,12 +106,13 @@ pub fn check_exposed(
     local: &Workload,
     network: &str,
     (from, local_ip): (IpAddr, IpAddr),
+    peer: &SpiffeId,
     authority: &Authority,
 ) -> Result<(), InboundRouteError> {
     let sender = store.workload_by_ip(network, from.to_canonical());
-    if !sender.is_some_and(|sender| sender.east_west_gateway) {
+    let Some(gateway) = sender.filter(|sender| sender.east_west_gateway) else {
         return Ok(());
-    }
+    };
     let service = match authority {
         Authority::Host(host, _) => store.service_by_host(host, Some(&local.namespace)),
         Authority::Addr(_) => None,
@@ -114,9 +120,11 @@ pub fn check_exposed(
     let is_local = |waypoint: &GatewayAddress| {
         is_local_waypoint(store, waypoint, local, local_ip.to_canonical())
     };
-    let enters_here = |service: &Service| match service.waypoints().next() {
-        Some(_) => service.waypoints().any(is_local),
-        None => is_endpoint_of(local, service),
+    let enters_here = |service: &Service| {
+        let needs_no_waypoint = service.waypoints().next().is_none()
+            || service.trusts_waypoint(peer)
+            || service.admits_ingress(peer, gateway);
+        service.waypoints().any(is_local) || needs_no_waypoint && is_endpoint_of(local, service)
     };
     match service {
         Some(service) if service.exposed && enters_here(service) => Ok(()),

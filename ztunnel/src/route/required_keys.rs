@@ -140,11 +140,18 @@ pub(crate) fn outbound(store: &Store, input: &RouteInput<'_>) -> RequiredKeys {
     keys.add_address(store, &source.network, ip);
     let addressed = store.find(input.network, ip, client);
     if let Some(AddressOwner::Service(service)) = &addressed {
+        let remote = service.cluster_waypoints.iter().flat_map(|all| &all.remote);
+        for uid in remote.flat_map(|waypoint| &waypoint.instances) {
+            keys.add(uid.clone(), store.workload(uid).is_some());
+        }
+
         let mut waypoints = service.waypoints().peekable();
         if waypoints.peek().is_some() {
             waypoints
                 .for_each(|waypoint| keys.add_reference(store, waypoint, &source.network, client));
-            return keys;
+            if !service.has_equivalent_waypoints() {
+                return keys;
+            }
         }
     }
     let endpoints = match store.service_by_vip(&source.network, ip, client) {

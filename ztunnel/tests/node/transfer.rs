@@ -19,7 +19,7 @@ use crate::harness::{
 };
 
 /// Writes a byte sequence to the echo server as fast as the connection takes it.
-struct Upload {
+pub(crate) struct Upload {
     socket: TcpStream,
     stop: Arc<AtomicBool>,
     /// Returns the number of bytes written.
@@ -35,7 +35,7 @@ impl Upload {
         (0..Self::BLOCK).map(|at| (at % 251) as u8).collect()
     }
 
-    fn start(socket: TcpStream) -> Self {
+    pub(crate) fn start(socket: TcpStream) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let (mut writer, stopped) = (socket.try_clone().unwrap(), Arc::clone(&stop));
         let writer = std::thread::spawn(move || {
@@ -56,7 +56,7 @@ impl Upload {
     }
 
     /// Reads enough for a relay to start splicing. Afterwards every buffer on the path fills up.
-    fn verify_some(&mut self) {
+    pub(crate) fn verify_some(&mut self) {
         let (expected, mut block) = (Self::sequence(), vec![0; Self::BLOCK]);
         for _ in 0..64 {
             self.socket.read_exact(&mut block).unwrap();
@@ -66,7 +66,7 @@ impl Upload {
     }
 
     /// Returns the number of bytes in each direction.
-    fn finish(mut self) -> usize {
+    pub(crate) fn finish(mut self) -> usize {
         self.stop.store(true, Ordering::Relaxed);
         let (expected, mut rest) = (Self::sequence(), Vec::new());
         self.socket.read_to_end(&mut rest).unwrap();

@@ -22,6 +22,7 @@ use crate::harness::{
     allow_all, echoes,
 };
 use crate::raw_tunnel::RawTunnel;
+use crate::transfer::Upload;
 
 /// A hot restart between two real processes, in which the test passes on each message about connections.
 struct Stepped {
@@ -231,8 +232,8 @@ async fn connections_drain_if_the_state_versions_differ() {
     begin.bytes[3] = 2;
     send(&stepped.new, &begin).await.unwrap();
     let mut reply = receive(&stepped.new).await;
-    assert!(reply.bytes.ends_with(&[0x10, 1, 0x18, 1]));
-    *reply.bytes.iter_mut().nth_back(2).unwrap() = 2;
+    assert!(reply.bytes.ends_with(&[0x10, 1, 0x18, 1, 0x20, 1]));
+    *reply.bytes.iter_mut().nth_back(4).unwrap() = 2;
     send(&stepped.old, &reply).await.unwrap();
     assert!(pass(&stepped.old, &stepped.new).await.fds.is_empty());
     node.wait_for_log(&["the old process has state version 2, the new one 1"])
@@ -290,7 +291,7 @@ impl hbone::Handler for FixedTarget {
     }
 }
 
-/// Serves one tunnel on `port` of the server's pod, as that pod, and relays its streams to port `to`.
+/// Serves tunnels on `port` of the server's pod, as that pod, and relays its streams to port `to`.
 fn serve_tunnel(node: &Node, port: u16, to: u16) {
     let listener = node.server.enter(|| TcpListener::bind((SERVER_IP, port)));
     let listener = listener.unwrap().unwrap();
@@ -302,14 +303,19 @@ fn serve_tunnel(node: &Node, port: u16, to: u16) {
     let certificate = node.plane.issue(&identity);
     let handler = Arc::new(FixedTarget(node.server.clone(), (SERVER_IP, to).into()));
     tokio::spawn(async move {
-        let (socket, _) = listener.accept().await.unwrap();
-        let (server, drain) = (hbone::Server::new(<_>::default()), watch::channel(false));
-        server.serve(socket, certificate, handler, drain.1).await
+        loop {
+            let (socket, _) = listener.accept().await.unwrap();
+            let (certificate, handler) = (Arc::clone(&certificate), Arc::clone(&handler));
+            tokio::spawn(async move {
+                let (server, drain) = (hbone::Server::new(<_>::default()), watch::channel(false));
+                server.serve(socket, certificate, handler, drain.1).await
+            });
+        }
     });
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connection_to_another_network_drains_and_the_others_move() {
+async fn connections_to_another_network_move_with_their_data_in_flight() {
     let remote = "- {uid: remote, name: remote, namespace: default, serviceAccount: server, network: far, \
                   workloadIps: [10.88.0.1], protocol: HBONE, services: {default/far: {15001: 8080}}, \
                   networkGateway: {destination: far/10.77.0.2, hboneMtlsPort: 15009}}";
@@ -323,7 +329,8 @@ async fn a_connection_to_another_network_drains_and_the_others_move() {
     serve_tunnel(&node, 15010, APPLICATION_PORT);
     let mut far = node.connect_from(CLIENT_IP, UNKNOWN_IP).unwrap();
     echoes(&mut far, b"before").unwrap();
-    let mut near = open(&node);
+    let mut upload = Upload::start(node.connect_from(CLIENT_IP, UNKNOWN_IP).unwrap());
+    upload.verify_some();
 
     let successor = node.start_successor("log2", &[("XDS_ADDRESS", ""), ("LOCAL_XDS", &config)]);
     let agent = node.accept_agent().await;
@@ -331,6 +338,10 @@ async fn a_connection_to_another_network_drains_and_the_others_move() {
     successor.wait_for_log(TAKEOVER_LOG).await;
     node.terminate();
     successor.wait_for_log(RECEIVED_LOG).await;
-    assert_drains(&mut node, far, "double_hbone", 1).await;
-    echoes(&mut near, b"after").unwrap();
+    assert!(node.exited().await.success());
+
+    echoes(&mut far, b"after").unwrap();
+    upload.verify_some();
+    upload.finish();
+    successor.wait_for_log(CLOSE_LOG).await;
 }

@@ -3,6 +3,8 @@
 
 use admin_api::istiod::clusters::{ClusterStatus, GatewayProbe, Probe, SyncStatus};
 
+use super::paths::{self, NodePaths};
+use super::policies::{self, Policies};
 use super::{DISABLED, list, trust};
 use crate::commands::check::{Finding, Level};
 
@@ -14,6 +16,10 @@ pub(super) struct Report {
     pub(super) clusters: Vec<ClusterStatus>,
     /// `/debug/cluster_probe`.
     pub(super) probe: Probe,
+    /// What its ztunnels reach. `None` if the control plane was given by its address.
+    pub(super) paths: Option<NodePaths>,
+    /// The policies and routes of its shared services. `None` in the same case.
+    pub(super) policies: Option<Result<Policies, String>>,
 }
 
 impl Report {
@@ -21,7 +27,7 @@ impl Report {
         &self.clusters[0]
     }
 
-    fn name(&self) -> &str {
+    pub(super) fn name(&self) -> &str {
         &self.own().id
     }
 
@@ -177,7 +183,8 @@ fn check_link(
     }
     match peer {
         Some(peer) => {
-            results.extend(compare(report, remote, peer));
+            results.extend(compare(report, link, peer));
+            results.extend(policies::compare(report, peer));
             results.push(trust::of_control_planes(
                 (local, &report.probe),
                 (remote, &peer.probe),
@@ -208,6 +215,7 @@ fn check_link(
         SyncStatus::Synced | SyncStatus::Disconnected
     ) {
         results.extend(check_network(report, link));
+        results.extend(paths::check(report.paths.as_ref(), remote));
     }
     results
 }
@@ -266,8 +274,8 @@ fn check_state(link: &ClusterStatus) -> Vec<(Level, String)> {
 }
 
 /// Compares a link with what the remote control plane reports about itself.
-fn compare(report: &Report, remote: &str, peer: &Report) -> Vec<(Level, String)> {
-    let (local, own_name) = (report.name(), peer.name());
+fn compare(report: &Report, link: &ClusterStatus, peer: &Report) -> Vec<(Level, String)> {
+    let (local, remote, own_name) = (report.name(), &*link.id, peer.name());
     let mut results = Vec::new();
     if own_name != remote {
         results.push((
@@ -277,11 +285,22 @@ fn compare(report: &Report, remote: &str, peer: &Report) -> Vec<(Level, String)>
     }
     let [ours, theirs] =
         [report, peer].map(|report| report.own().trust_domain.as_deref().unwrap_or_default());
-    results.push(match ours == theirs {
-        true => (Level::Ok, format!("both have the trust domain {ours}")),
-        false => (
+    let fix = format!("set multiCluster.trustDomains.{remote}={theirs} in {local}");
+    results.push(match link.trust_domain.as_deref() {
+        None if ours == theirs => (Level::Ok, format!("both have the trust domain {ours}")),
+        Some(expected) if expected == theirs => (
+            Level::Ok,
+            format!("{local} accepts the trust domain {theirs} of {remote}"),
+        ),
+        None => (
             Level::Failure,
-            format!("{local} has the trust domain {ours}, but {remote} has {theirs}: set the same TRUST_DOMAIN in both"),
+            format!("{local} has the trust domain {ours}, but {remote} has {theirs}: {fix}"),
+        ),
+        Some(expected) => (
+            Level::Failure,
+            format!(
+                "{local} expects the trust domain {expected}, but {remote} has {theirs}: {fix}"
+            ),
         ),
     });
     results
@@ -313,9 +332,7 @@ fn check_network(report: &Report, link: &ClusterStatus) -> Vec<(Level, String)> 
         match &gateway.error {
             None => (
                 Level::Ok,
-                format!(
-                    "gateway {address} accepts connections from the control plane; the path from the nodes is not tested"
-                ),
+                format!("gateway {address} accepts connections from the control plane"),
             ),
             Some(error) => (
                 Level::Failure,

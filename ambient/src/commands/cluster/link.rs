@@ -11,7 +11,9 @@ use clap::{ArgGroup, Args};
 use multicluster::{CLUSTER_ANNOTATION, SECRET_LABEL};
 use serde_json::{Value, json};
 
-use super::objects::{self, Endpoint, READER, REMOTE_UID_ANNOTATION, TOKEN_OWNER_LABEL};
+use super::objects::{
+    self, Endpoint, ISTIOD_READER, READER, REMOTE_UID_ANNOTATION, TOKEN_OWNER_LABEL,
+};
 use super::{DISABLED, LocalArgs};
 use crate::client::admin::Error;
 use crate::client::kubectl::{self, Cluster};
@@ -42,6 +44,9 @@ pub(crate) struct LinkArgs {
     /// The reader's service account in the remote cluster; defaults to the link's last one, else culvert-reader
     #[arg(long, value_name = "NAME", value_parser = kubectl::name)]
     service_account: Option<String>,
+    /// This cluster runs Istio's control plane, which must also read the remote cluster's Secrets and ConfigMaps. The account defaults to culvert-reader-istiod
+    #[arg(long)]
+    for_istiod: bool,
     /// Create a new token, and revoke the old one
     #[arg(long)]
     rotate: bool,
@@ -220,12 +225,22 @@ pub(super) fn link(args: &LinkArgs) -> CommandResult {
     }
 
     let last_account = last.and_then(objects::token_account);
-    let account = (args.service_account.as_deref().or(last_account)).unwrap_or(READER);
+    // An account of its own, so that the tokens of other clusters do not get its rights.
+    let istiod_account = args.for_istiod.then_some(ISTIOD_READER);
+    let account = args
+        .service_account
+        .as_deref()
+        .or(istiod_account)
+        .or(last_account)
+        .unwrap_or(READER);
     let is_new = args.rotate || last_account != Some(account);
     let number = last
         .map_or(0, objects::token_number)
         .saturating_add(is_new.into());
     (remote.cluster).apply_forced(&objects::reader(&remote.namespace, account))?;
+    if args.for_istiod {
+        (remote.cluster).apply_forced(&objects::istiod_reader(&remote.namespace, account))?;
+    }
     let token = remote.fill(&objects::token(
         (&remote.namespace, account),
         &owner,

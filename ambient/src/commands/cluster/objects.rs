@@ -19,6 +19,8 @@ use crate::kubernetes::Object;
 
 /// The name of the reader's ClusterRole, and the default for its ServiceAccount.
 pub(super) const READER: &str = "culvert-reader";
+/// The same for the wider rights that Istio's control plane needs.
+pub(super) const ISTIOD_READER: &str = "culvert-reader-istiod";
 /// On a token's Secret: the UID of the cluster that it was created for.
 pub(super) const TOKEN_OWNER_LABEL: &str = "culvert.io/linked-from";
 /// On a remote Secret: the UID of the cluster that it gives access to.
@@ -94,6 +96,27 @@ pub(super) fn reader(namespace: &str, account: &str) -> Value {
             "apiVersion": format!("{rbac}/v1"), "kind": "ClusterRoleBinding",
             "metadata": {"name": format!("{READER}:{namespace}:{account}")},
             "roleRef": {"apiGroup": rbac, "kind": "ClusterRole", "name": READER},
+            "subjects": [{"kind": "ServiceAccount", "namespace": namespace, "name": account}],
+        },
+    ]})
+}
+
+/// A second ClusterRole and its binding, with what Istio's control plane also lists in a remote cluster. It does not
+/// sync without the Secrets.
+pub(super) fn istiod_reader(namespace: &str, account: &str) -> Value {
+    let (rbac, role) = ("rbac.authorization.k8s.io", ISTIOD_READER);
+    let read = |groups: &[&str], resources: &[&str]| json!({"apiGroups": groups, "resources": resources, "verbs": ["get", "list", "watch"]});
+    let rules = [
+        read(&[""], &["configmaps", "secrets"]),
+        read(&["apiextensions.k8s.io"], &["customresourcedefinitions"]),
+        read(&["networking.istio.io", "security.istio.io"], &["*"]),
+    ];
+    json!({"apiVersion": "v1", "kind": "List", "items": [
+        {"apiVersion": format!("{rbac}/v1"), "kind": "ClusterRole", "metadata": {"name": role}, "rules": rules},
+        {
+            "apiVersion": format!("{rbac}/v1"), "kind": "ClusterRoleBinding",
+            "metadata": {"name": format!("{role}:{namespace}:{account}")},
+            "roleRef": {"apiGroup": rbac, "kind": "ClusterRole", "name": role},
             "subjects": [{"kind": "ServiceAccount", "namespace": namespace, "name": account}],
         },
     ]})

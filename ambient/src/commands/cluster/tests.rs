@@ -41,6 +41,8 @@ fn check(count: usize, changes: &Value) -> Vec<Finding> {
     let report = |name: &str| Report {
         clusters: typed(&both[name]["clusters"]),
         probe: typed(&both[name]["probe"]),
+        paths: None,
+        policies: None,
     };
     findings::check(&[report("east"), report("west")][..count])
 }
@@ -72,7 +74,8 @@ fn healthy_links_are_reported_in_both_directions() {
              ok    synced with https://{remote}: 2 services, 5 endpoints\n  \
              ok    both have the trust domain mesh\n  \
              ok    {own} trusts the root of {remote}: O=a (SHA-256 a-print)\n  \
-             ok    gateway {remote}.example:15008 accepts connections from the control plane; the path from the nodes is not tested\n"
+             ok    gateway {remote}.example:15008 accepts connections from the control plane\n  \
+             ok    the path from the nodes is not tested, because the control plane is given by its address\n"
         )
     };
     assert_eq!(

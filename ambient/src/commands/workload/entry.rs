@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use cluster::Documents;
 use kinds::WorkloadEntrySpec;
+use ops::probe::Probe;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -14,6 +15,8 @@ use crate::kubernetes::{Metadata, Object, PodStatus};
 
 /// Makes peers use HBONE, and lets the machine authenticate to the control plane.
 const REDIRECTION: &str = "ambient.istio.io/redirection";
+/// Lets the machines of a WorkloadGroup register themselves.
+pub(super) const AUTO_REGISTER: &str = "culvert.io/auto-register";
 const TUNNEL: &str = "networking.istio.io/tunnel";
 const WORKLOAD_NAME: &str = "service.istio.io/workload-name";
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
@@ -39,6 +42,7 @@ pub(super) struct Member<'a> {
 struct GroupSpec {
     metadata: Metadata,
     template: Map<String, Value>,
+    probe: Option<Value>,
     #[serde(flatten)]
     other_fields: Map<String, Value>,
 }
@@ -52,6 +56,8 @@ pub(super) struct Entry {
     /// Empty for the cluster's network.
     pub network: String,
     pub manifest: Value,
+    /// The group's probe, which is valid.
+    pub probe: Option<Value>,
     /// The fields of the source that have no effect.
     pub warnings: Vec<String>,
 }
@@ -62,7 +68,7 @@ impl Entry {
     pub(super) fn new(source: &Value, namespace: &str, member: Member<'_>) -> Result<Self, String> {
         // The fields of the spec are copied as they are.
         let object: Object<Map<String, Value>> = parse_leniently(source);
-        let mut warnings = Vec::new();
+        let (mut warnings, mut probe) = (Vec::new(), None);
         let (metadata, spec) = match (&*object.kind, member.name, member.address) {
             ("WorkloadEntry", None, None) => (object.metadata, object.spec),
             ("WorkloadEntry", ..) => {
@@ -70,7 +76,15 @@ impl Entry {
             }
             ("WorkloadGroup", Some(name), Some(address)) => {
                 let mut group: GroupSpec = parse_leniently(&object.spec.into());
-                warnings = group_warnings(&group);
+                let unknown = group.other_fields.keys();
+                warnings.extend(
+                    unknown.map(|field| format!("spec.{field}: is not a field of a WorkloadGroup")),
+                );
+                if let Some(spec) = group.probe {
+                    Probe::parse(&spec).map_err(|reason| format!("spec.probe: {reason}"))?;
+                    probe = Some(spec);
+                }
+
                 group
                     .template
                     .insert("address".to_owned(), address.to_string().into());
@@ -80,7 +94,10 @@ impl Entry {
                 (group.metadata, group.template)
             }
             ("WorkloadGroup", ..) => {
-                return Err("a WorkloadGroup needs the machine's --name and --address".to_owned());
+                return Err(
+                    "a WorkloadGroup needs the machine's --name and --address, or --auto-register"
+                        .to_owned(),
+                );
             }
             _ => return Err("kind: is neither WorkloadEntry nor WorkloadGroup".to_owned()),
         };
@@ -112,7 +129,10 @@ impl Entry {
             "metadata": {"name": name, "namespace": namespace, "labels": labels, "annotations": annotations},
             "spec": spec,
         });
-        Self::validate(manifest, warnings)
+        Ok(Self {
+            probe,
+            ..Self::validate(manifest, warnings)?
+        })
     }
 
     fn validate(manifest: Value, warnings: Vec<String>) -> Result<Self, String> {
@@ -149,6 +169,7 @@ impl Entry {
             })?,
             network: spec.network,
             manifest,
+            probe: None,
             warnings,
         };
         let documents = Documents::parse("WorkloadEntry", entry.manifest.to_string().as_bytes());
@@ -195,23 +216,6 @@ pub(super) fn is_marked(source: &Object) -> bool {
     source.kind == "WorkloadEntry" && source.metadata.annotation(REDIRECTION) == Some("enabled")
 }
 
-fn group_warnings(spec: &GroupSpec) -> Vec<String> {
-    let fields = spec.other_fields.keys();
-    let mut warnings: Vec<_> = fields
-        .map(|field| match field.as_str() {
-            "probe" => {
-                "spec.probe: is not supported; the machine always counts as healthy".to_owned()
-            }
-            _ => format!("spec.{field}: is not a field of a WorkloadGroup"),
-        })
-        .collect();
-    warnings.push(
-        "machines do not register themselves: delete the WorkloadEntry when the machine is gone"
-            .to_owned(),
-    );
-    warnings
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -225,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_gives_a_marked_entry_and_reports_its_probe() {
+    fn a_group_gives_a_marked_entry_and_its_probe() {
         let group = json!({"kind": "WorkloadGroup", "metadata": {"name": "db"}, "spec": {
             "metadata": {"labels": {"app": "db"}},
             "template": {"serviceAccount": "db", "ports": {"sql": 5432}},
@@ -241,11 +245,7 @@ mod tests {
             entry.manifest["spec"],
             json!({"address": "192.0.2.7", "serviceAccount": "db", "ports": {"sql": 5432}})
         );
-        assert!(
-            entry.warnings[0].starts_with("spec.probe:"),
-            "{:?}",
-            entry.warnings
-        );
+        assert_eq!(entry.probe, Some(json!({"tcpSocket": {"port": 5432}})));
         let error = Entry::new(&group, "shop", Member::default()).unwrap_err();
         assert!(error.contains("--name and --address"), "{error}");
     }

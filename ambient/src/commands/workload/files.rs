@@ -12,6 +12,7 @@ pub(super) const TOKEN: &str = "token";
 pub(super) const CERTIFICATES: &str = "certs";
 pub(super) const ROOTS: &str = "certs/root-cert.pem";
 pub(super) const ENVIRONMENT: &str = "mesh.env";
+pub(super) const PROBE: &str = "probe.json";
 pub(super) const ENTRY: &str = "workload-entry.json";
 
 /// Formats variables so that both systemd and a POSIX shell read each value literally.

@@ -52,7 +52,7 @@ pub struct ClusterStatus {
     /// Of the own cluster only: whether remote Secrets are read.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub multi_cluster: Option<bool>,
-    /// Of the own cluster only.
+    /// Of a remote cluster only if `REMOTE_TRUST_DOMAINS` lists it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trust_domain: Option<String>,
 }
@@ -77,6 +77,18 @@ pub struct Probe {
     pub signing_root: Option<Root>,
     /// By cluster name.
     pub remotes: BTreeMap<String, RemoteProbe>,
+    /// The Services that this cluster shares and that have a waypoint here.
+    pub waypoint_services: Vec<WaypointService>,
+}
+
+/// A Service and its waypoints.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct WaypointService {
+    pub namespace: String,
+    pub name: String,
+    /// As `namespace/name`.
+    pub waypoints: Vec<String>,
 }
 
 /// What the control plane can read and reach of a remote cluster.

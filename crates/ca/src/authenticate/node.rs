@@ -160,6 +160,10 @@ impl NodeAuthorizer {
         }
     }
 
+    pub fn trust_domain(&self) -> &TrustDomain {
+        &self.trust_domain
+    }
+
     /// The caller's own identity, if its pod or WorkloadEntry matches its credentials.
     pub fn own_identity(
         &self,

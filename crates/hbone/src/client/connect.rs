@@ -36,6 +36,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct NewTunnel {
     pub(crate) tunnel: Arc<Tunnel>,
     pub(crate) driver: BoxFuture<'static, Result<(), TunnelError>>,
+    /// Whether it is the inner tunnel of double HBONE.
+    pub(crate) is_inner: bool,
 }
 
 /// Establishes a tunnel for `key`. The certificate fetch, TCP connect and handshakes each have a timeout.
@@ -145,6 +147,7 @@ where
     T: Transport + Send + 'static,
 {
     let (handle, valid_until) = (driver.handle().clone(), driver.valid_until());
+    let is_inner = driver.is_inner();
     let engine = EngineHandle::Native(handle.clone());
     let opener = StreamOpener::Native(handle);
     let tunnel = Tunnel::new(peer, valid_until, engine, opener, config);
@@ -166,6 +169,7 @@ where
     NewTunnel {
         tunnel,
         driver: Box::pin(driver),
+        is_inner,
     }
 }
 
@@ -203,6 +207,7 @@ where
     Ok(NewTunnel {
         tunnel,
         driver: Box::pin(driver),
+        is_inner: close_mode == CloseMode::WaitForPeer,
     })
 }
 

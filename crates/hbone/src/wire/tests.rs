@@ -205,11 +205,32 @@ fn request() -> impl Strategy<Value = ConnectRequest> {
         text(),
         proptest::option::of(("[a-z0-9-]{1,20}", "[a-z0-9-]{1,20}")),
         any::<Option<u64>>(),
+        proptest::sample::select(&[
+            None,
+            Some(RequestSource::Waypoint),
+            Some(RequestSource::IngressGateway),
+        ]),
+        proptest::option::of("/Pod/[a-z/-]{1,20}"),
     )
         .prop_map(
-            |(authority, baggage, forwarded, traceparent, network, caller, enforced)| {
+            |(
+                authority,
+                baggage,
+                forwarded,
+                traceparent,
+                network,
+                caller,
+                enforced,
+                source,
+                endpoint,
+            )| {
                 ConnectRequest {
                     enforced,
+                    gateway: GatewayRequest {
+                        source,
+                        endpoint: endpoint.map(Into::into),
+                    }
+                    .boxed(),
                     authority,
                     baggage,
                     forwarded: forwarded.filter(|f| *f != Forwarded::default()),

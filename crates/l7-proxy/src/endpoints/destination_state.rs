@@ -75,6 +75,7 @@ pub(crate) struct ServicePickInput<'a> {
     pub policy: &'a TrafficPolicy,
     pub key: Option<Key>,
     pub pin: Option<SessionPin>,
+    pub access: mesh::RemoteAccess,
 }
 
 impl EndpointSet {
@@ -200,6 +201,7 @@ impl DestinationState {
             port,
             pin: input.pin,
             strategy,
+            access: input.access,
         };
         pick::pick(store, source, request, view, rng)
     }

@@ -63,6 +63,11 @@ impl DnsCache {
         Ok(picked.with_address(address))
     }
 
+    /// All addresses of a host that was resolved recently.
+    pub(crate) fn addresses(&self, host: &str) -> Vec<IpAddr> {
+        self.hosts.addresses(host)
+    }
+
     async fn address(
         &self,
         namespace: &str,

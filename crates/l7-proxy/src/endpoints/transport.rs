@@ -7,17 +7,20 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use hbone::wire::Authority;
+use hbone::wire::{Authority, GatewayRequest, RequestSource};
 use l7_rules::traffic::tls::TlsSettings;
 use mesh::balance::{self, EndpointAddress, NoNextHop, PortRule, Upstream};
 use mesh::failover::FailureDomain;
 use mesh::policy::RulesDigest;
 use mesh::workload::{Linkerd, TunnelProtocol};
-use mesh::{Endpoint, GatewayAddress, GatewayDestination, PickContext, Service, Workload};
+use mesh::{
+    Endpoint, GatewayAddress, GatewayDestination, PickContext, RemoteAccess, Service, Workload,
+};
 use proxy_core::telemetry::WorkloadLabels;
 use rand::Rng;
 use spiffe::SpiffeId;
 
+use crate::destination::is_bound;
 use crate::failure::Failure;
 use crate::labels::ConnectionSecurity;
 use crate::local::LocalInfo;
@@ -78,7 +81,7 @@ pub enum UpstreamTransport {
     Linkerd(Arc<Linkerd>),
     /// Double HBONE through the gateway of the endpoint's network.
     Gateway(Arc<NetworkGateway>),
-    /// HBONE from an ingress gateway to the service's waypoint, which picks the endpoint.
+    /// HBONE to the service's waypoint, which picks the endpoint: from an ingress gateway, or from another cluster.
     Waypoint(Arc<ServiceWaypoint>),
 }
 
@@ -88,7 +91,7 @@ pub struct ServiceWaypoint {
     /// Identities that the waypoint may present.
     pub expected: Arc<[SpiffeId]>,
     host: Arc<str>,
-    /// `None` for a headless service.
+    /// `None` for a headless service, and for a waypoint of another cluster.
     vip: Option<IpAddr>,
     port: u16,
 }
@@ -113,6 +116,9 @@ pub struct NetworkGateway {
     /// The service hostname. With `port`, the authority of both CONNECT requests.
     pub host: Arc<str>,
     pub port: u16,
+    pub request: GatewayRequest,
+    /// Empty unless the gateway's address is a host name.
+    pub gateway_host: Arc<str>,
 }
 
 /// The context needed to determine an endpoint's location and transport.
@@ -123,6 +129,7 @@ pub(super) struct TransportResolver<'a> {
     /// The waypoint's pod.
     pub(super) pod: &'a Workload,
     pub(super) context: PickContext<'a>,
+    pub(super) access: RemoteAccess,
 }
 
 impl PickedEndpoint {
@@ -225,6 +232,13 @@ impl TransportResolver<'_> {
         if workload.network != self.local.network {
             return self.via_gateway(picked, (service, service_port), rng);
         }
+        if let Some(waypoint) = self.access.waypoint_for(service, workload) {
+            let hop = waypoint.pick(&self.state.mesh, self.context, rng);
+            let hop = hop.map_err(|reason| Failure::no_endpoint(service, reason))?;
+
+            // Another cluster may not know the service's local address.
+            return self.at_waypoint(hop, (service, service_port), None);
+        }
         Ok(PickedEndpoint {
             workload: workload.clone(),
             port: *port,
@@ -256,15 +270,27 @@ impl TransportResolver<'_> {
         }
         let mut vips = service.vips.iter();
         let vip = vips.find(|vip| vip.network == self.local.network);
+        let hop = Upstream {
+            port: reference.hbone_mtls_port,
+            ..hop
+        };
+        self.at_waypoint(hop, (service, port), vip.map(|vip| vip.address))
+    }
+
+    fn at_waypoint(
+        self,
+        hop: Upstream,
+        (service, port): (&Arc<Service>, u16),
+        vip: Option<IpAddr>,
+    ) -> Result<PickedEndpoint, Failure> {
         let waypoint = ServiceWaypoint {
             expected: balance::server_identities(&hop.workload, hop.service.as_deref()),
             host: Arc::clone(&service.hostname),
-            vip: vip.map(|vip| vip.address),
+            vip,
             port,
         };
-        let hbone_port = reference.hbone_mtls_port;
         Ok(PickedEndpoint {
-            location: self.location(&hop.workload, hop.service.as_deref(), hbone_port)?,
+            location: self.location(&hop.workload, hop.service.as_deref(), hop.port)?,
             domain: FailureDomain::of(&hop.workload, self.pod),
             workload: hop.workload,
             port: hop.port,
@@ -318,6 +344,11 @@ impl TransportResolver<'_> {
             inner_expected: serving.subject_alt_names.iter().cloned().collect(),
             host: service.hostname.clone(),
             port: service_port,
+            request: GatewayRequest {
+                source: self.request_source(service),
+                endpoint: workload.remote_name.clone(),
+            },
+            gateway_host: Arc::clone(&hop.workload.hostname),
         };
         Ok(PickedEndpoint {
             workload: workload.clone(),
@@ -327,6 +358,18 @@ impl TransportResolver<'_> {
             domain: FailureDomain::of(workload, pod),
             tls: None,
         })
+    }
+
+    /// What an east-west gateway is told, so that it skips its cluster's waypoint.
+    fn request_source(self, service: &Service) -> Option<RequestSource> {
+        match self.access {
+            _ if !service.has_equivalent_waypoints() => None,
+            RemoteAccess::Ingress => Some(RequestSource::IngressGateway),
+            RemoteAccess::Direct if is_bound(&self.state.mesh, service, self.pod) => {
+                Some(RequestSource::Waypoint)
+            }
+            _ => None,
+        }
     }
 
     fn location(

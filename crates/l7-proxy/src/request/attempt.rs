@@ -572,7 +572,7 @@ impl Forwarder<'_> {
             tried,
             reach: self.peer.reach,
             caller: client.and_then(|peer| peer.identity.as_ref()),
-            client: client.map(|peer| peer.addr.ip()),
+            client: client.map(|peer| peer.balancing_address()),
             // A client must not influence where the waypoint's own requests go.
             requested: client.map_or_else(ClientTarget::default, |peer| {
                 peer.requested(self.target.host.as_deref())

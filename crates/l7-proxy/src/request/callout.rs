@@ -124,7 +124,7 @@ async fn send(
 ) -> Result<Response<AnyBody>, Failure> {
     let own_address = SocketAddr::new(proxy.local.address, 0);
     let peer = DownstreamPeer {
-        reach: Reach::AnyNetwork,
+        reach: Reach::AnyCluster,
         worker,
         addr: own_address,
         identity: None,

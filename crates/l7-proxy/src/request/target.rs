@@ -143,7 +143,7 @@ impl RequestContext<'_> {
         let input = HashInput {
             headers: &head.headers,
             query: uri.query.as_deref(),
-            client: self.downstream.peer.addr.ip(),
+            client: self.downstream.peer.balancing_address(),
         };
         match source.key(input) {
             Some(key) => (Some(key), None),

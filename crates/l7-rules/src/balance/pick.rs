@@ -12,6 +12,7 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
 
+use mesh::RemoteAccess;
 use mesh::balance::{self, Candidate, PortRule, Upstream};
 use mesh::failover::FailureDomain;
 use mesh::hash::{self, Key};
@@ -48,6 +49,7 @@ pub struct PickRequest<'a> {
     /// The endpoint that session persistence pins the client to.
     pub pin: Option<SessionPin>,
     pub strategy: PickStrategy,
+    pub access: RemoteAccess,
 }
 
 /// The endpoint state and policy settings that a pick uses.
@@ -84,6 +86,7 @@ pub fn pick(
     let rule = PortRule::Defined;
     let mut eligible =
         balance::eligible_endpoints(store, service, source, port, rule, context.tried)?;
+    request.access.retain(&mut eligible, service, source)?;
     if let Some(subset) = view.subset {
         eligible.retain(|(workload, _)| subset.contains(&*workload.uid));
         if eligible.is_empty() {

@@ -6,6 +6,7 @@ use proto::workload as wire;
 
 use super::{ConvertError, FieldError, gateway, ip, parse_enum, ports, required};
 use crate::address::{NetworkAddress, NetworkCidr};
+use crate::cluster_waypoints::{ClusterWaypoints, RemoteWaypoint};
 use crate::service::{
     HealthPolicy, IpFamilies, LoadBalancer, Mode, Scope, Service, ServiceEntryInfo, Visibility,
     WeightedWaypoint,
@@ -39,6 +40,12 @@ fn convert(wire: wire::Service) -> Result<Service, FieldError> {
             .map(Into::into),
         ingress_use_waypoint: wire.ingress_use_waypoint,
         exposed: wire.exposed,
+        cluster_waypoints: wire
+            .cluster_waypoints
+            .map(|wire| Box::new(cluster_waypoints(*wire))),
+        member_of: Some(wire.member_of)
+            .filter(|host| !host.is_empty())
+            .map(Into::into),
         weighted_waypoints: wire
             .weighted_waypoints
             .into_iter()
@@ -72,6 +79,24 @@ fn convert(wire: wire::Service) -> Result<Service, FieldError> {
         namespace: wire.namespace.into(),
         hostname: wire.hostname.into(),
     })
+}
+
+fn cluster_waypoints(wire: wire::ClusterWaypoints) -> ClusterWaypoints {
+    let remote = wire.remote.into_iter().map(|wire| RemoteWaypoint {
+        cluster_id: wire.cluster_id,
+        instances: wire.instances,
+        for_ingress: wire.for_ingress,
+    });
+    ClusterWaypoints {
+        remote: remote.collect(),
+        single: wire.single,
+        trusted: wire
+            .trusted
+            .iter()
+            .filter_map(|id| id.parse().ok())
+            .collect(),
+        admits_ingress: wire.admits_ingress,
+    }
 }
 
 /// A service is removed by its `namespace/hostname` key. With an extra slash in the key it could never be removed.

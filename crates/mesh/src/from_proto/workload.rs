@@ -11,7 +11,7 @@ use crate::address::NamespacedHostname;
 use crate::pod_uid::PodUid;
 use crate::workload::{
     ApplicationProtocol, ApplicationTunnel, DEFAULT_CLUSTER, DEFAULT_SERVICE_ACCOUNT, HealthStatus,
-    Linkerd, Locality, Membership, NetworkMode, TunnelProtocol, Workload, WorkloadName,
+    Linkerd, Locality, MemberName, Membership, NetworkMode, TunnelProtocol, Workload, WorkloadName,
     WorkloadTemplate, WorkloadType,
 };
 
@@ -69,6 +69,19 @@ fn convert(wire: wire::Workload, uid: &Arc<str>) -> Result<Workload, FieldError>
             authorization_policies: distinct(wire.authorization_policies),
             cluster_id: or_default(&wire.cluster_id, DEFAULT_CLUSTER).into(),
             east_west_gateway: wire.east_west_gateway,
+            remote_ingresses: wire
+                .remote_ingresses
+                .iter()
+                .filter_map(|id| id.parse().ok())
+                .collect(),
+            remote_name: non_empty(wire.remote_name).map(Arc::from),
+            member: non_empty(wire.subdomain).map(|subdomain| {
+                let hostname = non_empty(wire.member_name);
+                Box::new(MemberName {
+                    subdomain,
+                    hostname,
+                })
+            }),
             linkerd: wire
                 .linkerd
                 .map(|wire| linkerd(*wire).map(Arc::new))
@@ -108,6 +121,10 @@ fn identity(wire: &wire::Workload) -> Result<SpiffeId, FieldError> {
             format!("do not form a valid SPIFFE ID: {error}"),
         )
     })
+}
+
+fn non_empty(text: String) -> Option<String> {
+    Some(text).filter(|text| !text.is_empty())
 }
 
 fn or_default<'a>(text: &'a str, default: &'a str) -> &'a str {

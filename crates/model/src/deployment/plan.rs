@@ -69,6 +69,8 @@ pub struct PodSettings {
     pub user: Option<u32>,
     /// Whether the proxies allow only the post-quantum key exchange.
     pub is_post_quantum: bool,
+    /// The other trust domains whose clients the proxies accept.
+    pub remote_trust_domains: spiffe::RemoteTrustDomains,
 }
 
 impl PodSettings {
@@ -491,6 +493,10 @@ fn container(common: &CommonMetadata, settings: &WaypointSettings) -> Value {
     let mut env: Vec<Value> = literal.into_iter().chain(downward_api).collect();
     if settings.pods.is_post_quantum {
         env.push(json!({"name": "COMPLIANCE_POLICY", "value": "pqc"}));
+    }
+    let domains = &settings.pods.remote_trust_domains;
+    if !domains.is_empty() {
+        env.push(json!({"name": "REMOTE_TRUST_DOMAINS", "value": domains.to_string()}));
     }
     let ready = json!({"path": "/healthz/ready", "port": STATUS_PORT});
     json!({

@@ -13,7 +13,9 @@ use super::east_west;
 use super::mode::requested_ips;
 use super::plan::{ObjectNames, is_hbone};
 use super::state::WriteTask;
-use crate::status::{APPLY_FAILED, Condition, NOT_PERMITTED, Verdict, condition};
+use crate::status::{
+    APPLY_FAILED, Condition, ENDPOINT_SELECTION, NOT_PERMITTED, Verdict, condition,
+};
 
 pub(super) const ACCEPTED: &str = "Accepted";
 pub(super) const PROGRAMMED: &str = "Programmed";
@@ -109,25 +111,12 @@ pub(super) fn gateway_status(
         .iter()
         .map(|address| json!(address))
         .collect();
-    let (accepted, programmed, addresses) = match state {
-        GatewayState::Invalid { reason, message } => {
-            // Istio would deploy it. Without an address its services would have no waypoint, and so no L7 policy.
-            let mut addresses = assigned;
-            if role == Role::Waypoint && *reason == NOT_PERMITTED && addresses.is_empty() {
-                let service = ObjectNames::new(gateway).key(Kind::Service);
-                let host = format!(
-                    "{}.{}.svc.{domain}",
-                    service.name,
-                    service.namespace.unwrap_or_default()
-                );
-                addresses.push(json!({"type": "Hostname", "value": host}));
-            }
-            (
-                condition(ACCEPTED, Verdict::False, reason, message),
-                unprogrammed("Invalid", "the Gateway is not accepted"),
-                addresses,
-            )
-        }
+    let (accepted, programmed, mut addresses) = match state {
+        GatewayState::Invalid { reason, message } => (
+            condition(ACCEPTED, Verdict::False, reason, message),
+            unprogrammed("Invalid", "the Gateway is not accepted"),
+            assigned,
+        ),
         GatewayState::NameConflict(object) => {
             let message = format!("{object} already exists and is not managed by this Gateway");
             (
@@ -159,8 +148,12 @@ pub(super) fn gateway_status(
             } else {
                 addresses
             };
+            // A waypoint that was refused has an address before its first pod is ready.
+            let mut conditions = current.conditions.iter();
+            let is_starting = !resources.is_ready()
+                && conditions.any(|it| it.type_ == PROGRAMMED && it.status == "False");
             let programmed = match (resources.service, addresses.is_empty()) {
-                (Some(_), false) => satisfied(PROGRAMMED),
+                (Some(_), false) if !is_starting => satisfied(PROGRAMMED),
                 (None, _) if resources.deployment.is_none() => {
                     let message = format!(
                         "Service {}/{} not found",
@@ -177,6 +170,20 @@ pub(super) fn gateway_status(
             (satisfied(ACCEPTED), programmed, addresses)
         }
     };
+
+    // Without an address, the services of a waypoint that cannot be deployed would have no waypoint, and so no L7 policy.
+    let is_refused =
+        !matches!(state, GatewayState::Valid(resources) if resources.failure.is_none());
+    if role == Role::Waypoint && is_refused && addresses.is_empty() {
+        let service = ObjectNames::new(gateway).key(Kind::Service);
+        let host = format!(
+            "{}.{}.svc.{domain}",
+            service.name,
+            service.namespace.unwrap_or_default()
+        );
+        addresses.push(json!({"type": "Hostname", "value": host}));
+    }
+
     let (is_supported, invalid_listener): (fn(&kinds::Listener) -> bool, _) = match role {
         Role::EastWest => (east_west::is_supported, east_west::INVALID_LISTENER),
         Role::Waypoint | Role::Ingress => (is_hbone, INVALID_LISTENER),
@@ -211,7 +218,15 @@ pub(super) fn gateway_status(
             "conditions": to_api(&desired, &before, generation, now),
         })
     });
-    let conditions = [accepted, programmed, satisfied(RESOLVED_REFS)];
+    let mut conditions = vec![accepted, programmed, satisfied(RESOLVED_REFS)];
+    if role == Role::EastWest {
+        conditions.push(condition(
+            ENDPOINT_SELECTION,
+            Verdict::True,
+            "Supported",
+            "",
+        ));
+    }
     let conditions = to_api(&conditions, &current.conditions, generation, now);
     let listeners: Vec<Value> = listeners.collect();
     let unchanged = contains_all(&current.conditions, &conditions)

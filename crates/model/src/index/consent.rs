@@ -96,6 +96,7 @@ pub(crate) fn permit_backend(
     state: &State,
     route: &RouteId,
     reference: &Reference,
+    gateway_namespace: &str,
 ) -> Result<(), ResolveError> {
     // As in Istio. The consent for a VirtualService is that of the Gateway, which names the namespaces that may use it.
     if route.kind == Kind::VirtualService {
@@ -116,7 +117,7 @@ pub(crate) fn permit_backend(
     }
     let Some(Ok(Backend {
         namespace, host, ..
-    })) = find_backend(state, route, reference)
+    })) = find_backend(state, route, reference, gateway_namespace)
     else {
         return Ok(());
     };

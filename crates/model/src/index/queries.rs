@@ -21,6 +21,7 @@ use crate::input::istio::authorization_policy::Policy;
 use crate::input::istio::request_authentication::{FetchedJwks, JwksSource};
 use crate::input::istio::selector::WorkloadScope;
 use crate::input::istio::target_refs::TargetKey;
+use crate::input::istio::workload_entry::MachineStatus;
 use crate::input::kubernetes::pod::{Pod, PodPhase, Tunnel};
 use crate::input::route::status::ParentStatus;
 use crate::object::{NamespacedName, Parsed, Problem};
@@ -187,6 +188,22 @@ impl Index {
             account => account,
         };
         (entry.tunnel == Tunnel::Captured).then_some(account)
+    }
+
+    /// The last report of a machine.
+    pub fn machine_status(&self, entry: &NamespacedName) -> Option<&MachineStatus> {
+        self.state
+            .workloads
+            .workload_entries
+            .get(entry)?
+            .machine
+            .as_deref()
+    }
+
+    /// The WorkloadEntries of the machines that report their health.
+    pub fn reporting_machines(&self) -> impl Iterator<Item = (&NamespacedName, &MachineStatus)> {
+        let entries = self.state.workloads.workload_entries.objects().iter();
+        entries.filter_map(|(name, entry)| Some((name, entry.machine.as_deref()?)))
     }
 
     /// The service account that a Gateway's pods run as.

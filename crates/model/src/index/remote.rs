@@ -15,18 +15,22 @@ pub(crate) mod derive;
 mod exporter;
 mod exports;
 mod findings;
+pub(crate) mod gateways;
+mod members;
+mod mesh_pods;
 mod reducer;
 mod shared;
 mod stored;
+pub(crate) mod subsets;
+mod waypoints;
 
 use super::state::area;
 use super::{Changes, Index};
 
-pub use self::exports::Update;
+pub use self::exports::{Interest, Update};
 pub use self::findings::{GatewaySummary, Summary};
 pub use self::reducer::{KINDS, Reducer, Relist};
 pub use self::stored::StoredExportsError;
-pub use crate::input::istio::mesh_config::service_scope::ServiceScope;
 
 area! {
     /// The state of multi-cluster support. Empty while that is off.
@@ -38,9 +42,12 @@ area! {
 }
 
 impl Index {
-    /// The mesh configuration's rules for global Services, which each [`Reducer`] needs.
-    pub fn service_scope(&self) -> &ServiceScope {
-        &self.state.mesh_config().service_scope
+    /// What each [`Reducer`] must export to this cluster.
+    pub fn interest(&self) -> Interest {
+        Interest {
+            scope: self.state.mesh_config().service_scope.clone(),
+            network: self.state.network().to_owned(),
+        }
     }
 
     /// Applies a change of a remote cluster's exports. Ignored for this cluster's own name, whose workloads it would
@@ -90,6 +97,13 @@ impl Index {
     /// What this cluster shares.
     pub fn local_summary(&self) -> Summary {
         findings::local_summary(&self.state)
+    }
+
+    /// The Services that this cluster shares and that have waypoints here, each with those.
+    pub fn shared_with_waypoints(
+        &self,
+    ) -> Vec<(crate::NamespacedName, Vec<crate::NamespacedName>)> {
+        waypoints::shared_with_waypoints(&self.state)
     }
 
     /// What a remote cluster shares. `None` before its first update.

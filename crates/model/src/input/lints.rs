@@ -47,9 +47,6 @@ pub fn unsupported_kind(kind: Kind) -> Option<&'static str> {
         Kind::ProxyConfig => {
             "has no effect; configure a waypoint with its Gateway's infrastructure.parametersRef"
         }
-        Kind::WorkloadGroup => {
-            "has no effect in the cluster: machines do not register themselves, and probes are not run; `ambient workload bootstrap` creates a WorkloadEntry from its template"
-        }
         _ => return None,
     })
 }

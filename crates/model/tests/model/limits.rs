@@ -27,16 +27,16 @@ fn routes_over_a_namespaces_limit_are_ignored_without_affecting_other_namespaces
 }
 
 #[test]
-fn a_service_entry_with_too_many_hosts_is_ignored() {
+fn a_service_entry_with_too_many_hosts_keeps_the_first_without_endpoints() {
     let mut index = scale::index();
     assert_eq!(
         index.apply([scale::entry_with_hosts(4097)]).resources.len(),
-        0
+        4096
     );
     assert_eq!(
         problems(&index),
         [
-            "ServiceEntry shop/many: spec.hosts: has 4097 hosts, and the limit is 4096; the whole entry is left out"
+            "ServiceEntry shop/many: spec.hosts: has 4097 hosts, and the limit is 4096; the entry keeps its first hosts and addresses, and refuses their traffic"
         ]
     );
     // A service and an endpoint for each host.

@@ -144,7 +144,7 @@ async fn translated(manifest: &Path) -> String {
     for (cluster, objects) in &remotes {
         let remote = read(objects).await;
         assert_eq!(remote.problems, []);
-        let scope = index.service_scope().clone();
+        let scope = index.interest();
         let mut reducer = Reducer::new(cluster, &mesh(), "istio-system", scope);
         reducer.apply(remote.events.iter());
         while !reducer.take_relists().is_empty() {

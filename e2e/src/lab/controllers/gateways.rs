@@ -95,6 +95,7 @@ fn settings(cluster: Cluster) -> WaypointSettings {
     WaypointSettings {
         pods: PodSettings {
             is_post_quantum: false,
+            remote_trust_domains: spiffe::RemoteTrustDomains::default(),
             image: "culvert/waypoint".to_owned(),
             pull_policy: None,
             pull_secrets: Vec::new(),

@@ -183,6 +183,9 @@ const ISTIOD: Template = Template {
         {{- if $settings.multiCluster }}
         - {name: AMBIENT_ENABLE_MULTI_NETWORK, value: "true"}
         {{- end }}
+        {{- with $settings.remoteTrustDomains }}
+        - {name: REMOTE_TRUST_DOMAINS, value: {{ quote . }}}
+        {{- end }}
         {{- with $settings.network }}
         - {name: NETWORK, value: {{ quote . }}}
         {{- end }}
@@ -425,6 +428,9 @@ const ZTUNNEL: Template = Template {
         (
             "        - {name: ISTIO_META_CLUSTER_ID, value: Kubernetes}",
             r#"        - {name: ISTIO_META_CLUSTER_ID, value: {{ $settings.clusterId | default "Kubernetes" | quote }}}
+        {{- with $settings.remoteTrustDomains }}
+        - {name: REMOTE_TRUST_DOMAINS, value: {{ quote . }}}
+        {{- end }}
         {{- with $settings.network }}
         - {name: NETWORK, value: {{ quote . }}}
         {{- end }}"#,

@@ -99,7 +99,8 @@ async fn a_cluster_is_added_followed_and_removed() {
     let server = TestServer::start_with(&files, &[ENABLED]).await;
     let mut stream = subscribe(&server).await;
     server.put("east.json", &east(&remote.url()));
-    assert_eq!(next_pods(&mut stream).await, ["+web-1"]);
+    // On one network, a mesh pod is known even if its service is not shared.
+    assert_eq!(next_pods(&mut stream).await, ["+db-1", "+web-1"]);
     let expected = json!({
         "id": "east", "secretName": "istio-system/east", "syncStatus": "synced", "server": remote.url(),
         "services": 1, "endpoints": 1, "lastError": null,
@@ -116,7 +117,7 @@ async fn a_cluster_is_added_followed_and_removed() {
 
     remote.put(web_pod(2));
     assert_eq!(next_pods(&mut stream).await, ["+web-2"]);
-    // Its pod was dropped, and must be listed again.
+    // Only its pod's address and identity were kept, so the pod must be listed again.
     remote.put(service("db", "10.97.0.11", "true"));
     assert_eq!(next_pods(&mut stream).await, ["+db-1"]);
     remote.delete_without_event(&web_pod(1));

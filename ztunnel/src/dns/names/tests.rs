@@ -19,6 +19,7 @@ fn domains() -> Domains {
 }
 
 const CLIENT: Client<'static> = Client {
+    cluster: mesh::workload::DEFAULT_CLUSTER,
     namespace: "shop",
     network: "",
     ipv6: Ipv6::Enabled,

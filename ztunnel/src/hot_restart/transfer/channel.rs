@@ -65,11 +65,14 @@ pub(super) struct Reply {
     /// Absent if the request is accepted.
     #[prost(string, optional, tag = 1)]
     pub(super) refusal: Option<String>,
-    /// The next two are set in the reply to `Begin`.
+    /// The next three are set in the reply to `Begin`.
     #[prost(uint32, tag = 2)]
     pub(super) state_version: u32,
     #[prost(bool, tag = 3)]
     pub(super) accepts_tunnels: bool,
+    /// Whether that includes both tunnels of double HBONE.
+    #[prost(bool, tag = 4)]
+    pub(super) accepts_double_hbone: bool,
 }
 
 /// The descriptors of an offer's packets are the batch's sockets, and last the file with its state.

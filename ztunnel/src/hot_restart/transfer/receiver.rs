@@ -136,6 +136,7 @@ impl Receiver {
             refusal,
             state_version: STATE_VERSION,
             accepts_tunnels: self.accepts_tunnels,
+            accepts_double_hbone: self.accepts_tunnels,
         };
         self.channel.send(Kind::Reply(reply)).await
     }

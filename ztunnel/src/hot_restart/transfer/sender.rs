@@ -56,6 +56,7 @@ pub(crate) async fn send_connections(
         limits,
         stop_at: None,
         accepts_tunnels: false,
+        accepts_double_hbone: false,
         refused: BTreeSet::new(),
         moved: 0,
         longest_pause: Duration::ZERO,
@@ -84,6 +85,7 @@ struct Sender<'a> {
     /// Set once this process is terminating.
     stop_at: Option<Instant>,
     accepts_tunnels: bool,
+    accepts_double_hbone: bool,
     /// The pods for which the successor refused a batch in this round.
     refused: BTreeSet<PodUid>,
     moved: usize,
@@ -103,6 +105,7 @@ impl Sender<'_> {
         self.channel.send(Kind::Begin(begin)).await?;
         let reply = self.channel.receive_reply().await?;
         self.accepts_tunnels = reply.accepts_tunnels;
+        self.accepts_double_hbone = reply.accepts_double_hbone;
         let common_reason = match reply.refusal {
             None => {
                 self.move_in_rounds().await?;
@@ -167,6 +170,11 @@ impl Sender<'_> {
         for tunnel in pod.tunnels(worker).tunnels() {
             if !self.accepts_tunnels || self.must_skip(pod) {
                 break;
+            }
+            // Such a successor would reset the bridges from an earlier upgrade, and any tunnel may have one.
+            let is_double = tunnel.is_inner() || pod.tunnels(worker).has_bridges();
+            if is_double && !self.accepts_double_hbone {
+                continue;
             }
             let (started, (reply, suspended)) = (Instant::now(), oneshot::channel());
             // On the tunnel's worker, the timeout cannot fire before the driver has seen the request.
@@ -285,18 +293,23 @@ impl Sender<'_> {
     /// Whether another round could move more of the pod's connections.
     fn has_movable(&self, pod: &PodContext) -> bool {
         let count = |protocol| pod.connections.count_of(protocol);
+        // Permits also cover inbound tunnels, and connections that have not been routed yet.
+        let open = pod.limiters.view().connections.open;
         match self.moves_tunnels(pod) {
-            // Permits also cover inbound tunnels, and connections that have not been routed yet.
-            true => pod.limiters.view().connections.open > count(DOUBLE_HBONE) + count(LINKERD),
+            true if self.accepts_double_hbone => {
+                let mut workers = pod.shared.workers.all();
+                open > count(LINKERD) || workers.any(|worker| pod.tunnels(worker).has_bridges())
+            }
+            true => open > count(DOUBLE_HBONE) + count(LINKERD),
             false => count(TCP) + count(SAME_NODE) > 0,
         }
     }
 
     fn reason(&self, pod: &PodContext, protocol: &str) -> DrainReason {
         match protocol {
-            DOUBLE_HBONE => DrainReason::DoubleHbone,
             LINKERD => DrainReason::Linkerd,
-            HBONE if !self.moves_tunnels(pod) => DrainReason::H2Engine,
+            HBONE | DOUBLE_HBONE if !self.moves_tunnels(pod) => DrainReason::H2Engine,
+            DOUBLE_HBONE if !self.accepts_double_hbone => DrainReason::DoubleHbone,
             _ if self.refused.contains(&pod.uid) => DrainReason::Refused,
             _ => DrainReason::Unsettled,
         }

@@ -127,7 +127,7 @@ impl DnsProxy {
         let labels = QueryLabels::new(&query, transport, Some(&workload));
         self.telemetry.record_request(&labels);
         let (mesh, telemetry) = (&pod.shared.mesh, &self.telemetry);
-        let scope = match self.resolver.decide(mesh, &workload.namespace, &query) {
+        let scope = match self.resolver.decide(mesh, &workload, &query) {
             Decision::Answer(answer) => {
                 let (endpoints, source) = (answer.addresses.len(), ResponseSource::Mesh);
                 telemetry.record_response(&pod.info, &query, Rcode::NO_ERROR, endpoints, source);
@@ -135,7 +135,12 @@ impl DnsProxy {
             }
             Decision::Forward(scope) => scope,
         };
-        let server = self.custom_server(pod, origin);
+        // A machine's own servers know no SRV record or ExternalName Service of the cluster.
+        let is_machine = workload.is_declared();
+        let of_cluster = is_machine.then(|| self.resolver.cluster_server(mesh, &workload, &query));
+        let server = of_cluster
+            .flatten()
+            .or_else(|| self.custom_server(pod, origin));
         // The cache holds only the responses of the node's upstreams.
         let cache = server.is_none().then_some(cache);
         let cached = cache.and_then(|cache| cache.lock().get(&query, transport, Instant::now()));

@@ -208,10 +208,17 @@ impl InboundContext {
         route::check_destination(&store, &workload, local_ip, network, authority)
             .map_err(reject)?;
         let addresses = (self.peer.ip(), local_ip);
-        route::check_exposed(&store, &workload, network, addresses, authority).map_err(reject)?;
+        route::check_exposed(&store, &workload, network, addresses, peer, authority)
+            .map_err(reject)?;
         let proxy_ports = pod.proxy_ports();
         let hop = route::next_hop(&store, &workload, local_ip, network, proxy_ports, authority)
             .map_err(reject)?;
+        let port = hop.destination.port();
+        let open_ports = pod.shared.settings.inpod.tunnel_ports.as_ref();
+        if open_ports.is_some_and(|ports| !ports.contains(&port)) {
+            return Err(reject(route::InboundRouteError::ClosedPort(port)));
+        }
+
         let host = forwarded_host(request);
         let service =
             route::destination_service(&hop.services, &workload, hop.destination.port(), host);

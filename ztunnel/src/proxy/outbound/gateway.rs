@@ -8,12 +8,22 @@
 
 use std::sync::Arc;
 
-use hbone::wire::ConnectRequest;
+use hbone::wire::{ConnectRequest, GatewayRequest};
 use hbone::{Dial, GatewayTarget, OpenError, PoolKey, Stream, TunnelInfo};
+use proxy_core::fallback_dial::FallbackDial;
 use spiffe::SpiffeId;
 
 use super::OutboundContext;
 use crate::telemetry::PeerLabels;
+
+/// Where the inner tunnel leads.
+pub(super) struct InnerTunnel {
+    pub(super) expected: Arc<[SpiffeId]>,
+    /// The endpoint that the gateway is asked for. Without one it picks any.
+    pub(super) endpoint: Option<Arc<str>>,
+    /// Empty unless the gateway's address is a host name.
+    pub(super) gateway_host: Arc<str>,
+}
 
 /// Opens both tunnels. Returns the stream and the labels of the destination.
 pub(super) async fn open(
@@ -21,19 +31,30 @@ pub(super) async fn open(
     key: &PoolKey,
     dial: &dyn Dial,
     to_gateway: ConnectRequest,
-    expected_inner: Arc<[SpiffeId]>,
+    inner: &InnerTunnel,
 ) -> Result<(Stream, PeerLabels), OpenError> {
-    let inner = GatewayTarget {
-        expected: expected_inner,
+    let asked = GatewayRequest {
+        source: None,
+        endpoint: inner.endpoint.clone(),
+    };
+    let dial = FallbackDial {
+        dial,
+        addresses: ctx.pod.shared.host_resolver.addresses(&inner.gateway_host),
+    };
+    let target = GatewayTarget {
+        expected: Arc::clone(&inner.expected),
         inner_request: ConnectRequest {
             network: Some(ctx.pod.shared.settings.network.to_string()),
             ..to_gateway.clone()
         },
-        outer_request: to_gateway,
+        outer_request: ConnectRequest {
+            gateway: asked.boxed(),
+            ..to_gateway
+        },
     };
     let pool = ctx.pod.pool(ctx.worker);
     // Boxed: this future is large and short-lived, while the relay may run for days.
-    let opened = Box::pin(pool.open_via_gateway(key, dial, inner)).await;
+    let opened = Box::pin(pool.open_via_gateway(key, &dial, target)).await;
     opened.map(|(stream, info)| (stream, destination(info)))
 }
 

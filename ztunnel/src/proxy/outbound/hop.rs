@@ -60,7 +60,7 @@ enum Transport {
     Gateway {
         authority: Authority,
         expected: Arc<[SpiffeId]>,
-        expected_inner: Arc<[SpiffeId]>,
+        inner: gateway::InnerTunnel,
     },
 }
 
@@ -194,7 +194,11 @@ impl Hop {
                 transport: Transport::Gateway {
                     authority,
                     expected,
-                    expected_inner,
+                    inner: gateway::InnerTunnel {
+                        expected: expected_inner,
+                        endpoint: workload.remote_name.clone(),
+                        gateway_host: gateway.hostname.clone(),
+                    },
                 },
             },
             Route::Rejected { reason, service } => return Err(RejectedRoute { reason, service }),
@@ -289,7 +293,7 @@ impl Hop {
 
     pub(super) async fn connect(&self, ctx: &OutboundContext<'_>) -> Result<Established, Failure> {
         let pod = ctx.pod;
-        let (authority, expected, expected_inner) = match &self.transport {
+        let (authority, expected, inner) = match &self.transport {
             Transport::Plain => {
                 let connected = pod
                     .connect_with_timeout(self.to, ConnectTarget::Other)
@@ -316,19 +320,18 @@ impl Hop {
             Transport::Gateway {
                 authority,
                 expected,
-                expected_inner,
-            } => (authority, expected, Some(expected_inner)),
+                inner,
+            } => (authority, expected, Some(inner)),
         };
         let key = self.pool_key(ctx, expected);
         let request = self.request(authority, ctx);
-        let opened = match expected_inner {
+        let opened = match inner {
             None => {
                 let pool = pod.pool(ctx.worker);
                 let opened = pool.open(&key, &PodDialer(pod, ctx.worker), request).await;
                 opened.map(|(stream, _peer)| Upstream::Tunnel(stream).into())
             }
             Some(inner) => {
-                let inner = Arc::clone(inner);
                 let opened =
                     gateway::open(ctx, &key, &PodDialer(pod, ctx.worker), request, inner).await;
                 opened.map(|(stream, peer)| Established {
@@ -377,16 +380,13 @@ impl Hop {
     fn request(&self, authority: &Authority, ctx: &OutboundContext<'_>) -> ConnectRequest {
         let host = self.service.as_ref();
         ConnectRequest {
-            authority: authority.clone(),
             baggage: Some(baggage(ctx.source)),
             forwarded: Some(Forwarded {
                 source: ctx.reported_source(),
                 host: host.map(|service| service.hostname.to_string()),
             }),
             traceparent: Some(TraceParent::new(ctx.trace, rand::random())),
-            network: None,
-            caller: None,
-            enforced: None,
+            ..ConnectRequest::new(authority.clone())
         }
     }
 }

@@ -12,7 +12,7 @@ use prost::Message;
 use proxy_core::telemetry::{ServiceName, WorkloadLabels};
 
 use crate::proxy::connections::{
-    ConnectionView, HBONE, InboundAttributes, RequestedDestination, SAME_NODE, TCP,
+    ConnectionView, DOUBLE_HBONE, HBONE, InboundAttributes, RequestedDestination, SAME_NODE, TCP,
     TrackedConnection,
 };
 use crate::telemetry::{
@@ -183,6 +183,7 @@ impl ConnectionState {
         let (protocol, security) = match self.protocol.as_str() {
             TCP => (TCP, Security::Unknown),
             HBONE => (HBONE, Security::MutualTls),
+            DOUBLE_HBONE => (DOUBLE_HBONE, Security::MutualTls),
             SAME_NODE => (SAME_NODE, Security::SameNode),
             _ => return Err(InvalidState::Field("protocol")),
         };

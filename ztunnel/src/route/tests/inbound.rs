@@ -44,7 +44,14 @@ fn tunnel_through_an_east_west_gateway_reaches_only_an_exposed_service() {
         let pods = [server(), client(), gateway()];
         let mesh = Mesh::new(pods).with(service.clone()).with_waypoint();
         let addresses = (ip(from), local.addresses[0]);
-        let checked = check_exposed(&mesh.0, local, "", addresses, &authority(requested));
+        let checked = check_exposed(
+            &mesh.0,
+            local,
+            "",
+            addresses,
+            &client().identity,
+            &authority(requested),
+        );
         checked
             .map_err(|error| assert_eq!(error.status(), 404))
             .is_ok()
@@ -66,6 +73,17 @@ fn tunnel_through_an_east_west_gateway_reaches_only_an_exposed_service() {
     };
     assert!(!allows(&with_waypoint, &server(), "10.0.0.9", HOST));
     assert!(allows(&with_waypoint, &waypoint(), "10.0.0.9", HOST));
+    let trusting = |peer: Workload| Service {
+        cluster_waypoints: Some(Box::new(mesh::cluster_waypoints::ClusterWaypoints {
+            trusted: vec![peer.identity.clone()],
+            admits_ingress: true,
+            ..Default::default()
+        })),
+        ..with_waypoint.clone()
+    };
+    assert!(allows(&trusting(client()), &server(), "10.0.0.9", HOST));
+    assert!(!allows(&trusting(waypoint()), &server(), "10.0.0.9", HOST));
+
     // Other senders are not restricted.
     assert!(allows(&cart(), &server(), "10.0.0.1", "10.0.0.2:9090"));
 }

@@ -33,13 +33,13 @@ use crate::suspended::{
 /// What a tunnel runs over.
 pub(crate) trait Transport: AsyncRead + AsyncWrite + Unpin {
     /// Duplicates the socket. Fails if there is none.
-    fn duplicate_socket(&self) -> io::Result<OwnedFd> {
+    fn duplicate_socket(&mut self) -> io::Result<OwnedFd> {
         Err(io::ErrorKind::Unsupported.into())
     }
 }
 
 impl Transport for TcpStream {
-    fn duplicate_socket(&self) -> io::Result<OwnedFd> {
+    fn duplicate_socket(&mut self) -> io::Result<OwnedFd> {
         self.as_fd().try_clone_to_owned()
     }
 }
@@ -56,6 +56,11 @@ impl<T> Driver<T> {
                 matches!(entry.reset_cause(), None | Some(ResetCause::Peer { .. }))
                     && (is_relayed || self.held_request(slot).is_some())
             })
+    }
+
+    /// Whether it is the inner tunnel of double HBONE.
+    pub(crate) fn is_inner(&self) -> bool {
+        self.close_mode == super::CloseMode::WaitForPeer
     }
 
     fn held_request(&self, slot: Slot) -> Option<&Request<()>> {
@@ -101,6 +106,7 @@ impl<T: Transport> Driver<T> {
                 handshake_message: std::mem::take(handshake_message),
                 retired: core.retired,
                 has_reset: core.has_reset,
+                is_inner: self.is_inner(),
                 ..TunnelState::default()
             },
             keys: TunnelKeys {
@@ -124,11 +130,15 @@ impl<T: Transport> Driver<T> {
         core.fail(TunnelError::closed());
     }
 
-    fn duplicate_sockets(&self, core: &mut TunnelCore, slots: &[Slot]) -> io::Result<Vec<OwnedFd>> {
+    fn duplicate_sockets(
+        &mut self,
+        core: &mut TunnelCore,
+        slots: &[Slot],
+    ) -> io::Result<Vec<OwnedFd>> {
         let mut sockets = vec![self.io.duplicate_socket()?];
         for slot in slots {
             if let Some(sink) = &core.session.entry(*slot).data.sink {
-                sockets.push(sink.socket.duplicate_socket()?);
+                sockets.push(sink.socket.as_fd().try_clone_to_owned()?);
             }
         }
         Ok(sockets)
@@ -208,6 +218,9 @@ impl Driver<TcpStream> {
             .collect();
         let mut driver = Self::from_parts(io, role, handle, input, validity, config);
         driver.requests = requests;
+        if state.is_inner {
+            driver.close_mode = super::CloseMode::WaitForPeer;
+        }
         Ok((driver, streams))
     }
 }

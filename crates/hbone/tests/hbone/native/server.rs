@@ -56,6 +56,7 @@ async fn headers_arrive_and_the_response_describes_the_destination() {
         network: Some("other".into()),
         caller: Some(id("caller")),
         enforced: Some(7),
+        gateway: None,
     };
     let opened = mesh.pool.open(&mesh.key, &mesh.dial, request.clone());
     let (_stream, info) = soon(opened).await.unwrap();

@@ -62,6 +62,7 @@ fn check(endpoint: Workload, service: Service, expected: &str) {
     let health = EndpointHealth::default();
     let pod = workload("wp", "here", &["10.0.0.9"]);
     let resolver = TransportResolver {
+        access: RemoteAccess::Client,
         state: &state,
         local: &local,
         pod: &pod,

@@ -128,6 +128,7 @@ impl Fixture {
             port: 80,
             pin,
             strategy,
+            access: RemoteAccess::Direct,
         };
         let context = PickContext {
             health: &self.health,

@@ -10,6 +10,7 @@ fn settings() -> WaypointSettings {
     WaypointSettings {
         pods: plan::PodSettings {
             is_post_quantum: false,
+            remote_trust_domains: spiffe::RemoteTrustDomains::default(),
             image: "registry.example/waypoint:1".to_owned(),
             pull_policy: None,
             pull_secrets: Vec::new(),

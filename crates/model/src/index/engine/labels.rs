@@ -121,6 +121,24 @@ impl LabelIndex {
         })
     }
 
+    /// How many objects a selector matches. If they are many, an upper bound that takes no time to find.
+    pub(crate) fn count_selected(&self, namespace: &str, selector: &Labels) -> usize {
+        const MAX_COUNTED: usize = 64;
+        let count = self.selected(namespace, selector).take(MAX_COUNTED).count();
+        if count < MAX_COUNTED {
+            return count;
+        }
+
+        // The smallest list changes with any of the labels.
+        let lengths = selector.iter().map(|label| {
+            self.tracker.read(Part::Key((namespace, label)));
+            self.candidates
+                .get(self.tracker.token((namespace, label)))
+                .len()
+        });
+        lengths.min().unwrap_or_default()
+    }
+
     fn rarest_label<'q>(
         &self,
         namespace: &str,

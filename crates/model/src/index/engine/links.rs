@@ -51,6 +51,12 @@ impl<K: Ord + Hash + Clone, V: Ord + Clone> Links<K, V> {
         self.values.contains_key(key)
     }
 
+    /// The keys that have a value, in order.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &K> {
+        self.tracker.read(ALL);
+        self.values.keys()
+    }
+
     /// The keys of a value, in order.
     pub(crate) fn keys_of(&self, value: &V) -> &[K] {
         self.tracker.read(ALL);

@@ -226,6 +226,29 @@ pub(crate) fn derive_gateway_routes(
     });
 }
 
+/// The namespaces of the gateways that a VirtualService or an Ingress is for.
+pub(crate) fn gateway_namespaces<'s>(
+    state: &'s State,
+    id: &RouteId,
+    route: &'s Route,
+) -> BTreeSet<&'s str> {
+    let workloads = &state.ingress.workloads;
+    let Some(rules) = bound_rules(route).filter(|_| id.kind != kinds::Kind::Ingress) else {
+        return workloads
+            .serving_ingress(&id.name)
+            .map(|(gateway, _)| &*gateway.namespace)
+            .collect();
+    };
+    let gateways = rules
+        .gateways
+        .iter()
+        .flat_map(|object| workloads.configured_by(object));
+    let namespaces = gateways.map(|(gateway, _)| &*gateway.namespace);
+    namespaces
+        .filter(|namespace| is_exported(&rules.export_to, &id.name.namespace, namespace))
+        .collect()
+}
+
 fn server_routes(state: &State, binding: &Binding<'_>, route: &Route) -> Vec<wire::GatewayRoute> {
     let Some(rules) = bound_rules(route) else {
         return Vec::new();
@@ -234,7 +257,8 @@ fn server_routes(state: &State, binding: &Binding<'_>, route: &Route) -> Vec<wir
     let server = &binding.server;
     let at_gateway = GatewayResolver {
         state,
-        listener: Some((binding.gateway, server.kind)),
+        namespace: &binding.gateway.namespace,
+        protocol: Some(server.kind),
     };
 
     let resolver = RouteResolver {

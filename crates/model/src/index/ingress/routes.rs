@@ -65,9 +65,9 @@ impl GatewayUse {
         gateways: BTreeSet<NamespacedName>,
     ) -> Self {
         Self {
+            backends: permitted_hosts(state, id, route, &gateways),
             gateways,
             listeners: Vec::new(),
-            backends: permitted_hosts(state, id, route),
         }
     }
 }
@@ -181,11 +181,6 @@ pub(crate) fn derive_gateway_route(
     let Some(attachment) = state.ingress.routes.attachments.get(id) else {
         return;
     };
-    let resolver = GatewayResolver {
-        state,
-        listener: None,
-    };
-    let unresolved = unresolved(state, id, route, &resolver);
     derived.problems.extend(attachment.problems.iter().cloned());
 
     let parents = attachment.parents.iter().filter_map(|parent| {
@@ -200,7 +195,12 @@ pub(crate) fn derive_gateway_route(
     let parents: Vec<_> = parents.collect();
     let (groups, refused) = admit(state, id, route, &parents, &mut derived.charges);
 
+    let mut unresolved_by_namespace = BTreeMap::new();
     for attached in &parents {
+        let namespace = &*attached.gateway.namespace;
+        let unresolved = unresolved_by_namespace
+            .entry(namespace)
+            .or_insert_with(|| unresolved_at_gateways(state, id, route, [namespace].into()));
         let refusal = match &attached.listeners {
             Err(refusal) => Some((refusal.reason, refusal.message.clone())),
             Ok(_) => refused
@@ -208,14 +208,13 @@ pub(crate) fn derive_gateway_route(
                 .then(|| (budget::REASON, budget::exceeded(state, &id.name.namespace))),
         };
         let place = attached.owners().place().description;
-        let unresolved = with_refused_backends(state, id, &place, &unresolved);
+        let unresolved = with_refused_backends(state, id, &place, unresolved);
         let conditions = status::parent_conditions(route, refusal, &unresolved);
 
         if holds(&conditions, ACCEPTED) {
             let gateway = attached.gateway;
             let used = &mut derived.stored.at_gateways;
             used.gateways.insert(gateway.clone());
-            used.backends = permitted_hosts(state, id, route);
             for (listener, _) in attached.listeners.iter().flatten() {
                 used.listeners
                     .push((gateway.clone(), attached.listener_name(listener)));
@@ -227,6 +226,9 @@ pub(crate) fn derive_gateway_route(
         });
     }
 
+    let used = &mut derived.stored.at_gateways;
+    used.backends = permitted_hosts(state, id, route, &used.gateways);
+
     let gateways = groups.keys().map(|(gateway, ..)| *gateway);
     derived
         .problems
@@ -234,6 +236,31 @@ pub(crate) fn derive_gateway_route(
 
     // A route whose rules are all invalid is still sent, so that its requests get an error and no other route.
     add_route_resources(state, id, groups, derived);
+}
+
+/// The references of a route that the gateways in any of these namespaces cannot resolve. Without a gateway, those that one
+/// in the route's namespace could not.
+pub(crate) fn unresolved_at_gateways<'a>(
+    state: &State,
+    id: &'a RouteId,
+    route: &Route,
+    mut namespaces: BTreeSet<&'a str>,
+) -> Vec<(String, ResolveError)> {
+    if namespaces.is_empty() {
+        namespaces.insert(&id.name.namespace);
+    }
+    let mut found: Vec<(String, ResolveError)> = Vec::new();
+    for namespace in namespaces {
+        let resolver = GatewayResolver {
+            state,
+            namespace,
+            protocol: None,
+        };
+        let known = BTreeSet::from_iter(found.iter().map(|(field, _)| field.clone()));
+        let errors = unresolved(state, id, route, &resolver).into_iter();
+        found.extend(errors.filter(|(field, _)| !known.contains(field)));
+    }
+    found
 }
 
 /// Names the backends that get plain HTTP from one of these gateways, although their port's name says TLS.
@@ -371,7 +398,8 @@ fn add_route_resources(
                 });
         let resolver = GatewayResolver {
             state,
-            listener: Some((gateway, protocol)),
+            namespace: &gateway.namespace,
+            protocol: Some(protocol),
         };
 
         let mut message = wire::GatewayRoute {
@@ -469,9 +497,17 @@ fn attach<'s>(
 }
 
 /// The hosts that a route is permitted to send traffic to, whether they resolve or not.
-fn permitted_hosts(state: &State, id: &RouteId, route: &Route) -> Vec<Host> {
+fn permitted_hosts(
+    state: &State,
+    id: &RouteId,
+    route: &Route,
+    gateways: &BTreeSet<NamespacedName>,
+) -> Vec<Host> {
+    let namespaces = BTreeSet::from_iter(gateways.iter().map(|gateway| &*gateway.namespace));
     let hosts = route.targets().filter_map(|(_, target)| {
-        permit_backend(state, id, &target.reference).ok()?;
+        namespaces
+            .iter()
+            .find(|namespace| permit_backend(state, id, &target.reference, namespace).is_ok())?;
         backend_host(state, &target.reference)
     });
     hosts.collect()
@@ -480,8 +516,10 @@ fn permitted_hosts(state: &State, id: &RouteId, route: &Route) -> Vec<Host> {
 /// Resolves backends for an ingress gateway. Unlike at a waypoint, one in another namespace needs a ReferenceGrant.
 pub(crate) struct GatewayResolver<'a> {
     pub(crate) state: &'a State,
-    /// The gateway and the protocol of the listener, if the result is for one.
-    pub(crate) listener: Option<(&'a NamespacedName, Protocol)>,
+    /// The gateway's namespace.
+    pub(crate) namespace: &'a str,
+    /// The protocol of the listener, if the result is for one.
+    pub(crate) protocol: Option<Protocol>,
 }
 
 impl Resolver for GatewayResolver<'_> {
@@ -495,12 +533,11 @@ impl Resolver for GatewayResolver<'_> {
         reference: &Reference,
         traffic: (Option<u16>, TrafficKind),
     ) -> Result<wire::Destination, ResolveError> {
-        permit_backend(self.state, route, reference)?;
+        permit_backend(self.state, route, reference, self.namespace)?;
 
         // As in Istio, the DestinationRules of the gateway's namespace come first.
-        let client = self.listener.map_or(&route.name, |(gateway, _)| gateway);
         let mut destination =
-            resolve_at_gateway(self.state, &client.namespace, route, reference, traffic)?;
+            resolve_at_gateway(self.state, self.namespace, route, reference, traffic)?;
         if traffic.1 == TrafficKind::Http
             && matches!(
                 destination.protocol(),
@@ -513,7 +550,7 @@ impl Resolver for GatewayResolver<'_> {
                 _ => wire::Protocol::Http1,
             });
         }
-        if matches!(self.listener, Some((_, Protocol::TlsPassthrough)))
+        if self.protocol == Some(Protocol::TlsPassthrough)
             && let Some(policy) = &mut destination.traffic_policy
         {
             // The backend terminates the client's own TLS.

@@ -409,7 +409,7 @@ fn waypoint_ports(
         let visibility = entry_visibility(state, &name.namespace);
         add(
             bind_service(state, &entry.waypoint, entry_name, visibility),
-            &ports::entry_at_pod(entry, pod),
+            &ports::entry_at_pod(&entry.ports, pod),
         );
     }
     found

@@ -16,6 +16,7 @@ use proto::waypoint::http_backend::Target;
 
 use super::egress::{add_traffic_policy, other_egress_ports};
 use super::routes::linkerd_profile;
+use crate::index::routes::backends::WaypointResolver;
 use crate::index::state::State;
 use crate::input::linkerd::route::restrict_to_hosts;
 use crate::input::linkerd::traffic::Annotations;
@@ -184,7 +185,7 @@ pub(crate) fn add_linkerd_routes(
             });
         }
 
-        add_profiles(state, profiles, &own, port);
+        add_profiles(&WaypointResolver { state, served }, profiles, &own, port);
     }
     if kind == Kind::EgressNetwork {
         message.other_ports = Some(Box::new(other_egress_ports(state, name)));
@@ -217,7 +218,7 @@ fn complete_route(
 
 /// Replaces the tables of the clients that a ServiceProfile applies to.
 fn add_profiles(
-    state: &State,
+    resolver: &WaypointResolver<'_>,
     profiles: &[AttachedRoute<'_>],
     own: &ParentPort<'_>,
     port: &mut wire::Port,
@@ -232,7 +233,7 @@ fn add_profiles(
     let mut from_profiles = BTreeMap::new();
     for attached in profiles {
         let clients = tables::client_namespace(attached.id, &own.name.namespace);
-        from_profiles.insert(clients, profile_table(state, own, attached));
+        from_profiles.insert(clients, profile_table(resolver, own, attached));
     }
     let replaces_routes = matches!(from_profiles.get(""), Some(Some(_)));
 
@@ -266,12 +267,12 @@ fn add_profiles(
 
 /// `None` if the profile leaves the port to the routes.
 fn profile_table(
-    state: &State,
+    resolver: &WaypointResolver<'_>,
     own: &ParentPort<'_>,
     attached: &AttachedRoute<'_>,
 ) -> Option<wire::RouteTable> {
     let id = attached.id;
-    let (_, profile) = linkerd_profile(state, own.name, &id.name.namespace)?;
+    let (_, profile) = linkerd_profile(resolver.state, own.name, &id.name.namespace)?;
     let port = u16::try_from(own.destination.port).ok()?;
     let is_listed = profile
         .opaque_ports
@@ -279,11 +280,7 @@ fn profile_table(
         .any(|range| range.contains(&port));
     let mut table = wire::RouteTable::default();
     if is_listed || is_opaque(own.destination.protocol()) {
-        let resolver = RouteResolver {
-            id,
-            port,
-            resolver: state,
-        };
+        let resolver = RouteResolver { id, port, resolver };
 
         let backends = if !profile.overrides.is_empty() {
             // The route has the overrides as they are admitted.
@@ -303,7 +300,7 @@ fn profile_table(
         return Some(table);
     }
 
-    let route = tables::route(id, attached.route, port, state);
+    let route = tables::route(id, attached.route, port, resolver);
     let Some(WireRoute::Http(mut route)) = route.filter(|_| profile.takes_precedence()) else {
         return None;
     };

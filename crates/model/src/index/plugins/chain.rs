@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use proto::waypoint as wire;
 use proto::waypoint::plugin_reference::Phase;
 
+use super::plugin::MAX_PLUGINS_PER_TARGET;
 use crate::index::policy::targets::policy_namespaces;
 use crate::index::state::State;
 use crate::input::istio::target_refs::TargetKey;
@@ -26,7 +27,12 @@ pub(crate) struct PluginChain {
 /// The ports that a plugin applies to at one kind of proxy.
 type PortsOf = fn(&Plugin) -> Option<&Vec<u16>>;
 
-type Candidates<'a> = BTreeMap<&'a PluginId, &'a Plugin>;
+#[derive(Default)]
+struct Candidates<'a> {
+    plugins: BTreeMap<&'a PluginId, &'a Plugin>,
+    /// A plugin of a target that has too many.
+    crowded: Option<&'a PluginId>,
+}
 
 /// The plugins for a service at a waypoint, or for traffic to no service.
 pub(crate) fn plugins_at_waypoint(
@@ -47,17 +53,17 @@ pub(crate) fn plugins_for_all_traffic(state: &State, gateway: &NamespacedName) -
     if !state.ingress.workloads.contains(gateway) {
         return plugins_at_waypoint(state, None, gateway);
     }
-    let mut plugins = targeting(state, None, gateway);
+    let mut found = targeting(state, None, gateway);
     for namespace in policy_namespaces(state, &gateway.namespace) {
         let candidates = state.plugins.objects.in_namespace(namespace);
-        plugins.extend(candidates.filter(|(_, plugin)| {
+        found.plugins.extend(candidates.filter(|(_, plugin)| {
             state
                 .ingress
                 .workloads
                 .is_in_scope(plugin.scope.as_ref(), gateway)
         }));
     }
-    ordered_chain(state, plugins, gateway, |plugin| {
+    ordered_chain(state, found, gateway, |plugin| {
         plugin.gateway_ports.as_ref()
     })
 }
@@ -90,17 +96,24 @@ fn targeting<'s>(
         .chain(service)
         .chain(&member)
         .chain(&of_service);
-    keys.flat_map(|key| state.plugins.objects.targeting(key))
-        .collect()
+
+    let mut found = Candidates::default();
+    for key in keys {
+        match state.plugins.objects.targeting(key) {
+            Ok(plugins) => found.plugins.extend(plugins),
+            Err(id) => found.crowded = Some(id),
+        }
+    }
+    found
 }
 
 fn ordered_chain(
     state: &State,
-    plugins: Candidates<'_>,
+    found: Candidates<'_>,
     proxy: &NamespacedName,
     ports_of: PortsOf,
 ) -> PluginChain {
-    let mut plugins = Vec::from_iter(plugins);
+    let mut plugins = Vec::from_iter(found.plugins);
     // Within a phase and a priority: the proxy's namespace, the root namespace, the service's; then the oldest.
     plugins.sort_by_key(|(id, plugin)| {
         let namespace = &*id.name.namespace;
@@ -146,6 +159,17 @@ fn ordered_chain(
             });
         }
     }
+    chain.blocks.extend(found.crowded.map(|id| TrafficBlock {
+        kind: id.kind.as_str(),
+        name: id.name.clone(),
+        reason: format!(
+            "more than {MAX_PLUGINS_PER_TARGET} plugins of namespace {} have one target",
+            id.name.namespace
+        ),
+        ports: Vec::new(),
+        requests_only: false,
+        without_plugins: false,
+    }));
     chain
         .blocks
         .sort_by_key(|block| (!block.without_plugins, !block.requests_only));

@@ -27,6 +27,9 @@ use crate::status::{self, Condition, Verdict, summarize};
 /// How many plugins of one namespace are run. The oldest are.
 const MAX_PLUGINS: usize = 64;
 
+/// Each service that a target covers reads its plugins. With more, all its traffic is refused.
+pub(super) const MAX_PLUGINS_PER_TARGET: usize = 2 * MAX_PLUGINS;
+
 /// The WasmPlugins and TrafficExtensions, by what they apply to.
 #[derive(Debug, Default)]
 pub(crate) struct PluginObjects {
@@ -63,13 +66,17 @@ impl PluginObjects {
             .filter_map(|id| self.objects.get_key_value(id))
     }
 
+    /// # Errors
+    /// One of them, if they are too many.
     pub(crate) fn targeting(
         &self,
         target: &TargetKey,
-    ) -> impl Iterator<Item = (&PluginId, &Plugin)> {
-        self.by_target
-            .get(target)
-            .filter_map(|id| self.objects.get_key_value(id))
+    ) -> Result<impl Iterator<Item = (&PluginId, &Plugin)>, &PluginId> {
+        let mut ids = self.by_target.get(target).peekable();
+        match ids.peek().copied() {
+            Some(first) if ids.len() > MAX_PLUGINS_PER_TARGET => Err(first),
+            _ => Ok(ids.filter_map(|id| self.objects.get_key_value(id))),
+        }
     }
 
     /// The pull Secrets of the plugins that may run.

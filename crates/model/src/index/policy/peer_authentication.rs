@@ -10,6 +10,7 @@ use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{Derivation, Links, SelectorIndex, Table};
 use crate::index::findings::{Findings, add_finding};
 use crate::index::state::{Change, Component, State};
+use crate::index::workloads::service_entry::ByAge;
 use crate::input::istio::peer_authentication::mtls::{
     InheritedMode, MtlsRequirement, STATIC_STRICT, peer_accepted,
 };
@@ -22,8 +23,8 @@ use crate::object::{Labels, NamespacedName, Problem};
 pub(crate) struct PeerAuthentications {
     objects: Table<NamespacedName, PeerAuthentication>,
     selectors: SelectorIndex,
-    /// The policies without a selector, by namespace.
-    namespace_wide: Links<Arc<str>, NamespacedName>,
+    /// The policies without a selector, by namespace. The oldest comes first.
+    namespace_wide: Links<Arc<str>, ByAge>,
 }
 
 impl PeerAuthentications {
@@ -54,11 +55,20 @@ impl Component for PeerAuthentications {
         let work = &mut *change.work;
 
         let is_namespace_wide = after.is_some() && selector.is_none();
-        self.namespace_wide.set(
-            name,
-            is_namespace_wide.then(|| name.namespace.clone()),
-            work,
-        );
+        let created = after.as_ref().map(|policy| policy.created);
+        if let Some(before) = self
+            .objects
+            .get(name)
+            .filter(|before| Some(before.created) != created)
+        {
+            self.namespace_wide
+                .set(&(before.created, name.clone()), [], work);
+        }
+        if let Some(created) = created {
+            let namespace = is_namespace_wide.then(|| name.namespace.clone());
+            self.namespace_wide
+                .set(&(created, name.clone()), namespace, work);
+        }
         self.selectors.set(name, selector, work);
         self.objects.set(name, after, work);
         work.ensure(PeerAuthenticationResource(name.clone()));
@@ -151,8 +161,8 @@ pub(crate) fn mtls_policy_name(state: &State, namespace: &str, labels: &Labels) 
 fn inherited_mode(state: &State, namespace: &str) -> InheritedMode {
     let policies = &state.policy.peer_authentications;
     let of_namespace = |namespace: &str| {
-        let (_, policy) = policies.oldest(policies.namespace_wide.get(namespace))?;
-        Some(policy)
+        let (_, oldest) = policies.namespace_wide.get(namespace).next()?;
+        policies.objects.get(oldest)
     };
     let root = state.root_namespace();
     let own = if namespace == root {

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The exports of each remote cluster.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -9,6 +10,7 @@ use kinds::Kind;
 
 use super::derive::RemoteWorkloads;
 use super::exports::{Endpoint, ExportedService, Topology, Update};
+use super::mesh_pods::MeshPod;
 use super::shared::SharedNames;
 use crate::index::engine::{AddressIndex, Links, Table, Work};
 use crate::index::state::{Component, State};
@@ -23,6 +25,7 @@ pub(crate) struct RemoteClusters {
     services: Table<Arc<RemoteObject>, ExportedService>,
     /// By the Pod, WorkloadEntry or EndpointSlice that defines them.
     endpoints: Table<Arc<RemoteObject>, Vec<Endpoint>>,
+    mesh_pods: Table<Arc<RemoteObject>, MeshPod>,
     /// The keys of `endpoints`, by Service.
     by_service: Links<RemoteObject, Arc<RemoteObject>>,
     by_address: AddressIndex<Arc<RemoteObject>>,
@@ -63,6 +66,51 @@ impl RemoteClusters {
         self.topologies
             .values()
             .any(|topology| topology.network == network)
+    }
+
+    pub(crate) fn count_on(&self, network: &str) -> usize {
+        self.topologies
+            .values()
+            .filter(|topology| topology.network == network)
+            .count()
+    }
+
+    /// The identities of the clusters' ingress gateways.
+    pub(crate) fn ingresses(&self) -> Vec<String> {
+        let all = BTreeSet::from_iter(
+            self.topologies
+                .values()
+                .flat_map(|topology| &topology.ingresses),
+        );
+        all.into_iter().cloned().collect()
+    }
+
+    pub(crate) fn mesh_pods(&self) -> &Table<Arc<RemoteObject>, MeshPod> {
+        &self.mesh_pods
+    }
+
+    /// Whether proxies find an object by its addresses.
+    pub(crate) fn owns_addresses(&self, object: &RemoteObject) -> bool {
+        self.mesh_pods.contains_key(object)
+            || self
+                .endpoints
+                .get(object)
+                .into_iter()
+                .flatten()
+                .any(Endpoint::owns_addresses)
+    }
+
+    fn addresses_of(&self, object: &RemoteObject) -> Vec<IpAddr> {
+        let endpoints = self.endpoints.get(object).into_iter().flatten();
+        let of_pod = self
+            .mesh_pods
+            .get(object)
+            .into_iter()
+            .flat_map(|pod| pod.addresses.iter().copied());
+        endpoints
+            .flat_map(Endpoint::addresses)
+            .chain(of_pod)
+            .collect()
     }
 
     /// The east-west gateways of the clusters on a network.
@@ -117,22 +165,28 @@ impl RemoteClusters {
         for (name, service) in update.services {
             self.set_service(RemoteObject::service(id, &name).into(), service, work);
         }
-        for ((kind, name), endpoints) in update.endpoints {
-            self.set_endpoints(
-                RemoteObject {
-                    cluster: id.clone(),
-                    kind,
-                    name,
-                }
-                .into(),
-                endpoints,
-                work,
-            );
+        let object = |(kind, name)| {
+            let cluster = id.clone();
+            Arc::new(RemoteObject {
+                cluster,
+                kind,
+                name,
+            })
+        };
+        for (key, endpoints) in update.endpoints {
+            self.set_endpoints(object(key), endpoints, work);
+        }
+        for (key, pod) in update.mesh_pods {
+            self.set_mesh_pod(object(key), pod, work);
         }
     }
 
     pub(crate) fn remove(&mut self, id: &Arc<str>, work: &mut Work) {
-        let all = self.services.keys().chain(self.endpoints.keys());
+        let all = self
+            .services
+            .keys()
+            .chain(self.endpoints.keys())
+            .chain(self.mesh_pods.keys());
         let own: Vec<_> = all
             .filter(|object| object.cluster == *id)
             .cloned()
@@ -140,7 +194,10 @@ impl RemoteClusters {
         for object in own {
             match object.kind {
                 Kind::Service => self.set_service(object, None, work),
-                _ => self.set_endpoints(object, Vec::new(), work),
+                _ => {
+                    self.set_endpoints(object.clone(), Vec::new(), work);
+                    self.set_mesh_pod(object, None, work);
+                }
             }
         }
         self.topologies.set(id, None, work);
@@ -165,12 +222,7 @@ impl RemoteClusters {
     }
 
     fn set_endpoints(&mut self, object: Arc<RemoteObject>, after: Vec<Endpoint>, work: &mut Work) {
-        let before = self.endpoints.get(&object).into_iter().flatten();
-        let old_addresses: Vec<_> = before.flat_map(Endpoint::addresses).collect();
-        let new_addresses: Vec<_> = after.iter().flat_map(Endpoint::addresses).collect();
-        self.by_address
-            .replace(&object, &old_addresses, &new_addresses, work);
-
+        let before = self.addresses_of(&object);
         let services = after.iter().flat_map(|endpoint| &endpoint.services);
         self.by_service.set(
             &object,
@@ -182,6 +234,24 @@ impl RemoteClusters {
             Some(after).filter(|endpoints| !endpoints.is_empty()),
             work,
         );
+        self.finish_change(object, &before, work);
+    }
+
+    fn set_mesh_pod(&mut self, object: Arc<RemoteObject>, after: Option<MeshPod>, work: &mut Work) {
+        let before = self.addresses_of(&object);
+        self.mesh_pods.set(&object, after, work);
+        self.finish_change(object, &before, work);
+    }
+
+    fn finish_change(
+        &mut self,
+        object: Arc<RemoteObject>,
+        old_addresses: &[IpAddr],
+        work: &mut Work,
+    ) {
+        let addresses = self.addresses_of(&object);
+        self.by_address
+            .replace(&object, old_addresses, &addresses, work);
         work.ensure(RemoteWorkloads(object));
     }
 }

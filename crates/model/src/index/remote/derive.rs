@@ -1,8 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Derives the workloads of remote clusters, and what they add to a service.
-//!
-//! On this cluster's network each remote endpoint is a workload. On another network, one split-horizon workload for
-//! each gateway stands for all of a cluster's endpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,22 +7,25 @@ use std::sync::Arc;
 
 use kinds::Kind;
 use proto::workload as wire;
-use spiffe::SpiffeId;
+use spiffe::{SpiffeId, TrustDomain};
 use wire::load_balancing::Scope;
 
 use super::clusters::{Cluster, RemoteClusters, RemoteObject, find_cluster, remote_claimants};
 use super::exports::{Endpoint, ExportedService};
+use super::gateways::Entrances;
+use super::members::HeadlessMember;
 use super::shared::Form;
+use super::waypoints::cluster_waypoints;
 use crate::index::derived::{Derived, Resource};
-use crate::index::engine::Derivation;
+use crate::index::engine::{Derivation, Work};
+use crate::index::mesh_config::discovers;
 use crate::index::state::State;
 use crate::index::workloads::addresses::address_claimants;
-use crate::index::workloads::networks::{add_sans, network_gateways};
-use crate::input::gateway_api::network_gateway::{GatewayRole, NetworkGateway};
+use crate::index::workloads::networks::add_sans;
 use crate::input::kubernetes::service::{Membership, Service};
 use crate::mesh::network_address;
-use crate::object::{Labels, NamespacedName, selects};
-use crate::output::xds::{network_gateway, workload};
+use crate::object::NamespacedName;
+use crate::output::xds::workload;
 
 /// One remote cluster's part of a shared service.
 #[derive(Clone, Copy)]
@@ -43,15 +43,14 @@ impl<'a> Member<'a> {
         endpoints.map(|(_, endpoint)| endpoint)
     }
 
-    /// The endpoints that its gateway leads to: the inner tunnel must end at the endpoint or at its waypoint.
+    /// The endpoints that its gateway leads to.
     pub(crate) fn behind_gateway(self) -> impl Iterator<Item = &'a Endpoint> {
-        let has_waypoint = !self.service.waypoints.is_empty();
         self.endpoints()
-            .filter(move |endpoint| has_waypoint || endpoint.has_tunnel())
+            .filter(move |endpoint| self.service.is_reached_by_gateway(endpoint))
     }
 
     /// Those of them that get traffic.
-    fn serving(self) -> impl Iterator<Item = &'a Endpoint> {
+    pub(super) fn serving(self) -> impl Iterator<Item = &'a Endpoint> {
         self.behind_gateway().filter(move |endpoint| {
             self.service.model.membership == Membership::All
                 || endpoint.workload.status() == wire::WorkloadStatus::Healthy
@@ -76,72 +75,178 @@ pub(crate) fn remote_members<'s>(state: &'s State, name: &NamespacedName) -> Vec
     members.collect()
 }
 
-/// The endpoints of a remote object, if it is on this cluster's network.
+/// The workloads of a remote object.
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub(crate) struct RemoteWorkloads(pub(crate) Arc<RemoteObject>);
 
 impl Derivation for RemoteWorkloads {
-    type Stored = ();
+    /// The [`HeadlessMember`]s that need an address.
+    type Stored = Vec<NamespacedName>;
 
-    fn derive(&self, state: &State) -> Option<Derived> {
+    fn derive(&self, state: &State) -> Option<Derived<Self::Stored>> {
         let object = &self.0;
-        let endpoints = state.remote.clusters.endpoints().get(object)?;
-        let mut derived = Derived::default();
-        if !find_cluster(state, &object.cluster)?.is_flat {
-            return Some(derived);
+        let clusters = &state.remote.clusters;
+        let endpoints = clusters.endpoints().get(object);
+        let mesh_pod = clusters.mesh_pods().get(object);
+        if endpoints.is_none() && mesh_pod.is_none() {
+            return None;
         }
 
-        let shared = &state.remote.shared;
-        let has_this_cluster = |name: &&NamespacedName| {
-            shared
-                .merged()
-                .get(*name)
-                .is_some_and(|merged| merged.clusters.contains(&object.cluster))
-        };
+        let cluster = find_cluster(state, &object.cluster)?;
+        let mut derived = Derived::default();
+        for (position, endpoint) in endpoints.into_iter().flatten().enumerate() {
+            if cluster.is_flat {
+                derived
+                    .resources
+                    .extend(on_network(state, object, endpoint));
+            } else {
+                self.add_behind_gateway(state, cluster, (position, endpoint), &mut derived);
+            }
+        }
 
-        for endpoint in endpoints {
-            let mut services = BTreeMap::new();
-            for (member, ports) in &endpoint.services {
-                for name in shared.published_as(member).filter(has_this_cluster) {
-                    services.insert(workload::service_key(state.mesh(), name), ports.clone());
-                }
-            }
-            if !services.is_empty()
-                && !endpoint.has_sidecar
-                && collision(state, object, endpoint).is_none()
-            {
-                derived.resources.push(Resource::workload(wire::Workload {
-                    services,
-                    ..endpoint.workload.clone()
-                }));
-            }
+        if let Some(pod) = mesh_pod.filter(|_| cluster.is_flat && derived.resources.is_empty())
+            && discovers(state, &object.name.namespace)
+            && collision(state, object, pod.addresses.iter().copied()).is_none()
+        {
+            derived
+                .resources
+                .push(Resource::workload(pod.message(object, state.network())));
         }
         Some(derived)
     }
+
+    fn store(&self, members: Self::Stored, state: &mut State, work: &mut Work) {
+        state
+            .remote
+            .shared
+            .set_headless_members(&self.0, members, work);
+    }
 }
 
-/// An address of a remote endpoint that belongs to this cluster or to an earlier one by name, with its owner.
+impl RemoteWorkloads {
+    fn add_behind_gateway(
+        &self,
+        state: &State,
+        cluster: Cluster<'_>,
+        (position, endpoint): (usize, &Endpoint),
+        derived: &mut Derived<Vec<NamespacedName>>,
+    ) {
+        let entrances = Entrances::to(state, cluster);
+        if !entrances.select_endpoints {
+            return;
+        }
+
+        let mut services = BTreeMap::new();
+        for backed in backed_services(state, cluster.id, endpoint) {
+            let Some(service) = state.remote.clusters.service(cluster.id, backed.member) else {
+                continue;
+            };
+            if !service.is_reached_by_gateway(endpoint) {
+                continue;
+            }
+            services.insert(
+                workload::service_key(state.mesh(), backed.name),
+                backed.ports.clone(),
+            );
+
+            if service.model.vips.is_empty() && service.waypoints.is_empty() {
+                let member = HeadlessMember {
+                    object: &self.0,
+                    position,
+                    endpoint: &endpoint.workload,
+                    service: backed.name,
+                    model: &service.model,
+                    ports: backed.ports,
+                };
+                if let Some(message) = member.message(state) {
+                    let key = workload::host_key(&message.namespace, &message.hostname);
+                    derived.resources.push(Resource::service(&key, message));
+                    services.insert(key, wire::PortList::default());
+                }
+                derived.stored.push(member.name());
+            }
+        }
+
+        if !services.is_empty() {
+            let workloads = entrances.for_endpoint(wire::Workload {
+                services,
+                ..endpoint.workload.clone()
+            });
+            derived
+                .resources
+                .extend(workloads.into_iter().map(Resource::workload));
+        }
+    }
+}
+
+/// A shared service that a remote endpoint serves in this cluster.
+struct BackedService<'a> {
+    name: &'a NamespacedName,
+    /// Its name in the endpoint's cluster.
+    member: &'a NamespacedName,
+    ports: &'a wire::PortList,
+}
+
+fn backed_services<'a>(
+    state: &'a State,
+    cluster: &Arc<str>,
+    endpoint: &'a Endpoint,
+) -> Vec<BackedService<'a>> {
+    let shared = &state.remote.shared;
+    let has_cluster = |name: &&NamespacedName| {
+        shared
+            .merged()
+            .get(*name)
+            .is_some_and(|merged| merged.clusters.contains(cluster))
+    };
+
+    let mut backed = Vec::new();
+    for (member, ports) in &endpoint.services {
+        let names = shared.published_as(member).filter(has_cluster);
+        backed.extend(names.map(|name| BackedService {
+            name,
+            member,
+            ports,
+        }));
+    }
+    backed
+}
+
+/// The workload of an endpoint on this cluster's network.
+fn on_network(state: &State, object: &RemoteObject, endpoint: &Endpoint) -> Option<Resource> {
+    let backed = backed_services(state, &object.cluster, endpoint).into_iter();
+    let services = BTreeMap::from_iter(backed.map(|backed| {
+        (
+            workload::service_key(state.mesh(), backed.name),
+            backed.ports.clone(),
+        )
+    }));
+
+    let is_usable = !services.is_empty()
+        && !endpoint.has_sidecar
+        && collision(state, object, endpoint.addresses()).is_none();
+    is_usable.then(|| {
+        Resource::workload(wire::Workload {
+            services,
+            ..endpoint.workload.clone()
+        })
+    })
+}
+
+/// An address of a remote object that belongs to this cluster or to an earlier one by name, with its owner.
 pub(crate) fn collision(
     state: &State,
     object: &RemoteObject,
-    endpoint: &Endpoint,
+    mut addresses: impl Iterator<Item = IpAddr>,
 ) -> Option<(IpAddr, String)> {
+    let clusters = &state.remote.clusters;
     let wins = |other: &&Arc<RemoteObject>| {
-        let others = || {
-            state
-                .remote
-                .clusters
-                .endpoints()
-                .get(*other)
-                .into_iter()
-                .flatten()
-        };
         other.cluster < object.cluster
-            && endpoint.owns_addresses()
-            && others().any(Endpoint::owns_addresses)
+            && clusters.owns_addresses(object)
+            && clusters.owns_addresses(other)
     };
 
-    endpoint.addresses().find_map(|ip| {
+    addresses.find_map(|ip| {
         let owner = match address_claimants(state, ip).find(|local| local.is_universal(state)) {
             Some(local) => local.to_string(),
             None => remote_claimants(state, ip).find(wins)?.to_string(),
@@ -168,6 +273,7 @@ pub(crate) fn add_remote_members(
         return Vec::new();
     };
     message.exposed = merged.is_local;
+    message.cluster_waypoints = cluster_waypoints(state, name, model, merged.is_local);
     if let Some(balancing) = &mut message.load_balancing
         && !merged.clusters.is_empty()
     {
@@ -189,8 +295,11 @@ pub(crate) fn add_remote_members(
         }
 
         if !member.cluster.is_flat {
-            add_sans(message, member_identities(state, member));
-            workloads.extend(split_horizon(state, name, member));
+            add_sans(message, member_identities(member));
+            let entrances = Entrances::to(state, member.cluster);
+            if !entrances.select_endpoints {
+                workloads.extend(entrances.split_horizon(state, name, member));
+            }
         } else if needs_vips {
             for vip in remote
                 .vips
@@ -208,98 +317,33 @@ pub(crate) fn add_remote_members(
 }
 
 /// The identities that may end the inner tunnel to a member.
-fn member_identities(state: &State, member: Member<'_>) -> BTreeSet<String> {
+fn member_identities(member: Member<'_>) -> BTreeSet<String> {
+    let mut accounts = BTreeSet::new();
     let endpoints = member.endpoints().filter(|endpoint| endpoint.has_tunnel());
-    let accounts = endpoints.map(|endpoint| &endpoint.workload.service_account);
-    let accounts: BTreeSet<_> = accounts.collect();
-    let identities = accounts.into_iter().filter_map(|account| {
-        let account = if account.is_empty() {
-            "default"
+    let distinct = endpoints.filter(|endpoint| accounts.insert(&endpoint.workload.service_account));
+    let identities = distinct.filter_map(|endpoint| identity_of(&endpoint.workload));
+    identities
+        .chain(member.service.waypoints.iter().cloned())
+        .collect()
+}
+
+pub(super) fn identity_of(workload: &wire::Workload) -> Option<String> {
+    let or = |text: &'_ str, default: &'_ str| {
+        if text.is_empty() {
+            default.to_owned()
         } else {
-            account
-        };
-        SpiffeId::new(&state.mesh().trust_domain, &member.name.namespace, account).ok()
-    });
-    let identities = identities.map(|identity| identity.to_string());
-    let waypoints = member.service.waypoints.iter().cloned();
-    identities.chain(waypoints).collect()
-}
-
-/// The gateways that lead to a cluster: its own, or else those that this cluster declares for its network.
-pub(crate) fn gateways_to<'a>(
-    state: &'a State,
-    cluster: Cluster<'a>,
-) -> Vec<(&'a NamespacedName, &'a NetworkGateway)> {
-    let topology = cluster.topology;
-    let mut gateways: Vec<_> = topology.gateways.iter().collect();
-    if gateways.is_empty() {
-        let declared = network_gateways(state, &topology.network).into_iter();
-        gateways.extend(declared.filter(|(_, gateway)| gateway.role == GatewayRole::Remote));
-    }
-    let mut seen = BTreeSet::new();
-    gateways.retain(|(_, gateway)| seen.insert((gateway.addresses.first(), gateway.port)));
-    gateways
-}
-
-/// One workload for each gateway of a member's cluster. They share the capacity of its ready endpoints.
-fn split_horizon(state: &State, name: &NamespacedName, member: Member<'_>) -> Vec<wire::Workload> {
-    let capacities = member.serving().map(|e| e.workload.capacity.unwrap_or(1));
-    let capacity = capacities.fold(0, u32::saturating_add);
-    if capacity == 0 {
-        return Vec::new();
-    }
-    let key = workload::service_key(state.mesh(), name);
-    let ports = member.service.model.ports.iter().map(|port| wire::Port {
-        service_port: port.port.into(),
-        target_port: port.port.into(),
-        app_protocol: 0,
-    });
-
-    let ports = wire::PortList {
-        ports: ports.collect(),
-    };
-    let locality = common_locality(member.serving());
-    let gateways = gateways_to(state, member.cluster);
-    let count = u32::try_from(gateways.len()).unwrap_or(u32::MAX);
-    let workloads = gateways.into_iter().filter_map(|(object, gateway)| {
-        let NetworkGateway { network, port, .. } = gateway;
-        let address = gateway.addresses.first()?;
-        let cluster = member.cluster.id;
-        let uid = format!("{network}/SplitHorizonWorkload/{cluster}/{address}/{port}/{key}");
-        Some(wire::Workload {
-            name: uid.clone(),
-            uid,
-            namespace: name.namespace.to_string(),
-            network: network.clone(),
-            network_gateway: network_gateway::reference(&object.namespace, gateway),
-            tunnel_protocol: wire::TunnelProtocol::Hbone.into(),
-            trust_domain: state.mesh().wire_trust_domain(),
-            workload_type: wire::WorkloadType::Pod.into(),
-            cluster_id: cluster.to_string(),
-            capacity: Some(capacity.div_ceil(count)),
-            locality: locality.clone(),
-            services: [(key.clone(), ports.clone())].into(),
-            ..wire::Workload::default()
-        })
-    });
-    workloads.collect()
-}
-
-/// The UIDs of a service's remote workloads that have these labels. A gateway picks any endpoint, so a cluster on
-/// another network counts only if all of its ready endpoints have them.
-pub(crate) fn remote_subset(state: &State, name: &NamespacedName, labels: &Labels) -> Vec<String> {
-    let matches = |endpoint: &&Endpoint| selects(labels, &endpoint.labels);
-    let mut uids = Vec::new();
-    for member in remote_members(state, name) {
-        if member.cluster.is_flat {
-            let endpoints = member.endpoints().filter(|e| !e.has_sidecar && matches(e));
-            uids.extend(endpoints.map(|endpoint| endpoint.workload.uid.clone()));
-        } else if member.serving().all(|endpoint| matches(&endpoint)) {
-            let workloads = split_horizon(state, name, member).into_iter();
-            uids.extend(workloads.map(|workload| workload.uid));
+            text.to_owned()
         }
-    }
-    uids
+    };
+    let trust_domain = or(&workload.trust_domain, TrustDomain::DEFAULT)
+        .parse()
+        .ok()?;
+    let identity = SpiffeId::new(
+        &trust_domain,
+        &workload.namespace,
+        &or(&workload.service_account, "default"),
+    );
+    Some(identity.ok()?.to_string())
 }
 
 /// Makes an endpoint from a local EndpointSlice a member of its service's other names too.
@@ -329,18 +373,4 @@ fn prefer_own_cluster(scopes: &mut Vec<i32>) {
         let zone = scopes.iter().position(|at| *at == i32::from(Scope::Zone));
         scopes.insert(zone.map_or(0, |at| at + 1), Scope::Cluster.into());
     }
-}
-
-/// The region and zone, as far as all endpoints have the same.
-fn common_locality<'a>(endpoints: impl Iterator<Item = &'a Endpoint>) -> Option<wire::Locality> {
-    let mut localities = endpoints.map(|endpoint| endpoint.workload.locality.as_ref());
-    let mut common = localities.next()??.clone();
-    common.subzone.clear();
-    for locality in localities {
-        let locality = locality.filter(|locality| locality.region == common.region)?;
-        if locality.zone != common.zone {
-            common.zone.clear();
-        }
-    }
-    Some(common)
 }

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Derives what a cluster exports from its own objects. Only the state of a [`Reducer`](super::Reducer) uses this.
 
+use std::collections::BTreeSet;
 use std::mem;
 use std::sync::Arc;
 
@@ -9,18 +10,21 @@ use proto::workload as wire;
 use spiffe::SpiffeId;
 
 use super::exports::{Endpoint, ExportedService, Sharing, Topology, Update};
+use super::mesh_pods::MeshPod;
 use super::stored;
+use super::waypoints::OwnWaypoint;
 use crate::index::derived::Derived;
 use crate::index::engine::{Derivation, Table, Value, Work};
 use crate::index::state::{Component, State};
-use crate::index::workloads::binding::bind_service;
 use crate::index::workloads::pod::pod_workload;
 use crate::index::workloads::slice::slice_workloads;
 use crate::index::workloads::workload_entry::entry_workload;
 use crate::input::gateway_api::network_gateway::GatewayRole;
-use crate::input::istio::mesh_config::Visibility;
 use crate::input::istio::mesh_config::service_scope::ServiceScope;
+use crate::input::kubernetes::pod::{self, Health, Pod};
 use crate::object::{Labels, NamespacedName};
+use crate::output::xds::workload;
+use crate::wellknown;
 
 /// What decides the exports apart from the area `workloads`, and their changes.
 #[derive(Debug, Default)]
@@ -31,6 +35,8 @@ pub(crate) struct Exporter {
     manifests: Table<NamespacedName, Arc<str>>,
     /// The pods that have a Linkerd sidecar.
     sidecars: Table<NamespacedName, ()>,
+    /// The service account of each pod that runs an ingress gateway.
+    ingress_pods: Table<NamespacedName, Arc<str>>,
     /// The changes that have not been taken yet.
     update: Update,
 }
@@ -70,6 +76,14 @@ impl Exporter {
             let has_sidecar =
                 matches!(object, Some(Object::Pod(pod)) if kinds::linkerd::sidecar(pod).is_some());
             self.sidecars.set(name, has_sidecar.then_some(()), work);
+
+            let account = match object {
+                Some(Object::Pod(pod)) if pod::runs_gateway(pod) => {
+                    Some(pod::parse(pod).value.service_account)
+                }
+                _ => None,
+            };
+            self.ingress_pods.set(name, account, work);
         }
 
         // An object that was never exported needs no removal.
@@ -81,6 +95,10 @@ impl Exporter {
             }
             _ => {}
         }
+    }
+
+    pub(crate) fn set_mesh_pod(&mut self, object: (Kind, NamespacedName), pod: Option<MeshPod>) {
+        self.update.mesh_pods.insert(object, pod);
     }
 
     pub(crate) fn take_update(&mut self) -> Update {
@@ -105,7 +123,7 @@ pub(crate) fn exported_sharing(state: &State, name: &NamespacedName) -> Sharing 
         .unwrap_or_default()
 }
 
-/// The cluster's network, and its east-west gateways.
+/// The cluster's network, and its east-west and ingress gateways.
 pub(crate) fn local_topology(state: &State) -> Topology {
     let gateways = state.workloads.gateways.of_network(state.network());
     let own = gateways.filter(|(_, gateway)| gateway.role == GatewayRole::EastWest);
@@ -114,7 +132,27 @@ pub(crate) fn local_topology(state: &State) -> Topology {
         gateways: own
             .map(|(name, gateway)| (name.clone(), gateway.clone()))
             .collect(),
+        ingresses: ingress_identities(state),
     }
+}
+
+/// Those of Istio's gateways are known only from their Gateways.
+fn ingress_identities(state: &State) -> BTreeSet<String> {
+    let gateways = &state.workloads.gateways;
+    let deployed = gateways
+        .of_class(wellknown::GATEWAY_CLASS)
+        .filter_map(|name| Some((name, &*gateways.get(name)?.service_account)));
+    let running = state
+        .remote
+        .exporter
+        .ingress_pods
+        .iter()
+        .map(|(name, account)| (name, &**account));
+
+    let identities = deployed.chain(running).filter_map(|(name, account)| {
+        SpiffeId::new(&state.mesh().trust_domain, &name.namespace, account).ok()
+    });
+    identities.map(|identity| identity.to_string()).collect()
 }
 
 #[derive(Debug, PartialEq, Eq, Hash)]
@@ -126,17 +164,29 @@ impl Derivation for ServiceExport {
     fn derive(&self, state: &State) -> Option<Derived<Self::Stored>> {
         let name = &self.0;
         let model = state.workloads.services.get(name)?;
-        let binding = bind_service(state, &model.waypoint, name, Visibility::Public);
-        let waypoints = binding.gateways().filter_map(|gateway| {
-            let account = &state.workloads.gateways.get(gateway)?.service_account;
-            SpiffeId::new(&state.mesh().trust_domain, &gateway.namespace, account).ok()
-        });
+        let waypoint = OwnWaypoint::of(state, name, model);
+        let mut waypoint_pods = BTreeSet::new();
+        for gateway in &waypoint.gateways {
+            // Any pod of the namespace can have the Gateway's label.
+            let account = state
+                .workloads
+                .gateways
+                .get(gateway)
+                .map(|gateway| &*gateway.service_account);
+            let pods = state.workloads.pods.of_gateway(gateway).into_iter();
+            let ready = pods.filter(|(_, pod)| {
+                pod.health == Health::Ready && Some(&*pod.service_account) == account
+            });
+            waypoint_pods.extend(ready.map(|(name, _)| workload::pod_uid(state.mesh(), name)));
+        }
 
         Some(Derived::from_stored(Some(ExportedService {
             sharing: exported_sharing(state, name),
             model: model.clone(),
             manifest: state.remote.exporter.manifests.get(name)?.clone(),
-            waypoints: waypoints.map(|identity| identity.to_string()).collect(),
+            waypoints: waypoint.identities,
+            waypoint_pods,
+            waypoint_for_ingress: waypoint.for_ingress,
         })))
     }
 
@@ -178,6 +228,8 @@ impl Derivation for EndpointExport {
             }
         };
         let has_sidecar = *kind == Kind::Pod && state.remote.exporter.sidecars.contains_key(name);
+        let is_waypoint =
+            *kind == Kind::Pod && state.workloads.pods.get(name).is_some_and(Pod::is_waypoint);
 
         let mut endpoints = Vec::new();
         for mut workload in workloads {
@@ -204,6 +256,7 @@ impl Derivation for EndpointExport {
                 services,
                 labels: labels.clone(),
                 has_sidecar,
+                is_waypoint,
             });
         }
         endpoints.shrink_to_fit();

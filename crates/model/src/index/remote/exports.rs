@@ -8,11 +8,21 @@ use std::sync::Arc;
 use kinds::Kind;
 use proto::workload as wire;
 
+use super::mesh_pods::MeshPod;
 use crate::input::gateway_api::network_gateway::NetworkGateway;
 use crate::input::istio::mesh_config::service_scope::ServiceScope;
 use crate::input::kubernetes::service::Service;
 use crate::object::{Labels, NamespacedName};
 use crate::wellknown;
+
+/// What a cluster needs of the others.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Interest {
+    /// Which Services are global.
+    pub(crate) scope: ServiceScope,
+    /// It needs all mesh pods of this network.
+    pub(crate) network: String,
+}
 
 /// A change of one remote cluster's exports.
 #[derive(Debug, Default)]
@@ -24,6 +34,8 @@ pub struct Update {
     pub(crate) services: BTreeMap<NamespacedName, Option<ExportedService>>,
     /// The endpoints that each Pod, WorkloadEntry or EndpointSlice defines.
     pub(crate) endpoints: BTreeMap<(Kind, NamespacedName), Vec<Endpoint>>,
+    /// `None` removes the pod or machine.
+    pub(crate) mesh_pods: BTreeMap<(Kind, NamespacedName), Option<MeshPod>>,
 }
 
 impl Update {
@@ -33,6 +45,7 @@ impl Update {
             && self.topology.is_none()
             && self.services.is_empty()
             && self.endpoints.is_empty()
+            && self.mesh_pods.is_empty()
     }
 
     /// Merges in a later update.
@@ -44,6 +57,7 @@ impl Update {
         self.topology = later.topology.or(self.topology);
         self.services.extend(later.services);
         self.endpoints.extend(later.endpoints);
+        self.mesh_pods.extend(later.mesh_pods);
         self
     }
 }
@@ -53,6 +67,8 @@ impl Update {
 pub(crate) struct Topology {
     pub(crate) network: String,
     pub(crate) gateways: BTreeMap<NamespacedName, NetworkGateway>,
+    /// The identities of its ingress gateways.
+    pub(crate) ingresses: BTreeSet<String>,
 }
 
 /// The ways in which a Service is shared.
@@ -92,6 +108,17 @@ pub(crate) struct ExportedService {
     pub(crate) manifest: Arc<str>,
     /// The identities of its waypoints. Empty if it has none.
     pub(crate) waypoints: BTreeSet<String>,
+    /// The UIDs of their ready pods.
+    pub(crate) waypoint_pods: BTreeSet<String>,
+    /// Whether the requests of ingress gateways must pass them.
+    pub(crate) waypoint_for_ingress: bool,
+}
+
+impl ExportedService {
+    /// The inner tunnel must end at the endpoint, or at the service's waypoint.
+    pub(crate) fn is_reached_by_gateway(&self, endpoint: &Endpoint) -> bool {
+        !self.waypoints.is_empty() || endpoint.has_tunnel()
+    }
 }
 
 /// An endpoint of shared services, on its cluster's network.
@@ -104,6 +131,8 @@ pub(crate) struct Endpoint {
     pub(crate) labels: Arc<Labels>,
     /// Whether it is a pod with a Linkerd sidecar. Its workload has no Linkerd settings, so proxies must not dial it.
     pub(crate) has_sidecar: bool,
+    /// Whether it is a pod of a waypoint. One that is deployed has no tunnel label.
+    pub(crate) is_waypoint: bool,
 }
 
 impl Endpoint {
@@ -121,6 +150,6 @@ impl Endpoint {
     }
 
     pub(crate) fn has_tunnel(&self) -> bool {
-        self.workload.tunnel_protocol() == wire::TunnelProtocol::Hbone
+        self.is_waypoint || self.workload.tunnel_protocol() == wire::TunnelProtocol::Hbone
     }
 }

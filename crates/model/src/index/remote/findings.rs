@@ -7,9 +7,10 @@ use std::sync::Arc;
 use kinds::Kind;
 
 use super::clusters::{Cluster, RemoteObject, find_cluster};
-use super::derive::{Member, collision, gateways_to, is_vip_taken, remote_members};
+use super::derive::{Member, collision, is_vip_taken, remote_members};
 use super::exporter::local_topology;
 use super::exports::Endpoint;
+use super::gateways::gateways_to;
 use super::shared::{Form, is_dns_label, local_sharing, owner_of, shared_names, sharings};
 use crate::index::findings::Findings;
 use crate::index::mesh_config::discovers;
@@ -325,15 +326,6 @@ fn check_member(
     for reason in omissions.take(MAX_OMISSIONS) {
         report(Problem::new("endpoints", reason));
     }
-    let binding = bind_service(state, &service.waypoint, name, Visibility::Public);
-    if !member.service.waypoints.is_empty() && binding.address().is_none() {
-        report(Problem::new(
-            label_field(wellknown::USE_WAYPOINT),
-            format!(
-                "it has a waypoint in cluster {id}, but none here: on one network, clients connect to the endpoints there without a waypoint"
-            ),
-        ));
-    }
 
     if shared_waypoint(state, name, service).is_some() {
         for vip in remote
@@ -356,7 +348,7 @@ fn omission(state: &State, object: &Arc<RemoteObject>, endpoint: &Endpoint) -> O
             "{object} is left out: it has a Linkerd sidecar, which other clusters cannot reach with mutual TLS; move it to ambient mode"
         ));
     }
-    let (ip, owner) = collision(state, object, endpoint)?;
+    let (ip, owner) = collision(state, object, endpoint.addresses())?;
     Some(format!(
         "{object} is left out: its address {ip} belongs to {owner}, and clusters on one network need distinct ranges"
     ))

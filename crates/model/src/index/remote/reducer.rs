@@ -2,7 +2,8 @@
 //! Reduces the events of one remote cluster to its exports.
 //!
 //! Keeps the objects that shared services need in a state of its own, so that remote endpoints are derived exactly
-//! as local ones. Of the rest it keeps only namespaces, Gateways and the localities of nodes.
+//! as local ones. Of the rest it keeps only namespaces, Gateways and their pods, the localities of nodes, and the
+//! names of the mesh pods on the reader's network.
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -11,14 +12,15 @@ use std::sync::Arc;
 use kinds::{Event, Kind, Object, ObjectKey};
 
 use super::exporter::{exported_sharing, local_topology, sharing_with_labels};
-use super::exports::{Topology, Update};
+use super::exports::{Interest, Topology, Update};
+use super::mesh_pods::{MeshPod, Template};
 use crate::consent::ALL_NAMESPACES;
 use crate::index::engine::{Engine, Work};
 use crate::index::intern::Pool;
 use crate::index::state::{Settings, State};
 use crate::index::statuses::Statuses;
-use crate::input::istio::mesh_config::service_scope::ServiceScope;
 use crate::input::istio::workload_entry;
+use crate::input::kubernetes::pod;
 use crate::mesh::Mesh;
 use crate::object::{Labels, NamespacedName};
 use crate::wellknown;
@@ -56,11 +58,17 @@ pub struct Reducer {
     to_prune: BTreeSet<Arc<str>>,
     /// The topology at the last update. `None` before the first.
     topology: Option<Topology>,
+    /// The network of the cluster that reads this one.
+    reader_network: String,
+    /// Whether this cluster is on it, and so exports all its mesh pods.
+    is_flat: bool,
+    mesh_pods: BTreeSet<(Kind, NamespacedName)>,
+    templates: Pool<Template>,
 }
 
 impl Reducer {
     /// `mesh` and `system_namespace` are those of the local control plane.
-    pub fn new(cluster: &str, mesh: &Mesh, system_namespace: &str, scope: ServiceScope) -> Self {
+    pub fn new(cluster: &str, mesh: &Mesh, system_namespace: &str, interest: Interest) -> Self {
         let mut state = State::new(Settings::new(Mesh {
             cluster_id: cluster.to_owned(),
             root_namespace: system_namespace.to_owned(),
@@ -72,9 +80,13 @@ impl Reducer {
         consent.network_gateways.insert(ALL_NAMESPACES.to_owned());
 
         let mut work = Work::default();
-        state.remote.exporter.set_scope(scope, &mut work);
+        state.remote.exporter.set_scope(interest.scope, &mut work);
 
         Self {
+            is_flat: state.network() == interest.network,
+            reader_network: interest.network,
+            mesh_pods: BTreeSet::new(),
+            templates: Pool::default(),
             state: Box::new(state),
             engine: Engine::default(),
             work,
@@ -98,6 +110,9 @@ impl Reducer {
                 .intern_str(key.namespace.as_deref().unwrap_or_default());
             let name = NamespacedName::new(namespace, key.name);
 
+            if self.is_flat && matches!(key.kind, Kind::Pod | Kind::WorkloadEntry) {
+                self.export_mesh_pod(key.kind, &name, object);
+            }
             match (key.kind, object) {
                 (Kind::Namespace, _) => self.apply_namespace(&name, object),
                 (Kind::Node | Kind::Gateway, _) => self.store(key.kind, &name, object),
@@ -109,11 +124,50 @@ impl Reducer {
         }
     }
 
-    /// Replaces the rules for global Services.
-    pub fn set_scope(&mut self, scope: ServiceScope) {
-        if *self.state.remote.exporter.scope() != scope {
-            self.state.remote.exporter.set_scope(scope, &mut self.work);
+    pub fn set_interest(&mut self, interest: Interest) {
+        if *self.state.remote.exporter.scope() != interest.scope {
+            self.state
+                .remote
+                .exporter
+                .set_scope(interest.scope, &mut self.work);
             self.check_services("");
+        }
+        self.reader_network = interest.network;
+        self.check_network();
+    }
+
+    fn export_mesh_pod(&mut self, kind: Kind, name: &NamespacedName, object: Option<&Object>) {
+        let pod = object
+            .and_then(|object| MeshPod::parse(object, self.state.mesh(), self.state.network()));
+        let pod = pod.map(|pod| MeshPod {
+            template: self.templates.intern(pod.template),
+            ..pod
+        });
+
+        let key = (kind, name.clone());
+        if pod.is_some() {
+            self.mesh_pods.insert(key.clone());
+        } else if !self.mesh_pods.remove(&key) {
+            return;
+        }
+        self.state.remote.exporter.set_mesh_pod(key, pod);
+    }
+
+    /// Starts or ends the export of all mesh pods, if either cluster's network has changed.
+    fn check_network(&mut self) {
+        let is_flat = self.state.network() == self.reader_network;
+        if mem::replace(&mut self.is_flat, is_flat) == is_flat {
+            return;
+        }
+
+        for key in mem::take(&mut self.mesh_pods) {
+            self.state.remote.exporter.set_mesh_pod(key, None);
+        }
+        for kind in [Kind::Pod, Kind::WorkloadEntry] {
+            if is_flat && (self.dropped.contains(&kind) || !self.keys(kind).is_empty()) {
+                let namespace = String::new();
+                self.relists.insert(Relist { kind, namespace });
+            }
         }
     }
 
@@ -124,6 +178,15 @@ impl Reducer {
 
     /// The objects of a kind that it holds.
     pub fn keys(&self, kind: Kind) -> Vec<ObjectKey> {
+        let mesh_pods = self.mesh_pods.iter().filter(|(of, _)| *of == kind);
+        let mut keys = self.stored_keys(kind);
+        keys.extend(mesh_pods.map(|(_, name)| name.key(kind)));
+        keys.sort_unstable();
+        keys.dedup();
+        keys
+    }
+
+    fn stored_keys(&self, kind: Kind) -> Vec<ObjectKey> {
         let workloads = &self.state.workloads;
         let cluster_scoped = |name: &Arc<str>| ObjectKey::cluster_scoped(kind, &**name);
         let namespaced = |name: &NamespacedName| name.key(kind);
@@ -185,6 +248,7 @@ impl Reducer {
     fn apply_namespace(&mut self, name: &NamespacedName, object: Option<&Object>) {
         let before = self.state.workloads.namespaces.labels(&name.name);
         self.store(Kind::Namespace, name, object);
+        self.check_network();
 
         let after = self.state.workloads.namespaces.labels(&name.name);
         if self
@@ -215,7 +279,7 @@ impl Reducer {
             Object::Service(_) => {
                 sharing_with_labels(state, &name.namespace, object.labels()).is_shared()
             }
-            Object::Pod(_) => needs_pod(state, name, object.labels()),
+            Object::Pod(pod) => pod::runs_gateway(pod) || needs_pod(state, name, object.labels()),
             Object::WorkloadEntry(entry) => {
                 let entry = workload_entry::parse(entry).value;
                 entry.is_some_and(|entry| is_selected(state, name, &entry.endpoint.labels))
@@ -320,7 +384,8 @@ fn unneeded(state: &State, kind: Kind, namespace: &str) -> Vec<NamespacedName> {
         }
         Kind::Pod => {
             let pods = workloads.pods.objects().in_namespace(namespace);
-            let unneeded = pods.filter(|(name, pod)| !needs_pod(state, name, &pod.labels));
+            let unneeded = pods
+                .filter(|(name, pod)| !pod.runs_gateway && !needs_pod(state, name, &pod.labels));
             unneeded.map(|(name, _)| name.clone()).collect()
         }
         _ => {
@@ -342,7 +407,9 @@ fn is_selected(state: &State, workload: &NamespacedName, labels: &Labels) -> boo
 }
 
 fn needs_pod(state: &State, name: &NamespacedName, labels: &Labels) -> bool {
-    is_selected(state, name, labels) || state.workloads.slices.refers_to(name)
+    labels.contains_key(wellknown::GATEWAY_NAME)
+        || is_selected(state, name, labels)
+        || state.workloads.slices.refers_to(name)
 }
 
 fn needs_slice(state: &State, slice: &NamespacedName, service: &str) -> bool {

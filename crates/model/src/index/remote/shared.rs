@@ -10,7 +10,7 @@ use std::sync::Arc;
 use kinds::Kind;
 
 use super::allocate;
-use super::clusters::find_cluster;
+use super::clusters::{RemoteObject, find_cluster};
 use super::exports::Sharing;
 use super::findings::check_shared_services;
 use crate::index::derived::Derived;
@@ -90,7 +90,9 @@ pub(crate) struct SharedServices {
     published_as: Links<NamespacedName, NamespacedName>,
     /// The keys of `merged` that no local Service has, each with the creation time of its oldest member.
     generated: Table<NamespacedName, Option<i64>>,
-    /// The position of each of those in the address ranges.
+    /// The endpoints of headless Services that need an address, each with the object that defines it.
+    headless_members: Links<NamespacedName, Arc<RemoteObject>>,
+    /// The position of each of both in the address ranges.
     offsets: Table<NamespacedName, u32>,
 }
 
@@ -109,6 +111,22 @@ impl SharedServices {
         member: &NamespacedName,
     ) -> impl Iterator<Item = &NamespacedName> {
         self.published_as.get(member)
+    }
+
+    pub(super) fn offset(&self, name: &NamespacedName) -> Option<u32> {
+        self.offsets.get(name).copied()
+    }
+
+    pub(super) fn set_headless_members(
+        &mut self,
+        object: &Arc<RemoteObject>,
+        members: Vec<NamespacedName>,
+        work: &mut Work,
+    ) {
+        if !members.is_empty() {
+            work.ensure(GeneratedAddresses);
+        }
+        self.headless_members.set(object, members, work);
     }
 
     /// Whether no Service object of this cluster defines the service.
@@ -259,12 +277,16 @@ struct GeneratedAddresses;
 impl Derivation for GeneratedAddresses {
     type Stored = BTreeMap<NamespacedName, u32>;
 
-    const PRIORITY: Priority = Priority::Early;
-
     fn derive(&self, state: &State) -> Option<Derived<Self::Stored>> {
         let generated = state.remote.shared.generated.iter();
         let names = generated.map(|(name, created)| (name, *created));
-        Some(Derived::from_stored(allocate::offsets(names)))
+
+        // They come last, so that they move no Service.
+        let members = state.remote.shared.headless_members.keys();
+        let members = members.map(|name| (name, Some(i64::MAX)));
+        Some(Derived::from_stored(allocate::offsets(
+            names.chain(members),
+        )))
     }
 
     fn store(&self, offsets: Self::Stored, state: &mut State, work: &mut Work) {

@@ -13,10 +13,12 @@ use proto::workload as wire;
 
 use super::clusters::{RemoteObject, find_cluster};
 use super::exports::{Endpoint, ExportedService, Sharing, Topology, Update};
+use super::mesh_pods::{MeshPod, Template};
 use crate::index::state::State;
 use crate::input::gateway_api::network_gateway::{GatewayHost, GatewayRole, NetworkGateway};
 use crate::input::kubernetes::service;
 use crate::object::NamespacedName;
+use crate::output::xds::workload::CanonicalNames;
 
 /// Why stored exports cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -25,7 +27,7 @@ pub enum StoredExportsError {
     Decode(#[from] prost::DecodeError),
     #[error("the manifest of Service {0} is invalid")]
     Service(NamespacedName),
-    #[error("{0:?} is not a valid name, kind or port")]
+    #[error("{0:?} is not a valid name, kind, address or port")]
     Value(String),
 }
 
@@ -39,6 +41,34 @@ struct StoredCluster {
     services: Vec<StoredService>,
     #[prost(message, repeated, tag = "4")]
     endpoints: Vec<StoredEndpoint>,
+    #[prost(string, repeated, tag = "5")]
+    ingresses: Vec<String>,
+    #[prost(message, repeated, tag = "6")]
+    mesh_workloads: Vec<StoredMeshWorkload>,
+}
+
+/// The mesh pods or machines of one namespace that have the same template.
+#[derive(Message)]
+struct StoredMeshWorkload {
+    #[prost(string, tag = "1")]
+    kind: String,
+    #[prost(string, tag = "2")]
+    namespace: String,
+    #[prost(string, tag = "3")]
+    trust_domain: String,
+    #[prost(string, tag = "4")]
+    service_account: String,
+    #[prost(string, tag = "5")]
+    workload_name: String,
+    #[prost(string, tag = "6")]
+    canonical_name: String,
+    #[prost(string, tag = "7")]
+    canonical_revision: String,
+    #[prost(bool, tag = "8")]
+    has_tunnel: bool,
+    /// The addresses of each, separated by commas.
+    #[prost(btree_map = "string, string", tag = "9")]
+    pods: BTreeMap<String, String>,
 }
 
 /// An east-west gateway. Here and below, a name is `namespace/name`.
@@ -52,6 +82,8 @@ struct StoredGateway {
     port: u32,
     #[prost(string, tag = "4")]
     service_account: String,
+    #[prost(bool, tag = "5")]
+    selects_endpoints: bool,
 }
 
 #[derive(Message)]
@@ -69,6 +101,10 @@ struct StoredService {
     exported: bool,
     #[prost(bool, tag = "6")]
     federated: bool,
+    #[prost(string, repeated, tag = "7")]
+    waypoint_pods: Vec<String>,
+    #[prost(bool, tag = "8")]
+    waypoint_for_ingress: bool,
 }
 
 #[derive(Message)]
@@ -86,6 +122,8 @@ struct StoredEndpoint {
     labels: BTreeMap<String, String>,
     #[prost(bool, tag = "6")]
     has_sidecar: bool,
+    #[prost(bool, tag = "7")]
+    is_waypoint: bool,
 }
 
 #[derive(Message)]
@@ -110,6 +148,7 @@ pub(super) fn encode(state: &State, id: &str) -> Option<Vec<u8>> {
             addresses: gateway.addresses.iter().map(ToString::to_string).collect(),
             port: gateway.port.into(),
             service_account: gateway.service_account.clone(),
+            selects_endpoints: gateway.selects_endpoints,
         });
 
     let services = clusters.services().iter();
@@ -119,6 +158,8 @@ pub(super) fn encode(state: &State, id: &str) -> Option<Vec<u8>> {
             name: object.name.to_string(),
             manifest: service.manifest.to_string(),
             waypoints: service.waypoints.iter().cloned().collect(),
+            waypoint_pods: service.waypoint_pods.iter().cloned().collect(),
+            waypoint_for_ingress: service.waypoint_for_ingress,
             global: service.sharing.global,
             exported: service.sharing.exported,
             federated: service.sharing.federated,
@@ -137,8 +178,84 @@ pub(super) fn encode(state: &State, id: &str) -> Option<Vec<u8>> {
         gateways: gateways.collect(),
         services: services.collect(),
         endpoints,
+        ingresses: topology.ingresses.iter().cloned().collect(),
+        mesh_workloads: stored_mesh_workloads(
+            clusters
+                .mesh_pods()
+                .iter()
+                .filter(|(object, _)| is_own(object)),
+        ),
     };
     Some(cluster.encode_to_vec())
+}
+
+/// The replicas of a workload have similar names, so they are mostly adjacent.
+fn stored_mesh_workloads<'a>(
+    pods: impl Iterator<Item = (&'a Arc<RemoteObject>, &'a MeshPod)>,
+) -> Vec<StoredMeshWorkload> {
+    let pods = Vec::from_iter(pods);
+    let groups = pods.chunk_by(|(a, first), (b, second)| {
+        a.kind == b.kind
+            && a.name.namespace == b.name.namespace
+            && first.template == second.template
+    });
+    let stored = groups.map(|group| {
+        let (object, MeshPod { template, .. }) = group[0];
+        let pods = group.iter().map(|(object, pod)| {
+            let addresses = Vec::from_iter(pod.addresses.iter().map(ToString::to_string));
+            (object.name.name.to_string(), addresses.join(","))
+        });
+        StoredMeshWorkload {
+            kind: object.kind.name().to_owned(),
+            namespace: object.name.namespace.to_string(),
+            trust_domain: template.trust_domain.clone(),
+            service_account: template.service_account.clone(),
+            workload_name: template.workload_name.clone(),
+            canonical_name: template.names.canonical.clone(),
+            canonical_revision: template.names.revision.clone(),
+            has_tunnel: template.has_tunnel,
+            pods: pods.collect(),
+        }
+    });
+    stored.collect()
+}
+
+fn restore_mesh_workload(
+    stored: StoredMeshWorkload,
+    update: &mut Update,
+) -> Result<(), StoredExportsError> {
+    let kind = parse_kind(stored.kind)?;
+    let namespace: Arc<str> = stored.namespace.into();
+    let template = Arc::new(Template {
+        trust_domain: stored.trust_domain,
+        service_account: stored.service_account,
+        workload_name: stored.workload_name,
+        names: CanonicalNames {
+            canonical: stored.canonical_name,
+            revision: stored.canonical_revision,
+        },
+        has_tunnel: stored.has_tunnel,
+    });
+
+    for (name, addresses) in stored.pods {
+        let parsed: Result<_, _> = addresses.split(',').map(str::parse).collect();
+        let pod = MeshPod {
+            addresses: parsed.map_err(|_| StoredExportsError::Value(addresses))?,
+            template: Arc::clone(&template),
+        };
+        update.mesh_pods.insert(
+            (kind, NamespacedName::new(namespace.clone(), name)),
+            Some(pod),
+        );
+    }
+    Ok(())
+}
+
+fn parse_kind(text: String) -> Result<Kind, StoredExportsError> {
+    let mut kinds = [Kind::Pod, Kind::WorkloadEntry, Kind::EndpointSlice].into_iter();
+    kinds
+        .find(|kind| kind.name() == text)
+        .ok_or(StoredExportsError::Value(text))
 }
 
 fn stored_endpoint(object: &RemoteObject, endpoint: &Endpoint) -> StoredEndpoint {
@@ -156,6 +273,7 @@ fn stored_endpoint(object: &RemoteObject, endpoint: &Endpoint) -> StoredEndpoint
         services: services.collect(),
         labels: (*endpoint.labels).clone(),
         has_sidecar: endpoint.has_sidecar,
+        is_waypoint: endpoint.is_waypoint,
     }
 }
 
@@ -184,13 +302,19 @@ impl Update {
                     .map_err(|_| StoredExportsError::Value(stored.port.to_string()))?,
                 service_account: stored.service_account,
                 role: GatewayRole::EastWest,
+                cluster: None,
+                selects_endpoints: stored.selects_endpoints,
             };
             gateways.insert(parse_name(stored.name)?, gateway);
         }
         update.topology = Some(Topology {
             network: cluster.network,
             gateways,
+            ingresses: cluster.ingresses.into_iter().collect(),
         });
+        for stored in cluster.mesh_workloads {
+            restore_mesh_workload(stored, &mut update)?;
+        }
 
         for stored in cluster.services {
             let name = parse_name(stored.name)?;
@@ -207,15 +331,14 @@ impl Update {
                 model: parsed.value,
                 manifest: stored.manifest.into(),
                 waypoints: stored.waypoints.into_iter().collect(),
+                waypoint_pods: stored.waypoint_pods.into_iter().collect(),
+                waypoint_for_ingress: stored.waypoint_for_ingress,
             };
             update.services.insert(name, Some(service));
         }
 
         for stored in cluster.endpoints {
-            let kind = [Kind::Pod, Kind::WorkloadEntry, Kind::EndpointSlice]
-                .into_iter()
-                .find(|kind| kind.name() == stored.kind)
-                .ok_or(StoredExportsError::Value(stored.kind))?;
+            let kind = parse_kind(stored.kind)?;
             let services = stored.services.into_iter();
             let services = services.map(|member| Ok((parse_name(member.service)?, member.ports)));
             let endpoint = Endpoint {
@@ -223,6 +346,7 @@ impl Update {
                 services: services.collect::<Result<_, StoredExportsError>>()?,
                 labels: Arc::new(stored.labels),
                 has_sidecar: stored.has_sidecar,
+                is_waypoint: stored.is_waypoint,
             };
             let object = (kind, parse_name(stored.name)?);
             update.endpoints.entry(object).or_default().push(endpoint);

@@ -259,7 +259,8 @@ impl<'a> Admission<'a> {
         delegate: Option<&str>,
         reference: &Reference,
     ) -> Option<Part> {
-        let backend = find_backend(self.state, id, reference)?.ok()?;
+        let client = self.place.gateway_namespace.unwrap_or(&id.name.namespace);
+        let backend = find_backend(self.state, id, reference, client)?.ok()?;
         let namespaces = [
             delegate,
             self.place.gateway_namespace,

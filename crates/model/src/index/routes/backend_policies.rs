@@ -137,7 +137,7 @@ impl<'a> BackendPolicies<'a> {
             return None;
         }
 
-        let backend = find_backend(self.state, id, reference)?.ok()?;
+        let backend = find_backend(self.state, id, reference, route_namespace)?.ok()?;
         (!is_producer || **route_namespace != *backend.namespace).then(|| BackendUse {
             route_namespace: route_namespace.clone(),
             delegate: delegate.map(str::to_owned),

@@ -1,13 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Resolves the backend references of routes to destinations.
 
+use std::borrow::Cow;
 use std::iter;
 
 use proto::waypoint as wire;
 
 use super::destination_rule::DestinationPort;
 use crate::index::state::State;
-use crate::index::workloads::hosts::{resolve_host, service_of_host};
+use crate::index::workloads::hosts::{ResolvedHost, exported_entry, resolve_host, service_of_host};
 use crate::input::kubernetes::service::ServicePort;
 use crate::input::linkerd::egress;
 use crate::input::route::tables::{Resolver, ServedService};
@@ -25,7 +26,43 @@ pub(crate) fn backend_host(state: &State, reference: &Reference) -> Option<Host>
     }
 }
 
-/// Resolves backends for a waypoint.
+/// Resolves backends for the waypoint of one service.
+pub(crate) struct WaypointResolver<'a> {
+    pub(crate) state: &'a State,
+    pub(crate) served: &'a ServedService<'a>,
+}
+
+impl Resolver for WaypointResolver<'_> {
+    fn is_at_gateway(&self) -> bool {
+        false
+    }
+
+    fn policy(
+        &self,
+        service: &ServedService<'_>,
+        port: u16,
+    ) -> Result<Option<Box<wire::TrafficPolicy>>, ResolveError> {
+        Resolver::policy(self.state, service, port)
+    }
+
+    fn resolve(
+        &self,
+        route: &RouteId,
+        reference: &Reference,
+        traffic: (Option<u16>, TrafficKind),
+    ) -> Result<wire::Destination, ResolveError> {
+        resolve_from(
+            self.state,
+            &route.name.namespace,
+            Some(self.served),
+            route,
+            reference,
+            traffic,
+        )
+    }
+}
+
+/// Resolves backends for a waypoint in the route's own namespace, which is enough for statuses and estimates.
 impl Resolver for State {
     fn is_at_gateway(&self) -> bool {
         false
@@ -38,6 +75,8 @@ impl Resolver for State {
     ) -> Result<Option<Box<wire::TrafficPolicy>>, ResolveError> {
         let destination = DestinationPort {
             client: &service.waypoint.namespace,
+            waypoint: Some(&service.waypoint.namespace),
+            is_served: true,
             namespace: service.namespace,
             host: service.hostname,
             port,
@@ -51,7 +90,7 @@ impl Resolver for State {
         reference: &Reference,
         traffic: (Option<u16>, TrafficKind),
     ) -> Result<wire::Destination, ResolveError> {
-        resolve_from(self, &route.name.namespace, route, reference, traffic)
+        resolve_from(self, &route.name.namespace, None, route, reference, traffic)
     }
 }
 
@@ -59,28 +98,30 @@ impl Resolver for State {
 pub(crate) struct Backend<'s> {
     pub(crate) namespace: &'s str,
     pub(crate) host: String,
-    ports: &'s [ServicePort],
+    ports: Cow<'s, [ServicePort]>,
 }
 
-/// Follows a reference and its aliases. `None` for a reference that names no host.
+/// Follows a reference and its aliases, for a proxy in the namespace `client`. `None` for a reference that names no host.
 pub(crate) fn find_backend<'s>(
     state: &'s State,
     route: &RouteId,
     reference: &'s Reference,
+    client: &str,
 ) -> Option<Result<Backend<'s>, ResolveError>> {
     match reference {
-        Reference::Service { name, .. } => Some(service_backend(state, name, route)),
+        Reference::Service { name, .. } => Some(service_backend(state, name, route, client)),
         Reference::Host { host, .. } | Reference::Destination { host, .. } => {
-            Some(host_backend(state, host, route))
+            Some(host_backend(state, host, route, client))
         }
         Reference::EgressNetwork { .. } | Reference::Invalid(_) => None,
     }
 }
 
 /// Resolves a backend with the DestinationRules that are visible in the namespace `client`.
-pub(crate) fn resolve_from(
+fn resolve_from(
     state: &State,
     client: &str,
+    served: Option<&ServedService<'_>>,
     route: &RouteId,
     reference: &Reference,
     traffic: (Option<u16>, TrafficKind),
@@ -97,14 +138,15 @@ pub(crate) fn resolve_from(
                 ..wire::Destination::default()
             });
         }
-        Reference::Service { name, port } => (service_backend(state, name, route)?, *port),
-        Reference::Host { host, port } => (host_backend(state, host, route)?, *port),
+        Reference::Service { name, port } => (service_backend(state, name, route, client)?, *port),
+        Reference::Host { host, port } => (host_backend(state, host, route, client)?, *port),
         Reference::Destination { host, port, subset } => {
-            let backend = host_backend(state, host, route)?;
+            let backend = host_backend(state, host, route, client)?;
             subset_name = subset.as_deref();
-            let mut numbers = tcp_ports(backend.ports).map(|(port, _)| port.port);
+            let mut numbers = tcp_ports(&backend.ports).map(|(port, _)| port.port);
             let first = numbers.next();
             let only_port = first.filter(|_| numbers.next().is_none());
+            drop(numbers);
 
             // Without a requested port, the caller only checks that some port exists.
             let port = port.or(only_port).or(requested_port).or(first);
@@ -117,13 +159,16 @@ pub(crate) fn resolve_from(
         host,
         ports,
     } = backend;
-    let Some((_, port_protocol)) = tcp_ports(ports).find(|(candidate, _)| candidate.port == port)
+    let Some((_, port_protocol)) = tcp_ports(&ports).find(|(candidate, _)| candidate.port == port)
     else {
         return Err(not_found(format!("{host} has no TCP port {port}")));
     };
 
     let destination = DestinationPort {
         client,
+        waypoint: served.map(|served| &*served.waypoint.namespace),
+        is_served: served
+            .is_some_and(|served| (served.namespace, served.hostname) == (namespace, &*host)),
         namespace,
         host: &host,
         port,
@@ -166,10 +211,11 @@ pub(crate) fn resolve_at_gateway(
     reference: &Reference,
     traffic: (Option<u16>, TrafficKind),
 ) -> Result<wire::Destination, ResolveError> {
-    resolve_from(state, client, route, reference, traffic).or_else(|error| {
+    resolve_from(state, client, None, route, reference, traffic).or_else(|error| {
         let opaque = resolve_from(
             state,
             client,
+            None,
             route,
             reference,
             (traffic.0, TrafficKind::Tcp),
@@ -189,6 +235,7 @@ fn service_backend<'s>(
     state: &'s State,
     name: &'s NamespacedName,
     route: &RouteId,
+    client: &str,
 ) -> Result<Backend<'s>, ResolveError> {
     let services = &state.workloads.services;
     let host = state.mesh().hostname(&name.namespace, &name.name);
@@ -196,9 +243,11 @@ fn service_backend<'s>(
         Some(service) => Ok(Backend {
             namespace: &name.namespace,
             host,
-            ports: &service.ports,
+            ports: Cow::Borrowed(&service.ports),
         }),
-        None if services.alias_targets(&host).next().is_some() => host_backend(state, &host, route),
+        None if services.alias_targets(&host).next().is_some() => {
+            host_backend(state, &host, route, client)
+        }
         None => Err(not_found(format!("there is no Service {name}"))),
     }
 }
@@ -208,6 +257,7 @@ fn host_backend<'s>(
     state: &'s State,
     host: &str,
     route: &RouteId,
+    client: &str,
 ) -> Result<Backend<'s>, ResolveError> {
     let aliases: Vec<&str> = state
         .workloads
@@ -216,7 +266,7 @@ fn host_backend<'s>(
         .map(|target| &**target)
         .collect();
     for host in iter::once(host).chain(aliases.iter().copied()) {
-        if let Some((namespace, ports)) = resolve_host(state, host, &route.name.namespace) {
+        if let Some(ResolvedHost { namespace, ports }) = route_host(state, host, route, client) {
             return Ok(Backend {
                 namespace,
                 host: host.to_owned(),
@@ -226,11 +276,36 @@ fn host_backend<'s>(
     }
 
     Err(not_found(match aliases.last() {
+        None if state.workloads.entries.claimants(host).next().is_some() => {
+            format!("no ServiceEntry for {host} is exported to the namespace {client}")
+        }
         None => format!("no Service or ServiceEntry has the host {host}"),
         Some(target) => format!(
             "{host} is an ExternalName Service for {target}, and no Service or ServiceEntry has that host"
         ),
     }))
+}
+
+/// Resolves a host of a route that a proxy in the namespace `client` applies. As in Istio, an entry must be exported to
+/// that proxy, and the route's own comes first.
+fn route_host<'s>(
+    state: &'s State,
+    host: &str,
+    route: &RouteId,
+    client: &str,
+) -> Option<ResolvedHost<'s>> {
+    let namespace = &*route.name.namespace;
+    let service = service_of_host(state, host);
+    let as_seen_from = match &service {
+        Some(service) if *service.namespace == *namespace => {
+            return resolve_host(state, host, namespace);
+        }
+        _ if client == namespace => return resolve_host(state, host, namespace),
+        Some(service) => &*service.namespace,
+        None => client,
+    };
+    exported_entry(state, host, namespace, client)
+        .or_else(|| resolve_host(state, host, as_seen_from))
 }
 
 fn not_found(message: String) -> ResolveError {

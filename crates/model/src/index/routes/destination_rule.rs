@@ -2,6 +2,7 @@
 //! DestinationRules: the traffic policy and subsets of a service port, and the condition of a rule.
 
 use std::collections::BTreeSet;
+use std::iter;
 
 use kinds::{Kind, ObjectKey};
 use proto::waypoint as wire;
@@ -12,14 +13,14 @@ use crate::index::consent::permit_client_certificate;
 use crate::index::derived::Derived;
 use crate::index::engine::{Derivation, Links, Table};
 use crate::index::findings::{Findings, add_finding};
-use crate::index::remote::derive::remote_subset;
+use crate::index::remote::subsets::{remote_subset, without_topology};
 use crate::index::state::{Change, Component, State};
 use crate::input::istio::destination_rule::{self, DestinationRule};
 use crate::input::istio::endpoint::is_server_name;
 use crate::input::istio::mesh_config::InsecureSkipVerify;
 use crate::input::istio::service_entry::Resolution;
 use crate::input::kubernetes::service::Distribution;
-use crate::input::route::{ResolveError, is_exported, matching_names};
+use crate::input::route::{Host, ResolveError, is_exported, matching_names};
 use crate::object::{Labels, NamespacedName, Problem, selects};
 use crate::output::xds::workload::EndpointSource;
 use crate::output::xds::{service, workload};
@@ -28,12 +29,15 @@ use crate::status::{self, Verdict, summarize};
 /// Each port of each host gets a copy of these names.
 const MAX_ENTRY_NAME_BYTES: usize = 1024;
 
+/// Each port of each service that a host matches reads its rules.
+const MAX_RULES_PER_HOST: usize = 128;
+
 /// The DestinationRules, by host.
 #[derive(Debug, Default)]
 pub(crate) struct DestinationRules {
     objects: Table<NamespacedName, DestinationRule>,
-    /// By `namespace/host`. The host may be a wildcard.
-    by_host: Links<String, NamespacedName>,
+    /// By `namespace/host`, each with its creation time. The host may be a wildcard.
+    by_host: Links<String, (i64, NamespacedName)>,
 }
 
 impl DestinationRules {
@@ -41,14 +45,20 @@ impl DestinationRules {
         self.objects.get(name)
     }
 
-    /// The rules of a namespace for exactly this host or wildcard, by name.
+    /// The rules of a namespace for exactly this host or wildcard, the oldest first, up to the limit.
     pub(crate) fn of_host<'r>(
         &'r self,
         namespace: &str,
         host: &str,
     ) -> impl Iterator<Item = (&'r NamespacedName, &'r DestinationRule)> + use<'r> {
         let names = self.by_host.get(&workload::host_key(namespace, host));
-        names.filter_map(|name| self.objects.get_key_value(name))
+        names
+            .take(MAX_RULES_PER_HOST)
+            .filter_map(|(_, name)| self.objects.get_key_value(name))
+    }
+
+    fn has_too_many(&self, namespace: &str, host: &str) -> bool {
+        self.by_host.get(&workload::host_key(namespace, host)).len() > MAX_RULES_PER_HOST
     }
 }
 
@@ -61,25 +71,43 @@ impl Component for DestinationRules {
 
         let host = after.as_ref().and_then(|rule| rule.host.as_ref());
         let key = host.map(|host| workload::host_key(&change.name.namespace, host));
-        self.by_host.set(change.name, key, change.work);
+        let created = after.as_ref().map(|rule| rule.created);
+        if let Some(before) = self
+            .objects
+            .get(change.name)
+            .filter(|before| Some(before.created) != created)
+        {
+            self.by_host
+                .set(&(before.created, change.name.clone()), [], change.work);
+        }
+        if let Some(created) = created {
+            self.by_host
+                .set(&(created, change.name.clone()), key, change.work);
+        }
         self.objects.set(change.name, after, change.work);
         change
             .work
             .ensure(DestinationRuleStatus(change.name.clone()));
     }
 
-    /// Reports the rules that ask for TLS, but lose to an older rule for the same host.
+    /// Reports the rules whose traffic policy loses to that of an older rule for the same host.
     fn check(&self, _: &State, findings: &mut Findings) {
         let mut rules = Vec::from_iter(self.objects.iter());
-        rules.retain(|(_, rule)| rule.host.is_some() && !rule.selects_clients);
+        rules.retain(|(_, rule)| rule.host.is_some() && !rule.selects_clients && rule.has_policy());
         rules.sort_by_key(|(_, rule)| rule.created);
 
         let mut seen = BTreeSet::new();
         for (name, rule) in rules {
             let is_oldest = seen.insert((&name.namespace, &rule.host, &rule.export_to));
-            if !is_oldest && rule.forbids_any_plaintext() {
-                let reason = "an older rule has the same host: this one is ignored, but where it asks for TLS, \
-                              nothing is sent in plaintext";
+            if !is_oldest {
+                let reason = match rule.forbids_any_plaintext() {
+                    true => {
+                        "an older rule for this host has a trafficPolicy: this one's is ignored, but where it asks for TLS, nothing is sent in plaintext"
+                    }
+                    false => {
+                        "an older rule for this host has a trafficPolicy: this one's is ignored"
+                    }
+                };
                 let object = name.key(Kind::DestinationRule);
                 add_finding(findings, object, Problem::new("spec.host", reason));
             }
@@ -105,6 +133,18 @@ impl Derivation for DestinationRuleStatus {
             .filter(|_| forbids_unverified(state));
         let forbidden = forbidden.map(|field| Problem::new(field, FORBIDDEN));
         let refusal = rule.blocked_by_default().map(str::to_owned);
+        let is_crowded = |host: &&Host| {
+            state
+                .routes
+                .destination_rules
+                .has_too_many(&self.0.namespace, host)
+        };
+        let refusal = refusal.or_else(|| {
+            rule.host
+                .as_ref()
+                .filter(is_crowded)
+                .map(|host| too_many_rules(host))
+        });
         let refusal = refusal.or_else(|| forbidden.as_ref().map(Problem::to_string));
 
         let validity = if let Some(reason) = refusal {
@@ -128,10 +168,40 @@ impl Derivation for DestinationRuleStatus {
     }
 }
 
+fn too_many_rules(host: &str) -> String {
+    format!("a namespace may have {MAX_RULES_PER_HOST} rules for {host}: its traffic is refused")
+}
+
 const FORBIDDEN: &str = "the mesh configuration forbids it: its traffic is refused";
 
 fn forbids_unverified(state: &State) -> bool {
     state.mesh_config().settings.insecure_skip_verify == InsecureSkipVerify::Forbid
+}
+
+/// As in Istio, the rules of a namespace for one host are merged: the oldest that has a part defines it.
+struct MergedRules<'s> {
+    /// The rule with the top-level traffic policy.
+    policy: Option<&'s DestinationRule>,
+    /// The rule with the requested subset.
+    subset: Option<&'s DestinationRule>,
+}
+
+impl<'s> MergedRules<'s> {
+    fn new(oldest_first: &[(&NamespacedName, &'s DestinationRule)], subset: Option<&str>) -> Self {
+        let rules = || oldest_first.iter().map(|(_, rule)| *rule);
+        Self {
+            policy: rules().find(|rule| rule.has_policy()),
+            subset: subset.and_then(|name| rules().find(|rule| rule.has_subset(name))),
+        }
+    }
+
+    /// Whether a rule gives the policy, and has no definition of the subset that loses to another's.
+    fn uses_all_of(&self, rule: &DestinationRule, subset: Option<&str>) -> bool {
+        let is_rule =
+            |used: Option<&DestinationRule>| used.is_some_and(|used| std::ptr::eq(used, rule));
+        is_rule(self.policy)
+            && (is_rule(self.subset) || !subset.is_some_and(|name| rule.has_subset(name)))
+    }
 }
 
 /// One port of a host, as the clients in one namespace reach it.
@@ -139,13 +209,18 @@ fn forbids_unverified(state: &State) -> bool {
 pub(crate) struct DestinationPort<'a> {
     /// The namespace of the route or of the proxy.
     pub(crate) client: &'a str,
+    /// The namespace of the waypoint, if one sends the traffic. Where a rule that it sees asks for TLS, it sends no plaintext.
+    pub(crate) waypoint: Option<&'a str>,
+    /// Whether the host is the service that the waypoint serves. The rules that the waypoint or the host's namespace sees
+    /// then apply, whoever wrote the route. For another host, that would lend their client certificates to the route.
+    pub(crate) is_served: bool,
     /// The namespace that owns the host.
     pub(crate) namespace: &'a str,
     pub(crate) host: &'a str,
     pub(crate) port: u16,
 }
 
-impl DestinationPort<'_> {
+impl<'a> DestinationPort<'a> {
     /// # Errors
     /// If an invalid policy forbids sending traffic there.
     pub(crate) fn traffic_policy(
@@ -153,7 +228,7 @@ impl DestinationPort<'_> {
         state: &State,
     ) -> Result<Option<Box<wire::TrafficPolicy>>, ResolveError> {
         let tls = tls_for(state, self.host, self.namespace, self.port)?;
-        let rule = self.usable_rule(state, None)?;
+        let rule = self.usable_rules(state, None)?.policy;
 
         // A BackendTLSPolicy wins over the rule's TLS settings.
         let mut policy = rule.and_then(|rule| rule.policy(self.port));
@@ -178,10 +253,11 @@ impl DestinationPort<'_> {
         subset: &str,
     ) -> Result<Box<wire::TrafficPolicy>, ResolveError> {
         let tls = tls_for(state, self.host, self.namespace, self.port)?;
-        let Some((labels, mut policy)) = self
-            .usable_rule(state, Some(subset))?
-            .and_then(|rule| rule.subset(subset, self.port))
-        else {
+        let rules = self.usable_rules(state, Some(subset))?;
+        let defined = rules
+            .subset
+            .and_then(|rule| rule.subset(subset, self.port, rules.policy.unwrap_or(rule)));
+        let Some((labels, mut policy)) = defined else {
             let message = format!(
                 "no DestinationRule of {} has a subset {subset:?}",
                 self.host
@@ -246,19 +322,33 @@ impl DestinationPort<'_> {
         Ok(())
     }
 
-    /// The rule that applies.
+    /// The rules that apply.
     ///
     /// # Errors
-    /// If it blocks the port.
-    fn usable_rule<'s>(
+    /// If one of them blocks the port.
+    fn usable_rules<'s>(
         self,
         state: &'s State,
         subset: Option<&str>,
-    ) -> Result<Option<&'s DestinationRule>, ResolveError> {
-        let rule = self.competing_rules(state).first().map(|(_, rule)| *rule);
-        match rule.and_then(|rule| rule.blocked(self.port, subset)) {
+    ) -> Result<MergedRules<'s>, ResolveError> {
+        // A rule that is not read might ask for TLS.
+        for host in matching_names(self.host) {
+            let mut namespaces = self.search_order(state);
+            if namespaces.any(|namespace| {
+                state
+                    .routes
+                    .destination_rules
+                    .has_too_many(namespace, &host)
+            }) {
+                return Err(self.unusable(&too_many_rules(&host)));
+            }
+        }
+
+        let rules = MergedRules::new(&self.competing_rules(state), subset);
+        let blocked = rules.policy.and_then(|rule| rule.blocked(self.port, None));
+        match blocked.or_else(|| rules.subset?.blocked(self.port, subset)) {
             Some(reason) => Err(self.unusable(reason)),
-            None => Ok(rule),
+            None => Ok(rules),
         }
     }
 
@@ -302,18 +392,30 @@ impl DestinationPort<'_> {
         Ok(policy)
     }
 
-    /// Searches the client's namespace, the host's and the root namespace for rules that are exported to the client.
-    /// Returns those with the most specific host in the first namespace that has any. The oldest comes first, and applies.
+    /// The namespaces whose rules apply, by precedence.
+    fn search_order<'s>(self, state: &'s State) -> impl Iterator<Item = &'s str>
+    where
+        'a: 's,
+    {
+        let waypoint = self.waypoint.filter(|_| self.is_served);
+        let others = [self.namespace, state.root_namespace()];
+        iter::once(self.client).chain(waypoint).chain(others)
+    }
+
+    /// Returns the visible rules with the most specific host in the first namespace that has any. The oldest comes first.
     fn competing_rules(self, state: &State) -> Vec<(&NamespacedName, &DestinationRule)> {
         let names: Vec<_> = matching_names(self.host).collect();
-        for namespace in [self.client, self.namespace, state.root_namespace()] {
+        for namespace in self.search_order(state) {
+            let is_visible = |rule: &DestinationRule| {
+                let hosting = self.waypoint.into_iter().chain([self.namespace]);
+                let mut viewers = hosting.filter(|_| self.is_served).chain([self.client]);
+                !rule.selects_clients
+                    && viewers.any(|viewer| is_exported(&rule.export_to, namespace, viewer))
+            };
             for host in &names {
                 let own = state.routes.destination_rules.of_host(namespace, host);
-                let mut rules = Vec::from_iter(own.filter(|(_, rule)| {
-                    !rule.selects_clients && is_exported(&rule.export_to, namespace, self.client)
-                }));
+                let rules = Vec::from_iter(own.filter(|(_, rule)| is_visible(rule)));
                 if !rules.is_empty() {
-                    rules.sort_by_key(|(_, rule)| rule.created);
                     return rules;
                 }
             }
@@ -326,7 +428,13 @@ impl DestinationPort<'_> {
     /// A rule with a `workloadSelector` is for clients in its own namespace. It counts if that is the client's namespace
     /// or the host's, because the proxy cannot tell the selected clients from others. It never affects a third namespace.
     fn check_plaintext(self, state: &State, subset: Option<&str>) -> Result<(), ResolveError> {
-        let mut ignored = Vec::from_iter(self.competing_rules(state).into_iter().skip(1));
+        let mut ignored = self.competing_rules(state);
+        let applied = MergedRules::new(&ignored, subset);
+        if let Some(client) = self.waypoint.filter(|waypoint| *waypoint != self.client) {
+            ignored.extend(Self { client, ..self }.competing_rules(state));
+        }
+        ignored.retain(|(_, rule)| !applied.uses_all_of(rule, subset));
+
         for host in matching_names(self.host) {
             for namespace in [self.client, self.namespace] {
                 let own = state.routes.destination_rules.of_host(namespace, &host);
@@ -430,6 +538,10 @@ impl DestinationPort<'_> {
         let mut uids = service_name
             .as_ref()
             .map_or_else(Vec::new, |name| remote_subset(state, name, subset));
+        let matches = |labels: &Labels, network: Option<&str>| {
+            let network = network.unwrap_or(state.network());
+            selects(&without_topology(subset, &mesh.cluster_id, network), labels)
+        };
 
         let selector =
             if let Some(service) = service_name.and_then(|name| workloads.services.get(&name)) {
@@ -443,7 +555,7 @@ impl DestinationPort<'_> {
                 for endpoint in entry
                     .endpoints
                     .iter()
-                    .filter(|endpoint| selects(subset, &endpoint.labels))
+                    .filter(|endpoint| matches(&endpoint.labels, endpoint.network.as_deref()))
                 {
                     uids.push(workload::endpoint_uid(
                         mesh,
@@ -462,7 +574,7 @@ impl DestinationPort<'_> {
 
         // Only the labels of pods are read, so a change of their readiness derives no route.
         for (name, labels) in workloads.pods.labels().selected(self.namespace, selector) {
-            if selects(subset, labels) {
+            if matches(labels, None) {
                 uids.push(workload::pod_uid(mesh, name));
             }
         }
@@ -471,7 +583,7 @@ impl DestinationPort<'_> {
             .workload_entries
             .selected(self.namespace, selector)
         {
-            if selects(subset, &entry.endpoint.labels) {
+            if matches(&entry.endpoint.labels, entry.endpoint.network.as_deref()) {
                 uids.push(workload::endpoint_uid(
                     mesh,
                     EndpointSource::WorkloadEntry(name),

@@ -15,9 +15,9 @@ use super::waypoint_budget::place_of;
 use crate::index::budget;
 use crate::index::derived::Derived;
 use crate::index::engine::{Derivation, Links, Table, Work};
-use crate::index::ingress::istio_routes::bound_rules;
+use crate::index::ingress::istio_routes::{bound_rules, gateway_namespaces};
 use crate::index::ingress::kubernetes::routes::derive_ingress_routes;
-use crate::index::ingress::routes::{GatewayResolver, GatewayUse, derive_gateway_route};
+use crate::index::ingress::routes::{GatewayUse, derive_gateway_route, unresolved_at_gateways};
 use crate::index::linkerd::egress::{egress_binding, egress_ports};
 use crate::index::linkerd::policy::report::server_parents;
 use crate::index::linkerd::routes::NEEDS_WAYPOINT;
@@ -177,15 +177,7 @@ impl Derivation for RouteStatus {
         let route = find_route(state, id)?;
         let unresolved =
             if id.kind == Kind::Ingress || route.hosts.is_empty() && bound_rules(route).is_some() {
-                unresolved(
-                    state,
-                    id,
-                    route,
-                    &GatewayResolver {
-                        state,
-                        listener: None,
-                    },
-                )
+                unresolved_at_gateways(state, id, route, gateway_namespaces(state, id, route))
             } else {
                 unresolved(state, id, route, state)
             };

@@ -22,6 +22,13 @@ pub(crate) struct UnappliedHost {
 }
 
 impl UnappliedHost {
+    pub(crate) fn over_limit(message: String) -> Self {
+        Self {
+            reason: "TooManyRoutes",
+            message,
+        }
+    }
+
     /// Whether no service has the host.
     pub(crate) fn is_unknown(&self) -> bool {
         self.reason == "TargetNotFound"

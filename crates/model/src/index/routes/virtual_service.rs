@@ -7,7 +7,7 @@ use kinds::{Kind, ObjectKey};
 
 use super::route::{RouteStatus, RouteUse, route_problems};
 use super::size::RouteSize;
-use super::unapplied::{amend_condition, check_host};
+use super::unapplied::{UnappliedHost, amend_condition, check_host};
 use crate::index::budget::{Charges, Item, PartKind};
 use crate::index::consent::may_route_service;
 use crate::index::derived::Derived;
@@ -30,12 +30,15 @@ use crate::status::{self, Condition, Verdict, summarize};
 const NO_EFFECT_MESSAGE: &str =
     "it names no hosts, and no other VirtualService delegates to it: it has no effect";
 
+/// Each service that a wildcard matches reads its VirtualServices. The oldest apply.
+const MAX_PER_WILDCARD: usize = 16;
+
 /// The VirtualServices, with their delegates merged in.
 #[derive(Debug, Default)]
 pub(crate) struct VirtualServices {
     objects: Table<RouteId, Route>,
-    /// By `namespace/host`, for each of their `spec.hosts`, which may be wildcards.
-    by_host: Links<String, RouteId>,
+    /// By `namespace/host`, for each of their `spec.hosts`, which may be wildcards. Each has its creation time.
+    by_host: Links<String, (i64, RouteId)>,
     /// By each host that they have at gateways.
     by_gateway_host: Links<Host, RouteId>,
     /// By each wildcard that covers an exact one of those.
@@ -49,6 +52,19 @@ pub(crate) struct VirtualServices {
 impl VirtualServices {
     pub(crate) fn get(&self, id: &RouteId) -> Option<&Route> {
         self.objects.get(id)
+    }
+
+    /// Those of a namespace that apply with exactly this host or wildcard.
+    fn with_host(&self, namespace: &str, host: &str) -> impl Iterator<Item = &RouteId> + use<'_> {
+        let limit = if host.starts_with('*') {
+            MAX_PER_WILDCARD
+        } else {
+            usize::MAX
+        };
+        self.by_host
+            .get(&host_key(namespace, host))
+            .take(limit)
+            .map(|(_, id)| id)
     }
 
     pub(crate) fn with_gateway_host(&self, host: &str) -> impl Iterator<Item = &RouteId> + use<'_> {
@@ -95,7 +111,18 @@ impl VirtualServices {
         };
         let hosts = after.iter().flat_map(|route| &route.hosts);
         let keys = hosts.map(|host| host_key(&name.namespace, host));
-        self.by_host.set(&id, keys, work);
+        let created = after.as_ref().map(|route| route.created);
+        if let Some(before) = self
+            .objects
+            .get(&id)
+            .filter(|before| Some(before.created) != created)
+        {
+            self.by_host.set(&(before.created, id.clone()), [], work);
+        }
+        if let Some(created) = created {
+            self.by_host.set(&(created, id.clone()), keys, work);
+        }
+
         let gateway_hosts = after
             .iter()
             .filter_map(bound_rules)
@@ -255,7 +282,7 @@ pub(crate) fn virtual_services_for<'s>(
     let waypoints = binding.gateways().map(|waypoint| &*waypoint.namespace);
     for owner in BTreeSet::from_iter(waypoints.chain([namespace])) {
         for name in matching_names(host) {
-            let own = all.by_host.get(&host_key(owner, &name));
+            let own = all.with_host(owner, &name);
             ids.extend(own.filter(|id| may_route_service(id, namespace, binding)));
         }
     }
@@ -301,6 +328,18 @@ pub(crate) fn derive_virtual_service(
         .iter()
         .filter_map(|host| check_host(state, host, applies))
         .collect();
+    let all = &state.routes.virtual_services;
+    for wildcard in route.hosts.iter().filter(|host| host.starts_with('*')) {
+        if !all
+            .with_host(&id.name.namespace, wildcard)
+            .any(|other| other == id)
+        {
+            unapplied.push(UnappliedHost::over_limit(format!(
+                "waypoints apply only the {MAX_PER_WILDCARD} oldest VirtualServices of a namespace for {wildcard}"
+            )));
+        }
+    }
+
     // The hosts that no service has are then the public names, for its gateways.
     if bound_rules(route).is_some() && unapplied.len() < route.hosts.len() {
         unapplied.retain(|host| !host.is_unknown());

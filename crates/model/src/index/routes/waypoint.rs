@@ -2,6 +2,7 @@
 //! The configuration of a service at its waypoints: routes, policies, telemetry and plugins.
 
 use super::backend_policies::{BackendPolicies, backend_policies};
+use super::backends::WaypointResolver;
 use super::siblings::routes_for;
 use super::virtual_service::virtual_services_for;
 use super::waypoint_budget::{
@@ -123,7 +124,13 @@ fn host_resources(
 
     let routes = input.routes.iter().chain(input.virtual_services);
     let backends = policies.listed(routes.chain(profiles));
-    let mut message = tables::service_config(input, state);
+    let mut message = tables::service_config(
+        input,
+        &WaypointResolver {
+            state,
+            served: input,
+        },
+    );
     state.mesh_defaults().add_retry(&mut message);
     if state.linkerd().is_some() {
         add_linkerd_routes(state, parent, input, profiles, &mut message);

@@ -55,6 +55,8 @@ pub(super) fn admit_service(
             }
             let destination = DestinationPort {
                 client: &waypoint.namespace,
+                waypoint: Some(&waypoint.namespace),
+                is_served: true,
                 namespace: &service.parent.name().namespace,
                 host,
                 port: port.port,

@@ -5,9 +5,11 @@
 //! namespace's definition if there is one. Otherwise they use the canonical one: the Service, or else the oldest entry
 //! that is visible to them.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::service_entry::merged_ports::host_ports;
 use crate::index::state::State;
 use crate::input::istio::mesh_config::Visibility;
 use crate::input::istio::service_entry::ServiceEntry;
@@ -141,35 +143,73 @@ pub(crate) fn host_conflict(state: &State, name: &NamespacedName, host: &str) ->
     )
 }
 
-/// Resolves a host for clients in `namespace` to the namespace and ports of its Service or ServiceEntry.
+/// The definition of a host that a client uses.
+pub(crate) struct ResolvedHost<'s> {
+    /// The namespace of the Service or ServiceEntry.
+    pub(crate) namespace: &'s Arc<str>,
+    pub(crate) ports: Cow<'s, [ServicePort]>,
+}
+
+/// Resolves a host for clients in `namespace`.
 pub(crate) fn resolve_host<'s>(
     state: &'s State,
     host: &str,
     namespace: &str,
-) -> Option<(&'s Arc<str>, &'s [ServicePort])> {
+) -> Option<ResolvedHost<'s>> {
     let service = state.mesh().parse_hostname(host);
     let service = service.and_then(|name| state.workloads.services.objects().get_key_value(&name));
-    let service = service.map(|(name, service)| (&name.namespace, &service.ports[..]));
-    if service.is_some_and(|(own, _)| **own == *namespace) {
-        return service;
-    }
-
-    let entries = &state.workloads.entries;
-    let own = entries
-        .claimants_in(host, namespace)
-        .find(|(_, entry)| entry.is_exported_to(namespace));
-    if let Some((name, entry)) = own
-        && entry_visibility(state, namespace) != Visibility::None
+    let service = service.map(|(name, service)| ResolvedHost {
+        namespace: &name.namespace,
+        ports: Cow::Borrowed(&service.ports),
+    });
+    if service
+        .as_ref()
+        .is_some_and(|service| **service.namespace == *namespace)
     {
-        return Some((&name.namespace, &entry.ports));
-    }
-    if service.is_some() {
         return service;
     }
 
-    let (name, entry) = entries.claimants(host).find(|(name, entry)| {
-        entry.is_exported_to(namespace)
-            && host_visibility(state, &name.namespace, host) == Visibility::Public
-    })?;
-    Some((&name.namespace, &entry.ports))
+    let public_entry = || {
+        let (name, entry) = state
+            .workloads
+            .entries
+            .claimants(host)
+            .find(|(name, entry)| {
+                entry.is_exported_to(namespace)
+                    && host_visibility(state, &name.namespace, host) == Visibility::Public
+            })?;
+        Some(resolved_entry(state, name, entry, host))
+    };
+    exported_entry(state, host, namespace, namespace)
+        .or(service)
+        .or_else(public_entry)
+}
+
+/// The definition of a host by a ServiceEntry in the namespace `owner`, if clients in `client` see it.
+pub(crate) fn exported_entry<'s>(
+    state: &'s State,
+    host: &str,
+    owner: &str,
+    client: &str,
+) -> Option<ResolvedHost<'s>> {
+    let mut claimants = state.workloads.entries.claimants_in(host, owner);
+    let (name, entry) = claimants.find(|(_, entry)| entry.is_exported_to(client))?;
+    let is_visible = match host_visibility(state, owner, host) {
+        Visibility::Public => true,
+        Visibility::Namespace => owner == client,
+        Visibility::None => false,
+    };
+    is_visible.then(|| resolved_entry(state, name, entry, host))
+}
+
+fn resolved_entry<'s>(
+    state: &'s State,
+    name: &'s NamespacedName,
+    entry: &'s ServiceEntry,
+    host: &str,
+) -> ResolvedHost<'s> {
+    ResolvedHost {
+        namespace: &name.namespace,
+        ports: host_ports(state, name, entry, host),
+    }
 }

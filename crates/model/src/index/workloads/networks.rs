@@ -8,6 +8,7 @@ use spiffe::SpiffeId;
 
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::Derivation;
+use crate::index::remote::gateways::trust_domain_behind;
 use crate::index::state::State;
 use crate::input::gateway_api::network_gateway::{GatewayRole, NetworkGateway};
 use crate::input::istio::endpoint::Endpoint;
@@ -39,8 +40,11 @@ impl Derivation for NetworkResources {
         for (name, gateway) in network_gateways(state, network) {
             for address in &gateway.addresses {
                 if seen.insert(network_gateway::uid(gateway, address)) {
-                    let message =
+                    let mut message =
                         network_gateway::workload(state.mesh(), &name.namespace, gateway, address);
+                    if let Some(domain) = trust_domain_behind(state, gateway) {
+                        message.trust_domain = domain.to_string();
+                    }
                     derived.resources.push(Resource::workload(message));
                 }
             }
@@ -78,7 +82,11 @@ fn gateway_address(state: &State, network: &str) -> Option<wire::GatewayAddress>
         .into_iter()
         .filter(|(_, gateway)| is_remote || gateway.role == GatewayRole::Remote)
         .min_by_key(|(name, gateway)| (gateway.role, *name))?;
-    network_gateway::reference(&name.namespace, gateway)
+    Some(network_gateway::reference(
+        &name.namespace,
+        gateway,
+        gateway.addresses.first()?,
+    ))
 }
 
 /// The problem for an endpoint on a network that has no gateway.

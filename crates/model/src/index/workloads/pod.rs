@@ -272,8 +272,8 @@ fn build_workload(
                     backed.ports,
                 );
             }
-            for (key, entry) in entries_selecting(state, &name.namespace, &pod.labels) {
-                memberships.insert(key, ports::entry_at_pod(entry, pod));
+            for (key, host_ports) in entries_selecting(state, &name.namespace, &pod.labels) {
+                memberships.insert(key, ports::entry_at_pod(&host_ports, pod));
             }
         }
     }
@@ -295,6 +295,9 @@ fn build_workload(
         let manager = pod.labels.get(wellknown::GATEWAY_MANAGED);
         message.east_west_gateway =
             manager.is_some_and(|manager| manager == wellknown::EAST_WEST_MANAGED);
+        if message.east_west_gateway {
+            message.remote_ingresses = state.remote.clusters.ingresses();
+        }
     }
     if state.is_multi_cluster() && admission == Admission::Admitted {
         for slice in state.workloads.slices.referencing(name, pod) {

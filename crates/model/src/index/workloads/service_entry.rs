@@ -3,8 +3,10 @@
 
 mod allocate;
 mod listed;
+pub(crate) mod merged_ports;
 mod resources;
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::mem;
 use std::net::IpAddr;
@@ -14,6 +16,7 @@ use kinds::{Kind, ServiceEntryAddress};
 
 use self::allocate::Allocator;
 use self::listed::ListedAddresses;
+use self::merged_ports::host_ports;
 use self::resources::EntryResources;
 use super::addresses::single_ip;
 use super::hosts::owned_hosts;
@@ -24,6 +27,7 @@ use crate::index::state::{Change, Component, State};
 use crate::index::statuses::{Origin, Status, Statuses};
 use crate::input::istio::endpoint::Endpoint;
 use crate::input::istio::service_entry::{ServiceEntry, addresses_of};
+use crate::input::kubernetes::service::ServicePort;
 use crate::input::route::Host;
 use crate::mesh::VipRanges;
 use crate::object::{Labels, NamespacedName, Problem};
@@ -244,9 +248,7 @@ impl Component for ServiceEntries {
 
     fn apply(&mut self, change: &mut Change<'_>) {
         let name = change.name;
-        let after = change
-            .parse(crate::input::istio::service_entry::parse)
-            .flatten();
+        let after = change.parse(crate::input::istio::service_entry::parse);
         let ranges = change.settings.mesh.auto_allocate;
         let changed = match ranges {
             Some(ranges) => self.listed.set(name, after, ranges),
@@ -288,12 +290,12 @@ fn single_addresses(entry: &ServiceEntry) -> Vec<IpAddr> {
     entry.vips.iter().filter_map(single_ip).collect()
 }
 
-/// The entries that select a workload with these labels, once per owned host, with that host's resource name.
+/// The resource name and the ports of each host whose entry selects a workload with these labels.
 pub(crate) fn entries_selecting<'s>(
     state: &'s State,
     namespace: &str,
     labels: &Labels,
-) -> Vec<(String, &'s ServiceEntry)> {
+) -> Vec<(String, Cow<'s, [ServicePort]>)> {
     let mut selecting = Vec::new();
     let entries = &state.workloads.entries;
     for (name, entry) in entries.selecting(namespace, labels) {
@@ -301,7 +303,10 @@ pub(crate) fn entries_selecting<'s>(
             continue;
         }
         let hosts = owned_hosts(state, name, entry).into_iter();
-        selecting.extend(hosts.map(|host| (workload::host_key(namespace, host), entry)));
+        selecting.extend(hosts.map(|host| {
+            let ports = host_ports(state, name, entry, host);
+            (workload::host_key(namespace, host), ports)
+        }));
     }
     selecting
 }

@@ -16,7 +16,7 @@ use crate::index::engine::{AddressIndex, Derivation, LabelIndex, Table};
 use crate::index::linkerd::workload::complete_external;
 use crate::index::policy::authorization::policy_names;
 use crate::index::state::{Change, Component, State};
-use crate::input::istio::workload_entry::{self, WorkloadEntry};
+use crate::input::istio::workload_entry::{self, MachineStatus, WorkloadEntry};
 use crate::input::linkerd::external_workload;
 use crate::input::waypoint::WaypointChoice;
 use crate::input::waypoint::binding::{Binding, DestinationKind};
@@ -24,7 +24,7 @@ use crate::input::waypoint::status::waypoint_bound;
 use crate::object::{Labels, NamespacedName, Problem};
 use crate::output::xds::workload::{EndpointInput, EndpointSource};
 use crate::output::xds::{ports, workload};
-use crate::status;
+use crate::status::{self, Condition, Verdict};
 
 /// The WorkloadEntries and ExternalWorkloads.
 #[derive(Debug, Default)]
@@ -161,6 +161,9 @@ impl Derivation for WorkloadEntryResource {
             .conditions
             .extend(status::address_conflict(conflict.as_slice()));
 
+        let health = entry.machine.as_deref().map(machine_health);
+        derived.conditions.extend(health);
+
         let address_field = if entry.external.is_some() {
             "spec.workloadIPs"
         } else {
@@ -173,6 +176,20 @@ impl Derivation for WorkloadEntryResource {
             .problems
             .extend(conflict.map(|reason| Problem::new(address_field, reason)));
         Some(derived)
+    }
+}
+
+fn machine_health(machine: &MachineStatus) -> Condition {
+    let (verdict, reason) = match (&*machine.unhealthy, &*machine.replica) {
+        ("", _) => (Verdict::True, "Healthy"),
+        (_, "") => (Verdict::False, "Disconnected"),
+        _ => (Verdict::False, "NotReady"),
+    };
+    Condition {
+        kind: status::MACHINE_HEALTHY,
+        verdict,
+        reason,
+        message: machine.unhealthy.clone(),
     }
 }
 
@@ -217,8 +234,8 @@ fn build_workload(
                 let key = workload::service_key(state.mesh(), name);
                 services.push((key, ports::service_at_endpoint(service, endpoint)));
             }
-            for (key, entry) in entries_selecting(state, &name.namespace, labels) {
-                services.push((key, ports::entry_at_endpoint(entry, endpoint)));
+            for (key, host_ports) in entries_selecting(state, &name.namespace, labels) {
+                services.push((key, ports::entry_at_endpoint(&host_ports, endpoint)));
             }
             policy_names(state, &name.namespace, labels)
         }
@@ -240,6 +257,14 @@ fn build_workload(
     let mut message = with_network_gateway(state, workload::endpoint(state.mesh(), input));
     if let Some(external) = &entry.external {
         complete_external(state, external, &mut message);
+    }
+
+    if entry
+        .machine
+        .as_ref()
+        .is_some_and(|machine| !machine.unhealthy.is_empty())
+    {
+        message.set_status(wire::WorkloadStatus::Unhealthy);
     }
 
     // It stays an endpoint of its services, but no proxy finds it by an address that another object owns.

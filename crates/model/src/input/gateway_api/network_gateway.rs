@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use crate::input::istio::endpoint::is_hostname;
 use crate::object::{Problem, annotation, is_service_account, label};
+use crate::status::ENDPOINT_SELECTION;
 use crate::wellknown;
 
 /// The entry point to a network for clients on other networks.
@@ -20,6 +21,10 @@ pub(crate) struct NetworkGateway {
     pub service_account: String,
     /// Whether it is a remote or an east-west gateway.
     pub role: GatewayRole,
+    /// The linked cluster behind a remote gateway, if it names one.
+    pub cluster: Option<String>,
+    /// Whether it relays to the endpoint that a client names. Istio's, and those of earlier releases, pick any.
+    pub selects_endpoints: bool,
 }
 
 /// One address of a network gateway.
@@ -119,12 +124,16 @@ pub(super) fn parse(
         "metadata.annotations[{}]",
         wellknown::GATEWAY_SERVICE_ACCOUNT
     );
+    let mut conditions = gateway.status.iter().flat_map(|status| &status.conditions);
     is_service_account(&service_account, &field, "the gateway", problems).then(|| NetworkGateway {
         network: network.to_owned(),
         addresses,
         port,
         service_account,
         role,
+        cluster: label(meta, wellknown::CLUSTER).map(str::to_owned),
+        selects_endpoints: conditions
+            .any(|found| found.type_ == ENDPOINT_SELECTION && found.status == "True"),
     })
 }
 

@@ -33,7 +33,7 @@ const SELECTS_CLIENTS: &str = "selects client workloads, which waypoints do not 
 /// A validated DestinationRule.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct DestinationRule {
-    /// The creation time. The oldest rule of a namespace wins.
+    /// The creation time. Among the rules of a namespace for one host, the oldest with a policy or a subset defines it.
     pub created: i64,
     /// The host or wildcard that the rule applies to; None if it is invalid.
     pub host: Option<Host>,
@@ -139,10 +139,8 @@ impl DestinationRule {
 
     /// Whether it would send no plaintext to a port of the host, or of one of its subsets.
     pub(crate) fn forbids_plaintext(&self, port: u16, subset: Option<&str>) -> bool {
-        let policy = match subset {
-            Some(name) => self.subset(name, port).map(|(_, policy)| policy),
-            None => self.policy(port),
-        };
+        let own = subset.and_then(|name| self.subset(name, port, self));
+        let policy = own.map(|(_, policy)| policy).or_else(|| self.policy(port));
         self.blocked(port, subset).is_some() || policy.is_some_and(|policy| policy.tls.is_some())
     }
 
@@ -159,11 +157,25 @@ impl DestinationRule {
         Some(settings.inherit(&PortSettings::default()))
     }
 
-    /// The labels of a subset, and its traffic policy for a port.
-    pub(crate) fn subset(&self, name: &str, port: u16) -> Option<(&Labels, wire::TrafficPolicy)> {
+    /// Whether it has a top-level traffic policy, valid or not.
+    pub(crate) fn has_policy(&self) -> bool {
+        self.policy != TrafficPolicy::default() || !self.block_reason.is_empty()
+    }
+
+    pub(crate) fn has_subset(&self, name: &str) -> bool {
+        self.subsets.contains_key(name)
+    }
+
+    /// The labels of a subset, and its traffic policy for a port. It inherits from the top-level policy of `parent`.
+    pub(crate) fn subset(
+        &self,
+        name: &str,
+        port: u16,
+        parent: &Self,
+    ) -> Option<(&Labels, wire::TrafficPolicy)> {
         let subset = self.subsets.get(name)?;
         let unset = PortSettings::default();
-        let inherited = self.policy.for_port(port).unwrap_or(&unset);
+        let inherited = parent.policy.for_port(port).unwrap_or(&unset);
         let own = subset.policy.for_port(port).unwrap_or(&unset);
         Some((&subset.labels, own.inherit(inherited)))
     }
@@ -316,6 +328,10 @@ pub(crate) fn parse(rule: &kinds::DestinationRule, mesh: &Mesh) -> Parsed<Destin
     }
     let namespace = namespace_of(&rule.metadata);
     let host = spec.host.to_ascii_lowercase();
+    let host = host
+        .strip_suffix('.')
+        .filter(|name| name.contains('.'))
+        .map_or(host.clone(), str::to_owned);
     let host: Option<Host> = match is_hostname(&host) {
         _ if host.starts_with('*') => {
             let wildcard = parse_wildcard(&host);
@@ -373,11 +389,25 @@ pub(crate) fn parse(rule: &kinds::DestinationRule, mesh: &Mesh) -> Parsed<Destin
             }
         }
     }
+
+    // A value that names no namespace would hide the rule from all proxies, and its TLS settings with it.
+    let mut export_to = spec.export_to.clone();
+    let is_valid = |to: &String| {
+        ["*", ".", "~"].contains(&to.as_str()) || kinds::parse::check_label(to).is_ok()
+    };
+    if let Some(position) = export_to.iter().position(|to| !is_valid(to)) {
+        let reason = format!(
+            "{:?} is not a namespace, \".\", \"*\" or \"~\": it counts as \"*\"",
+            export_to[position]
+        );
+        diag.warn(format!("spec.exportTo[{position}]"), &reason);
+        export_to.clear();
+    }
     Parsed {
         value: DestinationRule {
             created: created(&rule.metadata).unwrap_or_default(),
             host,
-            export_to: spec.export_to.clone(),
+            export_to,
             selects_clients: spec.workload_selector.is_some(),
             policy,
             subsets,

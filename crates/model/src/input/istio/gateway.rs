@@ -382,9 +382,11 @@ fn termination(tls: &api::ServerTls, warnings: &mut Vec<Problem>) -> Result<Term
     const FILES: &str =
         "is not supported: put the certificates in a Secret, and set credentialName";
     const UNSUPPORTED: &str = "is not supported";
+    // Istio once required this placeholder beside `credentialName`.
+    let is_file = |path: &Option<String>| is_set(path) && path.as_deref() != Some("sds");
     for (field, is_set, reason) in [
-        ("serverCertificate", is_set(&tls.server_certificate), FILES),
-        ("privateKey", is_set(&tls.private_key), FILES),
+        ("serverCertificate", is_file(&tls.server_certificate), FILES),
+        ("privateKey", is_file(&tls.private_key), FILES),
         ("caCertificates", is_set(&tls.ca_certificates), FILES),
         ("tlsCertificates", !tls.tls_certificates.is_empty(), FILES),
         (

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use kinds::parse::check_label;
 use proto::workload::AppProtocol;
 
 use crate::input::istio::endpoint;
@@ -141,25 +142,19 @@ pub(crate) fn is_wildcard(host: &str) -> bool {
     host.starts_with('*')
 }
 
-/// Parses a ServiceEntry. One invalid address rejects the whole entry, because traffic to that address would pass as if
-/// no entry covered it.
-pub(crate) fn parse(entry: &kinds::ServiceEntry) -> Parsed<Option<ServiceEntry>> {
-    let (meta, spec) = (&entry.metadata, &entry.spec);
-    if let Some(problem) = over_limit(spec) {
-        return Parsed {
-            value: None,
-            problems: vec![problem],
-        };
-    }
-    let mut problems = Vec::new();
+/// Parses a ServiceEntry. After any mistake it keeps its valid hosts and addresses. Otherwise their traffic would skip its
+/// waypoint, or go to the entry of another namespace.
+pub(crate) fn parse(entry: &kinds::ServiceEntry) -> Parsed<ServiceEntry> {
+    let meta = &entry.metadata;
+    let mut problems = Vec::from_iter(over_limit(&entry.spec));
+    let spec = if problems.is_empty() {
+        &entry.spec
+    } else {
+        &only_claims(&entry.spec)
+    };
     let namespace = namespace_of(meta);
     let labels: Labels = meta.labels.clone().unwrap_or_default();
-    let Some(vips) = addresses(&spec.addresses, &mut problems) else {
-        return Parsed {
-            value: None,
-            problems,
-        };
-    };
+    let vips = addresses(&spec.addresses, &mut problems);
     let resolution = resolution(spec.resolution.as_ref(), &mut problems);
     let opted_out = labels
         .get(wellknown::AUTO_ALLOCATE)
@@ -202,9 +197,18 @@ pub(crate) fn parse(entry: &kinds::ServiceEntry) -> Parsed<Option<ServiceEntry>>
         },
         labels,
     };
-    Parsed {
-        value: Some(value),
-        problems,
+    Parsed { value, problems }
+}
+
+/// What stays of an entry over a limit: hosts and addresses without a port.
+fn only_claims(spec: &kinds::ServiceEntrySpec) -> kinds::ServiceEntrySpec {
+    let hosts = Vec::from_iter(spec.hosts.iter().take(MAX_HOSTS).cloned());
+    let max_addresses = MAX_ADDRESSES.min(MAX_COMBINATIONS / hosts.len().max(1));
+    kinds::ServiceEntrySpec {
+        addresses: spec.addresses.iter().take(max_addresses).cloned().collect(),
+        hosts,
+        resolution: Some(kinds::Resolution::Static),
+        ..kinds::ServiceEntrySpec::default()
     }
 }
 
@@ -226,8 +230,9 @@ fn over_limit(spec: &kinds::ServiceEntrySpec) -> Option<Problem> {
         ),
     ];
     let (field, noun, count, limit) = limits.into_iter().find(|(.., n, limit)| n > limit)?;
-    let reason =
-        format!("has {count} {noun}, and the limit is {limit}; the whole entry is left out");
+    let reason = format!(
+        "has {count} {noun}, and the limit is {limit}; the entry keeps its first hosts and addresses, and refuses their traffic"
+    );
     Some(Problem::new(field, reason))
 }
 
@@ -244,27 +249,40 @@ fn effective_export_to(entry: &kinds::ServiceEntry, problems: &mut Vec<Problem>)
     }
 }
 
+/// An invalid value must not hide the entry, whose clients would then skip its waypoint, nor show it to everybody. So it
+/// counts as the entry's own namespace and as those that it seems to name.
 fn export_to(
     texts: &[String],
     own_namespace: &str,
     problems: &mut Vec<Problem>,
 ) -> Option<BTreeSet<String>> {
-    let mut namespaces = BTreeSet::new();
+    let is_valid = |text: &str| ["*", "~", "."].contains(&text) || check_label(text).is_ok();
+    let mut values = BTreeSet::new();
     for (position, text) in texts.iter().enumerate() {
-        match text.as_str() {
-            "*" | "~" => {}
-            "." => namespaces.extend([own_namespace.to_owned()]),
-            name if is_hostname(name) && !name.contains('.') => {
-                namespaces.extend([name.to_owned()])
-            }
-            _ => problems.push(Problem::new(
-                format!("spec.exportTo[{position}]"),
-                format!("{text:?} is not a namespace, \".\", \"*\" or \"~\"; it is left out"),
-            )),
+        if is_valid(text) {
+            values.insert(text.clone());
+            continue;
         }
+        let lower_case = text.to_ascii_lowercase();
+        let items = lower_case
+            .split([',', ' '])
+            .filter_map(|item| item.split('/').next());
+        let meant = BTreeSet::from_iter(items.filter(|item| is_valid(item)).chain(["."]));
+        problems.push(Problem::new(
+            format!("spec.exportTo[{position}]"),
+            format!(
+                "{text:?} is not a namespace, \".\", \"*\" or \"~\"; it counts as {:?}",
+                Vec::from_iter(&meant)
+            ),
+        ));
+        values.extend(meant.into_iter().map(str::to_owned));
     }
-    let all = texts.is_empty() || texts.iter().any(|text| text == "*");
-    (!all).then_some(namespaces)
+
+    values.remove("~");
+    if values.remove(".") {
+        values.insert(own_namespace.to_owned());
+    }
+    (!texts.is_empty() && !values.contains("*")).then_some(values)
 }
 
 fn hosts(texts: &[String], problems: &mut Vec<Problem>) -> Vec<Arc<str>> {
@@ -290,24 +308,19 @@ fn hosts(texts: &[String], problems: &mut Vec<Problem>) -> Vec<Arc<str>> {
     hosts
 }
 
-fn addresses(texts: &[String], problems: &mut Vec<Problem>) -> Option<Vec<IpNet>> {
+fn addresses(texts: &[String], problems: &mut Vec<Problem>) -> Vec<IpNet> {
     let mut addresses = Vec::new();
     for (position, text) in texts.iter().enumerate() {
         let single = text.parse::<IpAddr>().map(IpNet::from);
         match single.ok().or_else(|| text.parse().ok()) {
             Some(address) => addresses.push(address.trunc()),
-            None => {
-                problems.push(Problem::new(
-                    format!("spec.addresses[{position}]"),
-                    format!(
-                        "{text:?} is neither an IP address nor a range; the whole entry is left out"
-                    ),
-                ));
-                return None;
-            }
+            None => problems.push(Problem::new(
+                format!("spec.addresses[{position}]"),
+                format!("{text:?} is neither an IP address nor a range; it is left out"),
+            )),
         }
     }
-    Some(addresses)
+    addresses
 }
 
 fn resolution(configured: Option<&kinds::Resolution>, problems: &mut Vec<Problem>) -> Resolution {

@@ -141,6 +141,9 @@ fn parse_target(
     let object = || NamespacedName::new(namespace, name.as_str());
     let key = match (group.as_str(), kind.as_str()) {
         _ if name.is_empty() => Err("has no name".to_owned()),
+        _ if kinds::check_subdomain(name).is_err() || kind == "Service" && name.contains('.') => {
+            Err(format!("{name:?} cannot be the name of a {kind}"))
+        }
         _ if other.is_some() => Err("is in another namespace than the policy".to_owned()),
         ("gateway.networking.k8s.io", "Gateway") => Ok(TargetKey::Gateway(object())),
         ("gateway.networking.k8s.io", "GatewayClass") if namespace == root_namespace => {

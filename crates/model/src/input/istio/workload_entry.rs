@@ -1,11 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Model of a WorkloadEntry.
 
+use serde::{Deserialize, Serialize};
+
 use crate::input::istio::endpoint;
 use crate::input::istio::endpoint::Endpoint;
 use crate::input::kubernetes::pod::{Tunnel, tunnel};
 use crate::input::linkerd::external_workload::External;
-use crate::object::{Labels, Parsed, annotation, created, first_label};
+use crate::object::{Labels, Parsed, Problem, annotation, created, first_label};
 use crate::wellknown;
 
 /// A WorkloadEntry: a workload outside Kubernetes.
@@ -21,6 +23,24 @@ pub(crate) struct WorkloadEntry {
     pub tunnel: Tunnel,
     /// Set if it was read from an ExternalWorkload.
     pub external: Option<Box<External>>,
+    /// Set if its machine reports its health.
+    pub machine: Option<Box<MachineStatus>>,
+}
+
+/// What the control plane records of a machine that reports its health.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct MachineStatus {
+    /// The replica that receives its reports. Empty once they have stopped.
+    pub replica: String,
+    /// When this was written, in seconds since the epoch.
+    pub updated: i64,
+    /// Why it gets no traffic. Empty if it is healthy.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub unhealthy: String,
+    /// The WorkloadGroup, if the control plane has created the entry, and so may delete it.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub group: String,
 }
 
 /// Parses a WorkloadEntry. Metadata labels override spec labels with the same key.
@@ -28,6 +48,15 @@ pub(crate) fn parse(entry: &kinds::WorkloadEntry) -> Parsed<Option<WorkloadEntry
     let meta = &entry.metadata;
     let mut problems = Vec::new();
     let endpoint = endpoint::parse(&entry.spec, "spec", &mut problems);
+    let machine = annotation(meta, wellknown::MACHINE_STATUS)
+        .map(serde_json::from_str)
+        .transpose();
+    let machine = machine.unwrap_or_else(|error| {
+        let field = format!("metadata.annotations[{:?}]", wellknown::MACHINE_STATUS);
+        problems.push(Problem::new(field, format!("{error}; it is ignored")));
+        None
+    });
+
     let value = endpoint.map(|mut endpoint| {
         let meta_labels: Labels = meta.labels.clone().unwrap_or_default();
         endpoint.labels.extend(meta_labels);
@@ -41,6 +70,7 @@ pub(crate) fn parse(entry: &kinds::WorkloadEntry) -> Parsed<Option<WorkloadEntry
             tunnel: tunnel(&endpoint.labels, meta),
             endpoint,
             external: None,
+            machine,
         }
     });
     Parsed { value, problems }

@@ -42,12 +42,20 @@ pub struct Pod {
     pub ports: Arc<[(String, u16)]>,
     /// The name of its Deployment or other owner.
     pub(crate) workload_name: Arc<str>,
+    pub(crate) member: Option<Box<MemberName>>,
     /// Whether its spec runs the proxy in gateway mode.
     pub(crate) runs_gateway: bool,
     /// A gateway pod's own settings.
     pub(crate) proxy_config: Option<ProxyConfig>,
     /// None while Linkerd support is off, and for a pod with neither Linkerd's annotations nor its sidecar.
     pub(crate) linkerd: Option<Arc<LinkerdPod>>,
+}
+
+/// A pod's DNS name under a headless Service.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct MemberName {
+    pub(crate) hostname: String,
+    pub(crate) subdomain: String,
 }
 
 impl Pod {
@@ -192,6 +200,7 @@ pub(crate) fn parse(pod: &core::Pod) -> Parsed<Pod> {
         ports: spec.map(declared_ports).unwrap_or_default().into(),
         workload_name: workload_name(pod, &labels).into(),
         labels: Arc::new(labels),
+        member: spec.and_then(member_name),
         runs_gateway,
         proxy_config: runs_gateway
             .then(|| topology::parse(meta, &mut problems))
@@ -199,6 +208,14 @@ pub(crate) fn parse(pod: &core::Pod) -> Parsed<Pod> {
         linkerd: None,
     };
     Parsed { value, problems }
+}
+
+fn member_name(spec: &core::PodSpec) -> Option<Box<MemberName>> {
+    let non_empty = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
+    Some(Box::new(MemberName {
+        hostname: non_empty(&spec.hostname)?,
+        subdomain: non_empty(&spec.subdomain)?,
+    }))
 }
 
 /// Whether a container runs the proxy in gateway mode.

@@ -140,5 +140,6 @@ pub(crate) fn parse(
         workload_name: meta.name.clone().unwrap_or_default(),
         tunnel: Tunnel::None,
         external: Some(Box::new(external)),
+        machine: None,
     })
 }

@@ -43,17 +43,21 @@ pub(crate) fn workload(
     }
 }
 
-/// How workloads of its network refer to a gateway in `namespace`.
-pub(crate) fn reference(namespace: &str, gateway: &NetworkGateway) -> Option<GatewayAddress> {
-    let destination = match gateway.addresses.first()? {
+/// How workloads of its network refer to one address of a gateway in `namespace`.
+pub(crate) fn reference(
+    namespace: &str,
+    gateway: &NetworkGateway,
+    address: &GatewayHost,
+) -> GatewayAddress {
+    let destination = match address {
         GatewayHost::Ip(ip) => Destination::Address(network_address(&gateway.network, *ip)),
         GatewayHost::Hostname(host) => Destination::Hostname(NamespacedHostname {
             namespace: namespace.to_owned(),
             hostname: host.clone(),
         }),
     };
-    Some(GatewayAddress {
+    GatewayAddress {
         destination: Some(destination),
         hbone_mtls_port: gateway.port.into(),
-    })
+    }
 }

@@ -6,7 +6,6 @@
 use proto::workload as wire;
 
 use crate::input::istio::endpoint::Endpoint;
-use crate::input::istio::service_entry::ServiceEntry;
 use crate::input::kubernetes::pod::Pod;
 use crate::input::kubernetes::service::{Service, ServicePort, TargetPort};
 use crate::input::kubernetes::slice::Slice;
@@ -52,17 +51,13 @@ pub(crate) fn service_at_endpoint(service: &Service, endpoint: &Endpoint) -> Vec
 }
 
 /// The ports of a pod that backs a ServiceEntry.
-pub(crate) fn entry_at_pod(entry: &ServiceEntry, pod: &Pod) -> Vec<wire::Port> {
-    map_ports(&entry.ports, |name, target| {
-        pod.port(name).or(number(target))
-    })
+pub(crate) fn entry_at_pod(ports: &[ServicePort], pod: &Pod) -> Vec<wire::Port> {
+    map_ports(ports, |name, target| pod.port(name).or(number(target)))
 }
 
 /// The ports of a non-pod workload that backs a ServiceEntry.
-pub(crate) fn entry_at_endpoint(entry: &ServiceEntry, endpoint: &Endpoint) -> Vec<wire::Port> {
-    map_ports(&entry.ports, |name, target| {
-        endpoint.port(name).or(number(target))
-    })
+pub(crate) fn entry_at_endpoint(ports: &[ServicePort], endpoint: &Endpoint) -> Vec<wire::Port> {
+    map_ports(ports, |name, target| endpoint.port(name).or(number(target)))
 }
 
 /// The ports of an EndpointSlice endpoint, matched to the Service's ports by name.
@@ -112,10 +107,10 @@ mod tests {
             .value
     }
 
-    fn entry(ports: Value) -> ServiceEntry {
+    fn entry(ports: Value) -> Vec<ServicePort> {
         let object = json!({"spec": {"hosts": ["a"], "ports": ports}});
         let object = serde_json::from_value(object).expect("a ServiceEntry");
-        service_entry::parse(&object).value.expect("a service")
+        service_entry::parse(&object).value.ports
     }
 
     /// A pod with `web` on 8080 and, in a native sidecar, `side` on 9000.

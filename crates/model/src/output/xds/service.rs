@@ -9,7 +9,7 @@ use super::ports;
 use crate::input::istio::mesh_config::Visibility;
 use crate::input::istio::service_entry::{Resolution, ServiceEntry, addresses_of};
 use crate::input::kubernetes::namespace::Namespace;
-use crate::input::kubernetes::service::{Distribution, Explicit, Membership, Service};
+use crate::input::kubernetes::service::{Distribution, Explicit, Membership, Service, ServicePort};
 use crate::input::waypoint::IngressUse;
 use crate::input::waypoint::binding::Binding;
 use crate::mesh::{Mesh, network_address, octets};
@@ -67,6 +67,8 @@ pub(crate) struct EntryHost<'a> {
     pub host: &'a str,
     /// The ServiceEntry that defines it.
     pub entry: &'a ServiceEntry,
+    /// The entry's ports, and those that newer entries add for this host.
+    pub ports: &'a [ServicePort],
     /// Whether it is the canonical service for this hostname.
     pub canonical: Canonical,
     /// Its visibility, from the mesh configuration.
@@ -89,6 +91,7 @@ pub(crate) fn host(host: EntryHost<'_>, input: ServiceInput<'_>) -> wire::Servic
     let EntryHost {
         host,
         entry,
+        ports,
         canonical,
         visibility,
         vips,
@@ -115,7 +118,7 @@ pub(crate) fn host(host: EntryHost<'_>, input: ServiceInput<'_>) -> wire::Servic
     wire::Service {
         hostname: host.to_owned(),
         addresses: addresses(host, entry, vips, input.network),
-        ports: ports::of_service(&entry.ports),
+        ports: ports::of_service(ports),
         subject_alt_names: entry.subject_alt_names.clone(),
         load_balancing,
         ip_families: wire::IpFamilies::Automatic.into(),

@@ -62,6 +62,10 @@ pub(crate) fn slice_endpoint_uid(
 pub(crate) fn pod(mesh: &Mesh, input: PodInput<'_>) -> wire::Workload {
     let PodInput { name, pod, .. } = input;
     let names = CanonicalNames::from_labels(&pod.labels, &pod.workload_name);
+    let member = pod.member.as_ref();
+    let own_hostname = member
+        .map(|member| member.hostname.clone())
+        .filter(|hostname| **hostname != *name.name);
     wire::Workload {
         uid: pod_uid(mesh, name),
         name: name.name.to_string(),
@@ -90,6 +94,10 @@ pub(crate) fn pod(mesh: &Mesh, input: PodInput<'_>) -> wire::Workload {
         }
         .into(),
         pod_uid: pod.uid.clone(),
+        subdomain: member
+            .map(|member| member.subdomain.clone())
+            .unwrap_or_default(),
+        member_name: own_hostname.unwrap_or_default(),
         ..wire::Workload::default()
     }
 }
@@ -185,7 +193,7 @@ pub(crate) fn endpoint_uid(
     }
 }
 
-/// Builds the message for a non-pod workload. It has no health checks, so it is always healthy.
+/// Builds the message for a non-pod workload. It is healthy unless the caller knows better.
 pub(crate) fn endpoint(mesh: &Mesh, input: EndpointInput<'_>) -> wire::Workload {
     let (source, endpoint) = (input.source, input.endpoint);
     let (EndpointSource::WorkloadEntry(name) | EndpointSource::ServiceEntry(name)) = source;
@@ -237,13 +245,14 @@ pub(crate) fn host_key(namespace: &str, host: &str) -> String {
 }
 
 /// The canonical name and revision of a workload, for telemetry.
-struct CanonicalNames {
-    canonical: String,
-    revision: String,
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct CanonicalNames {
+    pub(crate) canonical: String,
+    pub(crate) revision: String,
 }
 
 impl CanonicalNames {
-    fn from_labels(labels: &Labels, workload_name: &str) -> Self {
+    pub(crate) fn from_labels(labels: &Labels, workload_name: &str) -> Self {
         let canonical = first_label(labels, &wellknown::CANONICAL_NAME).unwrap_or(workload_name);
         let revision = first_label(labels, &wellknown::CANONICAL_REVISION).unwrap_or("latest");
         Self {

@@ -168,7 +168,7 @@ fn list(objects: &Objects, kind: Kind, namespace: &str) -> Vec<Event> {
 }
 
 fn connect(index: &Index, cluster: &str, objects: &Objects) -> Reducer {
-    let mut reducer = Reducer::new(cluster, &mesh(), "root", index.service_scope().clone());
+    let mut reducer = Reducer::new(cluster, &mesh(), "root", index.interest());
     reducer.apply(KINDS.into_iter().flat_map(|kind| list(objects, kind, "")));
     assert_eq!(reducer.take_relists(), []);
     reducer
@@ -207,7 +207,7 @@ fn check(batches: Vec<Vec<Step>>) -> Result<(), TestCaseError> {
         let (mut scratch, mut expected) = (new_index(), ClientState::default());
         expected.apply(scratch.apply(local.values().cloned().map(Event::Applied)));
         for (cluster, reducer) in &mut reducers {
-            reducer.set_scope(index.service_scope().clone());
+            reducer.set_interest(index.interest());
             while let relists @ [_, ..] = &reducer.take_relists()[..] {
                 for relist in relists {
                     reducer.apply(list(&remote[cluster], relist.kind, &relist.namespace));

@@ -403,12 +403,7 @@ fn a_remote_pod_is_left_out_and_reported_while_it_has_a_sidecar() {
         |manifest: Value| Event::Applied(Document::from(manifest).object().0.expect("an object"));
     let mut index = enabled(false).with_multi_cluster(true);
     apply(&mut index, &[service("10.96.0.1")]);
-    let mut reducer = Reducer::new(
-        "east",
-        &mesh(),
-        "istio-system",
-        index.service_scope().clone(),
-    );
+    let mut reducer = Reducer::new("east", &mesh(), "istio-system", index.interest());
     reducer.apply([event(service("10.97.0.1"))]);
     let mut is_published = false;
     for container in ["linkerd-proxy", "log", "linkerd-proxy"] {

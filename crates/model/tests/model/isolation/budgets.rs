@@ -515,3 +515,24 @@ fn a_consumer_tcp_route_to_an_http_port_reports_its_backend() {
         "{parents:?}"
     );
 }
+
+#[test]
+fn objects_that_cover_every_service_are_limited() {
+    let host = "*.acme.svc.cluster.local";
+    for (kind, limit, spec) in [
+        (
+            Kind::VirtualService,
+            16,
+            json!({"hosts": [host], "http": [{"directResponse": {"status": 200}}]}),
+        ),
+        (Kind::DestinationRule, 128, json!({"host": host})),
+    ] {
+        let findings = |count: usize| {
+            let objects = times(count, |n| object(kind, &format!("o{n:03}"), spec.clone()));
+            cluster(&objects).findings(kind, &format!("acme/o{:03}", count - 1))
+        };
+
+        assert_eq!(findings(limit), "", "{kind}");
+        assert!(findings(limit + 1).contains(&limit.to_string()), "{kind}");
+    }
+}

@@ -86,3 +86,142 @@ spec: {hosts: [api.partner.example], exportTo: [shop], resolution: DNS, ports: [
     assert_eq!(owner(&cluster, HOST, "shop").as_deref(), Some("egress"));
     assert_eq!(owner(&cluster, HOST, "bank").as_deref(), Some("acme"));
 }
+
+#[test]
+fn an_entry_with_an_invalid_address_keeps_its_host() {
+    let older = "
+apiVersion: networking.istio.io/v1
+kind: ServiceEntry
+metadata: {name: db, namespace: shop, creationTimestamp: '2020-01-01T00:00:00Z'}
+spec: {hosts: [db.corp.test], addresses: [10.1.2.3, 10.1.2], ports: [{name: http, number: 80, protocol: HTTP}]}
+";
+    let cluster = with_newer_entry(older, "name: web", "db.corp.test");
+
+    assert_eq!(
+        owner(&cluster, "db.corp.test", "beta").as_deref(),
+        Some("shop")
+    );
+}
+
+/// A gateway in `edge`, a VirtualService in `shop` that routes to this port of `api.partner.example`, and these entries.
+fn routed_to_partner(entries: &[(&str, &str, &str)], port: u16) -> Cluster {
+    let entries = entries.iter().enumerate().map(|(position, (namespace, port, more))| {
+        format!(
+            "---
+apiVersion: networking.istio.io/v1
+kind: ServiceEntry
+metadata: {{name: e{position}, namespace: {namespace}, creationTimestamp: '202{position}-01-01T00:00:00Z'}}
+spec: {{hosts: [api.partner.example], resolution: DNS, ports: [{{name: p{port}, number: {port}, protocol: HTTP}}], {more}}}
+"
+        )
+    });
+    Cluster::of(&format!(
+        "
+apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {{name: edge, namespace: edge}}
+spec: {{gatewayClassName: istio, listeners: [{{name: http, port: 80, protocol: HTTP, allowedRoutes: {{namespaces: {{from: All}}}}}}]}}
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata: {{name: site, namespace: shop}}
+spec:
+  parentRefs: [{{name: edge, namespace: edge}}]
+  rules: [{{backendRefs: [{{group: networking.istio.io, kind: Hostname, name: api.partner.example, port: {port}}}]}}]
+{}",
+        String::from_iter(entries)
+    ))
+}
+
+#[test]
+fn a_route_at_a_gateway_reaches_the_entries_that_are_exported_to_the_gateway() {
+    let own = routed_to_partner(&[("shop", "80", "exportTo: [edge]")], 80);
+    assert!(routes_to(&own, "shop"));
+
+    let foreign = routed_to_partner(&[("bank", "80", "exportTo: [edge]")], 80);
+    assert!(routes_to(&foreign, "bank"));
+
+    // The gateway would not see the TLS settings that are private like the entry.
+    let private = routed_to_partner(&[("shop", "80", "exportTo: [.]")], 80);
+    assert!(!routes_to(&private, "shop"));
+}
+
+#[test]
+fn a_newer_public_entry_neither_takes_nor_breaks_a_route_at_a_gateway() {
+    let newer = ("beta", "80", "endpoints: [{address: beta.example}]");
+    for (owner, exported) in [("shop", "exportTo: [edge]"), ("edge", "exportTo: [.]")] {
+        let cluster = routed_to_partner(&[(owner, "80", exported), newer], 80);
+        assert!(routes_to(&cluster, owner), "{owner}");
+        assert_eq!(cluster.findings(Kind::HTTPRoute, "shop/site"), "");
+    }
+}
+
+#[test]
+fn a_second_entry_with_a_waypoint_gets_no_port_and_keeps_its_address() {
+    let entry = |name: &str, address: &str, port: u16| {
+        format!(
+            "---
+apiVersion: networking.istio.io/v1
+kind: ServiceEntry
+metadata: {{name: {name}, namespace: shop, labels: {{istio.io/use-waypoint: wp}}}}
+spec: {{hosts: [db.corp.test], addresses: [{address}], resolution: DNS, ports: [{{name: http, number: {port}, protocol: HTTP}}]}}
+"
+        )
+    };
+    let waypoint = "
+apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {name: wp, namespace: shop}
+spec: {gatewayClassName: istio-waypoint, listeners: [{name: mesh, port: 15008, protocol: HBONE}]}
+status: {addresses: [{value: 10.96.0.9}]}
+";
+    let cluster = Cluster::of(
+        &[
+            waypoint,
+            &entry("db", "192.0.2.1", 80),
+            &entry("db-admin", "192.0.2.1", 9090),
+            &entry("db-other", "192.0.2.2", 80),
+        ]
+        .concat(),
+    );
+
+    let store = cluster.store();
+    let ports = &store
+        .service("shop", "db.corp.test")
+        .expect("a service")
+        .ports;
+    assert_eq!(Vec::from_iter(ports.iter()), [(80, 80)]);
+    assert_ne!(cluster.findings(Kind::ServiceEntry, "shop/db-admin"), "");
+
+    let ports_at = |address: [u8; 4]| {
+        Some(
+            store
+                .service_by_vip("", address.into(), Some("shop"))?
+                .ports
+                .len(),
+        )
+    };
+    assert_eq!(
+        [ports_at([192, 0, 2, 1]), ports_at([192, 0, 2, 2])],
+        [Some(1), Some(0)]
+    );
+}
+
+#[test]
+fn entries_of_one_namespace_merge_their_ports_if_they_have_the_same_endpoints() {
+    let ports = |cluster: &Cluster| {
+        let store = cluster.store();
+        let service = store.service("shop", "api.partner.example");
+        let service = service.expect("a service");
+        [80, 81].map(|port| service.ports.target(port).is_some())
+    };
+
+    let merged = routed_to_partner(&[("shop", "80", ""), ("shop", "81", "")], 81);
+    assert!(routes_to(&merged, "shop"));
+    assert_eq!(ports(&merged), [true, true]);
+
+    let other_endpoints = ("shop", "81", "endpoints: [{address: other.example}]");
+    let conflicting = routed_to_partner(&[("shop", "80", ""), other_endpoints], 81);
+    assert!(!routes_to(&conflicting, "shop"));
+    assert_eq!(ports(&conflicting), [true, false]);
+}

@@ -124,14 +124,36 @@ fn the_mesh_configuration_can_forbid_unverified_tls() {
 
 #[test]
 fn a_rule_that_loses_to_an_older_one_still_forbids_plaintext() {
-    let objects = rule("shop", "a", "subsets: []")
-        + &rule("shop", "b", "trafficPolicy: {tls: {mode: SIMPLE}}");
+    let objects = rule(
+        "shop",
+        "a",
+        "trafficPolicy: {loadBalancer: {simple: RANDOM}}",
+    ) + &rule("shop", "b", "trafficPolicy: {tls: {mode: SIMPLE}}");
     let cluster = cluster(&objects);
     assert_eq!(sent(&cluster), Sent::Nothing);
     assert!(
         cluster
             .findings(Kind::DestinationRule, "shop/b")
             .contains("an older rule")
+    );
+}
+
+#[test]
+fn the_subsets_and_the_policy_of_one_host_may_be_in_different_rules() {
+    let subset = |name: &str| format!("subsets: [{{name: {name}, labels: {{version: {name}}}}}]");
+    let objects = rule("shop", "a", &subset("v1"))
+        + &rule("shop", "b", "trafficPolicy: {tls: {mode: SIMPLE}}")
+        + &rule("shop", "c", &subset("v2"))
+        + "---\n{apiVersion: networking.istio.io/v1, kind: VirtualService, metadata: {name: bank, namespace: shop}, \
+           spec: {hosts: [bank.example], http: [{route: [{destination: {host: bank.example, subset: v2}}]}]}}\n";
+    let cluster = cluster(&objects);
+    assert_eq!(sent(&cluster), Sent::Tls);
+
+    let services = cluster.decoded::<wire::Service>(ResourceType::WaypointService);
+    let tables = format!("{:?}", services[0].ports[0].tables);
+    assert!(
+        tables.contains(r#"name: "v2""#) && tables.contains("tls: Some("),
+        "{tables}"
     );
 }
 
@@ -229,4 +251,58 @@ fn the_names_of_a_service_entry_are_the_default_for_its_rule() {
         let tls = policy.and_then(|policy| policy.tls).expect("TLS");
         assert_eq!(tls.subject_alt_names, [expected]);
     }
+}
+
+#[test]
+fn a_route_at_a_shared_waypoint_keeps_the_tls_of_the_waypoints_and_the_services_namespace() {
+    const SHARED: &str = "
+apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {name: wp, namespace: shop}
+spec:
+  gatewayClassName: istio-waypoint
+  listeners: [{name: mesh, port: 15008, protocol: HBONE, allowedRoutes: {namespaces: {from: All}}}]
+status: {addresses: [{value: 10.96.0.9}]}
+---
+apiVersion: networking.istio.io/v1
+kind: ServiceEntry
+metadata: {name: bank, namespace: acme, labels: {istio.io/use-waypoint: wp, istio.io/use-waypoint-namespace: shop}}
+spec: {hosts: [bank.example], resolution: DNS, ports: [{name: http, number: 80, protocol: HTTP}]}
+";
+    let tables = |rules: &str, route_namespace: &str| {
+        let route = format!(
+            "---\n{{apiVersion: gateway.networking.k8s.io/v1, kind: HTTPRoute, metadata: {{name: r, namespace: {route_namespace}}}, spec: {{\
+             parentRefs: [{{group: networking.istio.io, kind: ServiceEntry, name: bank, namespace: acme}}], \
+             rules: [{{backendRefs: [{{group: networking.istio.io, kind: Hostname, name: bank.example, port: 80}}]}}]}}}}\n"
+        );
+        let cluster = Cluster::of(&[SHARED, rules, &route].concat());
+        let services = cluster.decoded::<wire::Service>(ResourceType::WaypointService);
+        format!("{:?}", services[0].ports[0].tables)
+    };
+
+    let private = "exportTo: [.], trafficPolicy: {tls: {mode: SIMPLE}}";
+    for (owner, route_namespace) in [("shop", "acme"), ("shop", "beta"), ("acme", "beta")] {
+        let tables = tables(&rule(owner, "tls", private), route_namespace);
+        assert!(
+            tables.contains("tls: Some(") && !tables.contains("traffic_policy: None"),
+            "{owner}, {route_namespace}: {tables}"
+        );
+    }
+
+    let own = rule(
+        "acme",
+        "own",
+        "trafficPolicy: {loadBalancer: {simple: RANDOM}}",
+    );
+    assert!(tables(&(rule("shop", "tls", private) + &own), "acme").contains("cannot be applied"));
+}
+
+#[test]
+fn a_subset_that_loses_to_an_older_one_still_forbids_plaintext() {
+    let newer = "trafficPolicy: {loadBalancer: {simple: RANDOM}}, subsets: [{name: v1, trafficPolicy: {tls: {mode: SIMPLE}}}]";
+    let objects = rule("shop", "a", "subsets: [{name: v1}]")
+        + &rule("shop", "b", newer)
+        + "---\n{apiVersion: networking.istio.io/v1, kind: VirtualService, metadata: {name: bank, namespace: shop}, \
+           spec: {hosts: [bank.example], http: [{route: [{destination: {host: bank.example, subset: v1}}]}]}}\n";
+    assert_eq!(sent(&cluster(&objects)), Sent::Nothing);
 }

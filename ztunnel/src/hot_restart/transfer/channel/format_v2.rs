@@ -33,7 +33,7 @@ fn the_release_accepts_tunnels_of_the_current_state_version() {
 
     assert_eq!(reply.refusal, None);
     assert_eq!(reply.state_version, STATE_VERSION);
-    assert!(reply.accepts_tunnels);
+    assert!(reply.accepts_tunnels && !reply.accepts_double_hbone);
 }
 
 #[test]

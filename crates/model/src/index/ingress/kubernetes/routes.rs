@@ -311,7 +311,8 @@ impl<'a> AtGateway<'a> {
         };
         let at_gateway = GatewayResolver {
             state: self.state,
-            listener: Some((self.gateway, Protocol::Http)),
+            namespace: &self.gateway.namespace,
+            protocol: Some(Protocol::Http),
         };
         let resolver = RouteResolver {
             id: self.id,

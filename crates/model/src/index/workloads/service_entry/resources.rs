@@ -4,12 +4,13 @@
 //! Over the budget, an entry keeps its hosts, addresses and waypoint, but has no ports and no endpoints. Its clients are
 //! then refused; without the entry they would connect directly.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 use kinds::{Kind, ObjectKey};
 use proto::workload::NetworkMode;
 
+use super::merged_ports::{host_ports, is_merged};
 use crate::index::budget::{Charges, Item};
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{Derivation, Work};
@@ -30,6 +31,7 @@ use crate::input::istio::endpoint::Endpoint;
 use crate::input::istio::mesh_config::Visibility;
 use crate::input::istio::service_entry::status::{visibility_applied, waypoint_missing};
 use crate::input::istio::service_entry::{Resolution, ServiceEntry, is_wildcard};
+use crate::input::kubernetes::service::ServicePort;
 use crate::input::route::{Host, ParentKey};
 use crate::input::waypoint::WaypointChoice;
 use crate::input::waypoint::binding::{Binding, DestinationKind};
@@ -102,6 +104,11 @@ impl Derivation for EntryResources {
                 derived.resources.push(denial);
             }
         }
+        if hosts.is_empty() && binding.gateways().next().is_some() {
+            derived
+                .resources
+                .extend(address_claim(state, entry, &resolved.vips, input));
+        }
         let workloads = inline_workloads(state, name, entry, &hosts, admission);
         derived.resources.extend(workloads);
 
@@ -138,7 +145,9 @@ impl Derivation for EntryResources {
         }
         let owned = BTreeSet::from_iter(hosts);
         for host in entry.hosts.iter().filter(|host| !owned.contains(host)) {
-            problems.push(host_conflict(state, name, host));
+            if !is_merged(state, name, host) {
+                problems.push(host_conflict(state, name, host));
+            }
         }
         Some(derived)
     }
@@ -190,7 +199,8 @@ fn services(
     identities.extend(identities_on_other_networks(state, namespace, endpoints));
 
     let services = hosts.iter().map(|host| {
-        let mut message = host_service(state, entry, host, vips, input);
+        let ports = host_ports(state, input.name, entry, host);
+        let mut message = host_service(state, entry, host, &ports, vips, input);
         add_sans(&mut message, identities.clone());
         Resource::service(&workload::host_key(namespace, host), message)
     });
@@ -206,7 +216,6 @@ fn refusing_services(
     input: service::ServiceInput<'_>,
 ) -> Vec<Resource> {
     let entry = ServiceEntry {
-        ports: Vec::new(),
         subject_alt_names: Vec::new(),
         resolution: Resolution::Static,
         ..entry.clone()
@@ -217,22 +226,48 @@ fn refusing_services(
             0 => vips,
             _ => vips.get(..1).unwrap_or_default(),
         };
-        let message = host_service(state, &entry, host, vips, input);
+        let message = host_service(state, &entry, host, &[], vips, input);
         Resource::service(&workload::host_key(&input.name.namespace, host), message)
     });
     services.collect()
+}
+
+/// A service without ports for the addresses of an entry that has lost all its hosts. Their traffic would otherwise go out
+/// directly, past the entry's waypoint.
+fn address_claim(
+    state: &State,
+    entry: &ServiceEntry,
+    vips: &[IpNet],
+    input: service::ServiceInput<'_>,
+) -> Vec<Resource> {
+    let entries = &state.workloads.entries;
+    let owners = entry
+        .hosts
+        .iter()
+        .filter_map(|host| entries.claimants_in(host, &input.name.namespace).next());
+    let owners = BTreeMap::from_iter(owners.filter(|(owner, _)| *owner != input.name));
+    let served = BTreeSet::from_iter(owners.values().flat_map(|owner| &owner.vips));
+    let unserved = Vec::from_iter(vips.iter().filter(|vip| !served.contains(vip)).copied());
+    if unserved.is_empty() {
+        return Vec::new();
+    }
+
+    let host = Host::from(format!("{}.refused.invalid", input.name.name));
+    refusing_services(state, entry, &[&host], &unserved, input)
 }
 
 fn host_service(
     state: &State,
     entry: &ServiceEntry,
     host: &str,
+    ports: &[ServicePort],
     vips: &[IpNet],
     input: service::ServiceInput<'_>,
 ) -> proto::workload::Service {
     let host = EntryHost {
         host,
         entry,
+        ports,
         canonical: canonical(state, input.name, host),
         visibility: host_visibility(state, &input.name.namespace, host),
         vips,
@@ -252,12 +287,11 @@ fn expanded_bytes(state: &State, name: &NamespacedName, entry: &ServiceEntry) ->
         + workloads
             .pods
             .labels()
-            .selected(&name.namespace, &entry.selector)
-            .count()
+            .count_selected(&name.namespace, &entry.selector)
         + workloads
             .workload_entries
-            .selected(&name.namespace, &entry.selector)
-            .count();
+            .labels()
+            .count_selected(&name.namespace, &entry.selector);
     let identities = entry
         .subject_alt_names
         .iter()
@@ -267,7 +301,8 @@ fn expanded_bytes(state: &State, name: &NamespacedName, entry: &ServiceEntry) ->
         RESOURCE_BYTES + entry.vips.len() * ADDRESS_BYTES + identities + export_bytes(entry);
 
     let hosts = entry.hosts.iter().map(|host| {
-        let membership = name.namespace.len() + host.len() + entry.ports.len() * PORT_BYTES;
+        let ports = host_ports(state, name, entry, host).len();
+        let membership = name.namespace.len() + host.len() + ports * PORT_BYTES;
         service + membership * (endpoints + 1)
     });
     let inline = if entry.hosts_are_endpoints() {
@@ -292,13 +327,10 @@ fn inline_workloads(
         Admission::Refused => vec![size::denial_name(&name.key(Kind::ServiceEntry)).to_string()],
     };
     let resource = |endpoint: &Endpoint, backed: &[&Host], waypoint: Binding| {
-        let ports = match backed {
-            [] => Vec::new(),
-            _ => ports::entry_at_endpoint(entry, endpoint),
-        };
-        let services = backed
-            .iter()
-            .map(|host| (workload::host_key(&name.namespace, host), ports.clone()));
+        let services = backed.iter().map(|host| {
+            let ports = ports::entry_at_endpoint(&host_ports(state, name, entry, host), endpoint);
+            (workload::host_key(&name.namespace, host), ports)
+        });
         let own_gateway = instance_of(state, &endpoint.labels, name);
         let input = EndpointInput {
             source: EndpointSource::ServiceEntry(name),

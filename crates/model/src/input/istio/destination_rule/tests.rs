@@ -56,7 +56,7 @@ fn port_and_subset_settings_override_the_top_level_policy() {
         (None, Some(3))
     );
     let subset = |name: &str| {
-        rule.subset(name, 80)
+        rule.subset(name, 80, &rule)
             .map(|(labels, policy)| (labels["v"].clone(), simple(&policy)))
     };
     assert_eq!(
@@ -175,8 +175,8 @@ fn subsets_inherit_the_proxy_protocol_but_port_level_settings_do_not() {
 
     assert_eq!(version(rule.policy(80).unwrap()), Some(1));
     assert_eq!(version(rule.policy(81).unwrap()), None);
-    assert_eq!(version(rule.subset("old", 80).unwrap().1), Some(1));
-    assert_eq!(version(rule.subset("new", 80).unwrap().1), Some(2));
+    assert_eq!(version(rule.subset("old", 80, &rule).unwrap().1), Some(1));
+    assert_eq!(version(rule.subset("new", 80, &rule).unwrap().1), Some(2));
 }
 
 #[test]
@@ -272,7 +272,7 @@ fn a_subset_inherits_unset_settings_from_the_host() {
             {"name": "plain", "trafficPolicy": {"tls": {"mode": "DISABLE"}}},
         ],
     }));
-    let subset = |name: &str| rule.subset(name, 80).expect("a subset").1;
+    let subset = |name: &str| rule.subset(name, 80, &rule).expect("a subset").1;
     assert!(subset("own").tls.is_some() && subset("own").retry_budget.is_some());
     assert!(subset("own").load_balancer.is_some());
     assert_eq!(subset("plain").tls, None);

@@ -10,7 +10,7 @@ use crate::wellknown;
 /// Selects the global Services, in this cluster and in the remote ones. By default those with the label
 /// `istio.io/global=true`.
 #[derive(Debug, Clone, PartialEq)]
-pub struct ServiceScope(Vec<Rule>);
+pub(crate) struct ServiceScope(Vec<Rule>);
 
 /// An entry with the scope `GLOBAL`. As in Istio, a `LOCAL` entry does not override it.
 #[derive(Debug, Clone, PartialEq)]

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::*;
 
-fn entry(object: Value) -> Parsed<Option<ServiceEntry>> {
+fn entry(object: Value) -> Parsed<ServiceEntry> {
     let entry: kinds::ServiceEntry = serde_json::from_value(object).expect("an entry");
     parse(&entry)
 }
@@ -14,7 +14,7 @@ fn check(spec: Value, fields: &[&str]) -> ServiceEntry {
     let parsed = entry(json!({"metadata": {"name": "e"}, "spec": spec}));
     let reported: Vec<_> = parsed.problems.iter().map(|p| p.field.as_str()).collect();
     assert_eq!(reported, fields);
-    parsed.value.expect("it is a service")
+    parsed.value
 }
 
 #[test]
@@ -28,10 +28,14 @@ fn addresses_may_be_cidrs_and_host_bits_are_cleared() {
 }
 
 #[test]
-fn one_invalid_address_rejects_the_whole_entry() {
+fn an_invalid_address_leaves_the_hosts_and_the_other_addresses() {
     let parsed =
         entry(json!({"spec": {"hosts": ["a"], "addresses": ["192.0.2.1", "192.0.2.1/33"]}}));
-    assert_eq!(parsed.value, None);
+    assert_eq!(parsed.value.hosts, ["a".into()]);
+    assert_eq!(
+        parsed.value.vips,
+        ["192.0.2.1/32".parse().expect("a range")]
+    );
     assert_eq!(parsed.problems[0].field, "spec.addresses[1]");
 }
 
@@ -116,7 +120,7 @@ fn only_dns_hosts_without_endpoints_or_selector_are_endpoints() {
 #[test]
 fn vips_are_allocated_only_for_resolvable_hosts_without_addresses() {
     let hosts = |object: Value| -> Vec<String> {
-        let value = entry(object).value.expect("a service");
+        let value = entry(object).value;
         value
             .hosts_needing_vips()
             .map(ToString::to_string)
@@ -145,9 +149,27 @@ fn allocated_addresses_are_read_from_the_status() {
         "status": {"addresses": [{"value": "240.240.0.1", "host": "A"}, {"value": "x", "host": "a"}]},
     }));
     assert_eq!(parsed.problems[0].field, "status.addresses[1].value");
-    let allocated = parsed.value.expect("a service").allocated;
+    let allocated = parsed.value.allocated;
     assert_eq!(
         allocated,
         [("a".into(), "240.240.0.1".parse().expect("an address"))]
     );
+}
+
+#[test]
+fn an_invalid_export_counts_as_the_own_namespace_and_those_that_it_seems_to_name() {
+    let exported = |value: &str| {
+        let parsed = entry(
+            json!({"metadata": {"namespace": "default"}, "spec": {"hosts": ["a"], "exportTo": [value]}}),
+        );
+        assert_eq!(parsed.problems[0].field, "spec.exportTo[0]");
+        let entry = parsed.value;
+        entry
+            .export_to
+            .map(|namespaces| Vec::from_iter(namespaces).join(" "))
+    };
+    assert_eq!(exported("./*").as_deref(), Some("default"));
+    assert_eq!(exported("Shop, bank").as_deref(), Some("bank default shop"));
+    assert_eq!(exported("?").as_deref(), Some("default"));
+    assert_eq!(exported("*/*"), None);
 }

@@ -21,7 +21,7 @@ fn entry(host: &str, created: u32, addresses: &[&str], in_status: &[&str]) -> Se
         "status": {"addresses": in_status},
     });
     let object = serde_json::from_value(object).expect("a ServiceEntry");
-    service_entry::parse(&object).value.expect("a service")
+    service_entry::parse(&object).value
 }
 
 fn small_allocator() -> Allocator {

@@ -1,0 +1,118 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The mesh pods and machines of a cluster on this network, whether or not they back a shared service. Proxies must know
+//! them, or they would dial their addresses in plaintext. There are many, so only what a tunnel needs is kept.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use kinds::{Kind, Object};
+use proto::workload as wire;
+
+use super::clusters::RemoteObject;
+use crate::input::istio::workload_entry;
+use crate::input::kubernetes::pod::{self, PodNetwork, PodPhase, Tunnel};
+use crate::mesh::{Mesh, octets};
+use crate::object::NamespacedName;
+use crate::output::xds::workload::CanonicalNames;
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct MeshPod {
+    pub(crate) addresses: Box<[IpAddr]>,
+    pub(crate) template: Arc<Template>,
+}
+
+/// What the replicas of a workload have in common.
+#[derive(Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Template {
+    pub(crate) trust_domain: String,
+    pub(crate) service_account: String,
+    pub(crate) workload_name: String,
+    pub(crate) names: CanonicalNames,
+    /// False for a deployed waypoint, which accepts tunnels only for its services.
+    pub(crate) has_tunnel: bool,
+}
+
+impl MeshPod {
+    /// `None` for an object that is outside the mesh, or has no address of its own on the cluster's network.
+    pub(super) fn parse(object: &Object, mesh: &Mesh, network: &str) -> Option<Self> {
+        let (addresses, template) = match object {
+            Object::Pod(object) => {
+                let pod = pod::parse(object).value;
+                let has_tunnel = pod.tunnel != Tunnel::None;
+                let is_in_mesh =
+                    (has_tunnel || pod.is_waypoint()) && kinds::linkerd::sidecar(object).is_none();
+                if !is_in_mesh || pod.phase != PodPhase::Active || pod.network != PodNetwork::Own {
+                    return None;
+                }
+                let template = Template {
+                    trust_domain: mesh.wire_trust_domain(),
+                    service_account: pod.service_account.to_string(),
+                    names: CanonicalNames::from_labels(&pod.labels, &pod.workload_name),
+                    workload_name: pod.workload_name.to_string(),
+                    has_tunnel,
+                };
+                (pod.addresses, template)
+            }
+            Object::WorkloadEntry(object) => {
+                let entry = workload_entry::parse(object).value?;
+                let endpoint = &entry.endpoint;
+                if entry.tunnel == Tunnel::None
+                    || endpoint
+                        .network
+                        .as_deref()
+                        .is_some_and(|own| own != network)
+                {
+                    return None;
+                }
+                let template = Template {
+                    trust_domain: mesh.wire_trust_domain(),
+                    service_account: endpoint.service_account.clone(),
+                    names: CanonicalNames::from_labels(&endpoint.labels, &entry.workload_name),
+                    workload_name: entry.workload_name.clone(),
+                    has_tunnel: true,
+                };
+                (Vec::from_iter(endpoint.ip()), template)
+            }
+            _ => return None,
+        };
+
+        (!addresses.is_empty()).then(|| Self {
+            addresses: addresses.into(),
+            template: Arc::new(template),
+        })
+    }
+
+    pub(super) fn message(&self, object: &RemoteObject, network: &str) -> wire::Workload {
+        let RemoteObject {
+            cluster,
+            kind,
+            name,
+        } = object;
+        let template = &self.template;
+        let protocol = if template.has_tunnel {
+            wire::TunnelProtocol::Hbone
+        } else {
+            wire::TunnelProtocol::None
+        };
+        wire::Workload {
+            uid: uid(cluster, *kind, name),
+            name: name.name.to_string(),
+            namespace: name.namespace.to_string(),
+            addresses: self.addresses.iter().map(|ip| octets(*ip)).collect(),
+            network: network.to_owned(),
+            tunnel_protocol: protocol.into(),
+            trust_domain: template.trust_domain.clone(),
+            service_account: template.service_account.clone(),
+            canonical_name: template.names.canonical.clone(),
+            canonical_revision: template.names.revision.clone(),
+            workload_type: wire::WorkloadType::Pod.into(),
+            workload_name: template.workload_name.clone(),
+            cluster_id: cluster.to_string(),
+            ..wire::Workload::default()
+        }
+    }
+}
+
+fn uid(cluster: &str, kind: Kind, name: &NamespacedName) -> String {
+    format!("{cluster}/{}/{kind}/{name}", kind.group())
+}

@@ -1,0 +1,142 @@
+// SPDX-License-Identifier: Apache-2.0
+// SPDX-License-Identifier: Apache-2.0
+//! A machine keeps its firewall, its routing tables and its containers.
+
+use anyhow::{Result, ensure};
+use e2e::handle::{HANG_TIMEOUT, eventually};
+use e2e::topology::{Node, resolver};
+use e2e::workloads::traffic::Outcome;
+
+use super::{
+    ECHO, HOST, Machine, Process, echo, lab, log, own, require_denied, wait_for_access_log,
+    wait_until_ready,
+};
+
+const PRIVATE: u16 = 7000;
+const PUBLISHED: u16 = 7080;
+
+#[test]
+#[ignore = "needs the nft program, and the external host for itself"]
+fn a_machine_stays_a_normal_host() -> Result<()> {
+    let mut server = lab().exec_command(HOST, &["serve", &format!("echo={ECHO}")]);
+    let _server = Process(server.spawn()?);
+    let mut machine = Machine::bootstrap()?;
+    machine.start("")?;
+    wait_until_ready()?;
+    lab().wait_for_workload(Node::A, "shop/db-1", |workload| {
+        workload["protocol"] == "HBONE"
+    })?;
+
+    keeps_its_firewall(&mut machine)?;
+    serves_a_published_port()?;
+    keeps_its_routes_and_reports_conflicts(&mut machine)
+}
+
+fn shell(script: &str) -> Result<String> {
+    lab().run_ok(&["exec", HOST, "--", "sh", "-ec", script])
+}
+
+/// As in firewalld's rules, connections with DNAT are accepted.
+fn keeps_its_firewall(machine: &mut Machine) -> Result<()> {
+    let mut server = lab().exec_command(HOST, &["serve", &format!("echo={PRIVATE}")]);
+    let _server = Process(server.spawn()?);
+    eventually("the server", HANG_TIMEOUT, || echo("node-a", own(PRIVATE)))?;
+    shell(&format!(
+        "nft 'table inet firewall {{ chain input {{ type filter hook input priority 0; ct state established accept; ct status dnat accept; \
+         iifname lo accept; tcp dport {{ {ECHO}, 15008 }} accept; meta l4proto tcp reject with tcp reset; }}; }}'"
+    ))?;
+    echo("node-a", own(ECHO))?;
+    let report = lab().traffic("node-a", &["echo", &own(PRIVATE).to_string()])?;
+    ensure!(report.outcome == Outcome::Refused, "{report:?}");
+
+    machine.start("")?;
+    wait_until_ready()?;
+    ensure!(log()?.contains("so that port is closed"), "{}", log()?);
+    ensure!(shell("nft list ruleset")?.contains("tcp dport 15008 fib daddr type local counter"));
+
+    machine.start(&format!("TUNNEL_PORTS={ECHO}"))?;
+    wait_until_ready()?;
+    eventually("the tunnel", HANG_TIMEOUT, || {
+        echo("shop/client", own(ECHO))
+    })?;
+    require_denied("shop/client", own(PRIVATE))?;
+    wait_for_access_log(&[("error", "TUNNEL_PORTS")])?;
+
+    shell("nft delete table inet firewall")?;
+    machine.start("")?;
+    wait_until_ready()
+}
+
+/// With the rules that Docker adds after the mesh's.
+fn serves_a_published_port() -> Result<()> {
+    let pid_file = lab().state().root().join("container-pid");
+    let e2e = env!("CARGO_BIN_EXE_e2e");
+    let serve = format!("echo $$ > {}; exec {e2e} serve echo=80", pid_file.display());
+    let mut container = lab().command(&["exec", HOST, "--", "unshare", "-n", "sh", "-c", &serve]);
+    let _container = Process(container.spawn()?);
+    let pid: u32 = eventually("the container", HANG_TIMEOUT, || {
+        Ok(std::fs::read_to_string(&pid_file)?.trim().parse()?)
+    })?;
+    shell(&format!(
+        "ip link add bridge0 type veth peer name eth9 netns {pid}; ip address add 10.77.9.1/24 dev bridge0; ip link set bridge0 up
+        nsenter -t {pid} -n sh -ec 'ip address add 10.77.9.2/24 dev eth9; ip link set eth9 up; ip route add default via 10.77.9.1'
+        echo 1 > /proc/sys/net/ipv4/ip_forward
+        for hook in prerouting output; do
+          nft \"table ip containers {{ chain $hook {{ type nat hook $hook priority -100; fib daddr type local tcp dport {PUBLISHED} dnat to 10.77.9.2:80; }}; }}\"
+        done
+        nft 'table ip containers {{ chain postrouting {{ type nat hook postrouting priority 100; ip saddr 10.77.9.0/24 masquerade; }}; }}'"
+    ))?;
+
+    // Both pass ztunnel, and so its policies.
+    let published = own(PUBLISHED).to_string();
+    for (client, field) in [("shop/client", "dst.hbone_addr"), ("node-a", "dst.addr")] {
+        eventually("the published port", HANG_TIMEOUT, || {
+            echo(client, &published)
+        })?;
+        wait_for_access_log(&[("direction", "inbound"), (field, &published)])?;
+    }
+
+    let mut server = lab().exec_command("resolver", &["serve", &format!("echo={ECHO}")]);
+    let _server = Process(server.spawn()?);
+    eventually("the container's outbound connection", HANG_TIMEOUT, || {
+        let outside = format!("{}/{ECHO}", resolver().v4);
+        shell(&format!(
+            "nsenter -t {pid} -n bash -ec 'exec 3<>/dev/tcp/{outside}; echo ping >&3; read -t 5 line <&3'"
+        ))
+    })?;
+    shell("nft delete table ip containers; ip link delete bridge0").map(drop)
+}
+
+fn keeps_its_routes_and_reports_conflicts(machine: &mut Machine) -> Result<()> {
+    machine.stop()?;
+    let apply = machine.unit("ExecStartPre")?;
+    let redirect = apply.trim_start_matches('+').trim_end_matches(" apply");
+    let routing = || shell("ip rule; ip route show table all | grep -v '::'; nft list tables");
+    shell(&format!(
+        "{redirect} remove; ip route add default dev eth0 table 100; ip route add local default dev lo table 100 metric 7"
+    ))?;
+    let before = routing()?;
+
+    shell(&format!(
+        "{redirect} apply; ip route show table 100 | grep eth0; {redirect} remove"
+    ))?;
+    assert_eq!(routing()?, before);
+
+    shell("ip rule add fwmark 1/1 lookup 100 priority 500")?;
+    let before = routing()?;
+    let refusal = shell(&format!("! {redirect} apply 2>&1"))?;
+    ensure!(
+        refusal.contains("priority 500 selects the packet mark 0x539"),
+        "{refusal}"
+    );
+    assert_eq!(routing()?, before);
+    shell("ip rule delete priority 500; ip route flush table 100")?;
+
+    // The routing of an earlier release goes with the upgrade.
+    shell(
+        "ip rule add fwmark 0x111/0xfff lookup 100 priority 32764; ip route add local default dev lo table 100",
+    )?;
+    shell(&format!("{redirect} apply"))?;
+    ensure!(!routing()?.contains(" 100"), "{}", routing()?);
+    Ok(())
+}
