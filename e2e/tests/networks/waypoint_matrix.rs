@@ -29,7 +29,7 @@ spec: {{selector: {{app: once}}, clusterIP: 10.96.0.51, ports: [{{name: http, po
 ---
 apiVersion: gateway.networking.k8s.io/v1
 kind: Gateway
-metadata: {{name: once, namespace: shop}}
+metadata: {{name: once-waypoint, namespace: shop}}
 spec: {{gatewayClassName: istio-waypoint, listeners: [{{name: mesh, port: 15008, protocol: HBONE}}]}}
 ---
 apiVersion: gateway.networking.k8s.io/v1
@@ -96,7 +96,7 @@ fn check_matrix(lab: &'static Lab) -> Result<()> {
                 .delete("service", "shop/once")
                 .unwrap();
             lab.in_cluster(cluster)
-                .delete("gateway", "shop/once")
+                .delete("gateway", "shop/once-waypoint")
                 .unwrap();
         }
         lab.in_cluster(Second).delete("pod", "shop/once").unwrap();
@@ -115,7 +115,7 @@ fn check_matrix(lab: &'static Lab) -> Result<()> {
     ] {
         for cluster in Cluster::ALL {
             let waypoint = if with_waypoint.contains(&cluster) {
-                "once"
+                "once-waypoint"
             } else {
                 "none"
             };
