@@ -18,6 +18,7 @@ const PUBLISHED: u16 = 7080;
 #[test]
 #[ignore = "needs the nft program, and the external host for itself"]
 fn a_machine_stays_a_normal_host() -> Result<()> {
+    lab().apply(super::OBJECTS)?;
     let mut server = lab().exec_command(HOST, &["serve", &format!("echo={ECHO}")]);
     let _server = Process(server.spawn()?);
     let mut machine = Machine::bootstrap()?;
