@@ -360,7 +360,7 @@ impl TransportResolver<'_> {
         })
     }
 
-    /// What an east-west gateway is told, so that it skips its cluster's waypoint.
+    /// The header value for an east-west gateway, so that it skips its cluster's waypoint.
     fn request_source(self, service: &Service) -> Option<RequestSource> {
         match self.access {
             _ if !service.has_equivalent_waypoints() => None,

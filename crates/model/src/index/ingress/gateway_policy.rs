@@ -223,7 +223,7 @@ pub(super) struct RouteResource<'a> {
     pub(super) merged_from: &'a [Option<&'a MergedFrom>],
 }
 
-/// Only a listener can check the address of a TCP or TLS client, so a route that asks for it serves nobody.
+/// Only a listener can check the address of a TCP or TLS client, so a route that requires it denies all clients.
 fn refuse_if_restricted(policies: &Attached<'_>, backends: &mut Vec<wire::TcpBackend>) {
     let mut whole = policies.whole.iter();
     if let Some((name, _)) = whole.find(|(_, policy)| restricts_addresses(&policy.message)) {

@@ -212,7 +212,7 @@ pub(crate) struct DestinationPort<'a> {
     /// The namespace of the waypoint, if one sends the traffic. Where a rule that it sees asks for TLS, it sends no plaintext.
     pub(crate) waypoint: Option<&'a str>,
     /// Whether the host is the service that the waypoint serves. The rules that the waypoint or the host's namespace sees
-    /// then apply, whoever wrote the route. For another host, that would lend their client certificates to the route.
+    /// then apply to the routes of any namespace. For another host, a route could then use their client certificates.
     pub(crate) is_served: bool,
     /// The namespace that owns the host.
     pub(crate) namespace: &'a str,

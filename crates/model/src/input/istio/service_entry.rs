@@ -249,7 +249,7 @@ fn effective_export_to(entry: &kinds::ServiceEntry, problems: &mut Vec<Problem>)
     }
 }
 
-/// An invalid value must not hide the entry, whose clients would then skip its waypoint, nor show it to everybody. So it
+/// An invalid value must not hide the entry, whose clients would then skip its waypoint, nor export it to all namespaces. It
 /// counts as the entry's own namespace and as those that it seems to name.
 fn export_to(
     texts: &[String],
