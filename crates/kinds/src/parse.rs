@@ -140,7 +140,7 @@ impl SecurityImpact {
         {
             rest = select_keys(node, &["metadata", "spec", "status"]);
             if kind == Kind::HTTPRoute {
-                readable::wrap_in_lists(&mut rest, &["parentRefs", "hostnames"]);
+                readable::keep_route_scope(&mut rest);
             }
             let decodes = |part: Node<'_>| read(&part, &key).is_ok();
             readable::drop_unreadable(&mut rest, "", &decodes, &mut dropped);
@@ -460,7 +460,11 @@ impl DocumentReader<'_> {
 
     fn read_list(&mut self, items: &[Node<'_>], path: &mut Vec<Step>, defaults: ListDefaults<'_>) {
         path.push(Step::Field("items".to_owned()));
-        for (index, item) in items.iter().enumerate() {
+        for (index, item) in items
+            .iter()
+            .enumerate()
+            .filter(|(_, item)| !matches!(item.value, Value::Null))
+        {
             path.push(Step::Index(index));
             self.read(item, path, defaults);
             path.pop();

@@ -42,8 +42,8 @@ pub(super) fn has_key(node: &Node<'_>, wanted: &str) -> bool {
     }
 }
 
-/// Makes a list of each of these fields of the spec that has a single value.
-pub(super) fn wrap_in_lists(object: &mut Node<'_>, fields: &[&str]) {
+/// Reduces an HTTPRoute to the requests that it may be meant for: its parents, its hostnames and the paths in its rules.
+pub(super) fn keep_route_scope(object: &mut Node<'_>) {
     let Value::Mapping(sections) = &mut object.value else {
         return;
     };
@@ -57,10 +57,64 @@ pub(super) fn wrap_in_lists(object: &mut Node<'_>, fields: &[&str]) {
     else {
         return;
     };
+
     for (key, node) in spec {
-        if fields.contains(&key.as_ref()) && !matches!(node.value, Value::Sequence(_) | Value::Null)
-        {
-            node.value = Value::Sequence(vec![node.clone()]);
+        let mut items = match &node.value {
+            Value::Sequence(items) => items.clone(),
+            Value::Null => continue,
+            _ => vec![node.clone()],
+        };
+        match key.as_ref() {
+            "hostnames" => {}
+            "parentRefs" => items.iter_mut().for_each(keep_parent),
+            "rules" => {
+                let mut matches = Vec::new();
+                add_path_matches(node, &mut matches);
+                items = vec![mapping(
+                    "matches",
+                    Node {
+                        line: 0,
+                        value: Value::Sequence(matches),
+                    },
+                )];
+            }
+            _ => continue,
         }
+        node.value = Value::Sequence(items);
+    }
+}
+
+fn keep_parent(parent: &mut Node<'_>) {
+    match &mut parent.value {
+        Value::Mapping(fields) => fields.retain(|(key, field)| match key.as_ref() {
+            "port" => matches!(
+                field.value,
+                Value::Integer(1..=65535) | Value::Unsigned(1..=65535)
+            ),
+            _ => field.text().is_some(),
+        }),
+        _ => *parent = mapping("name", parent.clone()),
+    }
+}
+
+fn add_path_matches<'i>(node: &Node<'i>, matches: &mut Vec<Node<'i>>) {
+    match &node.value {
+        Value::Mapping(entries) => entries
+            .iter()
+            .for_each(|(_, child)| add_path_matches(child, matches)),
+        Value::Sequence(items) => items
+            .iter()
+            .for_each(|item| add_path_matches(item, matches)),
+        Value::Text(text) if text.contains('/') => {
+            matches.push(mapping("path", mapping("value", node.clone())))
+        }
+        _ => {}
+    }
+}
+
+fn mapping<'i>(key: &'static str, value: Node<'i>) -> Node<'i> {
+    Node {
+        line: 0,
+        value: Value::Mapping(vec![(key.into(), value)]),
     }
 }

@@ -74,6 +74,34 @@ impl Listeners {
         matching_names(host).filter_map(move |name| Some(&self.messages[*positions?.get(&*name)?]))
     }
 
+    /// The listeners of a server that share a name with any of these hosts.
+    pub(super) fn intersecting<'a>(
+        &'a self,
+        server: &'a PlacedServer,
+        hosts: &BTreeSet<&str>,
+    ) -> impl Iterator<Item = &'a wire::Listener> + use<'a> {
+        let positions = self
+            .of(server)
+            .next()
+            .and_then(|first| self.positions.get(&first.target_port));
+        let mut found = Vec::new();
+        for host in hosts {
+            let covering = matching_names(host).filter_map(|name| positions?.get(&*name));
+            found.extend(
+                covering
+                    .filter(|position| server.listeners.contains(position))
+                    .map(|position| &self.messages[*position]),
+            );
+            if let Some(domain) = host.strip_prefix('*') {
+                found.extend(
+                    self.of(server)
+                        .filter(|listener| listener.hostname.ends_with(domain)),
+                );
+            }
+        }
+        found.into_iter()
+    }
+
     /// The Ingress that has added a listener, unless an Istio Gateway has.
     pub(super) fn ingress_of(&self, listener: &wire::Listener) -> Option<&NamespacedName> {
         self.first_ingresses.get(&listener.name)

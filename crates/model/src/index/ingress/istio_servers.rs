@@ -125,7 +125,10 @@ pub(super) fn server_groups<'a>(
         };
         let neighbours =
             covering.filter(|other| shares_port || needs_copy(other, first) && has_policies(other));
-        let listeners: Vec<_> = plan.of(placed).chain(neighbours).collect();
+        let listeners: Vec<_> = plan
+            .intersecting(placed, &hosts)
+            .chain(neighbours)
+            .collect();
         match group.parts.first_mut() {
             Some(shared) if shares_port => shared.extend(hosts, listeners),
             _ => {

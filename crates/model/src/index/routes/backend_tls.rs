@@ -189,8 +189,23 @@ pub(crate) fn mistaken_tls_policy(state: &State, host: &str, namespace: &str) ->
     Some(name.key(Kind::BackendTLSPolicy))
 }
 
+/// Any policy that targets a Service, even one of the type ExternalName.
+pub(crate) fn policy_of_service(state: &State, service: &NamespacedName) -> Option<ObjectKey> {
+    let name = state
+        .routes
+        .tls_policies
+        .by_target
+        .get(&ParentKey::Service(service.clone()))
+        .next()?;
+    Some(name.key(Kind::BackendTLSPolicy))
+}
+
 /// The Service and the ServiceEntries of a namespace that have a host.
-fn targets_of_host(state: &State, host: &str, namespace: &str) -> impl Iterator<Item = ParentKey> {
+pub(crate) fn targets_of_host(
+    state: &State,
+    host: &str,
+    namespace: &str,
+) -> impl Iterator<Item = ParentKey> {
     let service = state.mesh().parse_hostname(host).map(ParentKey::Service);
     let entries = state.workloads.entries.claimants_in(host, namespace);
     let entries = entries.map(|(name, _)| ParentKey::ServiceEntry(name.clone()));
@@ -331,6 +346,18 @@ fn tls_accepted(
     };
 
     let Some(ports) = ports_of(state, key) else {
+        let host = state
+            .mesh()
+            .hostname(&key.name().namespace, &key.name().name);
+        if let Some(target) = state.workloads.services.alias_targets(&host).last() {
+            return rejected(
+                "Invalid",
+                format!(
+                    "{} is an ExternalName Service: target the owner of {target}",
+                    key.name()
+                ),
+            );
+        }
         return rejected(
             "TargetNotFound",
             format!("there is no service {}", key.name()),

@@ -1,13 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
 //! DestinationRules: the traffic policy and subsets of a service port, and the condition of a rule.
 
+mod plaintext;
+
 use std::collections::BTreeSet;
 use std::iter;
 
 use kinds::{Kind, ObjectKey};
 use proto::waypoint as wire;
 
-use super::backend_tls::{mistaken_tls_policy, tls_for};
+use super::backend_tls::tls_for;
 use super::unapplied::{amend_condition, check_host_used};
 use crate::index::consent::permit_client_certificate;
 use crate::index::derived::Derived;
@@ -421,40 +423,6 @@ impl<'a> DestinationPort<'a> {
             }
         }
         Vec::new()
-    }
-
-    /// Refuses plaintext if an object that is not applied asks for TLS.
-    ///
-    /// A rule with a `workloadSelector` is for clients in its own namespace. It counts if that is the client's namespace
-    /// or the host's, because the proxy cannot tell the selected clients from others. It never affects a third namespace.
-    fn check_plaintext(self, state: &State, subset: Option<&str>) -> Result<(), ResolveError> {
-        let mut ignored = self.competing_rules(state);
-        let applied = MergedRules::new(&ignored, subset);
-        if let Some(client) = self.waypoint.filter(|waypoint| *waypoint != self.client) {
-            ignored.extend(Self { client, ..self }.competing_rules(state));
-        }
-        ignored.retain(|(_, rule)| !applied.uses_all_of(rule, subset));
-
-        for host in matching_names(self.host) {
-            for namespace in [self.client, self.namespace] {
-                let own = state.routes.destination_rules.of_host(namespace, &host);
-                ignored.extend(own.filter(|(_, rule)| rule.selects_clients));
-            }
-        }
-
-        let object = ignored
-            .into_iter()
-            .find(|(_, rule)| rule.forbids_plaintext(self.port, subset))
-            .map(|(name, _)| name.key(Kind::DestinationRule))
-            .or_else(|| mistaken_tls_policy(state, self.host, self.namespace));
-        let Some(object) = object else {
-            return Ok(());
-        };
-        let message = format!(
-            "{object} asks for TLS to {}, but cannot be applied",
-            self.host
-        );
-        Err(ResolveError::new(ResolveError::PROTOCOL, message))
     }
 
     /// The name of the Service that would have the host, if that is in the host's namespace.

@@ -21,6 +21,7 @@ use crate::index::ingress::routes::{GatewayUse, derive_gateway_route, unresolved
 use crate::index::linkerd::egress::{egress_binding, egress_ports};
 use crate::index::linkerd::policy::report::server_parents;
 use crate::index::linkerd::routes::NEEDS_WAYPOINT;
+use crate::index::linkerd::workload::declared_ports;
 use crate::index::state::{Change, Component, State};
 use crate::index::workloads::binding::parent_service;
 use crate::input::gateway_api::routes;
@@ -307,6 +308,10 @@ pub(crate) fn ports_and_binding<'s>(
         return Some((egress_ports(state, name).into(), binding));
     }
     let (ports, binding) = parent_service(state, parent)?;
+    if let ParentKey::Service(name) = parent {
+        let service = state.workloads.services.get(name)?;
+        return Some((declared_ports(state, &name.namespace, service), binding));
+    }
     Some((ports.into(), binding))
 }
 

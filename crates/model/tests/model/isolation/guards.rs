@@ -113,6 +113,46 @@ fn a_guarded_route_with_a_mistake_keeps_its_host_closed() {
 }
 
 #[test]
+fn a_guarded_route_with_a_mistake_keeps_its_path_from_a_shorter_prefix() {
+    for (written, mistaken) in [
+        (
+            "{value: /account}",
+            "{type: RegularExpression, value: '^/account(?!x).*'}",
+        ),
+        ("{value: /account}", "{type: Regex, value: '/account.*'}"),
+        ("{value: /account}", "{value: account/}"),
+        ("{value: /account}", "{prefix: /account}"),
+        ("matches:", "match:"),
+        ("rules:", "rule:"),
+        ("  rules:", "  timeout: 5s\n  rules:"),
+        ("port: 80}}}", "port: http}}}"),
+        ("io/v1", "io/v1alpha2"),
+        ("{name: edge}", "edge"),
+        ("{name: edge}", "{name: shop/edge}"),
+        ("{name: edge}", "{name: edge, port: '80'}"),
+        ("{name: edge}", "{name: edge, group: networking.istio.io}"),
+        ("[pay.example.com]", "['pay.example.com, b.example.com']"),
+    ] {
+        let cluster = cluster(&[&GUARDED.replace(written, mistaken)]);
+        let Some(Route::Http(route)) = only_route(&cluster).and_then(|route| route.route) else {
+            panic!("{mistaken}: no route");
+        };
+
+        let closed = route
+            .rules
+            .iter()
+            .filter(|rule| !rule.invalid.is_empty() || !rule.filters.is_empty());
+        let mut paths = closed
+            .flat_map(|rule| &rule.matches)
+            .filter_map(|entry| entry.path.clone()?.kind);
+        assert!(
+            paths.any(|path| path == wire::path_match::Kind::Prefix("/account".to_owned())),
+            "{mistaken}: {route:?}"
+        );
+    }
+}
+
+#[test]
 fn an_unknown_key_of_an_open_route_is_only_reported() {
     let open = GUARDED.replace(
         "    filters: [{type: ExternalAuth, externalAuth:",

@@ -306,3 +306,54 @@ fn a_subset_that_loses_to_an_older_one_still_forbids_plaintext() {
            spec: {hosts: [bank.example], http: [{route: [{destination: {host: bank.example, subset: v1}}]}]}}\n";
     assert_eq!(sent(&cluster(&objects)), Sent::Nothing);
 }
+
+/// Why the route of a Service at the waypoint of `acme` to this backend is refused, or its destination.
+fn routed_from_acme(backend: &str, objects: &str) -> String {
+    let waypoint = SHOP
+        .split("---")
+        .next()
+        .unwrap_or_default()
+        .replace("shop", "acme")
+        .replace(".9", ".8");
+    let cluster = cluster(&format!(
+        "{waypoint}---
+{{apiVersion: v1, kind: Service, metadata: {{name: front, namespace: acme, labels: {{istio.io/use-waypoint: wp}}}}, spec: {{clusterIP: 10.96.0.7, ports: [{{name: http, port: 80}}]}}}}
+---
+{{apiVersion: v1, kind: Service, metadata: {{name: alias, namespace: acme}}, spec: {{type: ExternalName, externalName: bank.example}}}}
+---
+{{apiVersion: gateway.networking.k8s.io/v1, kind: HTTPRoute, metadata: {{name: front, namespace: acme}},
+  spec: {{parentRefs: [{{group: '', kind: Service, name: front}}], rules: [{{backendRefs: [{{{backend}, port: 80}}]}}]}}}}
+{objects}"
+    ));
+    let services = cluster.decoded::<wire::Service>(ResourceType::WaypointService);
+    let front = services
+        .iter()
+        .find(|service| service.namespace == "acme")
+        .expect("served");
+    format!(
+        "{:?}",
+        front.ports[0].tables[0].http[0].rules[0].backends[0].target
+    )
+}
+
+#[test]
+fn a_route_sends_no_plaintext_where_a_direct_call_or_an_alias_has_tls() {
+    const HOST: &str = "group: networking.istio.io, kind: Hostname, name: bank.example";
+    let private = "exportTo: [.], trafficPolicy: {tls: {mode: SIMPLE}}";
+
+    for (backend, objects) in [
+        (HOST, rule("shop", "x", private)),
+        (
+            "name: alias",
+            rule("acme", "x", private).replace("bank.example", "alias"),
+        ),
+        (
+            "name: alias",
+            policy("targetRefs: [{group: '', kind: Service, name: alias}]").replace("shop", "acme"),
+        ),
+    ] {
+        assert!(routed_from_acme(backend, "").starts_with("Some(Destination"));
+        let target = routed_from_acme(backend, &objects);
+        assert!(target.contains("asks for TLS"), "{objects}: {target}");
+    }
+}

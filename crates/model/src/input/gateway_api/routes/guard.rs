@@ -83,16 +83,44 @@ fn misplaced<T: DeserializeOwned>(route: &kinds::HTTPRoute, names: &[&str]) -> V
         .collect()
 }
 
+/// All parts of a route that may hold its matches.
+pub(crate) fn written_matches(route: &kinds::HTTPRoute) -> Value {
+    let of_rules = route
+        .spec
+        .rules
+        .iter()
+        .map(|rule| serde_json::json!([rule.matches, rule.unknown_fields]));
+    let lost = route
+        .defects
+        .iter()
+        .filter_map(|defect| match &defect.loss {
+            Loss::Field { value, .. } => Some(value.clone()),
+            Loss::Nothing | Loss::Spec => None,
+        });
+    of_rules.chain(lost).collect()
+}
+
 /// The parents that the route may have meant.
 pub(crate) fn parents(route: &kinds::HTTPRoute) -> Vec<ParentReference> {
     let written = route.spec.parent_refs.iter().cloned();
-    let corrected = |reference: ParentReference| match intended_kind(&reference) {
-        Some(kind) => ParentReference {
-            group: None,
-            kind: Some(kind.to_owned()),
-            ..reference
-        },
-        None => reference,
+    let corrected = |mut reference: ParentReference| {
+        let is_core = matches!(reference.group.as_deref(), None | Some("" | "core" | "v1"));
+        if let Some(kind) = intended_kind(&reference) {
+            (reference.group, reference.kind) = (None, Some(kind.to_owned()));
+        } else if is_core
+            && reference
+                .kind
+                .as_deref()
+                .is_some_and(|kind| resembles(kind, "Service"))
+        {
+            (reference.group, reference.kind) = (Some(String::new()), Some("Service".to_owned()));
+        }
+
+        // A VirtualService names its Gateway in this way.
+        if let Some((namespace, name)) = reference.name.split_once('/') {
+            (reference.namespace, reference.name) = (Some(namespace.to_owned()), name.to_owned());
+        }
+        reference
     };
     written
         .chain(misplaced(route, &["parentRefs"]))
@@ -108,7 +136,7 @@ pub(crate) fn intended_kind(reference: &ParentReference) -> Option<&'static str>
 
     // Another project may have a Gateway in its own group.
     let group = reference.group.as_deref().unwrap_or_default();
-    let is_our_group = group.is_empty() || group.contains("k8s.io");
+    let is_our_group = group.is_empty() || group.contains("k8s.io") || group.contains("istio.io");
     let kind = reference.kind.as_deref().unwrap_or("Gateway");
     ["Gateway", "ListenerSet"]
         .into_iter()
@@ -125,6 +153,13 @@ pub(crate) fn hostnames(route: &kinds::HTTPRoute) -> Vec<String> {
     };
     written
         .chain(misplaced(route, &["hostnames", "hosts"]))
+        .flat_map(|list| {
+            Vec::from_iter(
+                list.split([',', ' '])
+                    .filter(|host| !host.is_empty())
+                    .map(str::to_owned),
+            )
+        })
         .filter_map(repaired)
         .collect()
 }

@@ -48,13 +48,20 @@ pub(crate) fn parse(route: &kinds::HTTPRoute) -> Route {
         let mut rule = HttpRule::reject_all(&errors.0);
         if guard::has_guard(route) {
             rule.message.matches.push(matching::overriding(None));
+            rule.message
+                .matches
+                .extend(matching::for_paths_in(&guard::written_matches(route)));
         }
         vec![rule]
     };
     Route {
         rate_limit: None,
         created: created(&route.metadata).unwrap_or_default(),
-        parents: reference::parents(&spec.parent_refs, &namespace),
+        parents: if guard::has_guard(route) {
+            reference::parents(&guard::parents(route), &namespace)
+        } else {
+            reference::parents(&spec.parent_refs, &namespace)
+        },
         hosts: Vec::new(),
         rules: Rules::Http(rules),
         errors: errors.0,
@@ -84,6 +91,16 @@ fn parse_rule(
     let mut matches = matching::http(&spec.matches, &at, &mut rule_errors);
     if is_guarded(spec) {
         matches.extend(matching::widened(&spec.matches));
+
+        // An unknown key may be a misspelt `matches`.
+        if spec.matches.is_empty() && !spec.unknown_fields.is_empty() {
+            matches.push(matching::overriding(None));
+        }
+        matches.extend(
+            spec.unknown_fields
+                .values()
+                .flat_map(matching::for_paths_in),
+        );
     }
     let context = FilterContext {
         namespace,

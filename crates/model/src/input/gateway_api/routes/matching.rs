@@ -1,8 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Parses HTTPRoute and GRPCRoute matches. An invalid match makes its rule invalid. It matches nothing, unless it is [`widened`].
 
+use std::collections::BTreeSet;
+
 use kinds::{PathMatchType, ValueMatchType};
 use proto::waypoint as wire;
+use serde_json::Value;
 
 use crate::input::route::{RouteErrors, re2, values};
 
@@ -14,6 +17,8 @@ const MAX_VALUES: usize = 16;
 const MAX_PATH: usize = 1024;
 const MAX_HEADER: usize = 4096;
 const MAX_QUERY: usize = 1024;
+
+const PATTERN_CHARACTERS: [char; 11] = ['*', '+', '?', '(', '[', '{', '|', '^', '$', '\\', ' '];
 
 const METHODS: [&str; 9] = [
     "GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH",
@@ -74,21 +79,62 @@ fn http_match(
 pub(crate) fn widened(matches: &[kinds::HTTPRouteMatch]) -> Vec<wire::HttpMatch> {
     let is_invalid =
         |spec: &&kinds::HTTPRouteMatch| http_match(spec, "", &mut RouteErrors::default()).is_none();
-    let widen = |spec: &kinds::HTTPRouteMatch| {
+    let mut all = Vec::new();
+    for spec in matches.iter().take(MAX_MATCHES).filter(is_invalid) {
         let path = spec.path.as_ref().and_then(|path| {
             let known = path
                 .match_type
                 .as_ref()
                 .filter(|kind| !matches!(kind, PathMatchType::Unknown(_)));
-            path_match(known, path.value.as_deref().filter(|value| *value != "/")?).ok()
+            let value = path
+                .value
+                .as_deref()
+                .filter(|value| *value != "/" && !value.contains(PATTERN_CHARACTERS))?;
+            path_match(known, value).ok()
         });
-        overriding(path)
-    };
-    matches
-        .iter()
-        .take(MAX_MATCHES)
-        .filter(is_invalid)
-        .map(widen)
+        if matches!(path, None | Some(wire::path_match::Kind::Regex(_))) {
+            all.extend(for_paths_in(&serde_json::json!(spec)));
+        }
+        all.push(overriding(path));
+    }
+    all
+}
+
+/// An [`overriding`] prefix for each text in a value that may be a path or a pattern of paths. A match for any path is
+/// not enough, because it loses to every prefix but `/`.
+pub(crate) fn for_paths_in(value: &Value) -> Vec<wire::HttpMatch> {
+    let (mut pending, mut prefixes) = (vec![value], BTreeSet::new());
+    while let Some(value) = pending.pop() {
+        match value {
+            Value::Object(fields) => pending.extend(fields.values()),
+            Value::Array(items) => pending.extend(items),
+            Value::String(text) => {
+                let Some((before, rest)) = text.split_once('/') else {
+                    continue;
+                };
+                let path = if before.contains(PATTERN_CHARACTERS) || before.is_empty() {
+                    rest
+                } else {
+                    text
+                };
+                let literal = path.split(PATTERN_CHARACTERS).next().unwrap_or_default();
+
+                // A pattern may continue its last segment.
+                if literal != path {
+                    prefixes.extend(literal.rsplit_once('/').map(|(parent, _)| parent));
+                }
+                prefixes.insert(literal.trim_end_matches(['.', '/']));
+            }
+            _ => {}
+        }
+    }
+
+    let valid = prefixes.into_iter().filter(|prefix| !prefix.is_empty());
+    let valid = valid.filter_map(|prefix| path_match(None, &format!("/{prefix}")).ok());
+    valid
+        .take(2 * MAX_ROUTE_MATCHES)
+        .map(Some)
+        .map(overriding)
         .collect()
 }
 
@@ -330,7 +376,7 @@ fn dedup_by_name(
     mut matches: Vec<wire::ValueMatch>,
     key: impl Fn(&str) -> String,
 ) -> Vec<wire::ValueMatch> {
-    let mut seen = std::collections::BTreeSet::new();
+    let mut seen = BTreeSet::new();
     matches.retain(|matcher| seen.insert(key(&matcher.name)));
     matches
 }
