@@ -72,7 +72,7 @@ pub async fn run(mut config: Config, logs: Logs) -> anyhow::Result<()> {
     let recorder = match config.mode {
         Mode::Waypoint => Recorder::new(metrics.clone(), workers.count()),
         Mode::Gateway(_) => Recorder::for_gateway(metrics.clone(), workers.count()),
-        Mode::EastWest => Recorder::for_east_west(metrics.clone(), workers.count()),
+        Mode::EastWest { .. } => Recorder::for_east_west(metrics.clone(), workers.count()),
     };
     let proxy = Arc::new(Proxy::new(ProxyParts {
         local: config.local.clone(),
@@ -89,17 +89,19 @@ pub async fn run(mut config: Config, logs: Logs) -> anyhow::Result<()> {
     }));
 
     let gateway = match config.mode {
-        Mode::Waypoint | Mode::EastWest => None,
-        Mode::Gateway(settings) => {
-            Some(Gateway::new(Arc::clone(&proxy), settings, metrics.clone()))
-        }
+        Mode::Waypoint | Mode::EastWest { passthrough: None } => None,
+        Mode::Gateway(settings)
+        | Mode::EastWest {
+            passthrough: Some(settings),
+        } => Some(Gateway::new(Arc::clone(&proxy), settings, metrics.clone())),
     };
-    let east_west = matches!(config.mode, Mode::EastWest)
+    let east_west = matches!(config.mode, Mode::EastWest { .. })
         .then(|| EastWestGateway::new(Arc::clone(&proxy), ::hbone::wire::PORT));
-    let listeners = match (gateway.clone(), east_west.clone()) {
-        (Some(gateway), _) => Listeners::Gateway(gateway, readiness.register("listeners")),
-        (None, Some(gateway)) => Listeners::EastWest(gateway),
-        (None, None) => Listeners::Hbone,
+    let listeners = Listeners {
+        ingress: gateway
+            .clone()
+            .map(|gateway| (gateway, readiness.register("listeners"))),
+        east_west: east_west.clone(),
     };
 
     let plane = ControlPlane::new(config.xds.clone()).context("XDS_ADDRESS")?;
@@ -137,7 +139,7 @@ pub async fn run(mut config: Config, logs: Logs) -> anyhow::Result<()> {
         spawn_server(ready, ready_listener, "readiness", admin_drain);
     }
 
-    let handlers = if east_west.is_some() {
+    let handlers = if east_west.is_some() && gateway.is_none() {
         mesh_handlers(&state)
     } else {
         let mut handlers = handlers(&state, gateway.as_ref());
@@ -198,11 +200,10 @@ pub async fn run(mut config: Config, logs: Logs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Where the process accepts connections.
-enum Listeners {
-    Hbone,
-    EastWest(Arc<EastWestGateway>),
-    Gateway(Arc<Gateway>, ReadyHandle),
+/// The listeners of a gateway. A waypoint has neither kind.
+struct Listeners {
+    ingress: Option<(Arc<Gateway>, ReadyHandle)>,
+    east_west: Option<Arc<EastWestGateway>>,
 }
 
 /// Accepts connections until the drain starts, then waits for the open ones. Starts listening only after the initial xDS
@@ -223,10 +224,7 @@ async fn serve(
         let plugins_ready = readiness.register("plugins");
         xds_ready.ready();
         plugins.ready().await;
-        let gateway = match &listeners {
-            Listeners::Gateway(gateway, _) => Some(&**gateway),
-            Listeners::Hbone | Listeners::EastWest(_) => None,
-        };
+        let gateway = listeners.ingress.as_ref().map(|(gateway, _)| &**gateway);
         rollout::wait_until_complete(&proxy, &plugins, gateway).await;
         plugins_ready.ready();
         while let Err(error) = proxy.certificates.certificate(identity).await {
@@ -238,22 +236,36 @@ async fn serve(
         () = prepared => {}
         () = draining.requested() => return Ok(()),
     }
-    if let Listeners::Gateway(gateway, ready) = listeners {
+
+    let Listeners { ingress, east_west } = listeners;
+    let is_ingress_only = ingress.is_some() && east_west.is_none();
+    let outside_clients = async {
+        if let Some((gateway, ready)) = ingress {
+            gateway::serve(gateway, ready).await;
+        }
+        Ok(())
+    };
+    if is_ingress_only {
         cert_ready.ready();
         info!(%identity, "serving as a gateway");
-        gateway::serve(gateway, ready).await;
-        return Ok(());
+        return outside_clients.await;
     }
+
     let port = ::hbone::wire::PORT;
     let listener = listen(port)?;
     cert_ready.ready();
     info!(port, %identity, "serving");
     let limit = proxy.limits.tunnels;
-    if let Listeners::EastWest(gateway) = listeners {
-        let serve = |socket, peer| Arc::clone(&gateway).serve(socket, peer);
-        let served = ops::serve::serve(listener, "hbone", limit, draining, serve).await;
-        return served.context("HBONE listener failed");
+    if let Some(gateway) = east_west {
+        let tunnels = async {
+            let serve = |socket, peer| Arc::clone(&gateway).serve(socket, peer);
+            let served = ops::serve::serve(listener, "hbone", limit, draining, serve).await;
+            served.context("HBONE listener failed")
+        };
+        tokio::try_join!(tunnels, outside_clients)?;
+        return Ok(());
     }
+
     let tunnels = async {
         let serve = |socket, peer| hbone::serve(Arc::clone(&proxy), socket, peer);
         let served = ops::serve::serve(listener, "hbone", limit, draining, serve).await;

@@ -46,7 +46,10 @@ pub struct Sources {
 pub enum Mode {
     Waypoint,
     Gateway(GatewayConfig),
-    EastWest,
+    EastWest {
+        /// Set if it also has TLS passthrough listeners.
+        passthrough: Option<GatewayConfig>,
+    },
 }
 
 #[derive(Debug)]
@@ -90,7 +93,11 @@ impl Config {
         };
 
         // A connection may need a socket to its endpoint, and at a gateway has one to its client.
-        if let Mode::Gateway(gateway) = &mut self.mode {
+        if let Mode::Gateway(gateway)
+        | Mode::EastWest {
+            passthrough: Some(gateway),
+        } = &mut self.mode
+        {
             lower("MAX_CONNECTIONS", &mut self.limits.connections, 3);
             lower("MAX_TLS_HANDSHAKES", &mut gateway.handshakes, 1);
         } else {
@@ -177,13 +184,22 @@ impl Config {
 }
 
 fn mode(reader: &mut Reader<'_>, drain_deadline: Duration) -> Mode {
-    reader.one_of("PROXY_MODE", &["waypoint", "gateway", "east-west"]);
+    reader.one_of(
+        "PROXY_MODE",
+        &["waypoint", "gateway", "east-west", "east-west-passthrough"],
+    );
     match &*reader.text_with_default("PROXY_MODE") {
-        "gateway" => {}
-        "east-west" => return Mode::EastWest,
-        _ => return Mode::Waypoint,
+        "gateway" => Mode::Gateway(gateway_config(reader, drain_deadline)),
+        "east-west" => Mode::EastWest { passthrough: None },
+        "east-west-passthrough" => Mode::EastWest {
+            passthrough: Some(gateway_config(reader, drain_deadline)),
+        },
+        _ => Mode::Waypoint,
     }
-    Mode::Gateway(GatewayConfig {
+}
+
+fn gateway_config(reader: &mut Reader<'_>, drain_deadline: Duration) -> GatewayConfig {
+    GatewayConfig {
         address: Ipv6Addr::UNSPECIFIED.into(),
         handshakes: positive_number(reader, "MAX_TLS_HANDSHAKES", 1_000_000),
         handshake_timeout: positive_duration(reader, "HANDSHAKE_TIMEOUT"),
@@ -195,7 +211,7 @@ fn mode(reader: &mut Reader<'_>, drain_deadline: Duration) -> Mode {
         inactivity_timeout: positive_duration(reader, "CONNECTION_INACTIVITY_TIMEOUT"),
         drain_accept_period: reader.duration("DRAIN_ACCEPT_PERIOD"),
         listener_drain_deadline: drain_deadline,
-    })
+    }
 }
 
 /// A proxy with any of these fetches its modules itself, unless `WASM_MODULE_SOURCE` says otherwise.
@@ -275,7 +291,7 @@ fn local_info(reader: &mut Reader<'_>, mode: &Mode) -> Option<LocalInfo> {
     let gateway = match mode {
         Mode::Waypoint => reader.required("GATEWAY_NAME"),
         // An Istio Gateway selects its pods by their labels.
-        Mode::Gateway(_) | Mode::EastWest => reader.text("GATEWAY_NAME").unwrap_or_default(),
+        Mode::Gateway(_) | Mode::EastWest { .. } => reader.text("GATEWAY_NAME").unwrap_or_default(),
     };
     let pod = reader.required("POD_NAME");
     let namespace = reader.required("POD_NAMESPACE");

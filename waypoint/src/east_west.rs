@@ -96,9 +96,20 @@ impl EastWestGateway {
 
     /// Closes the connections that a policy now denies, or whose service is no longer exposed. Returns their count.
     pub fn reauthorize_connections(&self) -> usize {
+        // Only the clients of passthrough listeners have no identity.
+        let passthrough = self
+            .proxy
+            .reauthorize_matching(|attrs| attrs.identity.is_none());
+
         let mesh = &self.proxy.state.read().mesh;
-        let connections = &self.proxy.connections;
-        connections.reauthorize(|attrs, _| self.verdict(mesh, attrs))
+        let tunnelled = self
+            .proxy
+            .connections
+            .reauthorize(|attrs, _| match attrs.identity {
+                Some(_) => self.verdict(mesh, attrs),
+                None => ConnectionVerdict::Allowed,
+            });
+        passthrough + tunnelled
     }
 
     pub fn dump(&self) -> EastWestDump {

@@ -220,7 +220,17 @@ impl Endpoints {
                     Self::pick_endpoint(resolver, (service, port), input, rng).or(Err(failure))
                 });
         }
-        Self::pick_endpoint(resolver, (service, port), input, rng)
+
+        let picked = Self::pick_endpoint(resolver, (service, port), input, rng);
+        if picked.is_err()
+            && input.reach == Reach::OwnCluster
+            && service.may_cross_again(input.caller)
+            && crate::destination::is_bound(&state.mesh, service, pod)
+        {
+            resolver.access = remote_access(state, service, Reach::AnyCluster);
+            return Self::pick_endpoint(resolver, (service, port), input, rng).or(picked);
+        }
+        picked
     }
 
     fn pick_endpoint(

@@ -121,7 +121,7 @@ fn start_probe(proxy: &Proxy, worker: WorkerId, state: &XdsState, target: &Picke
     let expected = match &target.transport {
         UpstreamTransport::Plain => None,
         UpstreamTransport::Linkerd(sidecar) => {
-            to.set_port(sidecar.inbound_port);
+            to.set_port(sidecar.tls_port(to.port()));
             None
         }
         UpstreamTransport::Tunnel { expected, .. } => {

@@ -65,7 +65,8 @@ impl MetricLabels {
             (Reporter::Waypoint, ConnectionSecurity::None) => ("waypoint", "none"),
             // As in Istio, a source does not report the security policy.
             (Reporter::Gateway, _) => ("source", "unknown"),
-            (Reporter::EastWest, _) => ("east-west", "mutual_tls"),
+            (Reporter::EastWest, ConnectionSecurity::MutualTls) => ("east-west", "mutual_tls"),
+            (Reporter::EastWest, ConnectionSecurity::None) => ("east-west", "none"),
         };
         let service = self.service.as_ref();
         let standard = standard_labels(reporter, &self.source, service, &self.destination);

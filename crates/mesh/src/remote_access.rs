@@ -113,6 +113,18 @@ impl Service {
         waypoints.is_some_and(|waypoints| waypoints.single && !waypoints.remote.is_empty())
     }
 
+    /// Whether its waypoint may send a request from another cluster on to a remote endpoint, if this cluster has none. The
+    /// next cluster then sees a waypoint as the peer, so the request cannot loop.
+    pub fn may_cross_again(&self, peer: Option<&SpiffeId>) -> bool {
+        let knows_waypoints = self
+            .cluster_waypoints
+            .as_ref()
+            .is_some_and(|waypoints| !waypoints.trusted.is_empty());
+        self.has_equivalent_waypoints()
+            && knows_waypoints
+            && peer.is_some_and(|peer| !self.trusts_waypoint(peer))
+    }
+
     /// Whether a verified peer is the service's waypoint in another cluster, and may skip this cluster's.
     pub fn trusts_waypoint(&self, peer: &SpiffeId) -> bool {
         let waypoints = self.cluster_waypoints.as_ref();

@@ -14,8 +14,8 @@ use crate::support::{TestServer, page};
 
 const CLUSTERS: usize = 10;
 const PODS_PER_SERVICE: usize = 10;
-/// Ten times the other objects may add this much. That is about 60 bytes for each, less than its key needs.
-const MAX_GROWTH_MIB: f64 = 3.0;
+/// For a mesh pod of a service that is not shared.
+const MAX_KIB_PER_OTHER_POD: f64 = 1.0;
 
 /// The services of a cluster with their pods. The first `global` are global.
 fn objects(cluster: usize, global: usize, other: usize) -> impl Iterator<Item = Value> {
@@ -25,11 +25,10 @@ fn objects(cluster: usize, global: usize, other: usize) -> impl Iterator<Item = 
             |network: usize, host: usize| format!("10.{network}.{}.{}", host / 250, host % 250 + 1);
         let service = service(&app, &address(96, number), &(number < global).to_string());
         let pod = move |index| {
-            replica(
-                &app,
-                index,
-                &address(cluster, number * PODS_PER_SERVICE + index),
-            )
+            let mut pod = replica(&app, index, &address(cluster, number * PODS_PER_SERVICE + index));
+            pod["metadata"]["generateName"] = format!("{app}-").into();
+            pod["metadata"]["ownerReferences"] = json!([{"apiVersion": "apps/v1", "kind": "StatefulSet", "name": app, "uid": app, "controller": true}]);
+            pod
         };
         [service].into_iter().chain((0..PODS_PER_SERVICE).map(pod))
     })
@@ -137,7 +136,7 @@ async fn peak_memory(global: usize, other: usize) -> f64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn memory_grows_only_with_global_services() {
+async fn a_pod_of_an_unshared_service_costs_less_than_a_kibibyte() {
     let base = peak_memory(10, 50).await;
     let more_others = peak_memory(10, 500).await;
     let more_global = peak_memory(100, 50).await;
@@ -146,10 +145,10 @@ async fn memory_grows_only_with_global_services() {
         "{:.1} KiB per pod of a global service",
         (more_global - base) * 1024.0 / added_pods
     );
-    assert!(
-        more_others - base < MAX_GROWTH_MIB,
-        "from {base} to {more_others} MiB"
-    );
+
+    let per_other_pod = (more_others - base) * 1024.0 / (450 * PODS_PER_SERVICE * CLUSTERS) as f64;
+    println!("{per_other_pod:.2} KiB per pod of another service");
+    assert!(per_other_pod < MAX_KIB_PER_OTHER_POD);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -34,10 +34,10 @@ const MAX_IDLE_WAYPOINTS: usize = 1024;
 pub struct CachedResource {
     /// Its version.
     pub version: ResourceVersion,
-    /// The serialized resource.
-    pub body: Bytes,
-    /// A response that has only this resource. `body` is a slice of it.
+    /// A response that has only this resource.
     pub(super) encoded: Bytes,
+    /// Where the serialized resource is in it.
+    body: std::ops::Range<u32>,
     changed_at: u64,
 }
 
@@ -58,12 +58,20 @@ impl CachedResource {
             ..Resource::default()
         };
         let body_end = encoded.len() - name_field.encoded_len();
+        let offset = |at| {
+            u32::try_from(at).expect("broken invariant: a protobuf message is smaller than 4 GiB")
+        };
         Self {
             version,
-            body: encoded.slice(body_end - body_len..body_end),
+            body: offset(body_end - body_len)..offset(body_end),
             encoded,
             changed_at,
         }
+    }
+
+    /// The serialized resource.
+    pub fn body(&self) -> &[u8] {
+        &self.encoded[self.body.start as usize..self.body.end as usize]
     }
 }
 
@@ -421,7 +429,7 @@ impl XdsCache {
         if tables.lookup.is_none() {
             let mut lookup = AddressIndex::default();
             for (name, entry) in tables.table(ResourceType::Address).iter() {
-                lookup.insert(name, &entry.body);
+                lookup.insert(name, entry.body());
             }
             tables.lookup = Some(lookup);
         }
@@ -561,7 +569,7 @@ mod tests {
             (&"n".repeat(200), "b"),
         ] {
             let entry = CachedResource::new(ResourceType::Address, name, body.into(), 1);
-            assert_eq!(entry.body, body);
+            assert_eq!(entry.body(), body.as_bytes());
         }
     }
 

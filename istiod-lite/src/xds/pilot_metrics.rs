@@ -66,7 +66,7 @@ pub(crate) fn register(metrics: &Metrics, cache: Arc<XdsCache>) {
         streams.increment(0.0);
         let tables = cache.read();
         let addresses = tables.table(ResourceType::Address).iter();
-        let count = addresses.filter(|(_, entry)| entry.body.first() == Some(&SERVICE_TAG));
+        let count = addresses.filter(|(_, entry)| entry.body().first() == Some(&SERVICE_TAG));
         services.set(count.count() as f64);
         triggers.absolute(tables.generation());
     });

@@ -86,7 +86,7 @@ impl ClientStates {
                     caller.pod().map_or("", |pod| &pod.name)
                 ),
             };
-            let public = plugin.version.public(ResourceType::Plugin, &plugin.body);
+            let public = plugin.version.public(ResourceType::Plugin, plugin.body());
             reports.add(name, &public, LoadReport { state, detail });
         }
         Some(reports)

@@ -56,7 +56,7 @@ impl Response {
         } = self;
         let with_aliases = move |name: &str, entry: &CachedResource| {
             let aliases = aliases.get(name)?.clone();
-            let body = entry.body.clone();
+            let body = entry.encoded.slice_ref(entry.body());
             Some(encode_resource(kind, name, entry.version, body, aliases))
         };
         let updated_len = updated.iter().map(|(name, entry)| {

@@ -9,7 +9,7 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "PROXY_MODE",
         "waypoint",
-        "waypoint, gateway for an ingress gateway, or east-west for an east-west gateway",
+        "waypoint, gateway for an ingress gateway, east-west for an east-west gateway, or east-west-passthrough for one with TLS passthrough listeners",
     ),
     variable(
         "GATEWAY_NAME",

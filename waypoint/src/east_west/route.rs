@@ -102,6 +102,9 @@ impl<'s> Router<'s> {
                     endpoints => endpoints?,
                 }
             }
+            Some(waypoint) if service.may_cross_again(request.peer.identity.as_ref()) => {
+                self.replicas(service, waypoint)?
+            }
             waypoint => self.candidates(service, port, waypoint)?,
         };
         candidates.retain(|candidate| !context.tried.contains(&balance::endpoint(candidate)));
@@ -209,6 +212,14 @@ impl<'s> Router<'s> {
         if let Some(reason) = endpoints.err().filter(|error| *error != NoEndpoint::Empty) {
             return Err(no_endpoint("service", service, reason));
         }
+        self.replicas(service, waypoint)
+    }
+
+    fn replicas(
+        self,
+        service: &Service,
+        waypoint: &GatewayAddress,
+    ) -> Result<Vec<Candidate<'s>>, Failure> {
         let port = waypoint.hbone_mtls_port;
         let replicas = match self.mesh.gateway(&waypoint.destination, None) {
             Some(AddressOwner::Service(replicas)) => {

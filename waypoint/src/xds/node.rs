@@ -15,11 +15,11 @@ const GATEWAY_NAME: &str = "gateway.networking.k8s.io/gateway-name";
 pub(crate) fn node(local: &LocalInfo, mode: &Mode, modules: ModuleSource) -> ads::Node {
     let node_type = match mode {
         Mode::Waypoint => "waypoint",
-        Mode::Gateway(_) | Mode::EastWest => "router",
+        Mode::Gateway(_) | Mode::EastWest { .. } => "router",
     };
-    // An east-west gateway claims no Gateway, so the control plane sends it no routes, keys or plugins.
+    // Without other listeners, an east-west gateway claims no Gateway, and so gets no routes, keys or plugins.
     let labels = match (mode, local.gateway.as_str()) {
-        (Mode::EastWest, _) | (_, "") => json!({}),
+        (Mode::EastWest { passthrough: None }, _) | (_, "") => json!({}),
         (_, name) => json!({ GATEWAY_NAME: name }),
     };
     let module_source = match modules {

@@ -7,8 +7,9 @@ use crate::wellknown;
 
 const TERMINATE_MODE: &str = "gateway.istio.io/tls-terminate-mode";
 
-pub(super) const INVALID_LISTENER: &str = "an east-west gateway has a single listener: port 15008, protocol HBONE, TLS mode \
-    Terminate, with no certificateRefs and no option but gateway.istio.io/tls-terminate-mode: ISTIO_MUTUAL";
+pub(super) const INVALID_LISTENER: &str = "an east-west gateway needs a listener with port 15008, protocol HBONE, TLS mode \
+    Terminate, no certificateRefs and no option but gateway.istio.io/tls-terminate-mode: ISTIO_MUTUAL. Its other \
+    listeners must have the protocol TLS and the mode Passthrough, and need the control plane's ingress support";
 
 pub(super) fn is_supported(listener: &kinds::Listener) -> bool {
     is_hbone(listener)

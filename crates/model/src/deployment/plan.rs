@@ -144,7 +144,7 @@ pub(super) struct PlannedObject {
     pub(super) privileges: Privileges,
 }
 
-/// Renders a Gateway's objects, dependencies first. Only an ingress gateway has a `report`.
+/// Renders a Gateway's objects, dependencies first. Only a gateway with listeners for outside clients has a `report`.
 ///
 /// # Errors
 /// A message, if the Gateway or its overlay is invalid.
@@ -167,7 +167,8 @@ pub(super) fn objects(
     let pod = &mut workload["spec"]["template"]["spec"];
     match role {
         Role::Waypoint => {}
-        Role::Ingress => make_ingress(pod),
+        Role::Ingress => make_ingress(pod, "gateway"),
+        Role::EastWest if report.is_some() => make_ingress(pod, "east-west-passthrough"),
         Role::EastWest => make_east_west(pod),
     }
     let account = json!({ "metadata": common.metadata() });
@@ -223,13 +224,13 @@ pub(super) fn objects(
 }
 
 /// Turns a waypoint's pod into an ingress gateway's. It names no listener, so that changing one restarts no pod.
-fn make_ingress(pod: &mut Value) {
+fn make_ingress(pod: &mut Value, proxy_mode: &str) {
     let patch = json!({
         // Lets the proxy bind ports below 1024 without a capability.
         "securityContext": {"sysctls": [{"name": "net.ipv4.ip_unprivileged_port_start", "value": "0"}]},
         "containers": [{
             "name": "istio-proxy", "args": ["proxy", "router"],
-            "env": [{"name": "PROXY_MODE", "value": "gateway"}],
+            "env": [{"name": "PROXY_MODE", "value": proxy_mode}],
         }],
     });
     merge(pod, &patch);
@@ -363,6 +364,15 @@ fn service(
         "appProtocol": "tcp",
     })];
     let mut metadata = common.metadata();
+    if role != Role::Ingress {
+        let mut listeners = gateway.spec.listeners.iter();
+        let listener = listeners.find(|listener| is_hbone(listener));
+        ports.push(json!({
+            "name": listener.map_or("mesh", |listener| listener.name.as_str()), "port": HBONE_PORT,
+            "targetPort": HBONE_PORT, "protocol": "TCP", "appProtocol": "all",
+        }));
+        metadata["annotations"][wellknown::TRAFFIC_DISTRIBUTION] = json!("PreferClose");
+    }
     if let Some(report) = report {
         let listeners = report.ports.iter();
         let listeners = listeners.filter(|(port, _)| i32::from(**port) != STATUS_PORT);
@@ -372,15 +382,8 @@ fn service(
                 "protocol": "TCP", "appProtocol": used.protocol,
             })
         }));
-    } else {
-        let mut listeners = gateway.spec.listeners.iter();
-        let listener = listeners.find(|listener| is_hbone(listener));
-        ports.push(json!({
-            "name": listener.map_or("mesh", |listener| listener.name.as_str()), "port": HBONE_PORT,
-            "targetPort": HBONE_PORT, "protocol": "TCP", "appProtocol": "all",
-        }));
-        metadata["annotations"][wellknown::TRAFFIC_DISTRIBUTION] = json!("PreferClose");
     }
+
     let mut service = json!({
         "metadata": metadata,
         "spec": {

@@ -341,7 +341,11 @@ impl Reconciler {
         let domain = &self.settings.cluster_domain;
         let over_budget = self.over_patch_budget();
         for (key, gateway, role) in self.managed_gateways() {
-            let report = self.reports.get(key).filter(|_| role == Role::Ingress);
+            let report = self
+                .reports
+                .get(key)
+                .filter(|_| role != Role::Waypoint)
+                .map(Arc::as_ref);
             let meta = &gateway.metadata;
             // The index has a watch of its own, which may be ahead or behind.
             if report.is_some_and(|report| {
@@ -350,20 +354,13 @@ impl Reconciler {
             }) {
                 continue;
             }
-            if role == Role::EastWest
-                && let Some((reason, message)) = self.east_west_rejection(gateway)
-            {
-                let state = GatewayState::Invalid { reason, message };
-                tasks.extend(status::gateway_status(
-                    (key, gateway),
-                    role,
-                    &state,
-                    domain,
-                    now,
-                ));
-                continue;
-            }
+
             let state = match deploy_mode(gateway, role, domain) {
+                _ if role == Role::EastWest
+                    && let Some((reason, message)) = self.east_west_rejection(gateway) =>
+                {
+                    Some(GatewayState::Invalid { reason, message })
+                }
                 DeployMode::Unsupported(why) => Some(GatewayState::Invalid {
                     reason: "UnsupportedAddress",
                     message: format!("spec.addresses: {why}"),
@@ -385,23 +382,14 @@ impl Reconciler {
                     ),
                 }),
                 DeployMode::Managed => {
-                    let state = self.deploy(gateway, (role, report.map(Arc::as_ref)), &mut tasks);
+                    let state = self.deploy(gateway, (role, report), &mut tasks);
                     tasks.extend(self.prune(gateway));
                     state
                 }
             };
-            match (state, report) {
-                (None, _) => {}
-                (Some(state), None) => {
-                    tasks.extend(status::gateway_status(
-                        (key, gateway),
-                        role,
-                        &state,
-                        domain,
-                        now,
-                    ));
-                }
-                (Some(state), Some(report)) => {
+            let Some(state) = state else { continue };
+            match report {
+                Some(report) if role == Role::Ingress => {
                     tasks.extend(ingress_status::tasks(
                         (key, gateway),
                         report,
@@ -410,6 +398,14 @@ impl Reconciler {
                         now,
                     ));
                 }
+                _ => tasks.extend(status::gateway_status(
+                    (key, gateway),
+                    role,
+                    report,
+                    &state,
+                    domain,
+                    now,
+                )),
             }
         }
 
@@ -549,7 +545,10 @@ impl Reconciler {
         let existing = |key: &ObjectKey| self.managed.get(key).or(user_objects.get(key).copied());
         let deployment = existing(&names.key(Kind::Deployment));
         // A Gateway without a valid listener gets no pods and no load balancer, but keeps those that it has.
-        if deployment.is_some() || report.is_none_or(GatewayReport::is_accepted) {
+        if deployment.is_some()
+            || role != Role::Ingress
+            || report.is_none_or(GatewayReport::is_accepted)
+        {
             tasks.append(&mut writes);
         }
         let service = names.key(Kind::Service);

@@ -13,6 +13,7 @@ use super::east_west;
 use super::mode::requested_ips;
 use super::plan::{ObjectNames, is_hbone};
 use super::state::WriteTask;
+use crate::input::gateway_api::report::GatewayReport;
 use crate::status::{
     APPLY_FAILED, Condition, ENDPOINT_SELECTION, NOT_PERMITTED, Verdict, condition,
 };
@@ -96,9 +97,11 @@ pub(super) fn satisfied(kind: &'static str) -> Condition {
     condition(kind, Verdict::True, kind, "")
 }
 
+/// `passthrough` has the other listeners of an east-west gateway.
 pub(super) fn gateway_status(
     (key, gateway): (&ObjectKey, &kinds::Gateway),
     role: Role,
+    passthrough: Option<&GatewayReport>,
     state: &GatewayState<'_>,
     domain: &str,
     now: Timestamp,
@@ -188,7 +191,24 @@ pub(super) fn gateway_status(
         Role::EastWest => (east_west::is_supported, east_west::INVALID_LISTENER),
         Role::Waypoint | Role::Ingress => (is_hbone, INVALID_LISTENER),
     };
-    let valid_listeners = matches!(&gateway.spec.listeners[..], [only] if is_supported(only));
+    let is_programmed = programmed.verdict == Verdict::True;
+    let passthrough = passthrough
+        .map(|report| report.listener_statuses(&current.listeners, is_programmed, now))
+        .unwrap_or_default();
+    let is_passthrough = |spec: &kinds::Listener| {
+        passthrough
+            .iter()
+            .any(|status| status["name"] == spec.name.as_str())
+    };
+    let others = Vec::from_iter(
+        gateway
+            .spec
+            .listeners
+            .iter()
+            .filter(|spec| !is_passthrough(spec)),
+    );
+
+    let valid_listeners = matches!(others[..], [only] if is_supported(only));
     let accepted = if accepted.verdict == Verdict::True && !valid_listeners {
         condition(
             ACCEPTED,
@@ -199,9 +219,8 @@ pub(super) fn gateway_status(
     } else {
         accepted
     };
-    let is_programmed = programmed.verdict == Verdict::True;
     let generation = gateway.metadata.generation;
-    let listeners = gateway.spec.listeners.iter().map(|spec| {
+    let listeners = others.iter().map(|spec| {
         let desired = listener(
             (!is_supported(spec)).then_some(invalid_listener),
             is_programmed,
@@ -228,7 +247,7 @@ pub(super) fn gateway_status(
         ));
     }
     let conditions = to_api(&conditions, &current.conditions, generation, now);
-    let listeners: Vec<Value> = listeners.collect();
+    let listeners: Vec<Value> = listeners.chain(passthrough).collect();
     let unchanged = contains_all(&current.conditions, &conditions)
         && current.listeners == listeners
         && json!(current.addresses) == json!(addresses);

@@ -97,9 +97,14 @@ impl IngressGateways {
         }
     }
 
-    /// A Gateway, if it has an ingress class. The default class needs no GatewayClass object.
-    fn of_ingress_class(&self, name: &NamespacedName) -> Option<&Ingress> {
+    /// A Gateway, if it has an ingress class, or is an east-west gateway with passthrough listeners. The default class
+    /// needs no GatewayClass object.
+    fn of_ingress_class(&self, state: &State, name: &NamespacedName) -> Option<&Ingress> {
         let gateway = self.objects.get(name)?;
+        if gateway.class == wellknown::EAST_WEST_CLASS {
+            return (state.is_multi_cluster() && !gateway.listeners.is_empty()).then_some(gateway);
+        }
+
         let is_ingress_class = self.classes.get(gateway.class.as_str()).copied();
         is_ingress_class
             .unwrap_or(gateway.class == wellknown::GATEWAY_CLASS)
@@ -155,7 +160,7 @@ impl Component for IngressGateways {
 pub(crate) fn is_ingress(state: &State, gateway: &NamespacedName) -> bool {
     let ingress = &state.ingress;
     state.settings.serves_ingress
-        && (ingress.gateways.of_ingress_class(gateway).is_some()
+        && (ingress.gateways.of_ingress_class(state, gateway).is_some()
             || ingress.workloads.has_no_object(gateway))
 }
 
@@ -177,7 +182,7 @@ impl Derivation for GatewayListeners {
         }
 
         let mut charges = Charges::default();
-        let spec = gateways.of_ingress_class(name);
+        let spec = gateways.of_ingress_class(state, name);
         let mut resolved = spec
             .map(|spec| resolve_gateway(state, name, spec, &mut charges))
             .unwrap_or_default();

@@ -10,7 +10,7 @@ use kinds::Kind;
 
 use super::derive::RemoteWorkloads;
 use super::exports::{Endpoint, ExportedService, Topology, Update};
-use super::mesh_pods::MeshPod;
+use super::mesh_pods::{Bucket, MeshPod, MeshPods};
 use super::shared::SharedNames;
 use crate::index::engine::{AddressIndex, Links, Table, Work};
 use crate::index::state::{Component, State};
@@ -25,7 +25,7 @@ pub(crate) struct RemoteClusters {
     services: Table<Arc<RemoteObject>, ExportedService>,
     /// By the Pod, WorkloadEntry or EndpointSlice that defines them.
     endpoints: Table<Arc<RemoteObject>, Vec<Endpoint>>,
-    mesh_pods: Table<Arc<RemoteObject>, MeshPod>,
+    mesh_pods: MeshPods,
     /// The keys of `endpoints`, by Service.
     by_service: Links<RemoteObject, Arc<RemoteObject>>,
     by_address: AddressIndex<Arc<RemoteObject>>,
@@ -85,13 +85,13 @@ impl RemoteClusters {
         all.into_iter().cloned().collect()
     }
 
-    pub(crate) fn mesh_pods(&self) -> &Table<Arc<RemoteObject>, MeshPod> {
+    pub(crate) fn mesh_pods(&self) -> &MeshPods {
         &self.mesh_pods
     }
 
     /// Whether proxies find an object by its addresses.
     pub(crate) fn owns_addresses(&self, object: &RemoteObject) -> bool {
-        self.mesh_pods.contains_key(object)
+        self.mesh_pods.get(object).is_some()
             || self
                 .endpoints
                 .get(object)
@@ -186,7 +186,7 @@ impl RemoteClusters {
             .services
             .keys()
             .chain(self.endpoints.keys())
-            .chain(self.mesh_pods.keys());
+            .chain(self.mesh_pods.iter().map(|(object, _)| object));
         let own: Vec<_> = all
             .filter(|object| object.cluster == *id)
             .cloned()
@@ -252,7 +252,11 @@ impl RemoteClusters {
         let addresses = self.addresses_of(&object);
         self.by_address
             .replace(&object, old_addresses, &addresses, work);
-        work.ensure(RemoteWorkloads(object));
+        if self.endpoints.contains_key(&object) {
+            work.ensure(RemoteWorkloads(object));
+        } else {
+            work.ensure(Bucket::of(&object));
+        }
     }
 }
 

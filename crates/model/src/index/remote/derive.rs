@@ -14,6 +14,7 @@ use super::clusters::{Cluster, RemoteClusters, RemoteObject, find_cluster, remot
 use super::exports::{Endpoint, ExportedService};
 use super::gateways::Entrances;
 use super::members::HeadlessMember;
+use super::mesh_pods::{Bucket, MeshPod};
 use super::shared::Form;
 use super::waypoints::cluster_waypoints;
 use crate::index::derived::{Derived, Resource};
@@ -75,7 +76,34 @@ pub(crate) fn remote_members<'s>(state: &'s State, name: &NamespacedName) -> Vec
     members.collect()
 }
 
-/// The workloads of a remote object.
+/// The workloads of the mesh pods that back no shared service.
+impl Derivation for Bucket {
+    type Stored = ();
+
+    fn derive(&self, state: &State) -> Option<Derived> {
+        let clusters = &state.remote.clusters;
+        let pods = clusters.mesh_pods().in_bucket(self)?;
+        let mut derived = Derived::default();
+
+        if find_cluster(state, &self.cluster)?.is_flat {
+            let unshared = pods
+                .iter()
+                .filter(|(object, _)| !clusters.endpoints().contains_key(object));
+            derived.resources = unshared
+                .filter_map(|(object, pod)| mesh_pod_workload(state, object, pod))
+                .collect();
+        }
+        Some(derived)
+    }
+}
+
+fn mesh_pod_workload(state: &State, object: &RemoteObject, pod: &MeshPod) -> Option<Resource> {
+    let is_published = discovers(state, &object.name.namespace)
+        && collision(state, object, pod.addresses.iter().copied()).is_none();
+    is_published.then(|| Resource::workload(pod.message(object, state.network())))
+}
+
+/// The workloads of a remote object that backs a shared service.
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub(crate) struct RemoteWorkloads(pub(crate) Arc<RemoteObject>);
 
@@ -86,15 +114,11 @@ impl Derivation for RemoteWorkloads {
     fn derive(&self, state: &State) -> Option<Derived<Self::Stored>> {
         let object = &self.0;
         let clusters = &state.remote.clusters;
-        let endpoints = clusters.endpoints().get(object);
-        let mesh_pod = clusters.mesh_pods().get(object);
-        if endpoints.is_none() && mesh_pod.is_none() {
-            return None;
-        }
+        let endpoints = clusters.endpoints().get(object)?;
 
         let cluster = find_cluster(state, &object.cluster)?;
         let mut derived = Derived::default();
-        for (position, endpoint) in endpoints.into_iter().flatten().enumerate() {
+        for (position, endpoint) in endpoints.iter().enumerate() {
             if cluster.is_flat {
                 derived
                     .resources
@@ -104,13 +128,13 @@ impl Derivation for RemoteWorkloads {
             }
         }
 
-        if let Some(pod) = mesh_pod.filter(|_| cluster.is_flat && derived.resources.is_empty())
-            && discovers(state, &object.name.namespace)
-            && collision(state, object, pod.addresses.iter().copied()).is_none()
-        {
-            derived
-                .resources
-                .push(Resource::workload(pod.message(object, state.network())));
+        if cluster.is_flat && derived.resources.is_empty() {
+            derived.resources.extend(
+                clusters
+                    .mesh_pods()
+                    .get(object)
+                    .and_then(|pod| mesh_pod_workload(state, object, pod)),
+            );
         }
         Some(derived)
     }

@@ -2,18 +2,96 @@
 //! The mesh pods and machines of a cluster on this network, whether or not they back a shared service. Proxies must know
 //! them, or they would dial their addresses in plaintext. There are many, so only what a tunnel needs is kept.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use kinds::{Kind, Object};
 use proto::workload as wire;
 
+use xxhash_rust::xxh64::xxh64;
+
 use super::clusters::RemoteObject;
+use crate::index::engine::{Tracker, Work};
 use crate::input::istio::workload_entry;
 use crate::input::kubernetes::pod::{self, PodNetwork, PodPhase, Tunnel};
 use crate::mesh::{Mesh, octets};
 use crate::object::NamespacedName;
 use crate::output::xds::workload::CanonicalNames;
+
+/// The mesh pods of all clusters. One derivation publishes a whole bucket, because one for each pod would need a quarter
+/// more memory.
+#[derive(Debug, Default)]
+pub(crate) struct MeshPods {
+    /// Each is sorted.
+    buckets: BTreeMap<Bucket, Vec<(Arc<RemoteObject>, MeshPod)>>,
+    tracker: Tracker,
+}
+
+/// One of the 256 parts of a cluster's mesh pods.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Bucket {
+    pub(crate) cluster: Arc<str>,
+    hash: u8,
+}
+
+impl Bucket {
+    pub(crate) fn of(object: &RemoteObject) -> Self {
+        let seed = xxh64(object.name.namespace.as_bytes(), 0);
+        let [hash, ..] = xxh64(object.name.name.as_bytes(), seed).to_le_bytes();
+        Self {
+            cluster: Arc::clone(&object.cluster),
+            hash,
+        }
+    }
+}
+
+impl MeshPods {
+    pub(crate) fn get(&self, object: &RemoteObject) -> Option<&MeshPod> {
+        self.tracker.read(object);
+        let pods = self.buckets.get(&Bucket::of(object))?;
+        let position = pods
+            .binary_search_by_key(&object, |(other, _)| other)
+            .ok()?;
+        Some(&pods[position].1)
+    }
+
+    pub(crate) fn in_bucket(&self, bucket: &Bucket) -> Option<&[(Arc<RemoteObject>, MeshPod)]> {
+        self.tracker.read(bucket);
+        self.buckets.get(bucket).map(Vec::as_slice)
+    }
+
+    /// In no useful order. Not for derivations.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Arc<RemoteObject>, &MeshPod)> {
+        self.buckets
+            .values()
+            .flatten()
+            .map(|(object, pod)| (object, pod))
+    }
+
+    pub(crate) fn set(
+        &mut self,
+        object: &Arc<RemoteObject>,
+        after: Option<MeshPod>,
+        work: &mut Work,
+    ) {
+        if self.get(object) == after.as_ref() {
+            return;
+        }
+        let bucket = Bucket::of(object);
+        self.tracker.write(object, work);
+        self.tracker.write(&bucket, work);
+
+        let pods = self.buckets.entry(bucket.clone()).or_default();
+        let position = pods.binary_search_by_key(&object, |(other, _)| other);
+        let replaced = position.map_or_else(|at| at..at, |at| at..at + 1);
+        pods.reserve_exact(1);
+        pods.splice(replaced, after.map(|pod| (Arc::clone(object), pod)));
+        if pods.is_empty() {
+            self.buckets.remove(&bucket);
+        }
+    }
+}
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct MeshPod {

@@ -193,7 +193,8 @@ pub(super) fn encode(state: &State, id: &str) -> Option<Vec<u8>> {
 fn stored_mesh_workloads<'a>(
     pods: impl Iterator<Item = (&'a Arc<RemoteObject>, &'a MeshPod)>,
 ) -> Vec<StoredMeshWorkload> {
-    let pods = Vec::from_iter(pods);
+    let mut pods = Vec::from_iter(pods);
+    pods.sort_unstable_by_key(|(object, _)| *object);
     let groups = pods.chunk_by(|(a, first), (b, second)| {
         a.kind == b.kind
             && a.name.namespace == b.name.namespace

@@ -5,12 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kinds::{Kind, Loss};
 use proto::waypoint::client_validation::Mode;
+use proto::waypoint::listener::Kind as Protocol;
 
 use super::gateway::AllowedNamespaces;
-use super::listener::{self, CoreReference, Listener};
+use super::listener::{self, CoreReference, Listener, ParsedListeners};
 use super::names;
 use crate::input::held_host::HeldHost;
 use crate::object::{NamespacedName, Problem, created, namespace_of};
+use crate::wellknown;
+
+const HBONE_PORT: u16 = 15008;
 
 /// The fields of a Gateway that apply if its class is an ingress class.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -117,9 +121,18 @@ pub(crate) fn parse(gateway: &kinds::Gateway) -> Ingress {
         });
     }
 
-    let parsed = listener::parse_all(&spec.listeners, namespace, &gateway.defects, &mut problems);
+    let mut parsed =
+        listener::parse_all(&spec.listeners, namespace, &gateway.defects, &mut problems);
     let backend = tls.backend.and_then(|tls| tls.client_certificate_ref);
-    let allowed = spec.allowed_listeners.as_ref();
+    let mut allowed = spec.allowed_listeners.as_ref();
+    if spec.gateway_class_name == wellknown::EAST_WEST_CLASS {
+        keep_passthrough(&mut parsed);
+        if allowed.take().is_some() {
+            let reason = "is not supported at an east-west gateway";
+            problems.push(Problem::new("spec.allowedListeners", reason));
+        }
+    }
+
     Ingress {
         uid: meta.uid.clone().unwrap_or_default(),
         generation: meta.generation,
@@ -142,6 +155,20 @@ pub(crate) fn parse(gateway: &kinds::Gateway) -> Ingress {
         }),
         problems,
     }
+}
+
+/// An east-west gateway is an ingress gateway only for its TLS passthrough listeners, so that it never sees plaintext.
+fn keep_passthrough(parsed: &mut ParsedListeners) {
+    let ParsedListeners {
+        listeners,
+        held_hosts,
+    } = parsed;
+    listeners.retain(|listener| {
+        listener.protocol == Ok(Protocol::TlsPassthrough) && listener.port != HBONE_PORT
+    });
+
+    let ports = BTreeSet::from_iter(listeners.iter().map(|listener| listener.port));
+    held_hosts.retain(|host| ports.contains(&host.port));
 }
 
 /// An unknown field that may have been the validation of client certificates, or a part of it.
