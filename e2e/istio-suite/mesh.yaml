@@ -56,6 +56,8 @@ spec:
         args: [proxy, router]
         env:
         - {name: PROXY_MODE, value: gateway}
+        - {name: ISTIO_META_CLUSTER_ID, value: $(LAB_CLUSTER_ID)}
+        - {name: NETWORK, value: $(LAB_NETWORK)}
         - {name: XDS_ADDRESS, value: "istiod.istio-system.svc:15012"}
         - {name: CA_ADDRESS, value: "istiod.istio-system.svc:15012"}
         - {name: XDS_ROOT_CA, value: /var/run/secrets/istio/root-cert.pem}

@@ -23,7 +23,7 @@ function exception_of(name, line) {
 }
 
 FILENAME == ARGV[1] {
-  if ($1 != run) next
+  if (!index("," $1 ",", "," run ",")) next
   kind[++exceptions] = $2
   glob[exceptions] = $3
   pattern[exceptions] = "^" regex($3) "$"

@@ -303,7 +303,7 @@ async fn run_cluster(options: &LabOptions, state: &StateDir, record: &LabRecord)
     });
     let resolver = Resolver::start(state, binaries.clone());
     let mut control_planes = Vec::new();
-    if layout != Layout::OneCluster {
+    if layout != Layout::OneCluster && options.cluster.ca.is_none() {
         links::write_cas(state)?;
     }
     for (index, (state, _)) in clusters
@@ -420,8 +420,9 @@ async fn apply_built_in(
             .with_context(|| format!("built-in {name}"))?;
     }
     for (name, text) in manifests::multi_cluster(layout, cluster) {
+        let documents = options.cluster.adapt(manifests::documents(&text)?)?;
         objects
-            .apply(name, &text)
+            .apply(name, &linkerd::to_manifest(&documents))
             .await
             .with_context(|| format!("built-in {name}"))?;
     }

@@ -78,7 +78,12 @@ pub fn build(state: &StateDir, layout: Layout, primary: PrimaryCni) -> Result<()
         resolver(),
         routes,
     )?;
-    let (host, routes) = (Location::External, pods_of(Cluster::First));
+
+    let host = Location::External;
+    let mut routes = pods_of(Cluster::First);
+    if layout != Layout::OneCluster {
+        routes.push((Cluster::Second.load_balancer(0), Cluster::Second.node()));
+    }
     attach_host(state, &lab_netns, &host, "to-external", external(), routes)?;
     // `connect` needs a route to a load balancer or a Service. Their rules, or a ztunnel's, then replace the destination.
     let mut default_routes = vec![host, Location::ControlPlane(Cluster::First)];

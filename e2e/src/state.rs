@@ -67,7 +67,8 @@ impl StateDir {
     }
 
     /// The same directory, with the paths of another cluster.
-    pub(crate) fn for_cluster(&self, cluster: Cluster) -> Self {
+    #[must_use]
+    pub fn for_cluster(&self, cluster: Cluster) -> Self {
         Self {
             root: self.root.clone(),
             cluster,

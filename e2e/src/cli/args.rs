@@ -205,7 +205,7 @@ pub(super) struct UpArgs {
         long,
         value_enum,
         default_value = "one-cluster",
-        conflicts_with_all = ["once", "ipam", "ca", "ip_family"]
+        conflicts_with_all = ["once", "ipam"]
     )]
     pub(super) layout: Layout,
     /// Keep the cluster's objects in a real API server, with Kubernetes' controllers (installed on first use, or from KUBEBUILDER_ASSETS)

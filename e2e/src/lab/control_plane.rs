@@ -46,7 +46,10 @@ impl ControlPlane {
         if layout != Layout::OneCluster {
             environment.push(("AMBIENT_ENABLE_MULTI_NETWORK", "true".to_owned()));
             environment.push(("NETWORK", layout.network(state.cluster()).to_owned()));
-            environment.push(("CACERTS_DIR", state.ca().display().to_string()));
+            // With an API server, a CA that the user gave is in the Secret `cacerts`.
+            if state.ca().join("ca-key.pem").exists() {
+                environment.push(("CACERTS_DIR", state.ca().display().to_string()));
+            }
         }
         if linkerd == LinkerdSupport::On {
             environment.push((linkerd::ENABLED, "true".to_owned()));

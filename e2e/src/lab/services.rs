@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Cluster DNS records, kube-proxy rules and a load balancer, which make Services work outside the mesh, with or without
-//! an API server. The external host reaches only the first cluster's load balancer. If `ipam` runs, it replaces the
+//! an API server. The external host has the rules of the first cluster's load balancer. If `ipam` runs, it replaces the
 //! load balancer, and the external host sends its packets to the node that announces the address.
 //!
 //! ```text

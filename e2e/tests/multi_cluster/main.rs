@@ -13,8 +13,11 @@ mod endpoints;
 mod exposure;
 #[path = "../networks/fixture.rs"]
 mod fixture;
+mod istiod;
 #[path = "../networks/links.rs"]
 mod links;
+#[path = "../networks/passthrough.rs"]
+mod passthrough;
 #[path = "../networks/tunnels.rs"]
 mod tunnels;
 #[path = "../networks/waypoint_matrix.rs"]

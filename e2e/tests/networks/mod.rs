@@ -9,6 +9,7 @@ mod endpoints;
 mod exposure;
 mod fixture;
 mod links;
+mod passthrough;
 mod tunnels;
 mod waypoint_matrix;
 mod waypoints;
