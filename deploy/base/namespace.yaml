@@ -9,3 +9,5 @@ metadata:
     pod-security.kubernetes.io/enforce: privileged
     # Pods in this namespace stay out of the mesh, regardless of namespace selectors.
     istio.io/dataplane-mode: none
+    # Linkerd's webhooks skip this namespace, so that the control plane can start while they are down.
+    config.linkerd.io/admission-webhooks: disabled

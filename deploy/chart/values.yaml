@@ -51,8 +51,9 @@ linkerd:
   enabled: false
   # Whether `linkerd.io/inject` enrols new pods in the ambient mesh. The injector then adds no sidecar.
   injectEnrols: false
-  # The values that Linkerd was installed with. Each defaults to Linkerd's own default.
+  # Linkerd's namespace, if it is not `linkerd`.
   namespace: ""
+  # Each of the following replaces a value in Linkerd's ConfigMap linkerd-config. `ambient check` fails if it is weaker.
   # identityTrustDomain
   trustDomain: ""
   # proxy.defaultInboundPolicy

@@ -22,6 +22,15 @@ rules:
 - apiGroups: [""]
   resources: [namespaces]
   verbs: [get]
+# The caBundle of the webhooks follows Linkerd's trust anchors.
+- apiGroups: [admissionregistration.k8s.io]
+  resources: [mutatingwebhookconfigurations]
+  resourceNames: [culvert-linkerd-injector, linkerd-proxy-injector-webhook-config]
+  verbs: [get, patch]
+- apiGroups: [admissionregistration.k8s.io]
+  resources: [validatingwebhookconfigurations]
+  resourceNames: [culvert-linkerd-validator]
+  verbs: [get, patch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -73,7 +82,7 @@ spec:
     - {protocol: TCP, port: l5d-policy}
     - {protocol: TCP, port: linkerd-inject}
 ---
-# takeover.yaml points Linkerd's names at these Services. Each has one port, because a sidecar takes the port from any SRV
+# The takeover points Linkerd's names at these Services. Each has one port, because a sidecar takes the port from any SRV
 # record of the name.
 apiVersion: v1
 kind: Service

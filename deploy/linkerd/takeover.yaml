@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 # Points the names by which sidecars find Linkerd's control plane at istiod-lite. It replaces three of Linkerd's Services, so
-# neither the chart nor the component installs it: docs/guides/migrating-from-linkerd.md says when to apply it.
+# neither the chart nor the component installs it. `ambient migrate linkerd takeover` makes the same change, with the others that it needs.
 # Edit it if Linkerd's namespace or the cluster's DNS domain is not the default.
 apiVersion: v1
 kind: Service

@@ -53,7 +53,7 @@ pub(crate) fn debug(
     let (dump_state, policy_state) = (state.clone(), state.clone());
     let cluster_state = state.clone();
     let routes = match state.linkerd.clone() {
-        Some(discovery) => monitoring.get("/debug/linkerd", move |_| json(&discovery.report())),
+        Some(linkerd) => monitoring.get("/debug/linkerd", move |_| json(&linkerd.report())),
         None => monitoring,
     };
     routes
@@ -97,9 +97,9 @@ fn config_dump(state: &SharedState, request: &AdminRequest) -> AdminResponse {
     };
     let mut dump: BTreeMap<&str, BTreeMap<String, Entry<Value>>> = BTreeMap::new();
     for (kind, name, entry) in resources {
-        let resource = describe::resource(kind, &entry.body)
+        let resource = describe::resource(kind, entry.body())
             .unwrap_or_else(|error| object!({ "undecodable": error.to_string() }));
-        let version = entry.version.public(kind, &entry.body);
+        let version = entry.version.public(kind, entry.body());
         dump.entry(kind.label())
             .or_default()
             .insert(name, Entry { version, resource });

@@ -1,19 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Startup: builds the control plane's components and wires them together.
 
+mod prepare;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context as _;
-use ca::authenticate::claims::ExpectedClaims;
-use ca::authenticate::review::TokenReviewer;
-use ca::authenticate::{JwksAuthenticator, NodeAuthorizer, TokenSource};
-use ca::signing::CaMaterial;
-use ca::{CaSource, ReloadableCa, SecretPoller, signing};
+use ca::ReloadableCa;
+use ca::authenticate::NodeAuthorizer;
 use model::deployment::{Reconciler, WaypointSettings};
-use model::index::{Index, IngressSupport, Startup};
-use model::installation::Installation;
+use model::index::IngressSupport;
 use multicluster::RemoteClusters;
 use ops::health::Readiness;
 use ops::metrics::Metrics;
@@ -26,6 +24,8 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tonic::transport::Server;
 
+use self::prepare::{choose_defaults, load_revocations, new_index, open_ca_source, open_tokens};
+use crate::backend::ClusterBackend;
 use crate::certificates::authenticator::Authenticator;
 use crate::certificates::reconciler::{CaContext, CaReconciler};
 use crate::certificates::replica_sync;
@@ -33,10 +33,9 @@ use crate::certificates::service::CaService;
 use crate::clusters::copies::CopyKeeper;
 use crate::clusters::offers::Offers;
 use crate::clusters::remote::OwnCluster;
-use crate::clusters::source::ClusterBackend;
 use crate::clusters::stored::InputWriter;
 use crate::clusters::{Controller, SharedState, Sources};
-use crate::config::{CaConfig, Config, LinkerdAddresses, TokenVerifier};
+use crate::config::{Config, LinkerdAddresses};
 use crate::controllers::istiod_detector::IstiodDetector;
 use crate::controllers::jwks::{self, JwksFetcher};
 use crate::controllers::leader::Leadership;
@@ -44,7 +43,6 @@ use crate::controllers::plugin_sync::PluginSync;
 use crate::controllers::root_configmaps::{REVOCATION_LISTS, ROOTS};
 use crate::controllers::status::StatusSink;
 use crate::controllers::{gateways, root_configmaps};
-use crate::first_release::FirstRelease;
 use crate::inputs::UnknownInputs;
 use crate::inputs::exchange::CopyExchange;
 use crate::inputs::storage::{Location, Validity};
@@ -116,6 +114,7 @@ pub async fn start(
         }
     };
     choose_defaults(&mut config, &cluster, &deployed).await;
+    let linkerd_values = Box::pin(linkerd::values::follow(&mut config, &cluster, &drain)).await?;
     let validity = Validity {
         max_age: config.stored_max_age,
         valid_from: cluster
@@ -166,11 +165,14 @@ pub async fn start(
         config.modules.namespace_bytes,
     );
     let index = Arc::new(RwLock::new(index));
-    let has_sidecars = config.installation.linkerd.is_some();
     let (offers, offered) = Offers::new();
     let (copies, returned) = CopyExchange::new();
     let state = SharedState {
-        linkerd: has_sidecars.then(|| linkerd_api::Discovery::start(&index, drain.clone())),
+        linkerd: linkerd_values.map(|installed| linkerd::Support {
+            discovery: linkerd_api::Discovery::start(&index, drain.clone()),
+            installed,
+            webhook_problems: Arc::default(),
+        }),
         index,
         xds_cache,
         source_problems: Arc::default(),
@@ -261,8 +263,9 @@ pub async fn start(
         cluster_id: config.mesh.cluster_id.as_str().into(),
     };
     let serving_cert = ServingCertResolver::empty();
-    let injector = crate::injector::start(
+    let injector = linkerd::webhook::start(
         &config,
+        state.linkerd.as_ref(),
         &ca_context,
         cluster.client(),
         &serving_cert,
@@ -369,8 +372,8 @@ pub async fn start(
                     domain: domain.clone(),
                     ca: ca_context.clone(),
                     tokens: open_tokens(&config.tokens.verifier, &audiences, &cluster)?,
-                    destination: sidecars.destination_routes(),
-                    policy: sidecars.policy_routes(),
+                    destination: sidecars.discovery.destination_routes(),
+                    policy: sidecars.discovery.policy_routes(),
                 };
                 apis.bind(config.linkerd_apis, &server, &drain)
             });
@@ -443,36 +446,6 @@ impl ServerHandle {
     }
 }
 
-/// Reads the mesh configuration and creates the empty index. Copies its trust domain into `config` unless one is set
-/// explicitly.
-async fn new_index(
-    config: &mut Config,
-    cluster: &ClusterBackend,
-    last_valid: impl Fn() -> Option<String>,
-) -> anyhow::Result<Index> {
-    let installation = config.installation.clone();
-    let mesh_config = cluster
-        .mesh_config(&installation, &config.ca.state_dir, last_valid)
-        .await?;
-    if let Some(domain) = &mesh_config.settings.trust_domain
-        && !config.trust_domain_is_set
-    {
-        tracing::info!(trust_domain = %domain, "using the trust domain of the mesh configuration");
-        config.mesh.trust_domain = domain.clone();
-    }
-    let index = Index::new(config.mesh.clone()).with_revisions(config.revisions.clone());
-    let index = index.with_multi_cluster(config.multi_cluster);
-    let index = match config.ingress {
-        true => index,
-        false => index.without_ingress(),
-    };
-    Ok(index.with_startup(Startup {
-        installation,
-        config: mesh_config,
-        multi_root: config.multi_root,
-    }))
-}
-
 /// Modules are fetched with the roots and the address guard of JWKS.
 fn start_modules(
     config: &Config,
@@ -491,123 +464,8 @@ fn start_modules(
     task::spawn("module fetcher", running);
 }
 
-/// Decides the settings that are `auto`. An upgraded installation keeps its earlier behaviour.
-async fn choose_defaults(config: &mut Config, cluster: &ClusterBackend, deployed: &Installation) {
-    // A state directory is marked in any case, so that the settings can be removed later.
-    let first_release = if config.kubernetes_ingress.is_none() || cluster.client().is_none() {
-        cluster.first_release(deployed, &config.ca).await
-    } else if config.multi_cluster && config.single_waypoint.is_none() {
-        cluster
-            .first_release_by_lease(deployed)
-            .await
-            .unwrap_or(FirstRelease::Earlier)
-    } else {
-        FirstRelease::This
-    };
-    let is_upgraded = first_release == FirstRelease::Earlier;
-
-    if is_upgraded && config.kubernetes_ingress.is_none() {
-        tracing::info!(
-            "Ingresses are not served in an upgraded installation without ENABLE_KUBERNETES_INGRESS=true"
-        );
-        config.kubernetes_ingress = Some(false);
-    }
-    if is_upgraded && config.multi_cluster && config.single_waypoint.is_none() {
-        tracing::info!(
-            "requests across networks pass both clusters' waypoints in an upgraded installation without SINGLE_WAYPOINT=true"
-        );
-    }
-    config.installation.single_waypoint = config.single_waypoint.unwrap_or(!is_upgraded);
-}
-
 fn bind(address: SocketAddr) -> anyhow::Result<TcpListener> {
     ops::listen::bind(address).with_context(|| format!("cannot listen on {address}"))
-}
-
-/// Opens the CA's storage: the `--cacerts` directory if set, else Linkerd's issuer while Linkerd support is on, else a
-/// Secret in the cluster, else the state directory.
-async fn open_ca_source(
-    config: &Config,
-    cluster: &ClusterBackend,
-) -> anyhow::Result<(CaSource, CaMaterial)> {
-    let CaConfig {
-        state_dir: state,
-        cacerts,
-        ..
-    } = &config.ca;
-    if let (None, Some(settings)) = (cacerts, &config.installation.linkerd) {
-        return linkerd::open_issuer(config, cluster, &settings.namespace).await;
-    }
-    let trust_domain = &config.mesh.trust_domain;
-    Ok(match (cacerts, cluster.client()) {
-        (Some(directory), _) => CaSource::directory(directory.clone())?,
-        (None, Some(client)) => {
-            let namespace = &config.installation.namespace;
-            let secrets = SecretPoller::new(client, namespace, trust_domain.clone());
-            CaSource::secrets(secrets, config.poll_interval).await
-        }
-        (None, None) => {
-            let now = SystemTime::now();
-            CaSource::directory(signing::open_or_create(state, trust_domain, now)?)?
-        }
-    })
-}
-
-/// Loads the CA's revocation lists. If they are invalid, those that were last distributed stay in force.
-async fn load_revocations(
-    config: &Config,
-    cluster: &ClusterBackend,
-    ca: &ReloadableCa,
-    material: &CaMaterial,
-) {
-    let Some(path) = config.ca.crl_path() else {
-        return;
-    };
-    ca.revocations().load(material);
-    if ca.revocations().pem().is_some() {
-        return;
-    }
-
-    let distributed = match cluster.client() {
-        None => std::fs::read_to_string(path).ok(),
-        Some(client) => {
-            let map = api_reads::read(
-                &config.installation,
-                &client,
-                "configmaps",
-                REVOCATION_LISTS.name,
-            )
-            .await;
-            map.and_then(|map| Some(map["data"][REVOCATION_LISTS.key].as_str()?.to_owned()))
-        }
-    };
-    if let Some(pem) = distributed {
-        ca.revocations().restore(&pem);
-    }
-}
-
-fn open_tokens(
-    verifier: &TokenVerifier,
-    audiences: &[String],
-    cluster: &ClusterBackend,
-) -> anyhow::Result<TokenSource> {
-    match verifier {
-        TokenVerifier::TokenReview => {
-            let client = cluster
-                .client()
-                .context("TokenReview requires an API server")?;
-            let reviewer = TokenReviewer::new(client, audiences.to_vec());
-            Ok(TokenSource::TokenReview(reviewer))
-        }
-        TokenVerifier::Jwks { jwks, issuer } => {
-            let expected = ExpectedClaims {
-                issuer: issuer.clone(),
-                audiences: audiences.to_vec(),
-                leeway: ExpectedClaims::DEFAULT_LEEWAY,
-            };
-            Ok(TokenSource::Jwks(JwksAuthenticator::open(jwks, expected)?))
-        }
-    }
 }
 
 fn spawn_expiry(metrics: Metrics) {

@@ -10,7 +10,6 @@ mod dropped;
 mod fetched;
 pub(crate) mod offers;
 pub mod remote;
-pub mod source;
 pub(crate) mod stored;
 mod values;
 
@@ -80,8 +79,8 @@ pub struct SharedState {
     pub own_cluster: Arc<remote::OwnCluster>,
     /// The state of the remote clusters. None while multi-cluster support is off.
     pub remotes: Option<Clusters>,
-    /// The answers for Linkerd's sidecars. None while Linkerd support is off.
-    pub linkerd: Option<linkerd_api::Discovery>,
+    /// None while Linkerd support is off.
+    pub(crate) linkerd: Option<crate::linkerd::Support>,
     pub(crate) status_queue: Arc<StatusQueue>,
     pub(crate) modules: Arc<Modules>,
     pub(crate) unknown_inputs: Arc<UnknownInputs>,
@@ -214,8 +213,8 @@ impl Controller {
             waypoint_services = counts[2],
             "initial cluster sync complete"
         );
-        if let Some(discovery) = &self.state.linkerd {
-            discovery.set_synced();
+        if let Some(linkerd) = &self.state.linkerd {
+            linkerd.discovery.set_synced();
         }
         ready.ready();
         synced.notify_one();
@@ -267,6 +266,9 @@ impl Controller {
                     if self.serving_istiod.take_if(|istiod| !istiod.presence().is_live()).is_some() {
                         let changes = self.state.index.write().serve_ingresses();
                         let changes = self.fetched.with_new(changes).await;
+                        self.publish_changes(changes);
+                    }
+                    if let Some(changes) = self.state.linkerd.as_ref().and_then(|linkerd| linkerd.update(&self.state.index)) {
                         self.publish_changes(changes);
                     }
                     self.check_mixed_ztunnels(&mut mixed_checked);
@@ -338,10 +340,10 @@ impl Controller {
         let mut index = self.state.index.write();
         let changes = match &self.state.linkerd {
             None => index.apply(events),
-            Some(discovery) => {
+            Some(linkerd) => {
                 let mut changed = linkerd_api::Changed::default();
                 let changes = index.apply(events.into_iter().inspect(|event| changed.add(event)));
-                discovery.notify(changed);
+                linkerd.discovery.notify(changed);
                 changes
             }
         };

@@ -37,6 +37,8 @@ pub struct Config {
     pub monitoring: SocketAddr,
     /// Addresses of the APIs for Linkerd's sidecars, used while Linkerd support is on.
     pub linkerd_apis: LinkerdAddresses,
+    /// Those of Linkerd's settings that are given explicitly.
+    pub linkerd_overrides: LinkerdOverrides,
     /// Address of the injector webhook, used while Linkerd support is on.
     pub linkerd_injector: SocketAddr,
     /// The control plane's revision, then its tags. Never empty.
@@ -115,6 +117,17 @@ pub enum SourceConfig {
     Directory(PathBuf),
     /// An API server, reached with this kubeconfig or else with the in-cluster configuration.
     Kubernetes(Option<PathBuf>),
+}
+
+/// Settings that replace Linkerd's own values.
+#[derive(Debug, Clone, Default)]
+pub struct LinkerdOverrides {
+    pub trust_domain: Option<String>,
+    pub default_policy: Option<linkerd_policy::DefaultPolicy>,
+    pub cluster_networks: Option<Vec<ipnet::IpNet>>,
+    pub opaque_ports: Option<Vec<std::ops::RangeInclusive<u16>>>,
+    /// `None` for `auto`.
+    pub preserves_requests: Option<bool>,
 }
 
 /// The addresses of the APIs for Linkerd's sidecars.
@@ -205,6 +218,10 @@ impl Config {
             listen: reader.parse("LISTEN_ADDRESS"),
             admin: reader.parse("ADMIN_ADDRESS"),
             monitoring: reader.parse("MONITORING_ADDRESS"),
+            linkerd_overrides: linkerd_overrides(
+                &mut reader,
+                installation.linkerd.clone().unwrap_or_default(),
+            ),
             linkerd_apis: linkerd_apis(&mut reader),
             linkerd_injector: reader.parse("LINKERD_INJECTOR_ADDRESS"),
             takeover_delay: duration(&mut reader, "ISTIOD_TAKEOVER_DELAY"),
@@ -339,8 +356,24 @@ fn linkerd(reader: &mut Reader<'_>) -> Option<linkerd_policy::Settings> {
         cluster_networks: list(reader, "LINKERD_CLUSTER_NETWORKS", None),
         opaque_ports: reader.value("LINKERD_OPAQUE_PORTS", linkerd_policy::parse_ports),
         inject_enrols: reader.parse("LINKERD_INJECT_ENROLS"),
+        ..linkerd_policy::Settings::default()
     };
     reader.select_by_bool("LINKERD_ENABLED", Some(settings), None)
+}
+
+fn linkerd_overrides(reader: &mut Reader<'_>, read: linkerd_policy::Settings) -> LinkerdOverrides {
+    let preserves_requests = reader
+        .parse::<String>("LINKERD_PRESERVE_REQUESTS")
+        .parse()
+        .ok();
+    let mut is_set = |name| reader.optional::<String>(name).is_some();
+    LinkerdOverrides {
+        trust_domain: is_set("LINKERD_TRUST_DOMAIN").then_some(read.trust_domain),
+        default_policy: is_set("LINKERD_DEFAULT_INBOUND_POLICY").then_some(read.default_policy),
+        cluster_networks: is_set("LINKERD_CLUSTER_NETWORKS").then_some(read.cluster_networks),
+        opaque_ports: is_set("LINKERD_OPAQUE_PORTS").then_some(read.opaque_ports),
+        preserves_requests,
+    }
 }
 
 fn linkerd_apis(reader: &mut Reader<'_>) -> LinkerdAddresses {

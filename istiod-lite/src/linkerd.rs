@@ -1,6 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Startup of Linkerd support: opens Linkerd's issuer as the CA, and runs the listeners of the sidecars' APIs.
 
+mod ca_bundle;
+pub(crate) mod values;
+pub(crate) mod webhook;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,15 +16,19 @@ use ca::signing::{Ca, CaMaterial};
 use ca::{CaSource, LinkerdObjects, SecretPoller};
 use cluster::Directory;
 use futures_util::future::try_join_all;
-use linkerd_api::{Client, IdentityService, ServerTls};
+use linkerd_api::{Client, Discovery, IdentityService, ServerTls};
 use ops::shutdown::DrainSignal;
+use parking_lot::Mutex;
 use spiffe::LinkerdDomain;
+use tokio::sync::watch;
+use tokio_stream::StreamExt as _;
 use tonic::service::{InterceptorLayer, Routes};
 use tonic::transport::Server;
+use tonic::transport::server::Connected as _;
 
 use crate::api_reads;
+use crate::backend::ClusterBackend;
 use crate::certificates::reconciler::CaContext;
-use crate::clusters::source::ClusterBackend;
 use crate::config::{Config, LinkerdAddresses};
 use crate::controllers::root_configmaps;
 use crate::serving::{self, ListenerLimits, TlsPeer};
@@ -33,6 +41,42 @@ const MAX_IDENTITY_STREAMS: u32 = 4;
 const MAX_CONNECTION_AGE: Duration = Duration::from_secs(35 * 60);
 /// Longer than the hour after which a sidecar replaces each stream.
 const MAX_CONNECTION_AGE_GRACE: Duration = Duration::from_secs(65 * 60);
+
+/// The shared state of Linkerd support.
+#[derive(Debug, Clone)]
+pub(crate) struct Support {
+    /// The answers for sidecars.
+    pub(crate) discovery: Discovery,
+    pub(crate) installed: watch::Receiver<values::Installed>,
+    pub(crate) webhook_problems: Arc<Mutex<Vec<String>>>,
+}
+
+impl Support {
+    pub(crate) fn report(&self) -> admin_api::istiod::Linkerd {
+        let installed = self.installed.borrow();
+        admin_api::istiod::Linkerd {
+            default_policy: installed.settings.default_policy.to_string(),
+            preserves_requests: Some(installed.settings.preserves_requests),
+            problems: [&installed.problems[..], &self.webhook_problems.lock()].concat(),
+            ..self.discovery.report()
+        }
+    }
+
+    /// Applies the settings to the index, if they have changed.
+    pub(crate) fn update(
+        &self,
+        index: &parking_lot::RwLock<model::index::Index>,
+    ) -> Option<model::index::Changes> {
+        let settings = self.installed.borrow().settings.clone();
+        if index.read().linkerd() == Some(&settings) {
+            return None;
+        }
+
+        let changes = index.write().set_linkerd_defaults(&settings);
+        self.discovery.notify(linkerd_api::Changed::everything());
+        Some(changes)
+    }
+}
 
 /// The domain of Linkerd's names, if Linkerd support is on.
 pub(crate) fn domain(config: &Config) -> anyhow::Result<Option<LinkerdDomain>> {
@@ -129,11 +173,13 @@ impl Apis {
             policy,
         } = self;
         let tls = ServerTls::new(&ca.ca, &domain)?;
+        let index = Arc::clone(&ca.index);
         let identity = IdentityService {
             ca: Arc::clone(&ca.ca),
             tokens,
             authorize: Box::new(move |caller| ca.own_identity(caller)),
         };
+        let identity_tls = Arc::clone(&tls.identity);
         let mut servers = Vec::new();
         let mut serve = |address: SocketAddr, tls: &Arc<_>, max_streams: u32, routes: Routes| {
             let listener = ops::listen::bind(address);
@@ -146,6 +192,21 @@ impl Apis {
                 drain.clone(),
                 ListenerLimits::default(),
             );
+
+            // A proxy keeps its connection. If it is refused here, it connects again, and by then has a certificate.
+            let (index, admits_all) = (Arc::clone(&index), Arc::ptr_eq(tls, &identity_tls));
+            let incoming = incoming.filter(move |connection| {
+                let Ok(TlsPeer { address, certificates }) = connection.as_ref().map(|connection| connection.connect_info()) else {
+                    return true;
+                };
+                let is_known = admits_all || !certificates.is_empty() || index.read().linkerd_proxy_namespace(address.0.ip()).is_some();
+                if !is_known {
+                    metrics::counter!("culvert_xds_handshake_failures_total", "reason" => "no_certificate").increment(1);
+                    tracing::debug!(peer = %address.0, "closing a connection that has neither a certificate nor a proxy's address");
+                }
+                is_known
+            });
+
             let (domain, drain) = (domain.clone(), drain.clone());
             let server = server
                 .clone()
@@ -171,16 +232,11 @@ impl Apis {
             )?,
             destination: serve(
                 addresses.destination,
-                &tls.discovery,
+                &tls.destination,
                 MAX_DISCOVERY_STREAMS,
                 destination,
             )?,
-            policy: serve(
-                addresses.policy,
-                &tls.discovery,
-                MAX_DISCOVERY_STREAMS,
-                policy,
-            )?,
+            policy: serve(addresses.policy, &tls.policy, MAX_DISCOVERY_STREAMS, policy)?,
         };
         tracing::info!(identity = %bound.identity, destination = %bound.destination, policy = %bound.policy, "serving Linkerd sidecars");
         Ok((bound, async move {
@@ -195,7 +251,9 @@ impl Apis {
 /// Adds the identity of the client's certificate, which the handshake has verified.
 fn identify(mut request: tonic::Request<()>, domain: &LinkerdDomain) -> tonic::Request<()> {
     let peer = request.extensions().get::<TlsPeer>();
-    if let Some(client) = peer.and_then(|peer| Client::of(&peer.certificates, domain)) {
+    if let Some(client) =
+        peer.map(|peer| Client::of(&peer.certificates, peer.address.0.ip(), domain))
+    {
         request.extensions_mut().insert(client);
     }
     request

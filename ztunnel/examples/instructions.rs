@@ -189,6 +189,7 @@ fn authorizations(times: usize) {
 /// Records connections from eight clients in turn in a pod's access history.
 fn access_history(times: usize) {
     let from_client = |client: u8| InboundAttributes {
+        is_sent_to_waypoint: false,
         source_ip: [10, 1, 0, client].into(),
         identity: Some(
             format!("spiffe://cluster.local/ns/shop/sa/account-{client}")

@@ -16,6 +16,7 @@ pub(crate) mod dns;
 pub(crate) mod dry_run;
 pub(crate) mod inbound;
 mod linkerd;
+mod open_routes;
 pub(crate) mod outbound;
 pub(crate) mod passthrough;
 pub(crate) mod relay;

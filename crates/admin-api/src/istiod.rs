@@ -11,6 +11,22 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+/// `/debug/linkerd`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Linkerd {
+    /// The number of sidecars' open streams, by API.
+    pub streams: BTreeMap<String, usize>,
+    /// The number of clients that have one.
+    pub identities: usize,
+    /// The number of distinct queries.
+    pub queries: usize,
+    pub default_policy: String,
+    pub preserves_requests: Option<bool>,
+    /// Settings that are weaker than Linkerd's or out of date, and webhook configurations that cannot be updated.
+    pub problems: Vec<String>,
+}
+
 /// `/debug/problems`. An object is named as in `Service shop/web`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]

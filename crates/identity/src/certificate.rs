@@ -422,7 +422,7 @@ pub(crate) fn uri_sans<'a>(certificate: &'a X509Certificate<'_>) -> impl Iterato
     })
 }
 
-fn dns_sans<'a>(certificate: &'a X509Certificate<'_>) -> impl Iterator<Item = &'a str> {
+pub(crate) fn dns_sans<'a>(certificate: &'a X509Certificate<'_>) -> impl Iterator<Item = &'a str> {
     sans(certificate).filter_map(|name| match name {
         GeneralName::DNSName(name) => Some(*name),
         _ => None,

@@ -249,7 +249,10 @@ impl Documents {
         };
         if let Some(items) = parse::list_items(node, kind) {
             let item_kind = kind.strip_suffix("List").filter(|kind| !kind.is_empty());
-            for item in items {
+            for item in items
+                .iter()
+                .filter(|item| !matches!(item.value, tree::Value::Null))
+            {
                 self.add_node(file, offset, item, item_kind.map(|kind| [version, kind]));
             }
             return;

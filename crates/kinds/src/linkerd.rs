@@ -45,3 +45,16 @@ macro_rules! resource {
 }
 
 use resource;
+
+/// The webhook configurations that `ambient migrate linkerd takeover` creates, and the control plane keeps current.
+pub mod webhooks {
+    pub const INJECTOR: &str = "culvert-linkerd-injector";
+    pub const VALIDATOR: &str = "culvert-linkerd-validator";
+    /// Linkerd's own. A takeover by hand points it at the control plane.
+    pub const LINKERD_INJECTOR: &str = "linkerd-proxy-injector-webhook-config";
+
+    pub const VALIDATE_PATH: &str = "/validate";
+    /// Rejects every object with [`PROBE_ANSWER`].
+    pub const PROBE_PATH: &str = "/probe";
+    pub const PROBE_ANSWER: &str = "the webhook is reachable";
+}

@@ -416,6 +416,15 @@ async fn open_transport(
         UpstreamTransport::Linkerd(sidecar) => {
             let payload = match version {
                 _ if resolved.tls.is_some() || resolved.proxy_header.is_some() => Payload::Opaque,
+                Some(_)
+                    if sidecar.relays_for(
+                        &proxy.local.namespace,
+                        &proxy.local.gateway,
+                        to.port(),
+                    ) =>
+                {
+                    Payload::Opaque
+                }
                 Some(HttpVersion::Http1) => Payload::Http(SessionProtocol::Http1),
                 Some(HttpVersion::Http2) => Payload::Http(SessionProtocol::Http2),
                 None => Payload::Unknown,

@@ -140,6 +140,46 @@ impl Destination {
         }
     }
 
+    /// A port of the workload that has connected from `address` with `identity`.
+    ///
+    /// # Errors
+    /// If there is no such workload, or this waypoint serves neither it nor one of its services.
+    pub fn of_sender(
+        xds: &XdsState,
+        local: &LocalInfo,
+        identity: &SpiffeId,
+        address: SocketAddr,
+    ) -> Result<Self, UnservedError> {
+        let mesh = &xds.mesh;
+        let pod = own_workload(mesh, local)?;
+        let address = SocketAddr::new(address.ip().to_canonical(), address.port());
+        let workload = mesh.workload_by_ip(&local.network, address.ip());
+        let workload = workload
+            .filter(|workload| workload.identity == *identity)
+            .ok_or(UnservedError::UnknownAddress(address))?;
+
+        let keys = workload
+            .services
+            .iter()
+            .map(|membership| &membership.service);
+        let mut services = keys.filter_map(|key| mesh.service(&key.namespace, &key.hostname));
+        if !services.any(|service| is_bound(mesh, service, pod))
+            && !workload
+                .waypoint
+                .iter()
+                .any(|waypoint| points_to(mesh, waypoint, pod))
+        {
+            return Err(UnservedError::NotBound {
+                destination: format!("workload {}", workload.uid),
+                waypoint: format!("{}/{}", local.namespace, local.gateway),
+            });
+        }
+        Ok(Self::Workload {
+            workload: Arc::clone(workload),
+            address,
+        })
+    }
+
     /// The service, unless the destination is a workload or a listener.
     pub fn service(&self) -> Option<&Arc<Service>> {
         match self {

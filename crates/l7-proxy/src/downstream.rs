@@ -11,7 +11,7 @@ use hbone::wire::{Authority, Baggage, TraceParent};
 use http::HeaderValue;
 use ops::workers::WorkerId;
 use proxy_core::telemetry::WorkloadLabels;
-use spiffe::SpiffeId;
+use spiffe::{LinkerdDomain, SpiffeId};
 use tokio::sync::Notify;
 
 pub use self::transport::Transport;
@@ -22,6 +22,7 @@ use crate::policy::ConnectionAttrs;
 use crate::policy::tracker::TrackedConnection;
 use crate::proxy::Proxy;
 use crate::request_history::ServiceHistory;
+use crate::state::own_workload;
 use crate::telemetry::ConnectionInfo;
 
 /// A client connection, as a listener describes it.
@@ -124,6 +125,8 @@ pub(crate) struct DownstreamConnection {
     /// Computed once, because each request needs it.
     pub(crate) info: ConnectionInfo,
     client_headers: OnceLock<ClientHeaders>,
+    /// `None` while Linkerd support is off.
+    pub(crate) linkerd_client: Option<Box<LinkerdClient>>,
     is_retired: AtomicBool,
     pub(crate) retired: Notify,
 }
@@ -135,6 +138,29 @@ pub(crate) struct ClientHeaders {
     pub(crate) ip: IpAddr,
     /// `ip` as a header value.
     pub(crate) address: HeaderValue,
+}
+
+/// A client, as an application behind Linkerd expects it in `l5d-client-id`.
+pub(crate) struct LinkerdClient {
+    /// Its Linkerd name, or its SPIFFE ID if it has no such name. `None` if it has no identity.
+    pub(crate) id: Option<HeaderValue>,
+}
+
+impl LinkerdClient {
+    fn of(proxy: &Proxy, peer: &DownstreamPeer) -> Option<Box<Self>> {
+        let xds = proxy.state.read();
+        let linkerd = own_workload(&xds.mesh, &proxy.local)
+            .ok()?
+            .linkerd
+            .as_ref()?;
+        let domain = LinkerdDomain::from_pair(&linkerd.server_name, &proxy.local.identity);
+
+        let id = peer.identity.as_ref().and_then(|client| {
+            let name = domain.and_then(|domain| domain.name(client));
+            HeaderValue::try_from(name.unwrap_or_else(|| client.to_string())).ok()
+        });
+        Some(Box::new(Self { id }))
+    }
 }
 
 impl DownstreamConnection {
@@ -160,6 +186,7 @@ impl DownstreamConnection {
         let history = service.and_then(|service| proxy.history.for_service(&service.key()));
         Self {
             info: peer.connection_info(),
+            linkerd_client: LinkerdClient::of(&proxy, &peer),
             proxy,
             peer,
             destination,

@@ -94,6 +94,12 @@ pub enum Failure {
     /// The route's rate limit is exceeded.
     #[error("rate limit of {0} exceeded")]
     RateLimited(Arc<str>),
+    /// A route of the endpoint's Linkerd Server answers in its place.
+    #[error("redirected")]
+    Redirected {
+        status: StatusCode,
+        location: http::HeaderValue,
+    },
     /// Routing selected no usable backend.
     #[error("{reason}")]
     Routing { flag: Flag, reason: Arc<str> },
@@ -345,7 +351,7 @@ impl Failure {
             Self::UpstreamReset(_) | Self::Http { .. } => Flag::UpstreamConnectionTermination,
             Self::ClientGone(_) => Flag::DownstreamConnectionTermination,
             Self::Plugin { fault, .. } => fault.flag(),
-            Self::Drained => Flag::None,
+            Self::Drained | Self::Redirected { .. } => Flag::None,
         }
     }
 
@@ -371,6 +377,7 @@ impl Failure {
             | Self::ClientHttp(_)
             | Self::ClientTls(_) => StatusCode::BAD_REQUEST,
             Self::BodyTooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
+            Self::Redirected { status, .. } => *status,
             Self::RateLimited(_) => StatusCode::TOO_MANY_REQUESTS,
             Self::Timeout => StatusCode::GATEWAY_TIMEOUT,
             Self::Plugin { fault, .. } => fault.status(),

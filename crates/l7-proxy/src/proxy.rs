@@ -24,7 +24,7 @@ use crate::plugin::Plugins;
 use crate::policy;
 use crate::policy::inbound::InboundCaller;
 use crate::policy::tracker::ConnectionTracker;
-use crate::policy::{ConnectionVerdict, EffectivePolicies};
+use crate::policy::{ConnectionAttrs, ConnectionVerdict, EffectivePolicies};
 use crate::proxy::protocol_cache::ProtocolCache;
 use crate::quota::Quota;
 use crate::request_history::RequestHistory;
@@ -136,6 +136,11 @@ impl Proxy {
     /// Authorizes the open connections again, closes the denied ones and returns their count. HTTP requests are
     /// authorized individually, and not again here.
     pub fn reauthorize_connections(&self) -> usize {
+        self.reauthorize_matching(|_| true)
+    }
+
+    /// Like [`Self::reauthorize_connections`], for some of the connections.
+    pub fn reauthorize_matching(&self, matches: fn(&ConnectionAttrs) -> bool) -> usize {
         let xds = self.state.read();
         // If the control plane briefly removes this pod, open connections stay; only new ones are rejected.
         let Ok(pod) = own_workload(&xds.mesh, &self.local) else {
@@ -147,6 +152,9 @@ impl Proxy {
             .is_none()
             .then(|| xds.mesh.policies_referenced_by(pod));
         self.connections.reauthorize(|attrs, kind| {
+            if !matches(attrs) {
+                return ConnectionVerdict::Allowed;
+            }
             let verdict = policies
                 .as_ref()
                 .map_or(ConnectionVerdict::Allowed, |policies| {

@@ -326,6 +326,9 @@ pub fn join_cookies(headers: &mut HeaderMap) {
 /// The client's identity, as authenticated by its tunnel. Only the waypoint writes this header.
 pub const CLIENT_CERT: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
 
+/// Linkerd's name of the verified caller.
+pub const LINKERD_CLIENT_ID: HeaderName = HeaderName::from_static("l5d-client-id");
+
 /// Whether servers in the CGI tradition (WSGI, PHP, Rack) read two names as one: they map both `-` and `_` to `_`.
 pub(crate) fn is_same_name(left: &HeaderName, right: &HeaderName) -> bool {
     let (left, right) = (left.as_str(), right.as_str());
@@ -357,6 +360,7 @@ pub fn replace_header(headers: &mut HeaderMap, name: HeaderName, value: HeaderVa
 pub fn sanitize_trailers(trailers: &mut HeaderMap, verified: &[HeaderName]) {
     let always = [
         CLIENT_CERT,
+        LINKERD_CLIENT_ID,
         HeaderName::from_static("x-forwarded-for"),
         HeaderName::from_static("x-forwarded-proto"),
         header::AUTHORIZATION,

@@ -99,12 +99,3 @@ pub(crate) fn parse_target(authority: &str) -> Result<Target, String> {
         _ => Err(format!("{authority:?} has no valid port")),
     }
 }
-
-/// The node that a sidecar's context token names. It only selects among endpoints, so it is not verified.
-pub(crate) fn client_node(token: &str) -> String {
-    let token: serde_json::Value = serde_json::from_str(token).unwrap_or_default();
-    let node = token["nodeName"]
-        .as_str()
-        .filter(|name| name.len() <= MAX_AUTHORITY);
-    node.unwrap_or_default().to_owned()
-}

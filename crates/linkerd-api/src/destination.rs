@@ -13,8 +13,9 @@ use model::index::linkerd::{Dependencies, Endpoints, ServiceTarget, Target};
 use parking_lot::RwLock;
 use tonic::{Request, Response, Status};
 
-use crate::convert::{client_node, parse_target};
-use crate::endpoint::{self, Location};
+use crate::client::Context;
+use crate::convert::parse_target;
+use crate::endpoint::{self, Sidecar};
 use crate::profile::ProfileQuery;
 use crate::streams::{Call, Responses, Streams};
 use crate::topics::{Query, Topics};
@@ -45,10 +46,23 @@ impl DestinationService {
         }
     }
 
-    fn locate(&self, request: &GetDestination) -> Location {
-        let node = client_node(&request.context_token);
-        let zone = self.index.read().zone_of(&node).to_owned();
-        Location { node, zone }
+    fn sidecar(&self, call: &Call, request: &GetDestination) -> Result<Sidecar, Status> {
+        let (context, index) = (Context::parse(&request.context_token), self.index.read());
+        let namespace = call.namespace(&context, &index)?;
+        let preserves_requests = index
+            .linkerd()
+            .is_some_and(|settings| settings.preserves_requests);
+
+        // A proxy that does not name itself has an unknown release. That of a machine is recent enough.
+        let is_named = !context.pod.is_empty() || !context.external_workload.is_empty();
+        Ok(Sidecar {
+            keeps_host: preserves_requests
+                && is_named
+                && index.linkerd_sends_server_names(&namespace, &context.pod),
+            zone: index.zone_of(&context.node).to_owned(),
+            node: context.node,
+            namespace,
+        })
     }
 
     fn service(&self, call: &Call, target: &Target) -> Result<ServiceTarget, Status> {
@@ -78,10 +92,11 @@ impl Destination for DestinationService {
         let call = self.streams.admit("endpoints", &request).await?;
         let request = request.get_ref();
         let target = parse_target(&request.path).map_err(|error| call.invalid(error))?;
+        let client = self.sidecar(&call, request)?;
         let subscription = self
             .endpoints
             .subscribe(self.service(&call, &target)?, &self.index);
-        let (client, mut sent) = (self.locate(request), None);
+        let mut sent = None;
         Ok(call.stream(subscription, move |answer| {
             let before = sent.replace(Arc::clone(&answer));
             endpoint::updates(before.as_deref(), (*answer).as_ref(), &client)
@@ -98,10 +113,11 @@ impl Destination for DestinationService {
         if let Target::Host(..) = target {
             self.service(&call, &target)?;
         }
+        let client = self.sidecar(&call, request)?;
         let query = ProfileQuery {
             target,
-            client_namespace: call.client.namespace().to_owned(),
-            client_zone: self.locate(request).zone,
+            client_namespace: client.namespace,
+            client_zone: client.zone,
         };
         let subscription = self.profiles.subscribe(query, &self.index);
         Ok(call.stream(subscription, |profile| vec![(*profile).clone()]))

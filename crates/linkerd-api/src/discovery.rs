@@ -10,7 +10,6 @@ use linkerd2_proxy_api::outbound::outbound_policies_server::OutboundPoliciesServ
 use model::index::Index;
 use ops::shutdown::DrainSignal;
 use parking_lot::{Mutex, RwLock};
-use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tonic::service::Routes;
 
@@ -74,7 +73,7 @@ impl Discovery {
     }
 
     /// The numbers of open streams, of their clients' identities, and of distinct queries.
-    pub fn report(&self) -> Value {
+    pub fn report(&self) -> admin_api::istiod::Linkerd {
         let Shared {
             destination,
             inbound,
@@ -86,7 +85,15 @@ impl Discovery {
             + destination.profiles.len()
             + inbound.topics.len()
             + outbound.topics.len();
-        json!({"streams": streams, "identities": identities, "queries": queries})
+        admin_api::istiod::Linkerd {
+            streams: streams
+                .into_iter()
+                .map(|(api, count)| (api.to_owned(), count))
+                .collect(),
+            identities,
+            queries,
+            ..Default::default()
+        }
     }
 }
 

@@ -20,25 +20,39 @@ const MAX_ENDPOINTS_PER_UPDATE: usize = 2000;
 /// Sidecars do not use the weight. This is the value that Linkerd sends.
 const WEIGHT: u32 = 10_000;
 
-/// Where a client runs. Empty if unknown.
+/// The client of a stream.
 #[derive(Debug, Default)]
-pub(crate) struct Location {
+pub(crate) struct Sidecar {
+    pub(crate) namespace: String,
+    /// Empty if unknown, like `zone`.
     pub(crate) node: String,
     pub(crate) zone: String,
+    /// Whether it names a service to its waypoint as the TLS server name. The other way, an authority override, replaces
+    /// the `Host` of its requests.
+    pub(crate) keeps_host: bool,
 }
 
-impl Location {
-    /// The endpoints that a client at this location uses.
+impl Sidecar {
+    /// The endpoints that it uses, by the address that it is given.
     fn select<'a>(&self, set: &'a Endpoints) -> BTreeMap<SocketAddr, &'a Endpoint> {
         let matching = |keep: &dyn Fn(&Endpoint) -> bool| -> BTreeMap<_, _> {
             let kept = set.endpoints.iter().filter(|endpoint| keep(endpoint));
-            kept.map(|endpoint| (endpoint.address, endpoint)).collect()
+            kept.map(|endpoint| (self.address_of(endpoint), endpoint))
+                .collect()
         };
         let on_node = |endpoint: &Endpoint| !self.node.is_empty() && endpoint.node == self.node;
         let in_zone = |endpoint: &Endpoint| !self.zone.is_empty() && endpoint.zone == self.zone;
+        let is_hinted = |endpoint: &Endpoint| endpoint.for_zones.contains(&self.zone);
+
+        // As in kube-proxy, hints count only if every endpoint has one.
+        let has_hints = set
+            .endpoints
+            .iter()
+            .all(|endpoint| !endpoint.for_zones.is_empty());
         let tiers: &[&dyn Fn(&Endpoint) -> bool] = match set.preference {
             Preference::OnlyNode => return matching(&on_node),
             Preference::Node => &[&on_node, &in_zone],
+            _ if has_hints => &[&is_hinted],
             Preference::Zone => &[&in_zone],
             Preference::None => &[],
         };
@@ -48,6 +62,36 @@ impl Location {
             .find(|found| !found.is_empty());
         nearest.unwrap_or_else(|| matching(&|_| true))
     }
+
+    /// The service's host name and port, if the endpoint is a waypoint that learns them without an authority override.
+    fn service_at<'a>(&self, endpoint: &'a Endpoint) -> Option<(&'a str, u16)> {
+        match &endpoint.tls.as_ref()?.transport {
+            Transport::Waypoint { host, port } if self.keeps_host => Some((host, *port)),
+            _ => None,
+        }
+    }
+
+    /// A sidecar connects to the inbound port, and puts the port of this address into its transport header.
+    fn address_of(&self, endpoint: &Endpoint) -> SocketAddr {
+        let service = self.service_at(endpoint);
+        service.map_or(endpoint.address, |(_, port)| {
+            SocketAddr::new(endpoint.address.ip(), port)
+        })
+    }
+
+    fn describe(&self, endpoint: &Endpoint) -> WeightedAddr {
+        let mut message = describe(endpoint, &self.zone);
+        if let (Some((host, _)), Some(identity)) =
+            (self.service_at(endpoint), &mut message.tls_identity)
+        {
+            identity.server_name = Some(DnsLikeIdentity {
+                name: host.to_owned(),
+            });
+            message.addr = Some(self.address_of(endpoint).into());
+            message.authority_override = None;
+        }
+        message
+    }
 }
 
 /// The updates that take a client from `before` to `after`. `None` is a service that does not exist, and `before` is
@@ -55,7 +99,7 @@ impl Location {
 pub(crate) fn updates(
     before: Option<&Option<Endpoints>>,
     after: Option<&Endpoints>,
-    client: &Location,
+    client: &Sidecar,
 ) -> Vec<Update> {
     let update = |change| Update {
         update: Some(change),
@@ -73,13 +117,13 @@ pub(crate) fn updates(
     };
     let changed = new
         .values()
-        .filter(|endpoint| old.get(&endpoint.address) != Some(endpoint));
+        .filter(|endpoint| old.get(&client.address_of(endpoint)) != Some(endpoint));
     let changed: Vec<_> = changed.collect();
     let added = changed.chunks(MAX_ENDPOINTS_PER_UPDATE).map(|chunk| {
         Change::Add(WeightedAddrSet {
             addrs: chunk
                 .iter()
-                .map(|endpoint| describe(endpoint, &client.zone))
+                .map(|endpoint| client.describe(endpoint))
                 .collect(),
             metric_labels: labels([
                 ("namespace", &*set.service.namespace),
@@ -110,7 +154,8 @@ pub(crate) fn describe(endpoint: &Endpoint, client_zone: &str) -> WeightedAddr {
         while_idle: true,
     };
     // Through ztunnel, the pings would reach the application, and gRPC servers close a connection that sends this many.
-    let answers_pings = tls.is_some_and(|tls| tls.transport == Transport::Upgrade);
+    let answers_pings = tls
+        .is_some_and(|tls| matches!(tls.transport, Transport::Upgrade | Transport::DirectUpgrade));
     WeightedAddr {
         addr: Some(endpoint.address.into()),
         weight: WEIGHT,
@@ -121,8 +166,8 @@ pub(crate) fn describe(endpoint: &Endpoint, client_zone: &str) -> WeightedAddr {
         tls_identity: tls.map(identity),
         protocol_hint: tls.and_then(hint),
         authority_override: tls.and_then(|tls| match &tls.transport {
-            Transport::Waypoint { authority } => Some(AuthorityOverride {
-                authority_override: authority.clone(),
+            Transport::Waypoint { host, port } => Some(AuthorityOverride {
+                authority_override: format!("{host}:{port}"),
             }),
             _ => None,
         }),
@@ -150,13 +195,15 @@ fn identity(tls: &Tls) -> TlsIdentity {
 fn hint(tls: &Tls) -> Option<ProtocolHint> {
     let protocol = match tls.transport {
         Transport::Direct => return None,
-        Transport::Upgrade => Some(protocol_hint::Protocol::H2(protocol_hint::H2 {})),
+        Transport::Upgrade | Transport::DirectUpgrade => {
+            Some(protocol_hint::Protocol::H2(protocol_hint::H2 {}))
+        }
         Transport::Opaque => Some(protocol_hint::Protocol::Opaque(protocol_hint::Opaque {})),
         Transport::Waypoint { .. } => None,
     };
     Some(ProtocolHint {
         protocol,
-        opaque_transport: Some(OpaqueTransport {
+        opaque_transport: (tls.transport != Transport::DirectUpgrade).then(|| OpaqueTransport {
             inbound_port: tls.inbound_port.into(),
         }),
     })

@@ -20,13 +20,11 @@ use parking_lot::RwLock;
 use proto::waypoint as wire;
 use tonic::{Request, Response, Status};
 
+use crate::client::Context;
 use crate::convert::{self, DETECT_TIMEOUT};
 use crate::rules::{self, Failure, Filter};
 use crate::streams::{Call, Responses, Streams};
 use crate::topics::{Query, Topics};
-
-/// Two names and their JSON keys.
-const MAX_WORKLOAD_LENGTH: usize = 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct PortQuery {
@@ -36,41 +34,30 @@ pub(crate) struct PortQuery {
 
 impl PortQuery {
     /// A client may read only the policies of its own namespace.
-    fn parse(spec: &PortSpec, call: &Call) -> Result<Self, Status> {
+    fn parse(spec: &PortSpec, call: &Call, index: &Index) -> Result<Self, Status> {
         let Ok(port @ 1..) = u16::try_from(spec.port) else {
             return Err(call.invalid(format!("{} is not a port", spec.port)));
         };
-        let workload = parse_workload(&spec.workload).ok_or_else(|| {
-            call.invalid(
+        let context = Context::parse(&spec.workload);
+        let (kind, name) = match context.pod.as_str() {
+            "" => (Kind::ExternalWorkload, context.external_workload.as_str()),
+            pod => (Kind::Pod, pod),
+        };
+        let namespace = &context.ns;
+        if namespace.is_empty() || name.is_empty() {
+            return Err(call.invalid(
                 r#"the workload must have the keys "ns", and "pod" or "external_workload""#,
-            )
-        })?;
-        let namespace = workload.namespace.as_deref().unwrap_or_default();
-        if namespace != call.client.namespace() {
+            ));
+        }
+
+        if *namespace != call.namespace(&context, index)? {
             return Err(call.denied(format!("the namespace {namespace:?} is not the client's")));
         }
-        Ok(Self { workload, port })
+        Ok(Self {
+            workload: ObjectKey::namespaced(kind, namespace, name),
+            port,
+        })
     }
-}
-
-/// Parses the JSON form, or the `namespace:pod` of older sidecars.
-fn parse_workload(text: &str) -> Option<ObjectKey> {
-    if text.len() > MAX_WORKLOAD_LENGTH {
-        return None;
-    }
-    if !text.trim_start().starts_with('{') {
-        let (namespace, pod) = text.split_once(':')?;
-        return Some(ObjectKey::namespaced(Kind::Pod, namespace, pod));
-    }
-    let fields: serde_json::Value = serde_json::from_str(text).ok()?;
-    let (kind, name) = match fields["pod"].as_str() {
-        Some(pod) => (Kind::Pod, pod),
-        None => (
-            Kind::ExternalWorkload,
-            fields["external_workload"].as_str()?,
-        ),
-    };
-    Some(ObjectKey::namespaced(kind, fields["ns"].as_str()?, name))
 }
 
 impl Query for PortQuery {
@@ -109,7 +96,7 @@ impl InboundServerPolicies for InboundService {
 
     async fn get_port(&self, request: Request<PortSpec>) -> Result<Response<api::Server>, Status> {
         let call = self.streams.admit("inbound", &request).await?;
-        let query = PortQuery::parse(request.get_ref(), &call)?;
+        let query = PortQuery::parse(request.get_ref(), &call, &self.index.read())?;
         let (answer, _) = query.answer(&self.index.read());
         answer
             .map(Response::new)
@@ -123,7 +110,7 @@ impl InboundServerPolicies for InboundService {
         request: Request<PortSpec>,
     ) -> Result<Response<Self::WatchPortStream>, Status> {
         let call = self.streams.admit("inbound", &request).await?;
-        let query = PortQuery::parse(request.get_ref(), &call)?;
+        let query = PortQuery::parse(request.get_ref(), &call, &self.index.read())?;
         let subscription = self.topics.subscribe(query, &self.index);
         Ok(call.stream(subscription, |server| server.iter().cloned().collect()))
     }

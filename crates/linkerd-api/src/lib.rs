@@ -7,12 +7,13 @@
 //!
 //! | module | content |
 //! |---|---|
-//! | `identity`, `tls` | `Certify`, and the listeners' TLS. |
+//! | `identity`, `tls`, `client` | `Certify`, the listeners' TLS, and what a client may read. |
 //! | `discovery`, `topics`, `streams` | Refreshes answers after a change, shares them among streams, and limits the streams. |
 //! | `destination`, `endpoint`, `profile` | The Destination API. |
 //! | `inbound`, `outbound`, `rules` | The Policy APIs, and the matches and filters of both. |
 //! | `convert` | Small messages and text forms. |
 
+mod client;
 mod convert;
 mod destination;
 mod discovery;
@@ -26,7 +27,8 @@ mod streams;
 mod tls;
 mod topics;
 
+pub use self::client::Client;
 pub use self::discovery::Discovery;
 pub use self::identity::{Authorize, IdentityService, TOKEN_AUDIENCE};
-pub use self::tls::{Client, ServerTls};
+pub use self::tls::ServerTls;
 pub use self::topics::Changed;

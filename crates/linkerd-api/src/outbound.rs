@@ -23,6 +23,7 @@ use model::linkerd_routes::{Accrual, Annotations, OutboundRoute};
 use parking_lot::RwLock;
 use tonic::{Request, Response, Status};
 
+use crate::client::Context;
 use crate::convert::{self, DETECT_TIMEOUT, duration, parse_target};
 use crate::streams::{Call, Responses, Streams};
 use crate::topics::{Query, Topics};
@@ -30,12 +31,12 @@ use crate::topics::{Query, Topics};
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct TrafficQuery {
     target: Target,
-    /// From the client's certificate, so that no client can escape its namespace's routes and EgressNetworks.
+    /// Verified, so that no client can escape its namespace's routes and EgressNetworks.
     client_namespace: String,
 }
 
 impl TrafficQuery {
-    fn parse(spec: &TrafficSpec, call: &Call) -> Result<Self, Status> {
+    fn parse(spec: &TrafficSpec, call: &Call, index: &Index) -> Result<Self, Status> {
         let target = match &spec.target {
             Some(traffic_spec::Target::Addr(address)) => match SocketAddr::try_from(*address) {
                 Ok(address) if address.port() > 0 => Ok(Target::Address(address)),
@@ -46,7 +47,7 @@ impl TrafficQuery {
         };
         Ok(Self {
             target: target.map_err(|error| call.invalid(error))?,
-            client_namespace: call.client.namespace().to_owned(),
+            client_namespace: call.namespace(&Context::parse(&spec.source_workload), index)?,
         })
     }
 
@@ -166,7 +167,8 @@ impl OutboundPolicies for OutboundService {
 
     async fn get(&self, request: Request<TrafficSpec>) -> Result<Response<OutboundPolicy>, Status> {
         let call = self.streams.admit("outbound", &request).await?;
-        let (answer, _) = TrafficQuery::parse(request.get_ref(), &call)?.answer(&self.index.read());
+        let query = TrafficQuery::parse(request.get_ref(), &call, &self.index.read())?;
+        let (answer, _) = query.answer(&self.index.read());
         answer.map(Response::new).ok_or_else(not_found)
     }
 
@@ -176,9 +178,8 @@ impl OutboundPolicies for OutboundService {
         request: Request<TrafficSpec>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let call = self.streams.admit("outbound", &request).await?;
-        let subscription = self
-            .topics
-            .subscribe(TrafficQuery::parse(request.get_ref(), &call)?, &self.index);
+        let query = TrafficQuery::parse(request.get_ref(), &call, &self.index.read())?;
+        let subscription = self.topics.subscribe(query, &self.index);
         if subscription.current().is_none() {
             return Err(not_found());
         }

@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
+use model::index::Index;
 use ops::shutdown::DrainSignal;
 use parking_lot::Mutex;
-use spiffe::SpiffeId;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
-use crate::tls::Client;
+use crate::client::{Client, Context};
 use crate::topics::{Query, Subscription};
 
 /// A sidecar has a stream for each inbound port, and three for each destination in use.
@@ -33,11 +33,11 @@ pub(crate) struct Streams {
 #[derive(Debug, Default)]
 struct Counts {
     by_api: BTreeMap<&'static str, usize>,
-    by_identity: HashMap<SpiffeId, usize>,
+    by_identity: HashMap<Client, usize>,
 }
 
 impl Counts {
-    fn add(&mut self, api: &'static str, client: &SpiffeId) -> bool {
+    fn add(&mut self, api: &'static str, client: &Client) -> bool {
         let own = self.by_identity.get(client).copied().unwrap_or_default();
         if own >= MAX_STREAMS_PER_IDENTITY || self.by_api.values().sum::<usize>() >= MAX_STREAMS {
             return false;
@@ -47,7 +47,7 @@ impl Counts {
         true
     }
 
-    fn remove(&mut self, api: &'static str, client: &SpiffeId) {
+    fn remove(&mut self, api: &'static str, client: &Client) {
         self.by_api.entry(api).and_modify(|count| *count -= 1);
         if let Some(count) = self.by_identity.get_mut(client) {
             *count -= 1;
@@ -73,13 +73,13 @@ impl Streams {
         api: &'static str,
         request: &Request<T>,
     ) -> Result<Call, Status> {
-        let Some(Client { id: client }) = request.extensions().get() else {
+        let Some(client) = request.extensions().get::<Client>() else {
             let status = Status::unauthenticated("a client certificate is required");
             return Err(refuse(api, "unauthenticated", "", status));
         };
         if !self.counts.lock().add(api, client) {
             let status = Status::resource_exhausted("too many open streams");
-            return Err(refuse(api, "limit", client.as_str(), status));
+            return Err(refuse(api, "limit", &client.to_string(), status));
         }
         metrics::gauge!("culvert_linkerd_streams", "api" => api).increment(1);
         let call = Call {
@@ -118,16 +118,27 @@ fn refuse(api: &'static str, reason: &'static str, client: &str, status: Status)
 pub(crate) struct Call {
     streams: Arc<Streams>,
     api: &'static str,
-    pub(crate) client: SpiffeId,
+    client: Client,
 }
 
 impl Call {
+    /// The namespace whose configuration the client gets.
+    pub(crate) fn namespace(&self, context: &Context, index: &Index) -> Result<String, Status> {
+        let namespace = self.client.namespace(&context.ns, index);
+        namespace.ok_or_else(|| {
+            self.denied(format!(
+                "no workload of the namespace {:?} has the client's name or address",
+                context.ns
+            ))
+        })
+    }
+
     /// Refuses a malformed request. A sidecar does not repeat it.
     pub(crate) fn invalid(&self, message: impl Into<String>) -> Status {
         refuse(
             self.api,
             "invalid",
-            self.client.as_str(),
+            &self.client.to_string(),
             Status::invalid_argument(message),
         )
     }
@@ -136,7 +147,7 @@ impl Call {
         refuse(
             self.api,
             "denied",
-            self.client.as_str(),
+            &self.client.to_string(),
             Status::permission_denied(message),
         )
     }
@@ -177,10 +188,8 @@ mod tests {
 
     use super::*;
 
-    fn id(account: usize) -> SpiffeId {
-        format!("spiffe://cluster.local/ns/shop/sa/a{account}")
-            .parse()
-            .expect("an ID")
+    fn id(account: usize) -> Client {
+        Client::External(format!("machine-{account}"))
     }
 
     #[test]
@@ -205,7 +214,7 @@ mod tests {
         let (_shutdown, drain) = ops::shutdown::channel();
         let streams = Arc::new(Streams::new(drain));
         let mut request = Request::new(());
-        request.extensions_mut().insert(Client { id: id(0) });
+        request.extensions_mut().insert(id(0));
         let mut call = Box::pin(streams.admit("profile", &request));
         assert!((&mut call).now_or_never().is_none());
         streams.synced.send_replace(true);

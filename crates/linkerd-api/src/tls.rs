@@ -6,38 +6,26 @@ use std::time::SystemTime;
 
 use ca::ReloadableCa;
 use ca::signing::{Ca, ServingName};
-use identity::tls::linkerd::{peer_identity, required_client_auth};
+use identity::tls::linkerd::{Presence, client_auth};
 use parking_lot::Mutex;
 use rustls::ServerConfig;
-use rustls::pki_types::CertificateDer;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ClientHello, NoClientAuth, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use spiffe::{LinkerdDomain, SpiffeId};
+use spiffe::LinkerdDomain;
 
 /// The service accounts of Linkerd's controllers. The second serves both Destination and Policy.
-const CONTROLLERS: [&str; 2] = ["linkerd-identity", "linkerd-destination"];
-
-/// The authenticated client of a request, in its extensions.
-#[derive(Debug, Clone)]
-pub struct Client {
-    pub id: SpiffeId,
-}
-
-impl Client {
-    /// The client of a chain that the handshake has verified.
-    pub fn of(chain: &[CertificateDer<'_>], domain: &LinkerdDomain) -> Option<Self> {
-        peer_identity(chain, domain).map(|id| Self { id })
-    }
-}
+const CONTROLLERS: [&str; 2] = ["linkerd-identity", crate::client::DESTINATION_ACCOUNT];
 
 /// The TLS configurations of the listeners.
 #[derive(Debug)]
 pub struct ServerTls {
     /// For Identity, whose clients have no certificate yet.
     pub identity: Arc<ServerConfig>,
-    /// For Destination and Policy. A client needs a certificate of the mesh.
-    pub discovery: Arc<ServerConfig>,
+    /// A client needs a certificate under the trust anchors.
+    pub destination: Arc<ServerConfig>,
+    /// A sidecar asks for its policies before it has a certificate.
+    pub policy: Arc<ServerConfig>,
 }
 
 impl ServerTls {
@@ -68,7 +56,8 @@ impl ServerTls {
         let roots = move || ca.active().root_bundle_pem().to_owned();
         Ok(Self {
             identity: config(Arc::new(NoClientAuth))?,
-            discovery: config(required_client_auth(domain.clone(), roots))?,
+            destination: config(client_auth(Presence::Required, roots.clone()))?,
+            policy: config(client_auth(Presence::Optional, roots))?,
         })
     }
 }

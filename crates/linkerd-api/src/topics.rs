@@ -24,6 +24,14 @@ pub struct Changed {
 }
 
 impl Changed {
+    /// A change that may affect any answer.
+    pub fn everything() -> Self {
+        Self {
+            other: true,
+            ..Self::default()
+        }
+    }
+
     /// Records an event.
     pub fn add(&mut self, event: &Event) {
         let (kind, namespace) = match event {

@@ -26,6 +26,8 @@ pub enum Payload {
     Opaque,
     /// It is detected from the first data.
     Unknown,
+    /// For a waypoint: the connection of this caller outside the mesh to the client's own pod.
+    FromPlaintext(SocketAddr),
 }
 
 /// A connection that is about to be opened. It is prepared before the TCP connect, so that the sidecar does not wait for our
@@ -93,7 +95,10 @@ impl<'a> Client<'a> {
 
     /// The address to connect to.
     pub fn address(&self) -> SocketAddr {
-        SocketAddr::new(self.destination.ip(), self.sidecar.inbound_port)
+        SocketAddr::new(
+            self.destination.ip(),
+            self.sidecar.tls_port(self.destination.port()),
+        )
     }
 
     /// Performs the handshake over a socket that is connected to [`Self::address`]. A refusal by the sidecar shows only on a
@@ -129,23 +134,28 @@ impl<'a> Client<'a> {
         let connector = TlsConnector::from(config.map_err(io::Error::other)?);
         let connection = connector.connect(self.server_name, socket).await?;
         let session = connection.get_ref().1;
-        crate::server::check_alpn(session)?;
+        let port = self.destination.port();
+        let has_header = !self.sidecar.admin_ports.contains(&port);
+        if has_header {
+            crate::server::check_alpn(session)?;
+        }
         let validity = tls::register_peer(session, &self.certificate, PeerRole::Server);
         let mut stream = Stream::new(connection.into(), validity);
-        let port = self.destination.port();
-        let protocol = match payload {
-            _ if self.sidecar.is_opaque(port) => None,
-            Payload::Opaque => None,
-            Payload::Http(protocol) => Some(protocol),
+        if !has_header {
+            return Ok(stream);
+        }
+
+        let mut header = Header::for_port(port);
+        match payload {
+            Payload::FromPlaintext(client) => header.plaintext_client = Some(client),
+            _ if self.sidecar.is_opaque(port) => {}
+            Payload::Opaque => {}
+            Payload::Http(protocol) => header.protocol = Some(protocol),
             Payload::Unknown => {
                 stream.detect_protocol(port);
                 return Ok(stream);
             }
-        };
-        let header = Header {
-            protocol,
-            ..Header::for_port(port)
-        };
+        }
         stream.write_all(&header.encode()).await?;
         stream.flush().await?;
         Ok(stream)

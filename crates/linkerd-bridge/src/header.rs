@@ -2,6 +2,7 @@
 //! The transport header: a preface, a 32-bit length and a protobuf message. It follows the TLS handshake.
 
 use std::io;
+use std::net::SocketAddr;
 
 use prost::Message as _;
 use rustls::pki_types::DnsName;
@@ -21,6 +22,9 @@ pub struct Header {
     pub name: Option<String>,
     /// `None` for opaque data.
     pub protocol: Option<SessionProtocol>,
+    /// Culvert's addition, from a ztunnel to its pod's waypoint: the data is from this caller outside the mesh, and for
+    /// that pod.
+    pub plaintext_client: Option<SocketAddr>,
 }
 
 /// The protocol that follows the header.
@@ -45,6 +49,8 @@ pub enum HeaderError {
     Port(i32),
     #[error("name {0:?} is not a DNS name")]
     Name(String),
+    #[error("client {0:?} is not an address and a port")]
+    Client(String),
 }
 
 #[derive(prost::Message)]
@@ -55,6 +61,8 @@ struct WireHeader {
     name: String,
     #[prost(message, optional, tag = "3")]
     session_protocol: Option<WireProtocol>,
+    #[prost(string, optional, tag = "1001")]
+    plaintext_client: Option<String>,
 }
 
 /// A `oneof` of two empty messages.
@@ -73,6 +81,7 @@ impl Header {
             port,
             name: None,
             protocol: None,
+            plaintext_client: None,
         }
     }
 
@@ -80,6 +89,7 @@ impl Header {
     pub fn encode(&self) -> Vec<u8> {
         let message = WireHeader {
             port: self.port.into(),
+            plaintext_client: self.plaintext_client.map(|client| client.to_string()),
             name: self.name.clone().unwrap_or_default(),
             session_protocol: self.protocol.map(|protocol| WireProtocol {
                 http1: (protocol == SessionProtocol::Http1).then_some(()),
@@ -117,7 +127,12 @@ impl Header {
             name if DnsName::try_from(name).is_err() => return Err(HeaderError::Name(wire.name)),
             name => Some(name.trim_end_matches('.').to_ascii_lowercase()),
         };
+        let client = wire
+            .plaintext_client
+            .map(|text| text.parse().map_err(|_| HeaderError::Client(text)));
+
         Ok(Self {
+            plaintext_client: client.transpose()?,
             port: port.ok_or(HeaderError::Port(wire.port))?,
             name,
             protocol: wire.session_protocol.and_then(|protocol| {
@@ -172,6 +187,7 @@ mod tests {
                 port,
                 name,
                 protocol,
+                plaintext_client: None,
             };
             assert_eq!(header.encode(), framed(message));
             let bytes = [&framed(message)[..], b"data"].concat();

@@ -18,6 +18,7 @@ use crate::stream::Stream;
 pub struct Accepted {
     /// The client's Linkerd name, as a SPIFFE ID.
     pub peer: SpiffeId,
+    pub server_name: Option<String>,
     pub header: Header,
     pub stream: Box<Stream>,
 }
@@ -53,11 +54,13 @@ pub async fn accept(
     check_alpn(session).map_err(ServeError::Handshake)?;
     let peer = tls::linkerd::peer(session, certificate).map_err(|_| ServeError::PeerIdentity)?;
     let validity = tls::register_peer(session, certificate, PeerRole::Client);
+    let server_name = session.server_name().map(str::to_owned);
     let mut stream = Stream::new(connection.into(), validity);
     let header = timeout_at(deadline, Header::read(&mut stream)).await;
     match header.unwrap_or_else(|elapsed| Err(io::Error::from(elapsed).into())) {
         Ok(header) => Ok(Accepted {
             peer,
+            server_name,
             header,
             stream,
         }),

@@ -60,6 +60,8 @@ async fn connect(
         .into_iter()
         .collect();
     let linkerd = Linkerd {
+        admin_ports: Vec::new(),
+        relays: Vec::new(),
         server_name: name("db"),
         inbound_port: 4143,
         sidecar: true,

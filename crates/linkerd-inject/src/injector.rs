@@ -1,8 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Applies the decision to a pod or a manifest: metadata, volumes, and the order of the containers.
 
+use std::collections::BTreeSet;
+
 use aws_lc_rs::digest::{SHA256, digest};
-use kinds::linkerd::annotations::{INJECT, OPAQUE_PORTS};
+use kinds::linkerd::annotations::{INJECT, OPAQUE_PORTS, entries};
 use linkerd_policy::Settings;
 use serde_json::{Value, json};
 
@@ -11,7 +13,7 @@ use crate::decision::{self, Skip};
 use crate::pod::{self, annotation, items, text};
 use crate::proxy::Proxy;
 use crate::redirection;
-use crate::values::Values;
+use crate::values::{Values, is_port_name};
 
 const MAX_LABEL_VALUE: usize = 63;
 
@@ -21,6 +23,8 @@ pub struct Injector {
     settings: Settings,
     values: Values,
     trust_anchors: String,
+    /// The entries of `proxy.opaquePorts` that name a container port.
+    opaque_names: Vec<String>,
 }
 
 /// What [`Injector::rewrite`] adds to a manifest.
@@ -58,8 +62,13 @@ impl Injector {
 
     /// `settings` override the corresponding values, so that sidecars agree with the control plane.
     pub fn with_values(settings: &Settings, mut values: Values, trust_anchors: &str) -> Self {
+        let opaque = values.text("proxy.opaquePorts");
         values.apply_settings(settings);
         Self {
+            opaque_names: entries(&opaque)
+                .filter(|entry| is_port_name(entry))
+                .map(str::to_owned)
+                .collect(),
             settings: settings.clone(),
             values,
             trust_anchors: trust_anchors.to_owned(),
@@ -85,6 +94,9 @@ impl Injector {
                     .or((self.settings.inject_enrols && mode != "none").then_some(Skip::Ambient)),
             };
             self.annotate_opaque_ports(object, namespace);
+            if skip == Some(Skip::Ambient) && decision::requested(object, namespace).is_ok() {
+                self.annotate_skipped(object, namespace);
+            }
             if skip.is_none() {
                 let owner =
                     pod::owner(object).map(|(kind, name)| (kind.to_owned(), name.to_owned()));
@@ -120,9 +132,16 @@ impl Injector {
             }
             let requested = decision::requested(template, &Value::Null);
             let is_ambient = decision::dataplane_mode(template, namespace) == "ambient";
+
+            // A sidecar from an earlier run is replaced.
+            let bare = pod::without_sidecar(template);
             let skip = (requested.err().filter(|skip| *skip != Skip::NotEnabled))
-                .or(decision::obstacle(template))
+                .or(decision::obstacle(&bare))
                 .or(is_ambient.then_some(Skip::Ambient));
+            if skip.is_none() {
+                *template = bare;
+            }
+
             match mode {
                 _ if skip.is_some() => {}
                 Mode::Annotation => {
@@ -140,12 +159,35 @@ impl Injector {
                     } else {
                         namespace
                     };
+                    if !self.named_opaque_ports(template).is_empty() {
+                        self.annotate_opaque_ports(template, namespace);
+                    }
                     let owner = (!pointer.is_empty()).then_some((kind, name));
                     self.add_sidecar(template, namespace, owner, warnings)?;
                 }
             }
             Ok(skip)
         })
+    }
+
+    /// Gives a pod that has moved to ambient mode the skipped ports and subnets that its sidecar had.
+    fn annotate_skipped(&self, pod: &mut Value, namespace: &Value) {
+        for skipped in self.values.skipped() {
+            if [&*pod, namespace]
+                .iter()
+                .all(|object| annotation(object, skipped.annotation).is_none())
+            {
+                pod["metadata"]["annotations"][skipped.annotation] = skipped.list.into();
+            }
+        }
+    }
+
+    fn named_opaque_ports(&self, pod: &Value) -> Vec<String> {
+        let named = pod::container_ports(pod)
+            .filter(|port| self.opaque_names.iter().any(|name| port["name"] == **name));
+        named
+            .map(|port| port["containerPort"].to_string())
+            .collect()
     }
 
     /// Gives a Pod or Service without opaque ports those of its namespace, or else the default ones that it exposes.
@@ -163,6 +205,7 @@ impl Injector {
                 .any(|range| range.contains(&target))
                 .then(|| port.to_string())
         });
+        let opaque = opaque.chain(self.named_opaque_ports(object));
         let exposed = Some(Vec::from_iter(opaque).join(",")).filter(|ports| !ports.is_empty());
         let ports = annotation(namespace, OPAQUE_PORTS)
             .map(str::to_owned)
@@ -289,6 +332,33 @@ impl Admission {
             object,
             outcome,
             warnings,
+        }
+    }
+
+    /// Makes the injected sidecar deny all traffic to a port until it has that port's policy, and fetch the policies of
+    /// `ports` when it starts. It is not ready until then, because this includes the port of its own probes.
+    pub fn deny_until_discovered(&mut self, ports: &BTreeSet<u16>) {
+        let lists = self.object["spec"].as_object_mut().into_iter().flatten();
+        let lists =
+            lists.filter(|(name, _)| matches!(name.as_str(), "containers" | "initContainers"));
+        let containers = lists.filter_map(|(_, list)| list.as_array_mut()).flatten();
+        let proxies =
+            containers.filter(|container| container["name"] == kinds::linkerd::PROXY_NAME);
+
+        for variable in proxies
+            .filter_map(|proxy| proxy["env"].as_array_mut())
+            .flatten()
+        {
+            match text(&variable["name"]) {
+                "LINKERD2_PROXY_INBOUND_DEFAULT_POLICY" => variable["value"] = "deny".into(),
+                "LINKERD2_PROXY_INBOUND_PORTS" => {
+                    let declared = entries(text(&variable["value"])).map(str::to_owned);
+                    let all: BTreeSet<_> =
+                        declared.chain(ports.iter().map(u16::to_string)).collect();
+                    variable["value"] = Vec::from_iter(all).join(",").into();
+                }
+                _ => {}
+            }
         }
     }
 

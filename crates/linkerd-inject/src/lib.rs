@@ -23,5 +23,5 @@ mod values;
 pub use annotations::{AnnotationProblem, check_annotations, is_sidecar_only};
 pub use decision::Skip;
 pub use injector::{Admission, Injector, Mode, Outcome};
-pub use pod::{owner, template_pointer};
-pub use values::{CONFIG_MAP, Values, format_ports};
+pub use pod::{INJECTED, owner, template_pointer};
+pub use values::{CONFIG_MAP, Skipped, Values};

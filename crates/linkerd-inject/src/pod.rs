@@ -5,6 +5,39 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
+/// What injection adds to a pod's spec: the list, and the entry's name.
+pub const INJECTED: [(&str, &str); 9] = [
+    ("initContainers", "linkerd-init"),
+    ("initContainers", "linkerd-network-validator"),
+    ("initContainers", "linkerd-proxy"),
+    ("containers", "linkerd-proxy"),
+    ("containers", "linkerd-debug"),
+    ("volumes", "linkerd-proxy-init-xtables-lock"),
+    ("volumes", "linkerd-identity-end-entity"),
+    ("volumes", "linkerd-identity-token"),
+    ("volumes", "linkerd-podinfo"),
+];
+
+/// The pod without what injection has added.
+pub(crate) fn without_sidecar(pod: &Value) -> Value {
+    let mut bare = pod.clone();
+    if !containers(pod).any(|container| container["name"] == kinds::linkerd::PROXY_NAME) {
+        return bare;
+    }
+
+    for (list, name) in INJECTED {
+        if let Some(Value::Array(entries)) = bare["spec"].get_mut(list) {
+            entries.retain(|entry| entry["name"] != name);
+        }
+    }
+    if let Some(Value::Object(annotations)) = bare.pointer_mut("/metadata/annotations") {
+        for name in ["created-by", "proxy-version", "trust-root-sha256"] {
+            annotations.remove(&format!("linkerd.io/{name}"));
+        }
+    }
+    bare
+}
+
 /// The JSON pointer of an object's pod template, which is empty for a Pod. `None` for other kinds.
 pub fn template_pointer(object: &Value) -> Option<&'static str> {
     let group = text(&object["apiVersion"]).rsplit_once('/');

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use linkerd_policy::Settings;
+use linkerd_policy::{Release, Settings};
 use serde_json::{Value, json};
 
 use crate::pod::{capabilities, inbound_ports, items, token_mount};
@@ -239,10 +239,13 @@ impl Proxy<'_> {
                 &settings.identity(namespace, account),
             );
         }
-        env.proxy(
-            "POLICY_WORKLOAD",
-            r#"{"ns":"$(_pod_ns)", "pod":"$(_pod_name)"}"#,
-        );
+
+        // After a rollback, the policy controller of the installed release must understand it.
+        let workload = match values.release() {
+            Some(Release::Unsupported | Release::V2_14_10) => "$(_pod_ns):$(_pod_name)",
+            Some(Release::V2_15) | None => r#"{"ns":"$(_pod_ns)", "pod":"$(_pod_name)"}"#,
+        };
+        env.proxy("POLICY_WORKLOAD", workload);
         let context = r#"{"ns":"$(_pod_ns)", "nodeName":"$(_pod_nodeName)", "pod":"$(_pod_name)"}"#;
         env.proxy("DESTINATION_CONTEXT", context);
         let is_external = values.is_set("proxy.enableExternalProfiles");

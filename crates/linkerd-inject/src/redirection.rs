@@ -62,7 +62,8 @@ fn init_arguments(values: &Values) -> Vec<String> {
             "iptables-nft-save",
         ]);
     }
-    if values.is_set("disableIPv6") {
+    let is_old = values.is_set("proxyInit.lacksIPv6");
+    if values.is_set("disableIPv6") && !is_old {
         arguments.push("--ipv6=false");
     }
     let mut arguments: Vec<String> = arguments.into_iter().map(str::to_owned).collect();
@@ -77,7 +78,13 @@ fn init_arguments(values: &Values) -> Vec<String> {
         ("--incoming-proxy-port", optional("proxy.ports.inbound")),
         ("--outgoing-proxy-port", optional("proxy.ports.outbound")),
         ("--proxy-uid", Some(values.text("proxy.uid"))),
-        ("--proxy-gid", values.proxy_group().map(|id| id.to_string())),
+        (
+            "--proxy-gid",
+            values
+                .proxy_group()
+                .filter(|_| !is_old)
+                .map(|id| id.to_string()),
+        ),
         ("--inbound-ports-to-ignore", Some(skipped)),
         (
             "--outbound-ports-to-ignore",

@@ -341,3 +341,61 @@ fn whitespace_around_the_trust_anchors_does_not_change_their_hash() {
     assert_eq!(hash("abc\n\n"), hash("abc"));
     assert_ne!(hash("abd"), hash("abc"));
 }
+
+#[test]
+fn release_2_14_gets_only_what_its_images_and_controllers_accept() {
+    let values = Values::parse("{linkerdVersion: stable-2.14.10, proxyInit: {image: {name: init, version: v2.2.3}, resources: {cpu: {limit: 100m}}}}").unwrap();
+    let injector = Injector::with_values(&values.settings("linkerd").unwrap(), values, "abc");
+    let pod = injector
+        .admit(&pod(json!({INJECT: "enabled"})), &namespace(json!({})))
+        .object;
+
+    assert_eq!(names(&pod), "setup linkerd-init | linkerd-proxy app");
+    assert!(!pod.to_string().contains("--ipv6"));
+    assert_eq!(
+        container(&pod, "linkerd-init")["resources"]["limits"]["cpu"],
+        "100m"
+    );
+    assert_eq!(variable(&pod, "POLICY_WORKLOAD"), "$(_pod_ns):$(_pod_name)");
+}
+
+#[test]
+fn only_a_moved_pod_gets_the_skipped_ports_of_the_installation() {
+    const SKIPPED: &str = "config.linkerd.io/skip-inbound-ports";
+    let injector = injector("proxyInit: {ignoreInboundPorts: 7000}");
+
+    for (annotations, expected) in [
+        (json!({INJECT: "enabled"}), "7000"),
+        (json!({INJECT: "enabled", SKIPPED: "25"}), "25"),
+        (json!({}), ""),
+    ] {
+        let mut moved = pod(annotations);
+        moved["metadata"]["labels"][MODE] = "ambient".into();
+        let moved = injector.admit(&moved, &namespace(json!({}))).object;
+        assert_eq!(text(&moved["metadata"]["annotations"][SKIPPED]), expected);
+    }
+}
+
+#[test]
+fn a_manifest_with_a_sidecar_gets_that_of_the_current_values() {
+    let rewrite = |values, manifest: &Value| {
+        injector(values)
+            .rewrite(manifest, &Value::Null, Mode::Sidecar)
+            .object
+    };
+    let bare = pod(json!({}));
+
+    assert_eq!(
+        rewrite("proxy: {uid: 7}", &rewrite("", &bare)),
+        rewrite("proxy: {uid: 7}", &bare)
+    );
+}
+
+#[test]
+fn the_values_may_name_an_opaque_port() {
+    let pod = admit("proxy: {opaquePorts: '25,http'}", json!({})).object;
+    assert_eq!(
+        variable(&pod, "INBOUND_PORTS_DISABLE_PROTOCOL_DETECTION"),
+        "80"
+    );
+}

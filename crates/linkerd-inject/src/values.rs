@@ -3,7 +3,8 @@
 
 use std::ops::RangeInclusive;
 
-use linkerd_policy::{Settings, parse_ports};
+use kinds::linkerd::annotations::{SKIP_INBOUND_PORTS, SKIP_OUTBOUND_PORTS, SKIP_SUBNETS};
+use linkerd_policy::{Release, Settings, parse_ports};
 use serde_json::{Value, json};
 
 use crate::pod::text;
@@ -14,6 +15,7 @@ pub const CONFIG_MAP: &str = "linkerd-config";
 /// Linkerd's defaults. The proxy's version has none: it is that of the installation.
 const DEFAULTS: &str = r#"{
   "clusterDomain": "cluster.local", "imagePullPolicy": "IfNotPresent", "disableIPv6": true, "cniEnabled": false,
+  "egress": {"globalEgressNetworkNamespace": "linkerd-egress"},
   "identity": {"serviceAccountTokenProjection": true},
   "debugContainer": {"image": {"name": "cr.l5d.io/linkerd/debug"}},
   "networkValidator": {"logLevel": "debug", "logFormat": "plain", "timeout": "10s"},
@@ -43,6 +45,14 @@ const DEFAULTS: &str = r#"{
 #[derive(Debug, Clone, PartialEq)]
 pub struct Values(Value);
 
+/// A value that keeps traffic out of the mesh, and the annotation that does the same for one pod.
+#[derive(Debug)]
+pub struct Skipped {
+    pub key: &'static str,
+    pub annotation: &'static str,
+    pub list: String,
+}
+
 impl Default for Values {
     fn default() -> Self {
         let mut values = Self(serde_json::from_str(DEFAULTS).expect("the defaults are JSON"));
@@ -59,11 +69,19 @@ impl Values {
     /// If it is not YAML, or a value has another type than its default.
     pub fn parse(yaml: &str) -> Result<Self, String> {
         // The parser's message goes on to quote the input, which may hold a private key.
-        let given = serde_saphyr::from_str(yaml).map_err(|error| match error.location() {
-            Some(at) => format!("not valid YAML in line {}", at.line()),
-            None => "not valid YAML".to_owned(),
-        })?;
+        let given: Value =
+            serde_saphyr::from_str(yaml).map_err(|error| match error.location() {
+                Some(at) => format!("not valid YAML in line {}", at.line()),
+                None => "not valid YAML".to_owned(),
+            })?;
         let mut values = Self::default();
+
+        // Only older releases have a separate init image. A key that they lack is a feature that they lack.
+        if given["proxyInit"]["image"].is_object() {
+            values.set("proxyInit.lacksIPv6", given["disableIPv6"].is_null().into());
+            values.set("proxy.nativeSidecar", false.into());
+            values.set("proxy.outboundTransportMode", "transparent".into());
+        }
         merge(&mut values.0, given, "values")?;
         Ok(values)
     }
@@ -76,15 +94,45 @@ impl Values {
         let networks = self.text("clusterNetworks");
         let networks = networks.split(',').filter(|network| !network.is_empty());
         let networks: Result<_, _> = networks.map(|network| network.trim().parse()).collect();
+        let opaque = self.text("proxy.opaquePorts");
+        let opaque =
+            Vec::from_iter(opaque.split(',').filter(|entry| !is_port_name(entry))).join(",");
+
         Ok(Settings {
             namespace: namespace.to_owned(),
             trust_domain: self.text_or("identityTrustDomain", "clusterDomain"),
             default_policy: (self.text("proxy.defaultInboundPolicy").parse())
                 .map_err(|error| format!("proxy.defaultInboundPolicy: {error}"))?,
             cluster_networks: networks.map_err(|error| format!("clusterNetworks: {error}"))?,
-            opaque_ports: parse_ports(&self.text("proxy.opaquePorts"))
+            opaque_ports: parse_ports(&opaque)
                 .map_err(|error| format!("proxy.opaquePorts: {error}"))?,
-            inject_enrols: false,
+            egress_namespace: self.text("egress.globalEgressNetworkNamespace"),
+            always_uses_inbound_port: self.text("proxy.outboundTransportMode") != "transparent",
+            ..Settings::default()
+        })
+    }
+
+    /// The release of the installation, if its version names one.
+    pub fn release(&self) -> Option<Release> {
+        Release::parse(&self.text("linkerdVersion"))
+    }
+
+    /// The ports and subnets that every pod of the installation keeps out of the mesh.
+    pub fn skipped(&self) -> impl Iterator<Item = Skipped> {
+        let keys = [
+            ("proxyInit.ignoreInboundPorts", SKIP_INBOUND_PORTS),
+            ("proxyInit.ignoreOutboundPorts", SKIP_OUTBOUND_PORTS),
+            ("proxyInit.skipSubnets", SKIP_SUBNETS),
+        ];
+
+        // Without an installation's own values, nothing leaves the mesh.
+        let set = keys
+            .into_iter()
+            .filter(|(key, _)| self.is_set("linkerdVersion") && self.is_set(key));
+        set.map(|(key, annotation)| Skipped {
+            key,
+            annotation,
+            list: self.text(key),
         })
     }
 
@@ -162,9 +210,13 @@ impl Values {
     /// A container with the proxy's image and resources.
     pub(crate) fn proxy_image_container(&self, name: &str) -> Value {
         let mut container = self.container(name, "proxy");
+
+        // Until Linkerd 2.15, init containers had resources of their own.
+        let has_own = name != kinds::linkerd::PROXY_NAME && self.is_set("proxyInit.lacksIPv6");
+        let section = if has_own { "proxyInit" } else { "proxy" };
         for resource in ["cpu", "memory", "ephemeral-storage"] {
             for (bound, field) in [("request", "requests"), ("limit", "limits")] {
-                let path = format!("proxy.resources.{resource}.{bound}");
+                let path = format!("{section}.resources.{resource}.{bound}");
                 if self.is_set(&path) {
                     container["resources"][field][resource] = self.text(&path).into();
                 }
@@ -186,6 +238,10 @@ impl Values {
     }
 }
 
+pub(crate) fn is_port_name(entry: &str) -> bool {
+    entry.contains(|c: char| c.is_ascii_lowercase())
+}
+
 pub(crate) fn scalar(value: &Value) -> String {
     match value {
         Value::Bool(_) | Value::Number(_) => value.to_string(),
@@ -194,7 +250,7 @@ pub(crate) fn scalar(value: &Value) -> String {
 }
 
 /// Writes ports as annotations and values list them.
-pub fn format_ports(ranges: &[RangeInclusive<u16>]) -> String {
+pub(crate) fn format_ports(ranges: &[RangeInclusive<u16>]) -> String {
     let ranges = ranges
         .iter()
         .map(|range| match (range.start(), range.end()) {

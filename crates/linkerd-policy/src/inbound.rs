@@ -36,6 +36,42 @@ impl Inbound {
         let mut routes = self.routes().iter();
         routes.any(|route| !route.reference.is_default())
     }
+
+    /// Whether some request is admitted without an identity.
+    pub fn admits_plaintext(&self) -> bool {
+        let of_routes = self.routes().iter().flat_map(|route| &route.authorizations);
+        let mut all = self.authorizations.iter().chain(of_routes);
+        all.any(|one| {
+            one.authentication == Authentication::Unauthenticated && !one.networks.is_empty()
+        })
+    }
+
+    /// Replaces a protocol that allows only requests by `Detect`, and moves the authorizations to the routes. The same
+    /// requests are admitted, and authorizations that are added later also admit opaque connections.
+    pub fn allow_opaque_connections(&mut self) {
+        match self.protocol {
+            Protocol::Http1 | Protocol::Http2 => {}
+            Protocol::Grpc if !self.has_route_rules() => {
+                let rule = HTTPRouteRule {
+                    matches: vec![kinds::HTTPRouteMatch::default()],
+                    ..HTTPRouteRule::default()
+                };
+                let as_http = |route: &Route| Route {
+                    rules: Rules::Http(vec![rule.clone()]),
+                    ..route.clone()
+                };
+                self.http_routes = self.grpc_routes.iter().map(as_http).collect();
+                self.rate_limit = None;
+            }
+            Protocol::Grpc | Protocol::Detect | Protocol::Opaque | Protocol::Tls => return,
+        }
+
+        self.protocol = Protocol::Detect;
+        let shared = std::mem::take(&mut self.authorizations);
+        for route in &mut self.http_routes {
+            route.authorizations.extend_from_slice(&shared);
+        }
+    }
 }
 
 /// A resource in the workload's namespace, or a built-in default.

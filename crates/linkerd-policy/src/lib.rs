@@ -3,7 +3,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `settings` | the settings of the Linkerd installation, and the default inbound policies |
+//! | `settings`, `release` | the settings and the release of the Linkerd installation, and the default inbound policies |
 //! | `resource`, `clients`, `selector`, `problem` | validation of one resource |
 //! | `workload` | the ports, probes and annotations of a workload |
 //! | `policies`, `ports` | all resources, and their resolution for a workload |
@@ -15,6 +15,7 @@ mod inbound;
 mod policies;
 mod ports;
 mod problem;
+mod release;
 mod resource;
 mod selector;
 mod settings;
@@ -26,7 +27,8 @@ pub use inbound::{
     RateLimitOverride, Reference, Route, Rules,
 };
 pub use policies::{NamespacePolicies, Policies, Source};
-pub use ports::complement;
+pub use ports::{complement, difference};
+pub use release::Release;
 pub use resource::{Resource, ServerRoute};
 pub use settings::{DefaultPolicy, Settings, parse_ports};
 pub use size::PolicySize;

@@ -27,7 +27,8 @@ pub(crate) fn union(first: &PortSet, second: &PortSet) -> PortSet {
         .collect()
 }
 
-pub(crate) fn difference(ports: &PortSet, without: &PortSet) -> PortSet {
+/// The `ports` that are not in `without`.
+pub fn difference(ports: &PortSet, without: &PortSet) -> PortSet {
     complement(&union(&complement(ports), without))
 }
 

@@ -19,6 +19,12 @@ pub struct Settings {
     pub cluster_networks: Vec<IpNet>,
     /// The ports that are opaque for a workload without the annotation.
     pub opaque_ports: Vec<RangeInclusive<u16>>,
+    /// Its EgressNetworks apply to the clients of every namespace that has none of its own.
+    pub egress_namespace: String,
+    /// Whether a sidecar sends HTTP to another's inbound port, and not to the application's port.
+    pub always_uses_inbound_port: bool,
+    /// Whether waypoints treat requests as sidecars do. That needs waypoints of a release that has this setting.
+    pub preserves_requests: bool,
     /// Whether `linkerd.io/inject` enrols pods that have no sidecar.
     pub inject_enrols: bool,
 }
@@ -49,6 +55,9 @@ impl Default for Settings {
             default_policy: DefaultPolicy::AllUnauthenticated,
             cluster_networks: networks.collect(),
             opaque_ports: parse_ports(Self::OPAQUE_PORTS).unwrap_or_default(),
+            egress_namespace: "linkerd-egress".to_owned(),
+            always_uses_inbound_port: true,
+            preserves_requests: true,
             inject_enrols: false,
         }
     }
@@ -98,6 +107,26 @@ impl DefaultPolicy {
             Self::Deny => "deny",
             Self::Audit => "audit",
         }
+    }
+
+    /// Whether it admits a client that `other` does not.
+    pub fn admits_more_than(self, other: Self) -> bool {
+        let admits_outside = |policy| {
+            matches!(
+                policy,
+                Self::AllUnauthenticated | Self::AllAuthenticated | Self::Audit
+            )
+        };
+        let admits_plaintext = |policy| {
+            matches!(
+                policy,
+                Self::AllUnauthenticated | Self::ClusterUnauthenticated | Self::Audit
+            )
+        };
+
+        self != Self::Deny && other == Self::Deny
+            || admits_outside(self) && !admits_outside(other)
+            || admits_plaintext(self) && !admits_plaintext(other)
     }
 
     /// The policy of a port that requires an identity.

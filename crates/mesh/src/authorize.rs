@@ -62,6 +62,13 @@ impl PolicySet {
         set
     }
 
+    /// Removes the DENY policies that `is_delegated` selects. Returns whether there was one.
+    pub fn remove_denials(&mut self, is_delegated: impl Fn(&Policy) -> bool) -> bool {
+        let before = self.deny.len();
+        self.deny.retain(|policy| !is_delegated(policy));
+        self.deny.len() < before
+    }
+
     /// The rules that a waypoint enforces for each request, with their policies.
     pub fn request_rules(&self) -> impl Iterator<Item = (&Policy, &RequestRules)> {
         let policies = self.deny.iter();

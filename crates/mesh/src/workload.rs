@@ -18,7 +18,7 @@ use spiffe::SpiffeId;
 use crate::address::{GatewayAddress, NamespacedHostname, Ports};
 use crate::pod_uid::PodUid;
 pub use addresses::IpAddresses;
-pub use linkerd::Linkerd;
+pub use linkerd::{Linkerd, Relay};
 pub use name::WorkloadName;
 
 /// The cluster ID used if none is set.
@@ -118,6 +118,12 @@ impl DerefMut for Workload {
 }
 
 impl Workload {
+    /// Whether a tunnel of `peer` from this workload's address comes from another network. For the clients of its
+    /// passthrough listeners, an east-west gateway opens tunnels of its own.
+    pub fn relays_for(&self, peer: &SpiffeId) -> bool {
+        self.east_west_gateway && self.identity != *peer
+    }
+
     /// Creates a workload with defaults in all other fields.
     pub fn new(
         uid: impl Into<Arc<str>>,

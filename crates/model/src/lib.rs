@@ -39,6 +39,7 @@ pub mod linkerd_routes {
 }
 
 pub use input::istio::workload_entry::MachineStatus;
+pub use input::linkerd::admission::problems as linkerd_admission_problems;
 pub use mesh::{Mesh, VipRanges};
 pub use object::{Labels, NamespacedName, Parsed, Problem};
 pub use status::{Condition, Verdict};

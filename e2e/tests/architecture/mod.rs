@@ -54,7 +54,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("model", "linkerd-policy kinds spiffe proto"),
     (
         "linkerd-api",
-        "linkerd-policy model ca kinds identity ops spiffe proto",
+        "linkerd-policy model ca kinds identity ops spiffe proto admin-api",
     ),
     ("linkerd-bridge", "hbone mesh identity spiffe"),
     ("linkerd-inject", "linkerd-policy kinds"),

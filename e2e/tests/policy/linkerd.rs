@@ -148,6 +148,7 @@ async fn call_ambient_pod(sidecar: &SidecarPod, server: &str) -> Result<()> {
             port,
             name: None,
             protocol: None,
+            plaintext_client: None,
         };
         let stream = sidecar
             .tls
@@ -219,5 +220,36 @@ async fn answer_ambient_pod(sidecar: &SidecarPod) -> Result<()> {
     lab().wait_for_access_log(Node::A, "the sidecar's identity", |entry| {
         entry.is("dst.identity", SIDECAR_ID)
     })?;
+    Ok(())
+}
+
+#[test]
+fn a_caller_outside_the_mesh_gets_only_the_open_route_of_a_server() -> Result<()> {
+    let waypoint = e2e::handle::waypoints::Waypoint {
+        namespace: "shop",
+        name: "routes",
+        node: Node::A,
+        waypoint_for: "workload",
+        vip_suffix: 211,
+    };
+    waypoint.deploy(lab())?;
+    let pod = start_server("public")?;
+    lab().label("pod", &pod, &["istio.io/use-waypoint=routes"])?;
+    lab().apply(include_str!("linkerd/open-route.yaml"))?;
+
+    let address = lab().v4(&pod, 8080)?.to_string();
+    let outcome = |path| {
+        anyhow::Ok(
+            lab()
+                .traffic("outside/legacy", &["get", &address, path])?
+                .outcome,
+        )
+    };
+    eventually("the open route answers", HANG_TIMEOUT, || {
+        ensure!(outcome("/healthz")? == Outcome::Done);
+        Ok(())
+    })?;
+    assert_eq!(outcome("/admin")?, Outcome::Failed("status 403".to_owned()));
+    assert_eq!(outcome("/other")?, Outcome::Failed("status 404".to_owned()));
     Ok(())
 }

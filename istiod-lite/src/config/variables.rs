@@ -181,15 +181,23 @@ const VARIABLES: &[Variable] = &[
         "Whether to read Linkerd's resources and annotations, sign with its issuer and serve its sidecars")
         .flag("linkerd").syntax(Syntax::BOOLEAN),
     variable("LINKERD_NAMESPACE", "linkerd", "The namespace that Linkerd was installed in").flag("linkerd-namespace"),
-    variable("LINKERD_TRUST_DOMAIN", "cluster.local", "Linkerd's identity trust domain").flag("linkerd-trust-domain"),
+    variable("LINKERD_TRUST_DOMAIN", "cluster.local", "Linkerd's identity trust domain; \
+         unless this is set, the value in `linkerd-config` applies").flag("linkerd-trust-domain"),
     variable("LINKERD_DEFAULT_INBOUND_POLICY", "all-unauthenticated",
         "Linkerd's policy for ports without a Server: `all-unauthenticated`, `all-authenticated`, \
-         `cluster-unauthenticated`, `cluster-authenticated`, `deny` or `audit`").flag("linkerd-default-inbound-policy"),
+         `cluster-unauthenticated`, `cluster-authenticated`, `deny` or `audit`; \
+         unless this is set, the value in `linkerd-config` applies").flag("linkerd-default-inbound-policy"),
     variable("LINKERD_CLUSTER_NETWORKS", linkerd_policy::Settings::CLUSTER_NETWORKS,
-        "The networks of the cluster's pods and Services, separated by commas").flag("linkerd-cluster-networks"),
+        "The networks of the cluster's pods and Services, separated by commas; \
+         unless this is set, the value in `linkerd-config` applies").flag("linkerd-cluster-networks"),
     variable("LINKERD_OPAQUE_PORTS", linkerd_policy::Settings::OPAQUE_PORTS,
-        "The ports and port ranges that are opaque without an annotation, separated by commas")
+        "The ports and port ranges that are opaque without an annotation, separated by commas; \
+         unless this is set, the value in `linkerd-config` applies")
         .flag("linkerd-opaque-ports"),
+    variable("LINKERD_PRESERVE_REQUESTS", "auto",
+        "Whether waypoints keep a sidecar's `Host` and identity, merge routes and ignore port names, as Linkerd does. \
+         `auto` means `true`, unless the installation was upgraded from a release without this setting")
+        .flag("linkerd-preserve-requests").syntax(Syntax::OneOf(&["auto", "true", "false"])),
     variable("LINKERD_INJECT_ENROLS", "false",
         "Whether `linkerd.io/inject` enrols a pod in the ambient mesh instead of adding a sidecar; set it on the node \
          agent too").flag("linkerd-inject-enrols").syntax(Syntax::BOOLEAN),

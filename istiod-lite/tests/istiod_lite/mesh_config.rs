@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use cluster::{Directory, Event, Kind, ObjectKey};
-use istiod_lite::clusters::source::ClusterBackend;
+use istiod_lite::backend::ClusterBackend;
 use istiod_lite::config::SourceConfig;
 use model::Mesh;
 use model::index::{Index, Startup};

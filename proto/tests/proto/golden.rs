@@ -148,6 +148,12 @@ fn workload_workload() {
                 skipped_ports: vec![workload::linkerd::PortRange { first: 2, last: 3 }],
                 uri_identity: text("u"),
                 opaque_ports: vec![workload::linkerd::PortRange { first: 4, last: 5 }],
+                admin_ports: vec![6],
+                relays: vec![workload::linkerd::Relay {
+                    namespace: text("s"),
+                    name: text("w"),
+                    ports: vec![workload::linkerd::PortRange { first: 7, last: 8 }],
+                }],
             })),
         },
         "0a 01 6e | 12 01 73 | 1a 04 0a 00 00 01 | 22 01 77 | 28 01 | 32 01 74 | 3a 01 61 |
@@ -158,7 +164,8 @@ fn workload_workload() {
          c2 01 09 0a 01 72 12 01 7a 1a 01 73 | c8 01 01 |
          d2 01 0b 0a 01 65 12 06 0a 01 74 12 01 01 | da 01 02 08 05 |
          ca 3e 01 69 | d0 3e 01 |
-         da 3e 16 0a 01 6e 10 01 18 01 22 04 08 02 10 03 2a 01 75 32 04 08 04 10 05",
+         da 3e 27 0a 01 6e 10 01 18 01 22 04 08 02 10 03 2a 01 75 32 04 08 04 10 05
+         3a 01 06 42 0c 0a 01 73 12 01 77 1a 04 08 07 10 08",
     );
 }
 

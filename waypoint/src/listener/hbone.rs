@@ -237,7 +237,7 @@ impl<S: StreamService> StreamHandler<S> {
         let sender = xds.mesh.workload_by_ip(network, self.peer_addr.ip());
         let claimed = incoming.request.network.as_ref();
         let is_remote = S::CLIENTS == Clients::OtherNetworks
-            || sender.is_some_and(|sender| sender.east_west_gateway)
+            || sender.is_some_and(|sender| sender.relays_for(&incoming.peer))
             || claimed.is_some_and(|claimed| !claimed.eq_ignore_ascii_case(network));
         // On one network, a client that has picked an endpoint of this cluster names the service by its host.
         let is_for_this_cluster = matches!(incoming.request.authority, Authority::Host(..))
@@ -277,11 +277,22 @@ impl<S: StreamService> StreamHandler<S> {
 /// Resolves the destination and authorizes the connection at L4. Waits up to [`CONFIG_WAIT_TIMEOUT`] for missing
 /// config.
 pub(super) async fn admit(proxy: &Proxy, peer: &DownstreamPeer) -> Result<Destination, Failure> {
+    admit_to(proxy, peer, |xds| {
+        Destination::resolve(xds, &proxy.local, &peer.authority, peer.namespace())
+    })
+    .await
+}
+
+/// As [`admit`], for the destination that `resolve` finds.
+pub(super) async fn admit_to(
+    proxy: &Proxy,
+    peer: &DownstreamPeer,
+    resolve: impl Fn(&XdsState) -> Result<Destination, l7_proxy::state::UnservedError>,
+) -> Result<Destination, Failure> {
     let local = &proxy.local;
     let attrs = peer.connection_attrs(local.address);
     let try_admit = |xds: &XdsState| {
-        let (authority, client) = (&peer.authority, peer.namespace());
-        let destination = Destination::resolve(xds, local, authority, client)?;
+        let destination = resolve(xds)?;
         if let Err(failure) = check_exposed(xds, &local.network, peer, &destination) {
             return Ok(Err(failure));
         }

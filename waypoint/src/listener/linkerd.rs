@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The listener for Linkerd's mutual TLS (port 4143). A sidecar's transport header names the service and its port, and the
-//! connection is then served like an HBONE stream to that authority.
+//! The listener for Linkerd's mutual TLS (port 4143). A sidecar names the service in its transport header or as the TLS
+//! server name, and the connection is then served like an HBONE stream to that authority. A ztunnel uses this listener
+//! for callers outside the mesh, whose requests go only to its own pod.
 //!
 //! It listens only once the control plane says that this pod accepts Linkerd's TLS.
 
@@ -11,6 +12,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use hbone::wire::Authority;
 use l7_proxy::connection;
+use l7_proxy::destination::Destination;
 use l7_proxy::downstream::{Downstream, DownstreamPeer, PropagatedMetadata};
 use l7_proxy::endpoints::Reach;
 use l7_proxy::failure::{Failure, Flag};
@@ -25,7 +27,7 @@ use spiffe::SpiffeId;
 use tokio::net::{TcpListener, TcpStream};
 use tracing::info;
 
-use super::hbone::{admit, record_serve_error};
+use super::hbone::{admit, admit_to, record_serve_error};
 use crate::worker;
 
 /// How long connections are still accepted in a drain. A sidecar does not retry a refused connection, and it learns of this
@@ -107,26 +109,49 @@ async fn serve_connection(
         return;
     };
     let linkerd_bridge::Accepted {
-        peer,
+        peer: identity,
+        server_name,
         header,
         stream,
     } = accepted;
-    let is_named = header.name.is_some();
-    let authority = match header.name {
-        Some(name) => Authority::Host(name, header.port),
-        None => SocketAddr::new(proxy.local.address, header.port).into(),
+
+    // A sidecar that has the service's name in its header also puts it into `Host`.
+    let service = header
+        .name
+        .or(server_name.filter(|name| name.split('.').nth(2) == Some("svc")));
+    let is_named = service.is_some();
+    let own_port = SocketAddr::new(addr.ip(), header.port);
+    let peer = match (header.plaintext_client, service) {
+        (Some(client), _) => plaintext_peer(&proxy, worker, client, own_port),
+        (None, Some(name)) => identify_peer(
+            &proxy,
+            worker,
+            (addr, identity.clone()),
+            Authority::Host(name, header.port),
+        ),
+        (None, None) => {
+            let authority = SocketAddr::new(proxy.local.address, header.port).into();
+            identify_peer(&proxy, worker, (addr, identity.clone()), authority)
+        }
     };
-    let peer = identify_peer(&proxy, worker, (addr, peer), authority);
+
     let admitted = Box::pin(async {
-        if !is_named {
+        let permit = proxy.connection_quota.acquire(identity.namespace(), 1);
+        let permit = permit.ok_or(Failure::ConnectionLimit(proxy.limits.connections))?;
+        let destination = if header.plaintext_client.is_some() {
+            admit_to(&proxy, &peer, |xds| {
+                Destination::of_sender(xds, &proxy.local, &identity, own_port)
+            })
+            .await?
+        } else if is_named {
+            admit(&proxy, &peer).await?
+        } else {
             return Err(Failure::Routing {
                 flag: Flag::NoRoute,
                 reason: "the Linkerd transport header names no service".into(),
             });
-        }
-        let permit = proxy.connection_quota.acquire(peer.namespace(), 1);
-        let permit = permit.ok_or(Failure::ConnectionLimit(proxy.limits.connections))?;
-        Ok((permit, admit(&proxy, &peer).await?))
+        };
+        Ok((permit, destination))
     });
     match admitted.await {
         Ok((_permit, destination)) => {
@@ -199,6 +224,29 @@ fn identify_peer(
         identity: Some(identity),
         authority,
         propagated,
+        reach: Reach::AnyCluster,
+    }
+}
+
+/// A caller outside the mesh, as the ztunnel of the pod at `destination` reports it.
+fn plaintext_peer(
+    proxy: &Proxy,
+    worker: WorkerId,
+    addr: SocketAddr,
+    destination: SocketAddr,
+) -> DownstreamPeer {
+    let xds = proxy.state.read();
+    let workload = xds.mesh.workload_by_ip(&proxy.local.network, addr.ip());
+    DownstreamPeer {
+        scheme: "http",
+        worker,
+        addr,
+        source: workload
+            .map(|workload| WorkloadLabels::from_workload(workload))
+            .unwrap_or_default(),
+        identity: None,
+        authority: destination.into(),
+        propagated: PropagatedMetadata::default(),
         reach: Reach::AnyCluster,
     }
 }

@@ -212,6 +212,8 @@ async fn a_skipped_port_is_exempt_with_and_without_a_sidecar() {
         for (sidecar, skipped) in [(false, port - 1), (false, port), (true, port)] {
             let mut pod = (**env.state.read().mesh.workload("c//Pod/shop/app-0").unwrap()).clone();
             pod.linkerd = Some(Arc::new(Linkerd {
+                admin_ports: Vec::new(),
+                relays: Vec::new(),
                 server_name: "app.shop.serviceaccount.identity.linkerd.cluster.local".into(),
                 inbound_port: Linkerd::DEFAULT_INBOUND_PORT,
                 sidecar,
@@ -226,5 +228,54 @@ async fn a_skipped_port_is_exempt_with_and_without_a_sidecar() {
                 "{protocol:?}, sidecar: {sidecar}"
             );
         }
+    }
+}
+
+#[tokio::test]
+async fn the_filters_of_a_route_apply_only_to_authorized_requests() {
+    use proto::waypoint::http_filter::Kind;
+    use proto::waypoint::{Header, HeaderModifier, HttpFilter, Redirect};
+
+    let mut env = TestEnv::new().await;
+    let app = env.add_service("app", &[application("app").await]);
+    env.serve("app", Protocol::Http1, vec![]);
+    let filtered = |path, caller, kind: Option<Kind>| InboundRoute {
+        has_filters: true,
+        filters: Vec::from_iter(kind.map(|kind| HttpFilter { kind: Some(kind) })),
+        ..route(path, only(caller))
+    };
+    let header = Header {
+        name: "x-tier".into(),
+        value: "gold".into(),
+    };
+    let redirect = Kind::Redirect(Redirect {
+        hostname: "elsewhere.example".into(),
+        ..Redirect::default()
+    });
+    let routes = vec![
+        filtered(
+            "/edited",
+            "client",
+            Some(Kind::RequestHeaders(HeaderModifier {
+                set: vec![header],
+                ..HeaderModifier::default()
+            })),
+        ),
+        filtered("/moved", "client", Some(redirect.clone())),
+        filtered("/secret", "admin", Some(redirect)),
+        filtered("/unsupported", "client", None),
+    ];
+    set_policy(&env, reference_policy(&env, "app"), only("unknown"), routes);
+
+    assert_eq!(
+        env.get(app, "/edited").await.echoed()["headers"]["x-tier"],
+        "gold"
+    );
+    assert_eq!(
+        env.get(app, "/moved").await.headers["location"],
+        "http://elsewhere.example/moved"
+    );
+    for path in ["/secret", "/unsupported"] {
+        assert_eq!(env.get(app, path).await.status, 403, "{path}");
     }
 }

@@ -34,6 +34,8 @@ fn name(identity: &str) -> String {
 fn set_linkerd(env: &TestEnv, uid: &str, inbound_port: u16, change: impl FnOnce(&mut Linkerd)) {
     let mut workload = mesh::Workload::clone(env.state.read().mesh.workload(uid).unwrap());
     let mut linkerd = Linkerd {
+        admin_ports: Vec::new(),
+        relays: Vec::new(),
         server_name: name(workload.identity.as_str()),
         inbound_port,
         sidecar: true,
@@ -214,4 +216,51 @@ async fn a_sidecars_requests_are_served_and_authorized_with_its_identity() {
     assert!(format!("{:?}", env.failures()).contains("names no service"));
     env.drain();
     with_timeout(serving).await.unwrap().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_client_header_names_the_verified_caller_once_linkerd_support_is_on() {
+    let mut env = TestEnv::new().await;
+    let vip = env.add_service("web", &[application("app").await]);
+    env.serve("web", wire::Protocol::Http1, vec![]);
+    let received = async || {
+        let mut request = get("/");
+        for header in ["l5d-client-id", "l5d_client_id"] {
+            request
+                .headers_mut()
+                .insert(header, "forged".parse().unwrap());
+        }
+        env.send(vip, request).await.echoed()["headers"].clone()
+    };
+    assert_eq!(received().await["l5d-client-id"], "forged");
+
+    set_linkerd(&env, "c//Pod/shop/wp-1", 4143, |linkerd| {
+        linkerd.sidecar = false
+    });
+    let headers = received().await;
+    assert_eq!(headers["l5d-client-id"], name(CLIENT));
+    assert!(!headers.to_string().contains("forged"), "{headers}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peer_cannot_report_a_plaintext_caller_for_another_pod() {
+    let mut env = TestEnv::new().await;
+    let app = application("app").await;
+    env.add_service("web", &[app]);
+    env.serve("web", wire::Protocol::Http1, vec![]);
+    let header = Header {
+        name: Some(host("web").to_string()),
+        plaintext_client: Some("192.0.2.1:1000".parse().unwrap()),
+        ..Header::for_port(app.port())
+    };
+
+    let socket = TcpStream::connect(listen(&env).await.0).await.unwrap();
+    let mut stream = with_timeout(sidecar(&env, CLIENT).connect(socket, &name(WAYPOINT), &header))
+        .await
+        .unwrap();
+    stream
+        .write_all(b"GET / HTTP/1.1\r\nhost: web\r\n\r\n")
+        .await
+        .unwrap();
+    assert!(with_timeout(stream.read_u8()).await.is_err());
 }

@@ -41,6 +41,8 @@ pub struct InboundAttributes {
     pub claimed_caller: Option<SpiffeId>,
     /// The request rules that the peer claims to enforce. Trusted like the caller.
     pub claimed_rules: Option<RulesDigest>,
+    /// Whether it is relayed to the pod's waypoint, which enforces the routes of its Linkerd Server.
+    pub is_sent_to_waypoint: bool,
     pub destination: SocketAddr,
 }
 
@@ -438,6 +440,7 @@ mod tests {
     fn to_port(port: u16) -> Option<InboundAttributes> {
         let destination = SocketAddr::new([10, 0, 0, 2].into(), port);
         Some(InboundAttributes {
+            is_sent_to_waypoint: false,
             source_ip: [10, 0, 0, 1].into(),
             identity: None,
             claimed_caller: None,

@@ -11,10 +11,10 @@ use hbone::SocketPair;
 use ops::workers::WorkerId;
 use tokio::net::TcpStream;
 
-use super::connections::{ConnectionView, InboundAttributes, TCP, TrackedConnection};
+use super::connections::{ConnectionView, InboundAttributes, LINKERD, TCP, TrackedConnection};
 use super::context::{PodContext, reset};
-use super::linkerd;
-use super::relay::{Ending, relay_sockets};
+use super::relay::{Ending, relay_linkerd, relay_sockets};
+use super::{linkerd, open_routes};
 use crate::failure::Failure;
 use crate::route;
 use crate::telemetry::{
@@ -93,7 +93,12 @@ async fn handle(
             authority: None,
         },
     );
+    let waypoint = match workload.linkerd {
+        Some(_) => Box::pin(open_routes::Waypoint::find(pod, &workload, destination)).await,
+        None => None,
+    };
     let attrs = InboundAttributes {
+        is_sent_to_waypoint: waypoint.is_some(),
         source_ip: peer.ip(),
         identity: None,
         claimed_caller: None,
@@ -104,10 +109,10 @@ async fn handle(
         src: peer,
         original_dst: None,
         actual_dst: destination,
-        protocol: TCP,
+        protocol: if waypoint.is_some() { LINKERD } else { TCP },
         verdict: None,
     };
-    let tracked = pod.connections.track(worker, Some(attrs.clone()), view);
+    let mut tracked = pod.connections.track(worker, Some(attrs.clone()), view);
 
     match pod.authorize(&attrs).await {
         Ok(verdict) => tracked.set_verdict(verdict),
@@ -117,6 +122,22 @@ async fn handle(
             return Ok(());
         }
     }
+
+    if let Some(waypoint) = waypoint {
+        match Box::pin(waypoint.connect(pod, &workload, peer)).await {
+            Ok(stream) => {
+                let ending =
+                    Box::pin(relay_linkerd(client, stream, record.meter(), &mut tracked)).await;
+                ending.finish(record, &tracked, None, None);
+            }
+            Err(failure) => {
+                reset(client);
+                record.close(Err(failure));
+            }
+        }
+        return Ok(());
+    }
+
     let application = match pod.connect_to_app(destination, peer.ip()).await {
         Ok(application) => application,
         Err(failure) => {

@@ -110,7 +110,7 @@ pub fn check_exposed(
     authority: &Authority,
 ) -> Result<(), InboundRouteError> {
     let sender = store.workload_by_ip(network, from.to_canonical());
-    let Some(gateway) = sender.filter(|sender| sender.east_west_gateway) else {
+    let Some(gateway) = sender.filter(|sender| sender.relays_for(peer)) else {
         return Ok(());
     };
     let service = match authority {

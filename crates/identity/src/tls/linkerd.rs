@@ -11,9 +11,11 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::{ClientConfig, CommonState, Error, ServerConfig};
 use spiffe::{LinkerdDomain, SpiffeId};
 
+pub use super::optional_client::Presence;
 use super::optional_client::{KeyPossession, verify_chain};
 use super::{TlsError, build_client_config, build_server_config, identity_in};
 use crate::WorkloadCertificate;
+use crate::certificate::{dns_sans, parse, uri_sans};
 
 /// The ALPN protocol of a connection that starts with Linkerd's transport header.
 pub const ALPN_TRANSPORT: &[u8] = b"transport.l5d.io/v1";
@@ -53,22 +55,35 @@ pub fn peer_identity(chain: &[CertificateDer<'_>], domain: &LinkerdDomain) -> Op
     (id.trust_domain() == domain.trust_domain().as_str()).then_some(id)
 }
 
-/// Requires a client certificate with an identity in `domain`, under the roots that `roots_pem` returns at the time of
-/// the handshake.
-pub fn required_client_auth(
-    domain: LinkerdDomain,
+/// The name of a verified chain in any form, such as one from SPIRE: its only URI, or without a URI its only DNS name.
+pub fn peer_name(chain: &[CertificateDer<'_>]) -> Option<String> {
+    let leaf = parse(chain.first()?).ok()?;
+    match (
+        &Vec::from_iter(uri_sans(&leaf))[..],
+        &Vec::from_iter(dns_sans(&leaf))[..],
+    ) {
+        ([name], _) | ([], [name]) => Some((*name).to_owned()),
+        _ => None,
+    }
+}
+
+/// Accepts a client certificate with one name, under the roots that `roots_pem` returns at the time of the handshake.
+pub fn client_auth(
+    presence: Presence,
     roots_pem: impl Fn() -> String + Send + Sync + 'static,
 ) -> Arc<dyn ClientCertVerifier> {
-    KeyPossession::requiring(Box::new(move |chain, now| {
-        verify_chain(chain, &roots_pem(), None, now)?;
-        match peer_identity(std::slice::from_ref(chain.leaf), &domain) {
-            Some(_) => Ok(()),
-            None => Err(Error::General(format!(
-                "the certificate does not have exactly one identity of the form *{}",
-                domain.suffix()
-            ))),
-        }
-    }))
+    KeyPossession::checking(
+        presence,
+        Box::new(move |chain, now| {
+            verify_chain(chain, &roots_pem(), None, now)?;
+            match peer_name(std::slice::from_ref(chain.leaf)) {
+                Some(_) => Ok(()),
+                None => Err(Error::General(
+                    "the certificate does not have exactly one identity".to_owned(),
+                )),
+            }
+        }),
+    )
 }
 
 fn domain(certificate: &WorkloadCertificate) -> Result<&LinkerdDomain, TlsError> {

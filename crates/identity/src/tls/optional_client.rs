@@ -24,7 +24,8 @@ use crate::{PeerRole, PeerValidity, RevocationChecker, RevocationList};
 pub fn optional_client_auth() -> Arc<dyn ClientCertVerifier> {
     Arc::new(KeyPossession {
         algorithms: provider().signature_verification_algorithms,
-        required: None,
+        check: None,
+        presence: Presence::Optional,
     })
 }
 
@@ -70,15 +71,24 @@ type ChainCheck = Box<dyn Fn(PeerChain<'_>, UnixTime) -> Result<(), Error> + Sen
 /// Checks that a client has its certificate's key.
 pub(super) struct KeyPossession {
     algorithms: WebPkiSupportedAlgorithms,
-    /// If set, a certificate is required and must pass this check.
-    required: Option<ChainCheck>,
+    /// If set, a certificate must pass it.
+    check: Option<ChainCheck>,
+    presence: Presence,
+}
+
+/// Whether a client must present a certificate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Presence {
+    Required,
+    Optional,
 }
 
 impl KeyPossession {
-    pub(super) fn requiring(check: ChainCheck) -> Arc<Self> {
+    pub(super) fn checking(presence: Presence, check: ChainCheck) -> Arc<Self> {
         Arc::new(Self {
             algorithms: provider().signature_verification_algorithms,
-            required: Some(check),
+            check: Some(check),
+            presence,
         })
     }
 }
@@ -91,7 +101,7 @@ impl std::fmt::Debug for KeyPossession {
 
 impl ClientCertVerifier for KeyPossession {
     fn client_auth_mandatory(&self) -> bool {
-        self.required.is_some()
+        self.presence == Presence::Required
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
@@ -104,7 +114,7 @@ impl ClientCertVerifier for KeyPossession {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        if let Some(check) = &self.required {
+        if let Some(check) = &self.check {
             check(
                 PeerChain {
                     leaf,

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use crate::kubernetes::ObjectMeta;
 
 pub const INJECT: &str = "linkerd.io/inject";
+pub const PROXY_VERSION: &str = "linkerd.io/proxy-version";
 pub const OPAQUE_PORTS: &str = "config.linkerd.io/opaque-ports";
 pub const SKIP_INBOUND_PORTS: &str = "config.linkerd.io/skip-inbound-ports";
 pub const SKIP_OUTBOUND_PORTS: &str = "config.linkerd.io/skip-outbound-ports";

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use http::{Request, header};
 use l7_rules::rate_limit::BucketStore;
 use l7_rules::route::RouteRequest;
-use l7_rules::route::inbound::{EndpointKind, InboundPolicy, InboundVerdict};
+use l7_rules::route::inbound::{Filtered, InboundPolicy, InboundVerdict};
 use mesh::balance::{self, PortRule};
 use mesh::{Connection, DenyReason, Endpoint, NamespacedHostname, PolicyName, Workload};
 use proto::LINKERD_POLICY_PREFIX;
@@ -19,6 +19,7 @@ use spiffe::SpiffeId;
 
 use crate::endpoints::ResolvedEndpoint;
 use crate::failure::Failure;
+use crate::local::LocalInfo;
 use crate::policy::ConnectionAttrs;
 use crate::policy::request_rules::{Credentials, EndpointRules};
 use crate::state::XdsState;
@@ -77,6 +78,58 @@ fn checked_workload<'x>(xds: &'x XdsState, to: &Endpoint) -> Option<&'x Arc<Work
     })
 }
 
+/// The policies of an endpoint that has passed [`InboundCaller::check`], which refuses missing and malformed ones.
+fn compiled_policies<'x>(
+    xds: &'x XdsState,
+    to: &Endpoint,
+) -> impl Iterator<Item = &'x InboundPolicy> + use<'x> {
+    let keys = checked_workload(xds, to)
+        .into_iter()
+        .flat_map(|workload| workload.authorization_policies.iter());
+    keys.filter_map(|key| {
+        let policy = xds.mesh.policy(key)?;
+        let compile = |encoded: &[u8]| InboundPolicy::compile(&policy.namespace, encoded);
+        policy
+            .at_waypoints
+            .as_ref()?
+            .compiled(compile)?
+            .as_ref()
+            .ok()
+    })
+}
+
+/// Applies the filters of the Server's route to an authorized request, unless the endpoint's sidecar does. Returns the
+/// request if it has changed.
+///
+/// # Errors
+/// If the route redirects it, or has a filter that is not supported.
+pub(crate) fn filter(
+    xds: &XdsState,
+    local: &LocalInfo,
+    to: &Endpoint,
+    request: &Request<()>,
+) -> Result<Option<Box<Request<()>>>, Failure> {
+    let sidecar = checked_workload(xds, to).and_then(|workload| workload.sidecar_for(to.port));
+    if sidecar.is_some_and(|sidecar| !sidecar.relays_for(&local.namespace, &local.gateway, to.port))
+    {
+        return Ok(None);
+    }
+
+    let attrs = route_request(request, to.port);
+    match compiled_policies(xds, to).find_map(|rules| rules.filter(&attrs)) {
+        None => Ok(None),
+        Some(Filtered::Headers(headers)) => {
+            let mut edited = Box::new(request.clone());
+            *edited.headers_mut() = headers;
+            Ok(Some(edited))
+        }
+        Some(Filtered::Redirect { status, location }) => {
+            Err(Failure::Redirected { status, location })
+        }
+        Some(Filtered::Refused(reason)) => Err(Failure::Denied(reason.into())),
+    }
+}
+
 impl InboundCaller<'_> {
     /// Counts an authorized request against the endpoint's rate limits.
     ///
@@ -88,19 +141,7 @@ impl InboundCaller<'_> {
         to: &Endpoint,
         buckets: &BucketStore,
     ) -> Result<(), Failure> {
-        let workload = checked_workload(xds, to);
-        let mut keys = workload
-            .iter()
-            .flat_map(|workload| workload.authorization_policies.iter());
-        let exceeded = keys.find_map(|key| {
-            let policy = xds.mesh.policy(key)?;
-            let compile = |encoded: &[u8]| InboundPolicy::compile(&policy.namespace, encoded);
-            let rules = policy
-                .at_waypoints
-                .as_ref()?
-                .compiled(compile)?
-                .as_ref()
-                .ok()?;
+        let exceeded = compiled_policies(xds, to).find_map(|rules| {
             rules
                 .rate_limits(to.port)?
                 .exceeded(buckets, &to.workload, self.identity)
@@ -150,10 +191,6 @@ impl InboundCaller<'_> {
             caller: None,
             destination: SocketAddr::new(ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), to.port),
         };
-        let kind = match workload.sidecar_for(to.port) {
-            Some(_) => EndpointKind::Sidecar,
-            None => EndpointKind::Ambient,
-        };
         let denied = |reason: String| Failure::Denied(reason.into());
         let mut audited = None;
         for key in workload
@@ -177,7 +214,7 @@ impl InboundCaller<'_> {
             let rules = rules.ok_or_else(missing)?.as_ref();
             let rules =
                 rules.map_err(|error| denied(format!("policy {key} is malformed: {error}")))?;
-            match rules.decide(&connection, request, kind) {
+            match rules.decide(&connection, request) {
                 InboundVerdict::Allowed => {}
                 InboundVerdict::Audited(policy) => audited = Some(policy),
                 InboundVerdict::Denied(reason) => return Err(denied(reason)),

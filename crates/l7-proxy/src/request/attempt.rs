@@ -412,7 +412,8 @@ impl Forwarder<'_> {
         record: &mut RequestRecord,
     ) -> Result<(Response<Incoming>, Lease), AttemptError> {
         let mut chosen = self.resolve(choice).await?;
-        self.authorize_endpoint(&mut chosen, request)?;
+        let edited = self.authorize_endpoint(&mut chosen, request)?;
+        let request = edited.as_deref().unwrap_or(request);
         let service = self.target.destination.service();
         record.record_attempt(&chosen, service.map(|service| service.as_ref().into()));
         let domain = remote.and_then(|remote| remote.domain.as_ref());
@@ -489,11 +490,12 @@ impl Forwarder<'_> {
     }
 
     /// Checks the endpoint's request rules and inbound policy for the client, or for the waypoint if the request is its own.
-    pub(super) fn authorize_endpoint<B>(
+    /// Returns the request if that policy changes it.
+    pub(super) fn authorize_endpoint(
         &self,
         chosen: &mut ResolvedEndpoint,
-        request: &Request<B>,
-    ) -> Result<(), Failure> {
+        request: &Request<()>,
+    ) -> Result<Option<Box<Request<()>>>, Failure> {
         let local = &self.proxy.local;
         let (caller, credentials) = match &self.origin {
             Origin::Client(credentials) => {
@@ -534,7 +536,7 @@ impl Forwarder<'_> {
         }
 
         if !inbound::applies(&chosen.workload) {
-            return Ok(());
+            return Ok(None);
         }
         let to = inbound::target(&xds, chosen);
         if let Some(policy) = caller.check(&xds, &to, Some(request))? {
@@ -543,7 +545,8 @@ impl Forwarder<'_> {
                 .recorder
                 .record_audit(self.peer.worker, &policy, source, &to);
         }
-        caller.check_rate(&xds, &to, &self.proxy.rate_limits)
+        caller.check_rate(&xds, &to, &self.proxy.rate_limits)?;
+        inbound::filter(&xds, local, &to, request)
     }
 
     pub(super) fn pick(

@@ -39,9 +39,10 @@ impl Forwarder<'_> {
             let (choice, endpoint_guard) = self.pick(&tried)?;
             tried.push(choice.endpoint());
             let domain = choice.domain.clone();
+            let mut edited = None;
             let connected = async {
                 let mut chosen = self.resolve(choice).await?;
-                self.authorize_endpoint(&mut chosen, &head)?;
+                edited = self.authorize_endpoint(&mut chosen, &head)?;
                 let lease = self.checkout(&chosen, version, domain.as_ref(), &tried);
                 Ok::<_, Failure>((lease.await?, chosen.address))
             };
@@ -64,6 +65,7 @@ impl Forwarder<'_> {
             };
             endpoint_guard.record_success();
             let reused = lease.reused;
+            let head = edited.as_deref().unwrap_or(&head);
             match lease.send(head.clone().map(|()| body)).await {
                 Ok(response) => {
                     let guard = ResponseGuard {

@@ -10,7 +10,7 @@ use l7_rules::gateway::headers::{FORWARDED_FOR, FORWARDED_PROTO};
 use l7_rules::route::ForwardAction;
 use l7_rules::traffic::tls::TlsSettings;
 use l7_rules::validate;
-use l7_rules::validate::CLIENT_CERT;
+use l7_rules::validate::{CLIENT_CERT, LINKERD_CLIENT_ID};
 
 use super::RequestContext;
 use super::reply::LocalReply;
@@ -78,6 +78,7 @@ impl RequestContext<'_> {
         }
         if let Some(forward) = forward {
             forward.edit_request(headers);
+            self.set_linkerd_client(headers);
         }
         // After the route's filters, which must not hide a loop.
         if self.reentries > 0 {
@@ -105,20 +106,31 @@ impl RequestContext<'_> {
         if let Some(upgrade) = upgrade {
             upgrade.write_headers(headers);
         }
-        self.set_xfcc(headers);
+        self.set_client_identity(headers);
     }
 
-    /// Overwrites `x-forwarded-client-cert` with the identity that the listener authenticated.
-    pub(super) fn set_xfcc(&self, headers: &mut HeaderMap) {
+    /// Overwrites the headers that name the client with the identity that the listener authenticated.
+    pub(super) fn set_client_identity(&self, headers: &mut HeaderMap) {
         match &self.downstream.client_headers().xfcc {
             Some(value) => validate::replace_header(headers, CLIENT_CERT, value.clone()),
             None => validate::remove_header(headers, &CLIENT_CERT),
+        }
+        self.set_linkerd_client(headers);
+    }
+
+    fn set_linkerd_client(&self, headers: &mut HeaderMap) {
+        let Some(client) = &self.downstream.linkerd_client else {
+            return;
+        };
+        match &client.id {
+            Some(id) => validate::replace_header(headers, LINKERD_CLIENT_ID, id.clone()),
+            None => validate::remove_header(headers, &LINKERD_CLIENT_ID),
         }
     }
 
     /// Sets the `x-forwarded-*` headers and the request id.
     fn add_forwarding_headers(&mut self, headers: &mut HeaderMap) {
-        self.set_xfcc(headers);
+        self.set_client_identity(headers);
         if !self.has_appended_peer {
             self.append_peer(headers);
         }

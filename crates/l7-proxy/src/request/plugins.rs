@@ -75,7 +75,7 @@ impl RequestContext<'_> {
             })
         });
         match edited {
-            Some(Ok(())) => self.set_xfcc(&mut request.head.headers),
+            Some(Ok(())) => self.set_client_identity(&mut request.head.headers),
             Some(Err(reason)) => return Err(chain.reject_edits(&reason).into()),
             None => {}
         }

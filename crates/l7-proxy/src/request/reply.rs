@@ -361,6 +361,14 @@ impl From<Failure> for LocalReply {
         if let Failure::Denied(reason) = &failure {
             return Self::denied(reason.to_string());
         }
+        if let Failure::Redirected { status, location } = failure {
+            return Self::success(
+                status,
+                HeaderMap::from_iter([(header::LOCATION, location)]),
+                "redirected",
+            );
+        }
+
         let mut reply = Self::new(failure.status(), failure.flag(), failure.to_string());
         // Envoy's bodies.
         reply.body = match failure {

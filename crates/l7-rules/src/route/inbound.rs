@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use http::{HeaderMap, HeaderValue, StatusCode};
 use mesh::{Connection, Decision, DryRun, PolicyName, PolicySet};
 use prost::Message as _;
 use proto::waypoint::{Dialect, HttpMatch};
@@ -13,6 +14,7 @@ use proto::{inbound as wire, security};
 
 use super::RouteRequest;
 use super::conditions::Conditions;
+use super::filters::Filters;
 use super::http_table::path_matcher;
 use super::paths::PathMatcher;
 use crate::pattern::Lease;
@@ -36,7 +38,8 @@ struct Route {
     hostnames: Box<[String]>,
     matches: Box<[Match]>,
     callers: PolicySet,
-    has_filters: bool,
+    /// The error is why they cannot be applied.
+    filters: Option<Result<Filters, String>>,
 }
 
 #[derive(Debug)]
@@ -49,11 +52,16 @@ struct Match {
     specificity: (usize, usize, bool),
 }
 
-/// Whether the endpoint has a Linkerd proxy, which applies the filters of routes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum EndpointKind {
-    Sidecar,
-    Ambient,
+/// What the filters of a route do with an authorized request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Filtered {
+    /// It is forwarded with these headers.
+    Headers(HeaderMap),
+    Redirect {
+        status: StatusCode,
+        location: HeaderValue,
+    },
+    Refused(String),
 }
 
 /// The decision for a request or connection.
@@ -106,41 +114,77 @@ impl InboundPolicy {
         &self,
         caller: &Connection<'_>,
         request: Option<&RouteRequest<'_>>,
-        endpoint: EndpointKind,
     ) -> InboundVerdict {
-        let has_routes =
-            !self.routes.is_empty() && self.ports.contains(&caller.destination.port().into());
-        let Some(request) = request.filter(|_| has_routes) else {
+        let Some(request) = request.filter(|_| self.has_routes(caller.destination.port())) else {
             return authorize(&self.callers, caller);
         };
         if let Some(reason) = &self.invalid {
             return InboundVerdict::Denied(format!("a route of the Server is invalid: {reason}"));
         }
+        match self.best_match(request) {
+            Some((route, _)) => authorize(&route.callers, caller),
+            None => InboundVerdict::NoRoute,
+        }
+    }
+
+    /// Applies the filters of the request's route, if it has any.
+    pub fn filter(&self, request: &RouteRequest<'_>) -> Option<Filtered> {
+        if !self.has_routes(request.port) || self.routes.iter().all(|route| route.filters.is_none())
+        {
+            return None;
+        }
+        let (route, matched) = self.best_match(request)?;
+        let refused = |reason: &str| {
+            Filtered::Refused(format!(
+                "the filters of the Server's route cannot be applied: {reason}"
+            ))
+        };
+        let filters = match route.filters.as_ref()? {
+            Ok(filters) => filters,
+            Err(reason) => return Some(refused(reason)),
+        };
+
+        if let Some(redirect) = &filters.redirect {
+            // The client knows the port in its `Host`, and not the endpoint's.
+            let port = split_host(request.authority)
+                .and_then(|(_, port)| port)
+                .unwrap_or(80);
+            let prefix = matched.path.match_len(request.path)?;
+            return Some(
+                match redirect.location(&RouteRequest { port, ..*request }, prefix) {
+                    Ok(location) => Filtered::Redirect {
+                        status: redirect.status,
+                        location,
+                    },
+                    Err(error) => refused(&error.to_string()),
+                },
+            );
+        }
+
+        let mut headers = request.headers.clone();
+        filters.bind(request).edit_request(&mut headers);
+        Some(Filtered::Headers(headers))
+    }
+
+    fn has_routes(&self, port: u16) -> bool {
+        !self.routes.is_empty() && self.ports.contains(&port.into())
+    }
+
+    fn best_match(&self, request: &RouteRequest<'_>) -> Option<(&Route, &Match)> {
         let host = split_host(request.authority).map_or(request.authority, |(host, _)| host);
         let host = host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase();
+
         // Reversed, so that the first of equal routes wins.
         let ranked = self.routes.iter().rev().filter_map(|route| {
             let host = route.host_rank(&host)?;
-            let rank = route
+            let matches = route
                 .matches
                 .iter()
-                .filter_map(|entry| entry.rank(request))
-                .max()?;
-            Some(((host, rank), route))
+                .filter_map(|entry| Some((entry.rank(request)?, entry)));
+            let (rank, entry) = matches.max_by_key(|(rank, _)| *rank)?;
+            Some(((host, rank), (route, entry)))
         });
-        let Some((_, route)) = ranked.max_by_key(|(rank, _)| *rank) else {
-            return InboundVerdict::NoRoute;
-        };
-        match authorize(&route.callers, caller) {
-            InboundVerdict::Allowed | InboundVerdict::Audited(_)
-                if route.has_filters && endpoint == EndpointKind::Ambient =>
-            {
-                InboundVerdict::Denied(
-                    "the Server's route has filters, which only a sidecar applies".to_owned(),
-                )
-            }
-            verdict => verdict,
-        }
+        ranked.max_by_key(|(rank, _)| *rank).map(|(_, found)| found)
     }
 }
 
@@ -158,7 +202,11 @@ impl Route {
                 .map(|host| host.to_ascii_lowercase())
                 .collect(),
             callers: policy_set(route.callers)?,
-            has_filters: route.has_filters,
+            filters: route.has_filters.then(|| match route.filters.as_slice() {
+                [] => Err("only request header modifiers and redirects are supported".to_owned()),
+                filters => Filters::compile(filters, Dialect::GatewayApi)
+                    .map_err(|error| error.to_string()),
+            }),
         })
     }
 

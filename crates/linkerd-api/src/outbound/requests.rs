@@ -72,20 +72,19 @@ impl Source<'_> {
         }
     }
 
-    /// The rule's own timeouts override the route's annotations. The parent's apply if there are neither.
+    /// The route's annotations override the rule's own timeout. The parent's apply if there are neither. Linkerd ignores
+    /// a rule's `backendRequest`.
     fn timeouts(&self, rule: &wire::HttpRule) -> Timeouts {
         let [route, parent] = self.annotations;
-        let own = rule.timeouts.unwrap_or_default();
-        let annotations = if route.has_timeouts() || rule.timeouts.is_some() {
+        let own = rule.timeouts.unwrap_or_default().request;
+        let annotations = if route.has_timeouts() || own.is_some() {
             route
         } else {
             parent
         };
         Timeouts {
-            request: own.request.or(annotations.request_timeout.map(duration)),
-            response: own
-                .backend_request
-                .or(annotations.response_timeout.map(duration)),
+            request: annotations.request_timeout.map(duration).or(own),
+            response: annotations.response_timeout.map(duration),
             idle: annotations.idle_timeout.map(duration),
         }
     }

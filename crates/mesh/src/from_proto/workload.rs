@@ -167,7 +167,21 @@ fn application_tunnel(tunnel: wire::ApplicationTunnel) -> Result<ApplicationTunn
 
 fn linkerd(wire: wire::Linkerd) -> Result<Linkerd, FieldError> {
     required("server_name", &wire.server_name)?;
+    let admin_ports = wire
+        .admin_ports
+        .iter()
+        .map(|number| port("admin_ports", *number));
+    let relays = wire.relays.into_iter().map(|relay| {
+        Ok(crate::workload::Relay {
+            ports: port_ranges("relays.ports", &relay.ports)?,
+            namespace: relay.namespace,
+            name: relay.name,
+        })
+    });
+
     Ok(Linkerd {
+        admin_ports: admin_ports.collect::<Result<_, _>>()?,
+        relays: relays.collect::<Result<_, FieldError>>()?,
         inbound_port: match port("inbound_port", wire.inbound_port)? {
             0 => Linkerd::DEFAULT_INBOUND_PORT,
             port => port,

@@ -24,6 +24,21 @@ pub struct Linkerd {
     /// The URI that its certificate has instead of the server name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uri_identity: Option<String>,
+    /// The sidecar's own ports. It terminates TLS on each itself, and takes no transport header there.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub admin_ports: Vec<u16>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub relays: Vec<Relay>,
+}
+
+/// A waypoint whose requests a sidecar relays without parsing them, so that `l5d-client-id` names the original caller.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Relay {
+    pub namespace: String,
+    pub name: String,
+    /// Inclusive ranges.
+    pub ports: Vec<(u16, u16)>,
 }
 
 fn default_inbound_port() -> u16 {
@@ -36,7 +51,24 @@ impl Linkerd {
 
     /// Whether connections to `port` reach the application without a proxy.
     pub fn skips(&self, port: u16) -> bool {
-        contains(&self.skipped_ports, port)
+        contains(&self.skipped_ports, port) && !self.admin_ports.contains(&port)
+    }
+
+    /// Where a client starts TLS for a connection to `port`.
+    pub fn tls_port(&self, port: u16) -> u16 {
+        if self.admin_ports.contains(&port) {
+            port
+        } else {
+            self.inbound_port
+        }
+    }
+
+    /// Whether the sidecar leaves the requests to `port` to this waypoint.
+    pub fn relays_for(&self, namespace: &str, waypoint: &str, port: u16) -> bool {
+        let mut relays = self.relays.iter();
+        relays.any(|relay| {
+            relay.namespace == namespace && relay.name == waypoint && contains(&relay.ports, port)
+        })
     }
 
     /// Whether the sidecar relays `port` without parsing it.

@@ -211,19 +211,20 @@ pub(crate) fn permit_istio_gateway(
     object: &NamespacedName,
     gateway: &NamespacedName,
 ) -> Result<(), &'static str> {
+    let spec = state.ingress.gateways.objects().get(gateway);
+    if spec.is_some_and(|spec| spec.class == crate::wellknown::EAST_WEST_CLASS) {
+        return Err("an east-west gateway serves only the listeners of its own Gateway");
+    }
     if object.namespace == gateway.namespace {
         return Ok(());
     }
-    let is_managed = || {
-        let spec = state.ingress.gateways.objects().get(gateway);
-        spec.is_some_and(|spec| !spec.is_deployed_manually)
-    };
+    let is_managed = spec.is_some_and(|spec| !spec.is_deployed_manually);
 
     match state.settings.consent().istio_gateways {
         IstioGatewayScope::OwnNamespace => Err(
             "gateways take Istio Gateways only from their own namespace (PILOT_SCOPE_GATEWAY_TO_NAMESPACE)",
         ),
-        IstioGatewayScope::Unmanaged if is_managed() => Err(
+        IstioGatewayScope::Unmanaged if is_managed => Err(
             "a gateway that the control plane deploys takes Istio Gateways only from its own namespace (PILOT_ENABLE_STRICT_GATEWAY_MERGING)",
         ),
         IstioGatewayScope::Unmanaged | IstioGatewayScope::All => Ok(()),

@@ -7,27 +7,30 @@ mod destinations;
 pub(crate) mod egress;
 mod egress_ranges;
 mod endpoints;
+mod host_ports;
 pub(crate) mod policy;
 mod rate_limit;
 pub(crate) mod route_tables;
 pub(crate) mod routes;
 pub(crate) mod workload;
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use kinds::{Kind, ObjectKey};
-use linkerd_policy::{Inbound, Settings};
+use linkerd_policy::{Inbound, Release, Settings};
 
-use super::Index;
 use super::state::area;
 use super::workloads::binding::waypoints_of;
+use super::{Changes, Index};
 use crate::input::linkerd::profile::Profile;
 use crate::object::NamespacedName;
 
-pub use self::destinations::{Declared, ServicePort, Target, inbound_rules};
+pub use self::destinations::{Declared, ServicePort, Target};
 pub use self::endpoints::{
     Dependencies, Endpoint, Endpoints, Preference, ServiceTarget, Tls, Transport,
 };
+pub use crate::input::linkerd::server_route::inbound_rules;
 
 /// The problem of each Linkerd object while support is off.
 pub(crate) const DISABLED: &str = "has no effect, because Linkerd support is off: set the chart value linkerd.enabled, or LINKERD_ENABLED=true";
@@ -42,6 +45,7 @@ area! {
         rate_limits: rate_limit::RateLimits,
         policies: policy::InboundPolicies,
         annotations: annotations::AnnotationChecks,
+        host_ports: host_ports::HostPorts,
     }
 }
 
@@ -49,6 +53,42 @@ impl Index {
     /// The settings of the Linkerd installation. `None` if Linkerd support is off.
     pub fn linkerd(&self) -> Option<&Settings> {
         self.state.linkerd()
+    }
+
+    /// Applies the default inbound policy and the default opaque ports of `current`.
+    pub fn set_linkerd_defaults(&mut self, current: &Settings) -> Changes {
+        self.state.set_linkerd_defaults(current, &mut self.work);
+        self.derive()
+    }
+
+    /// The namespace of the pod with a sidecar, or the ExternalWorkload, that has this address.
+    pub fn linkerd_proxy_namespace(&self, ip: IpAddr) -> Option<String> {
+        let workload = endpoints::workload_at(&self.state, ip)?;
+        workload.linkerd?.sidecar.then_some(workload.namespace)
+    }
+
+    /// Whether an ExternalWorkload of the namespace has this identity, which is a URI or a DNS name.
+    pub fn has_external_workload(&self, namespace: &str, identity: &str) -> bool {
+        let entries = self
+            .state
+            .workloads
+            .workload_entries
+            .objects()
+            .in_namespace(namespace);
+        let mut external = entries.filter_map(|(_, entry)| entry.external.as_deref());
+        external.any(|workload| match workload.uri_identity.as_str() {
+            "" => workload.server_name == identity,
+            uri => uri == identity,
+        })
+    }
+
+    /// If a Server protects the application of a new pod, the ports that Servers and Services name for it.
+    pub fn linkerd_protected_ports(
+        &self,
+        namespace: &str,
+        pod: &kinds::Pod,
+    ) -> Option<BTreeSet<u16>> {
+        policy::sidecars::protected_ports(&self.state, namespace, pod)
     }
 
     /// A namespace's labels and Linkerd annotations, as a Namespace object.
@@ -79,11 +119,12 @@ impl Index {
         }
     }
 
-    /// Parses `[<pod>.]<service>.<namespace>.svc.<cluster domain>`. The Service need not exist.
+    /// Parses `[<host name>.]<service>.<namespace>.svc[.<cluster domain>]`. The Service need not exist.
     pub fn linkerd_service_target(&self, host: &str, port: u16) -> Option<ServiceTarget> {
-        let names = host
-            .strip_suffix(&self.state.mesh().cluster_domain)?
-            .strip_suffix(".svc.")?;
+        let relative = host
+            .strip_suffix(&self.state.mesh().cluster_domain)
+            .and_then(|rest| rest.strip_suffix('.'));
+        let names = relative.unwrap_or(host).strip_suffix(".svc")?;
         let (pod, service, namespace) = match names.split('.').collect::<Vec<_>>()[..] {
             [service, namespace] => (None, service, namespace),
             [pod, service, namespace] => (Some(pod.to_owned()), service, namespace),
@@ -103,20 +144,37 @@ impl Index {
         destinations::linkerd_is_opaque(&self.state, address)
     }
 
+    /// Whether the Linkerd proxy of a pod can send a TLS server name that is not the server's identity.
+    pub fn linkerd_sends_server_names(&self, namespace: &str, pod: &str) -> bool {
+        let pod = self
+            .state
+            .workloads
+            .pods
+            .get(&NamespacedName::new(namespace, pod));
+        let version = pod.and_then(|pod| {
+            pod.linkerd_annotations()
+                .get(kinds::linkerd::annotations::PROXY_VERSION)
+        });
+        version
+            .and_then(Release::parse)
+            .is_none_or(|release| release >= Release::V2_15)
+    }
+
     /// The endpoints of a service port. `None` if there is no such Service.
     pub fn linkerd_endpoints(&self, target: &ServiceTarget) -> (Option<Endpoints>, Dependencies) {
         endpoints::service_endpoints(&self.state, target)
     }
 
-    /// The workload that has this address, whether it is ready or not.
+    /// The workload that has this address or host port, whether it is ready or not.
     pub fn linkerd_endpoint(&self, address: SocketAddr) -> Option<Endpoint> {
+        let address = host_ports::pod_address(&self.state, address).unwrap_or(address);
         let workload = endpoints::workload_at(&self.state, address.ip())?;
         Some(endpoints::linkerd_view(&self.state, &workload, address))
     }
 
     /// The effective policy of a port of a Pod or ExternalWorkload. `None` if the workload is unknown.
     pub fn linkerd_inbound(&self, workload: &ObjectKey, port: u16) -> Option<Inbound> {
-        policy::effective_policy(&self.state, workload, port)
+        policy::sidecars::effective_policy(&self.state, workload, port)
     }
 
     /// What the inbound policy of a workload depends on: it admits the pods of its waypoints.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use kinds::{Kind, Object, Resource};
 
 use super::budget::Budgets;
-use super::engine::Work;
+use super::engine::{Tracker, Work};
 use super::findings::Findings;
 use super::ingress::Ingress;
 use super::linkerd::Linkerd;
@@ -27,7 +27,7 @@ use crate::installation::Installation;
 use crate::mesh::Mesh;
 use crate::object::{NamespacedName, Parsed, Problem};
 
-/// The settings, which do not change after the first event.
+/// The settings, which do not change after the first event, except by [`State::set_linkerd_defaults`].
 #[derive(Debug)]
 pub(crate) struct Settings {
     pub(crate) mesh: Mesh,
@@ -155,6 +155,8 @@ pub(crate) struct State {
     pub(crate) remote: Remote,
     /// Empty while Linkerd support is off.
     pub(crate) linkerd: Linkerd,
+    /// Records the reads of Linkerd's settings.
+    linkerd_settings: Tracker,
 }
 
 impl State {
@@ -170,6 +172,7 @@ impl State {
             plugins: Plugins::default(),
             remote: Remote::default(),
             linkerd: Linkerd::default(),
+            linkerd_settings: Tracker::default(),
         }
     }
 
@@ -263,6 +266,21 @@ impl State {
 
     /// The settings of the Linkerd installation. `None` if Linkerd support is off.
     pub(crate) fn linkerd(&self) -> Option<&linkerd_policy::Settings> {
-        self.settings.linkerd()
+        let settings = self.settings.linkerd()?;
+        self.linkerd_settings.read(());
+        Some(settings)
+    }
+
+    /// Copies those of Linkerd's settings that no stored object was parsed with.
+    pub(crate) fn set_linkerd_defaults(
+        &mut self,
+        current: &linkerd_policy::Settings,
+        work: &mut Work,
+    ) {
+        if let Some(settings) = &mut self.settings.startup.installation.linkerd {
+            settings.default_policy = current.default_policy;
+            settings.opaque_ports.clone_from(&current.opaque_ports);
+            self.linkerd_settings.write((), work);
+        }
     }
 }

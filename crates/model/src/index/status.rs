@@ -224,7 +224,13 @@ fn object_update(
                 .all(|desired| desired.kind != *kind)
     });
     let unchanged = desired.conditions.iter().all(|desired| {
-        find(desired.kind).is_some_and(|current| desired.matches(current, observed_generation))
+        find(desired.kind).is_some_and(|current| {
+            // Linkerd's controller writes the same reasons without a message, and would undo each write while both run.
+            let is_linkerds = object.kind.is_linkerd()
+                && current.message.is_empty()
+                && current.reason == desired.reason;
+            is_linkerds || desired.matches(current, observed_generation)
+        })
     });
     let same_addresses = desired
         .addresses

@@ -57,6 +57,24 @@ impl Issuer {
         }
     }
 
+    /// The chain of a certificate that has only this URI, as SPIRE issues it.
+    pub fn sign_uri(&self, uri: &str, key: &KeyPair) -> Vec<CertificateDer<'static>> {
+        let signer = rcgen::Issuer::from_ca_cert_pem(
+            &self.certificate,
+            KeyPair::from_pem(&self.key).expect("a key"),
+        );
+        let mut params = CertificateParams::default();
+        params.subject_alt_names = vec![rcgen::SanType::URI(uri.try_into().expect("ASCII"))];
+
+        let leaf = params
+            .signed_by(key, &signer.expect("an issuer"))
+            .expect("a certificate");
+        vec![
+            leaf.der().clone(),
+            CertificateDer::from_pem_slice(self.certificate.as_bytes()).expect("PEM"),
+        ]
+    }
+
     /// The Secret in the scheme `linkerd.io/tls`.
     pub fn secret(&self) -> Value {
         json!({

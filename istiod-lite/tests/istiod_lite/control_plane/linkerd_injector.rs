@@ -19,7 +19,7 @@ use tokio_rustls::TlsConnector;
 use super::linkerd::Issuer;
 use crate::support::TestServer;
 
-async fn post(server: &TestServer, anchor: &str, body: String) -> (StatusCode, Bytes) {
+async fn post(server: &TestServer, anchor: &str, path: &str, body: String) -> (StatusCode, Bytes) {
     let mut roots = RootCertStore::empty();
     roots
         .add(CertificateDer::from_pem_slice(anchor.as_bytes()).expect("PEM"))
@@ -41,7 +41,7 @@ async fn post(server: &TestServer, anchor: &str, body: String) -> (StatusCode, B
         .await
         .expect("HTTP");
     tokio::spawn(connection);
-    let request = Request::post("/?timeout=10s").body(Full::new(Bytes::from(body)));
+    let request = Request::post(format!("{path}?timeout=10s")).body(Full::new(Bytes::from(body)));
     let response = sender
         .send_request(request.expect("a request"))
         .await
@@ -69,7 +69,7 @@ async fn the_webhook_injects_a_pod_until_it_is_labelled_ambient_and_rejects_bad_
     let server = issuer.start(&[("shop.json", namespace)]).await;
     super::page_with(&server, "/ready", "HTTP/1.1 200").await;
     let admit = async |namespace: &str, metadata: Value| {
-        let (status, body) = post(&server, &issuer.anchor, review(namespace, metadata)).await;
+        let (status, body) = post(&server, &issuer.anchor, "/", review(namespace, metadata)).await;
         let review: Value = serde_json::from_slice(&body).expect("JSON");
         assert_eq!(
             (status, &review["response"]["uid"]),
@@ -125,6 +125,79 @@ async fn the_webhook_injects_a_pod_until_it_is_labelled_ambient_and_rejects_bad_
         (review("shop/secrets", json!({})), StatusCode::BAD_REQUEST),
         (" ".repeat((2 << 20) + 1), StatusCode::PAYLOAD_TOO_LARGE),
     ] {
-        assert_eq!(post(&server, &issuer.anchor, body).await.0, expected);
+        assert_eq!(post(&server, &issuer.anchor, "/", body).await.0, expected);
+    }
+}
+
+fn policy_server(access_policy: &str) -> Value {
+    json!({
+        "apiVersion": "policy.linkerd.io/v1beta3", "kind": "Server", "metadata": {"namespace": "shop", "name": "web"},
+        "spec": {"podSelector": {"matchLabels": {"app": "web"}}, "port": 7000, "accessPolicy": access_policy},
+    })
+}
+
+#[tokio::test]
+async fn a_policy_is_rejected_only_for_a_new_problem() {
+    let issuer = Issuer::new("root");
+    let server = issuer.start(&[]).await;
+    super::page_with(&server, "/ready", "HTTP/1.1 200").await;
+
+    for (old, new, is_allowed) in [
+        (None, "audit", true),
+        (None, "audti", false),
+        (Some("deny"), "audti", false),
+        (Some("audti"), "audti", true),
+    ] {
+        let request = json!({"request": {
+            "uid": "u-1", "namespace": "shop", "operation": "UPDATE", "kind": {"group": "policy.linkerd.io", "kind": "Server"},
+            "oldObject": old.map(policy_server), "object": policy_server(new),
+        }});
+        let (_, body) = post(&server, &issuer.anchor, "/validate", request.to_string()).await;
+
+        let review: Value = serde_json::from_slice(&body).expect("JSON");
+        assert_eq!(review["response"]["allowed"], is_allowed, "{review}");
+        assert_eq!(
+            review.to_string().contains("spec.accessPolicy"),
+            !is_allowed
+        );
+    }
+}
+
+#[tokio::test]
+async fn the_sidecar_of_a_pod_with_a_server_denies_until_it_has_its_policy() {
+    let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop", "annotations": {"linkerd.io/inject": "enabled"}}});
+    let issuer = Issuer::new("root");
+    let server = issuer
+        .start(&[
+            ("shop.json", namespace),
+            ("server.json", policy_server("deny")),
+        ])
+        .await;
+    super::page_with(&server, "/ready", "HTTP/1.1 200").await;
+
+    for (app, policy, ports) in [
+        ("web", "deny", "7000"),
+        ("other", "all-unauthenticated", ""),
+    ] {
+        let (_, body) = post(
+            &server,
+            &issuer.anchor,
+            "/",
+            review("shop", json!({"labels": {"app": app}})),
+        )
+        .await;
+        let review: Value = serde_json::from_slice(&body).expect("JSON");
+        let patch = BASE64
+            .decode(review["response"]["patch"].as_str().expect("a patch"))
+            .expect("base64");
+
+        for (name, value) in [("DEFAULT_POLICY", policy), ("PORTS", ports)] {
+            let variable =
+                json!({"name": format!("LINKERD2_PROXY_INBOUND_{name}"), "value": value});
+            assert!(
+                String::from_utf8_lossy(&patch).contains(&variable.to_string()),
+                "{app}: {variable}"
+            );
+        }
     }
 }

@@ -151,7 +151,7 @@ impl PathTracer<'_> {
         let hop = TunnelHop {
             client,
             server: workload,
-            address: SocketAddr::new(to.ip(), sidecar.inbound_port),
+            address: SocketAddr::new(to.ip(), sidecar.tls_port(to.port())),
             authority: to.to_string(),
             expected: std::slice::from_ref(&workload.identity),
         };

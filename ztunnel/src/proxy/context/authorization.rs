@@ -14,6 +14,7 @@ use crate::config::DecisionLog;
 use crate::failure::Failure;
 use crate::proxy::connections::{InboundAttributes, ReauthResult, TrackedConnection};
 use crate::proxy::dry_run::{DryRunCandidates, DryRunReport, add_connections, change_between};
+use crate::proxy::open_routes;
 use crate::route;
 
 const LEFT_MESH_VERDICT: &str = "allowed: the pod has left the mesh";
@@ -137,6 +138,13 @@ impl PodContext {
         workload: &Workload,
     ) -> Decision {
         let connection = self.policy_input(attrs, workload);
+        if attrs.is_sent_to_waypoint
+            && let Some(others) =
+                open_routes::other_policies(policies.clone(), attrs.destination.port())
+        {
+            return mesh::authorize(&others, &connection);
+        }
+
         if attrs.claimed_rules.is_some()
             && attrs.claimed_rules == policies.request_rules_digest()
             && connection

@@ -129,6 +129,7 @@ impl InboundContext {
             },
         );
         let attrs = InboundAttributes {
+            is_sent_to_waypoint: false,
             source_ip: self.peer.ip(),
             identity: Some(identity.clone()),
             claimed_caller: request.caller.clone(),

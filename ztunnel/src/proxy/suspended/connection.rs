@@ -191,6 +191,7 @@ impl ConnectionState {
         let actual_dst = parse(&self.actual_destination, "actual destination")?;
         let attrs = match self.inbound {
             Some(inbound) => Some(InboundAttributes {
+                is_sent_to_waypoint: false,
                 source_ip: source.ip(),
                 identity: parse_optional(inbound.identity, "identity")?,
                 claimed_caller: parse_optional(inbound.claimed_caller, "claimed caller")?,

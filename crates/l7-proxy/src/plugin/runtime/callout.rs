@@ -213,6 +213,7 @@ fn request(
 ) -> Option<Request<AnyBody>> {
     validate::remove_hop_by_hop(&mut headers);
     validate::remove_header(&mut headers, &validate::CLIENT_CERT);
+    validate::remove_header(&mut headers, &validate::LINKERD_CLIENT_ID);
     headers.remove(header::CONTENT_LENGTH);
     headers.remove(header::EXPECT);
     headers.insert(header::HOST, authority);

@@ -84,11 +84,7 @@ fn check_opaque_ports(
         .workloads
         .pods
         .selected(&name.namespace, &service.selector);
-    let ports = with_opaque_ports(
-        state,
-        state.workloads.namespaces.get(&name.namespace),
-        service,
-    );
+    let ports = with_opaque_ports(state, &name.namespace, service);
 
     for port in ports
         .iter()

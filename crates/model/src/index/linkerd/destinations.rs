@@ -1,19 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What a Linkerd sidecar needs to know about a destination before it picks an endpoint, and the rules of its own routes.
+//! What a Linkerd sidecar needs to know about a destination before it picks an endpoint.
 
 use std::net::SocketAddr;
 
 use kinds::linkerd::annotations::Annotations;
-use linkerd_policy::Rules;
-use proto::waypoint as wire;
-use proto::waypoint::http_filter;
 
 use super::endpoints::{ServiceTarget, waypoint_of, workload_at};
 use super::workload::service_opaque_ports;
 use crate::index::state::State;
-use crate::input::gateway_api::routes::{grpc, http};
 use crate::input::kubernetes::namespace::Namespace;
-use crate::input::route::{self, Filter, HttpRule, Reachability};
+use crate::input::kubernetes::service::Service;
 use crate::object::NamespacedName;
 
 /// A destination as a sidecar names it.
@@ -52,28 +48,36 @@ pub(crate) fn linkerd_service_port(
     if !service.ports.iter().any(|port| port.port == target.port) {
         return Some(None);
     }
-    let namespace = state.workloads.namespaces.get(&name.namespace);
+
+    Some(Some(ServicePort {
+        host: state.mesh().hostname(&name.namespace, &name.name),
+        protocol: declared_protocol(state, &name.namespace, service, target.port),
+        has_waypoint: waypoint_of(state, name, service).is_some(),
+    }))
+}
+
+pub(super) fn declared_protocol(
+    state: &State,
+    namespace: &str,
+    service: &Service,
+    port: u16,
+) -> Declared {
+    let namespace = state.workloads.namespaces.get(namespace);
     let opaque = service_opaque_ports(state, &service.linkerd, namespace, &|name| {
         service.port_named(name)
     });
 
-    let protocol = match service
+    match service
         .app_protocols
-        .get(&target.port)
+        .get(&port)
         .map(|text| text.to_ascii_lowercase())
         .as_deref()
     {
         Some("http") => Declared::Http1,
         Some("kubernetes.io/h2c") => Declared::Http2,
-        None if !opaque.contains(target.port) => Declared::None,
+        None if !opaque.contains(port) => Declared::None,
         _ => Declared::Opaque,
-    };
-
-    Some(Some(ServicePort {
-        host: state.mesh().hostname(&name.namespace, &name.name),
-        protocol,
-        has_waypoint: waypoint_of(state, name, service).is_some(),
-    }))
+    }
 }
 
 /// Whether a connection to this address is relayed without protocol detection. For an address outside the mesh, the
@@ -104,46 +108,4 @@ pub(crate) fn linkerd_is_opaque(state: &State, address: SocketAddr) -> bool {
         ),
     };
     ports.contains(port)
-}
-
-/// Validates the rules of a Server's route like those of any other route. They need no backends.
-pub fn inbound_rules(rules: &Rules) -> Vec<wire::HttpRule> {
-    let parsed = match rules {
-        Rules::Http(rules) => {
-            let mut route = kinds::HTTPRoute::default();
-            route.spec.rules.clone_from(rules);
-            http::parse(&route)
-        }
-        Rules::Grpc(rules) => {
-            let mut route = kinds::GRPCRoute::default();
-            route.spec.rules.clone_from(rules);
-            grpc::parse(&route)
-        }
-    };
-    let route::Rules::Http(rules) = parsed.rules else {
-        return Vec::new();
-    };
-
-    let filter = |filter| {
-        let kind = match filter {
-            Filter::Resolved(filter) => return Some(filter),
-            Filter::RedirectToRequestPort(redirect) => http_filter::Kind::Redirect(redirect),
-            Filter::Extension { name, .. } => http_filter::Kind::Unknown(name),
-            Filter::Mirror { .. } | Filter::ExternalAuth { .. } => return None,
-        };
-        Some(wire::HttpFilter { kind: Some(kind) })
-    };
-
-    let rule = |mut rule: HttpRule| {
-        if !rule.invalid {
-            rule.message.invalid.clear();
-        }
-        rule.message.filters = rule.filters.into_iter().filter_map(filter).collect();
-        rule.message
-    };
-    rules
-        .into_iter()
-        .filter(|rule| rule.reachability == Reachability::Reachable)
-        .map(rule)
-        .collect()
 }

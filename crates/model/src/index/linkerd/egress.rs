@@ -29,9 +29,7 @@ use crate::index::workloads::binding::bind_service;
 use crate::input::istio::mesh_config::Visibility;
 use crate::input::kubernetes::namespace::Namespace;
 use crate::input::kubernetes::service::{ServicePort, TargetPort, port_number};
-use crate::input::linkerd::egress::{
-    EgressNetwork, GLOBAL_NAMESPACE, Refusal, TrafficPolicy, hostname, parse,
-};
+use crate::input::linkerd::egress::{EgressNetwork, Refusal, TrafficPolicy, hostname, parse};
 use crate::input::route::{ParentKey, status};
 use crate::input::waypoint::binding::{Binding, DestinationKind};
 use crate::input::waypoint::status::waypoint_bound;
@@ -96,10 +94,9 @@ impl Derivation for EgressRanges {
         let mut networks = egress.objects.in_namespace(&self.0).peekable();
         networks.peek()?;
 
-        let global = match &*self.0 {
-            GLOBAL_NAMESPACE => None,
-            _ => egress.divisions.get(GLOBAL_NAMESPACE),
-        };
+        let global =
+            Some(state.linkerd()?.egress_namespace.as_str()).filter(|global| **global != *self.0);
+        let global = global.and_then(|global| egress.divisions.get(global));
         let mut derived = Derived::default();
         derived.stored = Some(divide(state, networks, global, &mut derived.charges));
         Some(derived)
@@ -143,7 +140,7 @@ pub(crate) fn linkerd_egress(
     let divisions = &state.linkerd.egress.divisions;
     let division = divisions
         .get(client_ns)
-        .or_else(|| divisions.get(GLOBAL_NAMESPACE))?;
+        .or_else(|| divisions.get(state.linkerd()?.egress_namespace.as_str()))?;
     let (name, _) = division.iter().find(|(_, ranges)| ranges.contains(ip))?;
     Some((name.key(Kind::EgressNetwork), egress_denies(state, name)))
 }
@@ -183,7 +180,7 @@ fn derive_egress_network(state: &State, name: &NamespacedName) -> Option<Derived
     };
     let is_bound = matches!(binding, Binding::Bound { .. });
 
-    let is_global = *name.namespace == *GLOBAL_NAMESPACE;
+    let is_global = *name.namespace == *state.linkerd()?.egress_namespace;
     let mut add = |host: &str, ranges: BTreeSet<IpNet>, waypoint: &Binding, unrouted| {
         let ranges = Vec::from_iter(ranges);
         let input = ServiceInput {

@@ -19,12 +19,11 @@ use crate::index::workloads::workload_entry::entry_workload;
 use crate::input::istio::mesh_config::Visibility;
 use crate::input::kubernetes::namespace::Namespace;
 use crate::input::kubernetes::service::{Distribution, Explicit, Membership, Service};
+use crate::input::kubernetes::slice::Details;
 use crate::input::waypoint::binding::Binding;
 use crate::object::NamespacedName;
 use crate::output::xds::workload;
 
-/// A sidecar's tap and admin ports. It terminates TLS on them itself, without a transport header.
-const PROXY_PORTS: [u16; 2] = [4190, 4191];
 /// A label that only the pods of one kind of owner have, and Linkerd's metric label for that owner.
 const OWNERS: [(&str, &str); 4] = [
     ("pod-template-hash", "deployment"),
@@ -46,7 +45,7 @@ pub enum Dependencies {
 pub struct ServiceTarget {
     pub service: NamespacedName,
     pub port: u16,
-    /// The pod that the host name starts with, as for a StatefulSet.
+    /// The host name of one endpoint, as for a StatefulSet.
     pub pod: Option<String>,
 }
 
@@ -74,6 +73,8 @@ pub struct Endpoint {
     pub address: SocketAddr,
     pub node: String,
     pub zone: String,
+    /// The topology hint of its EndpointSlice.
+    pub for_zones: Vec<String>,
     /// For the sidecar's metrics.
     pub labels: Vec<(&'static str, String)>,
     /// `None` if it is reached in plaintext.
@@ -97,10 +98,12 @@ pub enum Transport {
     Direct,
     /// A transport header. HTTP/1 is upgraded to HTTP/2, which the receiving sidecar reverses.
     Upgrade,
+    /// The same upgrade, to the endpoint's own port and without a transport header.
+    DirectUpgrade,
     /// A transport header and the application's own protocol.
     Opaque,
-    /// A transport header that names this service, and the application's own protocol.
-    Waypoint { authority: String },
+    /// A transport header and the application's own protocol, to a waypoint that must learn this service and port.
+    Waypoint { host: String, port: u16 },
 }
 
 impl Endpoint {
@@ -110,6 +113,7 @@ impl Endpoint {
             address,
             node: String::new(),
             zone: String::new(),
+            for_zones: Vec::new(),
             labels: Vec::new(),
             tls: None,
         }
@@ -207,12 +211,20 @@ fn member_endpoints(state: &State, target: &ServiceTarget, service: &Service) ->
                 .is_empty()
                 .then(|| workload_at(state, ip))
                 .flatten();
-            endpoints
-                .entry(address)
-                .or_insert_with(|| linkerd_view(state, owner.as_ref().unwrap_or(&member), address));
+            endpoints.entry(address).or_insert_with(|| Endpoint {
+                for_zones: details(state, target, ip)
+                    .map(|details| details.for_zones.clone())
+                    .unwrap_or_default(),
+                ..linkerd_view(state, owner.as_ref().unwrap_or(&member), address)
+            });
         }
     }
     endpoints.into_values().collect()
+}
+
+fn details<'s>(state: &'s State, target: &ServiceTarget, ip: IpAddr) -> Option<&'s Details> {
+    let mut slices = state.workloads.slices.of_service(&target.service);
+    slices.find_map(|(_, slice)| slice.details.get(&ip))
 }
 
 /// A waypoint's ready pods. A service whose waypoint has none is unreachable, as for ambient clients.
@@ -229,9 +241,11 @@ fn waypoint_endpoints(
         let ip =
             address(&pod, service).filter(|_| pod.status() == wire::WorkloadStatus::Healthy)?;
         let mut endpoint = linkerd_view(state, &pod, SocketAddr::new(ip, INBOUND_PORT));
-        let authority = format!("{host}:{}", target.port);
         endpoint.tls = Some(Tls {
-            transport: Transport::Waypoint { authority },
+            transport: Transport::Waypoint {
+                host: host.clone(),
+                port: target.port,
+            },
             ..tls(pod.linkerd.as_deref()?, INBOUND_PORT)?
         });
         Some(endpoint)
@@ -282,12 +296,22 @@ pub(crate) fn linkerd_view(
         .linkerd
         .as_deref()
         .filter(|_| !workload.native_tunnel && !pod.is_some_and(|pod| pod.is_waypoint()));
-    let tls = linkerd.and_then(|linkerd| tls(linkerd, address.port()));
+    let mut tls = linkerd.and_then(|linkerd| tls(linkerd, address.port()));
+    if let Some(tls) = &mut tls
+        && tls.transport == Transport::Upgrade
+        && state
+            .linkerd()
+            .is_some_and(|settings| !settings.always_uses_inbound_port)
+    {
+        tls.transport = Transport::DirectUpgrade;
+    }
+
     let settings = state.linkerd().filter(|_| tls.is_some());
     labels.extend(settings.map(|settings| ("control_plane_ns", settings.namespace.clone())));
     Endpoint {
         address,
         node: workload.node.clone(),
+        for_zones: Vec::new(),
         zone: workload
             .locality
             .as_ref()
@@ -304,7 +328,7 @@ fn tls(linkerd: &wire::Linkerd, port: u16) -> Option<Tls> {
             .iter()
             .any(|range| (range.first..=range.last).contains(&port.into()))
     };
-    let transport = if linkerd.sidecar && PROXY_PORTS.contains(&port) {
+    let transport = if linkerd.admin_ports.contains(&port.into()) {
         Transport::Direct
     } else if has_port(&linkerd.skipped_ports) {
         return None;
@@ -353,7 +377,7 @@ fn address(workload: &wire::Workload, service: &Service) -> Option<IpAddr> {
     })
 }
 
-/// The Workloads that may be members of a service, or the one pod that the target names.
+/// The Workloads that may be members of a service, or those with the host name that the target names.
 fn candidates(state: &State, target: &ServiceTarget, service: &Service) -> Vec<wire::Workload> {
     let workloads = &state.workloads;
     let namespace = &target.service.namespace;
@@ -371,15 +395,36 @@ fn candidates(state: &State, target: &ServiceTarget, service: &Service) -> Vec<w
                 .map(|pod| NamespacedName::new(namespace.clone(), pod.name.as_str())),
         );
     }
-    pods.retain(|name| target.pod.as_deref().is_none_or(|pod| *pod == *name.name));
+
+    if let Some(hostname) = target.pod.as_deref() {
+        let is_listed = |ip: IpAddr| {
+            details(state, target, ip)
+                .is_some_and(|details| details.hostname.as_deref() == Some(hostname))
+        };
+        pods.retain(|name| {
+            workloads.pods.get(name).is_some_and(|pod| {
+                let own = pod
+                    .member
+                    .as_ref()
+                    .map_or(&*name.name, |member| &member.hostname);
+                own == hostname || pod.addresses.iter().copied().any(is_listed)
+            })
+        });
+
+        let slices = workloads.slices.of_service(&target.service);
+        let bare = slices.flat_map(|(name, slice)| slice_workloads(state, name, slice));
+        let bare = bare.filter(|workload| address(workload, service).is_some_and(is_listed));
+        return pods
+            .iter()
+            .filter_map(|name| workload_of_pod(state, name))
+            .chain(bare)
+            .collect();
+    }
+
     let mut candidates: Vec<_> = pods
         .iter()
         .filter_map(|name| workload_of_pod(state, name))
         .collect();
-    if target.pod.is_some() {
-        return candidates;
-    }
-
     for (name, entry) in workloads
         .workload_entries
         .selected(namespace, &service.selector)

@@ -6,6 +6,7 @@
 //! policies and no pod.
 
 pub(crate) mod report;
+pub(crate) mod sidecars;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,9 +14,8 @@ use std::sync::Arc;
 use kinds::linkerd::{PortSet, ServerSpec};
 use kinds::{Kind, ObjectKey};
 use linkerd_policy::{
-    Authentication, Authorization, DefaultPolicy, Defaults, IdentityMatch, Inbound,
-    NamespacePolicies, Network, Policies, RateLimitOverride, Reference, Source, Workload,
-    WorkloadKind,
+    Authentication, Authorization, DefaultPolicy, Defaults, IdentityMatch, NamespacePolicies,
+    Network, Policies, Reference, Source, Workload, WorkloadKind,
 };
 use proto::{OUTDATED_WAYPOINT_POLICY, waypoint};
 
@@ -37,9 +37,6 @@ use crate::object::{Labels, NamespacedName, Problem};
 use crate::output::xds::linkerd_policy::{PortPolicy, Translator, count_ports, port_bytes};
 use crate::output::xds::ports;
 use crate::wellknown;
-
-/// Stands for "no limit" in a rate limit override, in requests per second.
-const UNLIMITED: u32 = 1_000_000;
 
 /// Up to this size a policy is not charged. The pods that reference it pay for its name.
 const FREE_BYTES: usize = 1024;
@@ -262,53 +259,6 @@ fn server_resources<'s>(state: &'s State, namespace: &'s str) -> Option<Namespac
     let store = &state.linkerd.policies;
     store.tracker.read(Part::Servers(namespace));
     Some(store.resources.namespace(namespace, settings))
-}
-
-/// The effective policy of a port of a Pod or ExternalWorkload, for its Linkerd proxy. It admits the port's waypoints.
-pub(crate) fn effective_policy(state: &State, key: &ObjectKey, port: u16) -> Option<Inbound> {
-    let store = &state.linkerd.policies;
-    let name = NamespacedName::new(key.namespace.as_deref()?, key.name.as_str());
-    let (workload, references) = match key.kind {
-        Kind::Pod => (store.pods.get(&name)?, store.references.keys_of(&name)),
-        Kind::ExternalWorkload => (store.external_workloads.get(&name)?, &[][..]),
-        _ => return None,
-    };
-    let resources = policy_resources(state, &name.namespace)?;
-    let defaults = store.defaults(&name.namespace);
-    let size = resources.size(&resources.source(workload, defaults, port));
-    if size.bytes > state.settings.consent().namespace_budget {
-        return Some(resources.policy(&DENY));
-    }
-    let mut inbound = resources.inbound(workload, defaults, port);
-
-    let shared = references.iter().filter_map(|name| store.shared.get(name));
-    let covering = shared.filter(|policy| policy.ports.contains(port));
-    let waypoints: Vec<_> = covering.flat_map(|policy| &policy.waypoints).collect();
-
-    // A waypoint limits each of its clients, and carries the requests of all of them.
-    if let Some(limit) = &mut inbound.rate_limit
-        && limit.identity.is_some()
-    {
-        let accounts = waypoints
-            .iter()
-            .flat_map(|waypoint| state.workloads.pods.gateway_accounts(waypoint));
-        let accounts: BTreeSet<_> = accounts
-            .map(|(namespace, name)| (namespace.to_owned(), name.to_owned()))
-            .collect();
-        if !accounts.is_empty() {
-            limit.overrides.push(RateLimitOverride {
-                requests_per_second: limit.total.unwrap_or(UNLIMITED),
-                clients: accounts.into_iter().collect(),
-            });
-        }
-    }
-
-    // First, because a proxy reports the first authorization that matches, which might be `audit`.
-    let admitted = waypoints
-        .into_iter()
-        .filter_map(|waypoint| admit_waypoint(state, waypoint));
-    inbound.authorizations.splice(..0, admitted);
-    Some(inbound)
 }
 
 /// The policies of a pod. They do not depend on whether it is captured, so they are in place when it is.

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  client's namespace ─► its ServiceProfile, else the service's ─► has routes or overrides? ─► the profile's table
-//!                                                                   └─► its routes, else the service's, else one rule
+//!                                                                   └─► its routes and the service's, else one rule
 //!                                                                       to the service; each with the annotations
 //! ```
 

@@ -2,8 +2,10 @@
 //! Linkerd's outbound configuration: annotations, ServiceProfiles, and the lookups that waypoints and sidecars share.
 
 use kinds::{Kind, ObjectKey};
+use proto::waypoint::Protocol;
 use proto::waypoint::gateway_route::Route as WireRoute;
 
+use super::destinations::{Declared, declared_protocol};
 use super::egress::egress_ports;
 use crate::index::engine::{Links, Table};
 use crate::index::findings::Findings;
@@ -191,12 +193,25 @@ pub(crate) fn linkerd_outbound(
         }
     };
 
+    let service = state
+        .workloads
+        .services
+        .get(key.name())
+        .filter(|_| parent.kind == Kind::Service);
+    let protocol = match service.map(|service| declared_protocol(state, namespace, service, port)) {
+        None => None,
+        Some(Declared::None) => Some(Protocol::Detect),
+        Some(Declared::Http1) => Some(Protocol::Http1),
+        Some(Declared::Http2) => Some(Protocol::Http2),
+        Some(Declared::Opaque) => Some(Protocol::Tcp),
+    };
+
     let found = tcp_ports(&ports).find(|(candidate, _)| candidate.port == port);
     let mut attached = routes_for(state, &key);
-    attached.retain(|route| found.is_some_and(|(port, protocol)| route.applies_to(port, protocol)));
-    let is_in = |route: &AttachedRoute<'_>, namespace: &str| *route.id.name.namespace == *namespace;
-    let has_own = attached.iter().any(|route| is_in(route, client_ns));
-    attached.retain(|route| is_in(route, if has_own { client_ns } else { namespace }));
+    attached.retain(|route| {
+        found.is_some_and(|(port, own)| route.applies_to(port, protocol.unwrap_or(own)))
+    });
+    attached.retain(|route| [client_ns, namespace].contains(&&*route.id.name.namespace));
     let highest = attached.iter().map(|route| route.id.precedence()).max();
     attached.retain(|route| Some(route.id.precedence()) == highest);
     attached.sort_by_key(|attached| (attached.route.created, &attached.id.name));

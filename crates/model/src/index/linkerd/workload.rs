@@ -7,12 +7,13 @@ use kinds::linkerd::annotations::Annotations;
 use kinds::linkerd::{PortSet, annotations};
 use proto::{waypoint, workload as wire};
 
-use super::policy::proxy_opaque_ports;
+use super::policy::{proxy_opaque_ports, sidecars};
 use crate::index::state::State;
 use crate::input::kubernetes::namespace::Namespace;
 use crate::input::kubernetes::pod::{Health, Pod, PodNetwork, Tunnel};
 use crate::input::kubernetes::service::{Service, ServicePort};
 use crate::input::linkerd::external_workload::{self, External};
+use crate::input::linkerd::workload::ADMIN_PORTS;
 use crate::object::NamespacedName;
 use crate::wellknown;
 
@@ -65,6 +66,14 @@ pub(crate) fn linkerd_of_pod(
         field.sidecar = true;
         field.inbound_port = sidecar.inbound_port.into();
         field.skipped_ports = wire_ports(&sidecar.skipped);
+        field.admin_ports = sidecar.admin_ports.map(u32::from).into();
+        field.relays = (sidecars::relays(state, name, pod).iter())
+            .map(|(waypoint, ports)| wire::linkerd::Relay {
+                namespace: waypoint.namespace.to_string(),
+                name: waypoint.name.to_string(),
+                ports: wire_ports(ports),
+            })
+            .collect();
         field.opaque_ports =
             wire_ports(&proxy_opaque_ports(state, kinds::Kind::Pod, name).unwrap_or_default());
     } else if pod.tunnel == Tunnel::Captured || (pod.tunnel == Tunnel::None && is_starting) {
@@ -97,23 +106,59 @@ pub(crate) fn service_opaque_ports(
     }
 }
 
+/// Whether waypoints apply Linkerd's rules to the Services of a namespace where those differ from Istio's. They do not
+/// if it was enrolled only in Istio's way.
+pub(crate) fn follows_linkerd(state: &State, namespace: &str) -> bool {
+    state
+        .linkerd()
+        .is_some_and(|settings| settings.preserves_requests)
+        && {
+            let namespace = state.workloads.namespaces.get(namespace);
+            let is_labelled = namespace
+                .labels
+                .get(wellknown::DATAPLANE_MODE)
+                .is_some_and(|mode| mode == "ambient");
+            !is_labelled || namespace.linkerd.get(annotations::INJECT).is_some()
+        }
+}
+
+/// A Service's ports. Under Linkerd's rules only `appProtocol` declares a protocol, and a port's name does not.
+pub(crate) fn declared_ports<'a>(
+    state: &State,
+    namespace: &str,
+    service: &'a Service,
+) -> Cow<'a, [ServicePort]> {
+    let mut ports = Cow::Borrowed(&*service.ports);
+    if follows_linkerd(state, namespace) {
+        for port in ports
+            .to_mut()
+            .iter_mut()
+            .filter(|port| !service.app_protocols.contains_key(&port.port))
+        {
+            port.waypoint_protocol = port.waypoint_protocol.and(Some(waypoint::Protocol::Detect));
+        }
+    }
+    ports
+}
+
 /// A Service's ports, with the opaque ones as TCP. As in Linkerd, `appProtocol` wins over the annotation. The
 /// default list applies only to ports whose protocol would be detected.
 pub(crate) fn with_opaque_ports<'a>(
     state: &State,
-    namespace: &Namespace,
+    namespace: &str,
     service: &'a Service,
 ) -> Cow<'a, [ServicePort]> {
     if state.linkerd().is_none() {
         return Cow::Borrowed(&service.ports);
     }
+    let mut ports = declared_ports(state, namespace, service).into_owned();
+    let namespace = state.workloads.namespaces.get(namespace);
     let own = &service.linkerd;
     let opaque = service_opaque_ports(state, own, namespace, &|name| service.port_named(name));
     let is_annotated = own
         .inherited(&namespace.linkerd, annotations::OPAQUE_PORTS)
         .is_some();
 
-    let mut ports = service.ports.clone();
     for port in &mut ports {
         let Some(protocol) = &mut port.waypoint_protocol else {
             continue;
@@ -151,6 +196,8 @@ pub(crate) fn complete_external(state: &State, external: &External, message: &mu
         server_name: external.server_name.clone(),
         inbound_port: external.inbound_port.into(),
         sidecar: true,
+        admin_ports: ADMIN_PORTS.map(u32::from).into(),
+        relays: Vec::new(),
         skipped_ports: wire_ports(&PortSet::parse(skipped.unwrap_or_default(), &|_| None).0),
         uri_identity: external.uri_identity.clone(),
         opaque_ports: wire_ports(&opaque.unwrap_or_default()),

@@ -16,8 +16,7 @@ use crate::input::waypoint::binding::Binding;
 use crate::object::{Labels, NamespacedName, Problem};
 use crate::wellknown;
 
-const EAST_WEST_TARGET: &str =
-    "is served by east-west gateways, which enforce only AuthorizationPolicies with a selector";
+const EAST_WEST_TARGET: &str = "is served by east-west gateways, which enforce only AuthorizationPolicies with a selector on port 15008";
 
 /// The namespaces whose policies can apply in `namespace`: the root namespace, then its own.
 pub(crate) fn policy_namespaces<'a>(

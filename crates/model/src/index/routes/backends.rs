@@ -7,6 +7,7 @@ use std::iter;
 use proto::waypoint as wire;
 
 use super::destination_rule::DestinationPort;
+use crate::index::linkerd::workload::follows_linkerd;
 use crate::index::state::State;
 use crate::index::workloads::hosts::{ResolvedHost, exported_entry, resolve_host, service_of_host};
 use crate::input::kubernetes::service::ServicePort;
@@ -181,7 +182,21 @@ fn resolve_from(
     let originates_tls = traffic_policy
         .as_ref()
         .is_some_and(|policy| policy.tls.is_some());
+    if !originates_tls && let Some(written) = backend_host(state, reference) {
+        destination.check_aliases(state, &written)?;
+    }
+
+    let ignores_port_name = follows_linkerd(state, namespace)
+        && service_of_host(state, &host)
+            .and_then(|name| state.workloads.services.get(&name))
+            .is_some_and(|service| !service.app_protocols.contains_key(&port));
     let protocol = match (traffic, port_protocol) {
+        (TrafficKind::Http, named)
+            if ignores_port_name && (served.is_some() || named == wire::Protocol::Tls) =>
+        {
+            wire::Protocol::Detect
+        }
+
         (TrafficKind::Http, wire::Protocol::Tls) if !originates_tls => {
             let message = format!(
                 "port {port} of {host} expects TLS, which waypoints originate only if a DestinationRule configures it"

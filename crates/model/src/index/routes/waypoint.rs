@@ -12,6 +12,7 @@ use crate::index::budget::Charges;
 use crate::index::derived::Resource;
 use crate::index::linkerd::route_tables::add_linkerd_routes;
 use crate::index::linkerd::routes::profiles_for;
+use crate::index::linkerd::workload::follows_linkerd;
 use crate::index::plugins::chain::plugins_at_waypoint;
 use crate::index::policy::request_policies::RequestPolicies;
 use crate::index::policy::telemetry::telemetry_for;
@@ -72,7 +73,10 @@ pub(crate) fn waypoint_resources(
         }
     }
     let profiles = profiles_for(state, parent);
+    let merges_routes =
+        !matches!(parent, ParentKey::ServiceEntry(_)) && follows_linkerd(state, namespace);
     let all = ServiceRoutes {
+        merges_routes,
         routes: &routes,
         profiles: &profiles,
         virtual_services: matched,
@@ -94,6 +98,7 @@ pub(crate) fn waypoint_resources(
             hostname,
             ports: service.ports,
             routes: &routes,
+            merges_routes,
             policies: policies.copy_authorization(),
             token_rules: policies.jwt.to_proto(state),
             virtual_services: &virtual_services,

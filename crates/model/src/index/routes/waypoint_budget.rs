@@ -94,6 +94,8 @@ pub(super) fn admit_service(
 /// The routes of all kinds for one service.
 pub(super) struct ServiceRoutes<'r, 's> {
     pub(super) routes: &'r [AttachedRoute<'s>],
+    /// Whether the table of a client's namespace has copies of the service's own routes.
+    pub(super) merges_routes: bool,
     pub(super) profiles: &'r [AttachedRoute<'s>],
     pub(super) virtual_services: MatchedVirtualServices<'s>,
     /// The result of [`admit_service`].
@@ -116,10 +118,27 @@ impl<'s> AdmittedRoutes<'s> {
     ) -> Self {
         let mut admission = Admission::new(state, place(service));
         let mut groups = Vec::new();
-        for attached in all.routes.iter().chain(all.profiles) {
-            let copies = attached_copies(state, service, attached, all.traffic_policy_bytes);
+        let is_merged = |attached: &&AttachedRoute<'_>| {
+            all.merges_routes && attached.id.name.namespace != service.parent.name().namespace
+        };
+        let (merged, others): (Vec<_>, Vec<_>) = all.routes.iter().partition(is_merged);
+        let mut admit = |attached: &AttachedRoute<'s>, copied_bytes: usize| {
+            let mut copies = attached_copies(state, service, attached, all.traffic_policy_bytes);
+            copies.added_bytes += copied_bytes;
             let group = admission.admit(vec![copies], charges);
             groups.extend(group.map(|group| (group, service.hosts.len())));
+            admission.admitted_bytes()
+        };
+
+        let mut shared_bytes = 0;
+        for attached in others {
+            shared_bytes = admit(attached, 0);
+        }
+        for attached in merged {
+            admit(attached, shared_bytes);
+        }
+        for attached in all.profiles {
+            admit(attached, 0);
         }
         let of_attached = admission.admitted_bytes();
 

@@ -196,7 +196,7 @@ impl Derivation for ServiceResources {
         let split_horizon = add_remote_members(state, name, model, &mut message);
 
         let parent = ParentKey::Service(name.clone());
-        let ports = with_opaque_ports(state, namespace, model);
+        let ports = with_opaque_ports(state, &name.namespace, model);
         let at_waypoints = WaypointService {
             parent: &parent,
             created: 0,

@@ -15,8 +15,11 @@ use crate::index::state::{Change, Component, State};
 use crate::input::kubernetes::pod::Pod;
 use crate::input::kubernetes::slice::{self, Slice};
 use crate::input::linkerd::external_workload;
-use crate::object::NamespacedName;
+use crate::object::{NamespacedName, Problem, annotation};
 use crate::output::xds::workload;
+
+/// On the endpoints of a Service that Linkerd mirrors from another cluster.
+const MIRROR_IDENTITY: &str = "mirror.linkerd.io/remote-gateway-identity";
 
 /// The EndpointSlices, by Service and by pod.
 #[derive(Debug, Default)]
@@ -77,9 +80,17 @@ impl Component for Slices {
         let object = change.object::<kinds::EndpointSlice>();
         let object =
             object.filter(|object| !(has_linkerd && external_workload::is_own_slice(object)));
-        let after = object
+        let mut after = object
             .and_then(|object| slice::parse(object))
             .map(|parsed| change.accept(parsed));
+        if let (Some(after), Some(object), true) = (&mut after, object, has_linkerd) {
+            after.details = slice::details(object);
+            if annotation(&object.metadata, MIRROR_IDENTITY).is_some() {
+                after.endpoints.clear();
+                let reason = "are left out, because Linkerd's multi-cluster gateway is not supported; link the clusters with `ambient cluster link`";
+                change.problems.push(Problem::new("endpoints", reason));
+            }
+        }
 
         let old_pods = pod_names(self.objects.get(name));
         let new_pods = pod_names(after.as_ref());

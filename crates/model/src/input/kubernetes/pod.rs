@@ -223,7 +223,11 @@ pub(crate) fn runs_gateway(pod: &core::Pod) -> bool {
     let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
     let mut variables = containers.flat_map(|container| container.env.iter().flatten());
     variables.any(|variable| {
-        variable.name == "PROXY_MODE" && variable.value.as_deref() == Some("gateway")
+        variable.name == "PROXY_MODE"
+            && matches!(
+                variable.value.as_deref(),
+                Some("gateway" | "east-west-passthrough")
+            )
     })
 }
 

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Model of an EndpointSlice.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use k8s_openapi::api::discovery::v1 as discovery;
@@ -20,6 +21,15 @@ pub(crate) struct Slice {
     pub pods: Vec<PodRef>,
     /// Endpoints that are known by address only.
     pub endpoints: Vec<Endpoint>,
+    /// Read only for Linkerd's sidecars. An address with neither a hint nor a host name is left out.
+    pub details: BTreeMap<IpAddr, Details>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Details {
+    /// The zones whose clients should use the endpoint.
+    pub for_zones: Vec<String>,
+    pub hostname: Option<String>,
 }
 
 /// A slice's reference to a pod.
@@ -100,8 +110,25 @@ pub(crate) fn parse(slice: &discovery::EndpointSlice) -> Option<Parsed<Slice>> {
         ports: ports(slice),
         pods,
         endpoints,
+        details: BTreeMap::new(),
     };
     Some(Parsed { value, problems })
+}
+
+pub(crate) fn details(slice: &discovery::EndpointSlice) -> BTreeMap<IpAddr, Details> {
+    let all = slice.endpoints.iter().filter_map(|endpoint| {
+        let zones = endpoint
+            .hints
+            .iter()
+            .flat_map(|hints| hints.for_zones.iter().flatten());
+        let details = Details {
+            for_zones: zones.map(|zone| zone.name.clone()).collect(),
+            hostname: endpoint.hostname.clone(),
+        };
+        Some((endpoint.addresses.first()?.parse().ok()?, details))
+    });
+    all.filter(|(_, details)| *details != Details::default())
+        .collect()
 }
 
 fn ports(slice: &discovery::EndpointSlice) -> Vec<(String, u16)> {

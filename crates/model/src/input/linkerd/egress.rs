@@ -13,8 +13,6 @@ use super::address_set::AddressSet;
 use crate::input::kubernetes::service::ServiceWaypoint;
 use crate::object::{NamespacedName, Problem, created};
 
-/// The namespace whose EgressNetworks apply to the clients of every namespace that has none of its own.
-pub(crate) const GLOBAL_NAMESPACE: &str = "linkerd-egress";
 /// The maximum number of ranges and exceptions of one object.
 const MAX_RANGES: usize = 256;
 

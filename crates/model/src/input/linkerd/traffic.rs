@@ -77,7 +77,7 @@ impl Reader<'_> {
         let text = self.unread.remove(key)?;
         let value = parse(text.trim());
         if value.is_none() {
-            self.report(key, format!("{text:?} is not {expected}: it is ignored"));
+            self.report(key, format!("{text:?} is not {expected}{IGNORED}"));
         }
         value
     }
@@ -130,7 +130,22 @@ impl Reader<'_> {
     }
 }
 
+/// The end of the reason for an invalid value.
+const IGNORED: &str = ": it is ignored";
+
 impl Annotations {
+    /// The problems of values that cannot be parsed.
+    pub(crate) fn invalid_values(object: &Object) -> impl Iterator<Item = Problem> + use<> {
+        let mut problems = Vec::new();
+        Self::parse(object, &mut problems);
+        problems.into_iter().filter_map(|problem| {
+            Some(Problem::new(
+                &problem.field,
+                problem.reason.strip_suffix(IGNORED)?,
+            ))
+        })
+    }
+
     pub(crate) fn parse(object: &Object, problems: &mut Vec<Problem>) -> Self {
         let all = object.annotations().iter();
         let own = all.filter(|(key, _)| PREFIXES.iter().any(|prefix| key.starts_with(prefix)));

@@ -12,6 +12,8 @@ use crate::object::Problem;
 
 const CONTROL_PORT: u16 = 4190;
 const ADMIN_PORT: u16 = 4191;
+/// The default tap and admin ports of a sidecar.
+pub(crate) const ADMIN_PORTS: [u16; 2] = [CONTROL_PORT, ADMIN_PORT];
 /// The container that installs a sidecar's rules, unless Linkerd's CNI plugin does.
 const INIT_CONTAINER: &str = "linkerd-init";
 
@@ -26,6 +28,7 @@ pub(crate) struct LinkerdPod {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Sidecar {
     pub inbound_port: u16,
+    pub admin_ports: [u16; 2],
     /// The inbound ports that it does not intercept, including its own control and admin ports.
     pub skipped: PortSet,
 }
@@ -73,6 +76,7 @@ fn parse_sidecar(pod: &core::Pod, proxy: &core::Container, annotations: &Annotat
         listen_port("LINKERD2_PROXY_ADMIN_LISTEN_ADDR", ADMIN_PORT),
     ];
     Sidecar {
+        admin_ports: own,
         inbound_port: listen_port("LINKERD2_PROXY_INBOUND_LISTEN_ADDR", linkerd::INBOUND_PORT),
         skipped: ignored
             .ranges()

@@ -29,6 +29,8 @@ pub(crate) struct ServedService<'a> {
     pub ports: &'a [ServicePort],
     /// The routes that are attached to it.
     pub routes: &'a [AttachedRoute<'a>],
+    /// Whether a client with routes of its own also has those of the service's namespace, as in Linkerd.
+    pub merges_routes: bool,
     /// The policies that target only this service.
     pub policies: Vec<wire::Policy>,
     /// The VirtualServices that match its host.
@@ -219,6 +221,14 @@ fn port_tables(
             groups.entry(clients).or_default().push(attached);
         }
     }
+    if service.merges_routes
+        && let Some(shared) = groups.get("").cloned()
+    {
+        for routes in groups.values_mut().skip(1) {
+            routes.extend(&shared);
+        }
+    }
+
     let mut tables: Vec<_> = groups
         .into_iter()
         .map(|(clients, routes)| table(clients, routes, port.port, resolver))

@@ -23,6 +23,7 @@ use xxhash_rust::xxh64::xxh64;
 
 use crate::input::gateway_api::routes::matching;
 use crate::input::linkerd::rate_limit;
+use crate::input::linkerd::server_route::waypoint_filters;
 use crate::input::route::RouteErrors;
 use crate::mesh::{Mesh, octets};
 use crate::object::NamespacedName;
@@ -110,6 +111,7 @@ impl Translator<'_> {
                 rate_limit::to_proto(limit, &name.namespace, &self.mesh.trust_domain);
         }
         if inbound.has_route_rules() {
+            at_waypoints.admits_plaintext = inbound.admits_plaintext() && !waypoints.is_empty();
             self.add_routes(name, ports, inbound, &mut at_waypoints);
         }
         wire::Authorization {
@@ -139,12 +141,7 @@ impl Translator<'_> {
                 Rules::Http(rules) => {
                     let rules = rules.iter().enumerate();
                     rules
-                        .map(|(index, rule)| {
-                            (
-                                matching::http(&rule.matches, &at(index), &mut errors),
-                                &rule.filters,
-                            )
-                        })
+                        .map(|(index, rule)| matching::http(&rule.matches, &at(index), &mut errors))
                         .collect()
                 }
                 Rules::Grpc(rules) => {
@@ -155,7 +152,7 @@ impl Translator<'_> {
                             "POST".clone_into(&mut entry.method);
                             entry.grpc.get_or_insert_default();
                         }
-                        (matches, &rule.filters)
+                        matches
                     });
                     rules.collect()
                 }
@@ -164,18 +161,15 @@ impl Translator<'_> {
             if let Some(error) = errors.0.first() {
                 message.invalid = format!("{}: {error}", route.reference);
             }
-            message
-                .routes
-                .extend(
-                    rules
-                        .into_iter()
-                        .map(|(matches, filters)| inbound::InboundRoute {
-                            hostnames: route.hostnames.clone(),
-                            matches,
-                            callers: Some(callers.clone()),
-                            has_filters: !filters.is_empty(),
-                        }),
-                );
+            for (matches, filters) in rules.into_iter().zip(waypoint_filters(&route.rules)) {
+                message.routes.push(inbound::InboundRoute {
+                    hostnames: route.hostnames.clone(),
+                    matches,
+                    callers: Some(callers.clone()),
+                    has_filters: filters.as_ref().is_none_or(|filters| !filters.is_empty()),
+                    filters: filters.unwrap_or_default(),
+                });
+            }
         }
     }
 

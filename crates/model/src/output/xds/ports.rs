@@ -229,6 +229,7 @@ mod tests {
             ports: vec![("a".into(), 8080), ("b".into(), 8081)],
             pods: Vec::new(),
             endpoints: Vec::new(),
+            details: Default::default(),
         };
         let ports = json!([{"port": 80, "name": "a"}, {"port": 82, "name": "c"}]);
         check(slice_of_service(&service(ports), &slice), &[(80, 8080)]);

@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use kinds::{Event, Kind, ObjectKey};
 use l7_rules::route::RouteRequest;
-use l7_rules::route::inbound::{EndpointKind, InboundPolicy, InboundVerdict};
+use l7_rules::route::inbound::{InboundPolicy, InboundVerdict};
 use linkerd_policy::{Authentication, IdentityMatch, Protocol, Settings};
 use mesh::{Connection, Decision, PolicySet};
 use model::index::{Changes, Index, Startup};
@@ -224,9 +224,7 @@ impl Enforced {
             downstream: None,
         });
         let outcome = |policy: &InboundPolicy| {
-            let decide = |connection: &Connection<'_>| {
-                policy.decide(connection, request.as_ref(), EndpointKind::Ambient)
-            };
+            let decide = |connection: &Connection<'_>| policy.decide(connection, request.as_ref());
             match Self::with_connection(client, port, decide) {
                 InboundVerdict::Allowed => Outcome::Allowed,
                 InboundVerdict::Audited(_) => Outcome::Audited,
@@ -519,8 +517,7 @@ fn a_route_that_a_waypoint_cannot_enforce_denies_requests() {
             header: None,
         })
     };
-    let filters =
-        json!([{"type": "RequestHeaderModifier", "requestHeaderModifier": {"remove": ["x-a"]}}]);
+    let filters = json!([{"type": "URLRewrite", "urlRewrite": {"hostname": "a.example"}}]);
     let invalid = json!([{"path": {"type": "RegularExpression", "value": "/api/("}}]);
     for (rule, other_path) in [
         (

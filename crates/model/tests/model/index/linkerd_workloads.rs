@@ -246,15 +246,15 @@ fn a_waypoint_relays_opaque_ports_as_tcp() {
     );
     assert_eq!(
         protocols(enabled(false), json!({}), json!({})),
-        [Http1, Http1, Tcp, Http1, Tcp]
+        [Detect, Http1, Tcp, Tcp, Tcp]
     );
     assert_eq!(
         protocols(enabled(false), opaque("80-81"), json!({})),
-        [Tcp, Http1, Tcp, Http1, Detect]
+        [Tcp, Http1, Tcp, Detect, Detect]
     );
     assert_eq!(
         protocols(enabled(false), opaque("80"), opaque("http-grid")),
-        [Http1, Http1, Tcp, Tcp, Detect]
+        [Detect, Http1, Tcp, Tcp, Detect]
     );
 }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kinds::{Kind, ObjectKey};
-use linkerd_policy::{NamespacePolicies, Resource, Rules, ServerRoute, Source};
+use linkerd_policy::{NamespacePolicies, Resource, ServerRoute, Source};
 
 use super::policy_resources;
 use crate::index::findings::Findings;
@@ -13,6 +13,7 @@ use crate::index::state::State;
 use crate::index::workloads::binding::bind_service;
 use crate::input::istio::mesh_config::Visibility;
 use crate::input::kubernetes::pod::Tunnel;
+use crate::input::linkerd::server_route::waypoint_filters;
 use crate::input::route::status::{ParentStatus, RESOLVED_WAYPOINTS};
 use crate::input::route::{Route, RouteId, status};
 use crate::input::waypoint::binding::Binding;
@@ -228,10 +229,9 @@ fn needs_waypoint(server: &str) -> String {
 }
 
 fn filters(route: &ServerRoute) -> Option<Problem> {
-    let index = match &route.rules {
-        Rules::Http(rules) => rules.iter().position(|rule| !rule.filters.is_empty()),
-        Rules::Grpc(rules) => rules.iter().position(|rule| !rule.filters.is_empty()),
-    }?;
-    let reason = "only a sidecar applies the filters of a Server's route; an ambient pod's matching requests get a 403";
+    let index = waypoint_filters(&route.rules)
+        .iter()
+        .position(Option::is_none)?;
+    let reason = "a Server's route can have only valid header modifiers and redirects; the matching requests are refused";
     Some(Problem::new(format!("spec.rules[{index}].filters"), reason))
 }

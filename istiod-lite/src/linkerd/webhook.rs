@@ -1,9 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The admission webhook that adds Linkerd's sidecar to the pods that have not moved to ambient mode.
-//!
-//! It uses the control plane's serving certificate, which chains to Linkerd's trust anchors. Those are therefore the
-//! webhook configuration's `caBundle`, and the control plane needs no right on that object.
+//! The admission webhooks. One adds Linkerd's sidecar to the pods that have not moved to ambient mode, and one validates
+//! Linkerd's resources. They use the control plane's serving certificate, which chains to Linkerd's trust anchors.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,21 +10,24 @@ use std::time::Duration;
 use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use cluster::Client;
+use cluster::kinds::linkerd::webhooks::{PROBE_ANSWER, PROBE_PATH, VALIDATE_PATH};
+use cluster::{Client, Kind, kinds};
 use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
-use linkerd_inject::{CONFIG_MAP, Injector, Outcome, Values};
-use linkerd_policy::Settings;
+use linkerd_inject::{Injector, Outcome};
 use ops::admin::{self, AdminResponse};
 use ops::http_server::{HttpServer, Incoming, OnDisconnect};
 use ops::shutdown::DrainSignal;
-use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 
+use super::Support;
+use super::ca_bundle::BundleKeeper;
+use super::values::Installed;
 use crate::api_reads;
 use crate::certificates::reconciler::CaContext;
 use crate::config::Config;
@@ -61,15 +63,22 @@ struct ReviewRequest {
     operation: String,
     /// Parsed last, so that a request that waits holds only its bytes.
     object: Box<RawValue>,
+    #[serde(rename = "oldObject")]
+    old_object: Option<Box<RawValue>>,
+    kind: Option<ReviewKind>,
+}
+
+#[derive(Deserialize)]
+struct ReviewKind {
+    group: String,
+    kind: String,
 }
 
 struct Webhook {
-    settings: Settings,
+    installed: watch::Receiver<Installed>,
     cluster_domain: String,
     context: CaContext,
     client: Option<Client>,
-    /// The last valid values of Linkerd's ConfigMap, or why there are none yet.
-    values: Mutex<Result<Values, String>>,
 }
 
 /// Starts the webhook if Linkerd support is on, and returns its address.
@@ -78,12 +87,13 @@ struct Webhook {
 /// If the listener cannot be opened.
 pub(crate) fn start(
     config: &Config,
+    support: Option<&Support>,
     context: &CaContext,
     client: Option<Client>,
     certificate: &Arc<ServingCertResolver>,
     drain: &DrainSignal,
 ) -> anyhow::Result<Option<SocketAddr>> {
-    let Some(settings) = &config.installation.linkerd else {
+    let Some(support) = support else {
         return Ok(None);
     };
     let address = config.linkerd_injector;
@@ -93,18 +103,22 @@ pub(crate) fn start(
     let mut tls = Arc::unwrap_or_clone(serving::tls_config(Arc::clone(certificate))?);
     tls.alpn_protocols = vec![b"http/1.1".to_vec()];
     let webhook = Arc::new(Webhook {
-        settings: settings.clone(),
+        installed: support.installed.clone(),
         cluster_domain: config.mesh.cluster_domain.clone(),
         context: context.clone(),
-        values: Mutex::new(match client {
-            Some(_) => Err("it has not been read yet".to_owned()),
-            None => Ok(Values::default()),
-        }),
         client,
     });
     if let Some(client) = webhook.client.clone() {
-        let polling = Arc::clone(&webhook).poll_values(client, config.poll_interval, drain.clone());
-        ops::task::spawn("Linkerd's values", polling);
+        let keeper = BundleKeeper {
+            client,
+            ca: Arc::clone(&context.ca),
+            namespace: config.installation.namespace.clone(),
+            problems: Arc::clone(&support.webhook_problems),
+        };
+        ops::task::spawn(
+            "webhook configurations",
+            keeper.run(config.poll_interval, drain.clone()),
+        );
     }
     let mut incoming = serving::incoming(listener, Arc::new(tls), drain.clone(), LIMITS);
     let drain = drain.clone();
@@ -117,44 +131,20 @@ pub(crate) fn start(
 }
 
 impl Webhook {
-    async fn poll_values(self: Arc<Self>, client: Client, interval: Duration, drain: DrainSignal) {
-        let path = format!(
-            "/api/v1/namespaces/{}/configmaps/{CONFIG_MAP}",
-            self.settings.namespace
-        );
-        let mut logged = None;
-        while !drain.is_draining() {
-            let read = match api_reads::get(&client, &path).await {
-                // Linkerd may be uninstalled while some workloads keep their sidecars.
-                Ok(None) => Ok(self.values.lock().clone().unwrap_or_default()),
-                Ok(Some(map)) => Values::parse(map["data"]["values"].as_str().unwrap_or("{}")),
-                Err(error) => Err(error.to_string()),
-            };
-            let error = read.as_ref().err().cloned();
-            if let Some(error) = error.as_ref().filter(|_| error != logged) {
-                tracing::warn!(
-                    path,
-                    error,
-                    "cannot read Linkerd's values; keeping the last valid ones"
-                );
-            }
-            logged = error;
-            if read.is_ok() || self.values.lock().is_err() {
-                *self.values.lock() = read;
-            }
-            tokio::time::sleep(interval).await;
-        }
-    }
-
     async fn serve(self: Arc<Self>, connection: TlsConnection, drain: DrainSignal) {
         let respond = |request| self.respond(request);
         SERVER.serve_connection(connection, drain, respond).await;
     }
 
     async fn respond(&self, request: Request<Incoming>) -> AdminResponse {
+        let uri = request.uri().clone();
         match read_review(request).await {
             Ok(request) => {
-                let mut response = self.review(&request).await;
+                let mut response = match uri.path() {
+                    VALIDATE_PATH => self.validate(&request),
+                    PROBE_PATH => refusal(PROBE_ANSWER),
+                    _ => self.inject(&request).await,
+                };
                 response["uid"] = request.uid.into();
                 admin::json(
                     &json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response}),
@@ -168,7 +158,42 @@ impl Webhook {
         }
     }
 
-    async fn review(&self, request: &ReviewRequest) -> Value {
+    /// An update is rejected only for the problems that it adds, so that a stored object can be repaired in steps.
+    fn validate(&self, request: &ReviewRequest) -> Value {
+        let kind = request
+            .kind
+            .as_ref()
+            .and_then(|of| Kind::find(&of.group, &of.kind));
+        let settings = self.installed.borrow().settings.clone();
+        let problems = |json: &RawValue| match kind.map(|kind| kinds::read_object(kind, json.get()))
+        {
+            None => Vec::new(),
+            Some(Err(error)) => vec![error],
+            Some(Ok(object)) => model::linkerd_admission_problems(&object, &settings)
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
+        };
+
+        let known: BTreeSet<_> = request
+            .old_object
+            .as_deref()
+            .into_iter()
+            .flat_map(problems)
+            .collect();
+        match problems(&request.object)
+            .iter()
+            .find(|problem| !known.contains(*problem))
+        {
+            Some(problem) => reject(request, "invalid_object", problem),
+            None => {
+                count("valid", "");
+                json!({"allowed": true})
+            }
+        }
+    }
+
+    async fn inject(&self, request: &ReviewRequest) -> Value {
         if request.operation != "CREATE" {
             count("skipped", "unsupported_operation");
             return json!({"allowed": true});
@@ -177,27 +202,30 @@ impl Webhook {
             return reject(request, "unknown_namespace", "the namespace cannot be read");
         };
         let object: Value = serde_json::from_str(request.object.get()).unwrap_or_default();
-        let values = self.values.lock().clone();
-        let unread = values.as_ref().err().cloned();
-        let values = values
-            .unwrap_or_default()
-            .in_cluster_domain(&self.cluster_domain);
+        let Installed {
+            values, settings, ..
+        } = self.installed.borrow().clone();
+        let values = values.in_cluster_domain(&self.cluster_domain);
         let ca = self.context.ca.active();
-        let admission = Injector::with_values(&self.settings, values, ca.root_bundle_pem())
+        let mut admission = Injector::with_values(&settings, values, ca.root_bundle_pem())
             .admit(&object, &namespace);
+
         let mut warnings = admission.warnings.clone();
-        match (&admission.outcome, unread) {
-            (Outcome::Rejected(reason), _) => return reject(request, "invalid_object", reason),
-            // The pod's controller retries. Admitting it would start it outside the mesh.
-            (Outcome::Injected, Some(error)) => {
-                let message = format!(
-                    "ConfigMap {}/{CONFIG_MAP}: {error}",
-                    self.settings.namespace
-                );
-                return reject(request, "unknown_values", &message);
+        match &admission.outcome {
+            Outcome::Rejected(reason) => return reject(request, "invalid_object", reason),
+            Outcome::Injected => {
+                count("injected", "");
+                let pod = kinds::Pod::deserialize(&admission.object).unwrap_or_default();
+                let ports = self
+                    .context
+                    .index
+                    .read()
+                    .linkerd_protected_ports(&request.namespace, &pod);
+                if let Some(ports) = ports {
+                    admission.deny_until_discovered(&ports);
+                }
             }
-            (Outcome::Injected, None) => count("injected", ""),
-            (Outcome::Skipped(skip), _) => {
+            Outcome::Skipped(skip) => {
                 count("skipped", skip.as_str());
                 warnings.extend(
                     skip.is_unintended()
@@ -278,7 +306,11 @@ async fn read_review(
 
 fn reject(request: &ReviewRequest, reason: &'static str, message: &str) -> Value {
     count("rejected", reason);
-    tracing::warn!(namespace = request.namespace, reason, error = ?message, "the injector webhook rejected an object");
+    tracing::warn!(namespace = request.namespace, reason, error = ?message, "an admission webhook rejected an object");
+    refusal(message)
+}
+
+fn refusal(message: &str) -> Value {
     json!({"allowed": false, "status": {"code": 400, "message": message}})
 }
 
