@@ -147,6 +147,37 @@ impl Cluster {
             .map(drop)
     }
 
+    /// Applies a strategic merge patch to an object, which is named as in `service/web`.
+    pub(crate) fn patch(&self, namespace: &str, object: &str, patch: &Value) -> Result<(), Error> {
+        let patch = format!("--patch={patch}");
+        self.run(
+            &[
+                "patch",
+                object,
+                "--namespace",
+                namespace,
+                &patch,
+                REQUEST_TIMEOUT,
+            ],
+            None,
+        )
+        .map(drop)
+    }
+
+    /// Passes an object through admission, and does not store it.
+    pub(crate) fn try_create(&self, object: &Value) -> Result<(), Error> {
+        self.run(
+            &[
+                "create",
+                "--dry-run=server",
+                "--filename=-",
+                REQUEST_TIMEOUT,
+            ],
+            Some(object),
+        )
+        .map(drop)
+    }
+
     /// Requests a token of a service account that is bound to no pod.
     pub(crate) fn create_token(
         &self,

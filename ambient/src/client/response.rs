@@ -57,7 +57,7 @@ macro_rules! responses {
 
 responses!("ztunnel": Mesh, ztunnel::State, ztunnel::Explanation, ztunnel::ClusterPaths, dry_run::Report<dry_run::ZtunnelResult>);
 responses!("waypoint": waypoint::State, waypoint::Explanation, dry_run::Report<dry_run::WaypointResult>);
-responses!("istiod-lite": istiod::Problems, istiod::Streams, CaReport, GatewayResources);
+responses!("istiod-lite": istiod::Problems, istiod::Linkerd, istiod::Streams, CaReport, GatewayResources);
 responses!("istiod-lite": Vec<ClusterStatus>, Probe, dry_run::Translation<Value, Value>);
 responses!("redirect": preflight::Report);
 responses!("ipam": ipam::Health<PoolUsage>);

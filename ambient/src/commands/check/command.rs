@@ -90,6 +90,16 @@ fn check_mesh_pods(ztunnels: &Ztunnels) -> Vec<Finding> {
     let authorities = pages(ztunnels, &pods.replicas, "/debug/ca");
     findings.extend(control_plane::ca_status(&authorities));
     findings.extend(linkerd::trust(&authorities, OffsetDateTime::now_utc()));
+    if authorities
+        .iter()
+        .any(|replica| replica.result.as_ref().is_ok_and(|ca| ca.linkerd.is_some()))
+    {
+        findings.extend(linkerd::settings(&pages(
+            ztunnels,
+            &pods.replicas,
+            "/debug/linkerd",
+        )));
+    }
     findings.extend(control_plane::configuration(&pages(
         ztunnels,
         &pods.replicas,

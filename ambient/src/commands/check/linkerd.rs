@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Checks Linkerd's trust anchors and issuer, from the replicas' `/debug/ca`. No I/O.
+//! Checks Linkerd's trust anchors, issuer and settings, from the replicas' `/debug/ca` and `/debug/linkerd`. No I/O.
 
+use admin_api::istiod::Linkerd;
 use admin_api::istiod::ca::{CaReport, CertificateReport, LinkerdReport};
 use time::{Duration, OffsetDateTime};
 
@@ -48,6 +49,39 @@ pub(crate) fn trust(replicas: &[QueryResult<CaReport>], now: OffsetDateTime) -> 
             if !findings.contains(&finding) {
                 findings.push(finding);
             }
+        }
+    }
+    findings
+}
+
+/// What several replicas report is listed once.
+pub(crate) fn settings(replicas: &[QueryResult<Linkerd>]) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let mut add = |level, message: String| {
+        let finding = Finding::new("linkerd settings", level, message);
+        if !findings.contains(&finding) {
+            findings.push(finding);
+        }
+    };
+
+    for page in replicas
+        .iter()
+        .filter_map(|replica| replica.result.as_ref().ok())
+    {
+        for problem in &page.problems {
+            add(Level::Failure, problem.clone());
+        }
+        if page.problems.is_empty() && !page.default_policy.is_empty() {
+            add(
+                Level::Ok,
+                format!(
+                    "ports without a Server have the policy {}",
+                    page.default_policy
+                ),
+            );
+        }
+        if page.preserves_requests == Some(false) {
+            add(Level::Warning, "waypoints change the requests of sidecars: set LINKERD_PRESERVE_REQUESTS=true once all waypoints are upgraded".to_owned());
         }
     }
     findings

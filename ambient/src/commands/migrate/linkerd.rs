@@ -1,7 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 //! `ambient migrate linkerd`: a verdict on each of Linkerd's objects, and the commands of the move.
 
+mod installation;
 mod steps;
+mod takeover;
 #[cfg(test)]
 mod tests;
 mod verdicts;
@@ -12,21 +14,22 @@ use std::process::ExitCode;
 
 use clap::Args;
 use cluster::{Documents, Kind};
-use linkerd_inject::{CONFIG_MAP, Values};
+use linkerd_inject::CONFIG_MAP;
 use model::installation::Installation;
 use serde_json::json;
 
+use self::installation::Installed;
 use self::steps::Step;
 use self::verdicts::{Finding, Report, Verdict};
 use super::inventory::add;
 use crate::client::admin::Error;
 use crate::client::kubectl::{Cluster, name};
-use crate::commands::finding::object_name;
 use crate::output::{CommandResult, Output, escape, pretty_json};
 
 const GUIDE: &str = "docs/guides/migrating-from-linkerd.md";
 
-const OTHER_KINDS: [&str; 10] = [
+const OTHER_KINDS: [&str; 11] = [
+    "networkpolicies.networking.k8s.io",
     "pods",
     "services",
     "replicationcontrollers",
@@ -40,7 +43,10 @@ const OTHER_KINDS: [&str; 10] = [
 ];
 
 #[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct Arguments {
+    #[command(subcommand)]
+    command: Option<takeover::Command>,
     /// A manifest file or directory to read instead of a cluster, or - for standard input; may be repeated
     #[arg(short, long, value_name = "PATH")]
     filename: Vec<PathBuf>,
@@ -61,6 +67,10 @@ pub(crate) struct Arguments {
 }
 
 pub(super) fn run(arguments: &Arguments) -> CommandResult {
+    if let Some(command) = &arguments.command {
+        return takeover::run(command);
+    }
+
     let documents = match arguments.filename.as_slice() {
         [] => read(&arguments.cluster, &arguments.linkerd_namespace)?,
         paths => Documents::read(paths),
@@ -100,33 +110,26 @@ fn report(mut documents: Documents, arguments: &Arguments) -> CommandResult {
     }
     model::analysis::set_default_namespace(&mut documents.objects, &arguments.namespace);
     let namespace = &arguments.linkerd_namespace;
-    let invalid = |cause| Error {
-        target: object_name("ConfigMap", namespace, CONFIG_MAP),
-        cause,
-    };
-    let mut maps = documents
-        .objects
-        .iter()
-        .filter(|object| object.kind() == "ConfigMap");
-    let config = maps.find(|map| map.namespace() == namespace && map.name() == CONFIG_MAP);
-    let uses_defaults = config.is_none();
-    let values =
-        Values::parse(config.map_or("{}", |map| map.text("/data/values"))).map_err(invalid)?;
-    let settings = values.settings(namespace).map_err(invalid)?;
+    let installed = Installed::find(&documents, namespace)?;
+    let Installed {
+        values, settings, ..
+    } = &installed;
+    let uses_defaults = installed.config.is_none();
     let installation = Installation {
         linkerd: Some(settings.clone()),
         ..Installation::new(arguments.system_namespace.clone(), &[])
     };
     let mut report = verdicts::collect(&documents, &installation, namespace);
-    if let Some(config) = config {
-        report
-            .findings
-            .extend(verdicts::check_values(config, &values));
-        report.findings.sort();
-    }
+    report
+        .findings
+        .extend(installed.obstacles(&arguments.system_namespace));
+    report.findings.extend(installed.notes());
+    report.findings.sort();
+    report.findings.dedup();
+
     let steps = steps::plan(
         &report,
-        &settings,
+        settings,
         &values.text("clusterDomain"),
         &arguments.system_namespace,
     );

@@ -8,15 +8,7 @@ use super::verdicts::Report;
 use super::workloads::Workload;
 use crate::output::escape;
 
-const WEBHOOK: &str = "mutatingwebhookconfiguration linkerd-proxy-injector-webhook-config";
 const DEPLOYMENTS: &str = "deployment linkerd-destination linkerd-identity linkerd-proxy-injector";
-
-/// Each Service that sidecars call, and the one that replaces it.
-const SERVICES: [(&str, &str); 3] = [
-    ("linkerd-identity-headless", "istiod-l5d-identity"),
-    ("linkerd-dst-headless", "istiod-l5d-destination"),
-    ("linkerd-policy", "istiod-l5d-policy"),
-];
 
 pub(super) struct Step {
     pub(super) title: &'static str,
@@ -41,28 +33,10 @@ pub(super) fn plan(
         ),
         "ambient check".to_owned(),
     ];
-    let services = SERVICES.map(|(theirs, ours)| {
-        let patch = json!({"spec": {"type": "ExternalName", "externalName": format!("{ours}.{system}.svc.{cluster_domain}")}});
-        format!("{linkerd} patch service {theirs} --type merge --patch {}", quote(&patch.to_string()))
-    });
-    let target = json!({"service": {"name": "istiod", "namespace": system, "port": 8443, "path": "/"}, "caBundle": "'\"$anchors\"'"});
-    let patch = json!([{"op": "replace", "path": "/webhooks/0/clientConfig", "value": target}]);
-    let webhook = vec![
-        format!(
-            "anchors=$({linkerd} get configmap linkerd-identity-trust-roots --output 'jsonpath={{.data.ca-bundle\\.crt}}' | base64 | tr -d '\\n')"
-        ),
-        format!(
-            "kubectl patch {WEBHOOK} --type json --patch '{}'",
-            patch.to_string().replace("\\\"", "\"")
-        ),
-    ];
-    let stop = vec![
-        "# Restart one workload, and check that it becomes ready and can be called.".to_owned(),
-        "# Running sidecars stay connected to Linkerd's control plane until it stops.".to_owned(),
-        "kubectl delete validatingwebhookconfiguration linkerd-policy-validator-webhook-config linkerd-sp-validator-webhook-config --ignore-not-found".to_owned(),
-        format!("{linkerd} scale {DEPLOYMENTS} --replicas 0"),
-        format!("{linkerd} wait pod --selector 'linkerd.io/control-plane-component in (destination,identity)' --for delete --timeout 5m"),
-    ];
+    let takeover = format!(
+        "ambient migrate linkerd takeover --linkerd-namespace {} --system-namespace {system}",
+        settings.namespace
+    );
     let waypoints = report.waypoints.iter();
     let waypoints = waypoints.map(|name| {
         format!(
@@ -77,15 +51,14 @@ pub(super) fn plan(
     let remove = vec![
         "# Continue only when no pod has a sidecar.".to_owned(),
         format!("helm upgrade {helm} --reset-then-reuse-values --wait --set linkerd.injectEnrols=true"),
-        format!("kubectl delete {WEBHOOK}"),
         format!("{linkerd} delete {DEPLOYMENTS}"),
-        "# Do not run `linkerd uninstall` or `helm uninstall`: Culvert still reads Linkerd's CRDs, issuer and trust anchors.".to_owned(),
+        "# Do not run `linkerd uninstall` or `helm uninstall`: Culvert still reads Linkerd's CRDs, values, issuer and trust anchors.".to_owned(),
     ];
     let steps = [
         ("Install Culvert", install),
         (
             "Take over the control plane",
-            [services.into(), webhook, stop].concat(),
+            vec![format!("{takeover} --dry-run"), takeover],
         ),
         ("Add waypoints", waypoints.collect()),
         (
@@ -99,29 +72,11 @@ pub(super) fn plan(
         .into()
 }
 
-/// The argument of Helm's `--set-json`, with the values that differ from the defaults.
+/// The argument of Helm's `--set-json`. The control plane reads the other settings from Linkerd.
 fn chart_values(settings: &Settings, cluster_domain: &str) -> String {
-    let values = |settings: &Settings| {
-        let networks = settings.cluster_networks.iter().map(ToString::to_string);
-        [
-            ("namespace", settings.namespace.clone()),
-            ("trustDomain", settings.trust_domain.clone()),
-            ("defaultInboundPolicy", settings.default_policy.to_string()),
-            ("clusterNetworks", Vec::from_iter(networks).join(",")),
-            (
-                "opaquePorts",
-                linkerd_inject::format_ports(&settings.opaque_ports),
-            ),
-        ]
-    };
     let mut linkerd = json!({"enabled": true});
-    for ((key, value), (_, default)) in values(settings)
-        .into_iter()
-        .zip(values(&Settings::default()))
-    {
-        if value != default {
-            linkerd[key] = value.into();
-        }
+    if settings.namespace != Settings::default().namespace {
+        linkerd["namespace"] = settings.namespace.as_str().into();
     }
     match cluster_domain {
         "cluster.local" => format!("linkerd={linkerd}"),
@@ -144,9 +99,9 @@ fn move_workload(workload: &Workload<'_>) -> Vec<String> {
         _ if workload.is_ingress() => vec![manual(
             "keep its sidecar until it no longer needs ingress mode",
         )],
-        _ if !workload.awaiting_containers().is_empty() => vec![manual(
-            "keep its sidecar until it no longer runs linkerd-await",
-        )],
+        _ if !workload.awaiting_containers().is_empty() => {
+            vec![manual("keep its sidecar until it no longer waits for it")]
+        }
         "Pod" | "Job" => vec![manual(
             "create it again without a sidecar, and with the pod label istio.io/dataplane-mode=ambient",
         )],

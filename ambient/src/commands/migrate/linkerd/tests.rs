@@ -76,11 +76,10 @@ fn l4_policy_works_as_it_is_and_the_steps_are_in_order() {
     assert_eq!(code, ExitCode::SUCCESS);
     let positions = [
         r#"--set-json 'linkerd={"enabled":true}'"#,
-        "istiod-l5d-destination.istio-system.svc.cluster.local",
-        r#""caBundle":"'"$anchors"'""#,
-        "--replicas 0",
+        "takeover --linkerd-namespace linkerd --system-namespace istio-system --dry-run\n",
+        "takeover --linkerd-namespace linkerd --system-namespace istio-system\n",
         r#"--namespace shop patch deployment/web --patch '{"spec":{"template":{"metadata":{"labels":{"istio.io/dataplane-mode":"ambient"}}}}}'"#,
-        "delete mutatingwebhookconfiguration",
+        "linkerd.injectEnrols=true",
     ];
     assert!(
         positions
@@ -165,7 +164,7 @@ fn invalid_objects_extensions_and_ingress_mode_are_unsupported() {
 }
 
 #[test]
-fn the_commands_carry_the_installations_values_and_remove_a_manual_sidecar() {
+fn the_commands_override_no_value_of_linkerds_and_remove_a_manual_sidecar() {
     let (_, commands, _) = migrate(
         r#"{apiVersion: v1, kind: ConfigMap, metadata: {name: linkerd-config, namespace: linkerd},
   data: {values: "{identityTrustDomain: example.org, proxy: {defaultInboundPolicy: deny}}"}}
@@ -177,11 +176,7 @@ fn the_commands_carry_the_installations_values_and_remove_a_manual_sidecar() {
 {apiVersion: v1, kind: Pod, metadata: {name: web-1-a, labels: {pod-template-hash: "1"}, ownerReferences: [{kind: ReplicaSet, name: web-1}]}}
 "#,
     );
-    assert!(
-        commands.contains(
-            r#"{"defaultInboundPolicy":"deny","enabled":true,"trustDomain":"example.org"}"#
-        )
-    );
+    assert!(commands.contains(r#"linkerd={"enabled":true}"#));
     assert!(commands.contains(r"patch 'statefulset/db'\''; id' --patch"));
     assert!(commands.contains(r#""containers":[{"$patch":"delete","name":"linkerd-proxy"}]"#));
     assert!(!commands.contains("moved") && !commands.contains("web-1-a"));
@@ -206,4 +201,47 @@ fn a_workload_that_runs_linkerd_await_is_reported_and_not_moved() {
         assert!(!commands.contains("patch deployment/worker"), "{commands}");
         assert_eq!(code, ExitCode::from(1));
     }
+}
+
+#[test]
+fn a_takeover_is_stopped_by_what_would_break_sidecars() {
+    let config = |values| {
+        format!(
+            "{{apiVersion: v1, kind: ConfigMap, metadata: {{name: linkerd-config, namespace: linkerd}}, data: {{values: '{values}'}}}}"
+        )
+    };
+    let egress = |namespaces| {
+        format!(
+            "{{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {{name: out, namespace: shop}}, spec: {{podSelector: {{}}, \
+         egress: [{{to: [{{namespaceSelector: {{matchExpressions: [{{key: kubernetes.io/metadata.name, operator: In, values: [{namespaces}]}}]}}}}]}}]}}}}"
+        )
+    };
+    let mirror = "{apiVersion: v1, kind: Service, metadata: {name: web-east, namespace: shop, labels: {mirror.linkerd.io/mirrored-service: 'true'}}}";
+
+    for (manifest, obstacles) in [
+        (config("linkerdVersion: stable-2.14.10"), 0),
+        (config("linkerdVersion: stable-2.13.7"), 1),
+        (egress("linkerd, istio-system"), 0),
+        (egress("linkerd"), 1),
+        (mirror.to_owned(), 1),
+    ] {
+        let documents = Documents::parse("shop.yaml", manifest.as_bytes());
+        let installed = Installed::find(&documents, "linkerd").unwrap();
+        assert_eq!(
+            installed.obstacles("istio-system").len(),
+            obstacles,
+            "{manifest}"
+        );
+    }
+}
+
+#[test]
+fn the_client_header_is_reported_for_each_workload_without_a_waypoint() {
+    let enrolled = SHOP.replace(
+        "{name: shop,",
+        "{name: shop, labels: {istio.io/use-waypoint: waypoint},",
+    );
+
+    assert_eq!(output(SHOP, "table").0.matches("l5d-client-id").count(), 1);
+    assert!(!output(&enrolled, "table").0.contains("l5d-client-id"));
 }

@@ -9,7 +9,6 @@ use std::collections::BTreeSet;
 
 use cluster::{Document, Documents, Kind};
 use kinds::linkerd::annotations::INJECT;
-use linkerd_inject::Values;
 use model::analysis;
 use model::installation::Installation;
 use serde::Deserialize;
@@ -20,6 +19,7 @@ use crate::json::parse_leniently;
 use crate::kubernetes::{Metadata, Object, Reference};
 
 const WAYPOINT: &str = "waypoint";
+const NO_CHANGE: &str = "no change is needed";
 const EXTENSION_LABEL: &str = "linkerd.io/extension";
 const MULTICLUSTER: &str =
     "Culvert does not mirror services or read Links; link the clusters with `ambient cluster link`";
@@ -77,13 +77,14 @@ pub(super) fn collect<'d>(
             subjects.push(document);
             workloads.push(workload);
         } else {
+            findings.extend(check_external_workload(document, installation));
             moved.push(document.clone());
             subjects.extend(is_read_by_linkerd(document).then_some(document));
         }
     }
     let (analyzed, waypoints) = analyze(&moved, installation);
     let works: Vec<_> = (subjects.iter())
-        .map(|document| Finding::new(Verdict::Works, document, "", "no change is needed"))
+        .map(|document| Finding::new(Verdict::Works, document, "", NO_CHANGE))
         .collect();
     let listed: BTreeSet<_> = works.iter().map(|finding| &finding.object).collect();
     let location = |finding: &Finding| (finding.object.clone(), finding.field.clone());
@@ -104,6 +105,24 @@ pub(super) fn collect<'d>(
             .into_iter()
             .filter(|finding| !reported.contains(&finding.object)),
     );
+
+    let message = "without a waypoint, nothing sets or removes the header l5d-client-id; if the application trusts it, add a waypoint and require it before the move";
+    let exposed = workloads.iter().filter(|workload| {
+        let keeps_sidecar = workload.is_ingress() || !workload.awaiting_containers().is_empty();
+        !keeps_sidecar
+            && !workload.uses_waypoint()
+            && !waypoints.contains(workload.document.namespace())
+    });
+    for workload in exposed {
+        findings.remove(&Finding::new(
+            Verdict::Works,
+            workload.document,
+            "",
+            NO_CHANGE,
+        ));
+        findings.insert(Finding::new(Verdict::Works, workload.document, "", message));
+    }
+
     Report {
         findings: findings.into_iter().collect(),
         workloads,
@@ -248,11 +267,30 @@ fn is_read_by_linkerd(document: &Document) -> bool {
         || parents(document).iter().any(is_linkerd_parent)
 }
 
-/// Checks Linkerd's installation, whose values are in `config`.
-pub(super) fn check_values(config: &Document, values: &Values) -> Option<Finding> {
-    let message = "running sidecars cannot renew their certificates at Culvert; set identity.serviceAccountTokenProjection=true and replace their pods first";
-    (values.text("identity.serviceAccountTokenProjection") == "false")
-        .then(|| Finding::new(Verdict::Unsupported, config, "data.values", message))
+/// The finding for an object of Linkerd's multi-cluster extension.
+pub(super) fn multi_cluster(document: &Document) -> Option<Finding> {
+    (not_read(document) == Some(MULTICLUSTER))
+        .then(|| Finding::new(Verdict::Unsupported, document, "", MULTICLUSTER))
+}
+
+/// Policies and certificates of ambient proxies name service accounts.
+fn check_external_workload(document: &Document, installation: &Installation) -> Option<Finding> {
+    let identity = document.text("/spec/meshTLS/identity");
+    let is_account = identity.ends_with(&installation.linkerd.as_ref()?.identity_suffix())
+        || matches!(
+            identity.split('/').collect::<Vec<_>>()[..],
+            ["spiffe:", "", _, "ns", _, "sa", _]
+        );
+
+    let message = "its proxy keeps its control plane, but only sidecars accept this identity; keep the sidecars of its peers, and give their Services no waypoint";
+    (document.kind() == "ExternalWorkload" && !is_account).then(|| {
+        Finding::new(
+            Verdict::Unsupported,
+            document,
+            "spec.meshTLS.identity",
+            message,
+        )
+    })
 }
 
 fn check_workload(workload: &Workload<'_>) -> Vec<Finding> {
@@ -269,7 +307,7 @@ fn check_workload(workload: &Workload<'_>) -> Vec<Finding> {
         findings.push(finding(Verdict::Unsupported, INJECT, message));
     }
     for field in workload.awaiting_containers() {
-        let message = "linkerd-await waits for a sidecar, and with --shutdown stops it; an ambient pod has none, so run the program directly";
+        let message = "linkerd-await or a call to port 4191 waits for a sidecar, or stops it; an ambient pod has none, so run the program directly";
         findings.push(Finding::new(
             Verdict::Unsupported,
             workload.document,

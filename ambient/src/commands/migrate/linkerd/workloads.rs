@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use cluster::Document;
 use kinds::linkerd::annotations::{INJECT, requests_mesh};
+use linkerd_inject::INJECTED;
 use serde_json::{Value, json};
 
 use crate::json::parse_leniently;
@@ -12,17 +13,11 @@ use crate::kubernetes::{Metadata, Pod, Reference};
 
 const MODE_LABEL: &str = "istio.io/dataplane-mode";
 
-/// What injection adds to a pod's spec: the list, and the entry's name.
-const INJECTED: [(&str, &str); 9] = [
-    ("initContainers", "linkerd-init"),
-    ("initContainers", "linkerd-network-validator"),
-    ("initContainers", "linkerd-proxy"),
-    ("containers", "linkerd-proxy"),
-    ("containers", "linkerd-debug"),
-    ("volumes", "linkerd-proxy-init-xtables-lock"),
-    ("volumes", "linkerd-identity-end-entity"),
-    ("volumes", "linkerd-identity-token"),
-    ("volumes", "linkerd-podinfo"),
+const SIDECAR_CALLS: [&str; 4] = [
+    "linkerd-await",
+    ":4191/ready",
+    ":4191/live",
+    ":4191/shutdown",
 ];
 
 /// The metadata of the Namespace objects, by name.
@@ -81,7 +76,7 @@ impl<'d> Workload<'d> {
         self.injected().any(|(_, name)| name == "linkerd-proxy")
     }
 
-    /// The fields of the containers that run `linkerd-await`, which needs a sidecar.
+    /// The fields of the containers that wait for their sidecar, or stop it.
     pub(super) fn awaiting_containers(&self) -> Vec<String> {
         let mut fields = Vec::new();
         let spec = &self.pod.spec;
@@ -94,13 +89,19 @@ impl<'d> Workload<'d> {
                 let key = words.into_iter().find_map(|(key, words)| {
                     words
                         .iter()
-                        .any(|word| word.contains("linkerd-await"))
+                        .any(|word| SIDECAR_CALLS.iter().any(|call| word.contains(call)))
                         .then_some(key)
                 });
                 fields.extend(key.map(|key| self.field(&format!("spec.{list}[{index}].{key}"))));
             }
         }
         fields
+    }
+
+    pub(super) fn uses_waypoint(&self) -> bool {
+        let [own, inherited] = [&self.pod.metadata, &self.namespace]
+            .map(|metadata| metadata.label("istio.io/use-waypoint"));
+        own.or(inherited).is_some_and(|waypoint| waypoint != "none")
     }
 
     pub(super) fn has_moved(&self) -> bool {
