@@ -31,7 +31,8 @@ pub fn tasks(settings: &WaypointSettings, objects: &[Object], now: Timestamp) ->
             root_namespace: settings.root_namespace.clone(),
             auto_allocate: None,
             dry_run_at_ztunnels: true,
-        });
+        })
+        .with_multi_cluster(true);
         index.apply(objects.iter().cloned().map(Event::Applied));
         state.observe(&index);
     }
