@@ -293,6 +293,8 @@ fn spawn_api_server(
     let file = |flag: &str, name: &str| format!("--{flag}={}", dir.join(name).display());
     let mut api = Command::new(bin_dir.join(API_SERVER));
     api.arg(format!("--etcd-servers=http://{etcd}"))
+        // Its compactor panics if a reset of etcd has removed the key that it wrote five minutes earlier.
+        .arg("--etcd-compaction-interval=0")
         .arg(format!("--secure-port={port}"))
         .arg(format!("--bind-address={ip}"))
         .arg(format!("--advertise-address={ip}"))
