@@ -148,7 +148,7 @@ fn invalid_objects_extensions_and_ingress_mode_are_unsupported() {
         ),
         (
             "Pod shop/a",
-            "{apiVersion: v1, kind: Pod, metadata: {name: a, annotations: {config.linkerd.io/admin-port: x}}, spec: {containers: []}}",
+            "{apiVersion: v1, kind: Pod, metadata: {name: a, annotations: {config.linkerd.io/admin-port: x}, labels: {istio.io/use-waypoint: a}}, spec: {containers: []}}",
         ),
         (
             "NetworkAuthentication shop/a",

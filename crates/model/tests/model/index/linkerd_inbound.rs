@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use kinds::{Event, Kind, ObjectKey};
 use l7_rules::route::RouteRequest;
-use l7_rules::route::inbound::{InboundPolicy, InboundVerdict};
+use l7_rules::route::inbound::{Filtered, InboundPolicy, InboundVerdict};
 use linkerd_policy::{Authentication, IdentityMatch, Protocol, Settings};
 use mesh::{Connection, Decision, PolicySet};
 use model::index::{Changes, Index, Startup};
@@ -225,7 +225,9 @@ impl Enforced {
         });
         let outcome = |policy: &InboundPolicy| {
             let decide = |connection: &Connection<'_>| policy.decide(connection, request.as_ref());
+            let filtered = request.as_ref().and_then(|request| policy.filter(request));
             match Self::with_connection(client, port, decide) {
+                _ if matches!(filtered, Some(Filtered::Refused(_))) => Outcome::Denied,
                 InboundVerdict::Allowed => Outcome::Allowed,
                 InboundVerdict::Audited(_) => Outcome::Audited,
                 InboundVerdict::Denied(_) => Outcome::Denied,

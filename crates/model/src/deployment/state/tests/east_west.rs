@@ -143,8 +143,7 @@ fn remote_gateway_is_refused_until_its_namespace_has_consent() {
 
 #[test]
 fn other_listeners_are_reported_and_get_no_port() {
-    let listener =
-        json!({"name": "api", "port": 6443, "protocol": "TLS", "tls": {"mode": "Passthrough"}});
+    let listener = json!({"name": "api", "port": 6443, "protocol": "TCP"});
     let cluster = cluster("network-1", &json!({"spec": {"listeners": [listener]}}));
     assert_eq!(cluster.reason(NAME, "Accepted"), "ListenersNotValid");
     let listeners = &cluster.get(Kind::Gateway, NAME)["status"]["listeners"];
