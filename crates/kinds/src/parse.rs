@@ -3,6 +3,7 @@
 //!
 //! Each document and each list item is parsed independently, so an invalid one does not affect the others.
 
+mod consent;
 mod defects;
 mod embedded;
 mod encoding;
@@ -11,6 +12,7 @@ pub(crate) mod known;
 mod names;
 mod normalize;
 pub(crate) mod null_fields;
+mod placeholder;
 mod readable;
 mod repair;
 mod restrictions;
@@ -19,11 +21,9 @@ use std::path::Path;
 
 use serde::de::{DeserializeOwned, IgnoredAny};
 
-use crate::defect::{Defect, Loss};
+use crate::defect::Defect;
 use crate::diagnostic::{Diagnostic, Severity};
-use crate::linkerd::POLICY_GROUP;
 use crate::object::{Kind, Object, ObjectKey, with_type};
-use crate::packed::PackedObject;
 use crate::secret::{Secret, USED_KEYS};
 use crate::tree::{self, DecodeError, Documents, Node, Step, SyntaxError, Value, decode};
 
@@ -36,6 +36,7 @@ use names::key_of;
 pub use names::{check_label, check_subdomain};
 use normalize::read_typed;
 pub use null_fields::SCOPE_KEYS;
+pub use placeholder::SecurityImpact;
 
 /// Larger manifest files are rejected.
 pub const MAX_FILE_BYTES: u64 = 64 << 20;
@@ -98,72 +99,6 @@ impl From<DecodeError> for Finding {
             field: error.field(),
             ..Self::new(Severity::Error, None, error.reason)
         }
-    }
-}
-
-/// What the mesh would fail to enforce if the invalid text were dropped.
-#[derive(Clone, Debug, PartialEq)]
-pub enum SecurityImpact {
-    /// No security resource is lost.
-    None,
-    /// A security resource is lost. This placeholder has its metadata and status, and [`Loss::Spec`]. Plugins, GatewayPolicies and
-    /// the kinds of `policy.linkerd.io` count as such, as do objects with TLS origination or an ExternalAuth filter. These also keep the
-    /// readable fields of their spec.
-    Policy(PackedObject),
-    /// The text may contain any security resource, in any namespace.
-    Unknown,
-}
-
-impl SecurityImpact {
-    fn assess(node: &Node<'_>, kind: Kind, failure: &DecodeError) -> Self {
-        let has_security_settings = node.field("spec").is_some_and(|spec| match kind {
-            Kind::BackendTLSPolicy => true,
-            Kind::DestinationRule => readable::has_key(spec, "tls"),
-            Kind::HTTPRoute => readable::has_key(spec, "externalAuth"),
-            _ => false,
-        });
-
-        // The parser does not know whether Linkerd support is enabled, so Linkerd's kinds never block other objects.
-        let unidentified = match kind {
-            _ if kind.group() == POLICY_GROUP || has_security_settings => Self::None,
-            _ if kind.restricts_access() => Self::Unknown,
-            _ => return Self::None,
-        };
-        let Ok(key) = key_of(node, kind) else {
-            return unidentified;
-        };
-        let (mut rest, mut dropped) = (select_keys(node, &repair::SECTIONS), Vec::new());
-        if kind.is_plugin()
-            || kind.is_linkerd()
-            || kind == Kind::GatewayPolicy
-            || has_security_settings
-        {
-            rest = select_keys(node, &["metadata", "spec", "status"]);
-            if kind == Kind::HTTPRoute {
-                readable::keep_route_scope(&mut rest);
-            }
-            let decodes = |part: Node<'_>| read(&part, &key).is_ok();
-            readable::drop_unreadable(&mut rest, "", &decodes, &mut dropped);
-        }
-        let Ok((mut placeholder, _)) = read(&rest, &key) else {
-            return unidentified;
-        };
-        if let Some(defects) = placeholder.defects_mut() {
-            let lost = |field, reason: &str| Defect {
-                field,
-                reason: reason.to_owned(),
-                loss: Loss::Spec,
-            };
-            let failed = failure.field().unwrap_or_else(|| "spec".to_owned());
-            dropped.retain(|field| *field != failed);
-            defects.push(lost(failed, &failure.reason));
-            defects.extend(
-                dropped
-                    .into_iter()
-                    .map(|field| lost(field, "cannot be read")),
-            );
-        }
-        Self::Policy(PackedObject::new(&placeholder))
     }
 }
 
@@ -405,6 +340,13 @@ impl DocumentReader<'_> {
                 }
             }
             KindSupport::Ignored => {}
+            KindSupport::UnknownVersion(kind) if kind.name() != kind_name => {
+                let reason = format!(
+                    "{kind_name} is not known; the nearest kind is {}",
+                    kind.name()
+                );
+                self.reject(node, path, kind, DecodeError::at(node, &["kind"], reason));
+            }
             KindSupport::UnknownVersion(kind) => {
                 let reason = format!(
                     "version {api_version} of {kind_name} is not supported; supported versions are {}",

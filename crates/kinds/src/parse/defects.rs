@@ -8,7 +8,8 @@ use crate::object::Kind;
 use crate::tree::{IgnoredField, Node, Step, Value, field_path};
 
 /// The ignored keys that are configuration errors: those at the top level, in the metadata, and in the spec of Istio's,
-/// Linkerd's, Cilium's and Culvert's kinds, in routes, and in a Gateway's listeners and TLS settings. The other specs have valid fields that are not read.
+/// Linkerd's, Cilium's and Culvert's kinds, in routes and ReferenceGrants, and in a Gateway's listeners and TLS settings.
+/// The other specs have valid fields that are not read.
 pub(super) fn unknown_keys(kind: Kind, ignored: Vec<IgnoredField>) -> impl Iterator<Item = Defect> {
     ignored
         .into_iter()
@@ -20,12 +21,13 @@ pub(super) fn unknown_keys(kind: Kind, ignored: Vec<IgnoredField>) -> impl Itera
                 "apiVersion" | "kind" | "status" => false,
                 "spec" if kind.is_istio() => !kind.is_advisory(),
                 "spec" if matches!(kind, Kind::Gateway | Kind::ListenerSet) => {
-                    path.len() == 2 || matches!(&path[1], Step::Field(part) if part == "listeners" || part == "tls")
+                    path.len() == 2 || matches!(&path[1], Step::Field(part) if ["listeners", "tls", "allowedListeners"].contains(&part.as_str()))
                 }
                 "spec" if matches!(kind, Kind::HTTPRoute | Kind::GRPCRoute | Kind::TLSRoute | Kind::TCPRoute) => {
                     key != "useDefaultGateways"
                 }
-                "spec" => kind == Kind::GatewayPolicy || kind.is_linkerd() || Kind::CILIUM.contains(&kind),
+                "spec" if matches!(kind, Kind::GatewayPolicy | Kind::ReferenceGrant) => true,
+                "spec" => kind.is_linkerd() || Kind::CILIUM.contains(&kind),
                 "metadata" => path.len() == 2,
                 _ => path.len() == 1,
             };
@@ -40,15 +42,7 @@ pub(super) fn unknown_keys(kind: Kind, ignored: Vec<IgnoredField>) -> impl Itera
         })
 }
 
-/// The TLS modes of a DestinationRule. Without a value they would read as `DISABLE`.
-const TLS_MODES: [&str; 4] = [
-    ".trafficPolicy.tls.mode",
-    ".trafficPolicy.portLevelSettings[].tls.mode",
-    ".subsets[].trafficPolicy.tls.mode",
-    ".subsets[].trafficPolicy.portLevelSettings[].tls.mode",
-];
-
-/// The [`null_fields`] and [`TLS_MODES`] that have no value.
+/// The [`null_fields`] that have no value.
 pub(super) fn empty_values(kind: Kind, object: &Node<'_>) -> Vec<Defect> {
     let mut defects = Vec::new();
     let Some(spec) = object.field("spec") else {
@@ -65,10 +59,8 @@ pub(super) fn empty_values(kind: Kind, object: &Node<'_>) -> Vec<Defect> {
             add_empty_values(spec, "spec", path, &mut defects);
         }
     }
-    if kind == Kind::DestinationRule {
-        for path in TLS_MODES {
-            add_empty_values(spec, "spec", path, &mut defects);
-        }
+    for path in null_fields::paths_in_files(kind) {
+        add_empty_values(spec, "spec", path, &mut defects);
     }
     defects
 }
@@ -106,7 +98,9 @@ fn add_empty_values(node: &Node<'_>, field: &str, path: &str, defects: &mut Vec<
 /// An empty text, map or list is a value, except in the fields where Istio refuses it.
 fn is_empty(step: &str, node: &Node<'_>) -> bool {
     match &node.value {
-        Value::Text(text) => text.is_empty() && matches!(step, ".action" | ".mode" | ".issuer"),
+        Value::Text(text) => {
+            text.is_empty() && matches!(step, ".action" | ".mode" | ".issuer" | ".hostname")
+        }
         Value::Mapping(entries) => entries.is_empty() && step == ".portLevelMtls",
         _ => node.is_null(),
     }

@@ -74,6 +74,7 @@ const IGNORED_KINDS: &[(&str, &[&str])] = &[
 /// Classifies an API version and kind, such as `apps/v1` and `Deployment`.
 pub(crate) fn classify(api_version: &str, name: &str) -> KindSupport {
     let (group, version) = api_version.rsplit_once('/').unwrap_or(("", api_version));
+    let is_near_group = group.is_empty() || group.ends_with(".k8s.io") || group.contains("istio");
     match Kind::find(group, name) {
         // Their metadata is the same in every version.
         Some(kind) if kind.is_advisory() || kind.versions().contains(&version) => {
@@ -91,6 +92,13 @@ pub(crate) fn classify(api_version: &str, name: &str) -> KindSupport {
             && (group.is_empty() || resembles(group, Kind::GatewayPolicy.group())) =>
         {
             KindSupport::UnknownVersion(Kind::GatewayPolicy)
+        }
+        // Without them, their hosts could get plaintext.
+        None if resembles(name, Kind::BackendTLSPolicy.name()) && is_near_group => {
+            KindSupport::UnknownVersion(Kind::BackendTLSPolicy)
+        }
+        None if resembles(name, Kind::DestinationRule.name()) && is_near_group => {
+            KindSupport::UnknownVersion(Kind::DestinationRule)
         }
         None if group == Kind::GatewayPolicy.group() => KindSupport::UnknownSecurityKind,
         // A security resource under a mistyped group must not pass for another product's kind.

@@ -6,7 +6,7 @@ use std::any::Any;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use xxhash_rust::xxh64::xxh64;
 
-use super::{defects, repair, restrictions};
+use super::{consent, defects, repair, restrictions};
 use crate::defect::Defect;
 use crate::kubernetes::Pod;
 use crate::object::{Object, ObjectKey, Resource};
@@ -25,6 +25,7 @@ pub(super) fn read_typed<T: Resource>(
     if let Some(policy) = (&mut object as &mut dyn Any).downcast_mut() {
         defects::mark_empty_clauses(policy, node);
     }
+    consent::withdraw_mistaken(&mut object, &found);
     restrictions::restore(object.metadata_mut(), node);
     normalize_metadata(object.metadata_mut(), key);
     drop_unused_fields(&mut object);

@@ -72,6 +72,40 @@ pub(crate) fn paths(kind: Kind) -> impl Iterator<Item = &'static str> {
     selector.iter().chain(own).copied()
 }
 
+/// More paths, which only the parser checks: the API server drops or refuses these nulls.
+pub(super) fn paths_in_files(kind: Kind) -> &'static [&'static str] {
+    match kind {
+        Kind::DestinationRule => &[
+            ".trafficPolicy.tls",
+            ".trafficPolicy.tls.mode",
+            ".trafficPolicy.portLevelSettings[].tls",
+            ".trafficPolicy.portLevelSettings[].tls.mode",
+            ".subsets[].trafficPolicy.tls",
+            ".subsets[].trafficPolicy.tls.mode",
+            ".subsets[].trafficPolicy.portLevelSettings[].tls",
+            ".subsets[].trafficPolicy.portLevelSettings[].tls.mode",
+        ],
+        Kind::Gateway | Kind::ListenerSet => &[
+            ".tls",
+            ".tls.frontend",
+            ".tls.frontend.default",
+            ".tls.frontend.default.validation",
+            ".tls.frontend.perPort",
+            ".tls.frontend.perPort[].tls",
+            ".tls.frontend.perPort[].tls.validation",
+            ".listeners[].hostname",
+            ".listeners[].tls.options",
+            ".listeners[].tls.options{}",
+            ".listeners[].allowedRoutes.namespaces.selector.*",
+            ".listeners[].allowedRoutes.namespaces.selector.matchLabels{}",
+            ".allowedListeners.namespaces.selector.*",
+            ".allowedListeners.namespaces.selector.matchLabels{}",
+        ],
+        Kind::ReferenceGrant => &[".to[].name"],
+        _ => &[],
+    }
+}
+
 /// Splits a path into its first step, such as `.rules` or `[]`, and the rest. `None` if it is empty.
 pub(crate) fn first_step(path: &str) -> Option<(&str, &str)> {
     let length = path.get(1..)?.find(['.', '[', '{']);

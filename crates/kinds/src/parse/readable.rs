@@ -1,7 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Finds the readable fields of an object that cannot be decoded. They may give its scope and its fail strategy.
 
-use crate::tree::{Node, Value};
+use std::borrow::Cow;
+
+use crate::defect::{Defect, Loss};
+use crate::tree::{Node, Value, decode};
 
 /// Removes each field that `decodes` rejects on its own, and adds its path to `dropped`. The fields of `spec` and
 /// `spec.wasm` are tried one by one.
@@ -42,23 +45,37 @@ pub(super) fn has_key(node: &Node<'_>, wanted: &str) -> bool {
     }
 }
 
-/// Reduces an HTTPRoute to the requests that it may be meant for: its parents, its hostnames and the paths in its rules.
-pub(super) fn keep_route_scope(object: &mut Node<'_>) {
+fn spec_fields<'n, 'i>(object: &'n mut Node<'i>) -> Option<&'n mut Vec<(Cow<'i, str>, Node<'i>)>> {
     let Value::Mapping(sections) = &mut object.value else {
-        return;
+        return None;
     };
-    let Some((
-        _,
-        Node {
-            value: Value::Mapping(spec),
-            ..
-        },
-    )) = sections.iter_mut().find(|(key, _)| *key == "spec")
-    else {
-        return;
-    };
+    let (_, spec) = sections.iter_mut().find(|(key, _)| *key == "spec")?;
+    match &mut spec.value {
+        Value::Mapping(fields) => Some(fields),
+        _ => None,
+    }
+}
 
-    for (key, node) in spec {
+/// Moves the servers or listeners into a defect. None is served then, but their hosts can still be found.
+pub(super) fn take_listeners(object: &mut Node<'_>) -> Option<Defect> {
+    let fields = spec_fields(object)?;
+    let position = fields
+        .iter()
+        .position(|(key, _)| *key == "servers" || *key == "listeners")?;
+    let (key, node) = fields.remove(position);
+    Some(Defect {
+        field: format!("spec.{key}"),
+        reason: "are not served".to_owned(),
+        loss: Loss::Field {
+            key: key.into_owned(),
+            value: decode(&node).ok()?,
+        },
+    })
+}
+
+/// Keeps what an object may be meant for: the targets of a policy, or the parents, hostnames and paths of an HTTPRoute.
+pub(super) fn keep_scope(object: &mut Node<'_>) {
+    for (key, node) in spec_fields(object).into_iter().flatten() {
         let mut items = match &node.value {
             Value::Sequence(items) => items.clone(),
             Value::Null => continue,
@@ -66,7 +83,7 @@ pub(super) fn keep_route_scope(object: &mut Node<'_>) {
         };
         match key.as_ref() {
             "hostnames" => {}
-            "parentRefs" => items.iter_mut().for_each(keep_parent),
+            "parentRefs" | "targetRefs" => items.iter_mut().for_each(keep_parent),
             "rules" => {
                 let mut matches = Vec::new();
                 add_path_matches(node, &mut matches);

@@ -64,7 +64,7 @@ fn an_unreadable_policy_keeps_its_readable_fields_and_blocks_no_other_object() {
     assert!(server.spec.pod_selector.is_some() && server.spec.port.is_none());
     assert_eq!(
         (&*server.defects[0].field, &server.defects[0].loss),
-        ("spec.port", &Loss::Spec)
+        ("spec.port", &crate::Loss::Spec)
     );
     assert_eq!(
         impact(&text.replace("name: a", "name: A")),
